@@ -116,8 +116,8 @@ impl ProxyState {
         }
     }
 
-    /// Forwards one direction of a connection until it closes: client to server if `up`, otherwise the
-    /// reverse.
+    /// Forwards data in one direction until the connection closes. The direction is client to server if `up`
+    /// is true, and server to client otherwise.
     fn pump(&self, connection: &ProxiedConnection, up: bool) {
         let (mut from, mut to) = if up {
             (&connection.client, &connection.server)

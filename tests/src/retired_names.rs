@@ -1,4 +1,5 @@
-//! Keeps the identifiers that were replaced by standard terms from coming back. docs/GLOSSARY.md has the terms.
+//! Checks that the source code declares none of the forbidden identifiers listed here. Use the standard terms
+//! in docs/GLOSSARY.md instead.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! Helpers for testing sealed files and FUSE passthrough reads of their cached copies.
+//! Helpers for testing sealed (immutable) files and FUSE passthrough. With passthrough, the kernel reads a
+//! sealed file straight from its cached copy.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -50,7 +51,7 @@ pub fn map(file: &File) -> Mmap {
     unsafe { Mmap::map(file) }.expect("map")
 }
 
-/// Bytes of a mapped file that the kernel has in its page cache, in whole pages.
+/// Returns how many bytes of a mapped file are in the kernel's page cache. Counts whole pages.
 #[must_use]
 pub fn bytes_cached(mapping: &Mmap) -> usize {
     const PAGE: usize = 4096;

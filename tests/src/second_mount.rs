@@ -61,8 +61,10 @@ impl SecondMount {
         run(Command::new(binary("mount-kosfs")).arg(source).arg(self.dir()).args(["-o", options]))
     }
 
-    /// Unmounts with umount(8), as a user would. Retries while the mount is busy, because children forked by
-    /// concurrent tests hold this process's open files until they exec.
+    /// Unmounts with umount(8), as a user would, and retries while the mount is busy.
+    ///
+    /// Another test can make the mount busy by forking. The child inherits this process's open files and
+    /// keeps them open until it calls exec.
     pub fn umount(&self, lazy: bool) {
         let mut output = (None, String::new());
         wait_for("umount", || {

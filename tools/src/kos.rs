@@ -1,8 +1,13 @@
-//! The `kos` command-line tool. `cli` defines its commands. `node`, `cluster`, `files`, `jobs` and `slurm`
-//! implement them, and `process` finds and controls the local kosfs processes.
-//! `kos` does not link the daemon. It controls the daemon through signals and through files in the data
-//! directory. Commands for files and jobs use ordinary file operations on the mount. To check a mount's
-//! health, `kos` starts a child process (`kos probe`), so that a hung mount cannot hang `kos` itself.
+//! The `kos` command-line tool.
+//!
+//! The module `cli` defines the commands. The modules `node`, `cluster`, `files`, `jobs` and `slurm`
+//! implement them. The module `process` finds and controls the local kosfs processes.
+//!
+//! `kos` does not contain the daemon's code. It controls the daemon through signals and through files in the
+//! data directory. Commands for files and jobs use ordinary file operations on the mount.
+//!
+//! To check a mount's health, `kos` starts a child process (`kos probe`). A hung mount then blocks only that
+//! child.
 
 mod cli;
 mod cluster;

@@ -14,11 +14,13 @@ pub enum PowerCut {
     Nothing,
     /// All unsynced changes survive, as if they had been written back just before the power cut.
     Everything,
-    /// Models in-order writeback. Directory changes survive up to a random point. Each file's writes also
-    /// survive up to a random point, and the write at that point is torn.
+    /// Simulates a disk that writes changes back in order. Directory changes survive up to a random point in
+    /// their sequence. The writes to each file are cut off at a random point too, and only part of the write
+    /// at that point survives.
     Prefix,
-    /// Models unordered writeback. Arbitrary sectors or pages of each write survive. A directory change can
-    /// survive only if the changes on which it depends do.
+    /// Simulates a disk that writes changes back in any order. A random selection of the sectors or pages of
+    /// each write survives. Some directory changes depend on earlier ones, and can survive only together with
+    /// them.
     Pieces,
 }
 
@@ -110,7 +112,8 @@ fn surviving_content(inode: &Inode, cut: PowerCut, rng: &mut Rng) -> Content {
     content
 }
 
-/// Applies each sector or page of a change with a probability of `percent`.
+/// Applies random parts of a change to `content`. Each sector or page is applied with the given probability,
+/// in percent.
 fn apply_pieces(content: &mut Content, change: &ContentChange, percent: u64, rng: &mut Rng) {
     let mut kept = || rng.below(100) < percent;
     match change {

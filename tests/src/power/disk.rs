@@ -218,8 +218,9 @@ impl SimulatedDisk {
             }
         }
         self.unsynced_names.push_back(NameChange { set, inodes });
-        // Make all directory changes durable if unlinked files use too much memory. Their contents have to be
-        // kept for as long as a power cut could undo the unlink.
+        // Limit the memory that deleted files use. Their contents must be kept while a power cut could still
+        // undo the deletion. If they take too much memory, make all directory changes durable, so that the
+        // contents can be freed.
         let dead = |inode: &&Inode| inode.links + inode.opens == 0;
         let retained: u64 = self
             .inodes

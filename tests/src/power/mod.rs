@@ -1,14 +1,19 @@
 //! An in-memory FUSE filesystem that simulates power cuts and hung disks.
 //!
-//! The filesystem tracks the state that programs see separately from the durable state. fsync and fdatasync
-//! on a file make only its data and size durable, and fsync on a directory makes its entries durable. Owners,
-//! modes and timestamps are durable immediately, because no code under test relies on them.
+//! The filesystem keeps two states: what programs see, and what is durable. Changes become durable as
+//! follows:
+//! - fsync or fdatasync on a file makes only its data and size durable.
+//! - fsync on a directory makes its entries durable.
+//! - Owners, modes and timestamps are durable immediately, because no code under test relies on them.
 //!
-//! A power cut uses a seed to choose which unsynced changes survive (see [`PowerCut`]). Every outcome is allowed
-//! by POSIX, and the model is no more forgiving than common filesystems. A test can also stall a directory,
-//! so that I/O under it blocks until released (see [`StallGuard`]).
+//! At a power cut, a random seed decides which unsynced changes survive (see [`PowerCut`]). POSIX allows
+//! every possible outcome. The model gives no stronger guarantees than common filesystems do.
 //!
-//! `content`, `disk` and `cut` implement the model and do no I/O. `mount` connects the model to FUSE.
+//! A test can also stall a directory. I/O under that directory then blocks until the test ends the stall (see
+//! [`StallGuard`]).
+//!
+//! The modules `content`, `disk` and `cut` implement the model and do no I/O. The module `mount` connects the
+//! model to FUSE.
 
 mod content;
 mod cut;

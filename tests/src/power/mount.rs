@@ -84,8 +84,9 @@ impl PowerFs {
         }
     }
 
-    /// Makes creates, writes and fsyncs fail with the given error in a directory and everything currently
-    /// under it. The path is relative to the mount. `None` clears the fault.
+    /// Injects an I/O error. The argument is a directory, relative to the mount, and an error code. Creates,
+    /// writes and fsyncs then fail with that code, for the directory and for everything that is currently
+    /// under it. Pass `None` to clear the fault.
     ///
     /// # Panics
     ///
@@ -250,8 +251,11 @@ fn empty(reply: ReplyEmpty, result: Result<(), Errno>) {
 }
 
 impl PowerFsSession {
-    /// Runs a request that needs disk I/O, or queues it while the inode is stalled. Lookups and `getattr`
-    /// bypass this function, because real filesystems also serve them from memory.
+    /// Runs a request that needs disk I/O. If the test has stalled I/O on this inode, the request is queued
+    /// instead.
+    ///
+    /// Lookups and `getattr` do not use this function and never stall, because real filesystems serve them
+    /// from memory.
     fn run_or_queue(&self, ino: INodeNo, request: impl FnOnce(&Self) + Send + 'static) {
         let own = Self(Arc::clone(&self.0));
         self.0.stalls.run_or_queue(ino.0, false, move || request(&own));

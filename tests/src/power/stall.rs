@@ -49,8 +49,8 @@ impl StallQueue {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts stalling the given requests. Two `AllIo` scopes are merged; any other scope replaces the
-    /// current one.
+    /// Starts stalling the requests that `scope` describes. The new scope normally replaces the current one.
+    /// If both are `AllIo`, their sets of inodes are merged instead.
     pub(crate) fn stall(&self, scope: StallScope) {
         let mut state = self.state();
         match (&mut state.scope, scope) {
@@ -59,7 +59,7 @@ impl StallQueue {
         }
     }
 
-    /// Returns true if requests other than fsync stall on `ino`.
+    /// Returns true if all disk I/O on this inode is stalled. A stall that affects only fsync does not count.
     pub(crate) fn is_stalled(&self, ino: u64) -> bool {
         self.state().scope.is_stalled(ino, false)
     }

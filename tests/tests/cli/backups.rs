@@ -51,8 +51,9 @@ fn node_restores_backup_only_on_request() {
     fs::remove_file(env.mem("gone")).expect("unlink");
     env.kos(&["down"], 0);
     assert!(env.kos(&["up", "--from-backup"], 1).contains("is intact and newer than the backups"));
-    // Restart the node and create another file. The backup has no record of this file's inode number, but the
-    // node must not reuse the number after it restores the backup.
+    // Restart the node and create another file. The backup is older than this file, so it does not show that
+    // the file's inode number is taken. The node must still not reuse that number after it restores the
+    // backup.
     env.kos(&["up"], 0);
     wait_for("its bytes to go", || shard_bytes(&state) < 3 * LEN as u64 / 4);
     env.write_synced("later", &Rng::new(63).bytes(LEN));
@@ -167,8 +168,9 @@ fn restoring_a_backup_sets_newer_shards_aside() {
     env.kos(&["up"], 0);
     env.write_synced("old", &data[0]);
     back_up(&env);
-    // Write two files that are newer than the backup. Shards are stored in segment files: `shared` goes into
-    // the same segments as `old`, whereas `own` is written after a restart and goes into new segments.
+    // Write two files that are newer than the backup. They differ in which segment files store their shards.
+    // The file named `shared` uses the same segments as the file named `old`. The file named `own` is written
+    // after a restart, so it gets new segments.
     for (name, bytes) in [("shared", &data[1]), ("own", &data[2])] {
         env.write_synced(name, bytes);
         env.kos(&["down"], 0);

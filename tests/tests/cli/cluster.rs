@@ -63,7 +63,7 @@ impl LocalCluster {
         serde_json::from_str(&output).expect("json")
     }
 
-    /// Waits until the cluster is healthy and tolerates `spare` node failures.
+    /// Waits until the cluster is healthy and can tolerate the given number of node failures.
     pub(crate) fn wait_until_healthy(&self, spare: u64) {
         // Read `sys/health` directly, because `kos status` can be up to a second out of date.
         let health = self.0.mount().join("sys/health");
@@ -80,8 +80,9 @@ impl LocalCluster {
         fs::read_to_string(self.0.mount().join("sys/events")).expect("events")
     }
 
-    /// Runs `act` while one thread per mount writes and syncs files, sleeping for `pause` after each file.
-    /// Returns the names and contents written. Panics if any write fails.
+    /// Calls `act` while background threads write and sync files, one thread per mount. `pause` is how long a
+    /// thread sleeps after each file. Returns the names and contents of the written files. Panics if any
+    /// write fails.
     pub(crate) fn while_writing(
         &self,
         mounts: &[PathBuf; 2],
@@ -228,7 +229,8 @@ fn two_node_failures_during_io_cause_no_errors() {
     let output = env.kos(&["up"], 0);
     assert!(output.contains("started node 3, 5"), "{output}");
     cluster.wait_until_healthy(2);
-    // Data written during the outage is now fully redundant again, so two different nodes may fail.
+    // Kill two of the nodes that stayed up during the outage. All files must remain readable, because the
+    // data written during the outage is now fully redundant.
     cluster.kill(2);
     cluster.kill(6);
     let fresh = cluster.local_mount("fifth");
@@ -398,8 +400,9 @@ fn shared_disk_is_counted_once_and_keeps_accepted_writes() {
     drop(disk);
 }
 
-/// The repository holds an archive of a cluster's data directories for each on-disk format. This test starts
-/// a cluster from each archive and compares its files with the listing that was saved with the archive.
+/// Checks that clusters in every on-disk format can still be opened. For each format, the repository has an
+/// archive of a cluster's data directories and a listing of the expected files. The test starts each archived
+/// cluster and compares its files with the listing.
 #[test]
 fn clusters_from_older_versions_open_intact() {
     let states = repository().join("tests/states/clusters");
@@ -438,8 +441,9 @@ fn clusters_from_older_versions_open_intact() {
 #[test]
 fn shards_of_node_that_stays_down_are_rebuilt() {
     let env = TestEnv::new();
-    // Use the daemon that is built for fault injection. In that build, `KOS_HASTE=6` shortens the wait before
-    // an unreachable node's shards are rebuilt from one minute to ten seconds.
+    // Use the fault-injection build of the daemon, which supports `KOS_HASTE`. The daemon normally waits one
+    // minute before it rebuilds the shards of an unreachable node. `KOS_HASTE=6` shortens that wait to ten
+    // seconds.
     copy_binary("kos", &env.root.path().join("kos"));
     fs::copy(faulty_daemon(), env.root.path().join("fabricd")).expect("copies");
     let kos = |args: &[&str], code| {

@@ -151,8 +151,8 @@ fn submit_here_finds_relative_paths_and_logs_label_ranks() {
 #[test]
 fn warm_caches_the_sealed_files_of_a_directory() {
     let cluster = LocalCluster::start(&["3", "--tier-ram", "384M"]);
-    // Mount over TCP, which makes the cluster listen for other machines. Until it does, nodes other than the
-    // leader do not cache files.
+    // Mount over TCP, so that all nodes can cache files. Only the leader caches files until the cluster
+    // listens for other machines, and this mount makes the cluster start listening.
     let _other = cluster.remote_mount("other");
     let env = &cluster.0;
     fs::create_dir_all(env.mem("model/sub")).expect("mkdir");

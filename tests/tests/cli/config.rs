@@ -6,7 +6,8 @@ use std::process::Command;
 
 use crate::test_env::*;
 
-/// Writes a configuration file with the test's data directory and mount point, followed by the text `more`.
+/// Writes a configuration file that sets the test's data directory and mount point. `more` is extra text to
+/// append to the file.
 fn write(test_env: &TestEnv, more: &str) -> PathBuf {
     let file = test_env.root.path().join("kosfs.toml");
     let (state, mount) = (test_env.state(), test_env.mount());
@@ -38,9 +39,9 @@ fn config_file_supplies_omitted_options() {
     for words in [&["status"][..], &["sync"], &["ps"], &["up"]] {
         expect(kos(&test_env, words), 0);
     }
-    // Build a `kos` command that runs with one extra environment variable. The variable is set through
-    // env(1), because the `expect` helper removes `KOS_STATE` and `KOS_MOUNT` from the command that it is
-    // given.
+    // Build a `kos` command with one extra environment variable, set through env(1). Setting the variable
+    // directly on the `Command` would not work, because the `expect` helper removes `KOS_STATE` and
+    // `KOS_MOUNT` there.
     let env = |words: &[&str], name: &str, value: &str| {
         let mut command = Command::new("env");
         let kos = kos(&test_env, words);

@@ -35,8 +35,8 @@ fn disk_state(env: &TestEnv, dir: &Path) -> Option<String> {
     disk["state"].as_str().map(str::to_owned)
 }
 
-/// Starts a thread that repeatedly writes, syncs and verifies a file. Returns its stop flag and a handle that
-/// yields the number of rounds.
+/// Starts a thread that repeatedly writes, syncs and verifies a file. Returns a flag that stops the thread,
+/// and the thread's handle. Joining the thread gives the number of completed rounds.
 fn start_workload(env: &TestEnv) -> (Arc<AtomicBool>, JoinHandle<u32>) {
     let (stop, path) = (Arc::new(AtomicBool::new(false)), env.mem("busy"));
     let stopped = Arc::clone(&stop);

@@ -170,7 +170,8 @@ impl GpuTestClient {
         (String::from_utf8(text[..received].to_vec()).expect("text"), file)
     }
 
-    /// Requests a file's GPU memory and returns the descriptor for that memory.
+    /// Asks the service for the GPU memory that holds the file's contents. Returns a descriptor for that
+    /// memory.
     fn take(&self, file: &File) -> File {
         let (response, memory) = self.request(&format!("take {GPU}"), &[file.as_fd()]);
         memory.unwrap_or_else(|| panic!("{response}"))
@@ -287,7 +288,8 @@ fn unused_allocations_are_evicted() {
         machine.client().request(&format!("take {GPU}"), &[c.as_fd()]).1.is_some()
     });
     assert_eq!(allocation_id(&machine.client().take(&a)), kept);
-    // A client reports with `again` that the GPU lost the allocation, which forces a reload.
+    // Force the service to reload the file. The word `again` in a request tells the service that the GPU has
+    // lost the previous allocation.
     let (response, memory) = machine.client().request(&format!("take {GPU} again"), &[a.as_fd()]);
     assert_ne!(allocation_id(&memory.expect(&response)), kept);
 }

@@ -1,5 +1,5 @@
-//! Tests of guests, which are machines that may mount only one directory: what their programs see, and which
-//! requests the leader refuses.
+//! Tests of guests. A guest is a machine that may mount only one directory of the cluster. The tests check
+//! what programs on a guest see, and which of its requests the leader refuses.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};

@@ -134,8 +134,9 @@ fn only_an_abandoned_submission_loses_its_name() {
     rustix::fs::fcntl_lock(&slow, rustix::fs::FlockOperation::LockExclusive).expect("lock");
     thread::scope(|scope| {
         let waiting = scope.spawn(|| kos(&env, &["submit", "--", "echo"], 0));
-        // Give the `echo` submission a head start. If it ignored the lock on its job file, it would finish
-        // before the two submissions below.
+        // Give `kos submit -- echo` a head start. That command must wait, because the test has locked the job
+        // file `jobs/echo`. If the command ignored the lock, it would finish before the two submissions
+        // below.
         thread::sleep(std::time::Duration::from_secs(1));
         scope.spawn(|| kos(&env, &["submit", "--", "true"], 0));
         kos(&env, &["submit", "--", "false"], 1);
@@ -168,10 +169,12 @@ fn logs_follow_a_job_until_its_end() {
         printed.read_line(&mut line).expect("a line");
         assert_eq!(line, "one\n");
     }
-    // `kos logs -f` must notice that its reader is gone even though it has nothing more to write.
+    // Close the pipe to which `kos logs -f` prints. The command must notice this and exit, even though it has
+    // nothing more to print.
     drop(last);
     wait_for("the end without a reader", || unread.try_wait().expect("kos").is_some());
-    // Use SIGTERM, because `kos` would inherit an ignored SIGINT if the tests run as a background shell job.
+    // Interrupt `kos` with SIGTERM rather than SIGINT. If the tests run as a background job of a shell,
+    // SIGINT is ignored, and `kos` inherits that setting.
     kill_process(Pid::from_child(&interrupted), Signal::TERM).expect("signal");
     assert_eq!(interrupted.wait().expect("kos").signal(), Some(Signal::TERM.as_raw()));
     assert!(following.try_wait().expect("kos").is_none(), "the job still runs");

@@ -39,8 +39,10 @@ fn wait_for_rebuild(env: &TestEnv) {
     });
 }
 
-/// Deletes all shards of the data directory at index `state`, and then recreates the shard directory's lock
-/// file. Creating that file is how an administrator confirms that the directory is meant to be empty.
+/// Deletes all shards in one data directory. `state` is an index into `env.data_dirs`.
+///
+/// Also recreates the shard directory's lock file. An administrator creates that file to confirm that the
+/// directory is meant to be empty.
 fn delete_shards(env: &TestEnv, state: usize) {
     let shards = env.data_dirs[state].join("shards");
     fs::remove_dir_all(&shards).expect("remove");
@@ -202,12 +204,13 @@ fn stale_mirror_never_wins_and_diverged_mirrors_are_refused() {
     back(0, "older");
     env.kos(&["up"], 0);
     assert_eq!((env.read("both").len(), env.read("newer").len()), (3000, 3000));
-    // Wait for the metadata mirror in `one` to be updated. Include the path in the match, because the first
-    // start already logged the same message for `two`.
+    // Wait until the metadata mirror in the data directory `one` is up to date. Match the path as well as the
+    // message, because the node's first start logged the same message for the directory `two`.
     wait_for("a copy", || events_have(&env, "one/meta now has an up-to-date metadata"));
     env.kos(&["down"], 0);
 
-    // Run the node on each directory without the other, so that the two mirrors diverge.
+    // Make the two metadata mirrors diverge: run the node with only one data directory, and then with only
+    // the other.
     remove_data_dir(&env, 0, "one-apart");
     env.kos(&["up"], 0);
     write("by-two");

@@ -269,8 +269,8 @@ fn rescue_marks_corrupted_files_as_damaged() {
     let env = TestEnv::new();
     env.kos(&["up"], 0);
     let data = Rng::new(33).bytes(LEN);
-    // Sync the first stripe (4 MiB) separately, so that its shards are at the start of the segment files that
-    // store them on disk. Stripes that are flushed together can be stored in any order.
+    // Write and sync the first stripe (4 MiB) before the rest. This puts its shards at the start of the
+    // segment files on disk. If several stripes were flushed together, they could be stored in any order.
     let (first, rest) = data.split_at(4 << 20);
     env.write_synced("file", first);
     let mut file = fs::File::options().append(true).open(env.mem("file")).expect("open");

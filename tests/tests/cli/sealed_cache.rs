@@ -27,8 +27,8 @@ fn set_near(path: &Path, nodes: &str) {
 #[test]
 fn nodes_named_in_policy_cache_file_before_first_read() {
     let cluster = LocalCluster::start(&["3", "--tier-ram", "384M"]);
-    // Mount over TCP, which makes the cluster listen for other machines. Until it does, nodes other than the
-    // leader do not cache files.
+    // Mount over TCP, so that all nodes can cache files. Only the leader caches files until the cluster
+    // listens for other machines, and this mount makes the cluster start listening.
     let _other = cluster.remote_mount("other");
     let [before, after] = ["before", "after"].map(|name| cluster.0.mem(name));
     let write = |dir: &Path| {

@@ -51,7 +51,8 @@ impl SnapshotTransfer {
         fs::metadata(self.source.root.path().join(name)).expect("a stream").len()
     }
 
-    /// Receives only the first `bytes` of the stream. Returns the resume command that the receiver prints.
+    /// Simulates an interrupted transfer by giving the receiver only the start of the stream. `bytes` is the
+    /// length of that part. Returns the command that the receiver prints for resuming the transfer.
     fn receive_truncated(&self, bytes: u64) -> String {
         let output = self.sh(&format!("head -c {bytes} stream > part; kos snap receive $COPY < part"), 1);
         output.trim_end().split_once("to resume, run: ").unwrap_or_else(|| panic!("{output}")).1.to_owned()
@@ -222,8 +223,8 @@ fn random_changes_survive_random_interruptions() {
     assert!(done > 40, "only {done} changes were possible");
 }
 
-/// Counts the mandatory checkpoints in the first `bytes` of a stream. A receiver never resumes from before a
-/// checkpoint that it has passed.
+/// Counts the checkpoint messages in a snapshot stream, up to the offset `bytes`. Once a receiver has passed
+/// a checkpoint, it never resumes from an earlier position.
 fn checkpoints(stream: &[u8], bytes: u64) -> usize {
     const CHECKPOINT: u8 = 2;
     let (mut at, mut count) = (1 + stream.iter().position(|byte| *byte == b'\n').expect("a line"), 0);

@@ -152,8 +152,8 @@ fn an_upgrade_needs_a_node() {
     assert!(output.contains("not running"), "{output}");
 }
 
-/// Copies `kos` into a new directory and returns the path of the copy. Calls `program` with the path at which
-/// it must create the `fabricd` binary in the same directory.
+/// Creates a directory with a copy of `kos` and a custom `fabricd`, and returns the path of the `kos` copy.
+/// The callback `program` must create the `fabricd` binary at the path that it is given.
 fn install_kos_with(env: &TestEnv, name: &str, program: impl FnOnce(&Path)) -> PathBuf {
     let dir = env.root.path().join(name);
     fs::create_dir(&dir).expect("mkdir");

@@ -189,8 +189,8 @@ impl TestEnv {
 
     /// Sends a signal to one of this test's processes. Returns false if the process has exited.
     pub(crate) fn send(&self, pid: Pid, signal: Signal) -> bool {
-        // Open the pidfd before checking ownership, so that PID reuse cannot direct the signal to an
-        // unrelated process.
+        // Open the pidfd first, and only then check that the process belongs to this test. In this order, the
+        // signal cannot reach an unrelated process even if the PID is reused.
         let Ok(handle) = pidfd_open(pid, PidfdFlags::empty()) else { return false };
         self.is_ours(pid) && pidfd_send_signal(handle, signal).is_ok()
     }
@@ -241,8 +241,8 @@ impl TestEnv {
         self.assert_mounted_from(&self.state().to_string_lossy());
     }
 
-    /// Like `assert_mounted`, for a node started with `--state <given>`. The source in the mount table must
-    /// contain the path exactly as it is spelled in `given`.
+    /// Like `assert_mounted`, but `given` is the path that was passed to `--state`. The mount table must show
+    /// that path in the mount's source, with exactly the same spelling.
     pub(crate) fn assert_mounted_from(&self, given: &str) {
         let mounts = Self::mounts(&self.mount());
         assert!(

@@ -26,10 +26,12 @@ const SETUP: &str = "mount -t tmpfs none /mnt && mknod /mnt/fuse c 10 229 && chm
     mount --bind /mnt/fuse /dev/fuse &&
     { mountpoint -q /sys/fs/fuse/connections || mount -t fusectl none /sys/fs/fuse/connections; } && exec \"$@\"";
 
-/// Returns true if this process is already in a mount namespace that `SETUP` has prepared.
+/// Makes sure that the named test runs in a mount namespace that the `SETUP` script has prepared.
 ///
-/// Otherwise, runs the test named `test` in a child process in such a namespace, asserts that it passes, and
-/// returns false. The calling test then has nothing left to do.
+/// Returns true if this process is already in such a namespace. The caller should then run the test's body.
+///
+/// Otherwise, reruns the test in a child process inside a new namespace, asserts that it passes, and returns
+/// false. The caller then has nothing left to do.
 fn is_in_namespace(test: &str) -> bool {
     if std::env::var_os(INSIDE).is_some() {
         return true;

@@ -49,8 +49,8 @@ fn actor_answers_in_order_and_resumes_on_another_agent() {
     let name = status_value(&jobs.read("adder", "status"), "node").trim_matches('"').to_owned();
     let agents = daemon.agents();
     let hosting_agent = agents.iter().find(|agent| agent.name() == name).expect("its agent");
-    // Drain the agent before killing it, so that it gets no new jobs. Otherwise the agent would restart
-    // immediately and run the actor again.
+    // Drain the agent before killing it, so that the actor has to move to another agent. A killed agent
+    // restarts immediately, and without the drain it would run the actor again.
     hosting_agent.ctl("drain");
     hosting_agent.send_signal(Signal::KILL);
     send(11..=20);

@@ -25,8 +25,9 @@ impl LoggedJobs {
         Self { jobs, logs }
     }
 
-    /// Submits a job that sleeps for `seconds`. Each attempt locks the job's log, so finding the log locked
-    /// reveals overlapping attempts.
+    /// Submits a job that sleeps for the given number of seconds. Each attempt holds a lock on the job's log
+    /// file. If an attempt finds the file already locked, it logs `twice` to show that two attempts
+    /// overlapped.
     fn submit(&self, name: &str, options: &str, seconds: &str) {
         let log = self.logs.join(name);
         let script = format!(

@@ -15,8 +15,8 @@ fn users_add_and_run_their_own_kernels() {
     let done = sh_as(4001, "mkdir own && echo 'source = { cuda = \"own.cu\" }' > own/kernel.toml", &kernels);
     assert!(done.status.success(), "{done:?}");
     assert!(!sh_as(4002, "mv own other || rm own/kernel.toml", &kernels).status.success());
-    // Use invalid source code. The resulting build log shows that the job can write to its owner's kernel
-    // directory.
+    // Use invalid source code, so that the build fails and writes `build.log`. That file proves that the job
+    // can write to the kernel directory of the user who submitted it.
     fs::write(kernels.join("own/own.cu"), "nonsense").expect("source");
     let done = sh_as(4001, "printf 'kernel = \"own\"\\nthreads = 1\\n' > own", &jobs.dir);
     assert!(done.status.success(), "{done:?}");
@@ -67,8 +67,8 @@ fn a_node_that_was_built_in_tmp_runs_kernels() {
     daemon.stop();
 }
 
-/// During an initial build, `kos-kernel` is finished after the other binaries, so a node may start without
-/// it.
+/// A node may start before the `kos-kernel` binary exists, because a fresh build produces that binary last.
+/// Jobs that run a compute kernel must then wait until it is installed.
 #[test]
 fn kernels_wait_until_their_program_is_installed() {
     let programs = tempfile::tempdir().expect("temporary directory");
@@ -80,8 +80,8 @@ fn kernels_wait_until_their_program_is_installed() {
     let data_file = daemon.mount().join("mem/region");
     fs::write(&data_file, [0; 8]).expect("a file");
     for sandbox in ["full", "light"] {
-        // A shell job must still run. Starting it also makes the launcher, the process that forks tasks, look
-        // for `kos-kernel` before that binary is installed.
+        // A shell job must still run. This job also makes the launcher (the process that forks tasks) look
+        // for `kos-kernel` while the binary is still missing.
         fs::write(jobs.dir.join("other"), format!("#!/bin/sh\n#KOS --sandbox={sandbox}\ntrue\n"))
             .expect("a job");
         assert_eq!(jobs.wait("other"), "0\n");

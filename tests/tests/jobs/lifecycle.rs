@@ -46,8 +46,8 @@ fn output_grows_while_it_runs_and_the_exit_status_is_kept() {
     daemon.stop();
 }
 
-/// The side that closes a TCP connection first normally blocks its port in `TIME_WAIT`. This must not affect
-/// the next job.
+/// A job must be able to use the same TCP port as an earlier job. The risk is the `TIME_WAIT` state, which
+/// normally blocks the port on the side that closed the connection first.
 #[test]
 fn a_job_finds_the_ports_free_that_an_earlier_one_had() {
     let mut daemon = Daemon::start();
@@ -215,8 +215,8 @@ fn job_files_report_accurate_sizes() {
     daemon.stop();
 }
 
-/// A job's owner can replace the output file, for example with a FIFO. That job must fail without blocking
-/// others.
+/// A job must fail if its owner has replaced its output file with a special file, such as a FIFO. Other jobs
+/// must not be blocked.
 #[test]
 fn output_goes_to_a_plain_file_only() {
     let mut daemon = Daemon::start();
@@ -248,7 +248,8 @@ fn blocked_waiters_do_not_stall_mount() {
     fs::write(daemon.mem().join("x"), "x").expect("write");
     let mut killed = waiters.pop().expect("one");
     std::thread::sleep(Duration::from_millis(300));
-    // Use SIGTERM, because `cat` would inherit an ignored SIGINT if the tests run as a background shell job.
+    // Interrupt `cat` with SIGTERM rather than SIGINT. If the tests run as a background job of a shell,
+    // SIGINT is ignored, and `cat` inherits that setting.
     rustix::process::kill_process(rustix::process::Pid::from_child(&killed), rustix::process::Signal::TERM)
         .expect("SIGTERM");
     wait_for("the interrupted one", || killed.try_wait().expect("cat").is_some());
@@ -269,8 +270,8 @@ fn jobs_survive_node_restart() {
     assert_eq!(jobs.wait("good"), "0\n");
     let once = format!("#KOS --restart=no\necho begun; sleep {sleep} & wait");
     submit_script(&jobs, "lost", &once);
-    // Record attempts as file names. Names reach the metadata log immediately, but buffered output may be
-    // lost when the node is killed.
+    // Each attempt of this job creates an empty file to show that it ran. A new file name reaches the
+    // metadata log immediately. Printed output would be buffered, and could be lost when the node is killed.
     let again = format!("[ -e go ] && exit 5; touch run-$(ls | wc -l); sleep {sleep} & wait");
     submit_script(&jobs, "again", &again);
     let attempt_runs =

@@ -105,8 +105,8 @@ fn dependent_jobs_wait_and_report_why() {
     submit_script(&jobs, "first", "--name=first", "until [ -e go ]; do sleep 0.02; done; exit 3");
     submit_script(&jobs, "second", "--afternotok=first", "cat $KOS_MOUNT/jobs/by-name/first/wait");
     submit_script(&jobs, "third", "--afterok=first", "echo ran");
-    // Poll until the jobs reach the state `waiting`. They do so only after the FUSE release of their job
-    // files, which the kernel sends after close(2) has returned.
+    // Poll, because the jobs reach the state `waiting` with a delay. The daemon first needs the FUSE release
+    // request for each job file, and the kernel sends that request after close(2) has returned.
     for name in ["second", "third"] {
         wait_for("the close", || jobs.status(name, "state") == "\"waiting\"");
     }

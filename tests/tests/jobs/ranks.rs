@@ -10,8 +10,8 @@ use super::{JobsDir, status_value};
 
 const RANKS: usize = 4;
 
-/// A job in which every other rank connects to rank 0 by host name and exchanges a message. All ranks then
-/// run until `mem/end` exists.
+/// A job in which ranks 1 to 3 each connect to rank 0 by host name and exchange a message with it. All ranks
+/// then run until `mem/end` exists.
 const PROGRAM: &str = r#"#!/usr/bin/python3
 #KOS --ranks=4 --cpus=1
 import os, socket, time

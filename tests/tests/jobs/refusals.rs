@@ -58,8 +58,9 @@ fn a_bad_specification_fails_the_close_and_says_why() {
     daemon.stop();
 }
 
-/// A rejected file must be in `rejected` when close returns, even though the FUSE release comes later. A
-/// duplicate descriptor delays the release here.
+/// An invalid job file must be in `jobs/rejected` by the time close(2) returns. The daemon must not wait for
+/// the FUSE release request, which comes later. The test delays that request by keeping a duplicate
+/// descriptor open.
 #[test]
 fn rejected_file_is_saved_before_close_returns() {
     let mut daemon = Daemon::start();

@@ -12,9 +12,12 @@ use kos_tests::{Daemon, Rng, wait_for};
 
 use super::{JobsDir, sh_as};
 
-/// A line-based test server. `echo` echoes the rest of the stream, `exit` terminates the server, and other
-/// lines return its version, instance and attempt. Its health check fails while a matching `sick-*` file
-/// exists.
+/// A test server that reads one command per line:
+/// - `echo` makes it send back the rest of the stream.
+/// - `exit` terminates the server.
+/// - Any other command makes it reply with its identity, `<version>-<instance>-<attempt>`.
+///
+/// The server's health check fails while the file `sick-<version>` or `sick-<identity>` exists in `/kos/mem`.
 const PROGRAM: &str = r#"#!/usr/bin/python3 -S
 #KOS --port=8000 --health=/ready OPTIONS
 import os, shutil, socketserver
@@ -181,8 +184,9 @@ fn old_instances_free_resources_and_return_if_update_is_cancelled() {
     await_why(&jobs, &old, "2 of 2 replicas are healthy");
     let nowhere = submit_version(&jobs, USER, "b", "--on=node=nowhere");
     await_why(&jobs, &nowhere, "no node has the label node=nowhere");
-    // When a new version has waited a while for resources, the scheduler stops old instances to make room.
-    // Sleep past that delay, to check that they are not stopped for a version that no node can run.
+    // The old instances must keep running, because no node can run the new version. Normally the scheduler
+    // stops old instances to make room once a new version has waited for a while. Sleep for longer than that
+    // before checking.
     thread::sleep(Duration::from_secs(5));
     await_instances(&address, &["a-0-1", "a-1-1"]);
 

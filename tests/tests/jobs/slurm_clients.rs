@@ -89,8 +89,11 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).expect("text")
 }
 
-/// Compares a command's output with the expected output. The match must be exact if `ignored` is empty.
-/// Otherwise extra lines, whitespace and the part that `ignored` names may differ.
+/// Returns true if a command's output matches the expected output.
+///
+/// `ignored` describes a part of the output to leave out of the comparison, such as "the node". If it is
+/// empty, the match must be exact. If it is not empty, extra lines and differences in whitespace are accepted
+/// too.
 fn output_matches(printed: &str, wanted: &str, ignored: &str) -> bool {
     if ignored.is_empty() {
         return printed == wanted;
@@ -187,7 +190,8 @@ fn job_is_signalled_before_time_limit_and_can_requeue() {
     let jobs = JobsDir::of(&daemon);
     let commands = commands(&daemon);
     let client = client(&daemon, &commands, "own");
-    // The warning signal goes to the step's process, while the batch script continues.
+    // `--signal` requests a warning signal before the time limit. The signal must go to the process that
+    // `srun` started, and the batch script must continue.
     let step = r#"$SIG{USR1} = sub { print "told\n"; exit 3 }; sleep 60"#;
     let script =
         format!("#!/bin/bash\n#SBATCH --time=0:30 --signal=USR1@28\nsrun perl -e '{step}'\necho then $?\n");

@@ -16,8 +16,8 @@ use crate::{JobsDir, SECONDS_MAX, sh, sh_as};
 const UTIME: Timespec = Timespec { tv_sec: 1_000_000_000, tv_nsec: 0 };
 const SCRIPT: &str = "#!/bin/sh\necho done > $KOS_RESULT/out\n";
 
-/// Submits a script with the shell command `how`, and checks that the job succeeds. The command gets the
-/// script as `$1` and the `jobs` directory as `$2`.
+/// Submits a script and checks that the job succeeds. `how` is the shell command that submits it. That
+/// command gets the script's path as `$1` and the `jobs` directory as `$2`.
 fn submit_with(jobs: &JobsDir, how: &str, name: &str) {
     let source = tempfile::Builder::new().prefix("kos-job").tempdir().expect("temporary directory");
     let script = source.path().join(name);
@@ -35,7 +35,8 @@ fn submit_with(jobs: &JobsDir, how: &str, name: &str) {
     assert!(!jobs.dir.join(name).exists(), "{how}: the name stays");
 }
 
-/// An empty job file is not submitted until it is written, even if another mount created it.
+/// One mount creates an empty job file, and another mount writes a script into it. The write must submit the
+/// job.
 #[test]
 fn writing_file_created_by_another_mount_submits_it() {
     let mut daemon = Daemon::start();
@@ -83,8 +84,8 @@ fn common_tools_can_submit_jobs() {
     assert_eq!(daemon.fuse_warnings(), [""; 0]);
 }
 
-/// Copy tools set attributes by path after closing the file, when it has already become a job. These calls
-/// must succeed.
+/// Setting attributes on the path of a job file must succeed even after the file has become a job. Copy tools
+/// make such calls after closing the file, and the close has already submitted the job.
 #[test]
 fn setattr_after_close_succeeds_and_job_runs_once() {
     let mut daemon = Daemon::start();
@@ -107,8 +108,8 @@ fn setattr_after_close_succeeds_and_job_runs_once() {
     daemon.stop();
 }
 
-/// install(1) checks whether the path exists and then sets its mode regardless. This must succeed in every
-/// job state.
+/// Setting the mode on the path of a submitted job file must succeed, whatever state the job is in.
+/// install(1) needs this: it checks whether the path exists, but then sets the mode in either case.
 #[test]
 fn setattr_by_path_succeeds_in_every_job_state() {
     let mut daemon = Daemon::start();
@@ -140,8 +141,8 @@ fn setattr_by_path_succeeds_in_every_job_state() {
     daemon.stop();
 }
 
-/// Some programs publish a file atomically with `O_TMPFILE` and linkat. The link submits the job, and the
-/// file remains unnamed.
+/// Linking an `O_TMPFILE` file into the `jobs` directory must submit it as a job. The file itself does not
+/// gain a name. Some programs use `O_TMPFILE` and linkat(2) to publish a file atomically.
 #[test]
 fn linking_tmpfile_submits_it() {
     let mut daemon = Daemon::with_tmpfile_support();
@@ -160,8 +161,8 @@ fn linking_tmpfile_submits_it() {
         assert!(!jobs.dir.join(name).exists(), "the name stays");
         assert_eq!(file.metadata().expect("stat").nlink(), 0);
     }
-    // Linking to an ignored name, such as an editor's dotfile, creates an ordinary file, just as a rename
-    // does.
+    // The `jobs` directory does not treat some names as jobs, such as an editor's dotfiles. Linking to such a
+    // name must create an ordinary file, just as renaming to it does.
     let ignored = open_tmpfile(&jobs.dir).expect("O_TMPFILE");
     ignored.write_all_at(SCRIPT.as_bytes(), 0).expect("write");
     link(&ignored, &jobs.dir.join(".ignored")).expect("link");
@@ -213,8 +214,9 @@ fn ignored_names_are_only_files() {
     daemon.stop();
 }
 
-/// A job exists as soon as close returns, but starts only after the last writer closes the file. The contents
-/// at the last close decide whether it is accepted.
+/// Tests a job file that is open through several descriptors. The first close creates the job, but the job
+/// starts only after the last close. The file's contents at the last close decide whether the job is
+/// accepted.
 #[test]
 fn last_close_decides_acceptance_and_starts_job() {
     let mut daemon = Daemon::start();

@@ -25,7 +25,8 @@ fn set(path: &Path, name: &str, value: &str) {
 /// amount would be stored in the metadata instead.
 const BLOCKS: usize = 40;
 
-/// Overwrites `count` random blocks in both the file and `data`, syncing after every `synced` blocks.
+/// Fragments a file by overwriting random 4 KiB blocks, and makes the same changes in `data`. `count` is the
+/// total number of writes, and `synced` is the number of writes between two syncs.
 fn fragment(path: &Path, data: &mut [u8], rng: &mut Rng, (count, synced): (usize, usize)) {
     let file = OpenOptions::new().write(true).open(path).expect("open");
     for nth in 1..=count {

@@ -5,7 +5,8 @@ use std::os::unix::fs::FileExt;
 
 use kos_tests::{Daemon, wait_for};
 
-/// Flips one bit per 64 KiB in every segment (a file that stores shards) of shard directory `number`.
+/// Corrupts the shard directory with the given number. Flips one bit per 64 KiB in each of its segments (the
+/// files that store shards).
 fn corrupt(daemon: &Daemon, number: usize) {
     for path in daemon.segments_of(number) {
         let file = OpenOptions::new().read(true).write(true).open(&path).expect("segment");
@@ -42,8 +43,11 @@ fn swap(daemon: &Daemon, a: usize, b: usize) {
     fs::rename(aside, b).expect("rename");
 }
 
-/// Starts a daemon whose shards the caller has damaged. Asserts that the test file still reads as `data` and
-/// that the daemon repairs the shards. Then restarts the daemon and asserts that no damage remains.
+/// Checks that the daemon recovers from shards that the caller has damaged. `data` is the expected contents
+/// of the test file.
+///
+/// Starts the daemon, and asserts that the file reads correctly and that the shards get repaired. Then
+/// restarts the daemon and asserts that no damage remains.
 fn assert_reads_and_repairs(daemon: &mut Daemon, data: &[u8]) {
     daemon.spawn();
     let path = daemon.mem().join("file");

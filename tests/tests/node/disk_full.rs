@@ -106,8 +106,8 @@ fn node_recovers_after_disk_is_filled_externally() {
     daemon.stop();
 }
 
-/// Some threads call fsync while the changes of other threads fail for lack of space. The metadata log must
-/// not treat this as a permanent failure: changes must succeed again once space is free.
+/// On a full disk, some threads call fsync while other threads make changes that fail with `ENOSPC`. This
+/// must not leave the metadata log permanently failed. Changes must succeed again once space is free.
 #[test]
 fn node_recovers_from_concurrent_fsyncs_on_full_disk() {
     const PROGRAMS: u8 = 6;

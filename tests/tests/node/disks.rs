@@ -112,8 +112,8 @@ fn added_disk_is_balanced_even_if_placement_is_valid() {
     node.daemon.spawn();
     let data = Rng::new(61).bytes(150 << 20);
     fs::write(node.daemon.mem().join("file"), &data).expect("write");
-    // Add a fourth disk. Each stripe has two shards on each of the old disks, which still satisfies the
-    // redundancy rules. Data must move to the new disk anyway, to even out disk usage.
+    // Add a fourth disk. Data must move to it, to even out disk usage. Redundancy alone would not require a
+    // move, because two shards of a stripe on each of the three old disks is still a valid layout.
     node.add(&dirs[2]);
     wait_for("its share", || segments(&dirs[2]) > 30 << 20);
     assert!(fs::read(node.daemon.mem().join("file")).expect("read") == data);

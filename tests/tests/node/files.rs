@@ -309,8 +309,9 @@ fn reads_succeed_while_stripes_are_replaced_and_freed() {
         }
         stop.store(true, Ordering::Relaxed);
     });
-    // The loop wrote 60 versions of the file, one stripe each, and all but the last must be freed. Do not
-    // count the file's initial contents, which may have been overwritten while they were still buffered.
+    // The loop wrote 60 versions of the file, one stripe each. All versions except the last must be freed.
+    // The file's initial contents are not counted, because they may have been overwritten in the buffer
+    // without ever becoming a stripe.
     let freed = || {
         let metrics = fs::read_to_string(daemon.mount().join("sys/metrics")).expect("metrics");
         let count = metrics.lines().find_map(|line| line.strip_prefix("kos_stripes_freed_total "));

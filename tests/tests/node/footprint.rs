@@ -70,7 +70,8 @@ fn in_threads(work: impl Fn(u64) + Sync) {
     });
 }
 
-/// Writes a large file of random data in requests of `request` bytes, reads it back, and deletes it.
+/// Writes a large file of random data, reads it back, and deletes it. `request` is the size of each write in
+/// bytes.
 fn large(dir: &Path, thread: u64, request: usize) {
     let mut rng = Rng::new(thread);
     let path = dir.join(format!("large-{thread}"));

@@ -14,8 +14,8 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 use rustix::io::Errno;
 
 const FILES: u64 = 200;
-/// Size of a test file. It is too large for the contents to stay in the metadata store, as those of small
-/// files do.
+/// Size of a test file. It is large enough for the contents to be stored in stripes. The contents of a small
+/// file would be kept in the metadata store.
 const LEN: usize = 64 << 10;
 
 fn put(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
@@ -133,8 +133,8 @@ fn corrupted_sst_blocks_startup_until_loss_is_accepted() {
     put_all(&daemon);
     daemon.stop();
     let table = rocksdb_files(&daemon, "sst").swap_remove(0);
-    // Corrupt the third quarter of the SST file, to hit the records that list the stored shards. Their keys
-    // sort last, so they come just before the SST file's own index and footer.
+    // Corrupt the records that list the stored shards. They are in the third quarter of the SST file, because
+    // their keys sort last and only the file's index and footer come after them.
     let len = fs::metadata(&table).expect("table").len();
     flip(&table, (len / 2..len * 3 / 4).step_by(512));
     refused_until_the_loss_is_accepted(&mut daemon);
@@ -148,9 +148,10 @@ fn corrupted_sst_blocks_startup_until_loss_is_accepted() {
 /// An extended attribute whose value is not read during startup.
 const ATTRIBUTE: &str = "user.large";
 
-/// Creates a node with two data directories, each of which mirrors the metadata, and writes the test files.
-/// Then stops the node, calls `damage` on the largest SST file in the first directory, and starts the node
-/// again.
+/// Starts a node on which one of two metadata mirrors is damaged.
+///
+/// First creates a node with two data directories and writes the test files. Then stops the node, calls
+/// `damage` on the largest SST file in the first directory, and starts the node again.
 fn start_with_damaged_mirror(damage: impl FnOnce(&Path)) -> (Daemon, tempfile::TempDir) {
     let mut daemon = Daemon::unstarted(0);
     let second = tempfile::tempdir().expect("directory");
@@ -234,8 +235,9 @@ fn metadata_write_failure_is_reported_and_recovers() {
     }
 }
 
-/// The repository holds an archived data directory for each on-disk format. This test starts a daemon on each
-/// archive and compares its files with the listing that was saved with the archive.
+/// Checks that data directories in every on-disk format can still be opened. For each format, the repository
+/// has an archived data directory and a listing of the expected files. The test starts a daemon on each
+/// archive and compares its files with the listing.
 #[test]
 fn data_dirs_from_older_versions_open_intact() {
     let states = repository().join("tests/states");
@@ -275,8 +277,9 @@ fn metadata_of_another_format_is_refused_before_anything_is_deleted() {
         let mut state = db.get(b"M").expect("read").expect("a state");
         state[0] = 99;
         db.put(b"M", state).expect("write");
-        // Delete the records that list the stored shards, as if the other format kept them under different
-        // keys. A daemon that ignored the format number would then consider every shard unused.
+        // Delete the records that list the stored shards. This simulates an unknown on-disk format that keeps
+        // these records under different keys. If the daemon ignored the format number, it would now consider
+        // every shard unused.
         let shards: Vec<_> = db.prefix_iterator(b"s").map(|pair| pair.expect("pair").0).collect();
         shards.iter().filter(|key| key[0] == b's').for_each(|key| db.delete(key).expect("delete"));
     }

@@ -101,8 +101,8 @@ fn small_changes_of_a_large_file_go_into_stripes_later() {
     assert_eq!(daemon.metric(STRIPES), stripes, "one sync each, of the metadata");
     let blocks = file.metadata().expect("stat").blocks();
     assert_eq!(blocks, expected.len() as u64 / 512, "they count as the others");
-    // So far, the small writes are stored in the metadata. Taking a snapshot must first move them into a
-    // stripe, because the snapshot would otherwise keep them in the metadata.
+    // Taking a snapshot must first move the small writes from the metadata store into a stripe. Otherwise
+    // they would stay in the metadata store for as long as the snapshot exists.
     fs::create_dir(daemon.mount().join("snap/then")).expect("snapshot");
     assert_eq!(daemon.metric(STRIPES), stripes + 1);
     let then = expected.clone();

@@ -108,8 +108,8 @@ fn pinned_and_read_files_return_to_memory_after_restart() {
     daemon.stop();
 }
 
-/// Returns the used and total bytes of the share `name`. A share is a portion of the memory tier that limits
-/// how much RAM certain types of files may use.
+/// Returns the used and total bytes of the named share. A share is a portion of the node's RAM for file data.
+/// It limits how much RAM the files assigned to it may use.
 fn share(daemon: &Daemon, name: &str) -> (u64, u64) {
     let node = fs::read_dir(daemon.mount().join("nodes")).expect("nodes").next().expect("a node");
     let memory = fs::read_to_string(node.expect("entry").path().join("memory")).expect("memory");
@@ -118,7 +118,8 @@ fn share(daemon: &Daemon, name: &str) -> (u64, u64) {
     (used.parse().expect("a number"), total.parse().expect("a number"))
 }
 
-/// Waits until the share `name`, a configured portion of the memory tier, is at most 90% full.
+/// Waits until the named share is at most 90% full. A share is a configured portion of the node's RAM for
+/// file data.
 fn wait_for_share_spill(daemon: &Daemon, name: &str) {
     wait_for("space in the share", || {
         let (used, total) = share(daemon, name);
@@ -161,11 +162,11 @@ fn memory_type_pins_as_configured() {
     daemon.stop();
 }
 
-/// Defines memory types in `sched/quotas`. A memory type is a named set of storage settings, and each entry
-/// of `types` gives a name and the settings as TOML.
+/// Defines memory types in `sched/quotas`. A memory type is a named set of storage settings. Each entry of
+/// `types` is a name and its settings in TOML.
 ///
-/// All the types use the same portion of the memory tier, the share named `s`. The argument `share` is its
-/// size.
+/// All these types are limited to one common portion of the memory tier, which is named `s`. The argument
+/// `share` gives the size of that portion, such as `25%`.
 fn define_types(daemon: &Daemon, share: &str, types: &[(&str, &str)]) {
     let types: String =
         types.iter().map(|(name, keys)| format!("{name} = {{ share = 's', {keys} }}\n")).collect();
@@ -323,7 +324,8 @@ fn pinned_beyond_the_budget_is_refused_by_the_write() {
     daemon.stop();
 }
 
-/// Returns true if `user` is permitted to run setfattr with the arguments `how` on `dir`.
+/// Runs setfattr on `dir` as the given user, and returns true if it is permitted. `how` contains the options
+/// for setfattr.
 fn may_setfattr(user: u32, how: &str, dir: &Path) -> bool {
     let done =
         Command::new("sh").args(["-c", &format!("setfattr {how} \"$1\""), "sh"]).arg(dir).uid(user).output();

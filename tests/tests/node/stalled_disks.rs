@@ -217,7 +217,8 @@ fn stalled_metadata_sync_fails_changes_then_recovers() {
     let mem = machine.daemon.mem();
     let mut open = File::options().write(true).open(mem.join("before")).expect("open");
     let stall = machine.power.stall_syncs("meta");
-    // Rewrite the same bytes, so that fsync has something to commit although the file does not change.
+    // Overwrite the start of the file with the same bytes. This gives fsync data to commit without changing
+    // the file's contents.
     open.write_all(&Rng::new(1).bytes(5000)).expect("into memory");
     let open = with_timeout("fsync", move || (open.sync_all(), open));
     assert!(matches!(open.0.map_err(|e| e.raw_os_error()), Err(Some(libc::EIO | libc::ETIMEDOUT))));
@@ -255,8 +256,8 @@ fn stalled_metadata_sync_fails_changes_then_recovers() {
     machine.daemon.stop();
 }
 
-/// Stalls writes to the metadata log, not just syncs. The first metadata change therefore blocks the very
-/// thread that is serving its FUSE request.
+/// Stalls all writes to the metadata log, not just syncs. The FUSE thread that makes the first metadata
+/// change then blocks in its own write to the log.
 #[test]
 fn stalled_metadata_write_fails_changes_then_recovers() {
     let mut machine = StallableNode::start();
@@ -268,8 +269,8 @@ fn stalled_metadata_write_fails_changes_then_recovers() {
         let errno = result.expect_err("the metadata is stalled").raw_os_error();
         assert!(matches!(errno, Some(libc::EIO | libc::ETIMEDOUT)), "{errno:?}");
     };
-    // Issue more mkdir calls than there are FUSE threads. Spread them over two parent directories, so that
-    // only some share a parent with the call that blocks first.
+    // Issue more mkdir calls than there are FUSE threads. One call blocks first. Use two parent directories,
+    // so that some of the other calls are in the same directory as that call and some are not.
     let others: Vec<_> = (0..12)
         .map(|number| {
             let parent = if number % 2 == 0 { mem.clone() } else { mem.join("here") };

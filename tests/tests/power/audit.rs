@@ -22,8 +22,8 @@ const SHARDS: u8 = b's';
 pub(crate) struct Audit {
     /// Number of records in each metadata table, by key prefix.
     pub(crate) records: BTreeMap<char, usize>,
-    /// Total size of the shards in use. The check has verified that this equals the disk space allocated to
-    /// the files that store them.
+    /// Total size of the shards in use. The check has verified that the segment files occupy exactly this
+    /// much disk space.
     pub(crate) bytes: u64,
 }
 

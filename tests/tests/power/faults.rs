@@ -25,14 +25,17 @@ const KINDS: [AccessPattern; 4] =
 const DENTRY_EXPIRY: Duration = Duration::from_millis(1500);
 /// Number of failpoints that are tested in parallel, each with its own daemon.
 const AT_ONCE: usize = 3;
-/// The failpoints (places where a fault can be injected) that the workloads reach. A number N means that the
-/// fault must not fire before the daemon reaches that failpoint for the Nth time.
+/// The failpoints that the workloads reach. A failpoint is a place in the daemon's code where a fault can be
+/// injected.
+///
+/// The number says how early the fault may fire. For example, 30 means the 30th time that the daemon reaches
+/// the failpoint, or later.
 const UNDER_LOAD: [(&str, u64); 8] = [
     (fault::APPEND, 1),
     (fault::SHARD_DIR_SYNC, 1),
     (fault::SHARDS_DURABLE, 1),
-    // Do not inject faults the first few times that these three failpoints are reached, because the test is
-    // then still creating the workloads' directories.
+    // Start these three faults late. The daemon first reaches these failpoints while the test is still
+    // creating the workloads' directories.
     (fault::METADATA_WRITE, 30),
     (fault::METADATA_WRITTEN, 30),
     (fault::LOG_SYNC, 30),
@@ -69,9 +72,10 @@ fn run(machine: &mut PowerCutNode, workers: &mut [FileWorkload]) -> Vec<Option<i
     })
 }
 
-/// Calls `check` for every failpoint in `UNDER_LOAD`, running `AT_ONCE` calls in parallel. The second
-/// argument of `check` is a random number N: the fault is to fire the Nth time that the daemon reaches the
-/// failpoint.
+/// Calls `check` for every failpoint in `UNDER_LOAD`, several calls in parallel.
+///
+/// `check` receives the failpoint's name, a randomly chosen number N, and a random number generator. It
+/// should inject the fault the Nth time that the daemon reaches the failpoint.
 fn each_point(check: impl Fn(&'static str, u64, Rng) + Sync) {
     let mut rng = Rng::new(seed());
     let mut points = Vec::new();
@@ -127,7 +131,7 @@ fn error_at_any_failpoint_is_reported_and_loses_nothing() {
             // directory. The other two failpoints affect only garbage collection.
             fault::APPEND | fault::COLLECTED | fault::FREE => assert_eq!(errors, 0, "{point}"),
             fault::SHARD_DIR_SYNC | fault::SHARDS_DURABLE | fault::LOG_SYNC => assert!(errors > 0, "{point}"),
-            // The error may have hit the garbage collector instead of a workload.
+            // At most one workload sees the error. None does if the error hit the garbage collector instead.
             _ => assert!(errors <= 1, "{point}"),
         }
         for worker in &mut workers {
@@ -221,8 +225,8 @@ fn repair_with_unknown_outcome_loses_no_shard() {
     machine.daemon.stop();
     corrupt(&machine);
     machine.daemon.program = faulty_daemon();
-    // Make every metadata write after startup report an error. The number of writes during startup is
-    // unknown, so let more and more writes succeed until the daemon starts.
+    // Make every metadata write after startup report an error. The test does not know how many writes startup
+    // needs. Each try therefore lets one more write succeed, until the daemon starts.
     let starts = (1..30).any(|pass| {
         let faults = format!("{}=io@{pass}x1000000", fault::METADATA_WRITTEN);
         machine.daemon.env = vec![("KOS_FAULTS".into(), faults)];

@@ -1,5 +1,5 @@
-//! Tests that inode numbers and job IDs lost in a power cut are never reused, because programs on other
-//! machines may still refer to them.
+//! Tests that inode numbers and job IDs are never reused, even if a power cut loses the file or job that had
+//! them. Programs on other machines may still refer to those numbers.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -27,8 +27,8 @@ fn submit_job(jobs: &Path, name: &str) -> u64 {
 fn ids_lost_in_power_cut_are_not_reused() {
     let mut machine = PowerCutNode::start(0);
     let (mem, jobs) = (machine.daemon.mem(), machine.daemon.mount().join("jobs"));
-    // Start a long-running job for the later jobs to wait on. Those jobs must not start, because starting a
-    // job syncs the metadata, and the test needs the power cut to lose them.
+    // Start a long-running job. The later jobs depend on it, so they cannot start. This keeps them unsynced,
+    // so that the power cut can lose them. Starting a job would sync the metadata.
     fs::write(jobs.join("first"), "#!/bin/sh\necho > \"$KOS_MOUNT\"/mem/begun\nsleep 1000\n").expect("drop");
     wait_for("its start", || mem.join("begun").exists());
     let (before, job) = (create_unsynced(&mem, "lost"), submit_job(&jobs, "lost"));

@@ -1,6 +1,6 @@
 //! Tests for space leaks after crashes and power cuts. Once garbage collection has run, the data directory
-//! must hold only the data of existing files. After those files are deleted, it must hold no more than that
-//! of an empty node.
+//! must contain only the data of existing files. After those files are deleted, the node must store no more
+//! than an empty node does.
 
 use std::fs::{self, File};
 use std::panic::catch_unwind;

@@ -51,7 +51,7 @@ pub(crate) const KINDS: [AccessPattern; 8] = [
 /// The extended attributes that the `Attributes` workload modifies.
 const ATTRIBUTES: [&str; 3] = ["user.a", "user.b", "user.c"];
 
-/// A workload, together with the states that its files may legally have after a crash.
+/// A workload, together with a record of which contents are acceptable for its files after a crash.
 #[derive(Debug)]
 pub(crate) struct FileWorkload {
     kind: AccessPattern,
@@ -72,11 +72,11 @@ fn open_or_create(file: &mut VersionTracker, flags: i32) -> io::Result<File> {
     open(&file.path, flags)
 }
 
-/// Records the contents that the file may have if a crash occurs after an upcoming write(2).
+/// Records the contents that a write(2) may leave in the file after a crash. Call this before the write.
 ///
-/// The file may contain the whole write, or only the part up to the first page boundary. This is because
-/// Linux splits a write that starts inside an uncached page (`fuse_fill_write_pages` in fs/fuse/file.c), and
-/// a snapshot can force a flush between the two parts.
+/// There are two possibilities: the whole write, or only the part up to the first page boundary. Linux splits
+/// a write in two if it starts inside an uncached page (see `fuse_fill_write_pages` in fs/fuse/file.c). A
+/// snapshot can then force a flush between the two parts.
 fn write(file: &mut VersionTracker, at: usize, data: &[u8]) {
     let old = file.latest().clone().unwrap_or_default();
     let first = (at.next_multiple_of(PAGE_BYTES) - at).min(data.len());

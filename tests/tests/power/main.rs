@@ -37,8 +37,8 @@ use rustix::fs::XattrFlags;
 use rustix::mount::{UnmountFlags, unmount};
 
 const DISK_BYTES: u64 = 2 << 30;
-/// Maximum number of extra rounds, each ending in a power cut. The test adds rounds only while some workload
-/// has not yet completed a sync.
+/// Maximum number of extra power cuts. After its planned cuts, a test continues until every workload has
+/// completed a sync, or until it reaches this limit.
 const MORE_CUTS: u64 = 30;
 /// A stop flag that is never set, for workloads that run until the power is cut.
 static NEVER_STOP: AtomicBool = AtomicBool::new(false);
@@ -98,7 +98,7 @@ impl PowerCutNode {
         Audit::of(&self.daemon.state())
     }
 
-    /// Checks that `kos status` exits with the code `health`: 0 for healthy, 4 for degraded.
+    /// Checks the exit code of `kos status`. `health` is the expected code: 0 for healthy, 4 for degraded.
     fn check_health(&self, health: i32) -> Result<(), String> {
         let status =
             Command::new(binary("kos")).arg("status").arg("--state").arg(self.daemon.state()).output();
@@ -236,7 +236,8 @@ fn power_cut_loses_memory_class_data_without_returning_wrong_bytes() {
             }
         }
         if lost > before {
-            // The node is degraded while files reference stripes that were lost with the memory tier.
+            // The power cut destroyed the stripes that were stored only in RAM. The node reports itself as
+            // degraded while files still refer to them.
             machine.check_health(4).expect("degraded");
         }
     }

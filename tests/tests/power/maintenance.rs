@@ -115,8 +115,8 @@ pub(crate) struct JobWorkload {
     pub(crate) done: u64,
 }
 
-/// Returns true if the job with this number uses `--restart=no`, so that it must not run again after a power
-/// cut.
+/// Returns true if the job with this number is submitted with `--restart=no`. Such a job must not run again
+/// after a power cut.
 const fn runs_once(number: u64) -> bool {
     number.is_multiple_of(3)
 }

@@ -70,8 +70,8 @@ impl StorageNode {
         });
     }
 
-    /// Applies `of` to the stat result of each segment (a file that stores shards) on this node, and returns
-    /// the sum.
+    /// Adds up a value over this node's segments (the files that store shards). The function `of` extracts
+    /// the value from each file's stat result.
     fn segments(&self, of: fn(&Metadata) -> u64) -> u64 {
         let shard_dirs = fs::read_dir(self.state().join("shards")).expect("shard directories");
         let files = shard_dirs.flat_map(|shard_dir| {
@@ -125,14 +125,14 @@ impl Drop for StorageNode {
 enum CutPoint {
     /// After an fsync has returned.
     Acked,
-    /// After an fsync that was disturbed by a restart: the node received a shard, and was killed and
-    /// restarted before it could sync that shard.
+    /// Cut the power after an fsync during which the node was killed and restarted. The kill comes after the
+    /// node has received a shard, but before it has synced that shard.
     Restarted,
-    /// After an fsync that was disturbed by an earlier power cut: the node received a shard, and lost power
-    /// before it could sync that shard.
+    /// Cut the power after an fsync during which the node already lost power once. That first cut comes after
+    /// the node has received a shard, but before it has synced that shard.
     PowerCycled,
-    /// When the node reaches the named failpoint for the Nth time. N is the given number plus a random number
-    /// from 0 to 3.
+    /// Cut the power when the node reaches the named failpoint (a fault-injection point in its code) for the
+    /// Nth time. N is the given number plus a random number from 0 to 3.
     At(&'static str, u64),
 }
 
@@ -226,8 +226,8 @@ impl PowerCutCluster {
         self.node.kill();
         self.wait_until_unreachable("2");
         self.node.start(faults);
-        // Also stop waiting if the injected fault has already aborted the node. That can happen before the
-        // cluster is healthy, because a node that reconnects frees the shards that it no longer needs.
+        // Wait until the cluster is healthy, or until the injected fault has aborted the node. The fault can
+        // fire this early because a node frees its unneeded shards when it reconnects.
         wait_for("good health", || !faults.is_empty() && self.node.has_exited() || self.health() == "ok\n");
     }
 
@@ -296,7 +296,7 @@ impl PowerCutCluster {
         self.acked.push(number);
     }
 
-    /// Drives node 2 to the point that `step` describes.
+    /// Runs operations until node 2 reaches the point at which its power is to be cut.
     fn reach(&mut self, step: CutPoint, cut: PowerCut) {
         match step {
             CutPoint::Acked => (0..FILES).for_each(|_| self.write().expect("writes")),

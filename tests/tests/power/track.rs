@@ -1,4 +1,5 @@
-//! Models the states that a file may legally have after a power cut: its last synced state, or any later one.
+//! Tracks which contents are acceptable for a file after a power cut: the last synced version, or any later
+//! version.
 
 use std::fs;
 use std::io;
@@ -49,7 +50,8 @@ impl VersionTracker {
         self.acks += 1;
     }
 
-    /// Marks the file's existence or absence as durable, but not its contents.
+    /// Records that the file's creation or deletion has become durable. The file's contents may still be
+    /// unsynced.
     pub(crate) fn mark_name_durable(&mut self) {
         let born = self.states.iter().rposition(Option::is_none).map_or(0, |none| none + 1);
         self.states.drain(..born.min(self.states.len() - 1));

@@ -141,8 +141,8 @@ fn a_file_lives_while_either_has_it_open() {
         file.write_all_at(b"still here", 0).expect("write");
         fs::metadata(remover.join("gone")).expect("known there too");
         fs::remove_file(remover.join("gone")).expect("remove");
-        // Make the kernel forget the inode on the mount that removed it, so that only the open file keeps it
-        // alive.
+        // Drop unused inodes from the kernel's cache. The mount that deleted the file then has no reference
+        // to the inode, and only the open descriptor keeps the file alive.
         caches::drop_unused_inodes();
         assert!(!user.join("gone").exists());
         let mut found = [0; 10];
@@ -179,11 +179,10 @@ fn mapping_sees_writes_from_other_mount() {
     daemon.stop();
 }
 
-/// Checks that a mount does not deadlock with itself when a file is read through one descriptor and written
-/// through another.
+/// A mount must not deadlock when a file is read through one descriptor and then written through another.
 ///
-/// The reads cache pages under a shared lease (the daemon's permission to cache data). A write needs an
-/// exclusive lease, and the kernel keeps those pages locked while the write waits for it.
+/// The reads cache pages under a shared lease, which is the daemon's permission to cache data. The write must
+/// wait for an exclusive lease. The risk is that the kernel keeps the cached pages locked during that wait.
 #[test]
 fn lease_upgrade_does_not_self_deadlock() {
     const LEN: usize = 64 << 10;
@@ -224,8 +223,8 @@ fn lease_upgrade_does_not_self_deadlock() {
     daemon.stop();
 }
 
-/// The kernel puts appended data into the page cache at what it believes is the end of the file. That offset
-/// is wrong if another mount has appended in the meantime, and the data must then not stay visible there.
+/// Appended data must not stay visible at a wrong offset. The kernel caches appended data at the end of the
+/// file as it last saw it. That offset is wrong if another mount has appended in the meantime.
 #[test]
 fn append_is_not_cached_at_stale_offset() {
     const PART: usize = 8192;

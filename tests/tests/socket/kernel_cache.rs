@@ -25,8 +25,8 @@ fn mounted(backend: &str) -> (Daemon, SecondMount, Pid) {
     (daemon, second, process)
 }
 
-/// Repeatedly stats `paths` until that succeeds while the mount process is paused, which proves that the
-/// kernel has cached them.
+/// Stats the paths repeatedly until the kernel has cached them. To check, it pauses the mount process: a stat
+/// can then finish only from the kernel's cache.
 fn until_cached(process: Pid, paths: &[PathBuf]) {
     let poll = || paths.iter().for_each(|path| _ = fs::metadata(path).expect("stat"));
     let is_stopped = |task: fs::DirEntry| {
@@ -174,11 +174,11 @@ fn kernel_cache_is_not_stale_after_daemon_restart_or_mount_pause() {
     shut_down(all);
 }
 
-/// A blocked dentry invalidation must not block other lookups, or keep the mount process from exiting when it
-/// is killed.
+/// Tests a dentry invalidation that is stuck. Other lookups must still work, and the mount process must still
+/// exit when it is killed.
 ///
-/// Invalidating a dentry needs the kernel's lock on the parent directory. The test blocks the invalidation
-/// with a call that holds this lock while it waits for another mount, which is paused.
+/// Invalidating a dentry needs the kernel's lock on the parent directory. The test keeps that lock taken with
+/// a system call that waits for another, paused mount.
 #[test]
 fn blocked_invalidation_blocks_neither_stat_nor_exit() {
     let all = mounted("dev");
@@ -221,11 +221,12 @@ fn blocked_invalidation_blocks_neither_stat_nor_exit() {
     shut_down(all);
 }
 
-/// Two mounts repeatedly rename a longer file over a shorter one, while threads on both mounts stat the
-/// files. No stat may return a file that has already been replaced.
+/// Two mounts keep replacing files by rename, while threads on both mounts stat those files. No stat may
+/// return a file that has already been replaced. Each new file is longer than the one before, so the size
+/// reveals a stale result.
 ///
-/// This also exercises lock contention: each rename holds the kernel's directory lock, which the mount needs
-/// in order to invalidate a dentry.
+/// This also tests contention for the kernel's directory lock. Each rename holds that lock, and the mount
+/// needs the same lock to invalidate a dentry.
 #[test]
 fn polling_never_sees_replaced_entry() {
     const DIRS: usize = 12;

@@ -53,8 +53,9 @@ fn unmount_removes_session_records() {
     assert!(records(&daemon) > 1, "its client may come back");
     daemon.spawn();
     fs::write(second.mem().join("more"), b"x").expect("write");
-    // Before unmounting, wait until the status lists the reconnected mount. The status can be a second out of
-    // date, so it could otherwise show a single mount before the daemon has handled the unmount.
+    // Wait until the status lists both mounts again before unmounting. The status can be a second out of
+    // date. Without this step, the wait for one mount below could end on an old status, before the daemon has
+    // handled the unmount.
     wait_for_mounts(&daemon, 2);
     second.umount(false);
     wait_for_mounts(&daemon, 1);

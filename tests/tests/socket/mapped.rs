@@ -163,8 +163,9 @@ fn mapping_created_before_second_mount_stays_coherent() {
 
 /// While another mount extends a file, a mapping must be readable up to the size that stat reports.
 ///
-/// The risk is that the kernel passes a new size on to stat, but does not store it if it arrives during a
-/// page invalidation. Accessing the new part of the file through a mapping would then raise SIGBUS.
+/// The risk arises when the kernel learns the new size during a page invalidation. The kernel then returns
+/// that size from stat, but keeps the old size in its inode. Accessing the new part of the file through a
+/// mapping would raise SIGBUS.
 #[test]
 fn mapping_covers_reported_size_while_other_mount_extends_file() {
     const ADDED: u64 = 300;

@@ -33,8 +33,8 @@ fn mounted(remote: bool) -> (Daemon, SecondMount) {
     (daemon, second)
 }
 
-/// Repeats `act` until it completes while the daemon is paused, which proves that the mount served it from
-/// its cache.
+/// Repeats `act` until the mount can serve it from its cache. To check, it pauses the daemon: `act` can then
+/// finish only from the cache.
 fn until_cached(daemon: &Daemon, act: impl Fn() + Sync) {
     wait_for("an answer without the daemon", || {
         (0..WARM).for_each(|_| act());
@@ -141,8 +141,9 @@ fn cache_hits_need_no_daemon_and_are_never_stale() {
 
 /// A mount that polls a file's link count must never see a stale value.
 ///
-/// Creating a hard link is a special case, because the mount that does it takes no lease on the file. The
-/// daemon itself must therefore revoke the read leases that let other mounts cache the file's attributes.
+/// Mounts cache a file's attributes under a read lease from the daemon. Creating a hard link does not take a
+/// lease on the file, so it causes no lease conflict. The daemon must therefore revoke the other mounts' read
+/// leases explicitly.
 #[test]
 fn polled_link_count_is_never_stale() {
     const LINKS: u64 = 80;

@@ -130,7 +130,7 @@ fn partitioned_mount_loses_locks_and_serves_no_stale_data() {
         }
     });
     assert_eq!(file.sync_all().expect_err("it is lost").raw_os_error(), Some(libc::EIO));
-    // A program that believes it still holds the lost lock must get errors.
+    // The program has lost its lock without knowing it. Its calls on the file must now fail.
     let is_refused = |done: std::io::Result<()>| done.is_err_and(|e| e.raw_os_error() == Some(libc::EIO));
     assert!(is_refused(there.write_all_at(b"x", 0)) && is_refused(there.read_exact_at(&mut [0], 0)));
     assert!(is_refused(there.sync_all()) && !try_lock(&there));

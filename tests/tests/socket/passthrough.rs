@@ -32,8 +32,10 @@ fn read_all(daemon: &Daemon, path: &Path, data: &[u8]) -> (File, Mmap, bool) {
     (file, mapping, daemon.metric("kos_bytes_read_total") == before)
 }
 
-/// Repeats `read_all` until the reads use FUSE passthrough. An open cannot use passthrough while the file is
-/// also open without it, and the kernel releases a closed descriptor only after a delay.
+/// Repeats `read_all` until the reads use FUSE passthrough.
+///
+/// Passthrough is not possible while the file is also open in the normal way. A descriptor from an earlier
+/// try may still count as open, because the kernel reports a close with a delay.
 fn read_passthrough(daemon: &Daemon, path: &Path, data: &[u8]) -> (File, Mmap) {
     let mut found = None;
     wait_for("a passthrough read", || {
@@ -168,9 +170,11 @@ fn reader(path: &Path) -> Child {
     reader
 }
 
-/// A restarted daemon waits only a limited time for mounts to reconnect, and then allows sealed files to be
-/// unsealed and rewritten. A mount that reconnects later may still hold a cached copy of the old contents.
-/// New opens must not read that copy.
+/// New opens must not read an outdated cached copy of a sealed file.
+///
+/// A mount can have such a copy if it reconnects late after a daemon restart. The daemon waits for mounts
+/// only for a limited time. After that, the file can be unsealed and rewritten without that mount's
+/// knowledge.
 #[test]
 fn stale_cache_entry_is_not_used_for_new_opens() {
     let Some(mut daemon) = start_if_passthrough(|| Daemon::with_ram(256 << 20)) else { return };

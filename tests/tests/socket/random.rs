@@ -86,8 +86,11 @@ impl MountView {
         self.map.as_mut().expect("just mapped")
     }
 
-    /// Reads a range using the method `method`: 0 for mmap, 1 for `O_DIRECT`, 2 for a read-write descriptor,
-    /// otherwise a read-only one. `mapped` is the file size.
+    /// Reads a range of the file. `mapped` is the file size. `method` selects how to read:
+    /// - 0: through the mapping
+    /// - 1: with `O_DIRECT`
+    /// - 2: through a read-write descriptor
+    /// - any other value: through a read-only descriptor
     fn read(&mut self, method: u64, (off, len): Range, mapped: usize) -> Vec<u8> {
         if method == 0 {
             let end = mapped.min(off + len);
@@ -154,7 +157,8 @@ fn allocate(file: &File, flags: FallocateFlags, (off, len): Range) {
     fallocate(file, flags, off as u64, len as u64).expect("fallocate");
 }
 
-/// Applies one random change both through a mount and to the model `bytes`.
+/// Makes one random change to the file through a mount. Makes the same change to `bytes`, which holds the
+/// expected contents.
 fn change(side: &mut MountView, rng: &mut Rng, align: usize, bytes: &mut Vec<u8>) {
     let (off, len) = range(rng, align);
     let size = bytes.len();
@@ -187,7 +191,7 @@ fn change(side: &mut MountView, rng: &mut Rng, align: usize, bytes: &mut Vec<u8>
         8 if off + 2 * len <= BYTES_MAX && off + len <= size => {
             let file = side.plain();
             let (mut from, mut to) = (off as u64, (off + len) as u64);
-            // Refresh the kernel's cached file size, to which it clamps the copy.
+            // Refresh the kernel's cached file size, because the kernel does not copy beyond that size.
             file.metadata().expect("stat");
             let copied = copy_file_range(file, Some(&mut from), file, Some(&mut to), len).expect("copy");
             assert_eq!(copied, len);

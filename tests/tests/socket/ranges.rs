@@ -81,7 +81,8 @@ fn extension_and_its_hole_are_visible_to_other_mount() {
     let [first, other] = [path, second.mem().join("file")].map(|path| open(&path));
     assert_eq!(read(&other, 0, 5), b"short");
     write(&first, 5 * STRIPE, b"far");
-    // Read the new hole in a stripe that neither the write nor the original file covered.
+    // The write above left a hole between the old end of the file and stripe 5. Read from stripe 2, which is
+    // entirely inside that hole.
     assert_eq!(read(&other, 2 * STRIPE, 3), [0; 3]);
     assert_eq!(read(&other, 5, 3), [0; 3]);
     other.set_len(STRIPE).expect("truncate");
@@ -215,9 +216,10 @@ fn contention_at_stripe_boundary_does_not_deadlock() {
     daemon.stop();
 }
 
-/// Truncating a file that has dirty mapped pages must not deadlock. The risk is that a mount must write back
-/// dirty pages before it gives up its lease to the other mount, but the kernel suspends writeback during a
-/// truncate.
+/// Truncating a file that has dirty mapped pages must not deadlock.
+///
+/// The risk comes from two rules. A mount must write back its dirty pages before it gives up its lease to the
+/// other mount. The kernel, however, suspends writeback during a truncate.
 #[test]
 fn truncate_with_dirty_mappings_does_not_deadlock() {
     const ROUNDS: u64 = 60;

@@ -195,17 +195,17 @@ fn garbage_input_does_not_affect_other_clients() {
     daemon.stop();
 }
 
-/// Counts the daemon's open descriptors for the `kosfs-garbage` file, whose descriptors the test sends over
-/// the socket. Counting all descriptors would be unreliable, because the daemon closes connections with a
-/// delay.
+/// Counts how many descriptors the daemon has open for the `kosfs-garbage` file. The test sends descriptors
+/// for that file over the socket. Counting all of the daemon's descriptors would be unreliable, because the
+/// daemon closes connections with a delay.
 fn open_files(daemon: &Daemon) -> usize {
     let entries = fs::read_dir(format!("/proc/{}/fd", daemon.pid())).expect("descriptors");
     let targets = entries.filter_map(|entry| fs::read_link(entry.expect("a descriptor").path()).ok());
     targets.filter(|target| target.to_string_lossy().contains("kosfs-garbage")).count()
 }
 
-/// The daemon must not keep unsolicited file descriptors, whether they accompany garbage or valid protocol
-/// data.
+/// A client can attach file descriptors to anything that it sends over the socket. The daemon must discard
+/// descriptors that it did not ask for, whether the accompanying bytes are valid or not.
 #[test]
 fn unsolicited_descriptors_are_discarded() {
     let mut daemon = Daemon::start();

@@ -76,8 +76,8 @@ fn a_killed_reader_does_not_wait_for_the_daemon() {
     daemon.stop();
 }
 
-/// Blocked readers must be killable even if they outnumber the mount's initial threads. In that case, the
-/// FUSE interrupts are queued behind the read requests.
+/// Blocked readers must be killable even if there are more readers than the mount has threads at startup. The
+/// FUSE interrupt requests then wait in the queue behind the read requests.
 #[test]
 fn many_blocked_readers_are_all_killable() {
     let mut daemon = Daemon::start();
@@ -85,8 +85,8 @@ fn many_blocked_readers_are_all_killable() {
     let second = SecondMount::mount_with(&daemon, "", &long_timeout_options());
     let file = second.mem().join("file");
     let files: Vec<_> = (0..30).map(|_| File::open(&file).expect("open")).collect();
-    // Read the file once, so that the mount already holds its lease (the permission to read and cache the
-    // file). The readers then block only while waiting for the daemon's reply to their reads.
+    // Read the file once, so that the mount acquires its lease (the permission to read and cache the file).
+    // The readers below then block in the read itself, not in acquiring the lease.
     fs::read(&file).expect("read");
     let stopped = stop(&daemon);
     let readers: Vec<_> = files.iter().map(reader).collect();

@@ -119,9 +119,10 @@ fn open_tmpfiles_survive_daemon_restart() {
     daemon.stop();
 }
 
-/// An unlinked file that is open on a client mount must survive when the supervisor restarts a crashed
-/// daemon. The new daemon inherits only the open files of its embedded mount, so it must not assume that
-/// other unlinked files are unused.
+/// An unlinked file that is open on a client mount must survive a daemon crash and restart.
+///
+/// At first, the new daemon knows only which files are open on its own embedded mount. It must not conclude
+/// that all other unlinked files are unused.
 #[test]
 fn unlinked_files_open_on_other_mount_survive_hot_restart() {
     let mut daemon = Daemon::unstarted(0);

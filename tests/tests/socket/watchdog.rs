@@ -1,6 +1,6 @@
-//! Tests of the watchdog, a child process of each client mount. If the mount process is paused until its
-//! session with the daemon expires, the watchdog invalidates the kernel's caches so that programs cannot read
-//! stale data.
+//! Tests of the watchdog, a child process of each client mount. A mount process may be paused for so long
+//! that its session with the daemon expires. The watchdog then invalidates the kernel's caches, so that
+//! programs cannot read stale data.
 #![expect(unsafe_code, reason = "mmap")]
 
 use std::fs::{self, File, OpenOptions};

@@ -18,8 +18,10 @@ pub(crate) const VARIABLE: &str = "KOS_CONFIG";
 const FILE: &str = "/etc/kosfs.toml";
 /// The packaged configuration file, which has a commented-out example of each key.
 const INSTALLED: &str = include_str!("../../debian/kosfs.toml");
-/// The options that select a node. A command that starts a node takes both from the configuration file. Any
-/// other command takes only the option for which that command has a built-in default.
+/// The two options that select a node, `--state` and `--mount`.
+///
+/// Commands that start a node read both options from the configuration file. Other commands use the file only
+/// to replace a built-in default, so they read only the option that has such a default.
 const NODE_SELECTORS: [&str; 2] = ["state", "mount"];
 /// The commands that start a node, and therefore accept both `--state` and `--mount`.
 const START_COMMANDS: [&str; 3] = ["up", "init", "join"];
@@ -87,8 +89,8 @@ fn is_on_command_line(name: &str, matches: &ArgMatches, key: &str) -> bool {
     })
 }
 
-/// Returns the options of the subcommand `name` that should be read from the configuration file. Options that
-/// the command line or the environment has set are excluded.
+/// Returns the options whose values should come from the configuration file. `name` is the subcommand that is
+/// being run. An option is left out if the command line or the environment has already set it.
 fn unset_options(name: &str, matches: &ArgMatches) -> Vec<String> {
     let command = Args::command();
     let args = command.find_subcommand(name).into_iter().flat_map(Command::get_arguments);

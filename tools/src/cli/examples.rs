@@ -1,4 +1,4 @@
-//! The groups in which `kos --help` lists the commands, and the examples of each command.
+//! Content for the help: how `kos --help` groups the commands, and the examples for each command.
 
 /// Headings and their commands, in the order of the help.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
@@ -19,7 +19,8 @@ pub(super) struct Example {
     pub(super) line: &'static str,
 }
 
-/// Returns the examples of a command such as `snap send`. A command with subcommands has all of their examples.
+/// Returns the examples for a command, such as `snap send`. For a parent command, such as `snap`, returns the
+/// examples for all of its subcommands.
 pub(super) fn of(command: &str) -> impl Iterator<Item = Example> {
     let belongs = move |name: &str| name == command || name.split(' ').next() == Some(command);
     EXAMPLES
@@ -28,7 +29,8 @@ pub(super) fn of(command: &str) -> impl Iterator<Item = Example> {
         .map(|&(_, comment, line)| Example { comment, line })
 }
 
-/// The command, the comment and the command line of each example.
+/// All examples. Each has the name of the `kos` subcommand, a description, and the shell command line to
+/// show.
 #[rustfmt::skip]
 pub(super) const EXAMPLES: &[(&str, &str, &str)] = &[
     ("up", "Start kosfs and mount it at /kos", "sudo kos up"),

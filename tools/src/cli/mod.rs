@@ -1,8 +1,11 @@
-//! The command line of `kos`, defined with clap. This file lists the commands, and `node`, `files` and
-//! `services` define their options. `config` parses the arguments and adds defaults from `/etc/kosfs.toml`,
-//! `help` lays out the help, and `output` and `progress` print messages.
-//! The doc comments of commands and options are the help text. Every visible command also needs a group and
-//! an example in `examples.rs`, which tests enforce.
+//! The command line of `kos`, defined with clap. This file lists the commands. The submodules are:
+//! - `node`, `files` and `services` define the commands' options.
+//! - `config` parses the arguments and adds defaults from `/etc/kosfs.toml`.
+//! - `help` lays out the help.
+//! - `output` and `progress` print messages.
+//!
+//! The doc comments of commands and options become the help text. Every visible command also needs a group
+//! and an example in `examples.rs`. Tests check this.
 
 pub(crate) mod config;
 mod examples;

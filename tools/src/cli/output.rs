@@ -13,7 +13,7 @@ pub(crate) enum Exit {
     Failed,
     NotRunning,
     Degraded,
-    /// `kos` exits with this exit status of a job.
+    /// A job's exit status, which `kos` uses as its own exit code.
     Job(u8),
 }
 
@@ -90,8 +90,8 @@ pub(crate) fn confirms(question: &str) -> bool {
         && matches!(answer.trim(), "y" | "Y" | "yes" | "Yes" | "YES")
 }
 
-/// Returns the current command line prefixed with `sudo`, including the kosfs environment variables that sudo
-/// would drop.
+/// Returns a command line that reruns the current command with `sudo`. It sets the kosfs environment
+/// variables explicitly, because sudo would drop them.
 pub(crate) fn sudo_command() -> String {
     let mut words = vec!["sudo".to_owned()];
     let variables: Vec<String> = ["KOS_MOUNT", "KOS_STATE", config::VARIABLE, FuseBackendKind::VARIABLE]

@@ -40,7 +40,7 @@ fn page() -> String {
 fn section(name: &str, command: &Command) -> String {
     let level = if name.contains(' ') { "####" } else { "###" };
     let about = command.get_long_about().or_else(|| command.get_about()).expect("a description").to_string();
-    // Add a full stop to the summary in the first line, which has none in the help text.
+    // The first line of the help text is a summary without a full stop. Add the full stop.
     let about = about
         .split_once('\n')
         .map_or_else(|| format!("{about}."), |(summary, rest)| format!("{summary}.\n{rest}"));

@@ -5,8 +5,8 @@ use kos_rpc::limits::PORT;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
 
-/// Returns a free address to listen on. If an address is `requested`, tries only that address. Otherwise
-/// tries the default port on `ip`, and then any free port.
+/// Returns a free address to listen on. If `requested` is set, only that address is tried. Otherwise the
+/// function tries the default port on `ip`, and then any free port.
 pub(crate) fn find_free(requested: Option<SocketAddr>, ip: IpAddr) -> Outcome<SocketAddr> {
     let tried = requested.map_or_else(|| vec![PORT, 0], |addr| vec![addr.port()]);
     let ip = requested.map_or(ip, |addr| addr.ip());
@@ -24,7 +24,8 @@ pub(crate) fn is_local(ip: IpAddr) -> bool {
     !TcpListener::bind((ip, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
-/// Returns the local address that routes to one of `hosts` (`HOST:PORT,…`), or `None` if there is no route.
+/// Returns the local IP address from which this machine would connect to one of the hosts. `hosts` has the
+/// form `HOST:PORT,…`. Returns `None` if there is no route to any of them.
 pub(crate) fn source_for(hosts: &str) -> Option<IpAddr> {
     hosts.split(',').filter_map(|host| host.to_socket_addrs().ok()).flatten().find_map(|remote| {
         let any: IpAddr =

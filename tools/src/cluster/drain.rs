@@ -151,8 +151,10 @@ impl Node {
         })
     }
 
-    /// Counts the tasks on this node's workers. Workers are normally named after their node, but those of
-    /// node 1 may still use the host name from when it was a standalone node.
+    /// Counts the tasks that are running on this node's workers (the processes that run jobs).
+    ///
+    /// Workers are matched by name, and are normally named after their node. Node 1 started as a standalone
+    /// node, so its workers may still be named after the host instead.
     fn running_tasks(&self, cluster: &Value) -> u64 {
         let is_own = |worker: &&Value| {
             let name = worker["name"].as_str().unwrap_or_default();

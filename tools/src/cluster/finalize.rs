@@ -20,8 +20,8 @@ const VERSION_REPORT_TIMEOUT: Duration = Duration::from_secs(8);
 const FINALIZE_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL: Duration = Duration::from_millis(200);
 
-/// The leader's report on an unfinalized upgrade: the nodes that run an older version, and the nodes that do
-/// not respond.
+/// The leader's report on an upgrade that is not finalized yet. It lists the nodes that still run an older
+/// version and the nodes that do not respond.
 #[derive(Debug, Deserialize)]
 struct PendingUpgrade {
     older: Vec<u16>,

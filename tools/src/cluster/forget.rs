@@ -31,8 +31,9 @@ pub(crate) fn run(args: &cli::Forget) -> Outcome {
     };
     let status = Value::Object(status::read_local(&leader_dir).unwrap_or_default());
     let leaver = find(&args.machine, &nodes_on(&status, &args.machine), &cluster)?;
-    // Skip the data-loss check for node 1, which started the cluster. If another machine has replaced it as
-    // the leader, its data is no longer used. If it is still the leader, it cannot be removed anyway.
+    // Check that removing the node loses no data. Node 1, which started the cluster, needs no check. While
+    // node 1 is the leader, it cannot be removed at all. Once another machine has replaced it, the data of
+    // node 1 is no longer used.
     if leaver != RevocationTarget::Node(NodeId::FIRST) {
         refuse_loss(&status, leaver, args.accept_loss)?;
     }

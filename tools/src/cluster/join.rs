@@ -48,9 +48,9 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long to retry announcing this node to the leader.
+/// How long to keep trying to tell the leader this node's address.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long to retry announcing this node if the leader responds but rejects this machine.
+/// Replaces `ANNOUNCE_TIMEOUT` when the leader responds but rejects this machine.
 const REFUSED_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(200);
 
@@ -318,8 +318,8 @@ impl LocalMembership {
         for (MemberEntry { id: node, addr, .. }, dir) in self.nodes(data_dir)? {
             let started = Instant::now();
             while let Err(error) = announce(&self.host, &dir.path, NodeId(node), addr) {
-                // Retry even if the leader is unreachable. If the leader's address has changed, the leader
-                // sends its new address to this node, and a later attempt succeeds.
+                // Keep retrying even if the leader is unreachable. The leader may have moved to a new
+                // address. In that case it sends that address to this node, and a later attempt succeeds.
                 let limit =
                     if error.kind() == Kind::NotPermitted { REFUSED_TIMEOUT } else { ANNOUNCE_TIMEOUT };
                 if started.elapsed() > limit {
@@ -422,7 +422,7 @@ impl LocalMembership {
         saved_leader_addr(&data_dir.path).map_or_else(|| self.host.clone(), |leader| leader.to_string())
     }
 
-    /// Fails with a message that says where to run a command that only works on the leader.
+    /// Refuses a command that works only on the leader. The error tells the user where the leader is.
     pub(crate) fn refuse_leader_only<T>(&self, data_dir: &DataDir, command: &str) -> Outcome<T> {
         let leader = self.leader_address(data_dir);
         Err(Failure::new(format!(

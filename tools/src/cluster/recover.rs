@@ -1,8 +1,11 @@
 //! `kos recover`: forces this machine to become the leader after the cluster has lost its quorum.
 //!
-//! The command refuses to run while a leader responds. It uses `survey` to find the newest reachable metadata
-//! replica, or restores a backup, and then writes a request that tells the local node to take over. The request
-//! is valid only while the command runs, so that a failed recovery does not happen at a later start.
+//! The command refuses to run while a leader responds. It first chooses the metadata to continue from: the
+//! newest reachable replica (see `survey`) or a backup. It then writes a request file that tells the local
+//! node to become the leader.
+//!
+//! The request is valid only while the command runs. Otherwise a request left by a failed command could take
+//! effect when the node next starts.
 
 mod survey;
 
@@ -40,8 +43,8 @@ pub(crate) fn run(args: &cli::Recover) -> Outcome {
         .map_err(|error| Failure::io("find", &data_dir.path, &error))?;
     let replicas = if uses_raft(&data_dir) { survey::run(&data_dir) } else { Ok(Vec::new()) };
     let source = if args.from_backup {
-        // Continue even if the replicas cannot be listed. The cause may be an unreadable local cluster state,
-        // for which restoring a backup is also the remedy.
+        // If the replicas cannot be listed, print the error and continue. This machine's copy of the cluster
+        // state may be unreadable, and restoring a backup fixes that too.
         let replicas = replicas.inspect_err(|failure| cli::print_error(&failure.message)).unwrap_or_default();
         if let Some(other) = replicas.iter().find(|replica| replica.is_newest && !replica.is_own) {
             let advice = "has a metadata replica; run kos recover without --from-backup";
@@ -93,8 +96,10 @@ pub(crate) fn run(args: &cli::Recover) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// Writes the file that tells the local node to become the leader, using the replica of node `source`.
-/// Returns the file, locked. The request is valid only until the file is closed.
+/// Writes the request file that tells the local node to become the leader. `source` is the name of the node
+/// whose metadata replica is to be used.
+///
+/// Returns the open, locked file. The request is valid only until that file is closed.
 fn write_request(replica_dir: &DataDir, source: &str) -> io::Result<File> {
     replica_dir.write(FORCE_TAKEOVER_MARKER, source.as_bytes())?;
     let request = File::options().write(true).open(replica_dir.path.join(FORCE_TAKEOVER_MARKER))?;
@@ -138,7 +143,8 @@ pub(crate) fn uses_raft(data_dir: &DataDir) -> bool {
     data_dir.path.join(REPLICA_DIR).join(RAFT_STATE_FILE).exists()
 }
 
-/// Polls until the condition holds. On a timeout, fails with the message `missing` and the end of the log.
+/// Polls until `has_started` returns true. `missing` is the error message for a timeout, to which the end of
+/// the node's log is appended.
 fn await_start(data_dir: &DataDir, missing: &str, has_started: impl Fn() -> Outcome<bool>) -> Outcome<()> {
     let started = Instant::now();
     while !has_started()? {
@@ -164,8 +170,8 @@ fn refuse_if_leader_alive(data_dir: &DataDir, host: &str) -> Outcome<()> {
 }
 
 fn check_replica_complete(data_dir: &DataDir, replica_dir: &DataDir) -> Outcome<()> {
-    // A follower has the cluster's keys in an archive, whereas the most recent leader has them as separate
-    // files.
+    // Look for the cluster's keys in both forms. A follower stores them in an archive, and the most recent
+    // leader stores them as separate files.
     let has_keys =
         replica_dir.path.join(CLUSTER_FILES).exists() || CertificateAuthority::exists_in(&replica_dir.path);
     if uses_raft(data_dir) && has_keys {

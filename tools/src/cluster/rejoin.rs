@@ -1,5 +1,6 @@
-//! Lets a former leader, which was replaced while it was down, rejoin the cluster as a regular member through
-//! `kos up` or `kos join ADDRESS`. Its old data is preserved in a subdirectory.
+//! Lets a former leader rejoin the cluster as a regular member, through `kos up` or `kos join ADDRESS`. This
+//! is needed if another machine became the leader while this machine was down. The former leader's old data
+//! is kept in a subdirectory.
 
 use crate::cli::{Failure, Outcome, print_line};
 use crate::cluster::join::LocalMembership;
@@ -34,7 +35,7 @@ pub(crate) fn run(data_dir: &DataDir, mount: &Path) -> Outcome<LocalMembership> 
     run_at(data_dir, mount, &[])
 }
 
-/// Rejoins the cluster, looking for the leader at the `known` addresses if any are given.
+/// Rejoins the cluster. `known` lists addresses at which to look for the leader, and may be empty.
 pub(crate) fn run_at(data_dir: &DataDir, mount: &Path, known: &[SocketAddr]) -> Outcome<LocalMembership> {
     if data_dir.disk_paths()?.len() > 1 {
         return Err(Failure::new(format!(
@@ -88,8 +89,9 @@ fn install_staged(data_dir: &DataDir) -> Outcome<()> {
 }
 
 fn replace(data_dir: &Path, new: &Path, old: &Path) -> io::Result<()> {
-    // Move the old files away only if the new certificates are not installed yet. Until then, everything in
-    // the data directory belongs to the old node, so this step is safe to repeat after an interruption.
+    // Move the old node's files away, unless an earlier run has already installed the new certificates.
+    // Before that point, everything in the data directory belongs to the old node. The move is therefore safe
+    // to repeat after an interruption.
     let certificates = new.join(CERTIFICATES);
     if certificates.exists() {
         fs::create_dir_all(old)?;

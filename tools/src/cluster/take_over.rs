@@ -1,8 +1,12 @@
 //! `kos go-on`: turns this machine into a regular cluster member without unmounting.
-//! The command runs in place of the daemon, under the supervisor process that keeps the mount alive. This
-//! happens when a standalone node becomes part of a cluster, or when another machine has replaced this
-//! machine as the leader. The command joins the cluster and executes `mount.kosfs`, which takes over the
-//! mount, so programs keep their open files.
+//!
+//! The supervisor is the process that keeps the mount alive. It runs this command in place of the daemon in
+//! two cases:
+//! - A standalone node becomes part of a cluster.
+//! - Another machine has replaced this machine as the leader.
+//!
+//! The command joins the cluster and then executes `mount.kosfs`. That program takes over the existing mount,
+//! so applications keep their open files.
 
 use crate::cli::{self, Exit, Failure, Outcome};
 use crate::cluster::join::{Conversion, LocalMembership};
@@ -12,8 +16,8 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long to retry joining the cluster, which tolerates an unstable network. The supervisor process, which
-/// keeps the mount alive meanwhile, waits longer than this.
+/// How long to keep trying to join the cluster, in case the network is unstable. The supervisor process keeps
+/// the mount alive in the meantime, and its own timeout is longer.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -65,7 +65,8 @@ pub(crate) fn run(args: &Info) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// Returns the policy's value for a path, and the nearest path on which the policy is set.
+/// Returns the value of a storage policy for a path, and where that value comes from. That is the path itself
+/// or the nearest ancestor that sets the policy.
 fn effective(found: &Located, policy: &Policy) -> Outcome<Value> {
     let name = policy.attribute();
     let mut source: Option<&Path> = None;

@@ -36,8 +36,8 @@ pub(crate) struct Located {
     pub(crate) mount: PathBuf,
 }
 
-/// Finds the kosfs mount that contains a path. Fails for a path on another filesystem, which would store
-/// kosfs's extended attributes without acting on them.
+/// Finds the kosfs mount that contains a path. Fails if the path is on another filesystem. Such a filesystem
+/// would accept kosfs's extended attributes, but they would have no effect.
 pub(crate) fn locate(given: &Path) -> Outcome<Located> {
     let path = given.canonicalize().map_err(|error| Failure::io("access", given, &error))?;
     let table = mounts::table().map_err(|error| Failure::io("find the mount of", given, &error))?;

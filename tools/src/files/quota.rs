@@ -1,4 +1,5 @@
-//! `kos quota`: lists the accounts in `sys/usage`, and sets their limits through `trusted.kos.quota` attributes.
+//! `kos quota`: shows and sets the quotas of users and directories. It reads usage from `sys/usage`, and sets
+//! limits through `trusted.kos.quota` attributes.
 
 use crate::cli::progress::size;
 use crate::cli::{Exit, Failure, Outcome, parse_size, print_line, sudo_command};
@@ -124,7 +125,8 @@ fn change(mount: &Path, owner: &Owner, args: &Quota) -> Outcome<()> {
     })
 }
 
-/// Reads all accounts. The daemon keeps them up to date, so no directory is walked.
+/// Reads the usage and limits of all users and of all directories that have a quota. The daemon maintains
+/// these totals, so no directory tree has to be walked.
 pub(crate) fn accounts(mount: &Path) -> Outcome<Vec<Account>> {
     let path = mount.join("sys/usage");
     let text = fs::read_to_string(&path).map_err(|error| match error.kind() {

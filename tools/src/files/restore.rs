@@ -17,9 +17,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::UNIX_EPOCH;
 
-/// The suffix added to the name of the version that a restore replaces.
+/// A restore keeps the file or directory that it replaces, and adds this suffix to its name.
 const REPLACED: &str = "before-restore";
-/// The limit on numbered names that are tried for the replaced version.
+/// The maximum number of names to try when renaming a replaced file. If the usual name is taken, a number is
+/// appended.
 const NAMES_MAX: u32 = 1000;
 
 pub(crate) fn run(args: &cli::Restore) -> Outcome {
@@ -48,8 +49,9 @@ pub(crate) fn run(args: &cli::Restore) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// Restores the entries of `from` that are missing in `to`, at any depth. Existing files are not changed. A
-/// failure is reported, and the remaining entries are still restored.
+/// Restores the files and directories that no longer exist, at any depth. `from` is a directory in a
+/// snapshot, and `to` is the live directory. Existing files are not changed. If one entry fails, the error is
+/// reported and the others are still restored.
 fn restore_missing(from: &Path, to: &Path) -> Outcome {
     let mut survey = Survey::take(from, to)?;
     for dir in &survey.unreadable {
@@ -78,15 +80,16 @@ fn restore_missing(from: &Path, to: &Path) -> Outcome {
 
 /// Restores one file or directory. Returns the new path of the version that it replaced, if any.
 fn restore_path(from: &Path, to: &Path, survey: &Survey) -> Outcome<Option<PathBuf>> {
-    // Put the time into the temporary name to make it unique. Process IDs repeat, and an earlier restore with
-    // the same process ID may have left a user's files under its temporary name.
+    // Make the temporary name unique by including the time as well as the process ID. An earlier restore may
+    // have had the same process ID, and may have left the user's files under its temporary name.
     let nanos = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
     let part = to.with_file_name(format!(".kos-restore-{}-{nanos}", std::process::id()));
     copy(from, &part, survey).map_err(|error| discard(&part, to, &error))?;
     move_into_place(&part, to, |to, flags| renameat_with(CWD, &part, CWD, to, flags))
 }
 
-/// Removes the copy at `part`, and describes the error that made it useless.
+/// Cleans up after a failed restore. Removes the temporary copy at `part`, and converts `error` into a
+/// message for the user.
 fn discard(part: &Path, to: &Path, error: &io::Error) -> Failure {
     // Ignore a failure to remove the copy, because `error` matters more to the user.
     let is_dir = fs::symlink_metadata(part).is_ok_and(|found| found.is_dir());
@@ -101,9 +104,10 @@ fn discard(part: &Path, to: &Path, error: &io::Error) -> Failure {
     }
 }
 
-/// Copies a tree out of a snapshot. Files that still exist unchanged are hard-linked first, and `cp --update`
-/// skips them. `cp --archive` copies the rest with their attributes, and shares their data with the snapshot
-/// through copy_file_range(2).
+/// Copies a directory tree out of a snapshot, in two steps:
+/// 1. If a file still exists unchanged in the live tree, it is hard-linked into the copy.
+/// 2. `cp --archive --update` copies the remaining files with their attributes. It uses copy_file_range(2),
+///    so the copies share their data with the snapshot.
 fn copy(from: &Path, to: &Path, survey: &Survey) -> io::Result<()> {
     let dir = to.parent().unwrap_or_else(|| Path::new("/"));
     fs::metadata(dir)?;
@@ -140,7 +144,8 @@ fn count(top: &Path) -> u64 {
     walked.map_or(0, |()| total)
 }
 
-/// Seals each file under `to` whose original under `from` is sealed, because copying does not preserve seals.
+/// Seals the restored files (makes them immutable) if they are sealed in the snapshot. Copying does not
+/// preserve seals. `from` is the tree in the snapshot, and `to` is its copy.
 fn copy_seals(from: &Path, to: &Path) -> io::Result<()> {
     let is_sealed = |path: &Path| {
         let mut value = [0_u8; 16];
@@ -151,10 +156,11 @@ fn copy_seals(from: &Path, to: &Path) -> io::Result<()> {
     })
 }
 
-/// Moves the restored copy from its temporary path `part` to `to`, using `rename`.
+/// Renames the restored copy from its temporary path (`part`) to its destination (`to`).
 ///
-/// If `to` exists, the two are swapped atomically, so that `to` is never missing. `part` then holds the
-/// user's replaced version and must never be removed. Returns the final path of the replaced version.
+/// If the destination exists, the two paths are swapped atomically, so that the destination is never missing.
+/// After the swap, the temporary path holds the user's previous version and must never be deleted. Returns
+/// the path at which that version ends up.
 fn move_into_place(
     part: &Path,
     to: &Path,
@@ -167,8 +173,8 @@ fn move_into_place(
     }
     rename(to, RenameFlags::EXCHANGE).map_err(|error| match error {
         Errno::ACCESS | Errno::PERM | Errno::INVAL | Errno::XDEV => discard(part, to, &error.into()),
-        // Keep `part` after any other error. The swap may have succeeded with only its reply lost, in which
-        // case `part` holds the user's version.
+        // After any other error, do not delete the temporary path. The swap may have succeeded, and only its
+        // reply was lost. The temporary path would then hold the user's previous version.
         _ => Failure::new(format!(
             "cannot restore {}: {error}; either the current or the restored version is at {}",
             to.display(),

@@ -85,7 +85,8 @@ pub(crate) fn run(args: &cli::NearArgs) -> Outcome {
     Ok(exit)
 }
 
-/// Prints the nodes that cache each sealed file at or below `path`, optionally after caching the files here.
+/// For each sealed file at or below `path`, prints the nodes that cache it. If `caches` is true, first caches
+/// the files on this machine.
 fn show(path: &Path, caches: bool) -> Outcome<()> {
     let mut files = Vec::new();
     warm::find_sealed(path, &mut files)?;

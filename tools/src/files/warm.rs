@@ -123,7 +123,8 @@ pub(crate) fn cache(files: &[SealedFile], nodes: &[String]) -> Outcome<()> {
                 continue;
             }
             if copies.local_node.is_some() && copies.local_bytes() == 0 {
-                // A node starts to cache a sealed file when the file is opened repeatedly.
+                // Open the file to trigger caching on this machine. A node starts to cache a sealed file once
+                // the file has been opened repeatedly.
                 File::open(&file.path).map_err(|error| Failure::io("open", &file.path, &error))?;
             }
             partial += cached;

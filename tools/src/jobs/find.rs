@@ -50,7 +50,7 @@ pub(crate) fn find_task(tree: &JobsDir, word: &str) -> Outcome<JobRef> {
     })
 }
 
-/// Like `find_task`, but a name prefers the newest unfinished job.
+/// Like `find_task`, but if several jobs have the given name, prefers the newest unfinished job.
 pub(crate) fn find_live(tree: &JobsDir, word: &str) -> Outcome<JobRef> {
     let found = find_task(tree, word);
     let is_over = |job: &JobHandle| job.status().is_ok_and(|status| status.has_ended());
@@ -72,8 +72,8 @@ const fn whole_job(job: JobHandle) -> JobRef {
     JobRef { job, task: None }
 }
 
-/// Finds an array task by its numeric task ID. An array's tasks are numbered right after the job itself, so
-/// the task can belong only to the job with the next lower ID.
+/// Finds a task of an array job by the task's numeric ID. Tasks get the IDs that directly follow their job's
+/// ID. The only candidate is therefore the job with the highest ID below `id`.
 fn by_task_id(tree: &JobsDir, id: u64) -> Option<JobRef> {
     let job = tree.job(tree.ids(".").ok()?.into_iter().filter(|&other| other < id).max()?);
     let status = job.status().ok()?;

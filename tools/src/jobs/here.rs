@@ -24,7 +24,8 @@ pub(super) fn wrap(mount: &Path, command: &[String]) -> Outcome<Vec<String>> {
     Ok(shell.into_iter().chain(command.iter().cloned()).collect())
 }
 
-/// Warns about the first word that names a file relative to the current directory, which the job will not find.
+/// Warns if the command names a file by a path relative to the current directory. The job starts in another
+/// directory, so it will not find that file. Only the first such path is reported.
 pub(super) fn warn_about_relative_paths(command: &[String]) {
     // Do not warn if an argument names the current directory, because such a command usually changes to that
     // directory itself.

@@ -12,7 +12,8 @@ use std::path::PathBuf;
 /// distributed job.
 const TASKS_MAX: u64 = 1024;
 
-/// One output file. It is opened for each read, so that many tasks need no more than one descriptor.
+/// One output file of a job. The file is reopened for each read, so that only one descriptor is open however
+/// many tasks the job has.
 struct Source {
     path: PathBuf,
     prefix: String,
@@ -78,8 +79,9 @@ fn sources(job: &JobHandle, task: Option<u32>, args: &Logs) -> Outcome<Vec<Sourc
 }
 
 impl Source {
-    /// Returns the next complete lines with their prefix. An unfinished line is returned only if `is_last`, or if it
-    /// fills a whole chunk.
+    /// Returns the file's next complete lines, each with the prefix added. A line that lacks its newline is
+    /// normally left for a later read. It is returned now if this is the final read (`is_last`), or if the
+    /// line fills a whole chunk.
     fn read(&mut self, tail: Option<usize>, is_last: bool) -> io::Result<Vec<u8>> {
         let mut file = match File::open(&self.path) {
             // The task has not started yet.

@@ -38,7 +38,8 @@ use std::path::Path;
 use std::process;
 use tree::{JobHandle, JobsDir};
 
-/// The `ctl` command that cancels a job, or a single task if the task's index follows.
+/// The command that cancels a job when it is written to the job's `ctl` file. Append a task's index to cancel
+/// only that task.
 pub(crate) const CANCEL: &str = "kill";
 
 pub(crate) fn run(command: &Command) -> Outcome {

@@ -1,7 +1,8 @@
 //! `kos ps`: lists jobs.
 //!
-//! Job IDs come from the views, which are per-state directories such as `jobs/running`. Only the jobs to be
-//! shown are then read: individually if there are few, otherwise from the table `sched/jobs`.
+//! The command first collects job IDs from the per-state directories, such as `jobs/running`. The code calls
+//! these directories *views*. It then reads the status of only those jobs that it will show. For a few jobs
+//! it reads each job's own files, and for many it reads the table `sched/jobs`.
 
 use super::args::Ps;
 use super::status::{StatusFields, format_span};
@@ -21,7 +22,8 @@ use std::{fs, iter};
 const HEAD: [&str; 9] = ["ID", "NAME", "USER", "STATE", "TASKS", "TIME", "NODE", "EXIT", "WHY"];
 /// Up to this many jobs are read individually instead of from the table of all jobs.
 const INDIVIDUAL_READS_MAX: usize = 64;
-/// The number of leading entries in `JOBS_VIEWS` that list unfinished jobs.
+/// `JOBS_VIEWS` names the per-state job directories. This many of them, at the start of that list, contain
+/// unfinished jobs.
 const UNFINISHED_VIEWS: usize = 2;
 
 /// The filters of `kos ps`. An empty filter matches all jobs.
@@ -82,8 +84,8 @@ pub(super) fn run(args: &Ps) -> Outcome {
 /// Returns the status of at most `max` jobs, and the number of jobs omitted. `all` includes finished jobs.
 pub(crate) fn find(tree: &JobsDir, all: bool, max: usize) -> Outcome<(Vec<StatusFields>, usize)> {
     let mut listed = BTreeMap::new();
-    // List the per-state directories in the order in which jobs pass through them, so that a job that
-    // advances to its next state meanwhile is not missed.
+    // Read the per-state directories in the order of a job's lifecycle. If a job advances during the listing,
+    // it then moves to a directory that is read later, and is not missed.
     for (view, _) in &JOBS_VIEWS[..if all { JOBS_VIEWS.len() } else { UNFINISHED_VIEWS }] {
         listed.extend(tree.ids(view)?.into_iter().map(|id| (id, *view)));
     }
@@ -111,8 +113,12 @@ fn read_job_table(tree: &JobsDir, shown: &BTreeMap<u64, &str>) -> HashMap<u64, S
     found
 }
 
-/// Returns the IDs of a user's finished or unfinished jobs. Jobs that appear in no per-state directory are
-/// checked individually, because their link may have been removed or be moving between directories.
+/// Returns the IDs of a user's jobs: the finished jobs if `has_ended` is true, and otherwise the unfinished
+/// jobs.
+///
+/// A job normally has a link in a per-state directory such as `jobs/running`. That link may have been
+/// deleted, or may be moving between directories. For a job without a link, the function reads the job's
+/// status instead.
 pub(crate) fn owned_by(tree: &JobsDir, uid: u32, has_ended: bool) -> Outcome<Vec<u64>> {
     let mut others: BTreeSet<u64> = tree.ids(".")?.into_iter().collect();
     let mut own = Vec::new();

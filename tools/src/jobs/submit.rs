@@ -17,20 +17,20 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// How long to wait when the job's file name is taken by an unlocked file. A running submission keeps its
-/// file locked, so an unlocked file is abandoned or belongs to another program.
+/// How long to wait for an unlocked file that already has the job's file name. Every `kos submit` locks its
+/// file while it runs. An unlocked file has therefore been abandoned, or belongs to another program.
 const UNLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest total wait for the job's file name to become free. It matches the default time for which a
 /// mount waits for a cluster leader.
 const NAME_IN_USE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The longest delay between attempts to create a job file whose name is in use.
 const NAME_POLL_MAX: Duration = Duration::from_millis(250);
-/// The sticky bit, which marks the job files that [`submit`] creates. Only marked files are ever removed as
-/// abandoned, because other programs may take arbitrarily long to write a job file.
+/// The sticky bit. [`submit`] sets it to mark the job files that it creates. A file without this mark is
+/// never removed as abandoned, because another program may take any amount of time to write it.
 const SUBMISSION: u32 = 0o1000;
 const POLL: Duration = Duration::from_millis(5);
-/// How long to wait for a job to leave the state `new`. The job does so when the kernel reports the last
-/// close of the job file, which happens only after close(2) has returned.
+/// How long to wait for a submitted job to leave the state `new`. The state changes when the kernel reports
+/// the last close of the job file. The kernel sends that report only after close(2) has returned.
 const LISTED_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn run(args: &Submit) -> Outcome {
@@ -70,7 +70,7 @@ pub(super) fn submit_file(tree: &JobsDir, path: &Path) -> Outcome<JobHandle> {
     })?;
     let mode = file.metadata().map_err(failed)?.permissions().mode() & 0o777;
     let mut text = Vec::new();
-    // One byte over the limit is enough to get an oversized file rejected.
+    // Read at most one byte more than the size limit. That is enough for an oversized file to be rejected.
     file.take(JOB_SPEC_BYTES_MAX as u64 + 1).read_to_end(&mut text).map_err(failed)?;
     if text.is_empty() {
         return Err(Failure::new(format!("{}: the file is empty", path.display())));
@@ -99,11 +99,12 @@ fn command(tree: &JobsDir, args: &Submit) -> Outcome<JobHandle> {
     submit(tree, Path::new(name), spec::to_toml(options, &command).as_bytes(), 0o666)
 }
 
-/// Submits `text` as a job file with the file name of `path`, and returns the job.
+/// Submits a job and returns it. `text` is the contents of the job file, and the last component of `path` is
+/// its name.
 ///
-/// The file is parsed whenever one of its descriptors is closed, but leaves the directory only at the last
-/// close. Holding a second descriptor therefore reserves the name, which guarantees that the newest job with
-/// that name is this submission.
+/// The function finds the new job by that name, so no other submission may use the name in between. It
+/// ensures this with two descriptors for the file. Closing the first creates the job. The file stays in the
+/// directory, and so reserves the name, until the second is closed.
 pub(crate) fn submit(tree: &JobsDir, path: &Path, text: &[u8], mode: u32) -> Outcome<JobHandle> {
     let refused = |why: String| Failure::new(format!("{}: {why}", path.display()));
     let name = path.file_name().ok_or_else(|| refused("not a valid job name; use a file name".to_owned()))?;
@@ -138,9 +139,9 @@ pub(crate) fn submit(tree: &JobsDir, path: &Path, text: &[u8], mode: u32) -> Out
             "names like .*, *~, *.tmp and *.part mark unfinished files; choose another name".to_owned(),
         ));
     };
-    // Check that the job file still exists. If the leader fenced this mount (cut it off as unresponsive), the
-    // lock was lost. Another submission may then have replaced the file, and `job` may be that submission's
-    // job.
+    // Check that this submission's file still exists. The file's lock is lost if the leader disconnects this
+    // mount as unresponsive. Another submission may then have replaced the file, and the job found above may
+    // belong to that submission.
     if last.metadata().map_err(failed)?.nlink() == 0 {
         return Err(refused(format!(
             "{} was removed during the submission; submit the job again",
@@ -156,10 +157,11 @@ fn lock(file: &File) -> io::Result<()> {
     Ok(fcntl_lock(file, FlockOperation::NonBlockingLockExclusive)?)
 }
 
-/// Whether another process has locked a job file.
+/// Returns whether another process has locked a job file.
 ///
-/// This tests the lock without taking it. The holder's mount may be fenced (cut off as unresponsive), and
-/// taking the lock would make that mount lose all its locks and buffered writes.
+/// This only queries the lock, because taking it could harm the holder. The leader may have disconnected the
+/// holder's mount as unresponsive. If someone takes one of its locks in that state, that mount loses all its
+/// locks and buffered writes.
 fn is_locked(path: &Path) -> io::Result<bool> {
     match File::open(path) {
         Ok(file) => Ok(fcntl_getlk(&file, &Flock::from(FlockType::WriteLock))?.is_some()),
@@ -170,8 +172,10 @@ fn is_locked(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Creates the job file, and waits while other submissions use its name. A submission whose mount died leaves
-/// its file behind, which is removed once it has been unlocked for [`UNLOCKED_TIMEOUT`].
+/// Creates the job file. If another submission is using the same name, waits for it to finish.
+///
+/// A submission leaves its file behind if its mount dies. This function removes such a file once it has been
+/// unlocked for [`UNLOCKED_TIMEOUT`].
 fn create(path: &Path, mode: u32) -> io::Result<File> {
     let start = Instant::now();
     let (mut occupant, mut waited) = (None, Duration::ZERO);
@@ -180,8 +184,9 @@ fn create(path: &Path, mode: u32) -> io::Result<File> {
             Err(e) if e.kind() == ErrorKind::AlreadyExists && start.elapsed() < NAME_IN_USE_TIMEOUT => e,
             other => return other,
         };
-        // Count only the sleeps in `waited`, not the time spent in filesystem calls. An outage or overload
-        // that delays those calls also delays the file's writer, and must not make the file look abandoned.
+        // `waited` decides when the existing file counts as abandoned. Add only the sleeps to it, not the
+        // time spent in filesystem calls. Slow calls mean an outage or overload, which delays the file's
+        // writer too.
         let pause = (start.elapsed() / 20).clamp(POLL, NAME_POLL_MAX);
         sleep(pause);
         waited += pause;

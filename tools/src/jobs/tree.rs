@@ -10,7 +10,8 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The delay before reading a `wait` file again after it refused the read because of too many waiters.
+/// The delay before retrying a read of a job's `wait` file. The mount refuses such a read if too many readers
+/// are already waiting.
 const WAIT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]

@@ -34,7 +34,8 @@ pub(crate) fn until_finished(jobs: &[JobHandle]) -> Outcome<u8> {
             let exit = status.count("exit");
             if status.display("state") == "failed" && exit > 0 && status.display("reason") == "-" {
                 let id = job.id;
-                // `stderr` is empty if both streams go to one file, in which case the errors are in `stdout`.
+                // Suggest `--err` only if the job's `stderr` file has contents. If the job sends both streams
+                // to one file, its errors are in `stdout`.
                 let has_errors = fs::metadata(job.dir.join("stderr")).is_ok_and(|errors| errors.len() > 0);
                 let errors = if has_errors { "--err " } else { "" };
                 print_error(format_args!(

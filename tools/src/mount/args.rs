@@ -8,9 +8,9 @@ use std::time::Duration;
 use kos_fuse::{FuseBackendKind, MountFlags};
 use kos_rpc::normalize_hosts;
 
-/// The first argument of the process that serves the mount.
+/// When passed as `argv[1]`, runs `mount.kosfs` as the background process that serves the mount.
 pub(crate) const SERVE: &str = "--serve";
-/// The first argument of the mount's watchdog process.
+/// When passed as `argv[1]`, runs `mount.kosfs` as the mount's watchdog process.
 pub(crate) const WATCH: &str = "--watch";
 const SOCKET: &[u8] = b"kos.sock";
 const FORM: &str = "mount -t kosfs SOURCE DIR [-o OPTIONS]; run `mount.kosfs --help` for details";

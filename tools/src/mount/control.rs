@@ -21,7 +21,8 @@ pub(crate) fn files(client: &Arc<Client>, data_dir: &Path, files: &[ControlInfo]
         let (reader, name) = (Arc::clone(client), info.path.clone());
         let read = move || read_control(&reader, &name);
         let (writer, name) = (Arc::clone(client), info.path.clone());
-        // Commands need no local sync, because the leader makes their effects durable.
+        // Forward writes to the leader, either as edits to a settings file or as commands. Commands ignore
+        // the local `_sync` argument, because the leader makes their effects durable.
         let write = if SETTINGS.contains(&name.as_str()) {
             WriteControl::Settings(Box::new(move |edit, bytes| edit_settings(&writer, &name, edit, bytes)))
         } else {
@@ -48,9 +49,10 @@ fn edit_settings(client: &Client, path: &str, edit: SettingsEdit, bytes: &[u8]) 
         Err(e) if e.kind() == Kind::NotFound => {}
         done => return done,
     }
-    // Fall back for a leader of release 0.1.0, which can only replace a settings file as a whole. It cannot
-    // check lines in advance, so an invalid line is reported only when the file is closed. It also ignores an
-    // empty write, so an empty file is sent as a newline.
+    // Fall back to replacing the whole settings file, which is all that a leader of release 0.1.0 supports.
+    // Such a leader has two more limitations:
+    // - It cannot check lines in advance. An invalid line is therefore reported only when the file is closed.
+    // - It ignores an empty write. An empty file is therefore sent as a newline.
     if edit.only_checks {
         return Ok(());
     }
@@ -62,8 +64,8 @@ fn read_control(client: &Client, path: &str) -> Vec<u8> {
     client.control(path).unwrap_or_else(|e| format!("error {e}\n").into_bytes())
 }
 
-/// Starts a thread that adds new control files, such as those of newly joined nodes, whenever the leader's
-/// term changes.
+/// Starts a thread that adds new control files to this mount, such as the files of newly joined nodes. The
+/// thread looks for new files whenever the leader's term changes.
 pub(crate) fn watch_for_new_files(
     client: Arc<Client>,
     data_dir: PathBuf,

@@ -34,8 +34,8 @@ pub(crate) fn start(client: Arc<Client>) -> Sender<()> {
     running
 }
 
-/// Returns the metrics samples in the leader's `sys/history`. If the leader lacks the `saved` samples, sends
-/// them to the leader first.
+/// Fetches the metrics samples in the leader's `sys/history`. `saved` is this mount's copy from an earlier
+/// fetch. If the leader does not have those samples, they are sent to it first.
 fn refresh(client: &Client, saved: &[u8]) -> Result<Vec<u8>> {
     let current = client.history()?;
     if continues(&current, saved) {

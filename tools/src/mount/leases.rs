@@ -23,7 +23,8 @@ enum CurrentSession {
     /// The lease client has no session yet. The next call of `open` uses the session that the RPC client
     /// already has.
     None,
-    /// The RPC client's session must be replaced, because it may hold locks that the mount considers lost.
+    /// The mount has lost its session, so the RPC client must open a new one. The old session cannot be
+    /// reused, because it may still hold locks that the mount considers lost.
     Lost,
     Open(SessionId),
 }
@@ -69,8 +70,8 @@ impl LeaseReceiver {
 impl LeaseHandler for LeaseReceiver {
     fn connected(&self, session: SessionId, term: u64) -> bool {
         let present = *lock(&self.socket.current);
-        // Session IDs increase, so a higher ID means that the current session ended while the mount was
-        // disconnected.
+        // Tell the lease client if its session ended while the mount was disconnected. Session IDs only
+        // increase, so this is the case if the new connection has a higher session ID.
         if matches!(present, CurrentSession::Open(present) if present < session) {
             self.holder.upgrade().iter().for_each(|holder| holder.session_replaced());
         }
@@ -96,11 +97,12 @@ impl LeaseHandler for LeaseReceiver {
     }
 }
 
-/// Says whether the kernel caches and write buffers that a mount process inherits at startup are still
-/// covered by leases.
+/// The state of a mount's leases when its process starts. A lease is the leader's permission to cache data or
+/// buffer writes. A process that takes over an existing mount inherits kernel caches and write buffers, and
+/// must know whether they are still valid.
 pub(crate) enum InitialLeases {
-    /// Nothing can be stale. Either the mount is new, or this process is taking over an embedded mount and
-    /// the leader is still waiting for that takeover.
+    /// No cached data can be stale. This applies to a new mount. It also applies to a mount that is taken
+    /// over from the daemon, provided that the leader is still waiting for the takeover.
     Fresh,
     /// The caches and buffers belong to a session that was lost.
     AfterLoss,

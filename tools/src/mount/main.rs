@@ -80,8 +80,9 @@ fn main() -> ExitCode {
                 FAILED
             }
         };
-        // Skip the exit handlers. They free the TLS library's random number generator, which aborts the
-        // process if a thread that is looking for the leader still uses it.
+        // Exit without running exit handlers, which would free the TLS library's random number generator. A
+        // background thread may still be using the generator to connect to the leader, and the process would
+        // then abort.
         signal_hook::low_level::exit(code.into());
     }
     if !may_mount(&args) {
@@ -96,7 +97,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Root may mount anything. Another user may mount only the cluster that the user's own node belongs to.
+/// Returns whether the current user may create this mount. Root always may. Any other user must own a node,
+/// and may mount only that node's cluster.
 fn may_mount(args: &MountArgs) -> bool {
     let user = rustix::process::geteuid();
     let owns_node = || {

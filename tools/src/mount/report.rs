@@ -21,8 +21,11 @@ pub(crate) fn start(client: Arc<Client>) -> Sender<()> {
                 continue;
             }
             calls.host = local_hostname();
-            // A failed report is not retried, because a new leader starts counting from zero anyway.
-            // `NotPermitted` means that this machine is a guest and may never report, so the thread exits.
+            // Send the report once. Retrying after a failure is not useful, because a new leader starts
+            // counting from zero anyway.
+            //
+            // End the thread on `NotPermitted`. That error means that this machine is a guest, and guests may
+            // never send reports.
             let result = serde_json::to_vec(&calls).map(|json| client.report_calls(json));
             if matches!(result, Ok(Err(e)) if e.kind() == Kind::NotPermitted) {
                 return;

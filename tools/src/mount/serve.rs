@@ -28,11 +28,12 @@ use crate::leases::{self, InitialLeases};
 use crate::upgrade::{self, RunningMount, UpgradeHandoff};
 use crate::{control, history, report};
 
-/// How long a mount waits for a daemon of this machine that is just starting.
+/// How long a mount waits to connect to the local daemon, which may still be starting.
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
-/// The number of threads that serve FUSE requests. It is not reduced on machines with few cores, because
-/// every request blocks a thread while the daemon is down. The process that restarts the daemon may itself
-/// need a free thread, to close a file on this mount.
+/// The number of threads that serve FUSE requests. It stays high even on a machine with few cores.
+///
+/// While the daemon is down, each pending request blocks one thread. A thread must still be free then,
+/// because the process that restarts the daemon may need to close a file on this mount.
 const THREADS: usize = kos_rpc::limits::CLIENT_CONNECTIONS_MAX;
 
 type Outcome<T = ()> = Result<T, String>;
@@ -47,7 +48,8 @@ enum MountEvent {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MountOrigin {
     New,
-    /// This process took over a standalone daemon's embedded mount, which the daemon's supervisor kept open.
+    /// This process took over a mount that a standalone daemon used to serve itself. The daemon's supervisor
+    /// kept the mount open in between.
     TakenOver,
     /// This process already served the mount before it executed a new binary.
     Upgraded,
@@ -113,16 +115,18 @@ fn options(args: &MountArgs, dir: &Path) -> Outcome<ClientOptions> {
     Ok(ClientOptions { server, dir, source, timeout: args.request_timeout })
 }
 
-/// Returns the path of the marker file that exists while the leader waits for this process to take over an
-/// embedded mount. If the marker is gone, the leader has stopped waiting, and other mounts may have changed
-/// files that this mount has cached.
+/// Returns the path of a marker file for taking over a mount from the daemon. The file exists while the
+/// leader is waiting for the takeover.
+///
+/// Once the file is gone, the mount's caches may be stale, because other mounts may have changed files.
 fn takeover_marker(args: &MountArgs) -> PathBuf {
     args.data_dir.join(cluster_files::REPLICA_DIR).join(cluster_files::MOUNT_HANDOFF_PENDING)
 }
 
 fn connect(args: &MountArgs, origin: MountOrigin) -> Outcome<(Arc<Client>, MountStartup)> {
     let is_new = origin == MountOrigin::New;
-    // Do not resolve the path of an inherited mount, because no process serves it yet.
+    // Resolve the mount point only for a new mount. An inherited mount must not be accessed here, because no
+    // process is serving it yet.
     let dir = if is_new { directory(&args.dir)? } else { args.dir.clone() };
     let supervised = if is_new {
         (start_watchdog().map_err(|e| format!("cannot start the watchdog: {e}"))?, Inherited::default())
@@ -232,8 +236,8 @@ fn start_watchdog() -> io::Result<SupervisorLink> {
     kos_fuse::supervisor::spawn_watchdog(command)
 }
 
-/// Creates a root-only directory on which the whole filesystem is mounted briefly while a subtree is
-/// bind-mounted.
+/// Creates a temporary mount point that only root can access. To mount a subtree, this process first mounts
+/// the whole filesystem there, and then bind-mounts the subtree from it.
 fn hidden_dir() -> Outcome<PathBuf> {
     let dir = PathBuf::from(format!("/run/kosfs-{}", std::process::id()));
     DirBuilder::new().mode(0o700).create(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
@@ -255,7 +259,8 @@ fn mount_subtree(whole: &Path, subtree: &Path, dir: &Path) -> Outcome {
 fn bind(whole: &Path, subtree: &Path, dir: &Path) -> io::Result<()> {
     let root = File::open(whole)?;
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    // Users control the symbolic links, so resolve them without leaving the mount.
+    // Resolve the subtree's path without ever leaving the mount. The path may contain symbolic links, which
+    // users can point anywhere.
     let found = rustix::fs::openat2(&root, subtree, flags, Mode::empty(), ResolveFlags::IN_ROOT)?;
     Ok(mount_bind(format!("/proc/self/fd/{}", found.as_raw_fd()), dir)?)
 }

@@ -21,7 +21,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::control::ControlFileList;
 
-/// The environment variable that tells the new binary to resume a mount from the state on its standard input.
+/// The environment variable that tells the new binary to continue serving an existing mount. The binary then
+/// reads the mount's saved state from its standard input.
 pub(crate) const RESUME_VARIABLE: &str = "KOS_MOUNT_GOES_ON";
 /// The flag for a compatibility check. `mount.kosfs --takes FORMAT` exits with 0 if it can resume from state
 /// in that format.
@@ -32,7 +33,8 @@ const QUIESCE_TIMEOUT: Duration = Duration::from_secs(30);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(5);
 
-/// Returns the handoff format, which combines the versions of `UpgradeHandoff` and of the shared memory layout.
+/// Returns the format version of the state that is passed to the new binary in an upgrade. It has two parts:
+/// the version of `UpgradeHandoff`, and the version of the shared memory layout.
 pub(crate) fn format() -> String {
     format!("1-{}", LAYOUT.escape_ascii())
 }

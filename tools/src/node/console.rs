@@ -1,9 +1,12 @@
 //! Starts and stops a node's web console, `kos-serve`. A console failure never makes the calling command
 //! fail.
-//! `kos` finds a running console through the console's two *discovery sockets*, one named after the node and
-//! one after the mount. They are abstract Unix sockets, so they disappear with the process and need no
-//! directory permissions. A client that connects receives the console's web address, and learns its PID from
-//! the peer credentials. If a socket name is already taken, the console appends a suffix.
+//!
+//! A running console listens on two *discovery sockets*, so that `kos` can find it. One socket is named after
+//! the node and the other after the mount. If a name is already taken, the console appends a suffix. A client
+//! that connects receives the console's web address, and gets the console's PID from the peer credentials.
+//!
+//! Both sockets are abstract Unix sockets. They therefore disappear with the process and need no directory
+//! permissions.
 
 use crate::cli::{Failure, Outcome, print_error, print_line};
 use crate::cluster::join::LocalMembership;
@@ -41,9 +44,9 @@ fn discovery_name(what: &[&[u8]]) -> String {
     format!("kosfs-console-{}", &blake3::hash(&what.join(&0)).to_hex()[..32])
 }
 
-/// Returns the name of the abstract Unix socket through which a node's console is found. The name is derived
-/// from the data directory's inode as well as its path, because the same path can belong to another node in
-/// another mount namespace.
+/// Returns the name of the abstract Unix socket on which a node's console can be found. The name is derived
+/// from both the path and the inode of the data directory. The path alone is not unique, because a node in
+/// another mount namespace can use the same path.
 fn node_discovery_name(node: &DataDir) -> io::Result<String> {
     let found = fs::metadata(&node.path)?;
     Ok(discovery_name(&[
@@ -103,8 +106,8 @@ impl RunningConsole {
         daemon::option_value(self.pid.as_raw_pid(), name)
     }
 
-    /// Kills the console. `SIGKILL` is safe because the console has no unsaved state. The console consists of
-    /// two processes, and the other process exits when this one does.
+    /// Kills the console. `SIGKILL` is safe because the console has no unsaved state. The console has two
+    /// processes, but killing this process makes the other exit too.
     fn kill(self) -> io::Result<()> {
         match pidfd_send_signal(&self.handle, Signal::KILL) {
             Err(Errno::SRCH) => Ok(()),

@@ -22,7 +22,7 @@ pub(crate) const PROTECTED_MOUNT_DIR: &str = "closed-mount-dir";
 /// The suffix of temporary files that are still being written.
 const TEMP_SUFFIX: &str = ".new";
 const MARKER_TEXT: &str = "kosfs state, format 1\n";
-/// A directory that contains only this entry, as a newly formatted disk does, counts as empty.
+/// The only entry on a newly formatted disk. A directory that contains nothing else counts as empty.
 pub(crate) const LOST_FOUND: &str = "lost+found";
 
 /// How long to wait for the data directory's lock. This exceeds the time for which `kos up` or `kos down`
@@ -60,9 +60,11 @@ impl DataDir {
         args.states.iter().map(at).collect()
     }
 
-    /// Returns the node's primary data directory, which identifies the node and lists its other disks. This
-    /// is normally the first `--state` argument. If that argument is one of the node's additional disks, the
-    /// primary directory is looked up from there.
+    /// Returns the node's primary data directory. That directory identifies the node and contains the list of
+    /// its other disks.
+    ///
+    /// The primary directory is normally the first `--state` argument. That argument may also name one of the
+    /// other disks, because each of them records the path of the primary directory.
     pub(crate) fn primary(args: &DataDirArgs) -> Outcome<Self> {
         let states = Self::all(args)?;
         let Some(state) = states.into_iter().next() else { return Err(Failure::new("no --state given")) };
@@ -220,7 +222,8 @@ impl DataDir {
         self.remove(CREATED_MOUNT_DIR)
     }
 
-    /// Returns the pre-existing mount point that `kos up` write-protected, with its original mode.
+    /// Returns the mount point that `kos up` write-protected, and its original mode. This applies only to a
+    /// directory that existed before `kos up` ran.
     pub(crate) fn protected_mount_dir(&self) -> io::Result<Option<(PathBuf, u32)>> {
         let text = self.read(PROTECTED_MOUNT_DIR)?;
         Ok(text.and_then(|text| match &lines(&text)[..] {
@@ -259,8 +262,8 @@ impl DataDir {
         Ok(self.primary_and_disks()?.map(|(primary, _)| primary))
     }
 
-    /// If this is an additional data directory, returns its node's primary directory and the copy of the disk
-    /// list that is stored here.
+    /// For an additional (non-primary) data directory, returns the path of the node's primary directory. Also
+    /// returns this directory's copy of the node's disk list.
     pub(crate) fn primary_and_disks(&self) -> Outcome<Option<(PathBuf, Option<Disks>)>> {
         Disks::read_secondary(&self.path)
             .map_err(|error| Failure::io("read", &self.file(PRIMARY_LINK), &error))

@@ -24,8 +24,8 @@ use std::time::{Duration, Instant};
 const APPLY_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL: Duration = Duration::from_millis(100);
 
-/// Returns the node's disk list, and checks the directories `given` on the command line against it. `known`
-/// is the list stored in the first directory.
+/// Returns the node's disk list, after checking the command line against it. `given` contains the data
+/// directories from the command line. `known` is the disk list that is stored in the first of them.
 pub(crate) fn resolve_list(given: &[DataDir], known: Option<Disks>) -> Outcome<Disks> {
     let first = &given[0];
     let Some(disks) = known.map_or_else(|| recover_list(given), |known| Ok(Some(known)))? else {
@@ -66,8 +66,8 @@ fn recover_list(given: &[DataDir]) -> Outcome<Option<Disks>> {
     Ok(newest)
 }
 
-/// Returns the data directories to start the node with. For a directory that is also in `given`, keeps the
-/// path as the user typed it.
+/// Returns the data directories to start the node with. `given` contains the directories from the command
+/// line. Their paths are kept as the user typed them.
 pub(crate) fn active_dirs(disks: &Disks, given: &[DataDir]) -> Outcome<Vec<DataDir>> {
     let further = disks.all().iter().skip(1).filter(|disk| disk.is_active());
     let state = |disk: &Disk| match given.iter().find(|state| state.path == disk.dir) {
@@ -77,8 +77,8 @@ pub(crate) fn active_dirs(disks: &Disks, given: &[DataDir]) -> Outcome<Vec<DataD
     std::iter::once(Ok(given[0].clone())).chain(further.map(state)).collect()
 }
 
-/// Writes the disk list to each data directory. Warns about directories in `given` that were drained and are
-/// no longer used.
+/// Writes the disk list to each data directory. Warns if the command line (`given`) names a directory that
+/// has been drained and is no longer used.
 pub(crate) fn write_list_to_all(disks: &Disks, states: &[DataDir], given: &[DataDir]) -> Outcome<()> {
     let is_drained = |state: &&DataDir| disks.find(&state.path).is_some_and(Disk::is_removed);
     for DataDir { path, .. } in given.iter().skip(1).filter(is_drained) {
@@ -88,8 +88,8 @@ pub(crate) fn write_list_to_all(disks: &Disks, states: &[DataDir], given: &[Data
         ));
     }
     let disks = match disks.version() {
-        // Version 0 is the initial list, made from the command line. Build it again from `states`, whose
-        // paths could be canonicalized only after the directories had been created.
+        // Rebuild a new node's list (version 0) with canonical paths. The list was made from the command line
+        // before the directories existed, when their paths could not be canonicalized yet.
         0 => Disks::initial(&states.iter().map(|state| state.path.clone()).collect::<Vec<_>>()),
         _ => disks.clone().with_primary(&states[0].path),
     };
@@ -254,7 +254,8 @@ fn drain(node: &DataDir, mut disks: Disks, dir: &Path) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// Refuses to drain `dir` if there is no other node and the remaining disks lack the space for its data.
+/// Checks that the data in `dir` has somewhere to go before the directory is drained. Fails if this is the
+/// only node and its remaining disks have too little space.
 fn check_drain_space(node: &DataDir, disks: &Disks, dir: &Path) -> Outcome<()> {
     let others = status::read_local(node).and_then(|body| Some(body["nodes"].as_array()?.len() > 1));
     let space = |dir: &Path| Some((dir.metadata().ok()?.dev(), space(dir)?.1));

@@ -196,8 +196,10 @@ fn await_exit(node: &DataDir, daemon: &DaemonProcess) -> Outcome<()> {
     Ok(())
 }
 
-/// Removes what a stopped daemon left behind: agents, dead mounts (at its mount point and at `also`),
-/// `run.json`, and the mount point if `kos up` created it. Returns whether there was anything to clean up.
+/// Cleans up after a stopped daemon, and returns whether there was anything to clean up.
+///
+/// Stops the remaining agents, unmounts the dead mount and removes `run.json`. Removes the mount point too,
+/// if `kos up` created it. `also` is an additional directory to check for a dead mount.
 pub(crate) fn clean_leftovers(node: &DataDir, also: Option<&Path>) -> Outcome<bool> {
     let failed = |error: io::Error| Failure::io("clean up after the last run in", &node.path, &error);
     let agents = daemon::stop_agents(node).map_err(failed)?;
@@ -277,7 +279,8 @@ fn wipe_all(node: &DataDir, given: &[DataDir]) -> Outcome<()> {
         refuse_mounts_inside(&data_dir)?;
         ours.push(data_dir);
     }
-    // Wipe the first data directory last. It lists the others, so an interrupted wipe can be repeated.
+    // Wipe the primary data directory last. It contains the list of the other directories, which is needed to
+    // repeat an interrupted wipe.
     ours.sort_by_key(|data_dir| data_dir.path == node.path);
     for data_dir in ours {
         wipe(&data_dir.path).map_err(|error| Failure::io("wipe", &data_dir.path, &error))?;
@@ -311,9 +314,11 @@ fn refuse_mounts_inside(data_dir: &DataDir) -> Outcome<()> {
     })
 }
 
-/// Deletes the contents of a data directory. Everything in it belongs to kosfs, because kosfs writes its
-/// `MARKER` file only into an empty directory. That file is deleted last, so that an interrupted wipe can be
-/// repeated.
+/// Deletes the contents of a data directory. Everything in it belongs to kosfs, because kosfs initializes
+/// only empty directories.
+///
+/// The `MARKER` file identifies the directory as a kosfs data directory. It is deleted last, so that an
+/// interrupted wipe can be repeated.
 fn wipe(dir: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;

@@ -1,8 +1,11 @@
 //! Flushes the mounts of all machines before the daemon is stopped or replaced, and reports the mounts that
-//! do not respond. The next daemon may be a version that refuses connections from these mounts, which would
+//! do not respond.
+//!
+//! The flush is needed because the next daemon may be a different version and refuse these mounts. They would
 //! then lose their buffered writes.
-//! The running daemon may be old, so this module uses only features that every release supports: fsync on the
-//! mount's root, and the list of mounts in `sys/status`.
+//!
+//! The running daemon may be an old version. This module therefore uses only features that every release has:
+//! fsync on the mount's root, and the list of mounts in `sys/status`.
 
 use crate::cli::{Failure, Outcome, print_error, print_line};
 use crate::node::data_dir::DataDir;
@@ -93,7 +96,8 @@ pub(crate) fn try_connect(addr: SocketAddr) -> io::Result<()> {
     TcpStream::connect_timeout(&addr, CONNECT_TIMEOUT).map(drop)
 }
 
-/// Returns the remote mounts that are in `before` but missing from the list of responsive mounts.
+/// Returns the remote mounts that did not respond to a flush. These are the mounts that were listed before
+/// the flush (`before`) but are missing from `responsive`.
 fn unresponsive(
     before: Vec<ListedMount>,
     responsive: &[ListedMount],
@@ -172,13 +176,13 @@ pub(crate) fn all_mounts(node: &DataDir, run: &RunFile, limit: Duration) -> Outc
         }
     }
     let members = nodes::cluster(node)?.members;
-    // Finds the remote node at an IP address. `state`, the path of the data directory, is set only for nodes
-    // on this machine.
+    // Finds the node on another machine that has the given IP address. Nodes on this machine are skipped.
+    // They are the only members for which `state`, the data directory, is set.
     let node_at =
         |host: IpAddr| members.iter().find(|member| member.state.is_none() && member.addr.ip() == host);
     let mut responsive = read_mount_lists(&mount)?.mounts;
-    // The daemon does not notice a dead mount that had nothing to flush, so also check that its machine is
-    // reachable.
+    // Also treat a mount as unresponsive if its machine is unreachable. The flush alone does not reveal a
+    // dead mount if that mount had nothing to flush.
     responsive.retain(|mount| mount.host.and_then(node_at).is_none_or(is_reachable));
     let silent = unresponsive(before, &responsive, |host| node_at(host).map(|member| NodeId(member.id)));
     Ok(FlushReport { unresponsive: silent, mount: Some(mount) })

@@ -34,8 +34,9 @@ fn mount_point_of(fstab: &[u8], dir: &Path) -> Option<PathBuf> {
     above.max_by_key(|point| point.components().count())
 }
 
-/// Checks that the data directories' filesystems are mounted. An unmounted disk is an error if `is_new`, and
-/// otherwise only a warning, because an existing node can start without it.
+/// Checks that the filesystems of the data directories are mounted. For a new node (`is_new`), an unmounted
+/// disk is an error. For an existing node it causes only a warning, because that node can start without the
+/// disk.
 pub(crate) fn check_mounted<'a>(data_dirs: impl Iterator<Item = &'a DataDir>, is_new: bool) -> Outcome<()> {
     for data_dir in data_dirs {
         let Some(point) = unmounted(&data_dir.path)? else { continue };

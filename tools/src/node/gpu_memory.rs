@@ -34,8 +34,8 @@ fn has_gpu() -> bool {
         .any(|name| name.strip_prefix("nvidia").is_some_and(|number| number.parse::<u32>().is_ok()))
 }
 
-/// Starts the process that holds files in GPU memory, unless it is already running. The process may use
-/// `bytes` of memory on each GPU.
+/// Starts the process that holds files in GPU memory, unless it is already running. `bytes` is its memory
+/// limit on each GPU.
 pub(crate) fn start(data_dir: &DataDir, bytes: u64) -> Outcome<()> {
     let failed = |error: io::Error| Failure::io("reserve GPU memory for", &data_dir.path, &error);
     if let Some(&pid) = daemon::gpu_memory(data_dir).map_err(failed)?.first() {

@@ -14,10 +14,13 @@ const REMEMBERED: &str = "tier-ram";
 /// The source that the mount table shows for a memory tier.
 const SOURCE: &str = "kosfs-ram";
 
-/// Returns the memory tier size for each node on this machine. The machine's total is divided equally among
-/// the node in `data_dir` and the nodes in `others`.
-/// If a total is `given`, it is stored for later starts and applied to running nodes. Otherwise the total is
-/// the stored value or, failing that, a quarter of the available memory.
+/// Returns how many bytes of RAM each node on this machine may use for file data. The machine's total is
+/// divided equally among its nodes, whose data directories are `data_dir` and `others`.
+///
+/// The total is the first of these values that exists:
+/// 1. The argument `given`. This value is also stored for later starts and applied to running nodes.
+/// 2. The value stored earlier.
+/// 3. A quarter of the available memory.
 pub(crate) fn size(data_dir: &DataDir, others: &[DataDir], given: Option<u64>) -> Outcome<u64> {
     let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let limit = cgroup_limit().unwrap_or(u64::MAX);

@@ -1,5 +1,7 @@
-//! Creates and write-protects the mount point. While kosfs is not mounted, for example after a power failure,
-//! programs could otherwise write files there that the next mount would hide.
+//! Creates and write-protects the mount point.
+//!
+//! The protection matters while kosfs is not mounted, for example after a power failure. Without it, programs
+//! could write files into the bare directory, and the next mount would hide those files.
 
 use crate::cli::{self, Failure, Outcome, print_line, shell_quote};
 use crate::node::data_dir::DataDir;
@@ -73,8 +75,9 @@ fn names(dir: &Path) -> io::Result<Vec<String>> {
 fn not_empty_message(dir: &Path, names: Vec<String>, exists: impl Fn(&Path) -> bool) -> String {
     let more = names.len().saturating_sub(NAMED_MAX);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-    // Choose the source for the suggested `cp` command, whose destination is `mem` on the mount. If the stray
-    // files are in a directory named `mem`, copy its contents, so that the files keep their intended paths.
+    // The message suggests a `cp` command that copies the stray files into the mount's `mem` directory. If
+    // the stray files are already in a directory named `mem`, copy only its contents. They would otherwise
+    // end up in `mem/mem`.
     let from = if names.iter().any(|name| name == "mem") { "mem/." } else { "." };
     let named = names.into_iter().take(NAMED_MAX).map(|name| format!("{name:?}")).collect::<Vec<_>>();
     let sibling = |nth: u32| {
@@ -133,8 +136,9 @@ pub(crate) fn prepare(node: &DataDir, dir: &Path) -> Outcome<PreparedMountPoint>
             )));
         }
         MountPointState::Missing => {
-            // Record that `kos` created the directory before actually creating it. A crash in between then
-            // leaves only a harmless record, rather than a directory that `kos down` would not remove.
+            // Write the record "created by `kos`" first, and create the directory second. A crash in between
+            // leaves only a harmless record. In the other order, a crash could leave a directory that `kos
+            // down` would not remove.
             let created = node.record_created_mount_dir(dir).and_then(|()| std::fs::create_dir(dir));
             created.map_err(failed)?;
         }

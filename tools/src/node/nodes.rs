@@ -48,9 +48,11 @@ pub(crate) fn authority(leader_dir: &DataDir) -> Outcome<CertificateAuthority> {
     made.map_err(|error| Failure::io("read or make the certificates in", &leader_dir.path, &error))
 }
 
-/// Adds nodes on this machine until the cluster has `wanted` nodes, including the leader. `in_namespaces`
-/// requests a network namespace for each added node. Nodes that are added later always use the same setting
-/// as the nodes added first.
+/// Adds nodes on this machine. `wanted` is the total number of nodes that the cluster should have, including
+/// the leader.
+///
+/// If `in_namespaces` is true, each added node gets its own network namespace. This can be chosen only the
+/// first time that nodes are added. Later nodes use the same setting.
 pub(crate) fn grow_to(leader_dir: &DataDir, wanted: u32, in_namespaces: bool) -> Outcome<()> {
     let mut cluster = cluster(leader_dir)?;
     let existing = cluster.members.len() as u32 + 1;

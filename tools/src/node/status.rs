@@ -242,8 +242,8 @@ fn mark_mount(body: &mut Map<String, Value>, dir: &str, state: &str) {
 fn member_report(state: &DataDir, joined: &LocalMembership) -> Outcome<StatusReport> {
     let MemberHealth { mut health, mut mounted, mut remarks } = joined.status(state)?;
     let mut body = defaults(health);
-    // The result is also `Ok(None)` on a guest machine, which mounts only one directory and so has no status
-    // file.
+    // Read the cluster's status if the mount responds. On a guest machine the read returns `Ok(None)`,
+    // because a guest mounts only one directory and has no status file.
     let read = if mounted == Some(true) {
         read_within(&joined.mount().join(STATUS), READ_TIMEOUT)
     } else {

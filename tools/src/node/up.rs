@@ -120,8 +120,8 @@ fn up(args: &cli::Up) -> Outcome {
         backup::restore(node)?;
     }
     if nodes::cluster(node)?.spans_machines() {
-        // Start the additional local nodes first. Converting the metadata to a Raft cluster consults the
-        // cluster's voting nodes, which may include them.
+        // Start the additional local nodes before converting the cluster to Raft. The conversion contacts the
+        // cluster's voting nodes, and the local nodes may be among them.
         nodes::start(local_nodes, tier_ram)?;
         let how = if args.accept_loss || args.from_backup {
             Conversion::AcceptingLoss
@@ -175,8 +175,8 @@ fn check_fuse_access() -> Outcome<()> {
     found.map_err(|error| Failure::new(format!("{error}, or: {}", cli::sudo_command())))
 }
 
-/// Fails if any two of the data directories and the mount point are nested. With nested directories, the
-/// mount could hide a node's data, or `kos down --wipe` could delete too much.
+/// Fails if one data directory is inside another, or if a data directory and the mount point are nested
+/// either way. The mount could otherwise hide a node's data, or `kos down --wipe` could delete too much.
 pub(crate) fn refuse_overlaps(data_dirs: &[DataDir], mount: &Path) -> Outcome<()> {
     let data_dirs: Vec<&Path> = data_dirs.iter().map(|data_dir| data_dir.path.as_path()).collect();
     for (nth, one) in data_dirs.iter().enumerate() {
@@ -192,9 +192,10 @@ pub(crate) fn refuse_overlaps(data_dirs: &[DataDir], mount: &Path) -> Outcome<()
     Ok(())
 }
 
-/// Initializes the node's data directories, and returns the lock on the first directory. Also extends
-/// `data_dirs` with the node's other disks, which are listed in the first directory. All checks run before
-/// any directory is created.
+/// Initializes the node's data directories, locks the first directory, and returns that lock. Nothing is
+/// created until all checks have passed.
+///
+/// The first directory stores a list of the node's other disks. Those disks are added to `data_dirs`.
 fn init_and_lock(data_dirs: &mut Vec<DataDir>, mount: &Path) -> Outcome<File> {
     let given = data_dirs.clone();
     loop {
@@ -205,9 +206,10 @@ fn init_and_lock(data_dirs: &mut Vec<DataDir>, mount: &Path) -> Outcome<File> {
                  --state {first}"
             )));
         }
-        // Check the mount point before the data directories, because a concurrent `kos up` initializes the
-        // directories and then mounts. With the opposite order, this command could see uninitialized
-        // directories and then the new mount, and mistake it for another node's mount.
+        // Check the mount point first and the data directories second. A concurrent `kos up` initializes the
+        // directories and then mounts. If this command checked the directories first, it could find them
+        // uninitialized and then find the new mount. It would wrongly conclude that the mount belongs to
+        // another node.
         let mount_dir = mount_point::check_available(mount);
         let known = given[0].disks()?;
         let disks = disk::resolve_list(&given, known.clone())?;
@@ -242,8 +244,9 @@ fn init_and_lock(data_dirs: &mut Vec<DataDir>, mount: &Path) -> Outcome<File> {
     }
 }
 
-/// Reports that the daemon is already running. Fails if its mount does not respond or is not at the requested
-/// mount point. Returns `None` if the daemon exits meanwhile.
+/// Handles `kos up` when the daemon is already running, by telling the user so. Fails if the daemon's mount
+/// does not respond or is not at the requested mount point. Returns `None` if the daemon exits in the
+/// meantime.
 fn already_running(
     node: &DataDir,
     daemon: &DaemonProcess,
@@ -382,8 +385,8 @@ fn daemon_args(
     session: Option<FuseBackendKind>,
 ) -> Vec<OsString> {
     let mut args = Vec::new();
-    // Only the `dev` FUSE backend can take over the mount of a previous daemon, so the others get no
-    // supervisor.
+    // Start a supervisor only with the `dev` FUSE backend. The supervisor passes the mount on to a restarted
+    // daemon, and the other backends cannot take over an existing mount.
     if session.unwrap_or_default() == FuseBackendKind::Dev {
         args.push(daemon::SUPERVISE.into());
     }

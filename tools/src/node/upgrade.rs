@@ -48,8 +48,8 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
     let lock = node.lock()?;
     if let Some(joined) = LocalMembership::load(&node)? {
         match recover::local_leader_dir(&node)? {
-            // This machine is the leader, but the mounts need not be flushed first. Another machine takes
-            // over during the upgrade, and the mounts send their buffered writes to it.
+            // This machine is the leader. Only validate `--without`, and do not flush the mounts. Another
+            // machine becomes the leader during the upgrade, and the mounts send their buffered writes there.
             Some(leader_dir) => refuse_unknown(&leader_dir, &args.without)?,
             None if args.without.is_empty() || recover::uses_raft(&node) => {}
             None => {
@@ -62,8 +62,8 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
         return joined.upgrade(&node).inspect(|_| console::upgrade(&node));
     }
     confirm_job_restarts(&node)?;
-    // Release the lock if this node has other machines. The new daemon will then convert the node into a
-    // member of a Raft cluster, and that conversion takes the same lock.
+    // Release the data directory's lock if the cluster includes other machines. In that case the new daemon
+    // converts this node into a member of a Raft cluster, and the conversion needs the same lock.
     let _lock = (!nodes::cluster(&node)?.spans_machines()).then_some(lock);
     let (old, new, version) = replace(&node, SkipUnresponsive::Listed(&args.without))?;
     print_line(format_args!("upgraded: pid {old} → pid {new}, version {version}"));
@@ -80,8 +80,10 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// Warns, and asks for confirmation on a terminal, if the upgrade will restart jobs. This affects jobs that
-/// an older daemon runs itself instead of through an agent.
+/// Warns if the upgrade will restart jobs. On a terminal, also asks for confirmation.
+///
+/// Only older daemons are affected, because they run jobs themselves instead of through a separate agent
+/// process.
 fn confirm_job_restarts(node: &DataDir) -> Outcome<()> {
     // A hung daemon is replaced without checking its jobs.
     let Some(run) = node.run_file().ok().flatten() else { return Ok(()) };
@@ -108,8 +110,8 @@ pub(crate) fn not_running(node: &DataDir) -> Failure {
     ))
 }
 
-/// Selects the machines on which an unresponsive mount is ignored. An unresponsive mount on any other machine
-/// prevents the replacement of the daemon.
+/// An unresponsive mount normally prevents the daemon from being replaced. This type selects the machines
+/// whose unresponsive mounts are ignored instead.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum SkipUnresponsive<'a> {
     /// Ignore unresponsive mounts only on the listed machines.
@@ -134,7 +136,8 @@ fn refuse_unknown(node: &DataDir, without: &[String]) -> Outcome<()> {
     Ok(())
 }
 
-/// Flushes all mounts. Fails if a mount does not respond, unless `without` covers its machine.
+/// Flushes all mounts, and fails if one of them does not respond. The argument `without` selects machines
+/// whose unresponsive mounts are ignored.
 fn flush_all(node: &DataDir, run: &RunFile, without: SkipUnresponsive<'_>) -> Outcome<FlushReport> {
     let SkipUnresponsive::Listed(without) = without else {
         let flushed = flush::all_mounts(node, run, FLUSH_TIMEOUT)?;
@@ -248,8 +251,8 @@ fn await_new_daemon(node: &DataDir, daemon: &DaemonProcess, old: &RunFile) -> io
         {
             return Ok(Some(run.pid));
         }
-        // If the old daemon led a cluster that did not use Raft yet, its replacement is a cluster node
-        // (`fabricd --store`) with a client mount. Check for those too.
+        // Also accept a cluster node (`fabricd --store`) with a responding client mount as the replacement.
+        // The upgrade produces these if the old daemon led a cluster that did not use Raft yet.
         if let Ok(Some(joined)) = LocalMembership::load(node)
             && matches!(joined.mount_responds(), Ok(Some(true)))
             && let Ok(Some(member)) = DaemonProcess::find_store(node)

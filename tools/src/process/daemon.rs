@@ -103,15 +103,17 @@ impl DaemonProcess {
         self.processes().any(|pid| role(pid, data_dir, PidSource::Recorded).is_some())
     }
 
-    /// Returns whether `run` was written by this daemon, or by a successor under the same supervisor.
+    /// Returns whether this daemon wrote the given `run.json`. Also returns true if a restarted daemon under
+    /// the same supervisor wrote it.
     pub(crate) fn wrote(&self, run: &RunFile) -> bool {
         run.pid == self.pid || (run.supervisor.is_some() && run.supervisor == self.supervisor)
     }
 
     /// Asks the daemon to flush, unmount and exit.
     pub(crate) fn terminate(&self, data_dir: &DataDir) -> io::Result<()> {
-        // `processes` yields the supervisor first. If the daemon crashes at this moment, the supervisor then
-        // already knows that it must stop any replacement daemon too.
+        // Signal the supervisor before the daemon, which is the order of `processes`. The daemon could crash
+        // at this moment and be restarted. The supervisor then already knows that it must stop the new daemon
+        // too.
         let mut result = Ok(());
         for pid in self.processes() {
             let one = signal(pid, data_dir, Signal::TERM);
@@ -145,7 +147,8 @@ pub(crate) fn agents(data_dir: &DataDir) -> io::Result<Vec<i32>> {
     Ok(all.filter(|(_, role)| *role == ProcessRole::Agent).map(|(pid, _)| pid).collect())
 }
 
-/// Returns the PIDs of the process that holds the node's GPU memory and of the parent that starts it.
+/// Returns the PIDs of the node's GPU memory service. It has two processes: the process that holds the GPU
+/// memory, and its parent.
 pub(crate) fn gpu_memory(data_dir: &DataDir) -> io::Result<Vec<i32>> {
     let all = scan_processes(data_dir)?.into_iter();
     Ok(all.filter(|(_, role)| *role == ProcessRole::GpuMemory).map(|(pid, _)| pid).collect())
@@ -209,8 +212,8 @@ enum ProcessRole {
     Supervisor,
     /// Runs jobs for the daemon, and keeps running for a while if the daemon exits.
     Agent,
-    /// A cluster node, which stores shards. If the node used to be standalone, the supervisor of the former
-    /// standalone daemon may still be running with the same data directory.
+    /// A cluster node, which stores shards. A supervisor with the same data directory may be running too,
+    /// left from the time when the node was standalone.
     Store,
     /// Holds GPU memory across restarts of the daemon.
     GpuMemory,
@@ -267,8 +270,8 @@ fn parse_cmdline(cmdline: &[u8]) -> Option<(ProcessRole, Vec<&Path>)> {
     Some((role, data_dirs))
 }
 
-/// Returns whether `given`, a path on the command line of process `pid`, is the data directory. The path is
-/// resolved against that process's root or working directory, and compared by inode.
+/// Returns whether a path on a process's command line refers to the data directory. `given` is that path. It
+/// is resolved against the root or working directory of that process, and then compared by inode.
 pub(crate) fn is_data_dir(pid: i32, given: &Path, data_dir: &DataDir, source: PidSource) -> bool {
     let from = if given.is_absolute() { "root" } else { "cwd" };
     let seen =

@@ -6,8 +6,8 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
-/// The filesystem types of kosfs in the mount table. A `fuseblk` mount has a block device, which lets it
-/// receive sync(2).
+/// The filesystem types under which kosfs appears in the mount table. kosfs can mount as `fuseblk` because
+/// Linux forwards sync(2) only to that FUSE type, which has a block device.
 const FSTYPES: [&str; 2] = ["fuse.kosfs", "fuseblk.kosfs"];
 
 const SYMLINKS_MAX: usize = 40;

@@ -38,9 +38,10 @@ ip link del "$1" 2>/dev/null || true
 [ ! -e "/run/netns/$1" ] || ip netns del "$1"
 "#;
 
-/// Returns the host's address on the virtual Ethernet links to the nodes' network namespaces. Reuses the
-/// address of the existing local nodes, or picks a new address if `wanted` is set. Returns `None` if
-/// namespaces are neither in use nor wanted.
+/// Returns the IP address that the host uses on its virtual links to the nodes' network namespaces.
+///
+/// If the existing local nodes use namespaces, the host keeps its current address. Otherwise a new address is
+/// picked, provided that `wanted` is true. Returns `None` if namespaces are neither in use nor requested.
 pub(crate) fn network(members: &[MemberEntry], wanted: bool) -> Outcome<Option<Ipv4Addr>> {
     // Either all local nodes have namespaces or none does, so checking one is enough.
     let local = members.iter().find(|member| member.state.is_some());

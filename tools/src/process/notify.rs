@@ -42,9 +42,11 @@ pub(crate) fn send(message: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// A timeout for starting or stopping the daemon. Under systemd, the timeout is extended for as long as the
-/// daemon does disk I/O, because systemd would kill the daemon when it expires. Outside systemd it is fixed,
-/// because the user can repeat the command to keep waiting.
+/// A timeout for starting or stopping the daemon.
+///
+/// Under systemd, an expired timeout gets the daemon killed. The timeout is therefore extended for as long as
+/// the daemon does disk I/O. Outside systemd the timeout is fixed, because the user can repeat the command to
+/// keep waiting.
 #[derive(Debug)]
 pub(crate) struct ProgressDeadline {
     limit: Duration,
@@ -60,7 +62,8 @@ impl ProgressDeadline {
         Self { limit, last_progress: now, bytes: 0, last_check: now }
     }
 
-    /// Returns whether the timeout has expired. `process` returns the PID whose disk I/O counts as progress.
+    /// Returns whether the timeout has expired. The callback `process` returns the PID of the process to
+    /// watch. Under systemd, disk I/O by that process extends the timeout.
     pub(crate) fn has_expired(&mut self, process: impl FnOnce() -> Option<i32>) -> bool {
         if socket().is_some() && self.last_check.elapsed() > CHECK_INTERVAL {
             self.last_check = Instant::now();

@@ -20,8 +20,8 @@ pub(super) struct ColumnFormat {
 const WIDTH_MAX: usize = 4096;
 
 impl ColumnFormat {
-    /// Parses a width such as `10`. A leading dot, as in `.10`, aligns to the right. Otherwise `side`
-    /// applies.
+    /// Parses a column width such as `10`. `side` is the default alignment. A leading dot, as in `.10`,
+    /// selects right alignment instead.
     pub(super) fn parse(text: &str, side: Alignment) -> Result<Self, String> {
         let (digits, side) = text.strip_prefix('.').map_or((text, side), |digits| (digits, Alignment::Right));
         if digits.is_empty() {

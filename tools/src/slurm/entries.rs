@@ -116,8 +116,10 @@ impl SlurmFilter<'_> {
     }
 }
 
-/// Returns the newest readable jobs. The per-state directories are not used, because a job that moves between
-/// them could be missed, and clients treat a missing job as finished.
+/// Returns the newest jobs that the user may read.
+///
+/// This lists the `jobs` directory itself. Listing the per-state directories could miss a job that is just
+/// changing state, and Slurm clients treat a missing job as finished.
 fn newest(tree: &JobsDir) -> Outcome<Vec<StatusFields>> {
     let mut ids = tree.ids(".")?;
     ids.sort_unstable();
@@ -177,8 +179,10 @@ fn job_entries(tree: &JobsDir, status: StatusFields) -> Vec<SlurmEntry> {
     vec![SlurmEntry { number: status.count("id"), task: None, state, exit, node, job: Rc::clone(&job) }]
 }
 
-/// Returns the entries of an array job. The job's `tasks` file lists only some tasks. Of the unlisted tasks,
-/// those with low indexes have completed and the rest have not started.
+/// Returns one entry for each task of an array job.
+///
+/// The job's `tasks` file lists only some tasks, so the state of the others is inferred. An unlisted task has
+/// completed if its index is below the number of tasks started so far. Otherwise it has not started.
 fn array_entries(tree: &JobsDir, job: &Rc<SlurmJob>, first: u64) -> Vec<SlurmEntry> {
     let status = &job.status;
     let text = tree.job(status.count("id")).read("tasks").unwrap_or_default();

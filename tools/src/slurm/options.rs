@@ -3,8 +3,11 @@
 
 use super::PARTITION;
 
-/// The definition of an option. Its text form is the long name, a marker and an optional short letter, as in
-/// `jobs=j`. The marker is `,` for no value, `=` for a required value, or `:` for an optional attached value.
+/// The definition of an option, parsed from text such as `jobs=j`. The text consists of the long name, a
+/// marker, and optionally the short letter. The marker says whether the option takes a value:
+/// - `,` means no value.
+/// - `=` means a required value.
+/// - `:` means an optional value, which must be in the same argument as the option.
 #[derive(Clone, Copy)]
 struct OptionDefinition<'a> {
     name: &'a str,
@@ -25,7 +28,8 @@ impl ParsedArgs {
         self.options.iter().any(|(own, _)| own == name)
     }
 
-    /// Fails if one of the space-separated `unsupported` options was given, or if another cluster was named.
+    /// Fails if the user gave an unsupported option. The argument lists the names of those options, separated
+    /// by spaces. Also fails if `--clusters` names a cluster other than this one.
     pub(super) fn refuse(&self, unsupported: &str) -> Result<(), String> {
         if let Some(name) = unsupported.split_whitespace().find(|name| self.has(name)) {
             return Err(format!("error: --{name} is not supported"));
@@ -37,11 +41,12 @@ impl ParsedArgs {
         Ok(())
     }
 
-    /// Fills in options from environment variables whose names start with `prefix`. Options on the command
-    /// line take precedence.
+    /// Reads options from environment variables. Options on the command line take precedence.
     ///
-    /// `variables` maps variables to options, as in `TIMELIMIT=time`. A name alone, such as `JOB_NAME`,
-    /// stands for the option `job-name`.
+    /// `variables` is a space-separated list of the variables to read, without their common prefix. For
+    /// example, with the prefix `SBATCH`:
+    /// - The entry `TIMELIMIT=time` sets `--time` from `SBATCH_TIMELIMIT`.
+    /// - The entry `JOB_NAME` sets the option of the same name, `--job-name`, from `SBATCH_JOB_NAME`.
     pub(super) fn add_environment(&mut self, known: &str, prefix: &str, variables: &str) {
         for pair in variables.split_whitespace() {
             let (variable, name) = pair.split_once('=').unwrap_or((pair, pair));
@@ -69,7 +74,8 @@ impl ParsedArgs {
         of.flat_map(|value| value.split(',')).map(str::trim).filter(|one| !one.is_empty()).collect()
     }
 
-    /// Returns the options that are not listed in `but`, in command-line order.
+    /// Returns the parsed options in command-line order. The argument lists the names of options to leave
+    /// out.
     pub(super) fn except<'a>(
         &'a self,
         but: &'a [&str],
@@ -79,8 +85,10 @@ impl ParsedArgs {
     }
 }
 
-/// Parses `words` against the option definitions in `known`. If `stops` is set, parsing stops at the first
-/// positional argument, because the remaining arguments belong to a script.
+/// Parses command-line arguments. `known` contains the space-separated option definitions.
+///
+/// If `stops` is true, option parsing ends at the first positional argument. Use this when the remaining
+/// arguments belong to a script.
 pub(super) fn parse(known: &str, words: &[String], stops: bool) -> Result<ParsedArgs, String> {
     let known: Vec<_> = known.split_whitespace().map(parse_definition).collect();
     let (mut parsed, mut words) = (ParsedArgs::default(), words.iter());

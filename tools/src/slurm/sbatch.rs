@@ -33,11 +33,11 @@ const VARIABLES: &str = "ACCOUNT ARRAY_INX=array CLUSTERS CONSTRAINT CPUS_PER_GP
     OPEN_MODE OUTPUT OVERCOMMIT PARTITION QOS REQUEUE RESERVATION SIGNAL TIMELIMIT=time WAIT WCKEY";
 /// The options that `sbatch` handles itself instead of adding them to the script.
 const LOCAL_OPTIONS: &[&str] = &["parsable", "quiet", "test-only", "verbose", "wait", "wrap"];
-/// The header line added to every script. It grants network access, as Slurm does, and its comment marks the
-/// job for automatic removal.
+/// The header line that `sbatch` adds to every script. It gives the job network access, as Slurm does. The
+/// trailing `# sbatch` marks the job for automatic removal.
 const MARK: &str = "#KOS --network=yes # sbatch";
-/// How long finished `sbatch` jobs are kept, since Slurm clients never remove them. The cleanup runs when a
-/// new job's ID is a multiple of `CLEANUP_EVERY`.
+/// How long finished `sbatch` jobs are kept. Slurm clients never remove their jobs, so `sbatch` removes the
+/// old ones. It does so whenever a new job's ID is a multiple of `CLEANUP_EVERY`.
 const RETENTION_SECS: u64 = 7 * 86_400;
 const CLEANUP_EVERY: u64 = 100;
 
@@ -178,8 +178,10 @@ fn append_to_header(script: &str, lines: &[String]) -> String {
     [&script[..end], &lines.join("\n"), "\n", &script[end..]].concat()
 }
 
-/// Returns a valid job file name for the script. Numeric names are reserved for job IDs, and temporary-file
-/// names do not create jobs.
+/// Returns the file name under which to submit the script. This is normally the script's own name. Two kinds
+/// of names are changed to `sbatch<name>.sh`:
+/// - Numbers, because they are reserved for job IDs.
+/// - Names of hidden or temporary files, because such files do not become jobs.
 fn job_file_name(name: &str) -> String {
     let is_plain = !name.starts_with('.') && !["~", ".tmp", ".part"].iter().any(|end| name.ends_with(end));
     let is_number = name.bytes().all(|byte| byte.is_ascii_digit());

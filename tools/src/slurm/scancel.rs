@@ -16,7 +16,8 @@ const OPTIONS: &str = "account=A batch,b clusters=M ctld, full,f help, hurry,H i
 const USAGE: &str =
     "Usage: scancel [-i] [-n NAME] [-p PARTITION] [-t STATE] [-u USER] [--me] [-w NODE,...] [JOB[_TASK]...]";
 
-/// Refuses every filter that cannot be evaluated, because ignoring it would cancel too many jobs.
+/// Fails if the user gave a job filter that kosfs does not support. Ignoring the filter would cancel too many
+/// jobs.
 fn refuse_unsupported(parsed: &ParsedArgs) -> SlurmResult {
     parsed.refuse("reservation version wckey").map_err(|why| format!("{why}; no job was cancelled"))?;
     let filters = ["account", "qos", "clusters", "jobname", "name", "nodelist", "partition", "state", "user"];

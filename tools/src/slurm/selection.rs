@@ -20,7 +20,8 @@ pub(super) fn retain_selected(
         ("qos", Label::QOS),
     ] {
         let wanted = parsed.list(option);
-        // Every job is also in the default partition.
+        // Skip a filter that was not given. Also skip a partition filter that includes the default partition,
+        // because every job belongs to that partition.
         if wanted.is_empty() || (option == "partition" && wanted.contains(&PARTITION)) {
             continue;
         }

@@ -79,7 +79,8 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
     Ok(())
 }
 
-/// Sorts by format letters, each with an optional `+` or `-` for the direction.
+/// Sorts the entries. Each key is a field's letter from `squeue -o`, optionally preceded by `+` for ascending
+/// or `-` for descending order.
 fn sort(entries: &mut [SlurmEntry], keys: &[&str], formatter: &FieldFormatter<'_>) -> Result<(), String> {
     // Sort once per key, in reverse order. Each sort is stable, so the first key ends up taking precedence.
     for key in keys.iter().rev() {

@@ -55,8 +55,8 @@ impl SlurmState {
         !matches!(self, Self::Pending | Self::Running)
     }
 
-    /// Returns the one-word value of Slurm's `Reason` field. Clients abandon all their jobs if a failure has
-    /// a reason that they do not expect.
+    /// Returns the one-word value of Slurm's `Reason` field. It must be a value that Slurm clients expect. If
+    /// a failed job has an unexpected reason, they abandon all their jobs.
     pub(super) const fn reason(self) -> &'static str {
         match self {
             Self::Pending => "Resources",

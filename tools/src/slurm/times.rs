@@ -32,7 +32,7 @@ fn date(text: &str) -> Option<u64> {
         _ => return None,
     };
     let full = format!("{text}{omitted}");
-    // Formatting the result again rejects dates that do not exist.
+    // Reject dates that do not exist, by checking that the parsed time formats back to the same text.
     unix_seconds(&full).filter(|secs| kos_types::utc(secs.cast_signed()) == full)
 }
 

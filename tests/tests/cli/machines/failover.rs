@@ -26,7 +26,8 @@ pub(super) fn write_during(machines: &[Machine], action: impl FnOnce()) {
         action();
         writers.into_iter().for_each(|writer| drop(writer.join().expect("no error")));
     });
-    // Each of the 60 numbers must occur once per machine.
+    // Every machine wrote the numbers 1 to 60. Check that each number occurs as many times as there are
+    // machines.
     let count = "cat /kos/mem/n*-* | sort -n | uniq -c | awk '{print $1}' | uniq -c";
     let expected = format!("60 {}", machines.len());
     for machine in machines {
@@ -231,8 +232,8 @@ fn programs_on_partitioned_leader_resume_after_failover() {
     let output =
         |file: &str| fs::read_to_string(machines[0].root().join("var/lib").join(file)).unwrap_or_default();
     wait_for("the first output", || output("values").contains("old\n") && output("synced").contains("9\n"));
-    // Unmount on both followers. With no other mount to compete with, the mount on the leader's machine keeps
-    // its leases (its permissions to cache data and buffer writes).
+    // Unmount on both followers, so that the leader's machine has the only mount. That mount then keeps its
+    // leases (its permissions to cache data and buffer writes), because no other mount asks for them.
     machines[1..].iter().for_each(|other| drop(other.expect(&["umount", "/kos"])));
     thread::sleep(Duration::from_secs(3));
     switch.expect(&["ip", "link", "set", "port1", "down"]);
@@ -261,7 +262,8 @@ fn programs_on_partitioned_leader_resume_after_failover() {
     wait_for("the supervisor's end", || machines[0].processes().is_empty());
 }
 
-/// A script that increments a shared SQLite counter `argv[1]` times, one transaction each.
+/// A script that increments a counter in a shared SQLite database. Its argument is the number of increments.
+/// Each increment is a separate transaction.
 const ADD: &str = "
 import sqlite3, sys
 file = sqlite3.connect('/kos/mem/numbers', timeout=60, isolation_level=None)
@@ -336,8 +338,8 @@ fn each_machine_can_lead_fail_and_rejoin() {
             assert!(opened.join().expect("no error").ends_with("words\n"));
             exercised.join().expect("no error");
         });
-        // Write a file while the old leader is away. Its metadata has no record of the file, but it must not
-        // free the file's shards when it returns.
+        // Write a file while the old leader is away. The old leader's metadata therefore has no record of the
+        // file. The old leader must still not free the file's shards when it returns.
         let later = format!("later-{round}");
         machines[others[1]].write(&later, &data[round + 9..]);
         let next = *others.iter().find(|other| machines[**other].is_leader()).expect("a new leader");

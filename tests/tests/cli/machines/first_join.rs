@@ -69,8 +69,8 @@ fn locks_buffered_writes_jobs_and_socket_mounts_survive_the_first_join() {
         numbers.lines().map(str::parse).eq((1..=count.trim().parse().expect("a number")).map(Ok::<u32, _>))
     );
 
-    // While its job is running, the agent stays registered under the host name instead of `node-1`. Draining
-    // `node-1` must still apply to that agent.
+    // Draining `node-1` must also drain that machine's job agent, although the two names differ. The agent is
+    // registered under the host name, and keeps that name while its job is running.
     for (command, state) in [("drain", "draining"), ("undrain", "up")] {
         first.expect(&["sh", "-c", &format!("echo {command} > /kos/nodes/node-1/ctl")]);
         wait_for(command, || worker_state(first, &first.name()).as_deref() == Some(state));

@@ -13,8 +13,8 @@ use super::{Machine, cluster};
 /// Time within which a failed machine's job must restart elsewhere: the documented 10 seconds, plus slack for
 /// a busy host.
 const RESCHEDULE_MAX: Duration = Duration::from_secs(10 + 3);
-/// The longest failover after which the test still requires that jobs were not restarted. Within this time,
-/// the agents that run the jobs find the new leader soon enough to keep them.
+/// If a failover takes less time than this, the test requires that jobs on the surviving machines were not
+/// restarted. After a longer failover, the agents may find the new leader too late to keep their jobs.
 const SEAMLESS_FAILOVER_MAX: Duration = Duration::from_secs(5);
 
 fn now() -> Duration {
@@ -32,8 +32,8 @@ impl Machine {
         self.submit_job(name, options, &script);
     }
 
-    /// Returns the recorded start time of the job's first attempt if `is_first`, otherwise of its earliest
-    /// retry.
+    /// Returns the start time that an attempt of the job has recorded. Looks at the first attempt if
+    /// `is_first` is true, and otherwise at the earliest retry.
     fn attempt_start(&self, name: &str, is_first: bool) -> Option<Duration> {
         let attempts = if is_first { "1" } else { "[2-9]" };
         let (_, output) = self.run(&["sh", "-c", &format!("cat /kos/mem/{name}-{attempts}")]);
@@ -44,11 +44,11 @@ impl Machine {
         self.run(&["cat", &format!("/kos/jobs/by-name/{name}/{file}")]).1
     }
 
-    /// Starts a `submit_ticker` job that runs on none of the nodes in `busy`, but may be rescheduled to them
-    /// later.
+    /// Submits a job with `submit_ticker`, and makes it start on a node that is not listed in `busy`. The job
+    /// may still move to a listed node later.
     ///
-    /// Each entry of `busy` is a node name and a number of cores. Filler jobs occupy those cores until the
-    /// ticker job has started elsewhere.
+    /// Each entry of `busy` is a node name and a number of cores. Temporary jobs occupy those cores until the
+    /// ticker job has started.
     fn submit_ticker_avoiding(&self, name: &str, busy: &[(&str, usize)]) {
         for (number, (node, cores)) in busy.iter().enumerate() {
             self.submit_job(
@@ -118,8 +118,9 @@ fn machine_failure_reschedules_only_its_jobs_within_seconds() {
     machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
 }
 
-/// Length of the leader's outage in seconds. It exceeds two timeouts: the lease that lets an agent run jobs
-/// without hearing from the leader, and the time that the leader waits for a silent agent.
+/// Length of the leader's outage in seconds. It is longer than both of these timeouts:
+/// - how long an agent may run jobs without hearing from the leader (the agent's lease)
+/// - how long the leader waits for an unresponsive agent
 const OUTAGE_SECS: u64 = 12;
 
 #[test]

@@ -11,7 +11,8 @@ use super::failover::write_during;
 use super::{Machine, cluster};
 use crate::test_env::LEN;
 
-/// A script that repeatedly creates and syncs files, and prints each new maximum latency in seconds.
+/// A script that repeatedly creates and syncs files, and measures how long that takes. It prints the time in
+/// seconds whenever that time is the longest so far.
 const LATENCY_PROBE: &str = "
 import os, sys, time
 longest = 0
@@ -37,8 +38,8 @@ fn leader(machines: &[Machine]) -> usize {
     found.expect("a leader")
 }
 
-/// Applies `action` to the leader, and returns the longest time in seconds that a follower took to create
-/// and sync a file during the failover.
+/// Measures how long a failover delays programs. Calls `action` on the leader to cause the failover, while a
+/// follower keeps creating and syncing files. Returns the longest time that one file took, in seconds.
 fn max_failover_latency(machines: &[Machine], action: impl FnOnce(&Machine)) -> f64 {
     let old_leader = leader(machines);
     let other = &machines[(old_leader + 1) % machines.len()];
@@ -172,8 +173,9 @@ fn soak_history_survives_a_failover() {
     let old_leader = leader(&machines);
     let survivor = &machines[(old_leader + 1) % 3];
     let history = || survivor.run(&["cat", "/kos/sys/history"]).1;
-    // `/kos/sys/history` is a table to which the leader periodically adds a row. Mounts fetch the table at
-    // the same interval, so by the time it has three rows they have long had the first row.
+    // Wait until the mounts have fetched the first row of `/kos/sys/history`. The leader adds a row to this
+    // table at a fixed interval, and mounts fetch the table at the same interval. Waiting for three rows
+    // therefore leaves them enough time.
     wait_for("three rows", || history().lines().count() > 3);
     let first_row = history().lines().nth(1).expect("a row").to_owned();
 

@@ -129,7 +129,7 @@ fn forgotten_machine_stays_excluded_after_failover() {
         assert!(code == Some(1) && output.contains(why), "{output}");
     }
 
-    // Forgetting a mount-only machine does not affect the other machines.
+    // Remove a machine that has only a mount and no node. The other machines must not be affected.
     machines[0].kos(&["forget", "10.77.0.5"]);
     machines[0].write("new", &data[7..]);
     // Reads on the forgotten machine block, so they need a timeout.
@@ -146,8 +146,8 @@ fn forgotten_machine_stays_excluded_after_failover() {
         assert!(code == Some(1) && output.contains("not in the same cluster"), "{output}");
     };
     is_outside();
-    // Forgetting a member replaced the cluster's signing key. The remaining machines must keep their access,
-    // and a new machine must be able to join.
+    // Removing a member with `kos forget` has replaced the cluster's signing key. The remaining machines must
+    // keep their access, and a new machine must be able to join.
     let new = join(&machines[0], 7, &["--tier-ram", "64M"]);
     machines.push(new);
     for machine in machines.iter().chain([&mount_only[1]]) {
@@ -158,7 +158,7 @@ fn forgotten_machine_stays_excluded_after_failover() {
         status["health"] == "ok" && status["nodes_up"] == 4
     });
 
-    // Every possible next leader must know about the new machine before the current leader is killed.
+    // Before killing the leader, wait until every machine that could replace it knows about the new machine.
     wait_for("every replica to know the new machine", || {
         let sites = machines[1..].iter().map(|machine| machine.root().join("var/lib/kosfs/first/site"));
         let sites: Vec<_> = sites.filter_map(|site| std::fs::read(site).ok()).collect();

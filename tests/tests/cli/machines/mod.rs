@@ -46,7 +46,8 @@ use tempfile::TempDir;
 
 use crate::test_env::run;
 
-/// A simulated machine: a set of namespaces that a placeholder process keeps alive until drop.
+/// A simulated machine, which is a set of Linux namespaces. A placeholder process keeps the namespaces alive
+/// until this value is dropped.
 struct Machine {
     _dir: TempDir,
     namespace_holder: Child,
@@ -283,8 +284,8 @@ fn connect(switch: &Machine, machine: &Machine, number: usize) {
     machine.expect(&["ip", "link", "set", "eth0", "up"]);
 }
 
-/// Boots `count` machines and forms a cluster that the machine at index 0 leads. Returns the machines and
-/// their switch.
+/// Boots the given number of machines and forms a cluster. The machine at index 0 is the leader. Returns the
+/// machines and their network switch.
 fn cluster(count: usize) -> (Vec<Machine>, Machine) {
     form_cluster((0..count).map(|_| Machine::boot()).collect())
 }

@@ -1,8 +1,8 @@
-//! Tests of network outages so long that the leader fences a mount, which means that it ends the mount's
-//! session and rejects its writes.
+//! Tests of long network outages. If a mount is unreachable for too long, the leader ends the mount's session
+//! and rejects its writes. This is called fencing.
 //!
-//! When the mount reconnects, it must lose only the writes and locks that conflict with what another client
-//! did in the meantime. It must also report those losses.
+//! When the mount reconnects, some of its writes and locks may conflict with what other clients did in the
+//! meantime. The mount must lose only those writes and locks, and must report the loss.
 
 use std::fs;
 use std::thread;
@@ -11,11 +11,12 @@ use kos_tests::wait_for;
 
 use super::{Machine, cluster};
 
-/// A script that has a buffered write pending during a network outage.
-///
-/// It locks the file `<argv[1]>.lock`, unless `argv[1]` ends in `-unlocked`, and writes to `argv[1]` without
-/// fsync. Once `/var/lib/continue` exists, it writes again, calls fsync and creates a new file. It prints
-/// `ok` or the errno for each of these three steps.
+/// A script that keeps a write buffered during a network outage. Its argument is a file path. The script
+/// takes these steps:
+/// 1. It locks `<path>.lock`, unless the path ends in `-unlocked`.
+/// 2. It writes to the file without fsync, and waits until `/var/lib/continue` exists.
+/// 3. It writes again, calls fsync, and creates a new file. For each of these three calls, it prints `ok` or
+///    the errno.
 const WRITER: &str = "
 import errno, fcntl, os, sys, time
 path = sys.argv[1]
@@ -37,11 +38,12 @@ steps = [lambda: os.write(file, b'after'), lambda: os.fsync(file), lambda: os.cl
 print(*map(outcome, steps), flush=True)
 ";
 
-/// Starts [`WRITER`] on one machine and disconnects that machine while another machine runs the shell command
-/// `meanwhile`. Returns what `WRITER` prints after the outage.
+/// Runs the [`WRITER`] script across a network outage, and returns what the script prints afterwards.
 ///
-/// `machines` holds, in order, the machine that runs `meanwhile`, the machine that runs `WRITER`, and the
-/// network switch.
+/// `machines` contains, in order:
+/// 1. A machine that stays connected. During the outage, it runs the shell command given in `meanwhile`.
+/// 2. The machine that runs `WRITER` and is disconnected.
+/// 3. The network switch.
 fn across_outage(machines: [&Machine; 3], name: &str, meanwhile: &str) -> String {
     across_outage_and(machines, name, meanwhile, || ())
 }

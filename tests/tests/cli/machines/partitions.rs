@@ -1,4 +1,5 @@
-//! Tests of how a node or disk that is unresponsive for several seconds affects programs on other machines.
+//! Tests in which a node or disk stops responding for several seconds. They check the effect on programs that
+//! run on other machines.
 
 use std::fs;
 use std::thread;
@@ -19,8 +20,8 @@ pub(super) fn pause_node(machine: &Machine, seconds: u64) {
     signal_all(Signal::CONT);
 }
 
-/// Runs a Python script on every machine while `action` executes, passing each the machine's index. Returns
-/// the scripts' outputs.
+/// Calls `action` while a Python script runs on every machine. The script gets the machine's index as its
+/// argument. Returns the script's output from each machine.
 fn run_scripts_during(machines: &[Machine], program: &str, action: impl FnOnce()) -> Vec<String> {
     thread::scope(|scope| {
         let run = |(number, machine): (usize, _)| {

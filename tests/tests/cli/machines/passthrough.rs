@@ -39,8 +39,8 @@ fn passthrough_read_on_follower_needs_no_network() {
         assert_eq!(seal("0"), Some(1), "it reads on");
         fs::remove_file(second.root().join(&STAGING_FILE[1..])).expect("an earlier copy");
         switch.expect(&["ip", "link", "set", "port2", "down"]);
-        // Stay disconnected until the mount must assume that its session with the leader has expired. At that
-        // point the mount drops the cached pages of open files.
+        // Stay disconnected until the mount assumes that its session with the leader has expired. The mount
+        // then drops the cached pages of open files.
         thread::sleep(Duration::from_secs(6));
         fs::write(second.root().join("tmp/go"), "").expect("go");
         wait_for("all bytes", || {

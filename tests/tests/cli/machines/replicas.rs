@@ -16,9 +16,9 @@ impl Machine {
         self.expect(&["sh", "-ec", script])
     }
 
-    /// Returns the `<kind>.before-*` directories that `kos status` lists. Instead of deleting metadata or
-    /// shards that it has stopped using, a node moves them into such a directory so that files can still be
-    /// rescued.
+    /// Returns the `<kind>.before-*` directories that `kos status` lists. These directories hold metadata or
+    /// shards that the node has stopped using. The node keeps that data so that files can still be rescued
+    /// from it.
     fn listed_aside(&self, kind: &str) -> Vec<String> {
         let (_, status) = self.try_kos(&["status"]);
         let prefix = format!("/var/lib/kosfs/first/{kind}.before-");
@@ -83,8 +83,8 @@ fn newer_data_is_set_aside_when_a_restored_machine_and_a_stale_one_elect_a_leade
     restored.kos(&UP);
     await_health(&machines, 3);
     stale.kos(&["down"]);
-    // Wait until the leader knows that `stale` is down. From then on, new files are stored so that each of
-    // the two remaining machines has enough shards to read them alone.
+    // Wait until the leader knows that the machine `stale` is down. From then on, each of the two remaining
+    // machines gets enough shards of a new file to read that file without the other.
     wait_for("the leader to notice", || newer.status()["nodes_up"] == 2);
     newer.write("new", &data[0]);
     restored.kos(&["down"]);
@@ -136,8 +136,9 @@ fn recover_from_a_stale_replica_asks_and_sets_the_newer_data_aside() {
     let output = stale.kos(&["recover"]);
     assert!(output.contains("no answer") && output.contains("ago; was out of sync"), "{output}");
     stale.kos(&UP);
-    // `kos recover` continued from metadata that has no record of the file `new`. The file written here must
-    // not reuse the stripe IDs of `new`, whose shards still exist on the other machine.
+    // Write another file. It must not get the same stripe IDs as the file named `new`, because the shards of
+    // `new` still exist on the other machine. The risk exists because `kos recover` used old metadata, which
+    // has no record of `new`.
     stale.write("other", &Rng::new(53).bytes(LEN));
     newer.kos(&UP);
     wait_for("set-aside data", || ["meta", "shards"].iter().all(|kind| !newer.listed_aside(kind).is_empty()));
@@ -247,9 +248,10 @@ fn file_whose_shards_moved_after_the_backup_can_be_rescued_after_restoring_it() 
     assert!(code == Some(1) && output.contains("give up all changes since the backup"), "{output}");
     first.kos(&["recover", "--from-backup"]);
     start_all(&machines);
-    // The restored metadata does not know where the drain moved the file's shards. Wait for either valid
-    // outcome: the shards are kept in a `shards.before-*` directory, or they are added back to their stripes,
-    // which makes the file readable.
+    // The drain moved the file's shards, and the restored metadata does not have their new locations. Wait
+    // for one of two valid outcomes:
+    // - The shards are set aside in a `shards.before-*` directory.
+    // - The shards are added back to their stripes, which makes the file readable.
     wait_for("the comparison", || {
         !first.listed_aside("shards").is_empty()
             || first.run(&["cp", "/kos/mem/untouched", "/dev/null"]).0 == Some(0)
@@ -336,14 +338,15 @@ fn elected_machine_without_the_clusters_keys_lets_another_one_lead() {
     machines[0].write("file", b"before");
     let first = machines.iter().position(Machine::is_leader).expect("a leader");
     let (keyless, other) = (&machines[(first + 1) % 3], &machines[(first + 2) % 3]);
-    // Simulate a leader that fails after a join but before sending the cluster's keys. A directory at the key
-    // file's path prevents the keys from being stored.
+    // Leave one machine without the cluster's keys, as if the leader had failed between accepting the machine
+    // and sending the keys. To keep the keys from being stored, create a directory at the path of the key
+    // file.
     let site = format!("/var/lib/kosfs/first/{}", kos_rpc::cluster_files::CLUSTER_FILES);
     keyless.shell(&format!("until mkdir {site}; do rm {site}; done; rm -rf /var/lib/kosfs/first/tls"));
     let own = || fs::read(keyless.root().join("var/lib/kosfs/tls/ca.pem")).expect("the authority");
     let trusted = own();
-    // Make `keyless` the leader. Once `other` has stopped, `keyless` is the only follower that is in sync, so
-    // the leader hands over to it when stopping.
+    // Make the machine `keyless` the leader. First stop the other follower, so that `keyless` is the only
+    // follower in sync. Then stop the leader, which hands over to that follower.
     other.kos(&["down"]);
     machines[first].kos(&["down"]);
     let log = || fs::read_to_string(keyless.root().join("var/lib/kosfs/log/fabricd.log")).expect("its log");

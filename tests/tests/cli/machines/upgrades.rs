@@ -102,8 +102,8 @@ fn rolling_upgrade_and_rollback_succeed_under_load() {
     }
 }
 
-/// A script that holds locks, an unlinked file, a mapping and many open files. Until /tmp/stop exists, it
-/// repeats operations that fail unless each is applied exactly once.
+/// A script that holds locks, an unlinked file, a mapping and many open files. It also repeats a series of
+/// file operations until /tmp/stop exists. The script fails if an operation is skipped or applied twice.
 const HOLD_RESOURCES: &str = r#"exec python3 - <<'END'
 import fcntl, itertools, mmap, os
 os.chdir("/kos/mem")
@@ -289,7 +289,8 @@ fn job_that_lost_nothing_in_a_fence_of_its_mount_runs_once() {
 fn job_is_retried_after_its_mount_is_killed() {
     let (machines, _switch) = cluster(2);
     let [first, second] = &machines[..] else { panic!("two") };
-    // The first attempt ignores its failed writes and exits with status 0. It must be retried anyway.
+    // The test kills the mount during the job's first attempt. The script ignores the resulting write errors
+    // and exits with status 0. The scheduler must retry the job anyway.
     let script = "touch /kos/mem/began; while [ $KOS_ATTEMPT = 1 ] && ls /kos/mem >/dev/null 2>&1; do sleep 0.1; done; \
                   echo $KOS_ATTEMPT >/kos/mem/result; true";
     first.submit_job("writes", "--on=node=node-2", script);

@@ -40,9 +40,11 @@ fn a_file_half_written_at_the_crash_is_submitted_once_by_its_close() {
     half.write_all(format!("echo ran >> {}\n", log(&daemon).display()).as_bytes()).expect("write");
     daemon.upgrade();
     half.write_all(b"echo done\n").expect("write");
-    // The job must not start while its file is open, so the file must still exist. The job's record may exist
-    // already: any close creates it, and a child forked by a concurrent test may have closed an inherited
-    // descriptor.
+    // The job must not start while its file is open. The file disappears when the job starts, so check that
+    // it still exists.
+    //
+    // Do not check whether the job has been created, because any close of the file creates it. A child forked
+    // by a concurrent test may have inherited the descriptor and closed it.
     assert!(jobs.join("half").exists());
     drop(half);
     wait_for("the job to start", || !jobs.join("half").exists());
@@ -124,8 +126,8 @@ fn submissions_during_crashes_create_one_job_each() {
             }
             thread::sleep(std::time::Duration::from_millis(60));
             daemon.crash();
-            // Every few crashes, wait for the submitted jobs to finish. A crash can force a job to be
-            // retried, so on a busy machine a job could otherwise reach its retry limit.
+            // After every few crashes, wait for the submitted jobs to finish. Each crash can cost a job one
+            // attempt. Without this wait, a job on a busy machine could run out of attempts.
             if crash % (limits::JOB_ATTEMPTS_MAX - 1) == 0 {
                 let names = fs::read_dir(jobs.join("by-name")).expect("by-name");
                 let names = names.map(|entry| entry.expect("entry").file_name());

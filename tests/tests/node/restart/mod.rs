@@ -100,8 +100,8 @@ fn kill(pid: u32) {
     let _ = kill_process(Pid::from_raw(pid.cast_signed()).expect("a process"), Signal::KILL);
 }
 
-/// Kills the daemon, waits for `pause`, and then kills the replacement daemon while it is taking over the
-/// mount. Returns once another daemon is serving.
+/// Kills the daemon, and then kills its replacement while that is taking over the mount. `pause` is the delay
+/// before the second kill. Returns once another daemon is serving.
 fn crash_twice(daemon: &Daemon, pause: Duration) {
     let first = daemon.serving_pid().expect("a daemon");
     kill(first);

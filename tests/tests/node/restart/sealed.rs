@@ -91,8 +91,8 @@ fn opens_in_any_order_across_crashes_read_the_file() {
         }
     }
     drop(held);
-    // Every descriptor is now closed, so unsealing must succeed. This checks that each restarted daemon kept
-    // track of the passthrough descriptors that were opened before it started.
+    // Every descriptor is now closed, so unsealing must succeed. Some of the passthrough descriptors were
+    // opened before a crash, so this checks that the restarted daemons kept track of them.
     wait_for("the release", || unseal(&path).is_ok());
     daemon.stop();
 }

@@ -29,10 +29,10 @@ fn stripes_read(daemon: &Daemon) -> u64 {
 
 /// Opens a file repeatedly until the descriptor uses FUSE passthrough.
 ///
-/// An open can miss passthrough for two reasons:
-/// - The file is not cached until it is opened for the second time.
-/// - An earlier open did not use passthrough, and the kernel has not released it yet. All concurrent opens of
-///   a file must use the same mode.
+/// Several tries may be needed, for two reasons:
+/// - Passthrough needs a cached copy, and a file is cached only after its second open.
+/// - Passthrough is not possible while the file is also open without it. An earlier open counts until the
+///   kernel has released it.
 fn open_passthrough(daemon: &Daemon, path: &Path) -> File {
     let mut opened = None;
     wait_for("a passthrough open", || {
@@ -84,8 +84,8 @@ fn passthrough_reader_blocks_unseal() {
     assert_eq!((unseal(&path), set(&path, SEAL, "0")), (Err(Errno::BUSY), Err(Errno::BUSY)));
     let mapping = map(&one);
     drop((one, two));
-    // Unsealing must still fail because of the mapping. The two closed descriptors cannot be the cause,
-    // because each unseal call first waits for pending FUSE release requests.
+    // Unsealing must still fail, because the mapping keeps the file open. The two closed descriptors cannot
+    // cause this failure, because an unseal call first waits for the kernel to report recent closes.
     for _ in 0..3 {
         assert_eq!(unseal(&path), Err(Errno::BUSY), "a mapping lives on");
     }
@@ -310,8 +310,8 @@ fn cache_uses_at_most_half_the_tier_and_yields_to_writes() {
         seal(name);
     }
     wait_for("copies", || cached_bytes(&daemon) >= 30 << 20);
-    // The cache is now full. Sealing the last file did not evict other files to make room for it, but reading
-    // that file repeatedly must do so.
+    // The cache is full, so the last file was not cached when it was sealed. Reading that file repeatedly
+    // must now evict other files to make room for it.
     drop(open_passthrough(&daemon, &names[5]));
     assert!(cached_bytes(&daemon) <= BUDGET / 2, "{}", cached_bytes(&daemon));
     for (name, data) in names.iter().zip(&all) {
@@ -368,8 +368,8 @@ fn readers_see_whole_contents_while_seals_come_and_go() {
             scope.spawn(move || {
                 while !stop.load(std::sync::atomic::Ordering::Relaxed) {
                     // Sleep between opens, because the file can be unsealed only while no reader has it open.
-                    // Each iteration keeps the file open for up to 100 ms, which the `unseal` call below
-                    // spends waiting.
+                    // Each iteration keeps the file open for up to 100 ms, because the `unseal` call below
+                    // can wait that long.
                     std::thread::sleep(Duration::from_millis(rng.below(200)));
                     let file = File::open(path).expect("open");
                     // Reading must succeed whether or not the file is sealed.

@@ -13,10 +13,12 @@ use crate::node::data_dir::DataDir;
 use crate::node::up;
 use crate::process::daemon;
 
-/// The agent option that names its upgrade file. If that file exists, the agent executes the command line in
-/// it once no task is running.
+/// The command-line option that gives an agent the path of its upgrade file. That file contains a new command
+/// line. If the file exists, the agent waits until it has no running tasks, and then executes that command
+/// line.
 const NEXT: &str = "--next";
-/// The agent option that restricts it to one of several equal parts of the machine's cores, memory and GPUs.
+/// The command-line option that gives an agent only a part of the machine. The machine's cores, memory and
+/// GPUs are divided into equal parts.
 const PART: &str = "--part";
 
 impl LocalMembership {
@@ -24,8 +26,8 @@ impl LocalMembership {
         self.agents.max(1)
     }
 
-    /// Starts the agents that are missing. A running agent of another version keeps its jobs, and switches to this
-    /// version when it is idle.
+    /// Starts the job agents that are not running yet. An agent that already runs another version is not
+    /// interrupted. It switches to this version once it has no jobs.
     pub(crate) fn start_agents(&self, state: &DataDir) -> Outcome<()> {
         let failed = |error| Failure::io("find the agents of", &state.path, &error);
         let Some(node) = self.node else { return Ok(()) };
@@ -66,8 +68,8 @@ impl LocalMembership {
 
     pub(super) fn stop_agents(&self, state: &DataDir) -> Outcome<()> {
         let failed = |error: io::Error| Failure::io("stop the agents of", &state.path, &error);
-        // Delete the agents' `--next` files first. An agent that finds such a file executes the command line
-        // in it instead of exiting.
+        // Delete the agents' upgrade files first. If an agent found its upgrade file, it would execute the
+        // command line in that file instead of exiting.
         (1..=self.agent_count())
             .try_for_each(|number| state.remove(&next_agent_file(number)))
             .map_err(failed)?;

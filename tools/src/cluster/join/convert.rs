@@ -23,11 +23,12 @@ use crate::process::daemon::DaemonProcess;
 /// The state of a node at the time when it is converted into a cluster member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Conversion {
-    /// The supervisor is keeping the node's embedded mount alive. The mount's locks and buffered writes must
-    /// survive the conversion.
+    /// The node is still mounted, because its supervisor process keeps the mount open. The mount's locks and
+    /// buffered writes must survive the conversion.
     Mounted,
     Stopped,
-    /// The node is stopped, and the user accepts the loss of newer changes.
+    /// The node is stopped, and its metadata may not be the newest. The user has accepted that newer changes
+    /// are lost.
     AcceptingLoss,
 }
 
@@ -46,8 +47,10 @@ pub(super) fn migrate_elected_leader(state: &DataDir) -> Outcome<()> {
     if is_migrated || DaemonProcess::find(&leader)?.is_some() { Ok(()) } else { migrate(state, None) }
 }
 
-/// Removes the member list and the keys of a converted node, which are now kept beside its metadata replica. A
-/// member does this at every start, in case it crashed just after its conversion.
+/// Removes the old member list and keys after a standalone node has become a cluster member. A member keeps
+/// these files next to its metadata replica instead.
+///
+/// This runs at every start, because the machine may have crashed between the conversion and this cleanup.
 pub(super) fn remove_standalone_files(data_dir: &DataDir) -> Outcome<()> {
     if nodes::cluster(data_dir)?.listen.is_none() {
         return Ok(());
@@ -57,8 +60,10 @@ pub(super) fn remove_standalone_files(data_dir: &DataDir) -> Outcome<()> {
 }
 
 impl LocalMembership {
-    /// Converts the node in `state`, whose daemon must not be running. If another machine has replaced this one as
-    /// the leader, this machine joins that leader as a new node instead.
+    /// Converts a node into a member of a Raft cluster. `state` is the node's data directory. Its daemon must
+    /// not be running.
+    ///
+    /// If another machine has taken over as the leader, this machine instead joins that leader as a new node.
     pub(crate) fn convert(state: &DataDir, mount: &Path, how: Conversion) -> Outcome<Self> {
         if how == Conversion::AcceptingLoss || !rejoin::is_replaced(state) {
             migrate(state, (how == Conversion::AcceptingLoss).then_some("--accept-loss"))?;

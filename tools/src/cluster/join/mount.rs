@@ -53,8 +53,10 @@ impl LocalMembership {
         answer.map_err(|error| Failure::io("access", &self.mount, &error))
     }
 
-    /// Like [`Self::mount_responds`], but removes a mount that returns errors. Call this only while the leader is
-    /// reachable. Errors then mean that the mount process is dead or incompatible with the leader.
+    /// Like [`Self::mount_responds`], but also unmounts the filesystem if the probe returns an error.
+    ///
+    /// Call this only while the leader is reachable. Only then does an error prove that the mount process is
+    /// dead or incompatible with the leader.
     pub(super) fn probe_and_remove_dead(&self) -> Outcome<Option<bool>> {
         let answer = self.probe_mount()?;
         if !matches!(answer, Some(ProbeOutcome::Error(_))) {
@@ -84,14 +86,15 @@ impl LocalMembership {
         let mut servers = MountServer::all(data_dir).map_err(failed)?;
         servers.retain(|server| server.dir == self.mount);
         self.flush_and_unmount(data_dir, &servers)?;
-        // Wait for the mount process to close its session with the leader, which may be the local node that
-        // is stopped next. If the session stayed open, the next leader would wait for this mount to
-        // reconnect, and all other mounts would stall meanwhile.
+        // Wait for the mount process to close its session with the leader. This must happen before the local
+        // node stops, because that node may be the leader. If the session stayed open, the next leader would
+        // wait for this mount to reconnect. All other mounts would stall during that wait.
         for server in &servers {
             if server.await_exit(SESSION_CLOSE_TIMEOUT).map_err(failed)? {
                 continue;
             }
-            // The process does not notice the unmount while another mount namespace has a copy of the mount.
+            // The mount process is still running, so tell it to exit. It does not notice the unmount if
+            // another mount namespace still has a copy of the mount.
             server.terminate().map_err(failed)?;
             if !server.await_exit(FLUSH_TIMEOUT).map_err(failed)? {
                 let (dir, log) = (self.mount.display(), data_dir.path.join("log/mount.log"));
@@ -117,7 +120,7 @@ impl LocalMembership {
             ProbeOutcome::TimedOut => {
                 let log = log.display();
                 print_error(format_args!("{dir} does not answer: recent writes may be lost; see {log}"));
-                // Force the unmount, because the blocked fsync probe keeps the mount busy.
+                // Force the unmount. The fsync that timed out is still blocked, and keeps the mount busy.
                 return self.force_unmount();
             }
         };
@@ -173,8 +176,9 @@ impl LocalMembership {
         }
         let mut command = Command::new(mount_program()?);
         command.args(mode).args([
-            // The mount source must not end in a slash. The source also serves as the name of a block device,
-            // which kosfs uses so that the kernel passes sync(2) on to the mount.
+            // The mount source must not end in a slash, because it is also used as the name of a block
+            // device. kosfs mounts with a dummy block device, because Linux forwards sync(2) only to FUSE
+            // mounts that have one.
             OsString::from(&self.host),
             self.mount.clone().into(),
             "-o".into(),

@@ -1,7 +1,8 @@
-//! Postpones `kos upgrade` on a follower of a running *legacy cluster*, which is a cluster of an older
-//! version that does not use Raft. The leader of such a cluster must be upgraded first.
-//! This version does not support the legacy replication protocol, so the old leader would lose its quorum if
-//! its followers were upgraded. A background process therefore waits on each follower, and finishes the
+//! Postpones `kos upgrade` on a follower until the leader has been upgraded. This is needed only in a running
+//! *legacy cluster*, a cluster of an older version that does not use Raft.
+//!
+//! An upgraded follower cannot replicate from a legacy leader. Upgrading the followers first would therefore
+//! leave that leader without a quorum. Instead, a background process waits on each follower. It finishes the
 //! upgrade once the cluster has switched to Raft.
 
 use std::os::unix::process::CommandExt as _;

@@ -1,6 +1,6 @@
-//! Finds the live files that have not changed since a snapshot, so that a restore can hard-link them instead
-//! of copying them. Unlike a copy, a link still shares its inode with the file's other names, and does not
-//! count against a quota again.
+//! Finds the live files that have not changed since a snapshot. A restore hard-links these files instead of
+//! copying them. The restored file then stays the same inode as its other hard links, and is not charged to a
+//! quota a second time.
 
 use crate::cli::{Failure, Outcome};
 use crate::files::snap::have_same_attributes;
@@ -24,11 +24,12 @@ type PathPair = (PathBuf, PathBuf);
 pub(super) struct Survey {
     /// Maps the inode number of a file in the snapshot to the path of an identical live file.
     reusable: HashMap<u64, PathBuf>,
-    /// The topmost entries that only the snapshot has.
+    /// The entries that are in the snapshot but not in the live tree. For a missing directory, only the
+    /// directory itself is listed.
     pub(super) missing: Vec<PathPair>,
     /// The number of the snapshot's entries that still exist.
     pub(super) existing: u64,
-    /// The directories that the user may not compare.
+    /// The directories that could not be compared because the user lacks permission.
     pub(super) unreadable: Vec<PathBuf>,
 }
 
@@ -69,8 +70,9 @@ impl Survey {
         Ok(())
     }
 
-    /// Records that `from` was restored to `to`. If one of the restored files has more hard links in the
-    /// snapshot, those names are later linked to the restored file instead of copied.
+    /// Records the files that were just restored, so that their hard links can be preserved. `from` is their
+    /// path in the snapshot, and `to` is the restored path. If another name of such a file is restored later,
+    /// it becomes a link to the restored file.
     pub(super) fn add_restored(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         each_file(from, to, |_, old, to| {
             self.reusable.extend((old.nlink() > 1).then(|| (old.ino(), to.to_owned())));
@@ -78,7 +80,8 @@ impl Survey {
         })
     }
 
-    /// Starts a copy of `from` at `to` by linking the reusable files. Returns their number.
+    /// Performs the first step of copying the snapshot tree `from` to the path `to`. Each file that has an
+    /// identical live file is created as a hard link to that file. Returns the number of links.
     pub(super) fn link_reusable(&self, from: &Path, to: &Path) -> io::Result<u64> {
         let mut linked = 0;
         each_file(from, to, |_, old, to| {
@@ -117,7 +120,8 @@ pub(super) fn each_file(
     Ok(())
 }
 
-/// Whether `to` is the inode that `from` is a snapshot of, with the same contents and attributes.
+/// Returns whether a live file (`to`) is unchanged from its version in the snapshot (`from`). It must be the
+/// same inode, with the same contents and attributes.
 fn is_unchanged((from, old): (&Path, &Metadata), (to, new): (&Path, &Metadata)) -> io::Result<bool> {
     let identity =
         |of: &Metadata| (of.dev(), Ino(of.ino()).in_view(0), of.len(), of.mtime(), of.mtime_nsec());

@@ -13,8 +13,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, symlink};
 use std::path::{Path, PathBuf};
 
-/// The maximum number of written files that stay open for a batched sync, well below the usual limit of 1024
-/// descriptors.
+/// Written files stay open so that they can be synced in one batch. This is the maximum number of such files.
+/// It is well below the usual limit of 1024 descriptors.
 const UNSYNCED_MAX: usize = 256;
 
 /// A directory entry, addressed through an open descriptor of its parent directory.
@@ -27,8 +27,8 @@ struct ResolvedEntry {
 /// The file that the stream's data operations currently apply to.
 struct CurrentFile {
     name: ResolvedEntry,
-    /// The descriptor for writing, opened only at the first modification. Opening it requires unsealing the
-    /// file (making it mutable), and a file that was only renamed should stay sealed.
+    /// The descriptor for writing. It is not opened until the contents have to change, because a sealed
+    /// (immutable) file must be unsealed for that. A file that was only renamed thus stays sealed.
     writer: Option<File>,
 }
 
@@ -79,7 +79,9 @@ fn open_file(path: &Path, how: OFlags) -> io::Result<File> {
 }
 
 impl ReceiveTarget {
-    /// `top` is the destination directory, and `held` is an unused name in it for the temporary directory.
+    /// Prepares to apply a stream to the destination directory `top`. `held` is the name to use for a
+    /// temporary subdirectory, which keeps files while they are being renamed. No other entry may have that
+    /// name.
     pub(super) fn new(top: File, held: &str) -> Self {
         Self {
             holding_dir: by_descriptor(&top).join(held),

@@ -16,8 +16,8 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-/// The attribute in which a destination directory records its received snapshot or the progress of a
-/// transfer.
+/// The extended attribute in which a destination directory records its state: either the last snapshot that
+/// it received, or the progress of an unfinished transfer.
 pub(super) const MARK: &str = "user.kosfs.received";
 
 /// Returns whether an attribute is excluded from transfers because it is specific to one cluster, like memory
@@ -27,7 +27,8 @@ fn is_cluster_specific(name: &[u8]) -> bool {
 }
 
 fn names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
-    // The kernel limits the list of names to the same size as a value.
+    // Allocate room for the longest possible list of attribute names. The kernel applies the same size limit
+    // to this list as to one attribute value.
     let mut list = vec![0; XATTR_VALUE_BYTES_MAX];
     let len = llistxattr(path, &mut list[..])?;
     let names =
@@ -105,14 +106,14 @@ pub(super) fn grant_owner_access(path: &Path) -> io::Result<()> {
 pub(super) fn apply(path: &Path, wanted: &Attributes) -> io::Result<()> {
     let (uid, gid) = (Uid::from_raw(wanted.owner.0), Gid::from_raw(wanted.owner.1));
     let mode = match chownat(CWD, path, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW) {
-        // A non-root receiver owns all received files, so clear setuid and setgid, which would grant that
-        // user's privileges.
+        // Only root may change the owner, so the file stays owned by the receiving user. Clear setuid and
+        // setgid, because those bits would now grant that user's privileges.
         Err(Errno::PERM) if !geteuid().is_root() => wanted.mode & 0o1777,
         owned => owned.map(|()| wanted.mode)?,
     };
     grant_owner_access(path)?;
-    // Unseal the file even if it is not sealed yet. It was just closed, so a `seal=on-close` policy may be
-    // about to seal it (make it immutable).
+    // If the file is meant to be unsealed, unseal it without checking its current state. The file was just
+    // closed, so a `seal=on-close` policy may be about to seal it (make it immutable).
     if !wanted.is_sealed && fs::symlink_metadata(path)?.is_file() {
         unseal(path)?;
     }

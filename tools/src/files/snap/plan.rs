@@ -1,9 +1,9 @@
 //! Computes the steps that turn one directory tree into another, without doing I/O. A plan has three phases:
 //!
-//! 1. Old names are removed, from the leaves up. Inodes that get new names are held in a temporary directory,
-//!    so renamed or linked files are not sent again.
-//! 2. New names are created and changed files are updated, from the root down.
-//! 3. Directories get their attributes. This comes last because changing their entries changes their
+//! 1. Remove old names, from the leaves up. If an inode will get a new name, keep it in a temporary
+//!    directory. This avoids resending a file that was only renamed or linked.
+//! 2. Create new names and update changed files, from the root down.
+//! 3. Set the attributes of directories. This comes last, because changing a directory's entries changes its
 //!    timestamps.
 
 use super::tree::SnapshotEntry;
@@ -20,7 +20,7 @@ pub(super) enum PlanStep {
     Remove(usize),
     Turn,
     Place(usize),
-    /// Creates the first entry as a hard link to the second, which is a new file.
+    /// Creates a hard link to a newly created file. The first index is the link, and the second is the file.
     Link(usize, usize),
     Make(usize),
     /// Updates a non-directory entry. The second index is the same inode's entry in the old tree.
@@ -35,7 +35,8 @@ fn edge(tree: &[SnapshotEntry], nth: usize) -> (u64, &[u8], u64) {
     (tree[tree[nth].parent].ino, &tree[nth].name, tree[nth].ino)
 }
 
-/// Returns for each entry of `tree` whether `other` lacks it. The root always counts as present.
+/// Returns one flag for each entry of `tree`. The flag is true if the entry is missing from the other tree.
+/// It is always false for the root.
 fn only_in(tree: &[SnapshotEntry], other: &[SnapshotEntry]) -> Vec<bool> {
     let known: HashSet<_> = (1..other.len()).map(|nth| edge(other, nth)).collect();
     (0..tree.len()).map(|nth| nth > 0 && !known.contains(&edge(tree, nth))).collect()
@@ -48,8 +49,9 @@ pub(super) fn plan(old: &[SnapshotEntry], new: &[SnapshotEntry]) -> Vec<PlanStep
         new.iter().zip(&added).filter(|(_, added)| **added).map(|(new, _)| new.ino).collect();
     let mut steps = Vec::new();
     for (nth, entry) in old.iter().enumerate().rev() {
-        // An inode that gets a new name is kept in a temporary directory meanwhile (`Hold`). If it has
-        // several hard links, do this only for the last link, which this reverse loop visits first.
+        // If this inode will get a new name, add a `Hold` step to keep it in a temporary directory until
+        // then. An inode with several hard links needs only one such step. Add it at the last link, because
+        // this reverse loop visits that link first.
         let is_held = named.contains(&entry.ino) && before.get(&entry.ino) == Some(&nth);
         steps.extend(is_held.then_some(PlanStep::Hold(nth)));
         steps.extend((removed[nth] && !(is_held && entry.is_dir)).then_some(PlanStep::Remove(nth)));

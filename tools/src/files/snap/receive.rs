@@ -1,5 +1,8 @@
-//! `kos snap receive`: checks that a stream fits the destination directory, applies it, and records
-//! checkpoints in an attribute of that directory. A checkpoint covers only changes that are already durable.
+//! `kos snap receive`: applies a snapshot stream to a directory, after checking that the stream matches the
+//! directory's state.
+//!
+//! The command records its progress in an extended attribute of the directory, so that an interrupted
+//! transfer can resume. Such a checkpoint covers only changes that are already durable.
 
 use super::apply::ReceiveTarget;
 use super::attributes::{self, MARK, by_descriptor, grant_owner_access};
@@ -218,8 +221,8 @@ impl SnapshotReceiver {
         let byte = &mut self.head.from.byte;
         match op {
             StreamOp::Write(at) if done.is_ok() => *byte = at.saturating_add(data.len() as u64).max(*byte),
-            // After a checksum mismatch the user must restore the file, so a resumed transfer has to apply
-            // all of its changes again.
+            // After a checksum mismatch, reset the resume position to the start of this file. The user has to
+            // restore the file's previous contents, so all changes to it must be applied again.
             StreamOp::Checksum(_) if done.is_err() => *byte = 0,
             _ => {}
         }

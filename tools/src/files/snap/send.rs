@@ -52,8 +52,8 @@ pub(super) fn run(mount: &Path, args: &Send) -> Outcome {
         })?;
         sender.at = StreamPosition { step: sender.at.step + 1, byte: 0 };
     }
-    // Fail if a snapshot was deleted and recreated under the same name during the transfer, because the
-    // stream may then mix data from the deleted snapshot and its replacement.
+    // Check that no snapshot was deleted and recreated under the same name during the transfer. The stream
+    // could then contain a mix of data from the old and the new snapshot.
     for sent in head.since.iter().chain([&head.snapshot]) {
         if find(mount, OsStr::from_bytes(&sent.name))?.0 != *sent {
             return Err(Failure::new(format!(
@@ -131,8 +131,8 @@ impl SnapshotSender {
         self.send_op(&op)
     }
 
-    /// Sends the new or changed contents of entry `nth`, then its attributes. `was` is `None` for a new
-    /// inode. For an existing file, it is the file's index in the old tree.
+    /// Sends a file's new or changed contents, and then its attributes. `nth` is the file's index in the new
+    /// tree. `was` is its index in the old tree, or `None` if the file is new.
     fn send_inode(&mut self, nth: usize, was: Option<usize>) -> io::Result<()> {
         let (path, relative) = (self.new.path(nth), self.new.relative_path(nth));
         let found = fs::symlink_metadata(&path)?;
@@ -182,8 +182,9 @@ impl SnapshotSender {
                 }
             }
         }
-        // Send a checksum, because the unsent ranges are correct only if the file was not modified at the
-        // destination.
+        // If only the changed ranges were sent, also send a checksum of the whole file. The receiver keeps
+        // the other ranges from its own copy, and the checksum reveals whether someone has modified that
+        // copy.
         if old.is_some() && differs {
             self.send_op(&StreamOp::Checksum(bytes::checksum(new)?))
         } else {

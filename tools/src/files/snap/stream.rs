@@ -15,7 +15,8 @@ use std::str::FromStr;
 const MAGIC: &[u8] = b"kosfs snapshot, format 1\n";
 /// The maximum amount of file data in one frame.
 pub(super) const DATA_BYTES_MAX: usize = 1 << 20;
-/// The maximum size of a message, which must fit an inode's 1024 extended attributes of 64 KiB each.
+/// The maximum size of a message. One message must be able to hold all extended attributes of an inode: up to
+/// 1024 values of 64 KiB each.
 const MESSAGE_BYTES_MAX: usize = 65 << 20;
 
 pub(super) type Hash = [u8; blake3::OUT_LEN];
@@ -40,8 +41,8 @@ impl fmt::Display for Snapshot {
     }
 }
 
-/// A resume point. All steps before `step` are complete, and that step's file is complete up to offset
-/// `byte`.
+/// A position from which a transfer can resume. `step` is the number of the first unfinished step. `byte` is
+/// the offset up to which that step's file has been received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub(super) struct StreamPosition {
     pub(super) step: u64,
@@ -89,12 +90,14 @@ pub(super) struct Attributes {
     pub(super) is_sealed: bool,
 }
 
-/// An operation. Each message after the header is a step number and an operation. Operations can safely be
-/// replayed, but not across a `Barrier`.
+/// An operation for the receiver to perform. Each message after the stream's header consists of a step number
+/// and one operation.
+///
+/// A resumed transfer may repeat operations. This is safe only for the operations since the last `Barrier`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum StreamOp {
-    /// Keeps an inode in a temporary directory under this number, so that it can get new names later. A
-    /// directory is moved there, and anything else is hard-linked.
+    /// Saves the inode at this path in a temporary directory, so that it can get new names later. The number
+    /// is its name there. A directory is saved by moving it, and any other inode by hard-linking it.
     Hold(RelativePath, u64),
     Remove(RelativePath),
     /// Ends a phase. The receiver records a checkpoint, so earlier operations are never replayed.

@@ -26,8 +26,8 @@ pub(super) struct SnapshotEntry {
     pub(super) stamp: (Time, Time, u64),
 }
 
-/// A snapshot's entries in a deterministic order, with the root first and each directory before its contents.
-/// An empty tree is the base of a full transfer.
+/// A snapshot's entries in a deterministic order. The root comes first, and each directory comes before its
+/// contents. To send a whole snapshot, the sender compares it with an empty tree.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotTree {
     pub(super) root: PathBuf,

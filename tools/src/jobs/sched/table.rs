@@ -39,8 +39,8 @@ pub(super) fn normalize(text: &str) -> Result<Cow<'_, str>, String> {
     Ok(text)
 }
 
-/// Returns the separator that yields the most numeric cells, and the non-empty rows. Lines that start with
-/// `#` are comments.
+/// Parses CSV text, and returns its separator and its non-empty rows. To detect the separator, tries each
+/// candidate and picks the one that gives the most numeric cells. Lines that start with `#` are comments.
 pub(super) fn read(text: &str) -> Result<(char, Vec<CsvRow>), String> {
     let mut found = SEPARATORS.map(|separator| {
         let rows = split(text, separator);
@@ -64,7 +64,8 @@ fn split(text: &str, separator: char) -> Vec<CsvRow> {
     let records = reader.from_reader(text.as_bytes()).into_records().map_while(Result::ok);
     let rows = records.map(|record| {
         let (at, line) = record.position().map_or((0, 1), |at| (at.byte() as usize, at.line() as usize));
-        // A record's reported position precedes the blank lines and comments that the reader skipped.
+        // Correct the line number. The CSV reader reports where it started to look for the record, so add the
+        // blank lines and comments that it skipped.
         let passed = text[at..].lines().take_while(|line| line.is_empty() || line.starts_with('#'));
         CsvRow { line: line + passed.count(), cells: record.iter().map(str::to_owned).collect() }
     });

@@ -105,8 +105,8 @@ impl Workload {
             let at = COLUMNS.iter().position(|known| *known == column).and_then(|column| order[column]);
             at.and_then(|at| cells.get(at)).map_or("", String::as_str)
         };
-        // Parses a column in thousandths. `least` and `unit` are also in thousandths, but `most` is in whole
-        // units.
+        // Parses the number in a column, and returns it multiplied by 1000. The result must be at least
+        // `least`, at most `most * 1000`, and a multiple of `unit`.
         let number = |column: &str, least: u64, most: u32, unit: u64| {
             let (text, most) = (cell(column), u64::from(most) * 1000);
             if table::is_ambiguous(text) {

@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 
 /// The name under which findings about the whole cluster are listed.
 pub(super) const CLUSTER: &str = "(cluster)";
-/// The oldest kernel that reads cached sealed files without FUSE requests.
+/// The oldest Linux version with FUSE passthrough, which lets the kernel read cached sealed files directly.
 const PASSTHROUGH_KERNEL: (u32, u32) = (6, 9);
 const OLDEST_KERNEL: (u32, u32) = (6, 1);
 const CLOCK_SKEW_SECS_MAX: u64 = 2;
@@ -64,9 +64,11 @@ pub(super) fn fuse(machine: &str, opened: io::Result<()>) -> Finding {
     Finding::new(level, "fuse", machine, format!("cannot open /dev/fuse: {error}; {advice}"))
 }
 
-/// Checks that a machine's clock agrees with the leader's. `time` is a timestamp taken from one of the two
-/// clocks. `window` is the period, by the other clock, within which the timestamp was taken. The clocks
-/// differ by at least the distance from `time` to `window`.
+/// Checks that a machine's clock agrees with the leader's, using one event that both clocks have timed.
+///
+/// `time` is when the event happened according to one clock. `window` gives the earliest and latest possible
+/// time according to the other clock. If `time` is outside the window, the clocks differ by at least its
+/// distance from the window.
 pub(super) fn clock(machine: &str, time: Option<u64>, window: Option<RangeInclusive<u64>>) -> Finding {
     let skew = time
         .zip(window)

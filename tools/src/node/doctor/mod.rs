@@ -108,9 +108,10 @@ fn node_name(node: &Value) -> String {
     format!("node-{}", node["id"])
 }
 
-/// Runs `probe.sh` as a job on each worker, and returns the scripts' output. Also adds to `findings` what
-/// running the jobs reveals: whether FUSE works, whether the clocks agree, and which workers could not run
-/// the job.
+/// Runs `probe.sh` as a job on each worker, and returns the output of each run.
+///
+/// Also adds three kinds of results to `findings`: whether FUSE works, whether the clocks agree, and which
+/// workers could not run the job.
 fn probe_workers(
     mount: &Path,
     status: &Value,
@@ -155,8 +156,8 @@ fn probe_workers(
     probes
 }
 
-/// Returns the label with which a job can request the machine of `worker`. Prefers the `node` label, and
-/// falls back to the `host` label, because workers that share a machine may have no `node` label.
+/// Returns a scheduler label that makes a job run on this worker's machine. This is normally the worker's
+/// `node` label. Workers that share a machine may lack that label, and then the `host` label is used.
 fn label(mount: &Path, worker: &str) -> Outcome<String> {
     let path = mount.join("nodes").join(worker).join("status");
     let status = read_within(&path, READ_TIMEOUT).map_err(|error| Failure::io("read", &path, &error))?;

@@ -41,13 +41,13 @@ pub(super) fn run_locally(arguments: &[String]) -> Outcome<Probe> {
 /// A run of `probe.sh` that has been submitted as a job.
 pub(super) struct Submitted {
     job: JobHandle,
-    /// When the job was submitted, by this machine's clock.
+    /// The period during which the job was submitted, according to this machine's clock.
     submission: RangeInclusive<u64>,
 }
 
 pub(super) struct Finished {
     pub(super) probe: Probe,
-    /// When the job was submitted, by this machine's clock.
+    /// The period during which the job was submitted, according to this machine's clock.
     pub(super) submission: RangeInclusive<u64>,
     /// When the job was submitted, by the leader's clock.
     pub(super) submitted: Option<u64>,
