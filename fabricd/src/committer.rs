@@ -50,7 +50,8 @@ pub(crate) struct NodeState {
     pub(crate) changed_jobs_for_index: ChangedJobs,
     pub(crate) schedule: Mutex<Schedule>,
     pub(crate) events: Arc<EventLog>,
-    /// Held during garbage collection and while old snapshot versions are pruned.
+    /// Held during garbage collection, and while deleting old metadata versions that no snapshot needs any
+    /// more.
     pub(crate) gc_lock: TimedLock,
     pub(crate) reservations: Reservations,
     pub(crate) policies: PolicyCache,
@@ -66,8 +67,9 @@ pub(crate) struct NodeState {
     pub(crate) ids: StripeIdAllocator,
     /// A number that is unique to this start of the metadata server.
     pub(crate) term: u64,
-    /// The total count of disk stalls at the time of the last full check for missing shards. If the current
-    /// count differs, the stripes need another check. The value is `u64::MAX` while a disk is stalled.
+    /// Used to detect whether a disk has stalled since the last full check for missing shards. The value is
+    /// the node's total stall count at the time of that check. If the current count differs, the stripes need
+    /// another check. Set to `u64::MAX` while a disk is stalled.
     pub(crate) stalls_checked: AtomicU64,
     /// Set to request a cleanup of old metadata versions. Such versions are kept for snapshots, and can be
     /// deleted once no snapshot needs them.
@@ -120,8 +122,8 @@ impl NodeState {
             .unwrap_or_else(missing_reply)
     }
 
-    /// Applies `group` in order, together with the commands of other waiting callers. Waits for replication
-    /// before it returns the replies, so an acknowledged change survives a failover.
+    /// Applies the given operations in order, in one batch with those of other waiting callers. Waits for
+    /// replication before it returns the replies, so an acknowledged change survives a failover.
     fn apply(&self, group: Vec<Proposal>) -> Vec<Result<Reply>> {
         let count = group.len();
         let await_replication = |replies: Vec<Result<Reply>>| match self.db.await_replication() {
@@ -137,8 +139,8 @@ impl NodeState {
         done.unwrap_or_else(|e| vec![Err(e); count])
     }
 
-    /// Applies a group of commands to the local metadata store, in a single database write. Sharing the write
-    /// matters, because a write takes about as long as computing one command's changes.
+    /// Applies a group of commands to the local metadata store, in a single database write. A separate write
+    /// for each command would be costly: one write takes about as long as computing one command's changes.
     fn apply_locally(&self, group: Vec<Proposal>) -> Vec<Result<Reply>> {
         // Refuse the commands if an earlier database write has timed out and is still pending. That write
         // could yet complete, and change the records that these commands read.
@@ -153,8 +155,8 @@ impl NodeState {
         let mut tables = Overlay::new(&*self.db);
         let mut index = Vec::new();
         let run = |Proposal { origin, op, index: own, placed }| {
-            // The clock is read under the commit lock, so a later commit never has an earlier timestamp
-            // unless the clock is set back.
+            // Read the clock while holding the commit lock. Timestamps then follow the commit order, unless
+            // the clock is set back.
             let command = Command { now: now(), origin, op, placements: placed };
             let reply = kos_core::apply(&tables, &command).map(|applied| {
                 // A retried command that was already applied returns its stored reply and has no changes.
@@ -202,14 +204,17 @@ impl NodeState {
         own.into_iter().chain(self.remote_sealed_caches.holders(ino)).collect()
     }
 
-    /// Deletes the stored replies to the embedded mount's requests. Call this only when that mount can no
-    /// longer retry a request. Without the stored reply, a retried request would be applied twice.
+    /// Deletes the stored replies for the mount that runs inside this daemon. The server stores replies so
+    /// that it can recognize a retried request.
+    ///
+    /// Call this only when that mount can no longer retry a request. Otherwise the request would be applied
+    /// twice.
     pub(crate) fn forget_replies(&self) -> Result<()> {
         self.propose(Op::ForgetSession { session: SessionId::default() }).map(drop)
     }
 
-    /// Updates caches and wakes background work after a command has been written, before the next group is
-    /// applied.
+    /// Updates caches and wakes background threads after a command has been written. Runs before the next
+    /// group of commands is applied.
     fn after_commit(&self, op: &Op, reply: &Reply) {
         let touches = op.effects();
         self.policies.applied(touches.policies, reply);
@@ -237,8 +242,8 @@ impl NodeState {
     }
 
     /// Handles a database write that completed after its caller had timed out. The commands in that write are
-    /// no longer known, so this refreshes the state that they could have affected: cached storage policies,
-    /// memory tier quotas and jobs.
+    /// no longer known. This function therefore refreshes everything that they could have affected: the
+    /// cached storage policies, the memory tier's quotas and the jobs.
     pub(crate) fn after_late_commit(&self) {
         self.policies.invalidate_all();
         self.update_memory_shares();
@@ -335,11 +340,12 @@ impl NodeState {
         durable.into_iter().map(end).collect()
     }
 
-    /// Moves a commit's inline data into a new stripe if the metadata store has no room for it.
+    /// Moves a commit's file data into a new stripe if the metadata store has no room for that data.
     ///
-    /// Small writes are normally stored inline, that is, in the metadata store. A background thread moves
-    /// them into stripes later. A file no larger than `INLINE_BYTES_MAX` always stays inline, even if there
-    /// is no room.
+    /// The data of small writes is normally stored inline, that is, in the metadata store. A background
+    /// thread moves it into stripes later.
+    ///
+    /// A file no larger than `INLINE_BYTES_MAX` is exempt from the check for room, and always stays inline.
     fn stripe_inline_data_if_full(&self, mut op: Op) -> Result<Op> {
         let Op::Commit { ino, stripes, extents, inline, size_min, .. } = &mut op else { return Ok(op) };
         let len = inline.iter().map(|(_, bytes)| bytes.len()).sum::<usize>();
@@ -367,11 +373,11 @@ impl NodeState {
         Ok(op)
     }
 
-    /// Makes the new stripes of `op` as durable as their durability class (`disk`, `memory` or `scratch`)
-    /// requires. This must happen before the metadata refers to them.
+    /// Makes an operation's new stripes durable. Each stripe's durability class (`disk`, `memory` or
+    /// `scratch`) determines what that requires. This must happen before the metadata refers to the stripes.
     fn make_durable(&self, origin: Origin, op: &Op) -> Result<DurableStripes> {
-        // If a reply to this request is stored, the request is a retry of a command that was already applied.
-        // Its stripes are then already durable.
+        // Return early if the request is a retry of a command that was already applied. A stored reply shows
+        // that this is the case. The command's stripes are then already durable.
         if origin.seq > 0 && MetadataRead::get(&*self.db, &keys::reply(origin.session, origin.seq))?.is_some()
         {
             return Ok(DurableStripes::default());
@@ -391,8 +397,8 @@ impl NodeState {
     fn finish_stripes(&self, durable: &DurableStripes, reply: &Result<Reply>) {
         match reply {
             Ok(_) => self.stripes.committed(durable),
-            // Keep the stripes, because the command may have reached the disk despite the error. In that case
-            // the command takes effect after a restart. Otherwise the next startup frees the stripes.
+            // Keep the stripes, because the command may have reached the disk despite the error. If it did,
+            // it takes effect after a restart. If it did not, the next startup frees the stripes.
             Err(e) if matches!(e.kind(), Kind::Io | Kind::NoSpace) => {}
             Err(_) => self.stripes.discard(durable),
         }

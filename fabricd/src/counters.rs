@@ -41,7 +41,8 @@ pub struct Counters {
     pub compact_bytes: AtomicU64,
     /// Compaction attempts abandoned because the file changed concurrently.
     pub compact_conflicts: AtomicU64,
-    /// Compaction attempts that failed because the data is lost, or is pinned to a full memory tier.
+    /// The number of failed compaction attempts. An attempt fails if the data is lost, or if the data must
+    /// stay in memory and the memory tier is full.
     pub compact_failed: AtomicU64,
     /// Compaction passes over all extents.
     pub compact_passes: AtomicU64,

@@ -23,7 +23,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 struct Switch {
     machines: Mutex<BTreeMap<NodeId, Weak<Replica>>>,
     cut_off: Mutex<BTreeSet<NodeId>>,
-    /// If set, only this thread's messages are delivered.
+    /// If set, the network delivers only the messages that the given thread sends.
     only_from: Mutex<Option<thread::ThreadId>>,
 }
 
@@ -411,7 +411,8 @@ fn database_without_a_history_is_set_aside_and_protects_its_shards() {
     rocksdb::DB::open(&options(), machines[1].dir.path().join("meta"))
         .and_then(|db| db.put(b"only", b"copy"))
         .expect("writes");
-    // Keep the cluster state from reaching the machine.
+    // Block the messages of all other threads, so that the starting machine does not receive the cluster
+    // state yet.
     *lock(&switch.only_from) = Some(thread::current().id());
     machines[1].start(&switch);
     assert_eq!(machines[0].leader_handle().divergence(|_| false), Ok(Divergence::Unknown));

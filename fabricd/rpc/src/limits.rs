@@ -12,17 +12,20 @@ pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 pub const DATA_BYTES_MAX: usize = STRIPE_BYTES_MAX + 2 * BLOCK_BYTES;
 /// The default TCP port of a node.
 pub const PORT: u16 = 7660;
-/// The version of the mount protocol that this client supports. It is expressed as the newest supported
-/// cluster version.
+/// The version of the mount protocol that this client supports. The protocol is numbered like the cluster's
+/// versions, so this is the newest cluster version that the client knows.
 pub const MOUNT_VERSION: u32 = 2;
 /// The maximum number of client mounts per metadata server. The daemon's embedded mount does not count.
 pub const MOUNTS_MAX: usize = 1000;
-/// The maximum number of connections per metadata server. It allows two connections for every mount, which is
-/// what an idle mount uses. It also allows half of the mounts to fill their pools of request and shard
-/// connections. A low open-file limit lowers the effective maximum.
+/// The maximum number of connections per metadata server. It is the sum of:
+///
+/// - Two connections for every mount, which is what an idle mount uses.
+/// - Two full connection pools for half of the mounts: one pool for requests, and one for shard I/O.
+///
+/// A low open-file limit lowers the effective maximum.
 pub const CONNECTIONS_MAX: usize =
     2 * MOUNTS_MAX + (CLIENT_CONNECTIONS_MAX + CLIENT_CONNECTIONS_MAX) * MOUNTS_MAX / 2;
-/// How many extra connections a server at its connection limit accepts, just to send them an error. Further
+/// The number of connections that a server accepts beyond its limit, only to send them an error. Any further
 /// connections are closed without a response.
 pub const CONNECTIONS_REFUSED_MAX: usize = 32;
 /// Payloads up to this size use the connection's own buffer. Larger payloads wait for a buffer from the
@@ -43,11 +46,11 @@ pub const RESPONSE_DEADLINE: Duration = Duration::from_secs(60);
 /// The maximum number of messages in a full-duplex connection's send queue. There is room for all of a
 /// client's pending lease requests, and for the leader's lease recalls.
 pub const SEND_QUEUE_MAX: usize = 4096;
-/// The maximum number of pending read lease requests per client. It covers two pages of a directory listing,
-/// and is far below the capacity of the send queue.
+/// The maximum number of unanswered requests for read leases per client. It is enough to request a lease on
+/// every entry in two pages of a directory listing. It is also far below the capacity of the send queue.
 pub const READ_LEASE_REQUESTS_MAX: usize = 256;
-/// The maximum size of a client's metadata cache. It allows a few kilobytes per inode, enough for a small
-/// inline file.
+/// The maximum size of a client's metadata cache. It allows a few kilobytes per inode. That is enough for a
+/// small file whose data is stored in its metadata.
 pub const METADATA_CACHE_BYTES_MAX: usize = 64 << 20;
 /// How many bytes a client must write to a file before it starts reserving space for future writes. The count
 /// restarts at each flush. Small files therefore reserve no extra space.
@@ -58,11 +61,13 @@ pub const RESERVE_AHEAD_THRESHOLD: u64 = 64 << 10;
 pub const RESERVE_AHEAD_MAX: u64 = 1 << 20;
 /// The maximum combined length of the mount point and source name that a client reports.
 pub const MOUNT_INFO_BYTES_MAX: usize = 8192;
-/// The maximum number of cached sealed files that a client can hold open for direct reads. Further files are
-/// opened without their cached copies. The limit exceeds the number of files that a node caches.
+/// The maximum number of cached copies of sealed (immutable) files that a client can hold open for direct
+/// reads. Beyond the limit, opens still succeed, but do not use a cached copy. The limit is higher than the
+/// number of files that a node caches.
 pub const LENT_FILES_MAX: usize = 8192;
-/// The maximum number of files that a client keeps open in the local node's sealed cache. Each needs two file
-/// descriptors, so together they use half of the usual open-file limit of 1,024.
+/// The maximum number of files that a client keeps open in the local node's cache of sealed (immutable)
+/// files. Each file needs two descriptors. At the maximum, the client uses half of the usual limit of 1,024
+/// descriptors.
 pub const OPEN_CACHE_ENTRIES_MAX: usize = 256;
 /// The maximum number of held file locks that a client lists when it connects. A new leader restores these
 /// locks before it grants locks to other clients. Any further locks are restored afterwards.

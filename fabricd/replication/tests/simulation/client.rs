@@ -33,8 +33,9 @@ pub(crate) struct Server {
     /// The term in which this replica believes that it is the leader.
     pub(crate) term: Mutex<Option<u64>>,
     pub(crate) is_stopped: AtomicBool,
-    /// Serializes reads and writes. Otherwise a read could see a write that replication has not registered
-    /// yet, and `await_replication` would not wait for that write.
+    /// Lets only one read or write run at a time. A write reaches the database before the replication code
+    /// learns of it. Without this lock, a read could see the write in between, and return it without waiting
+    /// for it to be replicated.
     pub(crate) access: Mutex<()>,
 }
 

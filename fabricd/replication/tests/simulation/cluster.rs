@@ -27,7 +27,8 @@ pub(crate) struct Cluster {
     pub(crate) nodes: BTreeSet<NodeId>,
     pub(crate) disks: BTreeMap<NodeId, Disk>,
     pub(crate) processes: BTreeMap<NodeId, Process>,
-    /// The machine that started the cluster, and an image of its disk from the time when it was the only voter.
+    /// The ID and an early disk image of the machine that started the cluster. The image was taken while that
+    /// machine was the only Raft voter.
     pub(crate) founder: Option<(NodeId, Disk)>,
     /// How long the cluster may take to become healthy again.
     pub(crate) deadline: Duration,
@@ -130,8 +131,8 @@ impl Cluster {
         self.note(&format!("{stop:?} of {node:?}"));
         let process = self.processes.remove(&node).expect("the machine runs");
         process.stop(stop == Stop::Shutdown).map_err(|e| self.failure(node, &e))?;
-        // Copy the machine's directory for its next process. A late write by the stopped process then cannot
-        // affect the next process.
+        // Give the machine a fresh copy of its directory to restart from. The stopped process may still write
+        // to the old directory, and that must not affect the next process.
         let disk = self.disks[&node].image();
         if let Stop::PowerCut(spared) = stop {
             disk.cut_power(spared);

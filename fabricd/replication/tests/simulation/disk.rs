@@ -1,4 +1,5 @@
-//! A machine's directory, and the faults that change it while no process runs.
+//! Simulates a machine's disk with a directory. Disk faults are injected by changing the files while the
+//! machine is stopped.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -12,7 +13,8 @@ use tempfile::TempDir;
 
 use crate::client::keys;
 
-/// The file in which a replica stores the kernel's boot ID from when the replica was last up to date.
+/// The file in which a replica stores a kernel boot ID. The ID identifies the last boot during which the
+/// replica was up to date.
 const BOOT_ID_FILE: &str = "sure-since";
 /// The block size of RocksDB's write-ahead log. A block holds fragments of write batches. Each fragment
 /// starts with a header that has a checksum, a length and a type.
@@ -58,7 +60,7 @@ impl Disk {
         image
     }
 
-    /// Makes the next process see that the machine has rebooted.
+    /// Simulates a reboot, by making the stored boot ID differ from the kernel's current boot ID.
     pub(crate) fn reboot(&self) {
         let note = self.path().join(BOOT_ID_FILE);
         if fs::read("/proc/sys/kernel/random/boot_id").ok() == fs::read(&note).ok() {
@@ -74,13 +76,15 @@ impl Disk {
         self.reboot();
     }
 
-    /// Drops the whole write-ahead log and the sync marker, like a disk that ignores `fsync`.
+    /// Simulates a disk that ignores `fsync`. Drops the whole write-ahead log, and the file that records how
+    /// much of the log was synced.
     pub(crate) fn forget_synced(&self) {
         self.truncate_logs(0);
         fs::remove_file(self.tables().join("KOSFS-SYNCED")).expect("removes the note");
     }
 
-    /// Drops the changes after `last` from the write-ahead logs, and leaves a torn record in their place.
+    /// Truncates the write-ahead logs, leaving a partly written record at the end. The `last` argument is the
+    /// sequence number of the last change to keep.
     fn truncate_logs(&self, last: u64) {
         for log in self.files("log") {
             if let Some(offset) = first_batch_after(&fs::read(&log).expect("reads the log"), last) {
@@ -110,7 +114,8 @@ impl Disk {
         set_aside::list(&self.path()).expect("lists the directory")
     }
 
-    /// Returns the keys in the old replicas that are kept for rescue. Damaged replicas are skipped.
+    /// Returns the keys in this disk's old replicas. These replicas are out of use, and are kept so that
+    /// their data can be rescued. Damaged replicas are skipped.
     pub(crate) fn set_aside_keys(&self) -> BTreeSet<u64> {
         let read =
             |item: set_aside::SetAsideItem| keys(&DB::open_for_read_only(&options(), item.path, false)?);

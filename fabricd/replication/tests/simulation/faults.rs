@@ -11,8 +11,8 @@ use crate::disk::Disk;
 use crate::oracle::Outcome;
 use crate::schedule::{Fault, Round, Stop, Target};
 
-/// How long the test waits during a fault for the cluster to make progress, in cases where progress is likely
-/// but not guaranteed.
+/// How long the test waits for the cluster to make progress during a fault. Used where progress is likely but
+/// not guaranteed.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
 
 impl Cluster {
@@ -133,7 +133,8 @@ impl Cluster {
         self.await_health()
     }
 
-    /// Damages a replica, and restarts its machine once a read has found the damage, as the daemon does.
+    /// Corrupts one bit of a replica. If a read then detects the damage, restarts the replica's machine. The
+    /// real daemon reacts to damage in the same way.
     fn flip_bit(&mut self, target: Target, bit: u64) -> Outcome {
         let node = self.choose(target);
         self.stop_redundant(node, Stop::Shutdown)?;
@@ -152,8 +153,10 @@ impl Cluster {
         self.await_health()
     }
 
-    /// Lets a follower fall behind, starts a new cluster from its replica alone, and lets the other machines join. Returns the
-    /// keys that the old cluster acknowledged.
+    /// Simulates `kos recover` on an outdated replica. A follower is first disconnected, so that it falls
+    /// behind. It then starts a new cluster, which the other machines join.
+    ///
+    /// Returns the keys whose writes the old cluster acknowledged.
     pub(crate) fn recover(&mut self, follower: usize) -> Outcome<BTreeSet<u64>> {
         self.await_health()?;
         let node = self.choose(Target::Follower(follower));

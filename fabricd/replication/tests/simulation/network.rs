@@ -1,4 +1,5 @@
-//! The simulated network. A request runs on the sender's thread, so it arrives before the call returns or not at all.
+//! The simulated network. The receiver's request handler runs on the sender's thread. A request can therefore
+//! never arrive after the sender's call has returned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -45,7 +46,7 @@ impl Switch {
         (!is_lost).then(|| Duration::from_millis(rng.within(0..conditions.delay_ms_max + 1)))
     }
 
-    /// The process that runs on a machine now.
+    /// Returns the replica that is currently running on the given machine.
     fn process(&self, node: NodeId) -> Option<Weak<Replica>> {
         lock(&self.members).get(&node).cloned()
     }

@@ -66,7 +66,8 @@ pub(crate) struct Operation {
     node: NodeId,
     term: u64,
     started: u64,
-    /// The highest term whose leader had answered a client when this operation started.
+    /// The newest term in which any leader had answered a client. The value is captured at the start of this
+    /// operation.
     newest_term: u64,
 }
 
@@ -134,7 +135,9 @@ impl Oracle {
         Operation { node, term, started: self.now(), newest_term: self.newest_term }
     }
 
-    /// Records that the leader answered the operation, or had a valid lease during it.
+    /// Records that a node acted as the leader during this operation: it either answered or had a valid
+    /// leader lease. Reports a violation if the leader of a later term had done so before the operation
+    /// started.
     pub(crate) fn answered(&mut self, operation: Operation) {
         let Operation { node, term, newest_term, .. } = operation;
         if term < newest_term {
@@ -153,7 +156,8 @@ impl Oracle {
         }
     }
 
-    /// Checks an acknowledged read of all keys. The keys that it returned count as acknowledged from now on.
+    /// Checks the result of a successful read of all keys. From now on, each returned key is treated like an
+    /// acknowledged write.
     pub(crate) fn read(&mut self, read: Operation, keys: &BTreeSet<u64>, on_disk: bool) {
         self.answered(read);
         let missing =

@@ -116,7 +116,8 @@ fn restored_voter_that_leads_with_an_older_state_is_found() {
         let (node, image) = cluster.founder_image();
         cluster.stop_machine(node, Stop::Kill)?;
         cluster.disks.insert(node, image);
-        // Without its peers, the machine cannot learn that it was rolled back.
+        // Disconnect the machine before starting it. Its peers then cannot tell it that its disk was rolled
+        // back to an older state.
         cluster.separate(&[node].into());
         cluster.start_machine(node)?;
         cluster.poll(PATIENCE, |_| false).map(drop)

@@ -1,4 +1,4 @@
-//! A simulated process that runs one replica from start to stop, in place of the daemon.
+//! A stand-in for the daemon process. It runs one replica from start to stop.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,7 +30,8 @@ pub(crate) struct Process {
     monitor: JoinHandle<Receiver<ReplicaRole>>,
 }
 
-/// Checks for a rollback or a damaged replica before the start, by the same rules as the daemon.
+/// Runs the same startup checks as the daemon. Clears the Raft state if the disk was rolled back to an older
+/// state. Otherwise checks whether the replica is damaged and must be replaced.
 fn prepare(replica: &OfflineReplica<'_>) -> Result<()> {
     let Some(record) = read_cluster_state(replica.dir)? else { return Ok(()) };
     let (peers, position) = (replica.survey(&record)?, RaftPosition::read(replica.dir)?);
@@ -129,8 +130,8 @@ fn unshare(mut member: Arc<Replica>) -> Result<Replica> {
     Err(Error::new(Kind::Busy, "a request from another machine does not return"))
 }
 
-/// Reports the replica's role changes to the oracle. Also polls the replica's leader lease, and reports each
-/// time that the lease is valid.
+/// Reports the replica's role changes to the oracle, which checks the test's invariants. Also polls the
+/// replica's leader lease, and tells the oracle whenever the lease is valid.
 fn monitor(server: &Server, roles: Receiver<ReplicaRole>) -> Receiver<ReplicaRole> {
     while !server.is_stopped.load(Ordering::SeqCst) {
         if let Ok(role) = roles.recv_timeout(POLL) {

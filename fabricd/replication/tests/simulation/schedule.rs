@@ -34,7 +34,7 @@ pub(crate) enum Fault {
     /// Splits the network into a majority and a minority. The minority includes the target and is as large as
     /// possible.
     Partition(Target),
-    /// Loses one in this many requests and responses.
+    /// Drops requests and responses at random. With a value of N, one message in N is lost.
     Lose(u64),
     /// Delays each request and response by up to this many milliseconds.
     Delay(u64),
@@ -48,15 +48,17 @@ pub(crate) enum Fault {
 /// Otherwise it could destroy the only up-to-date replica, which no protocol can survive.
 #[derive(Debug, Clone)]
 pub(crate) enum Round {
-    /// Starts each fault and waits for its duration, then ends all faults together.
+    /// Starts the faults one after another, pausing for the given duration after each. All faults stay active
+    /// until the round ends.
     Overlap(Vec<(Fault, Duration)>),
     /// Cuts the power of all machines at once.
     Blackout,
     /// Restores a machine from an image that was taken in a healthy cluster.
     Restore(Target),
-    /// Restores the machine that started the cluster from an image in which it is the only voter.
+    /// Rolls back the disk of the machine that started the cluster. The disk image dates from when that
+    /// machine was the only Raft voter.
     RestoreFounder,
-    /// Flips this bit near the start of a table file.
+    /// Flips one bit near the start of a RocksDB table file. The number selects the bit.
     FlipBit(Target, u64),
     /// Starts a new cluster from an outdated follower alone, as `kos recover` does. The other machines then
     /// join the new cluster.
@@ -69,7 +71,7 @@ pub(crate) struct Schedule {
     pub(crate) rounds: Vec<Round>,
 }
 
-/// The number of kinds of round other than [`Round::Overlap`].
+/// The number of `Round` variants, not counting [`Round::Overlap`].
 const DISASTERS: u64 = 5;
 
 impl Schedule {

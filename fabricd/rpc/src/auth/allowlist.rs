@@ -44,8 +44,8 @@ const FETCH_ATTEMPTS: usize = 120;
 pub(crate) struct Allowlist {
     state: PathBuf,
     inner: Mutex<AllowlistState>,
-    /// Whether to add an unlisted machine to the list when its connection is admitted. True if this data
-    /// directory holds the CA key.
+    /// If true, admitting a connection from an unlisted machine also adds that machine to the list. Set if
+    /// this data directory holds the key of the certificate authority (CA).
     adds_unlisted: bool,
     /// True if this process is the leader, and so maintains the authoritative list.
     is_leader: AtomicBool,
@@ -84,7 +84,8 @@ fn role_name(chain: &[CertificateDer<'_>]) -> String {
     }
 }
 
-/// The allowlists loaded in this process, so that all users of a data directory share one instance.
+/// The allowlists loaded in this process. Each data directory's list is loaded once, and all callers share
+/// that instance.
 static LOADED: Mutex<Vec<Weak<Allowlist>>> = Mutex::new(Vec::new());
 
 fn find(state: &Path) -> Option<Arc<Allowlist>> {
@@ -234,8 +235,8 @@ impl Allowlist {
         self.update(|list| list.revoke(target))
     }
 
-    /// Rotates the CA key, so that revoked machines do not know the current key, and records the new key as
-    /// the trusted signer.
+    /// Replaces the key of the certificate authority (CA), because a revoked machine may know the old key.
+    /// From then on, the allowlist trusts certificates that the new key has signed.
     pub(crate) fn rotate_ca_key(&self) -> Result<()> {
         let failed = |e: io::Error| Error::io("forget", &e);
         CertificateAuthority::open_or_create(&self.state)
@@ -250,7 +251,8 @@ impl Allowlist {
         self.persist()
     }
 
-    /// Persists the new allowlist, then disconnects peers that it no longer admits.
+    /// Applies the `change` callback to the allowlist and persists the result. Then disconnects the peers
+    /// that are no longer allowed.
     fn update(&self, change: impl Fn(&mut AllowlistData) -> Result<()>) -> Result<()> {
         let _guard = lock(&self.file);
         // Write a copy of the list, so that the live list is not locked during disk I/O. Every TLS handshake
@@ -336,7 +338,8 @@ impl Allowlist {
                 thread::sleep(FETCH_RETRY_DELAY);
                 let Some(first) = saved_leader_addr(&self.state) else { continue };
                 fetched = fetch_allowlist(&self.state, first).and_then(|text| AllowlistData::parse(&text));
-                // Do not retry after `Invalid`, which comes from an older leader that has no allowlist.
+                // Stop after a success or an `Invalid` error. `Invalid` means that the leader runs an older
+                // release, which has no allowlist.
                 if fetched.as_ref().map_or_else(|e| e.kind() == Kind::Invalid, |_| true) {
                     break;
                 }

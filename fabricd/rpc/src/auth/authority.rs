@@ -21,8 +21,8 @@ const ROOT_KEY: &str = "ca.key";
 /// The file that holds the leader's old certificate during a key rotation. The new certificate takes its node
 /// ID from this file.
 const PREVIOUS_CERTIFICATE: &str = "previous-cert.pem";
-/// The PEM header of a certificate. Used to find the certificates that are stored after the private key in
-/// the CA's key file.
+/// The line that starts a certificate in PEM format. The CA's key file holds a private key followed by
+/// certificates, and this line shows where each certificate begins.
 const PEM_HEADER: &str = "-----BEGIN CERTIFICATE-----";
 /// The file that stores the most recently allocated node ID.
 const LAST_NODE: &str = "last-node";
@@ -32,8 +32,8 @@ pub struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     /// The CA certificates of the current key and of earlier keys, with the current certificate first.
     pem: String,
-    /// Cross-signed certificates that chain the current key to earlier CA keys, for machines that trust only
-    /// an earlier key.
+    /// Certificates in which an earlier CA key signs its successor. They let a machine that trusts only an
+    /// earlier key verify certificates from the current key.
     cross_signed: String,
 }
 
@@ -158,8 +158,8 @@ impl CertificateAuthority {
         save_credentials(&dir, &self.pem, &key, &self.sign(PeerRole::Node(node), &key)?)
     }
 
-    /// Reissues the certificate for a node's existing key, since the old certificate may be signed by an
-    /// earlier CA key.
+    /// Issues a new certificate for a node, which keeps its existing key. This is needed because the node's
+    /// old certificate may be signed by an earlier CA key.
     ///
     /// # Errors
     /// If the node's key cannot be read, or the files cannot be written.
@@ -179,8 +179,8 @@ impl CertificateAuthority {
         certificates(&self.pem).next().unwrap_or_default()
     }
 
-    /// Issues a certificate for `key`. Returns it in PEM format, followed by the cross-signed certificates
-    /// that chain it to earlier CA keys.
+    /// Issues a certificate for the given public key, and returns it as a chain in PEM format. The rest of
+    /// the chain links the current CA key to the earlier CA keys.
     pub(crate) fn sign(&self, role: PeerRole, key: &impl PublicKeyData) -> io::Result<String> {
         let names = names_of(role);
         let mut params = CertificateParams::new(&names[..]).map_err(failed)?;

@@ -55,8 +55,8 @@ pub(crate) enum JoinRequest {
     Revoke(RevocationTarget),
     /// Requests a certificate for the caller's existing public key, signed with the current CA key.
     Renew { key: Vec<u8> },
-    /// Requests a join token. `joins` is the number of machines that may use the token. For a guest token,
-    /// `guest` holds the permissions.
+    /// Requests a new join token. The `joins` field is the number of machines that may use the token. If
+    /// `guest` is set, those machines get only the restricted permissions that it describes.
     Token { joins: u32, guest: Option<String> },
 }
 
@@ -163,7 +163,8 @@ fn handle_request(tls: &TlsStream, state: &Path, request: JoinRequest) -> Result
             if before.is_some_and(|before| before.addr == addr) {
                 return Ok(JoinResponse::Acknowledged);
             }
-            // Preserve the data directory path, which is recorded for nodes on the leader's machine.
+            // Keep the data directory path from the node's previous entry. Only nodes on the leader's machine
+            // have such a path.
             let member = MemberEntry { id, addr, state: before.and_then(|before| before.state.clone()) };
             cluster.members.retain(|member| member.id != id);
             cluster.members.push(member);
@@ -302,7 +303,7 @@ pub fn rejoin(old: &Path, new: &Path, known: &[SocketAddr]) -> Result<(SocketAdd
     Err(failed)
 }
 
-/// Registers with the leader the address at which this node serves shards.
+/// Tells the leader where this node listens for shard requests.
 ///
 /// # Errors
 /// As [`join`].
@@ -322,8 +323,8 @@ pub fn request_token(host: &str, state: &Path, joins: u32, guest: Option<&GuestR
     }
 }
 
-/// Finds the leader through `host` (`HOST:PORT,…`) and sends it a request, authenticated with this machine's
-/// certificate.
+/// Sends a request to the leader, authenticated with this machine's certificate. The `host` argument lists
+/// the hosts at which to start looking for the leader, as `HOST:PORT,…`.
 pub(crate) fn call_leader(host: &str, state: &Path, request: &JoinRequest) -> Result<JoinResponse> {
     let leader = Arc::new(LeaderLocator::new(host, Identity::load(state)?, PROTOCOL)?);
     let until = Instant::now() + ELECTION_TIMEOUT;

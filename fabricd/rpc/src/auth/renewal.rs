@@ -38,8 +38,8 @@ pub(crate) fn renew_if_ca_changed(state: &Path, leader: SocketAddr, leader_chain
     }
     let state = state.to_owned();
     let renewing = thread::Builder::new().name("renew".into()).spawn(move || {
-        // `NotPermitted` is not logged here, because a revoked machine gets that error from its other
-        // requests.
+        // Log any failure except `NotPermitted`. That error means that this machine's access was revoked,
+        // which its other requests already report.
         if let Err(e) = renew(&state, leader)
             && e.kind() != Kind::NotPermitted
         {
@@ -71,8 +71,8 @@ fn renew(state: &Path, leader: SocketAddr) -> Result<()> {
     fs::remove_dir(own).map_err(failed)
 }
 
-/// Handles a renewal request: issues a new certificate for `key`, which must be the key that the peer
-/// authenticated with.
+/// Handles a peer's request to renew its certificate. The public key in the request must match the key with
+/// which the peer authenticated this connection.
 pub(crate) fn serve_renewal(tls: &TlsStream, state: &Path, key: Vec<u8>) -> Result<JoinResponse> {
     let failed = |e: io::Error| Error::io("renew", &e);
     let chain = tls.peer().unwrap_or_default();

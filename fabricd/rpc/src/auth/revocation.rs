@@ -1,5 +1,5 @@
-//! Removes a machine from the cluster (`kos forget`). The leader revokes the machine's access, and rotates
-//! the CA key if the machine could have known it.
+//! Removes a machine from the cluster (`kos forget`). The leader revokes the machine's access. If the machine
+//! could know the key of the certificate authority (CA), the leader also replaces that key.
 
 use std::fs;
 use std::io;
@@ -51,7 +51,7 @@ pub fn revoke_machine(host: &str, state: &Path, target: RevocationTarget) -> Res
 /// Fetches the allowlist from the leader.
 ///
 /// # Errors
-/// `Invalid` from an older leader that has no allowlist; `Io`.
+/// `Invalid` if the leader runs an older release that has no allowlist; `Io`.
 pub(crate) fn fetch_allowlist(state: &Path, leader: SocketAddr) -> Result<String> {
     match call_leader_at(state, leader, &JoinRequest::Allowlist)? {
         JoinResponse::Allowlist(text) => Ok(text),
@@ -100,8 +100,8 @@ pub(crate) fn serve_revocation(
             cluster.members.retain(|member| member.id != node.0);
             cluster.write(state).map_err(failed)?;
         } else if !cluster.members.is_empty() {
-            // Mark the last member as drained instead of removing it from the member list. An empty list
-            // would be mistaken for a lost list.
+            // This node is the only entry left in the member list, so keep it and mark it as drained. An
+            // empty list would look as if the list had been lost.
             let drained = fs::read_to_string(state.join(DRAINED)).unwrap_or_default();
             if drained.lines().all(|line| line != name) {
                 write(state, DRAINED, format!("{drained}{name}\n")).map_err(failed)?;

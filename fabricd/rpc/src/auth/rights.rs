@@ -21,11 +21,12 @@ pub(crate) const GUESTS: &str = "guests";
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GuestRights {
-    /// The path that the guest's directory had when access was granted. Used only for display.
+    /// The path of the directory that the guest may mount. It was recorded when access was granted, and is
+    /// used only for display.
     pub path: String,
     /// The inode number of the directory that the guest may mount.
     pub dir: u64,
-    /// Whether the guest's root user has root privileges within that directory.
+    /// Whether the guest's root user has root privileges in the directory that the guest mounts.
     pub root: bool,
 }
 

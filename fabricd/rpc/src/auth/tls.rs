@@ -26,7 +26,8 @@ pub(crate) const DIR: &str = "tls";
 pub(crate) const ROOT: &str = "ca.pem";
 pub(crate) const CERTIFICATE: &str = "cert.pem";
 pub(crate) const KEY: &str = "key.pem";
-/// The DNS name that every node certificate contains in addition to the node's own name.
+/// A DNS name that all node certificates share. Each certificate also contains a name that is unique to its
+/// node.
 const ANY_NODE: &str = "node.kosfs";
 /// A wildcard node ID. A connection made with it accepts any node's certificate.
 pub(crate) const ANY_NODE_ID: NodeId = NodeId(0);
@@ -47,8 +48,8 @@ pub(crate) enum PeerRole {
 impl PeerRole {
     /// Determines the role from the names in a certificate chain.
     pub(crate) fn from_chain(chain: &[CertificateDer<'_>]) -> Self {
-        // Find the node's ID by testing each possible ID against the certificate. Other kinds of certificates
-        // skip this search, so it always stops at a match.
+        // For a node's certificate, find the node ID by trying each possible ID until one matches. Skip the
+        // search for other certificates, where it would try every ID in vain.
         let mut nodes = (1..=u16::MAX).map(|node| Self::Node(NodeId(node)));
         match is_node(Some(chain)).then(|| nodes.find(|&node| has_role(Some(chain), node))).flatten() {
             Some(node) => node,
@@ -64,8 +65,8 @@ pub(crate) struct ServerConfig {
     state: PathBuf,
     protocols: Vec<Vec<u8>>,
     allow_anonymous: bool,
-    /// The certificate file's mtime and the cached rustls configuration. A different mtime means that the
-    /// certificate was renewed.
+    /// The cached rustls configuration, with the mtime that the certificate file had when it was loaded. If
+    /// the file's mtime changes, the certificate was renewed.
     current: Mutex<(Option<SystemTime>, Arc<rustls::ServerConfig>)>,
     pub(crate) allowlist: Arc<Allowlist>,
 }

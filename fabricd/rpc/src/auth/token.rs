@@ -31,7 +31,8 @@ const OF: &str = " of ";
 /// A credential that lets machines join one cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct JoinToken {
-    /// The fingerprint of the CA certificate, with which the joining machine authenticates the cluster.
+    /// The fingerprint of the cluster's CA certificate. The joining machine uses it to verify that it has
+    /// reached the right cluster.
     pub(crate) root: [u8; TOKEN_PART_BYTES],
     pub(crate) secret: [u8; TOKEN_PART_BYTES],
 }
@@ -41,7 +42,8 @@ pub struct JoinToken {
 struct TokenRecord {
     left: u32,
     joins: u32,
-    /// The permissions that a guest token grants, or `None` for a token that admits full members.
+    /// The restricted permissions of the machines that join with this token. `None` if they join as full
+    /// members rather than as guests.
     guest: Option<GuestRights>,
 }
 
@@ -161,7 +163,7 @@ impl JoinToken {
     }
 }
 
-/// Derives the secret with which a holder of the CA key can rejoin without a token.
+/// Derives the rejoin secret from the CA key. A machine can present this secret instead of a join token.
 pub(crate) fn rejoin_secret(state: &Path) -> io::Result<[u8; TOKEN_PART_BYTES]> {
     derive_secret(state, REJOIN_CONTEXT).map(|secret| fingerprint(&secret))
 }
@@ -171,13 +173,14 @@ fn time_left(token: &Path) -> io::Result<Option<Duration>> {
     if let Ok(age) = fs::metadata(token)?.modified()?.elapsed() {
         return Ok(TOKEN_LIFETIME.checked_sub(age).filter(|left| !left.is_zero()));
     }
-    // The mtime is in the future, so the clock was set back. Restart the token's lifetime from now.
+    // The token file's mtime is in the future, so the clock was set back. Treat the token as if it had been
+    // created just now.
     fs::File::open(token)?.set_modified(SystemTime::now())?;
     Ok(Some(TOKEN_LIFETIME))
 }
 
-/// Consumes one use of a token. Returns the permissions of a guest token, or `None` for a full member. A
-/// storage node cannot join with a guest token.
+/// Consumes one use of a join token. If the token admits guests (machines with restricted access), returns
+/// their permissions. Otherwise returns `None`. A storage node cannot join as a guest.
 pub(crate) fn redeem(
     state: &Path,
     secret: [u8; TOKEN_PART_BYTES],

@@ -14,9 +14,10 @@ use crate::limits::LENT_FILES_MAX;
 #[derive(Debug)]
 struct BorrowedCopy {
     count: u32,
-    /// The term of the leader from which the copy was requested.
+    /// The leader's term at the time when the client requested this cached copy.
     term: u64,
-    /// True if the file may have been unsealed and modified since the copy was borrowed.
+    /// True if this cached copy may be outdated. The file may have been made writable and modified since the
+    /// client opened the copy.
     stale: bool,
     /// The version of the sealed file that this copy contains. Set only if the client opened the copy from
     /// the local node's cache. `None` if the server passed the copy as a file descriptor.
@@ -39,7 +40,8 @@ impl BorrowedCopies {
         true
     }
 
-    /// Records that the borrowed copy comes from the local node's cache.
+    /// Records that the client opened a file's cached copy from the local node's cache, rather than receiving
+    /// it from the server.
     pub(crate) fn mark_local(&mut self, seal: Seal) {
         if let Some(loan) = self.0.get_mut(&seal.ino) {
             loan.local_seal = Some(seal);
@@ -74,9 +76,11 @@ impl BorrowedCopies {
         from_server.filter(|loan| loan.term != term).for_each(|loan| loan.stale = true);
     }
 
-    /// Marks a copy from the local node's cache as stale if its version differs from `seal`, the file's
-    /// current version. Called after the file was reopened in a new session. No later check is needed,
-    /// because a sealed file cannot be made writable while it is open.
+    /// Checks whether a copy from the local node's cache is still current, and marks it as stale if not. The
+    /// `seal` argument identifies the file's current version.
+    ///
+    /// Called after the file was reopened in a new session. No later check is needed, because a sealed
+    /// (immutable) file cannot be made writable while it is open.
     pub(crate) fn reopened(&mut self, ino: Ino, seal: Option<Seal>) {
         if let Some(loan) = self.0.get_mut(&ino) {
             loan.stale |= loan.local_seal.is_some() && loan.local_seal != seal;

@@ -37,8 +37,9 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// The initial backoff after a failure of direct I/O. It doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_DOUBLINGS_MAX: u32 = 8;
-/// The number of stripes in one generation of the shard location cache. The cache has two generations, a
-/// newer and an older one. Each stripe's locations and checksums take up to 8 KiB.
+/// The capacity, in stripes, of each half of the cache of shard locations. One half (generation) holds the
+/// newer entries, and the other holds the older entries. Each stripe's locations and checksums take up to 8
+/// KiB.
 const STRIPE_CACHE_GENERATION: usize = 2048;
 
 /// The state of an exponential backoff: (earliest time of the next attempt, number of times the delay has
@@ -243,7 +244,7 @@ struct LocatedStripe {
     checksums: Vec<OnceLock<ShardChecksums>>,
 }
 
-/// The compression layout from a shard's header, and the checksums of the shard's blocks.
+/// The metadata needed to read one shard: how its stripe is compressed, and the checksum of each block.
 struct ShardChecksums {
     layout: Layout,
     table: Vec<u32>,
@@ -317,7 +318,8 @@ impl LocatedStripe {
         Ok(())
     }
 
-    /// Reads the shard ranges `pieces` into `out` in parallel, and verifies the checksum of every block.
+    /// Reads the given shard ranges in parallel, and stores the data in the output buffer. Verifies the
+    /// checksum of every block.
     fn fetch(&self, pieces: &[ShardRange], mut out: &mut [u8]) -> Result<()> {
         let blocks = |piece: &ShardRange| {
             let start = piece.at / BLOCK_BYTES * BLOCK_BYTES;

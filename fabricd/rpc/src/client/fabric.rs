@@ -222,8 +222,9 @@ impl Client {
         let answer = match ask() {
             // The leader has fenced (ended) this session.
             //
-            // - For a lock request, return `Waiting`. The mount then retries it in the next session.
-            // - For an unlock, return success. The client resends it after reclaiming its locks.
+            // - For a lock request, return `Waiting`. The mount then retries the request in the next session.
+            // - For an unlock, return success. The client sends the unlock again once it has got its locks
+            //   back in the next session.
             Err(e) if e.kind() == Kind::Fenced && matches!(request, MountRequest::SetLock(..)) => {
                 return Ok(if wanted.kind.is_some() { LockOutcome::Waiting } else { LockOutcome::Granted });
             }
@@ -309,14 +310,14 @@ impl fabric::SealedCacheAccess for Client {
         let asked =
             |open: &mut OpenFileCount| Some((open.seal?, std::mem::replace(&mut open.cache_requested, true)));
         let known = lock(&self.open_files).get_mut(&(ino, Access::Read)).and_then(asked);
-        // Bypass the cache for a file in a snapshot, which is the case if `seal.ino` differs from `ino`. The
-        // cache entry belongs to the live file. Keeping the snapshot's file open does not prevent the live
-        // file from being unsealed.
+        // Do not use the cache for a file in a snapshot. For such a file, `seal.ino` names the live file and
+        // so differs from `ino`. The cached copy belongs to that live file, which can be made writable even
+        // while the snapshot's file is open.
         let known = known.filter(|(seal, _)| seal.ino == ino && self.sealed_cache.is_enabled());
         let Some((seal, asked)) = known else { return false };
         if !asked {
-            // Tell the leader that this machine reads the file, by requesting a cached copy. A mount with
-            // FUSE passthrough has already sent this request, but other mounts have not.
+            // Request a cached copy, only to tell the leader that this machine reads the file. A mount that
+            // uses FUSE passthrough has already sent this request, but other mounts have not.
             drop(self.call_once(&MountRequest::BorrowCached(ino)));
         }
         let read = self.sealed_cache.read(seal, off, out);

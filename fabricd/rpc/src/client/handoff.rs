@@ -21,7 +21,8 @@ pub struct SessionHandoff {
     /// The last connection ID that was used.
     connection: u64,
     proposal: u64,
-    /// The old process's connections, whose delayed requests the server must ignore.
+    /// The IDs of the old process's connections. The server must ignore any delayed requests that arrive on
+    /// them.
     lost: Vec<u64>,
     /// The open count that the server has registered for each file and access mode.
     opens: Vec<(Ino, Access, u32)>,
@@ -86,8 +87,8 @@ impl Client {
         client
     }
 
-    /// Tells the server to close the files that the previous mount process had open. Called after this
-    /// process has itself opened the files that are still in use.
+    /// Tells the server to close the files that the previous mount process had open. This process first
+    /// reopens the files that programs still use, so those files stay open on the server.
     pub(super) fn close_inherited(&self) {
         let inherited = std::mem::take(&mut *lock(&self.inherited_opens));
         for (ino, access, times) in inherited {

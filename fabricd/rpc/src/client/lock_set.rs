@@ -10,15 +10,16 @@ use kos_types::{FileLock, Ino, SessionId};
 
 use crate::limits::LOCKS_PER_MESSAGE_MAX;
 
-/// The client's locked ranges for each file and owner, oldest first. The leader limits their number.
+/// The byte ranges that the client has locked, grouped by file and lock owner. Each group lists its oldest
+/// lock first. The leader limits the number of ranges.
 #[derive(Debug, Default)]
 pub(crate) struct LockSet {
     held: BTreeMap<Owner, Vec<FileLock>>,
-    /// The unlocks that the leader has not confirmed yet. Each value is (the owner's locks before the
-    /// unlocks, the unlocked ranges).
+    /// The unlocks that the leader has not confirmed yet, for each lock owner. The first list holds the
+    /// owner's locks before those unlocks. The second list holds the unlocked ranges.
     ///
-    /// If the session is lost, the client also tries to reclaim these earlier locks. The session may have
-    /// ended before the unlock, while the owner still relied on them.
+    /// If the session is lost, the client also asks to get the locks in the first list back. The session may
+    /// have ended before the unlocks, while the owner still relied on those locks.
     unconfirmed: BTreeMap<Owner, (Vec<FileLock>, Vec<FileLock>)>,
     suspension: Option<Suspension>,
 }
@@ -32,8 +33,8 @@ type Locks = Vec<(Ino, FileLock)>;
 /// The locks of a lost session. This state is kept until the client has finished trying to reclaim them.
 #[derive(Debug, Default)]
 struct Suspension {
-    /// The ID of the lost session. A reconnect can detect the loss before the mount starts its recovery. The
-    /// ID is `None` during that interval.
+    /// The ID of the lost session, or `None` until the mount starts its recovery. A reconnect can detect the
+    /// loss before then.
     fenced: Option<SessionId>,
     /// The locks that were held when the session was lost.
     locks: Locks,
@@ -43,8 +44,8 @@ struct Suspension {
     /// True once the leader has decided whether the client gets its locks back. The only remaining step is to
     /// send the unlocks that programs made in the meantime.
     is_decided: bool,
-    /// True if the client held any lock when the session was lost. Stays set after the leader's decision has
-    /// emptied `locks`.
+    /// True if the client held any lock when the session was lost. The `locks` list cannot show this, because
+    /// it is emptied once the leader has decided whether to give the locks back.
     has_locks: bool,
 }
 
@@ -101,8 +102,8 @@ impl LockSet {
         suspension.fenced = suspension.fenced.or(fenced);
     }
 
-    /// Whether the client has yet to finish reclaiming the locks of a lost session. New lock requests must
-    /// wait until it has.
+    /// Whether the client is still trying to get back the locks of a lost session. New lock requests must
+    /// wait until that attempt ends.
     pub(crate) const fn is_suspended(&self) -> bool {
         self.suspension.is_some()
     }
@@ -170,7 +171,8 @@ impl LockSet {
         (Vec::new(), released)
     }
 
-    /// Ends the suspension, after the unlocks returned by [`Self::resume`] have been replayed.
+    /// Ends the recovery of a lost session's locks, so that new lock requests can proceed. Call this after
+    /// sending the leader the unlocks that [`Self::resume`] returned.
     pub(crate) fn end_suspension(&mut self) {
         self.suspension.take_if(|suspension| suspension.is_decided);
     }

@@ -28,11 +28,14 @@ use crate::protocol::message::MountResponse;
 /// The number of cache misses after which an inode's read lease is requested. An inode that is read only once
 /// needs no lease.
 const MISSES_MIN: u32 = 2;
-/// The upper limit on how many cache misses an inode needs before its read lease is requested. The required
-/// number grows for an inode that keeps changing. Such an inode is then rarely leased, so changes to it
-/// rarely wait for a lease recall.
+/// The highest value of an inode's miss threshold. The threshold is the number of cache misses after which
+/// the client requests the inode's read lease.
+///
+/// The threshold grows for an inode that keeps changing. Such an inode is then rarely leased, so writers
+/// rarely have to wait for a lease recall.
 const MISSES_MAX: u32 = 256;
-/// The number of cache hits at which a read lease has repaid the cost of its messages.
+/// The number of cache hits that make a read lease worthwhile. With fewer hits, the lease messages cost more
+/// than the cache saves.
 const BREAK_EVEN_HITS: u32 = 16;
 /// The first request ID used for read leases. All IDs in `FIRST_REQUEST..u64::MAX` are reserved for them.
 const FIRST_REQUEST: u64 = 1 << 63;
@@ -81,7 +84,7 @@ enum ReadLeaseSupport {
 #[derive(Debug, Default)]
 pub(crate) struct MetadataCache {
     support: ReadLeaseSupport,
-    /// When the session ends unless it is renewed.
+    /// The time at which the client's session expires unless it is renewed.
     valid_until: u64,
     inodes: HashMap<Ino, LeasedInode>,
     /// The keys of `inodes`, in the order in which the eviction scan visits them.
@@ -92,7 +95,8 @@ pub(crate) struct MetadataCache {
     grant_counter: GrantCounter,
     /// Messages that the caller must send to the leader, in order.
     pub(crate) outbox: Vec<ToLeader>,
-    /// Files whose deferred close must now be sent to the leader.
+    /// Files that the caller must now report to the leader as closed. The client had postponed these reports
+    /// while it held the files' read leases.
     pub(crate) closable: Vec<Ino>,
     /// The inodes whose read leases have ended. The caller must invalidate them in any other cache that
     /// relies on those leases. The value [`TREE`] stands for all inodes.
@@ -104,8 +108,8 @@ const fn release(ino: Ino) -> ToLeader {
 }
 
 impl MetadataCache {
-    /// Resets the cache when the lease connection is established or lost. Read leases do not outlive their
-    /// connection.
+    /// Resets the cache when the connection that carries lease messages opens or closes. A read lease is
+    /// valid only while the connection that granted it stays open.
     pub(crate) fn connected(&mut self, is_connected: bool) {
         self.clear();
         self.outbox.clear();
@@ -138,14 +142,17 @@ impl MetadataCache {
         self.grant_counter
     }
 
-    /// Whether the client has held the inode's read lease without interruption. The `from` argument is the
-    /// logical time at which the period starts.
+    /// Whether the client has held the inode's read lease continuously since an earlier moment. The `from`
+    /// argument is the value that the grant counter had at that moment.
     fn is_held(&self, ino: Ino, from: GrantCounter) -> bool {
         matches!(self.inodes.get(&ino), Some(LeasedInode { lease: ReadLeaseState::Held { since }, .. }) if *since <= from)
     }
 
-    /// Whether the inode and its inherited settings are certain to be unchanged since the logical time in
-    /// `from`. This requires that the client has held the read leases on both ever since.
+    /// Whether the inode and its inherited settings are certain to be unchanged since an earlier moment. The
+    /// `from` argument is the value that the grant counter had at that moment.
+    ///
+    /// The client can be certain only if it has held two read leases ever since: one on the inode, and one on
+    /// the inherited settings.
     pub(crate) fn is_unchanged(&mut self, now: u64, ino: Ino, from: GrantCounter) -> bool {
         let is_unchanged = self.is_live(now) && self.is_held(ino, from) && self.is_held(POLICIES, from);
         if is_unchanged {
@@ -205,7 +212,8 @@ impl MetadataCache {
     /// Whether the caller should fetch a directory's attributes into this cache. That is the case if the
     /// client holds the directory's read lease, but has not cached the attributes yet.
     ///
-    /// Also counts a cache miss for the directory, because the caller got `attr` from elsewhere.
+    /// Each call also counts as a cache miss for the directory, because the attributes passed in did not come
+    /// from this cache.
     pub(crate) fn needs_attr_fetch(&mut self, now: u64, attr: &Attr) -> bool {
         if attr.kind != FileKind::Dir
             || attr.nlink == 0
@@ -373,8 +381,8 @@ impl MetadataCache {
     }
 
     fn granted(&mut self, request: RequestId, grants: &[LeaseSpec]) {
-        // Ignore a grant for an unknown request. The client has released all read leases since it sent that
-        // request, including this lease.
+        // Ignore the grant if its request is no longer pending. In that case the client has released all its
+        // read leases after sending the request. That release also covers the lease granted here.
         let Some(ino) = self.pending.remove(&request) else { return };
         if grants != [LeaseSpec::attr(ino, Mode::Shared)] {
             return self.disable();
@@ -385,8 +393,9 @@ impl MetadataCache {
         self.inode(ino).lease = ReadLeaseState::Held { since };
     }
 
-    /// Releases an inode's read lease and drops its cached responses. Does nothing if the lease has only been
-    /// requested so far, because that request will yield a new lease.
+    /// Releases an inode's read lease and drops the inode's cached responses. Does nothing if the client does
+    /// not hold the lease. A pending request for the lease is left alone, because its grant will start a new
+    /// lease.
     fn release_lease(&mut self, ino: Ino) {
         let held = |inode: &&mut LeasedInode| matches!(inode.lease, ReadLeaseState::Held { .. });
         let Some(inode) = self.inodes.get_mut(&ino).filter(held) else { return };

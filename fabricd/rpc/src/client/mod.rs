@@ -1,14 +1,23 @@
-//! The RPC client of a mount, which implements `Fabric` by sending requests to the leader.
+//! The RPC client of a mount. It implements the filesystem interface (`Fabric`) by sending requests to the
+//! leader.
 //!
-//! Each request borrows a connection from `pool`. If the connection breaks, the client reconnects and retries
-//! requests that are safe to repeat. Metadata changes carry sequence numbers (`proposals`), so a retry is
-//! never applied twice. The client tracks its open files and locks, and restores them on a new leader
-//! (`session`) or after a fence (`reclaim`). A request that depends on leases is sent only in the session
-//! that holds those leases.
+//! If a connection breaks, the client reconnects and retries the requests that are safe to repeat. A request
+//! that depends on leases is sent only in the session that holds those leases.
 //!
-//! Several parts avoid round trips to the leader: deferred closes (`opens`), advance space reservations
-//! (`reservations`), direct shard I/O (`direct_io`) and reads from the local sealed cache (`sealed_cache_reader`). `handoff`
-//! hands the session over to the mount's next process.
+//! These modules handle connections and recovery:
+//!
+//! - `pool` provides a connection for each request.
+//! - `proposals` numbers the metadata changes, so that a retried change is never applied twice.
+//! - `session` restores the client's open files and locks on a new leader.
+//! - `reclaim` gets the locks back after the leader has ended the client's session.
+//! - `handoff` passes the session to the mount's next process.
+//!
+//! These modules avoid round trips to the leader:
+//!
+//! - `opens` postpones reporting that a file was closed.
+//! - `reservations` reserves space for future writes.
+//! - `direct_io` reads and writes shards directly on the storage nodes.
+//! - `sealed_cache_reader` reads sealed (immutable) files from the local node's cache.
 
 pub(crate) mod borrowed_copies;
 mod direct_io;
@@ -60,7 +69,7 @@ use crate::protocol::message::{
 use crate::transport::frame;
 use crate::transport::stream::Stream;
 
-/// The server that a client connects to, and how the client describes its mount.
+/// The settings of a client: which server to connect to, and what to tell that server about the mount.
 #[derive(Debug, Clone)]
 pub struct ClientOptions {
     pub server: Address,
@@ -90,8 +99,8 @@ pub struct Client {
     pool: Mutex<ConnectionPool>,
     returned: Condvar,
     outage: Mutex<Outage>,
-    /// The opens registered with the server, tracked so that they can be restored after a failover or
-    /// restart.
+    /// The open count for each file and access mode, as reported to the server. The client reports these
+    /// files again after a failover or a server restart.
     open_files: Mutex<HashMap<(Ino, Access), OpenFileCount>>,
     /// The files that the previous mount process had open, as (inode, access mode, open count).
     inherited_opens: Mutex<Vec<(Ino, Access, u32)>>,
@@ -102,7 +111,7 @@ pub struct Client {
     /// The cached copies of sealed files that this mount holds open for direct reads. They are tracked so
     /// that they can be reported to a new server.
     loans: Mutex<BorrowedCopies>,
-    /// Reads from the sealed cache of this machine's node.
+    /// The reader for sealed (immutable) files that the storage node on this machine has cached.
     sealed_cache: SealedCacheReader,
     proposals: Mutex<Proposals>,
     /// Connections to storage nodes, for shard I/O that bypasses the leader.
@@ -113,7 +122,8 @@ pub struct Client {
     reservations: Mutex<HashMap<Ino, WriteReservation>>,
 }
 
-/// The destination for a response's payload, and for a file descriptor passed with the response.
+/// Receives the data that accompanies a response: the payload bytes, and any file descriptor that the server
+/// passes.
 #[derive(Default)]
 struct ResponsePayload<'a> {
     bytes: &'a mut [u8],
@@ -214,10 +224,11 @@ impl Client {
         self.call(&MountRequest::WriteControl(path.to_owned(), bytes.to_vec())).map(drop)
     }
 
-    /// Sends the mount's call metrics to the leader, without waiting for an unreachable leader.
+    /// Sends the leader this mount's statistics about filesystem calls. Does not wait if the leader is
+    /// unreachable.
     ///
     /// # Errors
-    /// `NotFound` from an older leader; `NotPermitted` for guests; `Io`.
+    /// `NotFound` if the leader runs an older release; `NotPermitted` for guests; `Io`.
     pub fn report_calls(&self, json: Vec<u8>) -> Result<()> {
         self.call_once(&MountRequest::WriteControl(kos_types::calls::REPORT.to_owned(), json)).map(drop)
     }
@@ -230,11 +241,12 @@ impl Client {
         answer!(Bytes, self.call_once(&MountRequest::Control(kos_types::calls::HISTORY.to_owned())))
     }
 
-    /// Uploads an earlier leader's metrics samples to the current leader. `table` holds the samples, as read
-    /// from `sys/history`. Does not wait for an unreachable leader.
+    /// Uploads metrics samples that an earlier leader collected to the current leader. The `table` argument
+    /// holds the samples, as read from `sys/history`. Does not wait if the leader is unreachable.
     ///
     /// # Errors
-    /// `NotFound` from release 0.1.0; `NotPermitted` for guests; `Invalid` if `table` is malformed; `Io`.
+    /// `NotFound` if the leader runs release 0.1.0; `NotPermitted` for guests; `Invalid` if `table` is
+    /// malformed; `Io`.
     pub fn restore_history(&self, table: Vec<u8>) -> Result<()> {
         self.call_once(&MountRequest::WriteControl(kos_types::calls::RESTORE_HISTORY.to_owned(), table))
             .map(drop)
@@ -305,8 +317,8 @@ impl Client {
         }
     }
 
-    /// Runs the retry loop for one request. The first time an attempt gets no response, its session is stored
-    /// in `sent_in`.
+    /// Runs the retry loop for one request. The `sent_in` argument is an output. It receives the session in
+    /// which the request first went unanswered.
     fn exchange_in_session(
         &self,
         request: &MountRequest,
@@ -341,8 +353,8 @@ impl Client {
                 lent.return_to_pool();
                 return Err(Error::new(Kind::Fenced, "the session ended during the request"));
             }
-            // Do not send the request if it relies on the leases or locks of an earlier session. The mount
-            // may not know yet that it has lost them, because a reconnect can start a new session first.
+            // Do not send the request if it relies on leases or locks from an earlier session. A reconnect
+            // can start a new session before the mount learns that those leases and locks are lost.
             let is_other = || lock(&self.leased_session).is_some_and(|leased| leased != claim.session);
             if request.needs_leases() && (is_other() || lock(&self.locks).is_in_doubt()) {
                 lent.return_to_pool();

@@ -9,7 +9,7 @@ use kos_types::{Access, Attr, Error, Ino, Kind, Result, Seal, lock};
 use super::{Client, unexpected};
 use crate::protocol::message::{MountRequest, MountResponse};
 
-/// The client's opens of one file in one access mode.
+/// Counts how many times the client currently has one file open in one access mode.
 #[derive(Default)]
 pub(super) struct OpenFileCount {
     pub(super) count: u32,
@@ -44,8 +44,8 @@ impl Client {
         let mut open_files = lock(&self.open_files);
         let open = open_files.entry((ino, access)).or_default();
         open.count += 1;
-        // Responses to concurrent opens can arrive in any order. Keep the newest sealed version of the file,
-        // which compares highest.
+        // Keep the newest sealed version of the file, because responses to concurrent opens can arrive in any
+        // order. A newer version compares as greater.
         open.seal = open.seal.max(seal);
         Ok(attr)
     }
@@ -86,7 +86,7 @@ impl Client {
         drop(self.call_once(&MountRequest::Close(ino, access)));
     }
 
-    /// Sends a file's deferred close to the leader, if there is one.
+    /// Tells the leader that a file was closed, if the client had postponed that report.
     pub(crate) fn send_deferred_close(&self, ino: Ino) -> Result<()> {
         let mut open_files = lock(&self.open_files);
         let Some(open) = open_files.get_mut(&(ino, Access::Read)).filter(|open| open.has_deferred_close)

@@ -8,8 +8,8 @@ use super::Client;
 
 /// How long a stopping mount waits for an unreachable leader, regardless of the `timeout=` mount option.
 const STOPPING_WAIT: Duration = Duration::from_secs(30);
-/// How long in-flight requests keep their connections while the leader is unreachable. The client then closes
-/// those connections, and retries the requests on new ones.
+/// How long the leader may be unreachable before the client closes the connections that are waiting for a
+/// response. The client then retries those requests on new connections.
 const IN_FLIGHT_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -41,9 +41,11 @@ impl Client {
         }
     }
 
-    /// Whether the current request should stop waiting for an unreachable leader before its timeout. That is
-    /// the case if the mount is stopping and has waited long enough, or if the caller has abandoned the
-    /// request.
+    /// Whether the current request should fail early instead of waiting for an unreachable leader. There are
+    /// two such cases:
+    ///
+    /// - The mount is stopping and has waited long enough.
+    /// - The caller has abandoned the request.
     pub(super) fn should_give_up(&self) -> bool {
         let Outage { since: Some(since), stopping_since } = *lock(&self.outage) else { return false };
         stopping_since.is_some_and(|stopping| stopping.max(since).elapsed() > STOPPING_WAIT)

@@ -17,7 +17,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct ConnectionPool {
     idle: Vec<Connection>,
-    /// The connections in use, keyed by connection ID, each with its server's term.
+    /// The connections in use, keyed by connection ID. Each is stored with the term of the leader that it
+    /// connects to.
     in_use: BTreeMap<u64, (u64, Stream)>,
     /// The total number of connections, idle or in use.
     open: usize,
@@ -29,7 +30,7 @@ pub(super) struct ConnectionPool {
     /// new connection. Only a new connection's handshake can tell the server about a broken connection or a
     /// new session.
     retired_up_to: u64,
-    /// The ID of the latest lease connection.
+    /// The ID of the most recent connection that was opened for lease messages.
     pub(super) lease_connection: u64,
 }
 
@@ -48,7 +49,7 @@ pub(crate) struct Connection {
 impl Client {
     pub(super) fn close_connections(&self) {
         let mut pool = lock(&self.pool);
-        // Also close the connections in use, when they return to the pool.
+        // Mark the connections that are in use, so that they are closed when they return to the pool.
         pool.retired_up_to = pool.last_id;
         pool.close_idle(|_| true);
     }
@@ -59,7 +60,8 @@ impl Client {
         let mut pool = lock(&self.pool);
         pool.broken.push(number);
         pool.retired_up_to = pool.last_id;
-        // The idle connections to the same server are probably broken too, and are cheap to reopen.
+        // Close the idle connections. They lead to the same server, so they are probably broken too, and
+        // reopening them is cheap.
         pool.close_idle(|_| true);
     }
 

@@ -15,7 +15,8 @@ pub(super) struct Proposals {
     pub(super) last: u64,
     /// The sequence numbers that are still waiting for a response.
     in_flight: BTreeSet<u64>,
-    /// The term of a leader that was found not to support [`MountRequest::ProposeIn`].
+    /// Set when a leader turns out not to support [`MountRequest::ProposeIn`]. The value is that leader's
+    /// term.
     legacy_leader_term: Option<u64>,
 }
 
@@ -60,8 +61,8 @@ impl Client {
         term: Option<u64>,
     ) -> Result<DirOpReply> {
         match self.call(&MountRequest::ProposeIn { seq, answered, op: op.clone(), dir, opens }) {
-            // An older leader rejects `ProposeIn` as invalid, so fall back to `Propose`. If the operation
-            // itself is invalid, it fails again.
+            // Retry with `Propose`, because a leader that runs an older release rejects `ProposeIn` as
+            // invalid. If the operation itself is invalid, the retry fails too.
             Err(e) if e.kind() == Kind::Invalid => self
                 .send_propose((seq, answered), op)
                 .inspect(|_| lock(&self.proposals).legacy_leader_term = term),

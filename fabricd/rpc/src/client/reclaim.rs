@@ -16,8 +16,8 @@ impl Client {
     /// or `None` if this process had no session.
     pub(super) fn suspend(&self) -> Option<SessionId> {
         let mut locks = lock(&self.locks);
-        // Block the requests that need leases. They are sent only in the session named by `leased_session`,
-        // and no client ever gets session ID 0.
+        // Set `leased_session` to 0, an ID that no real session has. This blocks the requests that need
+        // leases, because they are sent only if the current session matches that field.
         let lost = lock(&self.leased_session).replace(SessionId::default());
         let lost = lost.filter(|lost| *lost != SessionId::default());
         let fenced = lost.or_else(|| locks.fenced());
@@ -29,8 +29,8 @@ impl Client {
         fenced
     }
 
-    /// Asks the leader to grant the locks of the lost session again, either all or none. If they cannot be
-    /// granted, calls `lose` with the lost locks.
+    /// Asks the leader to give back the locks of the lost session. The leader grants either all of them or
+    /// none. If it grants none, the lost locks are passed to the `lose` callback.
     pub(super) fn reclaim(&self, lose: OnLocksLost<'_>) -> Result<()> {
         let (fenced, locks) = {
             let held = lock(&self.locks);
@@ -91,8 +91,8 @@ impl Client {
         }
     }
 
-    /// Asks the leader a yes-or-no question about a fenced session. A leader of protocol version 1 rejects
-    /// such requests as invalid, which counts as no.
+    /// Asks the leader a yes-or-no question about a session that it has fenced (ended). A leader that
+    /// supports only protocol version 1 rejects the request as invalid. This function then returns false.
     pub(super) fn is_allowed(&self, request: &MountRequest) -> Result<bool> {
         let ask = || answer!(Allowed, self.call(request));
         match ask() {

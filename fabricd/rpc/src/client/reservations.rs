@@ -13,7 +13,8 @@ use crate::client::metadata_cache::GrantCounter;
 use crate::limits::{RESERVE_AHEAD_MAX, RESERVE_AHEAD_THRESHOLD};
 use crate::protocol::message::MountRequest;
 
-/// The space reserved for one file since its reservation was last released.
+/// Tracks the space reserved for one file's buffered writes. The counts restart each time the space is
+/// released.
 #[derive(Default)]
 pub(super) struct WriteReservation {
     /// The reserved bytes that writes have used.
@@ -24,7 +25,8 @@ pub(super) struct WriteReservation {
     /// Bytes that were reserved in advance but can no longer be used, because the file or a quota has
     /// changed. They still have to be released.
     invalidated: u64,
-    /// Disables advance reservations, because a quota applies or the leader has refused one.
+    /// If true, the client reserves no space for future writes to this file. Set if a quota applies, or if
+    /// the leader has refused such a reservation.
     is_ahead_disabled: bool,
 }
 
@@ -84,8 +86,9 @@ impl Client {
         Some(if is_due { reservation.used.min(RESERVE_AHEAD_MAX - reservation.ahead) } else { 0 })
     }
 
-    /// Returns a logical timestamp with which the metadata cache can later tell whether the file or any quota
-    /// has changed. Returns `None` if the client lacks the read leases needed to detect such changes.
+    /// Returns the metadata cache's current logical time. The caller can later ask the cache whether the file
+    /// or any quota has changed since that time. Returns `None` if the client lacks the read leases needed to
+    /// detect such changes.
     fn unchanged_since(&self, ino: Ino) -> Option<GrantCounter> {
         self.metadata_cache.with(|cache, now| {
             cache.miss_with_policies(now, ino);

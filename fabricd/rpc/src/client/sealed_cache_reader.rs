@@ -17,36 +17,36 @@ use crate::statedir::sealed_cache_paths;
 
 /// How long a cache miss is remembered before the cache directory is checked again.
 const MISS_TTL: Duration = Duration::from_millis(20);
-/// The maximum distance, in bytes, between the cached part of a file and a read that waits for more. It
-/// applies while the node is still loading the file into its cache. A read that starts further ahead does not
-/// wait.
+/// Limits which reads wait while the node is still loading a file into its cache. A read waits only if it
+/// starts at most this many bytes past the loaded part.
 const AHEAD_MAX: u64 = 64 << 20;
 /// The longest time that a read waits for the node to load the requested data into its cache. The read gives
 /// up sooner if loading makes no progress for `STALL_MAX`.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 const STALL_MAX: Duration = Duration::from_secs(2);
-/// The backoff after a read has timed out waiting for a file to load into the node's cache. During the
-/// backoff, reads fetch missing data from the stripes instead of waiting. The backoff is short because such
-/// data is transferred twice: once for the read, and once for the cache.
+/// How long reads stop waiting for a file to load into the node's cache, after one such wait has timed out.
+/// During this time, reads fetch missing data from the stripes. The time is short because that data is
+/// transferred twice: once for the read, and once for the cache.
 const WAIT_BACKOFF: Duration = Duration::from_secs(1);
 /// How often a waiting read polls the loading progress. Loading one megabyte takes about this long.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// An open entry of the local sealed cache.
+/// An open copy of a sealed (immutable) file in the local node's cache.
 struct OpenCacheEntry {
     seal: Seal,
     bytes: File,
-    /// The progress file. The node sets its length to the number of bytes loaded into the cache so far.
-    /// `None` if loading had already finished when this cache entry was opened.
+    /// A file that shows how far the node has got with loading the cached copy. The length of this file
+    /// equals the number of bytes loaded. `None` if loading had already finished when the copy was opened.
     progress: Option<File>,
-    /// Set after a wait has timed out. Until this time, reads do not wait for the entry to load.
+    /// Until this time, reads do not wait for the node to load more of the file into its cache. Set after
+    /// such a wait has timed out.
     skip_wait_until: Mutex<Option<Instant>>,
 }
 
 /// The remembered result of looking up an open file in the sealed cache.
 enum SealedCacheLookup {
     Open(Arc<OpenCacheEntry>),
-    /// The file had no cache entry at this time.
+    /// The file was not in the cache. The field is the time of the lookup.
     Missing(Instant),
 }
 
@@ -81,7 +81,8 @@ impl OpenCacheEntry {
         self.bytes.metadata().is_ok_and(|metadata| metadata.nlink() > 0)
     }
 
-    /// Returns the length of the loaded prefix, or `u64::MAX` for a complete entry.
+    /// Returns how many bytes the node has cached so far, counted from the start of the file. Returns
+    /// `u64::MAX` for a complete copy.
     fn loaded_bytes(&self) -> io::Result<u64> {
         self.progress
             .as_ref()
@@ -130,12 +131,13 @@ impl SealedCacheReader {
         Self { dir: state.map(sealed_cache_paths::dir), entries: Mutex::default() }
     }
 
-    /// Whether this machine can have a sealed cache.
+    /// Whether this reader has a cache directory to look in. Without one, every read misses.
     pub(super) const fn is_enabled(&self) -> bool {
         self.dir.is_some()
     }
 
-    /// Opens the cache entry of a sealed file for direct reads, if the entry is complete.
+    /// Opens the cached copy of a sealed (immutable) file for direct reads. Returns `None` unless the whole
+    /// file is cached.
     pub(super) fn open_complete(&self, seal: Seal) -> Option<File> {
         File::open(sealed_cache_paths::complete_path(self.dir.as_ref()?, seal)).ok()
     }
@@ -203,7 +205,9 @@ mod tests {
         (state, dir, cache)
     }
 
-    /// Simulates loading: fills the 4 KiB before `end` with `value`, and then advances the progress to `end`.
+    /// Simulates the node loading 4 KiB of a file into its cache. The `end` argument is the offset at which
+    /// that block ends, and `value` is the byte to fill it with. The file is then marked as loaded up to that
+    /// offset.
     fn load_up_to(dir: &Path, value: u8, end: u64) {
         let open = |path: &Path| File::options().write(true).open(path).expect("open");
         open(&sealed_cache_paths::loading_path(dir, SEAL))

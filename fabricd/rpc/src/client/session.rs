@@ -1,5 +1,5 @@
-//! Connection setup and session management. When the client reaches a server that does not know it, such as a
-//! new leader, it restores its open files and locks there.
+//! Connection setup and session management. A server may have no record of this client, for example after a
+//! failover. The client then sends the server its open files and locks.
 
 use std::io::{self, ErrorKind, Read};
 use std::sync::PoisonError;
@@ -22,15 +22,16 @@ use crate::transport::stream::Stream;
 
 /// The delay between connection attempts.
 const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// How long other connections wait for the restore of the client's open files to start. The session's first
-/// connection performs the restore.
+/// A client's first connection to a server sends the list of open files. This is how long the client's other
+/// connections wait for that transfer to start.
 const RESTORE_START_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A session that a server has granted to this client.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct GrantedSession {
     pub(super) claim: SessionClaim,
-    /// The token with which a guest proves that it owns the session.
+    /// A token that proves ownership of the session. Guests (machines with restricted access) must present
+    /// it.
     proof: u128,
     /// The term of the leader that last confirmed the session.
     pub(super) term: u64,
@@ -39,7 +40,7 @@ pub(super) struct GrantedSession {
 /// Tracks which server has received this client's open files, locks and protocol version.
 #[derive(Default)]
 pub(super) struct ServerRegistration {
-    /// The client ID and leader term for which the open files and locks were last restored.
+    /// The client's ID and the leader's term at the time when the client last sent its open files and locks.
     pub(super) server: Option<(ClientId, u64)>,
     is_restoring: bool,
     /// The outcome of the last attempt to announce the client's protocol version: (the server's term, whether
@@ -79,11 +80,11 @@ impl ConnectError {
     }
 }
 
-/// Connects, exchanges protocol preambles and sends the first message. `timeout` becomes the read timeout.
+/// Connects to the server, exchanges preambles (which name the protocol and version), and sends the first
+/// message. The `timeout` argument becomes the stream's read timeout.
 ///
-/// The stream is returned even if the send failed, together with the send's result. An overloaded server
-/// rejects a client without reading its message, and the caller should still read the reason for the
-/// rejection.
+/// Returns the stream and the result of the send. The caller should read from the stream even if the send
+/// failed. An overloaded server sends its reason for rejecting a client without reading the client's message.
 pub(crate) fn open<M: Serialize>(
     server: &Address,
     (protocol, first): (ClientProtocol, &M),
@@ -102,7 +103,7 @@ pub(crate) fn open<M: Serialize>(
     let sent = preamble::send(&stream, protocol).and_then(|()| frame::send(&stream, &first, b""));
     match preamble::receive(&stream, Instant::now() + FRAME_DEADLINE).map_err(temporary)? {
         Preamble::Compatible(peer_protocol) if peer_protocol == protocol => Ok((stream, sent)),
-        // The server has replied with another protocol's preamble, which means that it is overloaded. An
+        // The server's reply names a different protocol than the client asked for. Treat this as overload: an
         // overloaded server rejects a connection without reading which protocol the client wants.
         Preamble::Compatible(_) => {
             Err(ConnectError::Temporary("the server is not accepting connections now".to_owned()))
@@ -303,7 +304,8 @@ impl Client {
                     .wait_timeout_while(registration, limit, |registration| is_awaited(registration));
                 waited.unwrap_or_else(PoisonError::into_inner).0
             };
-            // The first connection may not have started the restore yet.
+            // Wait briefly for the client's first connection to start sending the open files and locks. Then
+            // wait for it to finish.
             let registration = wait(lock(&self.registration), RESTORE_START_TIMEOUT, &lacks);
             let registration = wait(registration, RESPONSE_DEADLINE, &|registration| {
                 lacks(registration) && registration.is_restoring
@@ -334,12 +336,13 @@ impl Client {
         for ((ino, access), times) in open_files {
             let request = encode(&MountRequest::Open(ino, access, times)).map_err(|e| e.to_string())?;
             match round_trip(stream, &request, b"", &mut ResponsePayload::default()) {
-                // The file may have been unsealed or resealed between the sessions.
+                // Record the file's current sealed (immutable) version. Since the previous session, the file
+                // may have been made writable, and perhaps sealed again.
                 Ok(Ok(MountResponse::Opened(_, seal))) => {
                     lock(&self.open_files).entry((ino, access)).and_modify(|open| open.seal = seal);
                     lock(&self.loans).reopened(ino, seal);
                 }
-                // Ignore an error response. A deleted inode reports its error when it is next used.
+                // Ignore an error response. If the file was deleted, the next operation on it will fail.
                 Ok(_) => {}
                 Err(TransportError::Unsent(e) | TransportError::Unanswered(e)) => return Err(e.to_string()),
             }
@@ -369,8 +372,10 @@ impl Client {
         Ok(())
     }
 
-    /// Abandons the session: suspends its locks and makes the next connection open a new session. The mount
-    /// then proceeds as if the leader had fenced it, and reports lost locks to the programs that held them.
+    /// Abandons the current session. The client stops relying on its locks, and its next connection opens a
+    /// new session. The mount then recovers as if the leader had ended the session, and reports lost locks to
+    /// the programs that held them.
+    ///
     /// Does nothing if `client_id` is no longer the client's ID.
     fn forfeit_session(&self, client_id: ClientId) -> Result<()> {
         let mut id = lock(&self.id);

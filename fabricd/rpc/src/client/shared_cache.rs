@@ -1,5 +1,7 @@
-//! Makes the metadata cache thread-safe, and connects it to the clock and the lease connection. No function
-//! here waits for a response from the leader. A lease recall can therefore always be acknowledged
+//! A thread-safe wrapper around the metadata cache. It gives the cache the current time, and sends the
+//! cache's lease messages to the leader.
+//!
+//! No function here waits for a response from the leader. A lease recall can therefore always be acknowledged
 //! immediately.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -12,8 +14,8 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::client::metadata_cache::MetadataCache;
 use crate::transport::duplex::SendQueue;
 
-/// The send queue of the lease connection, and the session's epoch, a number that is sent with every lease
-/// message.
+/// The queue for sending lease messages to the leader, and the session's epoch. The epoch is a number that
+/// accompanies every lease message.
 pub(crate) type LeaseChannel = (Arc<SendQueue<(Epoch, ToLeader)>>, Epoch);
 
 type SharedCacheState = (MetadataCache, Option<LeaseChannel>, Option<OnReadLeaseEnd>);
@@ -32,8 +34,8 @@ pub(crate) fn now() -> u64 {
 }
 
 impl SharedMetadataCache {
-    /// Calls `act` with the locked cache and the current time, and then sends the resulting lease messages to
-    /// the leader.
+    /// Locks the cache, and passes it to the callback together with the current time. Afterwards, sends the
+    /// leader any lease messages that the cache has queued.
     pub(crate) fn with<R>(&self, act: impl FnOnce(&mut MetadataCache, u64) -> R) -> R {
         self.act(&mut lock(&self.state), act)
     }
@@ -73,7 +75,8 @@ impl SharedMetadataCache {
         lock(&self.state).2 = callback;
     }
 
-    /// Runs `act` if `attr` is cached under a read lease; see [`kos_types::Fabric::with_read_lease`].
+    /// Runs the callback if the given attributes are in the cache and a read lease protects them. See
+    /// [`kos_types::Fabric::with_read_lease`].
     pub(crate) fn with_read_lease(&self, attr: &Attr, act: &mut dyn FnMut(Duration)) {
         let (cache, _, callback) = &mut *lock(&self.state);
         if let Some(left) = cache.time_left(now(), attr).filter(|_| callback.is_some()) {

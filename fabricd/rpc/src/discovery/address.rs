@@ -45,8 +45,8 @@ impl fmt::Display for Address {
 }
 
 impl Address {
-    /// Returns the address of a cluster's leader, which is discovered through the hosts in `name`
-    /// (`HOST:PORT,…`).
+    /// Creates an address that stands for a cluster's current leader. The `name` argument lists the hosts at
+    /// which to start looking for the leader, as `HOST:PORT,…`.
     ///
     /// # Errors
     /// `Invalid` if `identity` cannot be used for TLS.

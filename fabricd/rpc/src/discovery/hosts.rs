@@ -54,7 +54,8 @@ fn normalize_host(text: &str) -> Result<String, String> {
     port.map(|port| format!("{name}:{port}")).ok_or_else(|| format!("{text}: expected HOST or HOST:PORT"))
 }
 
-/// Returns this machine's host name, or `node` if the host name is not usable as a file name.
+/// Returns this machine's host name. Falls back to the string "node" if the host name is not usable as a file
+/// name.
 #[must_use]
 pub fn local_hostname() -> String {
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();

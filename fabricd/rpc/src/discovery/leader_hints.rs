@@ -71,8 +71,8 @@ pub(crate) fn saved_node_addrs(state: &Path) -> Vec<(NodeId, SocketAddr)> {
 /// stalled disk must not block this mount.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Saves the leader and node addresses on a background thread. A newer value replaces a value that has not
-/// been written yet.
+/// Saves the addresses of the leader and the nodes on a background thread. If an address changes again before
+/// it is written, only the newest value is saved.
 pub(crate) struct HintWriter {
     state: PathBuf,
     unwritten: Mutex<PendingHints>,

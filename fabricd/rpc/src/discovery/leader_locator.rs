@@ -69,7 +69,8 @@ pub struct LeaderLocator {
 #[derive(Default)]
 struct LeaderSearch {
     last: Option<Instant>,
-    /// Addresses to skip, each with the end of its backoff.
+    /// The addresses that the search skips for now. Each is stored with the time at which it may be tried
+    /// again.
     backoffs: Vec<(SocketAddr, Instant)>,
     /// The leader address that a node reported most recently.
     reported_leader: Option<SocketAddr>,
@@ -100,8 +101,8 @@ impl fmt::Debug for LeaderLocator {
 }
 
 impl LeaderLocator {
-    /// Creates a locator that starts from the hosts in `name` (`HOST:PORT,…`) and the node addresses saved in
-    /// the data directory.
+    /// Creates an object that finds the leader. The `name` argument lists the hosts to ask, as `HOST:PORT,…`.
+    /// The search also uses the node addresses saved in the data directory.
     pub(crate) fn new(name: &str, identity: Identity, protocol: &[u8]) -> Result<Self> {
         let caller = TlsConnector::new(&identity, protocol, ANY_NODE_ID)?;
         let others = cluster_files::replicated_members(identity.state())
@@ -282,8 +283,8 @@ impl LeaderLocator {
                         pending += self.spawn_step(&sender, move |own| own.query_node(ANY_NODE_ID, addr))?;
                     }
                     // Remember the error to return if the search fails. A handshake error does not replace an
-                    // earlier error, because an unrelated program at one address says nothing about the rest
-                    // of the cluster.
+                    // earlier error. It may only mean that an unrelated program listens at this address,
+                    // which says nothing about the cluster.
                     if failed.is_none() || !handshake_failed {
                         failed = Some(e);
                     }

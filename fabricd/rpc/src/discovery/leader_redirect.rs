@@ -12,7 +12,7 @@ use crate::limits::FRAME_DEADLINE;
 /// The byte that requests the leader's address. No TLS record starts with this byte, so the plaintext query
 /// can share a port with TLS.
 const QUERY: [u8; 1] = *b"?";
-/// The maximum length of the reply, which exceeds that of any socket address.
+/// The maximum length of the reply. It is long enough for any socket address in text form.
 const REPLY_BYTES_MAX: u64 = 64;
 
 /// Asks the connected node for the leader's address.

@@ -66,8 +66,8 @@ pub struct PendingShardResponse<'a> {
     until: Instant,
 }
 
-/// A connection for pipelined reads from a node's sealed cache. Several chunks can be requested at once, and
-/// arrive in request order.
+/// A connection for reading sealed (immutable) files from a node's cache. Several chunks can be requested at
+/// once, and arrive in request order.
 #[derive(Debug)]
 pub struct CacheChunkStream<'a> {
     client: &'a ShardClient,
@@ -75,7 +75,8 @@ pub struct CacheChunkStream<'a> {
 }
 
 impl ShardClient {
-    /// Creates a client for the node at `addr`, whose certificate must match `node`.
+    /// Creates a client for the storage node at the given address. The server there must present a
+    /// certificate with the given node ID.
     ///
     /// # Errors
     /// `Invalid` if `identity` cannot be used for TLS.
@@ -83,7 +84,8 @@ impl ShardClient {
         Self::with_protocol(PROTOCOL, node, addr, identity)
     }
 
-    /// Creates a client that accepts any node of the cluster at `addr`.
+    /// Creates a client for the storage node at the given address, without checking the node's ID. The node
+    /// must still belong to this cluster.
     ///
     /// # Errors
     /// `Invalid` if `identity` cannot be used for TLS.
@@ -91,8 +93,8 @@ impl ShardClient {
         Self::with_protocol(PROTOCOL, ANY_NODE_ID, addr, identity)
     }
 
-    /// Creates a client that uses the restricted protocol for mounts, which can only write shards, read
-    /// shards and ask for the leader.
+    /// Creates a client for use by a mount. Such a client can only write shards, read shards and ask for the
+    /// leader's address.
     ///
     /// # Errors
     /// `Invalid` if `identity` cannot be used for TLS.
@@ -248,7 +250,8 @@ impl ShardClient {
         Ok(PendingShardResponse { until: Instant::now() + FRAME_DEADLINE, ..pending })
     }
 
-    /// Requests a shard's header and checksum table, which total [`super::server::CHECKSUMS_BYTES`].
+    /// Requests a shard's header and checksum table. Their combined size is
+    /// [`super::server::CHECKSUMS_BYTES`].
     ///
     /// # Errors
     /// `TimedOut` if the request cannot be sent.
@@ -307,15 +310,16 @@ impl ShardClient {
     /// Lists the unreadable shards on disks that the node is draining.
     ///
     /// # Errors
-    /// `TimedOut`; `Invalid` from release 0.1.0.
+    /// `TimedOut`; `Invalid` if the node runs release 0.1.0.
     pub fn list_unreadable(&self, timeout: Duration) -> Result<Vec<ShardName>> {
         self.send_request(&ShardRequest::ListUnreadable, &[], timeout)?.shards()
     }
 
-    /// Describes the shards that the node retains for `kos rescue`, with one line for each directory.
+    /// Describes the removed shards that the node still keeps for `kos rescue`. The text has one line for
+    /// each directory of such shards.
     ///
     /// # Errors
-    /// `TimedOut`; `Invalid` from release 0.1.0.
+    /// `TimedOut`; `Invalid` if the node runs release 0.1.0.
     pub fn list_set_aside(&self, timeout: Duration) -> Result<String> {
         match self.send_request(&ShardRequest::ListSetAside, &[], timeout)?.response(&mut [])? {
             ShardResponse::Text(text) => Ok(text),
@@ -323,7 +327,8 @@ impl ShardClient {
         }
     }
 
-    /// Lists up to `max` of the node's shards in sorted order, starting after the shard `after`.
+    /// Lists one page of the node's shards, in sorted order. The `after` argument is the last shard of the
+    /// previous page, and `max` limits the page size.
     ///
     /// # Errors
     /// `TimedOut`, `Io`.
@@ -377,7 +382,8 @@ impl ShardClient {
         }
     }
 
-    /// Drains the GPU with this minor device number, or puts it back into use if `drains` is false.
+    /// Stops or resumes the caching of files in one GPU's memory. The GPU is identified by its minor device
+    /// number. If `drains` is true, the node evicts the files and stops caching there.
     ///
     /// # Errors
     /// `TimedOut`, `Io`, or the error that the node returns.
@@ -435,7 +441,8 @@ impl ShardClient {
         }
     }
 
-    /// Exchanges cluster IDs and known machine addresses with the node.
+    /// Sends the node the current and earlier IDs of this machine's cluster, and the known addresses of other
+    /// machines. Returns the same information from the node.
     ///
     /// # Errors
     /// `TimedOut`; `Unsupported` if the node has no metadata replica.

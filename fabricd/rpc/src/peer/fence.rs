@@ -17,7 +17,8 @@ use super::message::RemovalEpoch;
 /// Identifies a leader elected through Raft: (cluster ID, term).
 pub type ClusterTerm = (u64, u64);
 
-/// Generates the fencing tokens for the leader's requests to remove shards from one node.
+/// Generates fencing tokens on the leader, for one storage node. Each request to remove shards carries a
+/// token, so that the node can reject delayed requests.
 pub(super) struct RemovalEpochs {
     leadership: Option<ClusterTerm>,
     round: AtomicU64,

@@ -10,8 +10,8 @@ use crate::statedir::backups::BackupChunk;
 
 /// The ALPN name of the protocol between nodes, including its version.
 pub(crate) const PROTOCOL: &[u8] = b"kosfs-shards/1";
-/// The ALPN name of the restricted protocol for mounts, which can only write shards, read shards and ask for
-/// the leader.
+/// The TLS application protocol (ALPN) name that mounts use to connect to storage nodes. With this protocol,
+/// a mount can only write shards, read shards and ask for the leader's address.
 pub(crate) const MOUNT_PROTOCOL: &[u8] = b"kosfs-shelf/1";
 
 /// Identifies a shard by its stripe and its index within the stripe.
@@ -26,9 +26,11 @@ pub(crate) enum ShardRequest {
     Sync(Vec<ShardName>),
     /// Reads part of a shard. The data is the response's payload.
     Read { shard: ShardName, at: u64, len: u32 },
-    /// Deletes these shards, without a fencing token.
+    /// Deletes these shards. Unlike `Remove`, this request has no fencing token, so the node cannot tell
+    /// whether it is outdated.
     Free(Vec<ShardName>),
-    /// Lists up to `max` shards in sorted order, starting after the shard `after`.
+    /// Lists one page of shards, in sorted order. The `after` field is the last shard of the previous page,
+    /// and `max` limits the page size.
     List { after: Option<ShardName>, max: u32 },
     /// Returns the node's capacity and health.
     Status,
@@ -50,7 +52,8 @@ pub(crate) enum ShardRequest {
     /// Reads a chunk of a cached sealed file. The response holds the checksum, and its payload holds the
     /// data.
     CacheChunk { seal: Seal, at: u64, len: u32 },
-    /// Evicts all files from a GPU's memory and stops caching there, or resumes caching if `drains` is false.
+    /// Stops or resumes the caching of files in a GPU's memory. If `drains` is true, the node evicts all
+    /// files from that GPU and stops caching there.
     DrainGpu { minor: u32, drains: bool },
     /// Returns the machine's host name.
     Hostname,
@@ -62,11 +65,12 @@ pub(crate) enum ShardRequest {
     Backup(BackupChunk),
     /// Returns how long the node's oldest unfinished shard write has been running.
     OldestWriteAge,
-    /// Removes these shards, unless the node knows that the fencing token `epoch` is outdated. A node of
-    /// release 0.1.0 rejects this request and keeps the shards.
+    /// Removes these shards. The `epoch` field is a fencing token: the node refuses the request if it knows
+    /// that the token is outdated. A node that runs release 0.1.0 always rejects this request and keeps the
+    /// shards.
     Remove { epoch: Option<RemovalEpoch>, how: Removal, shards: Vec<ShardName> },
-    /// Describes the shards retained for `kos rescue`, with one line for each directory. Release 0.1.0
-    /// rejects this request.
+    /// Describes the removed shards that the node still keeps for `kos rescue`. The text has one line for
+    /// each directory of such shards. Release 0.1.0 rejects this request.
     ListSetAside,
     /// Lists the unreadable shards on disks that are being drained. A `List` request omits these shards.
     /// Release 0.1.0 rejects this request.
@@ -95,7 +99,8 @@ pub struct RemovalEpoch {
     pub round: u64,
 }
 
-/// The discovery information that machines with metadata replicas exchange.
+/// A message that tells another machine which cluster the sender belongs to, and which addresses it knows.
+/// Machines with metadata replicas exchange it to find each other.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PeerAnnouncement {
     /// The current ID of the sender's cluster, and the IDs that the cluster had earlier (`kos recover`
@@ -113,7 +118,8 @@ pub struct SealedCacheAssignment {
     pub size: u64,
     /// The memory that the cache entry needs.
     pub bytes: u64,
-    /// The node from whose cache to load the file, or `None` to read the file's shards.
+    /// Another node that caches the file and can serve as the source. If `None`, the file is loaded from its
+    /// shards.
     pub from: Option<(NodeId, SocketAddr)>,
 }
 
@@ -171,7 +177,7 @@ pub enum LegacyReplicaRequest {
 pub struct LegacyReplicaState {
     /// The last state description that the leader stored with the replica.
     pub note: String,
-    /// The sequence number of the replica's last change, in the replica's own numbering.
+    /// The sequence number of the replica's last change. The replica assigns these numbers itself.
     pub last: u64,
     /// The replica refuses leaders with a term lower than this.
     pub promise: u64,
@@ -183,7 +189,7 @@ pub struct LegacyReplicaState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MachinePart {
     Cpu,
-    /// The machine's RAM and the node's memory tier.
+    /// The machine's RAM, and the part of it in which the node stores data.
     Memory,
     /// The node's data directories.
     Disks,

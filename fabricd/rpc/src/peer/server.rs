@@ -81,10 +81,11 @@ pub trait ShardStore: ShardIo {
         Err(Error::new(Kind::Unsupported, "this node cannot set shards aside"))
     }
 
-    /// Checks that the leader which sent the fencing token `epoch` is allowed to remove shards.
+    /// Checks that the sender of a request may remove shards. The `epoch` argument is the request's fencing
+    /// token, which names the sender's cluster and leader term.
     ///
     /// # Errors
-    /// `Stale` if that leader belongs to another cluster or to an earlier term.
+    /// `Stale` if the sender belongs to another cluster or to an earlier term.
     fn check_leader(&self, epoch: RemovalEpoch) -> Result<()>;
 
     /// Lists the unreadable shards on disks that are being drained.
@@ -92,12 +93,14 @@ pub trait ShardStore: ShardIo {
         Vec::new()
     }
 
-    /// Describes the shards retained for `kos rescue`, with one line for each directory.
+    /// Describes the removed shards that this node still keeps for `kos rescue`. Returns one line for each
+    /// directory of such shards.
     fn list_set_aside(&self) -> Vec<String> {
         Vec::new()
     }
 
-    /// Lists up to `max` shards in sorted order, starting after the shard `after`.
+    /// Lists one page of shards, in sorted order. The `after` argument is the last shard of the previous
+    /// page, and `max` limits the page size.
     ///
     /// # Errors
     /// `Io`.
@@ -115,7 +118,8 @@ pub trait ShardStore: ShardIo {
     /// Returns a human-readable description of one part of the machine.
     fn describe(&self, part: MachinePart) -> String;
 
-    /// Evicts all files from a GPU's memory and stops caching there, or resumes caching if `drains` is false.
+    /// Stops or resumes the caching of files in a GPU's memory. If `drains` is true, evicts all files from
+    /// that GPU and stops caching there.
     ///
     /// # Errors
     /// If the GPU's state cannot be changed.
@@ -135,7 +139,8 @@ pub trait ShardStore: ShardIo {
     /// `Unsupported` if the node has no replica, or the error that the replica returns.
     fn handle_replica_message(&self, message: &[u8], data: &[u8]) -> Result<(Vec<u8>, Vec<u8>)>;
 
-    /// Receives another machine's cluster IDs and known addresses, and returns this machine's.
+    /// Handles another machine's announcement, and returns this machine's own. An announcement lists the
+    /// current and earlier IDs of the sender's cluster, and the machine addresses that the sender knows.
     ///
     /// # Errors
     /// `Unsupported` if the node has no metadata replica.
@@ -191,8 +196,9 @@ impl fmt::Debug for ShardServer {
     }
 }
 
-/// Starts a shard server with the given TLS credentials. If this process is also the leader, the two share
-/// the port. The server then uses `dispatch` to hand the leader its connections.
+/// Starts a shard server with the given TLS credentials. If this process is also the leader, its metadata
+/// server uses the same port. The shard server accepts all connections, and forwards the metadata server's
+/// connections through the `dispatch` argument.
 ///
 /// # Errors
 /// `Invalid` if `identity` cannot be used for TLS; `Io`.
@@ -296,14 +302,15 @@ fn admit<H: ShardStore>(
     Ok(())
 }
 
-/// Whether a connection is finished, or was passed on to the leader.
+/// Whether a connection has ended, or was handed to the metadata server in this process.
 enum ConnectionOutcome {
     Finished,
-    /// The leader has taken over the connection, which must stay open.
+    /// The metadata server in this process has taken over the connection, so the socket must stay open.
     PassedToLeader,
 }
 
-/// Serves a connection until it closes, or passes it on to the leader.
+/// Serves a connection until it closes. A connection that is meant for the leader is instead handed to the
+/// metadata server in this process.
 fn serve_connection<H: ShardStore>(
     shared: &ShardServerShared<H>,
     stream: TcpStream,

@@ -29,8 +29,8 @@ const STORAGE: (Class, Pin) = (Class::Disk, Pin::None);
 const LEADER_ADDR: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)), 7660);
 
 const OWN_CLUSTER: u64 = 7;
-/// A cluster ID that makes the fake node imitate release 0.1.0: it rejects a `Remove` request with this ID as
-/// invalid.
+/// A special cluster ID for tests. The fake node rejects a `Remove` request with this ID as invalid, as
+/// release 0.1.0 would.
 const OLD_RELEASE: u64 = 1;
 
 /// A fake storage node that keeps its shards in memory.

@@ -1,4 +1,5 @@
-//! The full-duplex connection between a job agent and the leader. The callers define the message types.
+//! The full-duplex connection between the leader and a job agent, the process that runs jobs on a machine.
+//! The callers define the message types.
 
 use std::fmt;
 use std::io;
@@ -45,7 +46,8 @@ impl<M> fmt::Debug for AgentSendQueue<M> {
 }
 
 impl<M> AgentSendQueue<M> {
-    /// Queues a message. The message is lost if the connection fails, and a full queue closes the connection.
+    /// Queues a message for sending. The message is lost if the connection fails. If the queue is full, the
+    /// connection is closed.
     pub fn send(&self, message: M) {
         self.0.push(message);
     }
@@ -129,11 +131,11 @@ impl AgentConnection {
         Ok(AgentSendQueue(Arc::new(outgoing)))
     }
 
-    /// Passes each received message to `on_message` until the connection closes.
+    /// Passes each received message to the callback until the connection closes.
     ///
     /// # Errors
-    /// `TimedOut` if nothing arrives for the duration `idle_timeout`; `Io` if the connection fails within a
-    /// message.
+    /// `TimedOut` if the peer stays silent for longer than the idle timeout; `Io` if the connection fails in
+    /// the middle of a message.
     pub fn listen<M: DeserializeOwned>(
         &self,
         idle_timeout: Option<Duration>,

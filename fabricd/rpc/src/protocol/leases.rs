@@ -49,8 +49,8 @@ pub trait LeaseHandler: Send + Sync + 'static {
 
 /// Serves a client's lease connection until it closes.
 ///
-/// The `may_answer` callback runs for each message. It receives the message's send time, if the client
-/// included one. If it returns false, the connection is closed.
+/// For each incoming message, the `may_answer` callback decides whether the server may still respond. If not,
+/// the connection is closed. The callback receives the message's send time, if the client included one.
 pub(crate) fn serve<S: ClientSession>(
     session: &S,
     stream: &Stream,
@@ -130,13 +130,15 @@ impl LeaseLink {
     /// Sets the session's expiry time, in microseconds of CLOCK_BOOTTIME. The metadata cache may be used
     /// until then. 0 means that there is no session.
     ///
-    /// For a new session, send `Hello` before calling this. That message ends all of the client's read
-    /// leases, so the cache must not be in use yet.
+    /// For a new session, first send the `Hello` lease message, and only then call this function to enable
+    /// the cache. `Hello` ends all of the client's read leases, so anything cached earlier would be
+    /// unprotected.
     pub fn valid_until(&self, micros: u64) {
         self.shared.client.metadata_cache.with(|cache, _| cache.set_valid_until(micros));
     }
 
-    /// Sends a lease message. The message is dropped unless the current connection belongs to `session`.
+    /// Sends a lease message for the given session. The message is dropped if there is no connection, or if
+    /// the connection belongs to another session.
     pub fn send(&self, session: SessionId, epoch: Epoch, message: ToLeader) {
         let outgoing = lock(&self.shared.outgoing);
         if let Some((_, outgoing)) = outgoing.as_ref().filter(|(of, _)| *of == session) {

@@ -26,9 +26,10 @@ pub struct ControlInfo {
     pub writable: bool,
 }
 
-/// A session's ID and epoch, which a client presents to resume the session. Sessions survive daemon restarts,
-/// so retried changes are still applied only once. A session ends when its client leaves or stays
-/// disconnected for too long.
+/// A session's ID and epoch, which a client presents to resume the session.
+///
+/// Sessions survive daemon restarts. A change that is retried after a restart is therefore still applied only
+/// once. A session ends when its client leaves or stays disconnected for too long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionClaim {
     pub session: SessionId,
@@ -48,7 +49,8 @@ pub struct StripeLocations {
     pub nodes: Vec<(NodeId, Option<SocketAddr>)>,
 }
 
-/// The first message on a mount's connection, which identifies the client and the state that it holds.
+/// The first message on a mount's connection. It identifies the client, and lists the session, locks and
+/// cached files that the client already has.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hello {
     pub(crate) client: ClientId,
@@ -57,9 +59,11 @@ pub(crate) struct Hello {
     /// The IDs of the client's broken connections. The leader must ignore any request that still arrives on
     /// them.
     pub(crate) broken_connections: Vec<u64>,
-    /// The session to resume, if any, with the `Welcome::proof` that was issued for it.
+    /// The session to resume, if any. The number is the ownership token that the leader issued for that
+    /// session in `Welcome::proof`.
     pub(crate) claim: Option<(SessionClaim, u128)>,
-    /// The sealed files whose cached copies the client has borrowed, that is, holds open for direct reads.
+    /// The sealed (immutable) files that the client reads directly from cached copies. The client has those
+    /// copies open.
     pub(crate) lent: Vec<Ino>,
     /// The file locks that the client holds, up to `LOCKS_PER_MESSAGE_MAX`.
     pub(crate) locks: Vec<(Ino, FileLock)>,
@@ -75,9 +79,9 @@ pub(crate) struct Welcome {
     /// True if the leader had no other connection from this client. The client must then register its open
     /// files and locks again.
     pub(crate) fresh: bool,
-    /// True if the client has resumed its session after a failover, and its cached copies of sealed files are
-    /// still valid. The copies count as valid if the new leader learned about them before it allowed any file
-    /// to be unsealed (made writable again).
+    /// True if the client's cached copies of sealed (immutable) files are still valid after a failover. This
+    /// requires that the client resumed its session in time: before the new leader allowed any sealed file to
+    /// become writable again.
     pub(crate) was_resumed: bool,
     /// The leader's term, which no other leader shares.
     pub(crate) term: u64,
@@ -87,8 +91,8 @@ pub(crate) struct Welcome {
     pub(crate) proof: u128,
     /// The root directory's creation time, which identifies the filesystem.
     pub(crate) root_btime: Time,
-    /// The nodes that the client can ask for the new leader after a failover. Sent only to members that
-    /// connect over the network.
+    /// The nodes that the client can ask for the new leader's address after a failover. Not sent to guests
+    /// (machines with restricted access) or to clients on the Unix socket.
     pub(crate) nodes: Vec<(NodeId, SocketAddr)>,
 }
 
@@ -154,7 +158,7 @@ pub(crate) enum MountRequest {
     },
     Sync,
     Usage,
-    /// Registers the given number of opens of a file.
+    /// Tells the leader that the client has opened a file. The last field says how many times.
     Open(Ino, Access, u32),
     Close(Ino, Access),
     PrefetchSealed(Ino),
@@ -173,7 +177,8 @@ pub(crate) enum MountRequest {
         wait: Duration,
     },
     TestLock(Ino, FileLock),
-    /// Acquires or releases a lock. A blocking request carries an ID, under which it is queued.
+    /// Acquires or releases a file lock. For a blocking request, the last field identifies the request while
+    /// it waits in the leader's queue.
     SetLock(Ino, FileLock, Option<u64>),
     CancelLock(u64),
     LocksChanged {
@@ -190,8 +195,9 @@ pub(crate) enum MountRequest {
     /// Restores a lock granted by a previous leader. After a failover, the leader delays new lock requests,
     /// but handles this request at once.
     RestoreLock(Ino, FileLock),
-    /// Like `Propose`, for an operation on an entry of `dir`. Also returns the directory's attributes, and
-    /// optionally opens the created file. Older leaders reject it as invalid.
+    /// Applies a change to a directory entry, like `Propose`. The response also includes the attributes of
+    /// the parent directory (`dir`). The request can optionally open the file that it creates. A leader that
+    /// runs an older release rejects this request as invalid.
     ProposeIn {
         seq: u64,
         answered: u64,
@@ -202,9 +208,10 @@ pub(crate) enum MountRequest {
     /// Announces the newest cluster version that the client supports. This variant and all later variants
     /// require version 2.
     Version(u32),
-    /// Reclaims either all or none of the locks of a fenced session.
+    /// Asks the leader to give back the locks of a session that it has fenced (ended). The leader grants
+    /// either all of them or none.
     ReclaimLocks(SessionId, Vec<(Ino, FileLock)>),
-    /// Asks whether a file's contents are unchanged since the given session was fenced.
+    /// Asks whether a file's contents are unchanged since the leader fenced (ended) the given session.
     UnchangedSince(SessionId, Ino),
     /// Reports that the mount has discarded buffered writes of a file, and why. The response is the file's
     /// path, or empty if the path is unknown.
@@ -224,9 +231,11 @@ impl MountRequest {
         }
     }
 
-    /// Whether the request may be sent only in the session in which the mount acquired its leases. Once that
-    /// session is lost, another mount may get the leases. The restriction applies to changing file contents,
-    /// changing names and acquiring locks.
+    /// Whether the request relies on the mount's leases. That is true for changing file contents, changing
+    /// names and acquiring locks.
+    ///
+    /// Such a request may be sent only in the session that holds the leases. Once that session is lost,
+    /// another mount may get them.
     pub(crate) const fn needs_leases(&self) -> bool {
         match self.op() {
             None => matches!(self, Self::SetLock(_, FileLock { kind: Some(_), .. }, _)),
@@ -240,21 +249,23 @@ impl MountRequest {
 
     /// Whether the request is safe to retry when its outcome is unknown.
     pub(crate) const fn is_retryable(&self) -> bool {
-        // All requests except those listed below tolerate duplicates. The leader detects a repeated change by
-        // its sequence number, and discards a duplicate stripe because it is never committed. An extra open
-        // of a file or of a cached copy is released when the session ends.
+        // Only the requests in the code below are unsafe to repeat. For the others, a duplicate is harmless:
+        //
+        // - The leader recognizes a repeated metadata change by its sequence number.
+        // - A duplicate stripe is never committed, so the leader discards it.
+        // - An extra open of a file or of a cached copy is released when the session ends.
         !matches!(
             self,
             Self::Close(..) | Self::ReturnCached(_) | Self::Release { .. } | Self::WriteControl(..)
         )
     }
 
-    /// Whether the request changes the leader's state. The leader must not run such a request once the client
-    /// has abandoned its connection. A reconnecting client therefore waits for any such request that is still
-    /// running.
+    /// Whether the request changes the leader's state. Such a request must not take effect after the client
+    /// has replaced the connection that carried it. The leader therefore makes a reconnecting client wait
+    /// until the request has finished.
     ///
-    /// Taking a snapshot is an exception, and returns false. A snapshot waits for mounts to flush, so it must
-    /// not keep them from reconnecting. A late duplicate of that request is harmless.
+    /// As an exception, this returns false for taking a snapshot. A snapshot waits for mounts to flush, and
+    /// they may need to reconnect to do so. A late duplicate of a snapshot request is harmless.
     pub(crate) const fn has_side_effects(&self) -> bool {
         matches!(self.op(), Some(op) if !matches!(op, Op::TakeSnapshot { .. }))
             || self.changes_session_state()
@@ -317,7 +328,8 @@ pub(crate) enum MountResponse {
     LockOutcome(LockOutcome),
     ControlFiles(Vec<ControlInfo>),
     DirOp(Box<DirOpReply>),
-    /// Whether a fenced client may reclaim its locks or a file's buffered writes.
+    /// The leader's answer to a client that has lost its session. True means that the client gets its locks
+    /// back, or may keep a file's buffered writes, depending on what it asked.
     Allowed(bool),
 }
 

@@ -1,6 +1,11 @@
-//! The messages between the leader and its clients: requests of mounts (`message`), lease traffic (`leases`)
-//! and the connections of agents (`agent_connection`). Different releases must understand each other, so
-//! variants are only ever appended. The test in `versions` compares the encodings with recorded samples.
+//! The messages between the leader and its clients.
+//!
+//! - `message` defines the requests of mounts, and the responses.
+//! - `leases` carries lease messages.
+//! - `agent_connection` carries the messages of job agents.
+//!
+//! Different releases must understand each other, so new enum variants are only added at the end. The test in
+//! `versions` compares the encodings with recorded samples.
 
 pub(crate) mod agent_connection;
 pub(crate) mod leases;

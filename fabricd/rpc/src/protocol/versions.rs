@@ -14,13 +14,14 @@ use crate::peer::message::{LegacyReplicaRequest, MachinePart, ShardRequest, Shar
 use crate::protocol::message::{Hello, MountOutcome, MountRequest, Welcome};
 
 const RECORDED: &str = include_str!("messages-1.txt");
-/// The size of each generated input, far more than a message with short lists needs.
+/// The size of the byte strings that the test generates and decodes as messages. It is far more than a
+/// message needs, as long as the lists in the message are short.
 const BYTES: usize = 1024;
 /// The number of enum discriminants to try, which must cover the largest message enum.
 const VARIANTS: u8 = 96;
 
-/// Decodes a message from the start of `bytes`. Returns a sample line with `name`, the consumed bytes in
-/// hexadecimal, and a hash of the message's `Debug` text.
+/// Decodes a message from the start of the input, and formats it as one line of the samples file. The line
+/// holds the given name, the decoded bytes in hexadecimal, and a hash of the message's `Debug` text.
 fn sample_line<M: DeserializeOwned + Debug>(name: &str, bytes: &[u8]) -> Option<String> {
     let (message, rest) = postcard::take_from_bytes::<M>(bytes).ok()?;
     let (hash, used) = (blake3::hash(format!("{message:?}").as_bytes()).to_hex(), bytes.len() - rest.len());

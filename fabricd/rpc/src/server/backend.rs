@@ -1,4 +1,4 @@
-//! The traits that the metadata server implements in order to be served over RPC.
+//! The traits through which the RPC server calls the metadata server.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,8 +26,9 @@ pub struct MountPeer {
     pub dir: String,
     /// The mount's source, as shown by mount(8).
     pub source: String,
-    /// The sealed files whose cached copies the client holds open for direct reads. A new server learns only
-    /// from this list that those files must stay sealed.
+    /// The sealed (immutable) files that the client reads directly from cached copies. These files must stay
+    /// sealed while the copies are open. After a restart or failover, the server learns of them only from
+    /// this list.
     pub lent: Vec<Ino>,
     /// The file locks that the client obtained from a previous server.
     pub locks: Vec<(Ino, FileLock)>,
@@ -43,8 +44,9 @@ pub trait ClientSession: Fabric + 'static {
     /// Returns the session's ID and epoch.
     fn claim(&self) -> SessionClaim;
 
-    /// Recalls all clients' read leases on the inodes that `op` modifies. Waits for the recalls as long as
-    /// `should_continue` returns true.
+    /// Prepares for a metadata operation by recalling all read leases on the inodes that it will modify.
+    /// Waits until the clients have given up those leases, or until the `should_continue` callback returns
+    /// false.
     ///
     /// # Errors
     /// `TimedOut`, or the errors of `propose`.
@@ -66,8 +68,9 @@ pub trait ClientSession: Fabric + 'static {
     /// lost.
     fn lease_connected(&self, outbox: LeaseOutbox);
 
-    /// Whether the client's cached copies of sealed files are still valid after a failover. They are valid if
-    /// the client resumed this session before the new leader allowed any file to be unsealed.
+    /// Whether the client's cached copies of sealed (immutable) files are still valid after a failover. This
+    /// requires that the client resumed its session in time: before the new leader allowed any sealed file to
+    /// become writable again.
     fn was_resumed(&self) -> bool;
 
     /// Whether the client is a guest, which may access only one directory.
@@ -114,19 +117,22 @@ pub trait ClientSession: Fabric + 'static {
     /// `Fenced` if the current session has also ended.
     fn reclaim_locks_of(&self, fenced: SessionId, locks: &[(Ino, FileLock)]) -> Result<bool>;
 
-    /// Returns the reply to a metadata change from a session that has since been fenced. The arguments are
-    /// that session and the change's sequence number. `None` means that the change was not applied and never
-    /// will be.
+    /// Looks up the outcome of a metadata change whose session the leader has since fenced (ended). The
+    /// arguments are that session and the change's sequence number.
+    ///
+    /// Returns the change's reply if it was applied. `None` means that it was not applied and never will be.
     ///
     /// # Errors
     /// `Io` if the outcome is unknown.
     fn outcome_of_fenced(&self, fenced: SessionClaim, seq: u64) -> Result<Option<Reply>>;
 
-    /// Marks the session to be ended as soon as its connections close, because the client will not reconnect.
+    /// Records that the client is leaving and will not reconnect. The session then ends as soon as its
+    /// connections close.
     fn leave(&self);
 }
 
-/// The backend of the RPC server, which provides sessions and control files, and serves job agents.
+/// The metadata server, as seen by the RPC server. It opens sessions for mounts, reads and writes control
+/// files, and serves job agents.
 pub trait RpcBackend: Send + Sync + 'static {
     /// A handle to a client's session. The server drops the handle when the client's last connection closes.
     ///
@@ -134,7 +140,8 @@ pub trait RpcBackend: Send + Sync + 'static {
     /// state after the drop, until the client unmounts or is fenced.
     type Session: ClientSession;
 
-    /// Resumes the session in `claim`, or opens a new session if there is none or it has ended.
+    /// Resumes the session that the client has asked for in `claim`. Opens a new session if the client named
+    /// none, or if the named session has ended.
     ///
     /// # Errors
     /// `Busy` if there are too many sessions.
@@ -152,15 +159,17 @@ pub trait RpcBackend: Send + Sync + 'static {
         false
     }
 
-    /// Whether this server was still the leader when a client sent a message. The client's clock is used
-    /// because the server's own clock is unreliable after its virtual machine was paused.
+    /// Whether this server was still the leader when a client sent a message. The check uses the client's
+    /// timestamp. The server cannot trust its own clock, which may stop while its virtual machine is paused.
     fn was_leader_at(&self, _clock: ClientClock) -> bool {
         true
     }
 
-    /// Whether the result of a read may be sent to the client. The server must still be the
-    /// [leader](Self::is_leader). The backend may also require that the state that was read has been
-    /// replicated. If a client clock is given, [`Self::was_leader_at`] must return true as well.
+    /// Whether the result of a read may be sent to the client. The conditions are:
+    ///
+    /// - The server must still be the [leader](Self::is_leader).
+    /// - If the request has a client timestamp, [`Self::was_leader_at`] must return true for it.
+    /// - The backend may also require the returned metadata to be replicated.
     fn may_serve_read(&self, _clock: Option<ClientClock>) -> bool {
         self.is_leader()
     }

@@ -121,7 +121,8 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
     })
 }
 
-/// Limits the number of entries that a client has asked for.
+/// Returns how many entries to send in one page of a listing: the requested number, capped at the server's
+/// limit.
 fn page(max: u32) -> usize {
     (max as usize).min(LIST_ENTRIES_MAX)
 }
@@ -147,8 +148,8 @@ fn read_stripe(
     Ok(MountResponse::Data)
 }
 
-/// Returns the backend if the client is a full member, and an error if it is a guest. This keeps guests from
-/// using control files, which expose and control the whole cluster.
+/// Guards access to the control files, which expose and control the whole cluster. Returns an error if the
+/// client is a guest (a machine with restricted access). Otherwise returns the backend.
 fn require_member<'a, H: RpcBackend>(session: &H::Session, host: &'a H) -> Result<&'a H> {
     if session.is_guest() {
         return Err(Error::new(Kind::NotPermitted, "guests cannot access control files"));

@@ -1,6 +1,7 @@
-//! Lets the shard server and the leader share one TCP port. The shard server accepts all connections. While
-//! this process is the leader, the shard server passes connections for the mount and join protocols on to the
-//! leader's RPC server.
+//! Lets two servers in this process share one TCP port: the shard server and the leader's RPC server.
+//!
+//! The shard server accepts all connections. While this process is the leader, it forwards those that use the
+//! mount protocol or the join protocol to the RPC server.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -18,7 +19,8 @@ use crate::transport::tls_stream::TlsStream;
 pub(crate) const PROTOCOLS: [&[u8]; 4] =
     [PROTOCOL, MOUNT_PROTOCOL, leader_locator::PROTOCOL, joining::PROTOCOL];
 
-/// The interface through which the shard server passes connections to the leader.
+/// The interface through which the shard server hands accepted connections to the leader's RPC server. Both
+/// servers run in this process and share a TCP port.
 pub(crate) trait LeaderAcceptor: Send + Sync {
     /// Whether this process is currently the leader.
     fn is_leader(&self) -> bool;
@@ -27,7 +29,8 @@ pub(crate) trait LeaderAcceptor: Send + Sync {
     fn accept(&self, stream: TlsStream, peer: SocketAddr);
 }
 
-/// The TLS configuration and connection handler that a leader registers with the shared port.
+/// The TLS configuration and connection handler of the leader's RPC server. The shard server uses them to
+/// accept connections on that server's behalf.
 #[derive(Clone)]
 pub(crate) struct LeaderRegistration {
     pub(crate) config: Arc<ServerConfig>,
@@ -41,8 +44,11 @@ impl LeaderRegistration {
     }
 }
 
-/// The slot in which a leader registers to receive connections from the node's TCP port. While the slot is
-/// empty, the node serves no leader protocols. Clients can still ask it for the leader's address.
+/// Routes connections from the node's TCP port to the leader's RPC server, if this process runs one. That
+/// server registers itself here.
+///
+/// Without a registration, the node refuses the protocols that only a leader serves. Clients can still ask
+/// the node for the leader's address.
 #[derive(Default)]
 pub struct ListenerDispatch(Mutex<Option<LeaderRegistration>>);
 

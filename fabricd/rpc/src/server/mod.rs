@@ -69,13 +69,13 @@ pub(crate) struct RpcServerShared<H: RpcBackend> {
     pub(crate) buffers: PayloadBufferPool,
     /// The configuration for network clients, or `None` if only the Unix socket is served.
     pub(crate) remote: Option<Remote>,
-    /// The secret key for computing session tokens. A guest presents such a token to prove that it owns a
-    /// session.
+    /// The secret key for computing session tokens. A guest (a machine with restricted access) presents such
+    /// a token to prove that it owns a session.
     pub(crate) secret: [u8; 32],
     pub(crate) stopping: Arc<AtomicBool>,
     connections: Mutex<Vec<(OwnedFd, JoinHandle<()>)>>,
     connections_max: usize,
-    /// The peers with an incompatible version that have already been logged.
+    /// The peers for which a version mismatch has already been logged.
     incompatible_peers: Mutex<BTreeSet<(Option<IpAddr>, u32)>>,
 }
 
@@ -132,10 +132,12 @@ impl fmt::Debug for Server {
     }
 }
 
-/// Serves `backend` on the Unix socket `path`, with at most `connections_max` concurrent connections. An
-/// existing socket is replaced, so the caller must ensure that no other server is running. Only root and the
-/// server's own user may use the socket. With `remote`, the cluster's other machines can also connect over
-/// TLS.
+/// Starts an RPC server for the given backend, listening on a Unix socket. Only root and the server's own
+/// user may use the socket. An existing socket is replaced, so the caller must ensure that no other server is
+/// running.
+///
+/// If the `remote` argument is set, the cluster's other machines can also connect over TLS. The
+/// `connections_max` argument limits the number of concurrent connections.
 ///
 /// # Errors
 /// `Io` if the socket cannot be created; `Invalid` if the data directory has no certificates.
@@ -282,8 +284,8 @@ fn admit_or_log<H: RpcBackend>(shared: &Arc<RpcServerShared<H>>, incoming: Incom
     }
 }
 
-/// Receives connections from the node's shared port. It holds only a weak reference to the server, so that a
-/// slow TLS handshake cannot delay the server's shutdown.
+/// Takes over connections that the shard server has accepted for this RPC server. The two servers share a TCP
+/// port. The reference to the RPC server is weak, so that a slow TLS handshake cannot delay its shutdown.
 struct SharedPortAcceptor<H: RpcBackend>(Weak<RpcServerShared<H>>);
 
 impl<H: RpcBackend> listener_dispatch::LeaderAcceptor for SharedPortAcceptor<H> {
@@ -298,7 +300,8 @@ impl<H: RpcBackend> listener_dispatch::LeaderAcceptor for SharedPortAcceptor<H> 
     }
 }
 
-/// Starts a thread that serves a new connection, or that sends the reason for rejecting it.
+/// Starts a thread that serves a new connection. If the connection is rejected, the thread only tells the
+/// client why.
 fn admit<H: RpcBackend>(shared: &Arc<RpcServerShared<H>>, incoming: Incoming) -> Result<()> {
     let failed = |e: io::Error| Error::io("connection", &e);
     let (caller, for_stop) = incoming.caller().map_err(failed)?;

@@ -58,7 +58,8 @@ pub(crate) struct ConnectionGate {
 }
 
 impl ConnectionGate {
-    /// Runs `act`, or returns `None` if the gate is shut. The gate cannot be shut while `act` runs.
+    /// Runs the callback, unless the client has reported this connection as broken. In that case, returns
+    /// `None`. A report that arrives while the callback runs has to wait for it to finish.
     pub(crate) fn run_if_open<R>(&self, act: impl FnOnce() -> R) -> Option<R> {
         let is_open = lock(&self.is_open);
         is_open.then(act)
@@ -88,7 +89,8 @@ impl ConnectionGate {
     }
 }
 
-/// Keeps a connection's gate registered until this guard is dropped.
+/// A guard that keeps a connection in the server's table, so that the connection can be disabled if its
+/// client reports it as broken. Dropping the guard removes the entry.
 struct GateRegistration<'a, S> {
     mounts: &'a ConnectedMounts<S>,
     key: (ClientId, u64),
@@ -165,7 +167,9 @@ impl<H: RpcBackend> RpcServerShared<H> {
         members.map(|member| (NodeId(member.id), member.addr)).collect()
     }
 
-    /// Computes the unforgeable token that binds a session to a guest's certificate.
+    /// Computes the token with which a guest (a machine with restricted access) proves that it owns a
+    /// session. The token is a keyed hash of the session ID and the guest's certificate fingerprint, so it
+    /// cannot be forged.
     fn session_proof(&self, claim: SessionClaim, guest: &Guest) -> u128 {
         let words = [&claim.session.0.to_le_bytes()[..], &guest.fingerprint].concat();
         let hash = blake3::keyed_hash(&self.secret, &words);
@@ -222,8 +226,8 @@ pub(crate) fn serve_connection<H: RpcBackend>(
     }
 }
 
-/// Whether the result of a change may be returned, which requires that this server is still the leader. Local
-/// mounts are exempt if no failover is possible.
+/// Whether the server may send a client the result of a change. The server must still be the leader. The
+/// check is skipped for a local mount if no other machine could take over as leader.
 fn may_acknowledge<H: RpcBackend>(host: &H, stream: &Stream, clock: Option<ClientClock>) -> bool {
     !stream.is_remote() && !host.can_fail_over()
         || host.is_leader() && clock.is_none_or(|clock| host.was_leader_at(clock))

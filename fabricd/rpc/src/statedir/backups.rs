@@ -16,8 +16,8 @@ const DIR: &str = "backups";
 /// The file name prefix of a complete backup. An incomplete backup uses `PARTIAL_PREFIX`.
 const COMPLETE_PREFIX: &str = "tables-";
 const PARTIAL_PREFIX: &str = "draft-";
-/// The file name prefix of an abandoned backup. A backup is abandoned when the metadata is rolled back to an
-/// earlier state than the backup contains. Such a backup is neither restored nor deleted automatically.
+/// The file name prefix of an abandoned backup. A backup becomes abandoned when a rollback of the metadata
+/// undoes some of the backup's commits. Such a backup is neither restored nor deleted automatically.
 const ABANDONED_PREFIX: &str = "abandoned-";
 /// The interval between backups, in seconds.
 const HOUR: i64 = 3600;
@@ -107,7 +107,8 @@ pub fn is_due(all: &[Backup], next: Backup) -> bool {
         || !all.iter().any(|backup| is_recent(backup) || backup.seq == next.seq)
 }
 
-/// Returns the backups to retain, which always include `new`. `all` must be sorted newest first.
+/// Selects the backups to keep. The backup that was just taken (`new`) is always kept. The input list must be
+/// sorted newest first.
 fn retained(all: &[Backup], new: Backup) -> BTreeSet<Backup> {
     let mut retained = BTreeSet::from([new]);
     for (secs, count) in RETENTION {
@@ -118,12 +119,15 @@ fn retained(all: &[Backup], new: Backup) -> BTreeSet<Backup> {
     retained
 }
 
-/// Appends a chunk to a backup. The last chunk makes the backup durable under its final name, and deletes
-/// expired backups.
+/// Appends a chunk to a backup. After the last chunk, makes the backup durable under its final name, and
+/// deletes expired backups.
 ///
 /// # Errors
-/// `Exists` if the backup is already complete. `NoSpace` if it would fill the disk, or `Io`; in these cases
-/// the partial backup is deleted.
+/// - `Exists` if the backup is already complete.
+/// - `NoSpace` if the backup would fill the disk.
+/// - `Io`.
+///
+/// After `NoSpace` or `Io`, the partial backup is deleted.
 pub fn put(state: &Path, chunk: BackupChunk, bytes: &[u8]) -> Result<()> {
     if chunk.backup.path(state).exists() {
         return Err(Error::new(Kind::Exists, "backup: this backup already exists"));

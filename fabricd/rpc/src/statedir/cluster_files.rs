@@ -22,15 +22,16 @@ pub const MARKER: &str = "kosfs-state";
 /// leader.
 pub const REPLACED: &str = "over";
 
-/// The name prefix of the directories that hold a former leader's old state for `kos rescue`. They date from
-/// leader changes under the legacy (pre-Raft) protocol.
+/// The name prefix of the directories in which a former leader keeps its old state for `kos rescue`. These
+/// directories were created by failovers in clusters that did not use Raft yet.
 pub const SUPERSEDED_PREFIX: &str = "before-node-";
 
 /// The file that lists the drained nodes, one per line. Drained nodes get no data and no jobs.
 pub const DRAINED: &str = "drained";
 
-/// The file that lists the sessions of the mounts on the leader's own machine. These sessions expire together
-/// with the leader's leadership lease. The file contains the term, the leader's node ID and the session IDs.
+/// The file that lists the sessions of the mounts on the leader's own machine. The leader holds its role
+/// under a time-limited lease, and these sessions expire when that lease does. The file contains the leader's
+/// term, its node ID and the session IDs.
 pub const COLOCATED_SESSIONS: &str = "beside";
 
 /// The file with the settings under which this machine joined its cluster.
@@ -39,8 +40,8 @@ pub const JOINED: &str = "joined.toml";
 /// The file that explains in one line why this machine runs no jobs. It is absent while jobs are enabled.
 pub const NO_JOBS: &str = "no-jobs";
 
-/// Returns the name of the file from which an idle agent takes its next command line. A machine's agents are
-/// numbered from 1.
+/// Returns the name of the file that holds a job agent's next command line. The agent switches to that
+/// command line when it is idle. The argument selects one of the machine's agents, which are numbered from 1.
 #[must_use]
 pub fn next_agent_file(number: u32) -> String {
     if number == 1 { "next-agent".to_owned() } else { format!("next-agent-{number}") }
@@ -48,11 +49,12 @@ pub fn next_agent_file(number: u32) -> String {
 
 /// Marker files with which release 0.1.0 tracked its switch to Raft.
 const RETIRED_MARKERS: [&str; 2] = ["finished", "alike"];
-/// A marker file that shows that a handoff between two mounts is unfinished. It is stored next to the
-/// metadata store.
+/// A marker file that exists while one mount is taking over from another. It is stored next to the metadata
+/// store.
 ///
-/// When a standalone node becomes a cluster member, a client mount replaces the daemon's embedded mount. The
-/// file exists until the new mount has taken over the buffered writes and locks.
+/// A standalone node runs its mount inside the daemon. When the node becomes a cluster member, a separate
+/// mount process replaces that mount. The file exists until the new mount has taken over the buffered writes
+/// and locks.
 pub const MOUNT_HANDOFF_PENDING: &str = "takes-over";
 /// A marker file that tells the node to start a new Raft cluster from the metadata store in the same
 /// directory. The file is either empty or contains the initial cluster state.
@@ -65,7 +67,7 @@ pub const REPLICA_DIR: &str = "first";
 /// modifications.
 pub const WATCHED_PATHS: [&str; 5] = [FILE, DRAINED, "tls", "tls/guests", "tls/tokens"];
 
-/// The name of an extra entry in the packed cluster files, which holds the leader's latest events. [`unpack`]
+/// The name under which the leader's recent event log is packed together with the cluster files. [`unpack`]
 /// skips this entry. Release 0.1.0 writes the entry to disk as a file, but never reads that file.
 const EVENTS: &str = "inherited-events";
 
@@ -89,10 +91,10 @@ pub fn pack_for_replicas(state: &Path) -> io::Result<Vec<u8>> {
     encode(&files_for_replicas(state)?).map_err(io::Error::other)
 }
 
-/// Like [`pack_for_replicas`], with the leader's newest events.
+/// Like [`pack_for_replicas`], but also packs the most recent entries of the leader's event log.
 ///
 /// # Errors
-/// When a file cannot be read.
+/// If a file cannot be read.
 pub fn pack_with_events(state: &Path, events: String) -> io::Result<Vec<u8>> {
     let mut files = files_for_replicas(state)?;
     files.push((EVENTS.to_owned(), events));
@@ -148,8 +150,8 @@ fn files(state: &Path) -> io::Result<PackedFiles> {
     Ok(files)
 }
 
-/// Prepares the replica directory `replica_dir` to bootstrap a Raft cluster, with the cluster files from the data
-/// directory `state`.
+/// Prepares a metadata replica to start a new Raft cluster. Copies the cluster files from the data directory
+/// (`state`) to the replica's directory, and creates the bootstrap marker there.
 ///
 /// # Errors
 /// If a file cannot be read or written.
@@ -158,8 +160,9 @@ pub fn prepare_bootstrap(state: &Path, replica_dir: &Path) -> io::Result<()> {
     write(replica_dir, BOOTSTRAP, b"")
 }
 
-/// Converts a former leader's data directory to that of an ordinary member. Removes the cluster files, which
-/// are now stored with the metadata replica, and keeps the machine's own TLS credentials.
+/// Turns a former leader's data directory into an ordinary member's data directory. Removes the member list
+/// and the other cluster files, because they are now stored with the metadata replica. Keeps the machine's
+/// own TLS credentials.
 ///
 /// # Errors
 /// If a file cannot be removed.
@@ -176,8 +179,8 @@ pub fn remove_leader_files(state: &Path) -> io::Result<()> {
             fs::remove_dir_all(entry.path())?;
         }
     }
-    // Remove the member list last. If this function is interrupted, the remaining list shows that it must run
-    // again.
+    // Remove the member list last. After an interruption, the list's presence shows that this cleanup must
+    // run again.
     ignore_not_found(fs::remove_file(state.join(FILE)))
 }
 

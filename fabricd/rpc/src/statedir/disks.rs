@@ -23,11 +23,11 @@ pub const LOCK: &str = "up.lock";
 pub const LIST: &str = "states";
 /// The file in each secondary data directory that stores the primary's path and a duplicate of the disk list.
 pub const PRIMARY_LINK: &str = "first-state";
-/// The number of shard directories on a node with a single data directory: one for each shard of the default
-/// erasure code.
+/// The number of shard directories on a node that has only one disk. With the default erasure code, each
+/// shard of a stripe then gets its own directory.
 const SINGLE_DISK_SHARD_DIRS: usize = 6;
-/// The keyword at the start of a disk list file in the extended format. The file switches to that format when
-/// a disk is first added or drained. Until then, it contains only paths.
+/// The first word of the disk list file, if the file uses the extended format. A new file holds only paths.
+/// It switches to the extended format when a disk is first added or drained.
 const CHANGES: &str = "changes";
 const DRAINING: &str = "leaves";
 const REMOVED: &str = "-";
@@ -36,8 +36,8 @@ const REMOVED: &str = "-";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Disk {
     pub dir: PathBuf,
-    /// The node-wide IDs of this disk's shard directories, in the order `shards/0`, `shards/1` and so on.
-    /// Empty once the disk has been removed.
+    /// The IDs of this disk's shard directories. The first ID belongs to `shards/0`, the second to
+    /// `shards/1`, and so on. IDs are unique across the node's disks. Empty once the disk has been removed.
     pub shard_dirs: Vec<usize>,
     /// True while the disk's data is being moved to other disks.
     pub is_draining: bool,
@@ -102,16 +102,16 @@ impl Disks {
         Ok(Some(Self::parse(&text)?).filter(|list| !list.all.is_empty()))
     }
 
-    /// Replaces the path of the primary data directory, which may have been moved or be reached through
-    /// another path.
+    /// Replaces the stored path of the primary data directory. The stored path can differ from the current
+    /// one if the directory was moved, or if several paths lead to it.
     #[must_use]
     pub fn with_primary(mut self, primary: &Path) -> Self {
         primary.clone_into(&mut self.all[0].dir);
         self
     }
 
-    /// Reads the primary's path from a secondary data directory, together with the duplicate of the disk list
-    /// if there is one.
+    /// Reads a secondary data directory's link to the node's primary data directory. Returns the primary's
+    /// path, and the secondary's copy of the disk list if it has one.
     ///
     /// # Errors
     /// If the file cannot be read.
@@ -173,8 +173,8 @@ impl Disks {
         atomic_file::write(&self.primary(), LIST, self.text())
     }
 
-    /// Writes a duplicate of the list to a secondary data directory. A directory that misses an update keeps
-    /// a list with a lower version, which newer lists override.
+    /// Writes a copy of the disk list to a secondary data directory. A missed update is harmless: each copy
+    /// has a version number, and the list with the higher version wins.
     ///
     /// # Errors
     /// If the list cannot be written.
@@ -219,8 +219,8 @@ impl Disks {
         self.all.iter().find(|disk| disk.dir == dir)
     }
 
-    /// Adds a disk, or cancels its drain. Returns false if the node already has the maximum number of shard
-    /// directories.
+    /// Adds a disk to the node. If the disk is currently being drained, cancels the drain instead. Returns
+    /// false if the node already has the maximum number of shard directories.
     #[must_use]
     pub fn add(&mut self, dir: &Path) -> bool {
         let free = self.unused_ids().next();
@@ -239,8 +239,8 @@ impl Disks {
         self.update(dir, |disk| disk.is_draining = !disk.is_removed());
         let mut free: Vec<_> = self.unused_ids().collect();
         let mut used = self.all.iter_mut().filter(|disk| disk.is_active());
-        // If only one active disk remains, give it six shard directories, so that a corrupted shard can still
-        // be repaired from the others.
+        // If only one active disk remains, give it six shard directories. It can then hold all shards of a
+        // stripe, so a corrupted shard can still be repaired from the other shards.
         if let (Some(only), None) = (used.next(), used.next()) {
             free.truncate(SINGLE_DISK_SHARD_DIRS.saturating_sub(only.shard_dirs.len()));
             only.shard_dirs.append(&mut free);
@@ -283,7 +283,8 @@ impl Disks {
 /// If a file cannot be deleted.
 pub fn clear(dir: &Path, primary: &Path) -> io::Result<()> {
     let is_owned = |(link, _): (PathBuf, _)| Some(link.canonicalize().ok()? == primary.canonicalize().ok()?);
-    // The disk may have been detached, or may now belong to another node.
+    // Delete nothing unless the directory still belongs to this node. The disk may have been detached, or
+    // given to another node.
     if Disks::read_secondary(dir)?.and_then(is_owned) != Some(true) {
         return Ok(());
     }

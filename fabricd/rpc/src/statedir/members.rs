@@ -57,8 +57,8 @@ impl MemberList {
         Ok(cluster)
     }
 
-    /// Whether any node on another machine has joined. If so, a node that has been running standalone must be
-    /// converted to a cluster member before it serves requests again.
+    /// Whether the member list includes a node on another machine. If so, the local node can no longer run
+    /// standalone. It must be converted to a cluster member before it serves requests again.
     #[must_use]
     pub fn spans_machines(&self) -> bool {
         self.listen.is_some() && self.members.iter().any(|member| member.state.is_none())

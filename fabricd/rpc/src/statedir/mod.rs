@@ -1,6 +1,11 @@
-//! The files in a data directory that both the daemon and the `kos` command use: the lists of disks and
-//! members, the rack, the metadata backups and the files that pass from one leader to the next. Later
-//! releases must be able to read these files, so their names and formats are stable.
+//! The files in a data directory that both the daemon and the `kos` command use:
+//!
+//! - The lists of disks and of cluster members.
+//! - The machine's rack name.
+//! - The metadata backups.
+//! - The files that a machine needs in order to take over as leader.
+//!
+//! Later releases must be able to read these files, so their names and formats are stable.
 
 pub mod backups;
 pub mod cluster_files;

@@ -10,11 +10,12 @@ use kos_types::{Ino, Seal, Seq};
 
 /// The cache directory, relative to the data directory.
 const DIR: &str = "ram/near";
-/// The file extension of a cache entry that is still loading.
+/// The file extension of a sealed file's cached copy while the node is still filling it with data.
 const LOADING: &str = "new";
 const PROGRESS: &str = "at";
 
-/// Returns the sealed cache directory within the data directory `state`.
+/// Returns the directory in which a node caches sealed (immutable) files. The argument is the node's data
+/// directory.
 #[must_use]
 pub fn dir(state: &Path) -> PathBuf {
     state.join(DIR)

@@ -72,7 +72,8 @@ pub(crate) fn receive(mut stream: impl Read, message: &mut Vec<u8>) -> io::Resul
     if first == 0 { Ok(None) } else { receive_rest(stream, (bytes, first), message).map(Some) }
 }
 
-/// Like `receive`, but stores a passed file descriptor in `file`.
+/// Like `receive`, but also accepts a file descriptor from the peer. The descriptor is stored in the `file`
+/// argument.
 pub(crate) fn receive_file(
     stream: &UnixStream,
     message: &mut Vec<u8>,

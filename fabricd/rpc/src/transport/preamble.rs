@@ -9,8 +9,8 @@ use crate::transport::frame;
 /// The first line of the preamble. Increment its version when the preamble's format changes.
 const MAGIC: [u8; 8] = *b"kosfs/2\n";
 /// Identifies the message format between mounts and the leader. Keep the version number when you only add
-/// messages, so that rolling upgrades work. Increment it for any other change. A pre-release build sends a
-/// hash of its sources in this field.
+/// messages, so that rolling upgrades work. Increment it for any other change. A peer that runs a pre-release
+/// build sends a hash of its source code instead of this string.
 const MOUNT_FORMAT: &str = "mounts-version-1";
 /// Identifies the message format between job agents and the leader. Increment its version if older agents
 /// could not understand the new messages.

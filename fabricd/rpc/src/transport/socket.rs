@@ -16,7 +16,8 @@ fn dir_of(path: &Path) -> &Path {
     path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
 }
 
-/// Calls `act` with an alias of `path` under `/proc/self/fd`, which is short enough for a socket address.
+/// Calls the callback with a short path that leads to the same file as the given path. The short path goes
+/// through `/proc/self/fd`, so that it fits in a socket address.
 fn with_short_path<T>(path: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     let Some(name) = path.file_name() else {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "not a valid socket path"));
@@ -25,7 +26,8 @@ fn with_short_path<T>(path: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> 
     act(&PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(name))
 }
 
-/// Returns the fallback path under `/run`, used if the filesystem of `path` does not support sockets.
+/// Returns an alternative location for a socket, under `/run`. It is used if the requested path is on a
+/// filesystem that does not support sockets.
 fn fallback_path(path: &Path) -> io::Result<PathBuf> {
     let (metadata, user) = (fs::metadata(dir_of(path))?, rustix::process::geteuid());
     // Other users cannot create files in these directories.

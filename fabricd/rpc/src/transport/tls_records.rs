@@ -20,8 +20,8 @@ pub(crate) const CIPHERTEXT_BYTES_MAX: usize = PLAIN_BYTES_MAX + 256;
 const TAG_BYTES: usize = 16;
 /// The maximum size of one socket read, chosen to fit in the CPU cache.
 const READ_BYTES: usize = 256 << 10;
-/// The number of records after which the key is updated: half of the safe limit for AES-GCM. Tests use a
-/// small value to exercise key updates.
+/// The number of records after which the sender switches to a new key. It is half the number that AES-GCM can
+/// safely encrypt with one key. Tests use a small value to exercise key updates.
 const RECORDS_MAX: u64 = if cfg!(test) { 50 } else { 1 << 23 };
 /// The TLS KeyUpdate message, which announces that later records use the next key. A final byte of 1 would
 /// ask the peer to update its key too.
@@ -102,14 +102,16 @@ impl RecordEncryptor {
         Ok(())
     }
 
-    /// Replaces the pending output with a fatal alert that tells the peer that its certificate is revoked.
+    /// Discards any unsent records, and queues a fatal TLS alert. The alert tells the peer that its
+    /// certificate is revoked.
     pub(crate) fn alert_revoked(&mut self) -> io::Result<()> {
         self.ciphertext.clear();
         self.encrypt(ContentType::Alert, &[FATAL, AlertDescription::CertificateRevoked.into()])
     }
 
     fn encrypt(&mut self, typ: ContentType, content: &[u8]) -> io::Result<()> {
-        // In TLS 1.3, the additional authenticated data is also the record header.
+        // Build the record header. TLS 1.3 uses the same bytes as the cipher's additional authenticated data
+        // (AAD).
         let aad = make_tls13_aad(content.len() + 1 + TAG_BYTES);
         self.ciphertext.extend_from_slice(&aad);
         let (nonce, aad) = (self.key.nonce(), Aad::from(aad));
@@ -118,8 +120,8 @@ impl RecordEncryptor {
         done.map_err(|_| tls_io_error(Error::EncryptError))
     }
 
-    /// Encrypts one record from the start of `parts`, and advances `parts`. Returns the number of bytes
-    /// consumed.
+    /// Encrypts up to one record's worth of data from the input buffers, and advances the buffers past that
+    /// data. Returns the number of bytes consumed.
     pub(crate) fn encrypt_next(&mut self, parts: &mut &mut [IoSlice<'_>]) -> io::Result<usize> {
         let len = match parts.first().and_then(|first| first.get(..PLAIN_BYTES_MAX)) {
             Some(whole) => self.encrypt(ContentType::ApplicationData, whole).map(|()| whole.len())?,

@@ -44,7 +44,8 @@ pub(crate) struct TlsStream {
     incoming: Mutex<RecordDecryptor>,
     /// The send state, locked for the duration of each write so that records are sent in sequence order.
     outgoing: Mutex<RecordEncryptor>,
-    /// True if the peer has requested a key update that has not been sent yet.
+    /// True if the peer has asked this side to switch to a new sending key, and this side has not done so
+    /// yet.
     key_update_requested: AtomicBool,
 }
 
@@ -156,7 +157,8 @@ impl TlsStream {
         Ok(Some(0))
     }
 
-    /// Encrypts and sends a prefix of `parts`, and returns the length of that prefix.
+    /// Encrypts and sends data from the start of the input buffers. Returns the number of input bytes sent,
+    /// which may be less than the total.
     fn encrypt_and_send(
         &self,
         outgoing: &mut RecordEncryptor,
@@ -293,7 +295,8 @@ pub(crate) mod tests {
             for byte in 1..4 {
                 let (sent, mut received) = (vec![byte; 1 << 20], vec![0; 1 << 20]);
                 other.write_all(&sent).expect("writes");
-                // Update the peer's key, which also requests a key update from the `TlsStream`.
+                // Make the peer switch to a new key. The peer also asks the `TlsStream` under test to do the
+                // same.
                 other.conn.refresh_traffic_keys().expect("updates");
                 other.read_exact(&mut received).expect("reads");
                 assert!(received == sent);

@@ -30,12 +30,12 @@ pub(super) struct AllowlistEntry {
 /// The stored allowlist. Machines are keyed by the fingerprint of their public key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 pub(super) struct AllowlistData {
-    /// If true, an unlisted machine is admitted only if its certificate was signed by the CA key in the field
-    /// `signer`.
+    /// If true, an unlisted machine is admitted only if the current CA key signed its certificate. The
+    /// `signer` field identifies that key.
     #[serde(default)]
     pub(super) closed: bool,
-    /// The certificate of a CA key that no revoked machine knows. The key was created after the most recent
-    /// revocation of a node.
+    /// The certificate of the current key of the certificate authority (CA). No revoked node knows this key,
+    /// because it was created after the last revocation of a node.
     #[serde(default)]
     pub(super) signer: Option<String>,
     #[serde(default)]
@@ -99,7 +99,8 @@ impl AllowlistData {
         is_signed && !has_role(Some(peer), PeerRole::Node(NodeId::FIRST))
     }
 
-    /// Marks the selected machines as revoked. Revoking a node also closes the list to unlisted machines.
+    /// Marks the selected machines as revoked. Revoking a storage node also sets `closed`, so that unlisted
+    /// machines are no longer admitted automatically.
     pub(super) fn revoke(&mut self, target: RevocationTarget) -> Result<()> {
         let mut count = 0;
         for entry in self.machine.values_mut().filter(|entry| !entry.forgotten) {

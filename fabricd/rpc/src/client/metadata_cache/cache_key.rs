@@ -18,10 +18,11 @@ pub(crate) enum MetadataCacheKey {
     Attr,
     Parent,
     JobOf,
-    /// The inode's sharing settings, which also depend on its ancestor directories.
+    /// The inode's settings for sealing and for consistency between mounts. They also depend on the inode's
+    /// ancestor directories.
     Sharing,
-    /// The sharing settings of this directory. They are cached under the read lease on [`POLICIES`], the
-    /// pseudo-inode that stands for all inherited settings.
+    /// A directory's settings for sealing and for consistency between mounts. They stay cached while the
+    /// client holds the read lease on [`POLICIES`]. That pseudo-inode stands for all inherited settings.
     SharingIn(Ino),
     Xattr(Vec<u8>),
     Xattrs,
@@ -43,7 +44,8 @@ impl MetadataCacheKey {
             MountRequest::Parent(ino) => (ino, Self::Parent),
             MountRequest::JobOf(ino) => (ino, Self::JobOf),
             MountRequest::Sharing(ino) => (ino, Self::Sharing),
-            // The leader computes these two attributes on each request, so they cannot be cached.
+            // Cache any extended attribute except `USAGE` and `COPIES`. The leader computes those two on each
+            // request.
             MountRequest::Xattr(ino, ref name) if name != USAGE && name != COPIES => {
                 (ino, Self::Xattr(name.clone()))
             }
@@ -63,18 +65,19 @@ impl MetadataCacheKey {
     }
 }
 
-/// Whether responses about an inode can be cached. Snapshots and the directories that list jobs are excluded,
-/// because the leader deletes or changes them without a recall.
+/// Whether responses about an inode can be cached. Returns false for snapshots and for the directories that
+/// list jobs. The leader deletes or changes those without telling clients to drop their caches.
 pub(super) fn is_cacheable_inode(ino: Ino) -> bool {
     let lists_jobs =
         matches!(ino, JOBS | JOBS_BY_NAME | JOBS_REJECTED) || JOBS_VIEWS.iter().any(|view| view.1 == ino);
     ino.view() == 0 && !lists_jobs
 }
 
-/// Whether a response may be cached. It must stay valid until the leader recalls the read lease.
+/// Whether a response may be cached. That is safe only if the leader recalls the client's read lease before
+/// the response becomes outdated.
 ///
-/// This excludes the attributes of unlinked inodes and of symbolic links. The leader deletes unlinked inodes
-/// without a recall, and does the same for symbolic links to jobs.
+/// The attributes of unlinked inodes and of symbolic links are never cached. The leader deletes unlinked
+/// inodes, and symbolic links to jobs, without recalling any lease.
 pub(super) fn is_cacheable_response(key: &MetadataCacheKey, response: &Result<MountResponse>) -> bool {
     match response {
         Ok(MountResponse::Attr(attr)) => attr.nlink > 0 && attr.kind != FileKind::Symlink,

@@ -36,7 +36,8 @@ fn stat(cache: &mut MetadataCache, ino: Ino, size: u64) -> bool {
     query(cache, (ino, MetadataCacheKey::Attr), MountResponse::Attr(attr(ino, size)))
 }
 
-/// Grants every pending request with the lease that `grant` returns. Returns the number of grants.
+/// Grants every pending lease request, and returns how many there were. The callback receives each requested
+/// lease and returns the lease to grant.
 fn grant_as(cache: &mut MetadataCache, grant: impl Fn(LeaseSpec) -> LeaseSpec) -> usize {
     let mut count = 0;
     for message in std::mem::take(&mut cache.outbox) {
