@@ -1,5 +1,7 @@
-//! Reserves space and quota for the writes that mounts have buffered, so that a shortage fails write(2)
-//! rather than the later flush. Reservations exist only in memory, and do not survive a restart.
+//! Reserves space and quota for the writes that mounts have buffered. If space or quota runs out, write(2)
+//! itself then fails, instead of the later flush.
+//!
+//! Reservations exist only in memory, and do not survive a restart.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Mutex, MutexGuard};
@@ -18,7 +20,7 @@ const FREE_AGE_MAX: Duration = Duration::from_millis(20);
 /// The estimated overhead of one shard: its header, checksums and padding.
 const SHARD_OVERHEAD_BYTES: u64 = 8 << 10;
 
-/// How long a reservation uses its cached policy and quota accounts before it looks them up again.
+/// How long a file's storage policy and quota accounts are cached. After this time, they are looked up again.
 const POLICY_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// The reservation for the buffered writes of one file.
@@ -38,11 +40,12 @@ struct FileReservation {
 #[derive(Default)]
 struct ReservationTable {
     files: HashMap<Ino, FileReservation>,
-    /// The total reserved bytes after erasure coding. `disk` covers files that are stored on disk. `memory`
-    /// covers unpinned files in memory, whose data may overflow to disk.
+    /// The total bytes reserved for files on disk, measured after erasure coding. The next field, `memory`,
+    /// is the same total for unpinned files in memory. Their data may overflow to disk.
     disk: u64,
     memory: u64,
-    /// The total reserved bytes after erasure coding for pinned files, which must fit in memory.
+    /// The total bytes reserved for pinned files, measured after erasure coding. Pinned files must fit in
+    /// memory.
     pinned: u64,
     accounts: BTreeMap<Account, u64>,
     /// Files whose quota accounts may have changed since they were looked up.
@@ -124,7 +127,8 @@ impl Reservations {
         state.accounts.get(&account).copied().unwrap_or(0)
     }
 
-    /// Returns the bytes that are reserved in the memory tier, by share.
+    /// Returns how many bytes are reserved in each share. A share is a named part of the memory tier's
+    /// capacity.
     pub(crate) fn for_memory(&self) -> BTreeMap<Share, u64> {
         let mut all = BTreeMap::new();
         for reservation in self
@@ -138,8 +142,9 @@ impl Reservations {
         all
     }
 
-    /// Called after each metadata command is applied. If the command changed a quota, an owner or a parent
-    /// directory, the affected reservations are marked so that their quota accounts are looked up again.
+    /// Marks the reservations that a metadata command has made outdated, so that their quota accounts are
+    /// looked up again. This is needed when a quota, an owner or a parent directory changes. Called after
+    /// each command is applied.
     pub(crate) fn applied(&self, op: &Op, reply: &Reply) {
         let one = match (op, reply) {
             (Op::SetXattr { name, .. } | Op::RemoveXattr { name, .. }, _) if xattr::is_quota(name) => None,
@@ -153,7 +158,8 @@ impl Reservations {
         outdated.extend(files.keys().filter(|&&ino| one.is_none_or(|one| one == ino)));
     }
 
-    /// Releases `bytes` of a file's reservation, because the data has been stored or discarded.
+    /// Reduces a file's space reservation by the given number of bytes. Called once that data has been stored
+    /// or discarded.
     pub(crate) fn release(&self, tiers: &Tiers, ino: Ino, bytes: u64) {
         // Return before taking the lock if there is nothing to release. This is common: each write(2)
         // releases the unused part of its reservation, which is usually zero.
@@ -240,8 +246,8 @@ impl ReservationTable {
             }
         };
         let (wanted_disk, wanted_memory) = match tier {
-            // Pinned data has priority in memory, so ignore unpinned reservations, which can overflow to
-            // disk.
+            // Check only that all pinned data fits in memory. Reservations for unpinned data do not count
+            // here, because that data can overflow to disk.
             TargetTier::Pinned => return Ok(self.pinned + needed <= memory),
             TargetTier::Disk => (self.disk + needed, self.memory),
             TargetTier::Memory => (self.disk, self.memory + needed),
@@ -250,9 +256,10 @@ impl ReservationTable {
         Ok(wanted_disk + (wanted_memory + self.pinned).saturating_sub(memory) <= disk)
     }
 
-    /// Lowers the cached free space to account for newly stored data. `coded` is the data's size after
-    /// erasure coding. This avoids measuring every disk again, which would take longer than the rest of a
-    /// small write.
+    /// Subtracts newly stored data from the cached amount of free space. Measuring every disk again would
+    /// take longer than the rest of a small write.
+    ///
+    /// `coded` is the data's size after erasure coding.
     fn deduct_free_space(&mut self, tier: TargetTier, coded: u64) {
         let Some((_, disk, memory)) = &mut self.free else { return };
         let in_memory = if tier == TargetTier::Disk { 0 } else { coded.min(*memory) };
@@ -263,7 +270,8 @@ impl ReservationTable {
     /// Looks up the quota accounts of the files in `outdated` again.
     fn renew_outdated<T: MetadataRead>(&mut self, tables: &T, tiers: &Tiers, policies: &PolicyCache) {
         for ino in std::mem::take(&mut self.outdated) {
-            // Ignore a failed lookup: the reservation of a deleted file is released soon.
+            // The lookup fails if the file was deleted. Ignore that, because the file's reservation will soon
+            // be released anyway.
             if let Ok(new) = FileReservation::new(tables, policies, ino) {
                 self.renew(tiers, ino, new);
             }

@@ -1,7 +1,8 @@
-//! Decisions that keep automatic actions from reducing a stripe's fault tolerance. This module does no I/O.
+//! Safety rules for automatic actions such as rebuilding or freeing shards. The rules ensure that these
+//! actions do not reduce a stripe's fault tolerance. This module does no I/O.
 //!
-//! A *surplus* shard is an extra copy of a live stripe's shard, on a different node from the one that the
-//! stripe's placement records.
+//! A stripe's metadata names one node for each shard. A copy of that shard on any other node is called a
+//! *surplus* shard.
 
 use std::collections::BTreeMap;
 
@@ -10,22 +11,24 @@ use kos_types::{Class, Geometry, NodeId, Pin, Placement, Policy};
 use super::location::{PlacementView, ShardLocation, TierId};
 use super::redundancy::{can_place, excess};
 
-/// What to do with a surplus shard: an extra copy on a node where the stripe's record does not place it.
+/// What to do with a surplus shard. That is an extra copy of a shard, which the stripe's metadata does not
+/// reference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SurplusDecision {
     /// Free the shard: the stripe has full redundancy without it.
     Free,
-    /// Change the stripe's placement to use this copy instead of the current one.
+    /// Update the stripe's metadata to reference the extra copy instead of the current copy.
     Adopt,
     /// Leave the shard in place: using it would not help now, but it may be needed after another fault.
     Keep,
 }
 
-/// Decides whether to free, use or keep a surplus shard, which is an extra copy that the stripe's record does
-/// not reference. `index` says which shard it is a copy of.
+/// Decides whether to free, use or keep a surplus shard. That is an extra copy of a shard, which the stripe's
+/// metadata does not reference.
 ///
-/// `good` holds the locations of the stripe's referenced shards. An entry is `None` if that shard is known to
-/// be missing or damaged.
+/// - `index` is the shard's number within the stripe.
+/// - `good` lists the locations of the shards that the metadata does reference. An entry is `None` if that
+///   shard is known to be missing or damaged.
 pub(super) fn decide_surplus(
     geometry: Geometry,
     good: &[Option<ShardLocation>],
@@ -101,7 +104,8 @@ pub(super) fn needs_degraded_code(
     shards: &[Option<ShardLocation>],
     live: &PlacementView,
 ) -> bool {
-    // Pinned data is excluded, because 2+2 would take more memory than was reserved for it.
+    // Never switch pinned data to the 2+2 erasure code. It would take more memory than was reserved for the
+    // data.
     (policy.geometry, policy.pin) == (Geometry::DEFAULT, Pin::None)
         && is_needlessly_exposed(policy.geometry, shards, live)
         && per_node(shards).len() > 1
@@ -112,10 +116,10 @@ pub(crate) const fn tolerates_a_loss(geometry: Geometry, nodes: usize) -> bool {
     nodes * geometry.m() >= geometry.n()
 }
 
-/// Whether a rebuild should be postponed. Both of these conditions must hold:
-/// - All missing shards are on unreachable members that may come back.
-/// - Rebuilding them on the other nodes would not let the stripe survive any additional combination of node
-///   failures.
+/// Whether to postpone rebuilding a stripe's missing shards. Both of these conditions must hold:
+/// - All missing shards are on unreachable nodes that may come back.
+/// - The rebuild would add no fault tolerance. Any set of node failures that destroys the stripe now would
+///   also destroy it after the rebuild.
 pub(super) fn is_rebuild_useless(
     geometry: Geometry,
     placement: &Placement,

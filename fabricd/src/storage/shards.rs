@@ -1,5 +1,5 @@
-//! The shard index, which records where each local shard is stored, and verified reads of local and remote
-//! shards.
+//! Reads local and remote shards, and verifies their checksums. This module also maintains the shard index, a
+//! table that records where each local shard is stored.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -30,11 +30,11 @@ const CACHED: usize = 16 << 10;
 const TABLE: u8 = b's';
 /// The number of index entries deleted per database write.
 const DELETE_BATCH: usize = 8192;
-/// Page size for scanning stripe records. It is small because the scan often ends after the first few
-/// records.
+/// The number of stripe records that a scan fetches at a time. It is small because the scan often ends after
+/// the first few records.
 const SCAN_PAGE: usize = 256;
 
-/// Bytes moved to disk between two syncs.
+/// When shards are moved to disk, a sync runs each time this many bytes have been written.
 const MOVE_BYTES: u64 = 64 << 20;
 
 /// Maximum number of retries for a read whose shard is moved concurrently.
@@ -62,7 +62,7 @@ pub(crate) fn key(id: StripeId, index: u8) -> Vec<u8> {
     key
 }
 
-/// An entry of the shard index: the stripe id, the shard's index within the stripe, and its location.
+/// An entry in the table of local shards: (stripe ID, shard number within the stripe, location).
 pub(crate) type ShardIndexEntry = (StripeId, u8, ShardLocation);
 
 /// Returns all entries of the shard index, sorted by stripe id.
@@ -112,7 +112,7 @@ pub(crate) fn any_in(db: &MetadataStore, shard_dirs: &[usize]) -> Result<bool> {
     Ok(found)
 }
 
-/// Returns those of the given nodes that hold no shard according to the stripe records.
+/// Filters `nodes`, keeping only the nodes that store no shard according to the stripes' metadata.
 pub(crate) fn unreferenced_nodes(
     db: &MetadataStore,
     mut nodes: BTreeSet<NodeId>,
@@ -196,8 +196,8 @@ impl Shards {
         Ok(other.map(|node| ShardLocation::remote(node, (id, index))))
     }
 
-    /// Opens a shard and calls `act` on it. Retries if the shard was moved concurrently, because its old
-    /// location then reads as zeros.
+    /// Opens a shard and passes it to the callback `act`. If another thread moves the shard meanwhile, the
+    /// old location reads as zeros. The call is then retried at the new location.
     fn with_shard<T>(
         &self,
         id: StripeId,
@@ -284,8 +284,8 @@ impl Shards {
         self.with_shard(id, index, |shard| self.read_range(shard, at, out))
     }
 
-    /// Fills `out` with verified user data from offset `at` of the stripe, using only this shard. Returns
-    /// false if the range is not entirely within the shard.
+    /// Reads and verifies part of a stripe's user data, using only one shard. `at` is the offset in the user
+    /// data. Returns false if this shard does not contain the whole range.
     pub(crate) fn read_user_data(&self, id: StripeId, index: u8, at: usize, out: &mut [u8]) -> Result<bool> {
         self.with_shard(id, index, |shard| {
             let len = shard.header.payload_len as usize;
@@ -302,7 +302,8 @@ impl Shards {
         })
     }
 
-    /// Returns the stripe's compression layout from the header of one of its shards.
+    /// Returns a description of how the stripe's data was compressed. It is read from the header of the given
+    /// shard.
     pub(crate) fn layout(&self, id: StripeId, index: u8) -> Result<Layout> {
         self.with_shard(id, index, |shard| Ok(shard.header.layout.clone()))
     }
@@ -436,8 +437,8 @@ impl Shards {
         self.tiers.sync(shard_dirs).into_iter().try_for_each(|(_, synced)| synced)
     }
 
-    /// Moves all shards from the memory tier to disk and releases the tier, so that a reboot after a clean
-    /// shutdown loses nothing.
+    /// Moves all shards from memory to disk, and then closes the memory tier. This ensures that a reboot
+    /// after a clean shutdown loses nothing.
     pub(crate) fn evacuate_memory(&mut self) -> Result<()> {
         fault::at(fault::MOVE).map_err(|e| Error::io("move to disk", &e))?;
         self.to_disk(&all(&self.db)?)?;

@@ -1,5 +1,6 @@
-//! State that the node's threads share for automatic snapshots. It includes the space that deleting those
-//! snapshots would free, and a callback that flushes the mounts before a snapshot.
+//! The state of automatic snapshots, shared between the node's threads. It records how much space could be
+//! freed by deleting those snapshots. It also holds a callback that flushes the mounts before a snapshot is
+//! taken.
 
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, OnceLock};

@@ -1,9 +1,10 @@
-//! Decides how long a shard sync waits for slow nodes. The wait must be limited, because a slow node's disk
-//! may be hung. While a commit waits for the sync, it delays all later changes.
+//! Decides how long to wait for slow nodes when shards are synced to disk. A slow node's disk may be hung, so
+//! the wait must be limited. Otherwise the commit that needs the sync would block all later changes.
 
 use std::time::Duration;
 
-/// How long a sync waits for a reachable node if the sync cannot succeed without that node's shards.
+/// The maximum time that a sync waits for a slow but reachable node. The sync waits this long only if it
+/// cannot succeed without that node's shards.
 pub(super) const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// How much longer a sync waits for slow nodes once enough shards are durable on the other nodes.
 const STRAGGLER_GRACE: Duration = Duration::from_secs(2);
@@ -12,8 +13,8 @@ const STRAGGLER_GRACE: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct Stragglers {
     waited: Duration,
-    /// When enough shards became durable for the sync to succeed without the nodes that have not answered.
-    /// Measured from the start of the sync. `None` while those nodes are still needed.
+    /// The time at which the sync stopped needing the slow nodes, because enough shards were durable on other
+    /// nodes. It is measured from the start of the sync. `None` while the slow nodes are still needed.
     dispensable_since: Option<Duration>,
 }
 
@@ -43,9 +44,10 @@ impl Stragglers {
 mod tests {
     use super::*;
 
-    /// Passes each pair to `Stragglers::update`, with the time in seconds. Returns whether the sync would
-    /// keep waiting in two cases: first for a node with no earlier stall, and then for a node that has
-    /// stalled before.
+    /// Simulates a sync by passing each pair to `Stragglers::update`. The times are in seconds. Returns two
+    /// answers:
+    /// 1. Whether the sync would keep waiting for a node that has not stalled before.
+    /// 2. Whether it would keep waiting for a node that has stalled before.
     fn awaited(updates: &[(u64, bool)]) -> [bool; 2] {
         let mut stragglers = Stragglers::default();
         updates

@@ -25,15 +25,19 @@ use crate::counters::Counters;
 use crate::events::EventLog;
 use crate::metadata::db::MetadataStore;
 
-/// Capacity of the cache of stripe records. It holds up to twice this many entries of 72 bytes.
+/// The nominal number of entries in the cache of stripe records. The cache can grow to twice this number.
+/// Each entry takes 72 bytes.
 const CACHED: usize = 64 << 10;
-/// The number and maximum size of pooled parity buffers. There are enough buffers for the concurrent encodes
-/// of a typical machine, and each fits the parity of a full 4+2 stripe. Only rare erasure codes need larger
-/// buffers.
+/// The number of parity buffers that are kept for reuse. It is enough for all stripes that a typical machine
+/// encodes at once.
+///
+/// The next constant is the maximum size of such a buffer. It fits the parity of a full 4+2 stripe. Only rare
+/// erasure codes need more.
 const BUFFERS: usize = 8;
 const BUFFER_BYTES_MAX: usize = 2 << 20;
 
-/// How long a read keeps retrying slow or unreachable nodes when the other nodes have too few shards.
+/// How long a read keeps retrying slow or unreachable nodes. It retries only if the other nodes have too few
+/// shards to reconstruct the data.
 const READ_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const READ_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -82,13 +86,14 @@ impl Stripes {
         &self.shards.tiers
     }
 
-    /// Returns the pool's total and free space, in user bytes under the default erasure code.
+    /// Returns the pool's total and free space. Both are given in bytes of user data, assuming the default
+    /// erasure code.
     pub(crate) fn space(&self) -> Result<(u64, u64)> {
         let usage = self.tiers().usage()?;
         Ok((self.user_bytes(usage.bytes_total), self.user_bytes(usage.bytes_free)))
     }
 
-    /// Converts raw bytes to user bytes under the default erasure code.
+    /// Returns how much user data fits in the given raw space, assuming the default erasure code.
     pub(crate) fn user_bytes(&self, coded: u64) -> u64 {
         let geometry = self.tiers().geometry();
         coded / geometry.n() as u64 * geometry.k() as u64
@@ -188,8 +193,9 @@ impl Stripes {
         out: &mut [u8],
     ) -> std::result::Result<(), (u8, Error)> {
         let (geometry, user_len) = (record.policy.geometry, record.len as usize);
-        // The compression layout can be read from any shard's header. Choose the shard that holds offset `at`
-        // in an uncompressed stripe, because the read probably needs that shard anyway.
+        // Choose a shard whose header will tell how the stripe was compressed. Any shard would do. Take the
+        // one that would contain offset `at` without compression, because the read probably needs that shard
+        // anyway.
         let mut at_fault =
             stripe::locate(geometry, user_len, at, 1).next().map_or(0, |piece| piece.shard as u8);
         let layout = self.layout(id, geometry, at_fault).map_err(|e| (at_fault, e))?;
@@ -209,8 +215,8 @@ impl Stripes {
         layout.read(at, out, fetch).map_err(|e| (at_fault, e))
     }
 
-    /// Returns the stripe's compression layout from the header of `shard`. In a cluster, falls back to the
-    /// other shards.
+    /// Returns a description of how the stripe's data was compressed. It is read from the given shard's
+    /// header. If that read fails and this node is part of a cluster, the other shards are tried.
     fn layout(&self, id: StripeId, geometry: Geometry, shard: u8) -> Result<Layout> {
         let known = self.shards.layout(id, shard);
         if known.is_ok() || self.tiers().nodes.is_standalone() {
@@ -219,8 +225,10 @@ impl Stripes {
         (0..).take(geometry.n()).find_map(|other| self.shards.layout(id, other).ok()).map_or(known, Ok)
     }
 
-    /// Reconstructs a range of an unreadable shard from the same range of other shards. On a standalone node,
-    /// returns the error instead, so that the caller repairs the shard immediately.
+    /// Reconstructs a range of an unreadable shard from the same range of other shards.
+    ///
+    /// A standalone node skips this and returns the original read error. The caller then repairs the shard
+    /// immediately.
     fn reconstruct_range(
         &self,
         id: StripeId,
@@ -284,8 +292,9 @@ impl Stripes {
             write(records)?;
         }
         for (_, id, record) in dead {
-            // Call `forget` before clearing the stripe's memory usage. `forget` waits for a concurrent
-            // `reassess` of the stripe, which could otherwise record the usage again after it was cleared.
+            // The order of these calls matters. Another thread may be in `reassess`, which records the
+            // stripe's memory usage. `forget` waits for that thread to finish. Only then is it safe to clear
+            // the usage.
             self.defects.forget(*id);
             self.account_memory(*id, record.policy, &[]);
             self.lru.remove(*id);
@@ -297,9 +306,11 @@ impl Stripes {
     }
 }
 
-/// Allocates stripe ids from the current batch, a range of ids that is reserved in the metadata.
+/// Allocates stripe IDs. IDs are reserved in the metadata in ranges called batches. The allocator hands out
+/// the IDs of the current batch one by one.
 pub(crate) struct StripeIdAllocator {
-    /// The number of the current batch, and the next counter value within it.
+    /// The next stripe ID to allocate, as (batch number, position in the batch). A batch is a reserved range
+    /// of IDs.
     state: Mutex<(u64, u64)>,
 }
 
@@ -314,7 +325,8 @@ impl StripeIdAllocator {
         StripeId::in_batch(batch, counter).unwrap_or(StripeId(u64::MAX))
     }
 
-    /// Allocates the next stripe id. Calls `open` to reserve a new batch when the current one is exhausted.
+    /// Allocates the next stripe ID. If the reserved range of IDs is used up, the callback `open` is called
+    /// to reserve a new range.
     pub(crate) fn next(&self, open: impl Fn() -> Result<u64>) -> Result<StripeId> {
         let mut state = lock(&self.state);
         if StripeId::in_batch(state.0, state.1).is_none() {

@@ -16,8 +16,10 @@ use super::safety::{self, SurplusDecision};
 use super::stripes::Stripes;
 
 impl Stripes {
-    /// Decides whether to free, use or keep an unreferenced extra copy of a shard on `node`. Returns `Free`
-    /// only after the stripe's nodes have confirmed that the referenced shards exist.
+    /// Decides whether to free, use or keep an extra copy of a shard on `node`. The stripe's metadata does
+    /// not reference this copy.
+    ///
+    /// Before returning `Free`, this asks the stripe's nodes to confirm that all referenced shards exist.
     pub(super) fn decide_surplus(
         &self,
         node: NodeId,
@@ -33,8 +35,9 @@ impl Stripes {
         })
     }
 
-    /// Checks with the nodes, bypassing the cache, that the referenced copy of this shard is intact and that
-    /// the stripe's other shards exist.
+    /// Confirms that the stripe has full redundancy without the extra copy of a shard. This bypasses the
+    /// cache and asks the nodes. The regular copy of that shard must be intact, and all other shards must
+    /// exist.
     fn confirm_redundancy(&self, (id, index): ShardName, stripe: &record::Stripe) -> Result<bool> {
         for other in (0..).take(stripe.policy.geometry.n()) {
             self.shards.invalidate(id, other);
@@ -62,15 +65,16 @@ impl Stripes {
         stripe: &record::Stripe,
     ) -> Result<Option<ShardMove>> {
         let ((id, index), new) = (name, ShardLocation::remote(node, name));
-        // Skip a slow node. Its copy would have to be synced before use, and the stripe could not be rebuilt
-        // while that sync waits.
+        // Do not use a copy that is on a slow node. The copy would have to be synced first, and a slow sync
+        // would block any rebuild of the stripe.
         if self.tiers().nodes.find(node)?.is_straggler() || !self.shards.is_intact_at(name, new, stripe) {
             return Ok(None);
         }
         Ok(Some(ShardMove { id, index, old: self.shards.locate(id, index)?, new, is_repair: false }))
     }
 
-    /// Commits moves that put surplus shards back into use, and logs an event.
+    /// Puts extra copies of shards back into use, by committing their locations to the metadata. Also logs an
+    /// event.
     pub(super) fn adopt(&self, moves: Vec<ShardMove>, log: &dyn StorageLog) -> Result<()> {
         let count = moves.len();
         if count > 0 {

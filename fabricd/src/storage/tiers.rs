@@ -18,8 +18,8 @@ use super::nodes::RemoteNodes;
 
 /// Disk space that is kept free for metadata, so that deletes and commits still work when the pool is full.
 const RESERVE_BYTES: u64 = 64 << 20;
-/// An append fails after this many shard directories have timed out. Two timeouts suggest a shared cause, so
-/// further attempts would only add delay.
+/// Writing a shard fails once it has timed out in this many shard directories. Two timeouts suggest a shared
+/// cause, so trying more directories would only add delay.
 const TIMEOUTS_MAX: u32 = 2;
 
 /// The status and usage of one shard directory on disk.
@@ -46,8 +46,10 @@ impl VolatileStorage {
         RamDir::attach(&first.join("ram"), ram_bytes).map(Self)
     }
 
-    /// Whether a shard was lost because the tmpfs that held it is gone, for example after a reboot. The
-    /// shard's index entry must then be deleted, because a new segment file will reuse the segment number.
+    /// Whether a shard was lost because the tmpfs that held it is gone, for example after a reboot.
+    ///
+    /// The caller must delete the index entry of a lost shard. A new segment file will reuse the old file's
+    /// number, so the entry would point to unrelated data.
     pub(crate) fn lost(&self, shard: &ShardLocation) -> bool {
         shard.tier == TierId::Memory && self.0.as_ref().is_none_or(|ram| ram.fresh)
     }
@@ -59,12 +61,13 @@ pub(crate) struct Tiers {
     /// Whether new shards may be written to the local disks.
     accepts_disk_shards: bool,
     layout: RwLock<Arc<DiskTopology>>,
-    /// The disk list has changed, and the stripes have not all been reassessed yet.
+    /// Set when the list of disks changes. Cleared once the redundancy of all stripes has been checked
+    /// against the new list.
     pub(crate) disks_changed: AtomicBool,
     ram: Option<(RamDir, Store)>,
     /// The bytes of memory that are reserved for buffered writes to pinned files.
     pinned_reservation: AtomicU64,
-    /// The usage and limits of the memory tier's shares.
+    /// The usage and limit of each share. A share is a named part of the memory tier's capacity.
     pub(crate) shares: MemoryShares,
     pub(crate) nodes: RemoteNodes,
     /// The shard bytes read from each tier, indexed by `TierId`.
@@ -72,8 +75,10 @@ pub(crate) struct Tiers {
 }
 
 impl Tiers {
-    /// Opens the disk and memory stores. `live` lists every location in the shard index. A draining disk
-    /// without shards is not opened, because it may already have been removed.
+    /// Opens the disk and memory stores. `live` lists the locations of all shards in the shard index.
+    ///
+    /// A disk is skipped if it is being drained and has no shards left, because it may already have been
+    /// removed.
     pub(crate) fn open(
         disks: &Disks,
         volatile: VolatileStorage,
@@ -135,8 +140,9 @@ impl Tiers {
         shard_dirs.iter().all(|&shard_dir| self.disk.remove(shard_dir))
     }
 
-    /// Stops writing shards to the leader's own disk tier, because shards stored there would become
-    /// unavailable at a failover. The shard-storing node on the same machine takes them instead.
+    /// Stops writing shards to this process's own disk tier. The leader does this because such shards would
+    /// become unavailable after a failover. The leader's machine also runs a separate node for storing
+    /// shards, which receives them instead.
     pub(crate) fn disable_disk_writes(&mut self) {
         self.accepts_disk_shards = false;
     }
@@ -202,7 +208,8 @@ impl Tiers {
             return Err(Error::new(Kind::NoSpace, "write: the data directories are full"));
         }
         let mut shard_dirs = order(TierId::Disk);
-        // The disk of shard directory 0 also holds the metadata, so shards must not fill it completely.
+        // Leave free space on the disk that contains shard directory 0, because the metadata is stored on the
+        // same disk.
         if let Some(own) = disks.iter().find(|disk| disk.shard_dirs.contains(&0))
             && own.usage.bytes_free < RESERVE_BYTES + len as u64
         {
@@ -292,7 +299,7 @@ impl Tiers {
         tiers.into_iter().flatten().flat_map(|tier| self.working(tier).into_iter().map(move |at| (tier, at)))
     }
 
-    /// Returns a snapshot of the disks and nodes that currently accept shards.
+    /// Returns the disks and nodes that accept new shards at this moment.
     pub(crate) fn placement_view(&self) -> PlacementView {
         let layout = self.layout();
         let disk: BTreeSet<_> = self
@@ -313,8 +320,9 @@ impl Tiers {
         }
     }
 
-    /// Returns the default erasure code, which is normally 4+2. It is 2+2 for a cluster of two nodes, and for
-    /// a standalone node with two data directories. With 2+2, either of the two can fail.
+    /// Returns the default erasure code, which is normally 4+2. There are two exceptions: a cluster of two
+    /// nodes, and a standalone node with two data directories. These use 2+2, so that the data survives the
+    /// loss of one node or directory.
     pub(crate) fn geometry(&self) -> Geometry {
         let shard_dirs = match self.nodes.all().len() {
             0 => self.layout().dirs().max(1),
@@ -323,8 +331,8 @@ impl Tiers {
         if shard_dirs == 2 { Geometry::FOR_TWO_DIRS } else { Geometry::DEFAULT }
     }
 
-    /// Returns the default erasure code for a stripe that is written now. This is normally
-    /// [`Self::geometry`]. A cluster of three or more nodes falls back to 2+2 while at most two of them
+    /// Returns the default erasure code, taking current outages into account. This is normally
+    /// [`Self::geometry`]. It is 2+2 if the cluster has three or more nodes, but no more than two currently
     /// accept shards.
     pub(crate) fn geometry_now(&self) -> Geometry {
         let is_reduced = self.nodes.spread_width() > 2 && self.placement_view().nodes() <= 2;
@@ -418,7 +426,8 @@ impl Tiers {
         Ok(free.iter().min().map_or(0, |least| least.saturating_mul(free.len() as u64)))
     }
 
-    /// Returns the used bytes and the limit of a share, or of the whole memory tier for `Share::NONE`.
+    /// Returns the used bytes and the limit of a share, which is a named part of the memory tier. For
+    /// `Share::NONE`, returns the values of the whole tier.
     pub(crate) fn usage_of(&self, share: Share) -> Result<(u64, u64)> {
         if share == Share::NONE { self.ram_usage() } else { Ok(self.shares.usage(share)) }
     }

@@ -35,7 +35,8 @@ pub(super) struct PendingStripe {
 #[derive(Default)]
 pub(crate) struct UncommittedStripes {
     pending: Mutex<HashMap<StripeId, PendingStripe>>,
-    /// The stripes that mounts are writing directly to the nodes, until all their shards have arrived.
+    /// The stripes whose shards a mount is sending directly to the storage nodes. A stripe stays here until
+    /// all its shards have arrived.
     pub(super) assigned: AssignedStripes,
     /// The stripes that are being written, from when the first shard is sent until the commit ends. The
     /// metadata does not reference their shards yet, so this set protects the shards from being freed as
@@ -60,14 +61,14 @@ impl UncommittedStripes {
         }
     }
 
-    /// Returns the stripes that are being written or committed, whose shards must not be freed as
-    /// unreferenced.
+    /// Returns the stripes that are being written or committed. The metadata may not reference their shards
+    /// yet, but those shards must not be freed.
     pub(crate) fn in_flight(&self) -> HashSet<StripeId> {
         lock(&self.in_flight).clone()
     }
 }
 
-/// A stripe that a commit has claimed, with the locations of its shards.
+/// A stripe that is being committed, with the locations of its shards.
 struct ClaimedStripe {
     id: StripeId,
     policy: Policy,
@@ -83,18 +84,18 @@ pub(crate) struct DurableStripes {
     /// The stripes that are missing shards or are unevenly spread. They are queued for repair after the
     /// commit.
     defective: Vec<StripeId>,
-    /// Whether missing shards must be recorded as `NodeId::NONE` in the stripe's placement. True if
-    /// `NodeId::FIRST` is a remote node.
+    /// Whether the stripe's metadata must mark each missing shard explicitly, with `NodeId::NONE`.
     ///
-    /// A placement defaults to `NodeId::FIRST` for every shard. If that is the local node, the default is
-    /// harmless, because the local shard index reveals that the shard is missing. If it is a remote node, the
-    /// shard would wrongly appear to exist there.
+    /// Without the mark, a shard is assumed to be on node 1 (`NodeId::FIRST`).
+    /// - If node 1 is remote, this is true. An unmarked shard would wrongly appear to exist there.
+    /// - If node 1 is the local node, this is false. The local shard index already shows that the shard is
+    ///   missing.
     marks_missing: bool,
 }
 
 impl DurableStripes {
-    /// Whether the failure of one node or disk would destroy any of these stripes, although enough nodes or
-    /// disks are configured to avoid that.
+    /// Whether any of these stripes is at avoidable risk. That means that one node or disk failure would
+    /// destroy the stripe, although enough nodes or disks are configured to prevent that.
     pub(super) fn is_needlessly_exposed(&self, live: &PlacementView) -> bool {
         self.stripes.iter().any(|ClaimedStripe { policy, locations, .. }| {
             safety::is_needlessly_exposed(policy.geometry, locations, live)
@@ -114,8 +115,8 @@ impl DurableStripes {
         changes
     }
 
-    /// Returns the placement of each stripe, omitting stripes whose shards are all on the default node,
-    /// `NodeId::FIRST`.
+    /// Returns each stripe's placement, which says which node stores each shard. A stripe is omitted if all
+    /// its shards are on the default node, `NodeId::FIRST`.
     pub(crate) fn placements(&self) -> Vec<(StripeId, Placement)> {
         let placement = |ClaimedStripe { id, locations, .. }: &ClaimedStripe| {
             let mut placement = Placement::FIRST;
@@ -154,7 +155,7 @@ impl Stripes {
         Ok(())
     }
 
-    /// Chooses the tier for `bytes` of a new stripe.
+    /// Chooses the storage tier for a new stripe. `bytes` is the total size of its shards.
     pub(super) fn target(&self, policy: Policy, bytes: u64) -> Result<TargetTier> {
         let tiers = self.tiers();
         let target = policy.into();
@@ -224,8 +225,10 @@ impl Stripes {
         in_flight.into_iter().zip(sealed).map(done).collect()
     }
 
-    /// Writes one encoded shard to a destination that `allowed` accepts. Prefers the node, and then the shard
-    /// directory, with the fewest other shards of the stripe.
+    /// Writes one encoded shard. The predicate `allowed` selects the permitted destinations.
+    ///
+    /// This prefers the node with the fewest shards of the same stripe. Within a node, it chooses the shard
+    /// directory by the same rule.
     pub(crate) fn append_to(
         &self,
         name: ShardName,
@@ -315,8 +318,9 @@ impl Stripes {
 
     /// Syncs the shards of all stripes with the durability class `disk`.
     ///
-    /// If a disk or node does not respond, the commit proceeds without its shards, provided that parity can
-    /// make up for them. Those shards count as missing until they are rebuilt or put back into use.
+    /// If a disk or node does not respond, its shards are left out of the commit. That is allowed only if
+    /// parity can make up for them. Those shards count as missing until they are rebuilt, or until they are
+    /// found intact and put back into use.
     fn sync_claimed(&self, durable: &mut DurableStripes) -> Result<()> {
         let to_sync = durable.stripes.iter().filter(|claimed| claimed.policy.class == Class::Disk);
         let to_sync: Vec<_> =
@@ -426,7 +430,7 @@ impl ClaimedStripe {
     }
 }
 
-/// The parts of a sync that did not complete, and may therefore not survive a power failure.
+/// The directories and shards that could not be synced. Their data may not survive a power failure.
 #[derive(Default)]
 struct SyncFailures {
     /// The local shard directories whose sync timed out.
@@ -470,8 +474,8 @@ fn sync_shards(
     Ok(failures)
 }
 
-/// Returns the starting point for choosing a shard's directory. It varies with the stripe id to spread the
-/// load.
+/// Returns the round-robin offset that is used to choose a directory for a shard. The offset depends on the
+/// stripe ID, which spreads the load over the directories.
 pub(crate) fn placement_rotation((id, index): ShardName) -> usize {
     (id.0 as usize).wrapping_add(usize::from(index))
 }

@@ -1,5 +1,8 @@
-//! Group commit, for work that costs about as much for many items as for one. Callers that arrive while a
-//! batch is running wait in a queue. The first of them then runs the next batch on behalf of the others.
+//! Group commit: combines the work of concurrent callers into batches. This helps when a whole batch costs
+//! about as much as a single item.
+//!
+//! Callers that arrive while a batch is running wait in a queue. The first of them then runs the next batch
+//! on behalf of the others.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -133,8 +136,8 @@ impl<T, R> GroupCommit<T, R> {
         }
     }
 
-    /// Moves the items of queued callers into the batch `items`. Returns each such caller's item count and
-    /// reply channel.
+    /// Adds the items of queued callers to the batch in `items`. Returns one pair for each of those callers:
+    /// how many items it contributed, and the channel for its results.
     fn fill_batch(&self, items: &mut Vec<T>) -> Vec<(usize, WakeupSender<T, R>)> {
         let (mut others, mut state) = (Vec::new(), lock(&self.state));
         while state.waiting.front().is_some_and(|next| items.len() + next.items.len() <= self.max)

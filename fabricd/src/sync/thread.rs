@@ -10,7 +10,7 @@ use kos_types::{Error, Result};
 pub(crate) struct Stop(Receiver<()>);
 
 impl Stop {
-    /// Sleeps for `time`. Returns false, without waiting any longer, if the thread must stop.
+    /// Sleeps for the given time and returns true. If the thread is told to stop, returns false immediately.
     pub(crate) fn sleep(&self, time: Duration) -> bool {
         self.0.recv_timeout(time) == Err(RecvTimeoutError::Timeout)
     }

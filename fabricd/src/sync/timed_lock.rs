@@ -1,5 +1,5 @@
-//! A mutex whose waiters time out, because its holder may be blocked on a hung disk. The guard can be sent to
-//! the thread that performs the disk I/O.
+//! A mutex with a timeout. Waiting threads must be able to give up, because the thread that has the lock may
+//! be blocked on a hung disk. The guard can be sent to the thread that performs the disk I/O.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use kos_types::{Error, Kind, Result};
 use parking_lot::{ArcMutexGuard, Mutex, RawMutex};
 
-/// Maximum wait for the lock. It exceeds the time that any holder needs while the disk is responding.
+/// The maximum time to wait for the lock. No thread keeps the lock this long unless the disk has stopped
+/// responding.
 const TIMEOUT: Duration = Duration::from_mins(1);
 /// Interval between health checks while a thread is waiting.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -41,7 +41,7 @@ fn node(state: &Path) -> Arc<MetadataServer> {
     Arc::new(MetadataServer::open(&options).expect("node"))
 }
 
-/// A minimal RPC host that admits mounts and has no control files.
+/// A minimal RPC server backend for tests. It lets mounts connect, but serves no control files.
 struct SocketHost(Arc<Sessions>);
 
 impl RpcBackend for SocketHost {

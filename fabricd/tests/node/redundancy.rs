@@ -61,7 +61,8 @@ impl Trio {
         let started = [2, 3].map(|id| {
             let state = dir.path().join(id.to_string());
             authority.issue_credentials(NodeId(id), &state).expect("a certificate");
-            // Other tests do not use this address, so the port stays free while the node is stopped.
+            // Listen on an IP address that no other test uses. No other test can then take the port while
+            // this node is stopped.
             start_store(&state, SocketAddr::from(([127, 0, 53, 1], 0)))
         });
         let addrs = [started[0].1, started[1].1];
@@ -166,7 +167,8 @@ fn shards_on(stripe: &StripeLocations, node: u16) -> usize {
 fn a_write_that_one_node_cannot_take_is_degraded_and_recoded_later() {
     let mut trio = Trio::start();
     trio.stop_third();
-    // Placement rotates with the stripe id, so three files cover every starting node.
+    // Write three files, so that each node gets the first shard of one stripe. The node for the first shard
+    // rotates with the stripe ID.
     let files = ["a", "b", "c"].map(|name| trio.write(name, Policy::default()));
     for file in files {
         let stripe = trio.stripe(file);
@@ -223,8 +225,8 @@ fn draining_node_with_unmounted_disk_is_not_removable() {
     wait_for("the missing shard", || trio.leader.redundancy().lost == 1);
     assert_eq!(trio.client(NodeId(3)).list(None, 1, TIMEOUT), Ok(Vec::new()));
 
-    // The drain of node 3 must not finish. To know how long to watch it, drain node 2 as well. Node 2 has
-    // more shards to move, so if node 3 were wrongly reported as drained, that would happen first.
+    // Check that the drain of node 3 does not finish. The drain of node 2 serves as a timer, because node 2
+    // has more shards to move. If node 3 could finish, it would do so before node 2.
     [3, 2].into_iter().for_each(|node| trio.leader.drain(NodeId(node), true).expect("drains"));
     wait_for("the drain of node 2", || trio.is_removable(2));
     assert!(!trio.is_removable(3));

@@ -1,4 +1,5 @@
-//! Tests the sealed-file cache with real shard nodes, connected over TLS to a leader that stores the files.
+//! Tests the cache of sealed (immutable) files. A leader stores the files. Real shard nodes connect to it
+//! over TLS and cache them.
 
 use std::fs::{self, File};
 use std::net::{SocketAddr, TcpListener};
@@ -61,8 +62,8 @@ impl TestLeader {
         Self { dir, authority, node, sessions, server: Some(server), addr }
     }
 
-    /// Creates a file with pseudo-random contents seeded by its name. Returns its cache assignment and its
-    /// contents.
+    /// Creates a file with pseudo-random contents, using its name as the seed. Returns an assignment that
+    /// tells a node to cache the file, and also returns the contents.
     fn file(&self, name: &str, len: usize) -> (SealedCacheAssignment, Vec<u8>) {
         let (cred, kind) = (Cred { uid: 0, gid: 0 }, FileKind::File);
         let (name, target) = (name.as_bytes().to_vec(), Vec::new());
@@ -100,7 +101,7 @@ impl Drop for TestLeader {
     }
 }
 
-/// A shard node, with a client that calls it under the leader's identity.
+/// A shard node and a client for calling it. The client authenticates as the leader.
 struct TestShardNode {
     id: NodeId,
     state: PathBuf,
@@ -169,7 +170,7 @@ impl TestShardNode {
 
 impl Drop for TestShardNode {
     fn drop(&mut self) {
-        // Closing the node unmounts its memory tier, which must also happen when a test fails.
+        // Close the node even if the test has failed, so that its memory tier is unmounted.
         let closed = self.store.take().map(ShardNode::close);
         assert!(thread::panicking() || closed.is_none_or(|closed| closed.is_ok()));
     }
@@ -184,7 +185,8 @@ fn chain_forwards_file_and_only_its_head_reads_shards() {
         TestShardNode::new(&leader, 3, false),
         TestShardNode::new(&leader, 4, false),
     ];
-    // Start at the end of the chain, so that each node has to wait for its source.
+    // Each node fetches the file from the previous node in the chain. Start the last node first, so that each
+    // node has to wait for the previous one.
     chain[2].update_cache(Some(&[chain[1].from(&file)])).expect("sends the list");
     chain[1].update_cache(Some(&[chain[0].from(&file)])).expect("sends the list");
     chain[0].update_cache(Some(&[file])).expect("sends the list");
@@ -222,7 +224,8 @@ fn node_with_failed_source_falls_back_to_shards() {
     let unresponsive = TcpListener::bind("127.0.0.1:0").expect("a port");
     let closed_port = TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("an address");
     let sources = [without.addr, unresponsive.local_addr().expect("an address"), closed_port];
-    // This node is assigned the file but can never fetch it, because it does not know the leader.
+    // Tell this node to cache the file. It can never fetch the file, because it does not have the leader's
+    // address.
     without.update_cache(Some(&[file])).expect("sends the list");
     for (id, addr) in (3..).zip(sources) {
         let receiver = TestShardNode::new(&leader, id, true);
@@ -272,7 +275,7 @@ fn cache_uses_half_of_memory_and_shrinks_for_shards() {
     assert!(capacity > TIER / 100 * 45 && capacity <= TIER / 2, "{capacity}");
     node.await_copy(&files[1]);
     assert!(node.path(&files[0]).exists() && node.cached_len(&files[2]).is_none(), "only two files fit");
-    // Store more pinned shards than fit alongside the cache entries.
+    // Store so many pinned shards that they do not fit in memory together with the cached files.
     let payload = vec![7; 1 << 20];
     for id in (0..50).map(StripeId) {
         let layout = Layout::plain(4 * payload.len());

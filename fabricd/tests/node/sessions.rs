@@ -153,8 +153,8 @@ fn a_seal_stays_while_a_mount_has_the_file_open() {
     Arc::into_inner(node).expect("the only one").close().expect("close");
 }
 
-/// A read-only client, such as a node that fills its cache, gets no persisted session and does not delay
-/// shutdown.
+/// A read-only client does not delay shutdown, and its session is not stored in the metadata. An example of
+/// such a client is a node that fetches files for its cache.
 #[test]
 fn read_only_client_has_no_persisted_session() {
     let state = tempfile::tempdir().expect("temporary directory");
@@ -212,8 +212,8 @@ fn open_unnamed_file_survives_restart() {
     Arc::into_inner(second).expect("the only one").close().expect("close");
 }
 
-/// The node must free the unnamed (`O_TMPFILE`) files of a killed mount, because the mount can no longer ask
-/// for that. This covers open files, and files that were created but not yet opened.
+/// A killed mount can no longer ask the node to free its unnamed (`O_TMPFILE`) files, so the node must free
+/// them by itself. This applies to open files, and to files that were created but not yet opened.
 #[test]
 fn unnamed_files_of_lost_mount_are_freed_unless_it_returns() {
     let state = tempfile::tempdir().expect("temporary directory");
@@ -255,7 +255,7 @@ fn unnamed_files_of_lost_mount_are_freed_unless_it_returns() {
     Arc::into_inner(node).expect("the only one").close().expect("close");
 }
 
-/// Counts the records of sessions and of their replies in the metadata of a closed node.
+/// Counts the session records and stored replies in a node's metadata. The node must already be closed.
 fn records(state: &Path) -> usize {
     let db = rocksdb::DB::open_for_read_only(&rocksdb::Options::default(), state.join("meta"), false)
         .expect("metadata");
@@ -386,8 +386,8 @@ fn client_with_expired_session_gets_new_session() {
     assert_eq!(node.sessions().expect("sessions"), []);
 }
 
-/// A mount that is waiting for a lock keeps one connection busy, and that connection belongs to the current
-/// session. After the mount has started a new session, it must not reuse that connection for new requests.
+/// After a mount has started a new session, it must not send requests over a connection of the old session.
+/// Such a connection can be left over because it was busy waiting for a file lock.
 #[test]
 fn lost_or_closed_session_receives_no_requests() {
     let state = tempfile::tempdir().expect("temporary directory");

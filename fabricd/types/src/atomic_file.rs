@@ -1,4 +1,4 @@
-//! Atomic, durable replacement of small files that only their owner can read.
+//! Replaces small files atomically and durably. The new file is readable only by its owner.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};

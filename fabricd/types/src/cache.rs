@@ -19,7 +19,8 @@ pub struct GenerationalCache<K, V> {
 }
 
 impl<K: Hash + Eq, V: Clone> GenerationalCache<K, V> {
-    /// Creates a cache. `generation` is the number of recently used values that it is guaranteed to keep.
+    /// Creates a cache. The argument sets the capacity: the cache always keeps at least that many of the most
+    /// recently used values.
     #[must_use]
     pub fn new(generation: usize) -> Self {
         Self { generation, young: HashMap::new(), old: HashMap::new() }
@@ -71,7 +72,8 @@ impl<K, V> fmt::Debug for Cache<K, V> {
 }
 
 impl<K: Hash + Eq + Copy, V: Clone> Cache<K, V> {
-    /// Creates a cache. `generation` is the number of recently used values that it is guaranteed to keep.
+    /// Creates a cache. The argument sets the capacity: the cache always keeps at least that many of the most
+    /// recently used values.
     #[must_use]
     pub fn new(generation: usize) -> Self {
         Self(Mutex::new(GenerationalCache::new(generation)))

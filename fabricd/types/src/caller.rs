@@ -1,19 +1,21 @@
-//! Tracks the application thread whose system call a mount thread is serving.
+//! Tracks which application thread made the system call that the current thread is serving.
 //!
-//! A request can wait many minutes for an unreachable leader. Such waits poll [`is_abandoned`], so that a
-//! killed program does not stay blocked in the kernel for that long.
+//! A request can wait many minutes for an unreachable leader. If the application is killed meanwhile, it
+//! stays blocked in the kernel until the request ends. Waiting code therefore polls [`is_abandoned`], and
+//! gives up early.
 
 use std::cell::Cell;
 use std::fs;
 use std::time::Duration;
 
-/// How long a request waits for the leader even if the calling program has been killed. Giving up leaves the
-/// outcome of a change unknown, so the wait is long enough for a failover to finish.
+/// The minimum time that a request waits for the leader, even if the calling program has been killed. A
+/// request that gives up cannot know whether its change was applied. To make that rare, this time is long
+/// enough for a failover to finish.
 pub const KILLED_WAIT: Duration = Duration::from_secs(5);
 const SIGKILL: u32 = 9;
-/// The position of `exit_code` among the fields after the name in `/proc/TID/stat`.
+/// The index of the `exit_code` field in `/proc/TID/stat`. Counting starts after the command name.
 const EXIT_CODE_FIELD: usize = 49;
-/// The position of `flags` among the fields after the name in `/proc/TID/stat`.
+/// The index of the `flags` field in `/proc/TID/stat`. Counting starts after the command name.
 const FLAGS_FIELD: usize = 6;
 /// The kernel's `PF_EXITING` thread flag. The `exit_code` field in `/proc/TID/stat` is an exit status only if
 /// this flag is set. Otherwise the field holds the signal that last stopped the thread.
@@ -41,8 +43,10 @@ pub fn is_abandoned(waited: Duration) -> bool {
     waited > KILLED_WAIT && is_killed(current())
 }
 
-/// Whether a thread is being terminated by a signal. Non-fatal signals are ignored, because no local
-/// filesystem returns EINTR from `read` or `stat`.
+/// Whether a thread is being terminated by a signal.
+///
+/// Non-fatal signals do not count, because they must not interrupt a request. No local filesystem returns
+/// EINTR from `read` or `stat`.
 #[must_use]
 pub fn is_killed(thread: u32) -> bool {
     // The kernel turns every fatal signal into a pending SIGKILL for all threads of the process.
@@ -54,8 +58,8 @@ pub fn is_killed(thread: u32) -> bool {
     thread != 0 && (is_pending() || is_exiting())
 }
 
-/// Reads a thread's signal masks, and returns a function that looks up a mask by its name in
-/// `/proc/TID/status`.
+/// Reads a thread's signal masks from `/proc/TID/status`. Returns a function that looks up a mask by its
+/// field name, such as `SigPnd`.
 #[must_use]
 pub fn signal_masks(thread: u32) -> Option<impl Fn(&str) -> u64> {
     let status = fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
@@ -79,7 +83,8 @@ mod tests {
 
     use super::*;
 
-    /// Waits for a child process to end, and returns what `is_killed` reports for it before it is reaped.
+    /// Waits until a child process has become a zombie, and then returns the result of `is_killed` for that
+    /// process.
     fn was_killed(mut child: Child) -> bool {
         let (stat, began) = (format!("/proc/{}/stat", child.id()), Instant::now());
         while !fs::read_to_string(&stat).expect("its state").contains(") Z ") {

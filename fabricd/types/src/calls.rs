@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use crate::Histogram;
 
-/// The hidden control file to which a mount writes its [`CallMetrics`], as JSON, to report them to the
-/// leader. Older daemons lack this file and return `NotFound`.
+/// The name of a hidden control file on the leader. A mount reports its [`CallMetrics`] by writing them to
+/// this file as JSON. Older daemons lack this file and return `NotFound`.
 pub const REPORT: &str = "calls";
-/// The control file with the throughput, latency and busy cores of the last hour.
+/// The control file that reports the last hour's metrics: throughput, latency and the number of busy CPU
+/// cores.
 pub const HISTORY: &str = "sys/history";
-/// The hidden control file through which the last hour's metrics survive a failover. A mount writes the
-/// previous leader's [`HISTORY`] to this file on the new leader. Release 0.1.0 lacks this file and returns
-/// `NotFound`.
+/// The name of a hidden control file that restores the last hour's metrics after a failover. A mount has read
+/// those metrics from [`HISTORY`] on the old leader, and writes them to this file on the new leader. Release
+/// 0.1.0 lacks this file and returns `NotFound`.
 pub const RESTORE_HISTORY: &str = "history";
 /// Calls that take at least this long are reported individually.
 pub const SLOW_THRESHOLD: Duration = Duration::from_millis(10);
@@ -55,7 +56,8 @@ pub struct SlowCall {
     pub took: Duration,
     /// The user who made the call.
     pub uid: u32,
-    /// The file that the call accessed, or the parent directory for a call that takes a name.
+    /// The inode that the call accessed. For a call that takes a file name, such as lookup, this is the
+    /// parent directory.
     pub inode: u64,
 }
 

@@ -22,8 +22,8 @@ pub struct Cred {
     pub gid: u32,
 }
 
-/// Identifies the sender of a command, for fencing and for detecting retries. The default value means the
-/// leader itself, which does not retry commands.
+/// Identifies the sender of a command. The leader uses it to detect retries, and to refuse clients that it
+/// has fenced (cut off). The default value stands for the leader itself, which does not retry commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Origin {
@@ -37,8 +37,8 @@ pub struct Origin {
     pub seq: u64,
     /// The client has received the replies to all of its commands up to this sequence number.
     pub answered: u64,
-    /// Detects duplicate requests from the embedded mount, which runs inside the daemon. Those requests may
-    /// be retried after the daemon is killed and restarted.
+    /// A key for detecting duplicate requests from the mount that runs inside the daemon. That mount may
+    /// repeat a request after the daemon is killed and restarted.
     pub idempotency_key: Option<IdempotencyKey>,
 }
 
@@ -47,8 +47,8 @@ pub struct Origin {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct IdempotencyKey {
-    /// Selects the metadata record in which this request's reply is stored. Slots are reused, so the reply
-    /// overwrites that of an earlier request. A slot is not reused until its request has been answered.
+    /// The number of the metadata record (slot) that stores this request's reply. Once the request has been
+    /// answered, a later request may reuse the slot and overwrite the reply.
     pub slot: u32,
     /// The ID of the requesting mount, which is never reused.
     pub mount: u64,
@@ -63,8 +63,8 @@ pub struct Command {
     pub now: Time,
     pub origin: Origin,
     pub op: Op,
-    /// The shard placement of the stripes that this command introduces. Stripes stored entirely on node 1 are
-    /// omitted.
+    /// For each new stripe in this command, the nodes that store its shards. A stripe is omitted if all its
+    /// shards are on node 1.
     pub placements: Vec<(StripeId, Placement)>,
 }
 
@@ -176,15 +176,15 @@ pub enum Op {
         /// The owner of the new file. If the directory is setgid, its group is used instead of this one.
         cred: Cred,
     },
-    /// Adds a hard link, or gives an unnamed file its first name. Replies `Attr`; fails with `NotFound` if
-    /// the inode's last name was removed.
+    /// Adds a hard link. This can also give an `O_TMPFILE` file its first name. Replies `Attr`. Fails with
+    /// `NotFound` if the inode once had names and all of them have been removed.
     Link {
         /// The inode to link, which must not be a directory.
         ino: Ino,
         parent: Ino,
         name: Vec<u8>,
     },
-    /// Remove a name of something that is not a directory. Replies `Unlinked`.
+    /// Removes a directory entry, as unlink(2) does. The entry must not be a directory. Replies `Unlinked`.
     Unlink { parent: Ino, name: Vec<u8> },
     /// Remove an empty directory. Replies `Unlinked`.
     Rmdir { parent: Ino, name: Vec<u8> },
@@ -222,8 +222,8 @@ pub enum Op {
         size_min: u64,
         /// The time of the write, used to update the file's mtime and ctime. `None` leaves both unchanged.
         mtime: Option<Time>,
-        /// True if the write was already accepted from the application and can no longer fail. The data
-        /// counts against quotas, but is committed even if it exceeds them.
+        /// True if the data must be committed even if it exceeds a quota. This is used when the application
+        /// has already been told that its write succeeded. The data still counts towards quota usage.
         may_exceed_quota: bool,
     },
     /// Replaces several extents with one new stripe that holds the same data. The file's contents and
@@ -255,15 +255,16 @@ pub enum Op {
     /// Fences a session, which revokes everything granted to it. This increments the session's epoch, so
     /// commands that carry the old epoch are refused. Replies `Session`.
     FenceSession { session: SessionId },
-    /// Unused. This variant remains because the wire format identifies variants by position. No release has
-    /// sent it. Fails with `Unsupported`.
+    /// Unused: no release has sent this operation, and it fails with `Unsupported`. The variant cannot be
+    /// removed, because the wire format identifies variants by position.
     Fence { ino: Ino, grant: u64 },
     /// Takes a snapshot of the file tree. Replies `Snapshot`; fails with `Exists` if the name is taken, or
     /// with `Busy` if there are too many snapshots.
     TakeSnapshot { name: Vec<u8> },
     /// Deletes a snapshot. Replies `Done`; fails with `NotFound` if no snapshot has this name.
     DropSnapshot { name: Vec<u8> },
-    /// Scans up to `max` old record versions, and deletes those that no snapshot needs. Replies `Pruned`.
+    /// Deletes old versions of metadata records that no snapshot needs. One call scans at most `max`
+    /// versions. Replies `Pruned`.
     Prune {
         /// The key at which to resume, from the previous `Pruned` reply. Empty to start a new scan.
         from: Vec<u8>,
@@ -285,9 +286,11 @@ pub enum Op {
     },
     /// Changes a job or the scheduler's settings.
     Job(JobOp),
-    /// Replaces data stored inline in the metadata with a new stripe that holds the same data. Extents that
-    /// have changed since they were read are skipped. File contents and timestamps do not change. Replies
-    /// `Done`; fails with `Busy` if every extent has changed.
+    /// Moves inline data, which is stored in the metadata, to a stripe. The new stripe already holds a copy
+    /// of the data. File contents and timestamps do not change.
+    ///
+    /// An extent is skipped if it has changed since it was copied. Replies `Done`; fails with `Busy` if every
+    /// extent has changed.
     Destage {
         /// The new stripe, as (ID, storage policy, length of user data).
         stripe: (StripeId, Policy, u64),

@@ -52,10 +52,10 @@ pub enum Kind {
     /// A signal came while the caller waited.
     Interrupted,
     Unsupported,
-    /// Bytes are lost or the device failed.
+    /// Data was lost, or a storage device failed.
     Io,
-    /// The file is not a valid job specification. Maps to ENOEXEC, because EINVAL from rename(2) would
-    /// suggest a different cause.
+    /// A submitted job file is not a valid job specification. This maps to ENOEXEC rather than EINVAL. A job
+    /// file can be submitted with rename(2), where EINVAL already has a different meaning.
     NoJob,
 }
 
@@ -134,8 +134,8 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // A message of several words explains itself. A single word only names the operation, so append the
-        // error kind.
+        // Print a message of several words as it is. A one-word message is only the name of the failed
+        // operation, so append the error kind to it.
         if self.step.contains(' ') {
             f.write_str(&self.step)
         } else {

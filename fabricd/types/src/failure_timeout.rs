@@ -30,7 +30,8 @@ impl FailureTimeout {
     /// The minimum and default, in seconds. The failure-detection timeouts in the code assume this value, and
     /// are scaled up for larger settings.
     const MIN_SECS: u32 = 3;
-    /// The maximum, in seconds: half of the delay after which an unreachable machine's data is rebuilt.
+    /// The largest allowed failure timeout, in seconds. After twice this time, the cluster starts to rebuild
+    /// an unreachable machine's data.
     const MAX_SECS: u32 = 30;
 
     /// The value that this process has loaded, or the default.
@@ -72,7 +73,8 @@ impl FailureTimeout {
         atomic_file::write(state, FILE, format!("{self}\n"))
     }
 
-    /// Scales a default failure-detection timeout, given in any unit, in proportion to this setting.
+    /// Adjusts a timeout that was chosen for the default `failure-timeout` setting. For example, if the
+    /// setting is twice its default, the timeout doubles. `time` can be in any unit.
     #[must_use]
     pub const fn scale(self, time: u64) -> u64 {
         time * self.0 as u64 / Self::MIN_SECS as u64
@@ -85,7 +87,8 @@ impl FailureTimeout {
     }
 }
 
-/// Scales a default failure-detection timeout in proportion to this process's [`FailureTimeout`].
+/// Adjusts a timeout to this process's [`FailureTimeout`] setting. For example, if the setting is twice its
+/// default, the timeout doubles.
 #[must_use]
 pub fn detection_time(default: Duration) -> Duration {
     default * FailureTimeout::current().0 / FailureTimeout::MIN_SECS

@@ -51,8 +51,8 @@ impl Histogram {
         self.counts.iter().fold(0, |sum, &count| sum.saturating_add(count))
     }
 
-    /// Returns the upper bound of the bucket that contains the 99th percentile, capped at the highest finite
-    /// bound. Returns `None` if there are no samples.
+    /// Estimates the 99th percentile as the upper bound of the bucket that contains it. The last bucket is
+    /// unbounded, so its lower bound is used instead. Returns `None` if there are no samples.
     #[must_use]
     pub fn p99(&self) -> Option<Duration> {
         let count = self.count();

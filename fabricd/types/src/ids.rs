@@ -12,8 +12,8 @@ pub struct Ino(pub u64);
 
 /// The number of low bits of an [`Ino`] that identify the inode. The snapshot ID is stored above them.
 const INO_BITS: u32 = 44;
-/// The number of versions of the file tree (views) that an inode number can refer to: one for the live tree,
-/// and the rest for snapshots.
+/// The number of views that an inode number can encode. A view is one version of the file tree. View 0 is the
+/// live tree, and the others are snapshots.
 pub const VIEWS: u64 = 1 << 10;
 
 impl Ino {
@@ -40,8 +40,8 @@ pub const ROOT: Ino = Ino(2);
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct StripeId(pub u64);
 
-/// The width of the counter in the low bits of a [`StripeId`]. IDs are reserved in ranges called batches, and
-/// the counter is the ID's position within its batch.
+/// The number of low bits in a [`StripeId`] that give the ID's position within its batch. A batch is a range
+/// of IDs that are reserved together.
 const COUNTER_BITS: u32 = 20;
 
 impl StripeId {

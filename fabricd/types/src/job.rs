@@ -6,7 +6,8 @@ use crate::{Ino, Time};
 
 /// The directory of the jobs' tree, `/kos/jobs`.
 pub const JOBS: Ino = Ino(8);
-/// `/kos/jobs/by-name`: for each job file name, a symbolic link to the newest job submitted under that name.
+/// The directory `/kos/jobs/by-name`. It holds symbolic links that are named after submitted job files. Each
+/// link points to the newest job that was submitted under that name.
 pub const JOBS_BY_NAME: Ino = Ino(9);
 /// `/kos/jobs/rejected`: the rejected job files, with the reason for each rejection.
 pub const JOBS_REJECTED: Ino = Ino(10);
@@ -18,8 +19,8 @@ pub const JOBS_VIEWS: [(&str, Ino); 4] =
 /// `/kos/kernels`: one directory for each compute kernel that jobs can run.
 pub const KERNELS: Ino = Ino(15);
 
-/// `/kos/home`: one directory, named by uid, for each user who has run a job. It exists because jobs cannot
-/// write to the user's real home directory.
+/// The directory `/kos/home`, which provides home directories for jobs. Jobs cannot write to the user's real
+/// home directory. Each user who has run a job gets a subdirectory here, named by uid.
 pub const HOMES: Ino = Ino(16);
 
 /// Number of a job, counted from 1 and never reused.
@@ -38,8 +39,8 @@ pub struct Submitter {
     pub groups: Vec<u32>,
     /// The submitter's working directory, or empty if unknown.
     pub cwd: Vec<u8>,
-    /// The submitter's environment as NUL-terminated `NAME=VALUE` entries, or empty if unknown. It is omitted
-    /// from the job's record, which other users can read.
+    /// The submitter's environment as NUL-terminated `NAME=VALUE` entries, or empty if unknown. The
+    /// environment is not stored in the job's record, because other users can read that record.
     pub env: Vec<u8>,
 }
 
@@ -186,8 +187,8 @@ pub struct Job {
     pub reason: String,
     /// The node that most recently ran a task of this job.
     pub node: String,
-    /// A human-readable summary of how much of the job's data was on `node` when the most recent task
-    /// started. Empty if the job's specification lists no data.
+    /// A human-readable summary of data locality. It says how much of the job's data was already on the
+    /// chosen node when the latest task started. Empty if the job's specification lists no data.
     pub data: String,
     pub submitted: Time,
     /// When the first attempt began.
@@ -195,7 +196,8 @@ pub struct Job {
     pub ended: Option<Time>,
     /// The combined resource usage of all attempts.
     pub usage: Usage,
-    /// The number of failed attempts across all tasks, excluding lost and preempted attempts.
+    /// The number of failed attempts across all tasks. An attempt does not count if it was preempted or its
+    /// worker was lost.
     pub failures: u32,
     /// The number of extra job IDs reserved for the tasks of a Slurm array job. They directly follow this
     /// job's own ID.
@@ -256,8 +258,8 @@ pub enum EndCause {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum JobOp {
-    /// Runs at node startup. Creates the job directories if they are missing, and resolves the submissions
-    /// that were in progress when the node stopped. Replies `Done`.
+    /// Creates the job directories if they are missing. Also recovers the submissions that were in progress
+    /// when the node stopped. Runs at node startup, and replies `Done`.
     Open {
         /// True if a mount survived the node's restart. In that case, programs may still have partly written
         /// job files open.
@@ -273,7 +275,8 @@ pub enum JobOp {
         mode: u32,
         /// The job specification, as written to the job file.
         text: Vec<u8>,
-        /// The job to update, if an earlier version of the same job file has already created one.
+        /// Set if an earlier version of the same job file has already created a job. That job is then
+        /// updated, and no new job is created.
         again: Option<JobId>,
     },
     /// Deletes a job whose submission did not complete. This happens if the job file is removed, or if its
@@ -283,7 +286,7 @@ pub enum JobOp {
     Ready(JobId),
     /// Sets the job's number of tasks, unless a task has already started.
     SetTaskCount(JobId, u32),
-    /// An attempt of a task is about to begin.
+    /// Records that a task is about to start, either for the first time or as a retry.
     Start {
         id: JobId,
         /// The index of the task: either the next unstarted task, or a task that is waiting for a retry.

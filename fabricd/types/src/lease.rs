@@ -8,8 +8,8 @@ use std::time::Duration;
 use crate::limits::STRIPE_BYTES_MAX;
 use crate::{Ino, Result, SessionId};
 
-/// A session's fencing token, which increases when the session is fenced. Messages with an outdated epoch are
-/// refused.
+/// A session's fencing token. The leader increments it to cut the client off, and then refuses messages that
+/// carry an older value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Epoch(pub u64);
@@ -38,7 +38,7 @@ pub enum Lane {
     Data,
     /// The inode's metadata as stored by the leader. Used for read leases; see [`LeaseSpec::read_lease`].
     Attr,
-    /// A directory's entries, including the absence of a name.
+    /// A directory's entries. The lease also covers negative lookups, which found that a name does not exist.
     Names,
 }
 
@@ -75,7 +75,8 @@ impl Span {
         Self { start: off / STRIPE * STRIPE, end }
     }
 
-    /// Whether the range is at most one stripe long, which is the smallest unit that can be leased.
+    /// Whether the range is at most one stripe long. A stripe is the smallest unit of file data that can be
+    /// leased.
     #[must_use]
     pub const fn is_one_stripe(self) -> bool {
         self.end - self.start <= STRIPE_BYTES_MAX as u64
@@ -107,8 +108,9 @@ pub const TREE: Ino = Ino(0);
 /// part of a Python environment.
 pub const READ_LEASES_MAX: usize = 16_384;
 
-/// A pseudo-inode that stands for all quotas and all settings that inodes inherit from their directories. A
-/// read lease on it lets a mount cache those values. No stored inode has this number.
+/// A pseudo-inode for leasing quotas and inherited settings. A mount that has a read lease on it may cache
+/// all quotas. It may also cache all settings that inodes inherit from their directories. No stored inode has
+/// this number.
 pub const POLICIES: Ino = Ino(1);
 
 /// A callback that is invoked when an inode's read lease ends.
@@ -141,9 +143,9 @@ impl LeaseSpec {
     /// Builds a request for a read lease, which lets a mount cache the leader's responses about an inode. No
     /// other lease may be requested together with it.
     ///
-    /// Caching is safe only if the leader recalls the lease before each change, and older leaders do not. To
-    /// tell them apart, the request asks for a range of just one byte:
-    /// - A leader that supports read leases grants the full [`Self::attr`] lease instead.
+    /// Caching is safe only if the leader takes the lease back before each change. Leaders that run an older
+    /// release do not do that. To detect them, the request asks for a range of just one byte:
+    /// - A leader that supports read leases recognizes this, and grants the full [`Self::attr`] lease.
     /// - An older leader grants only that byte. The mount must then cache nothing.
     #[must_use]
     pub const fn read_lease(ino: Ino) -> Self {
@@ -165,7 +167,7 @@ impl LeaseSpec {
     /// An exclusive lease on the whole filesystem.
     pub const TREE: Self = Self { ino: TREE, lane: Lane::Names, span: Span::ALL, mode: Mode::Exclusive };
 
-    /// Whether the two leases cannot be held by different sessions at the same time.
+    /// Whether the two leases conflict. Different sessions cannot hold conflicting leases at the same time.
     #[must_use]
     pub fn conflicts(&self, other: &Self) -> bool {
         let meets = self.ino == other.ino && self.lane == other.lane && self.span.overlaps(other.span);
@@ -182,7 +184,8 @@ pub struct LeaseHandoff {
     pub epoch: Epoch,
     /// The leader's term.
     pub term: u64,
-    /// When the last acknowledged renewal was sent, in microseconds of `CLOCK_BOOTTIME`.
+    /// The time at which the session was last renewed, in microseconds of `CLOCK_BOOTTIME`. This is when the
+    /// mount sent the renewal. Only renewals that the leader has acknowledged count.
     pub renewed: u64,
     /// All leases that the mount holds. This includes leases that the leader is recalling (has asked to have
     /// back). The leader sends those recalls again to the new mount process.
@@ -193,8 +196,8 @@ pub struct LeaseHandoff {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum ToLeader {
-    /// The first message on every connection. It renews the session and lists its leases, which a new leader
-    /// does not know yet.
+    /// The first message on every connection. It renews the session. It also lists the client's leases,
+    /// because after a failover the new leader does not know them.
     Hello {
         /// The send time on the client's clock.
         sent: u64,
@@ -277,9 +280,11 @@ pub enum ToClient {
     },
     /// Asks the client to give up its leases on a range of an inode.
     Recall {
-        /// The recall's ID, which the client returns in its acknowledgement. The client must give up all
-        /// overlapping leases, even those granted after this recall was issued. It must then request those
-        /// later leases again.
+        /// The ID of this recall (request to give leases back). The client repeats the ID in its
+        /// acknowledgement.
+        ///
+        /// The client must give up every lease that overlaps the recalled range. That includes leases granted
+        /// after the recall was issued, which the client must then request again.
         id: GrantId,
         ino: Ino,
         lane: Lane,
@@ -297,18 +302,20 @@ pub enum ToClient {
     },
 }
 
-/// The page-cache pages that a FUSE request ties up while it waits for leases. The kernel does not release
-/// these pages until the mount answers the request. Until then the mount cannot invalidate them, even if the
-/// leader recalls their lease.
+/// Describes which page-cache pages a FUSE request ties up while it waits for leases. The kernel does not
+/// release these pages until the mount answers the request.
+///
+/// This matters when the leader asks for a lease back. The mount must first invalidate the cached pages, and
+/// cannot do so while they are tied up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeldPages {
-    /// The request holds no pages that could keep the mount from giving a lease back.
+    /// The request ties up no page-cache pages, so it cannot keep the mount from giving a lease back.
     Nothing,
     /// The request ties up the pages of this range: the kernel cannot evict them until the request is
     /// answered. The whole range is within one lease.
     Pages(Span),
-    /// A write request holds the pages of this range. Most of the pages remain readable while the request
-    /// waits.
+    /// A write request ties up the page-cache pages of this range until it is answered. Most of those pages
+    /// can still be read in the meantime.
     Written(Span),
     /// The request ties up pages in a range that needs several leases. Two mounts could deadlock if each had
     /// some of those leases and waited for the rest. To prevent that, the request fails if it would keep the
@@ -317,16 +324,17 @@ pub enum HeldPages {
 }
 
 impl HeldPages {
-    /// Whether the request holds any page in `span`.
+    /// Whether the request ties up any page-cache page in the given byte range.
     #[must_use]
     pub const fn overlaps(self, span: Span) -> bool {
         matches!(self, Self::Pages(own) | Self::Written(own) | Self::AcrossLeases(own) if own.overlaps(span))
     }
 
-    /// Returns the range whose pages cannot be read until the request is answered, if there is one.
+    /// Returns the byte range that programs cannot read until this request is answered. Returns `None` if the
+    /// request blocks no reads.
     ///
-    /// A request that changes the file's size has the range `Span::ALL`. It blocks only writes, so the result
-    /// for it is `None`.
+    /// `Span::ALL` is a special case that marks a change of the file's size. Such a request blocks only
+    /// writes, so the result is `None`.
     #[must_use]
     pub fn unreadable(self) -> Option<Span> {
         match self {
@@ -336,20 +344,23 @@ impl HeldPages {
     }
 }
 
-/// A callback that runs once its leases are granted, or with an error if they cannot be obtained.
+/// A callback that receives the outcome of a lease request. The argument is either a guard for the granted
+/// leases or an error.
 pub type LeaseCallback = Box<dyn FnOnce(Result<Box<dyn LeaseGuard>>) + Send>;
 
-/// Keeps a running request's leases in use. Dropping the guard allows them to be recalled.
+/// A guard that keeps leases from being given back to the leader while a request uses them. Dropping the
+/// guard ends that protection.
 pub trait LeaseGuard: Send {
-    /// Returns the affected inode if this request is running under a lease that the leader is recalling.
-    /// [`Leases::admit`] allows such requests to run.
+    /// Checks whether this request uses a lease that the leader has already asked to have back. If so,
+    /// returns the leased inode. Such a request runs only because [`Leases::admit`] allowed it.
     ///
     /// The request may add data to the kernel's caches. The mount must invalidate that data before it gives
     /// the lease back.
     fn admitted(&self) -> Option<Ino>;
 
-    /// Ends the request, after the kernel has received its reply. Returns false if the leases were lost while
-    /// the request ran, in which case its effects are discarded.
+    /// Ends the request. Call this after the reply has been sent to the kernel.
+    ///
+    /// Returns false if the leases were lost while the request ran. The request's effects are then discarded.
     fn end(self: Box<Self>) -> bool;
 }
 
@@ -360,34 +371,39 @@ pub trait Leases: Send + Sync {
     /// for further leases.
     fn with_leases(&self, wants: &[LeaseSpec], holds: HeldPages, timeout: Duration, run: LeaseCallback);
 
-    /// Runs the waiting FUSE requests that are blocking the given recalls, and returns how many were allowed
-    /// to run. A recall is the leader's demand to give a lease back. It cannot finish while a FUSE request
-    /// ties up page-cache pages in `span`.
+    /// Lets waiting FUSE requests run, so that the given recalls can finish. Returns how many requests were
+    /// allowed to run.
     ///
-    /// A request runs only if the mount still has all the leases that it needs. If a lease is missing, a
-    /// [`HeldPages::AcrossLeases`] request fails. If the session has ended, all requests with pages in `span`
-    /// fail.
+    /// A recall is the leader's demand to give a lease back. It cannot finish while a waiting request ties up
+    /// page-cache pages in `span`. Each such request is handled as follows:
+    /// - If the mount still has all the leases that the request needs, the request runs.
+    /// - If a lease is missing, the request does not run. A [`HeldPages::AcrossLeases`] request fails in this
+    ///   case.
+    /// - If the session has ended, the request fails.
     fn admit(&self, recalls: &[GrantId], ino: Ino, span: Span) -> usize;
 
-    /// Returns the ranges of a file whose pages can be neither read nor evicted until waiting requests are
-    /// answered.
+    /// Returns the byte ranges of a file in which waiting FUSE requests tie up page-cache pages. Those pages
+    /// can be neither read nor evicted until the requests are answered.
     fn pages_held(&self, ino: Ino) -> Vec<Span>;
 }
 
-/// The interface through which the lease client flushes and invalidates a mount's caches. [`TREE`] means all
-/// inodes. The methods are never called on a thread that serves requests, so they may wait for running
-/// requests.
+/// Operations that flush and invalidate a mount's caches. The lease client calls them. Passing [`TREE`] as
+/// the inode selects all inodes.
+///
+/// The methods may wait for running requests. That is safe because they are never called on a thread that
+/// serves requests.
 pub trait LeasedCache: Send + Sync {
-    /// Whether this file must be leased as a whole, because the mount cannot use a lease on only a part. If
-    /// so, the mount gives back all leases on the file's contents whenever the leader recalls any part.
+    /// Whether the mount needs a lease on this whole file, and cannot use a lease on only a part. In that
+    /// case, when the leader asks for any part back, the mount gives back all leases on the file's contents.
     fn needs_whole_file_lease(&self, ino: Ino) -> bool;
 
     /// Commits the buffered writes in the range. Writes that cannot be committed are discarded, and the error
     /// is reported through the affected files.
     fn flush(&self, ino: Ino, lane: Lane, span: Span);
 
-    /// Removes the range from all caches, including the kernel's, and commits any dirty pages that the kernel
-    /// writes back as a result. `mode` is the mode of the lease being returned.
+    /// Removes the range from all caches, including the kernel's. This may make the kernel write back dirty
+    /// pages, which are then committed. `mode` says whether the lease that is being given back is shared or
+    /// exclusive.
     fn invalidate(&self, recall: GrantId, ino: Ino, lane: Lane, span: Span, mode: Mode);
 
     /// Empties all caches but retains buffered writes. Called when the session was not renewed in time and

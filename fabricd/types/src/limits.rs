@@ -15,9 +15,11 @@ pub const LINKS_MAX: u32 = 1_000_000;
 /// The maximum user data per stripe: large enough to amortize erasure coding and commits, and small enough to
 /// buffer several stripes per open file.
 pub const STRIPE_BYTES_MAX: usize = 4 << 20;
-/// The maximum size of an extent that is stored inline in the metadata. Files up to this size stay inline
-/// permanently. Most source files and mail messages fit, and records stay small enough for the database and
-/// its log.
+/// The maximum size of an inline extent, whose data is stored in the metadata instead of a stripe. Files up
+/// to this size stay inline permanently.
+///
+/// The limit is large enough for most source files and mail messages. It also keeps records small enough for
+/// the database and its log.
 pub const INLINE_BYTES_MAX: usize = 4096;
 /// The maximum inline data per commit, so that writing one commit to the log does not delay others.
 pub const INLINE_COMMIT_MAX: usize = 128 << 10;
@@ -31,10 +33,10 @@ pub const SEALED_CACHE_FILE_BYTES_MIN: u64 = 64 << 10;
 pub const SHARD_DIRS_MAX: usize = 32;
 /// The size of the block that one checksum covers.
 pub const BLOCK_BYTES: usize = 4096;
-/// Bytes a mount buffers before writers wait for the flush.
+/// The maximum number of bytes that a mount buffers. At this limit, further writes wait for a flush.
 pub const DIRTY_BYTES_MAX: usize = 256 << 20;
-/// The maximum time for which a write stays buffered. The limit is needed because sync(2) may not reach a
-/// FUSE daemon.
+/// The maximum time, in seconds, for which a write stays buffered. The mount cannot rely on sync(2) to
+/// trigger a flush, because the kernel may not forward that call to a FUSE daemon.
 pub const DIRTY_AGE_SECS_MAX: u64 = 5;
 /// The maximum number of changes in a group commit. It bounds latency, because each change waits for the
 /// whole group.
@@ -44,14 +46,14 @@ pub const LIST_ENTRIES_MAX: usize = 1024;
 /// The maximum size of a job specification: enough for any reasonable script, and small enough for one
 /// database record.
 pub const JOB_SPEC_BYTES_MAX: usize = 1 << 20;
-/// The maximum size of a submitter's environment. HPC environment modules and their shell functions take tens
-/// of kilobytes.
+/// The maximum total size of the environment variables of a submitted job. On HPC systems, the `module` tool
+/// and its shell functions take up tens of kilobytes.
 pub const JOB_ENV_BYTES_MAX: usize = 256 << 10;
 /// The maximum number of stored jobs, including finished jobs. It keeps job records and directories a small
 /// part of the metadata.
 pub const JOBS_MAX: u64 = 100_000;
-/// The maximum number of attempts that may end because their worker was lost. Without this limit, a job that
-/// crashes its worker would be retried forever.
+/// The maximum number of times that a task may lose its worker. Without this limit, a job that crashes its
+/// worker would be retried forever.
 pub const JOB_ATTEMPTS_MAX: u32 = 8;
 /// The maximum number of retries that a job may request for a failed task.
 pub const JOB_RETRIES_MAX: u32 = 100;
@@ -66,9 +68,11 @@ pub const EXTENTS_MAX: usize = 4096;
 /// The maximum number of extended attributes per inode. Programs set far fewer, and a listing of typical
 /// names stays below the VFS's limit of 64 KiB.
 pub const XATTRS_MAX: usize = 1024;
-/// The maximum number of unacknowledged replies that the leader stores per session to answer retries. A
-/// client has far fewer requests in flight.
+/// The maximum number of stored replies per session. The leader stores each reply until the client
+/// acknowledges it, so that a retry gets the same answer. A client has far fewer requests in flight than
+/// this.
 pub const STORED_REPLIES_MAX: u64 = 4096;
-/// The exclusive upper bound of sequence numbers. It ensures that a sequence number encoded as a key starts
-/// with a zero byte.
+/// All commit sequence numbers are below this value, so their first byte in big-endian order is zero. Some
+/// database keys end in a file name followed by a sequence number. They need that zero byte to sort
+/// correctly.
 pub const SEQ_MAX: u64 = 1 << 56;

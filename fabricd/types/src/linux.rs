@@ -11,8 +11,8 @@ pub fn linux_since(version: (u32, u32)) -> bool {
     numbers.next().zip(numbers.next()).is_some_and(|found| found >= version)
 }
 
-/// Returns true, and logs a notice, if a test must be skipped because the running kernel is older than
-/// `version`.
+/// Whether the running kernel is older than `version`. Tests call this to skip themselves on such a kernel,
+/// so a true result also logs a notice.
 #[must_use]
 pub fn lacks_linux(version: (u32, u32)) -> bool {
     let lacks = !linux_since(version);

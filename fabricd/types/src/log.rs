@@ -35,8 +35,8 @@ pub enum LogLevel {
     Error,
 }
 
-/// Logs a warning, formatted as by `format!`. Use this instead of `eprintln!`, which panics when it cannot
-/// write and would stop the daemon if the log's disk were full.
+/// Logs a warning, formatted as by `format!`. Use this instead of `eprintln!`. That macro panics when it
+/// cannot write, so a full log disk would stop the daemon.
 #[macro_export]
 macro_rules! log {
     ($($part:tt)*) => { $crate::log_at($crate::LogLevel::Warn, format_args!($($part)*)) };

@@ -21,8 +21,8 @@ pub struct Loss {
 /// The files whose buffered writes one mount has discarded.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Losses {
-    /// The number of recent losses, where a loss means that the mount discarded one file's buffered writes.
-    /// It is the sum of the losses that the latest sync reported and the losses since that sync.
+    /// How many times the mount has recently discarded a file's buffered writes. The count covers all losses
+    /// since the latest sync. It also includes the losses reported by that sync itself.
     pub since_sync: u64,
     /// The files whose writes were discarded most recently, oldest first. The list is bounded, and may
     /// include files that an earlier sync reported.

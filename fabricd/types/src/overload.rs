@@ -1,9 +1,10 @@
 //! Detects CPU overload, so that a slow machine is not mistaken for a failed one.
 //!
-//! With autogroup scheduling, Linux divides the CPUs among process sessions (see setsid(2)) first, and only
-//! then among a session's threads. Raising a heartbeat thread's priority then has no effect against other
-//! sessions. The monitor thread therefore also raises the priority of this process's whole session. It does
-//! so only during an overload, because the higher priority favours bulk transfers as much as heartbeats.
+//! During an overload, this module also raises the priority of the daemon's Unix session (see setsid(2)).
+//! Raising only the heartbeat threads' priority is not enough. With autogroup scheduling, Linux first divides
+//! the CPUs among sessions, so a thread's priority counts only within its own session.
+//!
+//! The session's priority is not raised permanently, because it favours bulk transfers as much as heartbeats.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -11,8 +12,8 @@ use std::{fs, io, thread};
 
 use crate::priority::{NICENESS, raise_thread_priority};
 
-/// The load, in runnable threads per CPU, that adds 1 to `overload_factor`. Failure timeouts are multiplied
-/// by that factor.
+/// Sets how quickly timeouts grow with the CPU load. The number of runnable threads per CPU is divided by
+/// this value. The result is `overload_factor`, the multiplier for failure timeouts.
 const THREADS_PER_STEP: f64 = 8.0;
 const FACTOR_MAX: u32 = 6;
 const SAMPLE_PERIOD: Duration = Duration::from_millis(250);
@@ -29,8 +30,10 @@ pub fn overload_factor() -> u32 {
     FACTOR.load(Ordering::Relaxed)
 }
 
-/// Starts the thread that updates [`overload_factor`]. During an overload, the thread also raises the
-/// priority of the caller's process session (see setsid(2)), so jobs must not run in that session.
+/// Starts the thread that updates [`overload_factor`].
+///
+/// During an overload, the thread also raises the CPU priority of this process. The change applies to all
+/// processes in the same Unix session (see setsid(2)). Jobs must therefore run in a different session.
 pub fn start_overload_monitor() {
     let report = |e: io::Error| crate::log!("cannot monitor the load, so timeouts do not adapt to it: {e}");
     let monitor = move || {
@@ -63,8 +66,8 @@ fn runnable_threads(loadavg: &str) -> Option<u32> {
 }
 
 fn set_session_niceness(niceness: i32) {
-    // Change the priority only if this process leads its session. A daemon that was started by hand shares
-    // the session of the user's shell, whose priority must not change.
+    // Change the priority only if this process is the leader of its Unix session (see setsid(2)). A daemon
+    // that was started by hand shares a session with the user's shell. The shell's priority must not change.
     if rustix::process::getsid(None) != Ok(rustix::process::getpid()) {
         return;
     }

@@ -40,7 +40,8 @@ pub struct Geometry {
 
 impl Geometry {
     pub const DEFAULT: Self = Self { k: 4, m: 2 };
-    /// The erasure code for two shard directories, which tolerates the loss of either directory.
+    /// The erasure code to use when there are only two shard directories. With it, a stripe survives the loss
+    /// of either directory.
     pub const FOR_TWO_DIRS: Self = Self { k: 2, m: 2 };
 
     /// # Errors
@@ -134,7 +135,8 @@ impl fmt::Display for Pin {
     }
 }
 
-/// Identifies a named share of the memory tier's capacity. The mapping from names to IDs never changes.
+/// The ID of a share, which is a named part of the memory tier's capacity. A given name always keeps the same
+/// ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Share(pub u8);
@@ -149,10 +151,11 @@ impl Share {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Consistency {
-    /// Every call sees what calls in other mounts have done.
+    /// Every system call sees all changes that were already made through other mounts.
     #[default]
     Strong,
-    /// Opening or locking a file shows the writes that other mounts have flushed by close, fsync or unlock.
+    /// Writes from other mounts become visible when this mount opens or locks the file. The other mount must
+    /// first have flushed them by a close, fsync or unlock.
     Release,
     /// Changes that other mounts have flushed become visible within about a second.
     Eventual,

@@ -1,4 +1,5 @@
-//! Scheduling priority for the threads whose delay would look like a failure: heartbeats, session renewals and Raft.
+//! Raises the CPU priority of the threads for heartbeats, session renewals and Raft. If these threads ran
+//! late, the machine would appear to have failed.
 
 /// The niceness of latency-critical threads. It gives them about nine times the CPU share of an ordinary
 /// thread.

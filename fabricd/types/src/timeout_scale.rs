@@ -15,8 +15,8 @@ pub fn set_timeout_divisor(divisor: u32) {
     TIMEOUT_DIVISOR.store(divisor, Ordering::Relaxed);
 }
 
-/// Returns the timeout to use: `limit` in production, or a fraction of it in a test binary that called
-/// `set_timeout_divisor`.
+/// Returns the given timeout, shortened for tests. It is divided by the value passed to
+/// `set_timeout_divisor`. In production it is returned unchanged.
 #[must_use]
 #[inline]
 pub fn scaled_timeout(limit: Duration) -> Duration {

@@ -6,8 +6,8 @@ pub const DURABILITY: &[u8] = b"user.kos.durability";
 pub const EC: &[u8] = b"user.kos.ec";
 /// Sets the compression mode.
 pub const COMPRESS: &[u8] = b"user.kos.compress";
-/// Selects a named memory type, which sets the file's share of the memory tier and provides defaults for its
-/// durability class and pinning.
+/// Selects a file's memory type, which is a named group of settings. The type decides which share of the
+/// memory tier the file is charged to. It also provides defaults for the durability class and for pinning.
 pub const TYPE: &[u8] = b"user.kos.type";
 /// Pins a file's data in the memory tier.
 pub const PIN: &[u8] = b"user.kos.pin";
@@ -20,7 +20,7 @@ pub const CONSISTENCY: &[u8] = b"user.kos.consistency";
 /// Requests that sealed files are also cached in GPU memory.
 pub const TIER: &[u8] = b"user.kos.tier";
 
-/// Selects the nodes that cache a sealed file, regardless of where it is read.
+/// Selects the nodes that cache a sealed (immutable) file. They cache it even if no program on them reads it.
 pub const NEAR: &[u8] = b"user.kos.near";
 
 /// Sets the chattr(1) flags `i` (immutable) and `a` (append-only). Hidden from listxattr(2).
@@ -33,7 +33,8 @@ pub const USAGE: &[u8] = b"user.kos.usage";
 /// Reports how much of a sealed file each node has cached, as a list of entries like `node-2=BYTES/SIZE`.
 /// Hidden from listxattr(2).
 pub const COPIES: &[u8] = b"user.kos.copies";
-/// Read-only, on a mount's root: the buffered writes that the mount has discarded. See [`crate::Losses`].
+/// Lists the files whose buffered writes the mount has discarded. This attribute is read-only, and exists on
+/// the mount's root directory. See [`crate::Losses`].
 pub const LOSSES: &[u8] = b"user.kos.losses";
 
 /// The value of [`SEAL`] on a sealed file.

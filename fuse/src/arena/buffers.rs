@@ -15,29 +15,30 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use super::{Arena, ArenaSlot, BUFFERS, HEADERS, PAGE_BYTES, SlotTable, TableLayout, WORD_BYTES};
 
-/// Number of buffer size classes. Each class is four times as large as the previous one, so a buffer is at
-/// most four times as large as its data, except in the smallest class. The unused part is cheap, because only
-/// pages that are touched use memory.
+/// The number of buffer sizes (size classes). Each size is four times the previous one. A buffer is therefore
+/// at least a quarter full, unless it has the smallest size. The unused part is cheap, because only pages
+/// that are touched use memory.
 pub(super) const CLASSES: usize = 8;
 const SMALLEST: usize = 256;
-/// Limit on the total capacity of allocated buffers. It is four times the limit on buffered data, because a
-/// buffer may be only a quarter full. Tiny scattered writes fill their buffers even less, so they reach this
-/// limit first and must be flushed earlier.
+/// The limit on the total capacity of allocated buffers. The data in them is limited separately, by
+/// `DIRTY_BYTES_MAX`. This limit is four times higher, because a buffer may be only a quarter full.
+///
+/// Tiny scattered writes fill their buffers even less. They therefore reach this limit first, and must be
+/// flushed earlier.
 const ALLOCATED_BYTES_MAX: usize = 4 * DIRTY_BYTES_MAX;
 /// Space reserved for FUSE request buffers, in addition to `ALLOCATED_BYTES_MAX`. Each serving thread needs
 /// one such buffer. After a restart, the buffers of the previous process's threads must fit too.
 const REQUEST_BYTES_MAX: usize = 640 << 20;
-/// Address space for one size class. A class never runs out of address space, because allocations reach
-/// `ALLOCATED_BYTES_MAX` first.
+/// The virtual address space reserved for all buffers of one size. It never runs out, because allocations
+/// reach `ALLOCATED_BYTES_MAX` first.
 pub(super) const REGION_BYTES: usize = ALLOCATED_BYTES_MAX + (64 << 20) + REQUEST_BYTES_MAX;
 /// The pseudo-inode that marks a buffer as holding a FUSE request instead of file data.
 const REQUESTS: Ino = Ino(u64::MAX);
-/// Limit on the memory that stays resident in free buffers. Reusing resident pages is faster, because a page
-/// fault costs more than copying data into the page. The limit equals the amount buffered when one file is
-/// written at full speed.
+/// The maximum amount of memory that free buffers keep for reuse. Reuse avoids page faults, which cost more
+/// than copying the data. The limit is as much as the mount buffers when one file is written at full speed.
 const CACHED_BYTES_MAX: usize = 64 << 20;
-/// `trim` releases the memory of a small size class only if the class occupies at least this many bytes. A
-/// class is small if its buffers are smaller than a page.
+/// The threshold for releasing the memory of buffers that are smaller than a page. `trim` handles all buffers
+/// of one size together. It leaves them alone if they occupy fewer bytes than this.
 const SMALL_BYTES_CACHED: usize = 1 << 20;
 
 /// Length of a buffer header in 64-bit words. The following constants are indices into the header.
@@ -58,7 +59,8 @@ const _: () =
     assert!(size_of(CLASSES - 1) == STRIPE_BYTES_MAX && REGION_BYTES.is_multiple_of(STRIPE_BYTES_MAX));
 const _: () = assert!(PAGE_BYTES.is_multiple_of(SMALLEST));
 
-/// Lays out one header table for each size class. The first one starts at the end of the given table.
+/// Computes the positions of the tables of buffer headers. There is one table for each buffer size. They are
+/// placed one after another, following the given table.
 pub(super) const fn headers(after: TableLayout) -> [TableLayout; CLASSES] {
     let mut tables = [after; CLASSES];
     let (mut last, mut class) = (after, 0);
@@ -101,11 +103,13 @@ pub(crate) struct BufferPool {
     /// Total capacity of the allocated buffers, in bytes.
     allocated_bytes: AtomicUsize,
     spare: Mutex<FreeBuffers>,
-    /// Buffers of the previous process that have not been recovered yet, as size class and slot.
+    /// The buffers that the previous mount process left behind and that have not been recovered yet. Each
+    /// item is (size class, slot).
     inherited: Mutex<Vec<(usize, ArenaSlot)>>,
 }
 
-/// Free buffers whose pages are still resident, by size class, with the most recently freed last.
+/// Free buffers that still have their memory pages. There is one list for each buffer size. The most recently
+/// freed buffer is at the end of its list.
 #[derive(Debug, Default)]
 struct FreeBuffers {
     by_class: [Vec<ArenaSlot>; CLASSES],
@@ -147,21 +151,21 @@ impl BufferPool {
             spare: Mutex::default(),
             inherited: Mutex::new(inherited),
         };
-        // Release the pages that the previous process had cached in its free buffers.
+        // Release the memory of all free buffers. The previous mount process may have kept it for reuse.
         for class in 0..CLASSES {
             buffers.release_pages(class, buffers.classes[class].unused());
         }
         Arc::new(buffers)
     }
 
-    /// Takes the buffers of unflushed writes that the previous process left, oldest first. Later calls return
-    /// nothing.
+    /// Returns the unflushed writes that the previous mount process left behind, oldest first. The caller
+    /// takes ownership of the buffers, so later calls return nothing.
     pub(crate) fn inherited(self: &Arc<Self>) -> Vec<InheritedBuffer> {
         self.take_inherited(|ino| ino != REQUESTS)
     }
 
-    /// Takes the request buffers of the previous process, which may hold unanswered requests. Later calls
-    /// return nothing.
+    /// Returns the FUSE request buffers that the previous mount process left behind. They may hold unanswered
+    /// requests. The caller takes ownership of the buffers, so later calls return nothing.
     pub(crate) fn inherited_requests(self: &Arc<Self>) -> Vec<InheritedBuffer> {
         self.take_inherited(|ino| ino == REQUESTS)
     }
@@ -234,9 +238,9 @@ impl BufferPool {
     pub(crate) fn trim(&self) {
         for (class, headers) in HEADERS.iter().enumerate() {
             if size_of(class) < PAGE_BYTES {
-                // Small buffers share pages, so their memory is released only when all buffers of the size
-                // class are free, typically after a flush. Until then the class keeps its peak memory usage.
-                // The limit on buffered data bounds that peak.
+                // Release the memory only if all buffers of this size are free, because small buffers share
+                // pages. That typically happens after a flush. Until then their memory usage does not shrink,
+                // but it is bounded by the limit on buffered data.
                 let least = SMALL_BYTES_CACHED / size_of(class);
                 self.classes[class].reset_if_empty(least, |used| {
                     self.punch(headers.offset, used * WORDS * WORD_BYTES);
@@ -342,9 +346,9 @@ impl ArenaBuf {
 
     fn storage_mut(&mut self) -> &mut [u8] {
         #[expect(unsafe_code, reason = "the buffer is in shared memory")]
-        // SAFETY: The slice is inside the mapping, which `self.buffers` keeps alive. Only this `ArenaBuf` owns the
-        // slot, it cannot be cloned, and it stays mutably borrowed while the slice lives. The previous
-        // process has exited.
+        // SAFETY: The slice is inside the mapping, which `self.buffers` keeps alive. Access is exclusive:
+        // only this `ArenaBuf` owns the slot, and an `ArenaBuf` cannot be cloned. `self` stays mutably
+        // borrowed while the slice lives. The previous mount process, which shared this memory, has exited.
         unsafe {
             &mut *self.buffers.bytes(self.class, self.slot)
         }
@@ -407,7 +411,8 @@ impl ArenaBuf {
         }
     }
 
-    /// Copies the bytes from offset `at` onwards into a new buffer with the same sequence number.
+    /// Copies the bytes from offset `at` onwards into a new buffer. The copy keeps this buffer's sequence
+    /// number, so crash recovery treats both as equally old.
     ///
     /// # Errors
     /// `NoSpace` if no buffer is available.

@@ -16,8 +16,9 @@ use kos_types::{IdempotencyKey, lock};
 
 use super::{Arena, ArenaSlot, SlotTable};
 
-/// The indices of the two words in a slot. `REQUEST` holds the FUSE request ID. `OFFSET` holds the append
-/// offset plus one, so that 0 can mean "not recorded".
+/// The positions of the two 64-bit words in a request's record.
+/// - `REQUEST` holds the FUSE request ID.
+/// - `OFFSET` holds the file offset of an append, plus one. 0 means that no offset is recorded.
 const REQUEST: usize = 0;
 const OFFSET: usize = 1;
 
@@ -32,8 +33,9 @@ pub(crate) struct RequestTracker {
     warned_full: AtomicBool,
 }
 
-/// A handle to the crash-recovery record of a FUSE request in progress. Dropping the last clone deletes the
-/// record, so a clone must be held until the reply is sent.
+/// A handle to the record of a FUSE request in progress. The record lets a restarted process replay the
+/// request safely. It is deleted when the last clone of this handle is dropped, so keep a clone until the
+/// reply is sent.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TrackedRequest(Option<Arc<RequestSlot>>);
 
@@ -70,7 +72,8 @@ impl RequestTracker {
         lock(&self.inherited)
     }
 
-    /// Starts tracking a request. A replayed request gets the slot that it had in the previous process.
+    /// Starts tracking a request by recording it in shared memory. If the request is being replayed after a
+    /// crash, its existing record is reused.
     pub(crate) fn begin(self: &Arc<Self>, request: u64) -> TrackedRequest {
         let inherited = self.inherited().remove(&request);
         let is_replay = inherited.is_some();
@@ -83,9 +86,9 @@ impl RequestTracker {
     fn take(&self, request: u64) -> Option<ArenaSlot> {
         let words = [request, 0];
         let slot = self.slots.insert(words).or_else(|| {
-            // The table is full, so free the slots left by crashed processes. This is safe because every
-            // unanswered request has been replayed by now, and has taken its slot back. The remaining slots
-            // belong to requests that were answered just before a crash.
+            // The table is full, so free the unclaimed slots that crashed processes left behind. They belong
+            // to requests that were answered just before a crash, and are no longer needed. All unanswered
+            // requests have been replayed by now, and have claimed their slots.
             self.inherited().drain().for_each(|(_, slot)| self.slots.remove(slot));
             self.slots.insert(words)
         });
@@ -123,7 +126,8 @@ fn with_current<R>(read: impl FnOnce(&RequestSlot) -> R) -> Option<R> {
     CURRENT.with_borrow(|current| current.0.as_deref().map(read))
 }
 
-/// Returns the deduplication ID of the calling thread's current request.
+/// Returns a key that identifies the request that this thread is serving. The node uses the key to avoid
+/// applying a replayed request twice.
 pub(crate) fn request_id() -> Option<IdempotencyKey> {
     with_current(|tracked| IdempotencyKey {
         slot: tracked.slot.index(),

@@ -11,7 +11,8 @@ use kos_types::{Ino, Seal, lock};
 
 use super::{Arena, ArenaSlot, SlotTable};
 
-/// Number of independently locked shards. Every lookup uses the table, so a single lock would be contended.
+/// The inode table is split into this many parts, each with its own lock. Every lookup uses the table, so a
+/// single lock would be contended.
 const SHARDS: usize = 16;
 
 /// Which version of a file's data the kernel's page cache may hold.
@@ -31,17 +32,19 @@ struct KernelInode {
     /// The FUSE lookup count. Each reply that returns this inode increments it, and FORGET requests decrement
     /// it.
     lookups: u64,
-    /// Where this entry is saved in shared memory, from which a restarted process recovers it. `None` if the
-    /// shared table was full.
+    /// The position of this entry's copy in shared memory. A restarted process recovers the entry from there.
+    /// `None` if the table in shared memory was full.
     slot: Option<ArenaSlot>,
     /// Whether the inode's last link has been removed.
     orphan: bool,
-    /// Whether a previous process also answered lookups of this inode, in which case `lookups` may be too
-    /// low.
+    /// True if the kernel already knew this inode before the mount process restarted. The `lookups` count may
+    /// then be too low, because it omits the lookups from before the restart.
     inherited: bool,
-    /// A lower bound on the file size that the kernel has cached. `None` means that no bound is needed,
-    /// because the kernel accepts the size in every reply. That is no longer certain after an invalidation or
-    /// a restart, so the bound is tracked from then on.
+    /// A lower bound on the file size that the kernel has cached.
+    ///
+    /// This starts as `None`, because the kernel normally accepts the size in every reply. After a cache
+    /// invalidation or a restart, the kernel may ignore a reply and keep an older size. The bound is tracked
+    /// from then on.
     size_min: Option<u64>,
     pages: CachedPages,
 }
@@ -57,7 +60,8 @@ impl KernelInodes {
     pub(crate) fn new(arena: &Arc<Arena>) -> Self {
         let inodes = Self { shards: Default::default(), slots: arena.kernel_inodes() };
         for (slot, [ino]) in inodes.slots.occupied() {
-            // Neither the lookup count nor the size that the kernel has cached is known after a restart.
+            // Only the inode number survives a restart. The lookup count and the kernel's cached file size
+            // are unknown, so start both at zero.
             let inherited = KernelInode {
                 lookups: 0,
                 slot: Some(slot),
@@ -82,9 +86,10 @@ impl KernelInodes {
 
     /// Marks the lookup count of a newly created inode as exact.
     ///
-    /// This matters when a create request is replayed after a crash. The crashed process may have recorded
-    /// the inode, which would normally make its count uncertain. But that process never replied, so the
-    /// kernel has counted no earlier lookups.
+    /// This matters when a create request is replayed after a crash. The crashed process may already have
+    /// recorded the inode. Such inodes normally have an uncertain count, because lookups from before the
+    /// crash are not saved. Here there were no such lookups, because the crashed process never replied to the
+    /// create.
     pub(crate) fn mark_created(&self, ino: Ino) {
         if let Some(inode) = self.shard(ino).get_mut(&ino) {
             inode.inherited = false;
@@ -114,19 +119,22 @@ impl KernelInodes {
         }
     }
 
-    /// Handles a FORGET by subtracting `times` from the lookup count. The count may stay positive, because a
-    /// new lookup can overtake the FORGET. Returns true if the inode is now unlinked and unused, and should
-    /// be freed.
+    /// Handles a FUSE FORGET request by reducing the inode's lookup count. The count may stay positive,
+    /// because a newer lookup may have been handled first. Returns true if the inode is now unlinked and
+    /// unused, and should be freed.
     pub(crate) fn forget(&self, ino: Ino, times: u64) -> bool {
         let mut shard = self.shard(ino);
         let Entry::Occupied(mut entry) = shard.entry(ino) else { return false };
         let inode = entry.get_mut();
-        // Keep an inode from before a restart until a FORGET proves that the kernel has evicted it. A count
-        // of zero is no proof, because `lookups` omits the previous process's lookups.
+        // Keep the entry if the inode was cached before a restart and may still be cached. Even a count of
+        // zero does not prove an eviction, because `lookups` omits the lookups from before the restart.
         //
-        // The kernel sends two kinds of FORGET. One undoes a single lookup whose reply it could not use. The
-        // other reports an eviction and covers all lookups, including those from before the restart. So only
-        // a FORGET for more lookups than this process counted proves an eviction.
+        // The kernel sends FORGET in two cases:
+        // - It could not use a reply. The FORGET undoes that one lookup.
+        // - It evicted the inode. The FORGET undoes all lookups, including those from before the restart.
+        //
+        // An eviction is therefore certain only if the FORGET undoes more lookups than this process has
+        // counted.
         if inode.inherited && times <= inode.lookups {
             inode.lookups -= times;
             return false;
@@ -168,16 +176,17 @@ impl KernelInodes {
         }
     }
 
-    /// Records that the inode's pages or attributes were invalidated. From then on, the mount cannot be sure
-    /// which file size the kernel has cached. If a request was in flight during the invalidation, the kernel
-    /// ignores the attributes in its reply.
+    /// Records that the inode's pages or attributes were invalidated. The kernel ignores the attributes in
+    /// any reply that overlaps with an invalidation. From now on, the mount therefore cannot be sure which
+    /// file size the kernel has cached.
     pub(crate) fn invalidated(&self, ino: Ino) {
         if let Some(inode) = self.shard(ino).get_mut(&ino) {
             inode.size_min.get_or_insert(0);
         }
     }
 
-    /// Records that a reply is about to report `size`. Returns false if the kernel may ignore the reply and
+    /// Records the file size that the mount is about to send to the kernel. Returns true if the kernel's
+    /// cached size will then be at least that large. Returns false if the kernel may ignore the reply and
     /// keep a smaller size.
     pub(crate) fn note_size(&self, ino: Ino, size: u64) -> bool {
         match self.shard(ino).get_mut(&ino).and_then(|inode| inode.size_min.as_mut()) {
@@ -197,11 +206,11 @@ impl KernelInodes {
         }
     }
 
-    /// Returns whether the page cache may hold stale pages of a file that is being opened. If so, the caller
-    /// must invalidate them. Otherwise `seal` is recorded for the next check.
+    /// Whether the page cache may hold stale pages of a file that is being opened. If so, the caller must
+    /// invalidate them. If not, the file's current version is recorded for the next check.
     ///
-    /// `seal` identifies the current version of a sealed (immutable) file. It is `None` if the file is not
-    /// sealed or if no other mounts exist.
+    /// The argument `seal` is that version. Only sealed (immutable) files have one. Pass `None` if the file
+    /// is not sealed, or if no other mounts exist.
     pub(crate) fn has_stale_pages(&self, ino: Ino, seal: Option<Seal>) -> bool {
         let mut shard = self.shard(ino);
         let Some(inode) = shard.get_mut(&ino) else { return seal.is_some() };

@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::panic::{self, AssertUnwindSafe};
 
 thread_local! {
-    /// How many more writes to shared memory succeed before the simulated crash, or `None` if no crash is
+    /// The number of writes to shared memory that remain before the simulated crash. `None` if no crash is
     /// scheduled.
     static REMAINING: Cell<Option<usize>> = const { Cell::new(None) };
 }

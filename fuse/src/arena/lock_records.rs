@@ -13,8 +13,8 @@ const WORDS: usize = 6;
 const WRITE: u64 = 1 << 32;
 const FLOCK: u64 = 1 << 33;
 
-/// Identifies a set of locks by inode, lock owner, and whether they are flock(2) locks rather than POSIX
-/// locks.
+/// Identifies one owner's locks on one file, as (inode, lock owner, kind). The kind is true for flock(2)
+/// locks and false for POSIX locks.
 pub(crate) type LockRecordKey = (Ino, u64, bool);
 
 /// The lock records of one mount.
@@ -53,11 +53,12 @@ impl LockRecords {
         self.slots.occupied().into_iter().map(|(_, words)| decode(words)).collect()
     }
 
-    /// Updates the records of a lock owner after the node has answered a lock or unlock request.
+    /// Saves a lock owner's current locks in shared memory, so that they survive a crash. Called after the
+    /// node has answered a lock or unlock request.
     ///
-    /// New records are written before the old ones are cleared. If the process is killed in between, the
-    /// request is still unanswered and the next process replays it. Locks that do not fit in the table are
-    /// lost in a crash.
+    /// New records are written before the old ones are cleared. A crash between these steps is safe: the
+    /// kernel has no reply yet, so the next process replays the request. If the table is full, the remaining
+    /// locks are not saved, and a crash loses them.
     pub(crate) fn record<F: Fabric>(
         &self,
         fabric: &F,

@@ -43,11 +43,11 @@ const MAGIC_AT: usize = 0;
 const NONCE_AT: usize = 1;
 /// Header word that holds the expiry time of the mount's session with the leader.
 const VALID_AT: usize = 2;
-/// Header word that counts the calls of `Arena::adopt`. A process makes that call when it takes over the
-/// mount or starts as the mount's watchdog.
+/// The index of the header word that counts calls of `Arena::adopt`. A process calls `adopt` to map this
+/// shared memory, either to take over the mount or to act as its watchdog.
 const GENERATION_AT: usize = 3;
-/// Header word with the PID of the serving process in the high half and the FUSE connection number in the low
-/// half. 0 if unknown.
+/// The index of the header word that identifies the process serving the mount. The high 32 bits are its PID,
+/// and the low 32 bits are the FUSE connection number. The word is 0 if they are unknown.
 const SERVER_AT: usize = 4;
 /// Index of the first usage counter in the header page. Each table has one counter, which says how many of
 /// its slots have ever been used.
@@ -65,7 +65,8 @@ struct TableLayout {
     /// Slot size in 64-bit words.
     words: usize,
     slots: usize,
-    /// The table's index, which selects its usage counter in the header page.
+    /// The number of this table. The header page has an array that counts each table's used slots, and this
+    /// is the index into that array.
     index: usize,
 }
 
@@ -90,7 +91,8 @@ const KERNEL_INODES: TableLayout = HANDLES.then(1, 1 << 24);
 const REQUESTS: TableLayout = KERNEL_INODES.then(2, 1 << 12);
 /// The table of file locks that programs hold on this mount.
 const LOCKS: TableLayout = REQUESTS.then(6, 1 << 16);
-/// Passthrough backing files that are registered with the kernel.
+/// The table of backing files that are registered for FUSE passthrough. The kernel reads these files
+/// directly, without involving the mount process.
 const COPIES: TableLayout = LOCKS.then(1, 1 << 20);
 /// The tables of buffer headers, one for each size class.
 const HEADERS: [TableLayout; buffers::CLASSES] = buffers::headers(COPIES);

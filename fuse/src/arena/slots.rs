@@ -35,7 +35,7 @@ pub(crate) struct SlotTable<const N: usize> {
 
 #[derive(Debug)]
 struct FreeSlots {
-    /// Indices of the free slots below `used`.
+    /// The indices of slots that were used and then freed. All of them are less than the `used` field.
     list: Vec<u32>,
     /// The high-water mark: slots from this index onwards have not been allocated.
     used: u32,
@@ -44,7 +44,7 @@ struct FreeSlots {
 impl<const N: usize> SlotTable<N> {
     pub(super) fn new(arena: Arc<Arena>, table: TableLayout) -> Self {
         assert_eq!(table.words, N, "slot size does not match the table");
-        // Restore the previous process's high-water mark, clamped to the table size.
+        // Read how many slots the previous process had ever used. Limit that number to the table size.
         let used = arena.word(USED_AT + table.index).load(Ordering::Acquire).min(table.slots as u64) as u32;
         let slots = Self { arena, table, free: Mutex::new(FreeSlots { list: Vec::new(), used }) };
         let list = (0..used).rev().filter(|&slot| slots.word(ArenaSlot::at(slot), 0) == 0).collect();
@@ -116,11 +116,11 @@ impl<const N: usize> SlotTable<N> {
         self.free().list.iter().copied().map(ArenaSlot::at).collect()
     }
 
-    /// Resets an empty table so that its memory can be released. Does nothing if any slot is occupied, or if
-    /// the high-water mark (the number of slots used so far) is below the threshold `least`.
+    /// Resets an empty table so that its memory can be released. Does nothing if any slot is occupied. Also
+    /// does nothing if only a few slots were ever used; the argument `least` is the minimum.
     ///
-    /// After a reset, the callback receives the old high-water mark. No slot can be allocated while the
-    /// callback runs, so it can safely release the slots' memory.
+    /// After a reset, the callback receives the number of slots that were used. It can safely release their
+    /// memory, because no slot can be allocated while it runs.
     pub(super) fn reset_if_empty(&self, least: usize, clear: impl FnOnce(usize)) {
         let mut free = self.free();
         let used = free.used as usize;

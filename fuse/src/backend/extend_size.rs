@@ -8,8 +8,9 @@ use super::protocol::notify;
 
 /// Raises the kernel's cached file size to at least `size`, which must be nonzero.
 ///
-/// This sends NOTIFY_STORE for the last byte, with a null data pointer. The kernel extends the size before it
-/// copies the data, and the copy then fails, so the cached pages are unchanged.
+/// This sends NOTIFY_STORE, which asks the kernel to store the file's last byte in the page cache. The kernel
+/// first extends the size, and then copies the byte. The data pointer is deliberately null, so the copy fails
+/// and the cached pages stay unchanged.
 pub(super) fn extend_size(device: &OwnedFd, file: u64, size: u64) -> io::Result<()> {
     let mut message = notify::store(file, size - 1, 1);
     let parts = [
@@ -21,7 +22,8 @@ pub(super) fn extend_size(device: &OwnedFd, file: u64, size: u64) -> io::Result<
     let written = unsafe { libc::writev(device.as_raw_fd(), parts.as_ptr(), parts.len() as i32) };
     let error = io::Error::last_os_error();
     match error.raw_os_error() {
-        // EFAULT is expected, and ENOENT means that the kernel no longer caches the inode.
+        // Two errors count as success. EFAULT is caused by the deliberate null pointer. ENOENT means that the
+        // kernel no longer caches the inode.
         _ if written >= 0 => Ok(()),
         Some(libc::EFAULT | libc::ENOENT) => Ok(()),
         _ => Err(error),

@@ -1,9 +1,10 @@
-//! The FUSE backends, which exchange requests and replies with the kernel.
+//! The FUSE backends, which exchange requests and replies with the kernel. Each backend implements
+//! `FuseBackend`. They contain no filesystem logic, and no code outside this module knows the wire protocol.
 //!
-//! Each backend implements `FuseBackend`. `native` is kosfs's implementation over /dev/fuse or io_uring, using the
-//! codec in `protocol`, and `fuser` is a fallback. Both pass decoded requests to `requests`, which acquires
-//! leases and calls [`Fs`]. Only this module knows the wire protocol, and the backends contain no filesystem
-//! logic.
+//! - `native` is kosfs's own backend. It uses /dev/fuse or io_uring.
+//! - `protocol` encodes and decodes messages for `native`.
+//! - `fuser` is a fallback backend.
+//! - `requests` receives the decoded requests from both backends. It acquires leases and calls [`Fs`].
 
 mod extend_size;
 mod fuser;
@@ -33,9 +34,10 @@ const PAGE_BYTES: u32 = 4096;
 /// The maximum write size: 1 MiB plus one page. A 1 MiB application buffer touches one extra page if it is
 /// not page-aligned. Without room for that page, the kernel would split the write in the middle of a block.
 pub(crate) const WRITE_BYTES_MAX: u32 = (1 << 20) + PAGE_BYTES;
-/// The maximum read size. It divides the stripe size, so that readahead requests line up with stripes.
+/// The maximum read size. The stripe size is a multiple of it, so that readahead requests line up with
+/// stripes.
 pub(crate) const READ_BYTES_MAX: u32 = 1 << 20;
-/// Requests the kernel may have in flight in the background.
+/// The maximum number of background requests, such as readahead, that the kernel may have in flight.
 const BACKGROUND_MAX: u16 = 64;
 
 /// Raises the kernel's limit on the size of a FUSE request to `bytes`. The new limit applies only to mounts
@@ -52,7 +54,7 @@ pub(crate) fn raise_max_pages(bytes: u32) -> io::Result<()> {
     })
 }
 
-/// Whether the kernel's page limit allows requests of `bytes`.
+/// Whether the kernel allows FUSE requests of the given size.
 fn max_pages_allows(bytes: u32) -> bool {
     let limit = fs::read_to_string(PAGES_LIMIT).ok().and_then(|limit| limit.trim().parse::<u32>().ok());
     limit.is_some_and(|limit| limit >= bytes.div_ceil(PAGE_BYTES))
@@ -89,12 +91,13 @@ pub(crate) trait FuseBackend<F: Fabric>: Sized + Send + 'static {
         Vec::new()
     }
 
-    /// A descriptor for invalidations of the kernel's caches.
+    /// Returns a file descriptor for sending cache invalidations to the kernel.
     fn notifier(&self) -> Option<Arc<OwnedFd>> {
         None
     }
 
-    /// Returns the passthrough backing files that the previous process registered, by backing ID.
+    /// Returns the backing files that the previous mount process registered for FUSE passthrough. The key is
+    /// the ID that the kernel assigned to each file.
     fn inherited_backings(&self) -> HashMap<u32, Backing> {
         HashMap::new()
     }

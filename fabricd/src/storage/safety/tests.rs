@@ -1,4 +1,5 @@
-//! Example-based tests of the decisions about exposed stripes, surplus shards and postponed rebuilds.
+//! Tests the safety rules on hand-written examples. The rules decide whether a stripe is at avoidable risk,
+//! what to do with extra copies of shards, and when to postpone a rebuild.
 
 mod simulation;
 

@@ -11,15 +11,18 @@ pub struct OpEffects {
     pub inodes: [Option<Ino>; 2],
     /// The inodes whose effective storage policy may change.
     pub policies: PolicyChange,
-    /// The file that the operation may seal (true) or unseal (false).
+    /// Set if the operation may seal a file (make it immutable) or unseal it. The flag is true for sealing
+    /// and false for unsealing.
     pub seal: Option<(Ino, bool)>,
     pub jobs: JobChange,
-    /// True if only the leader itself may propose the operation, because a client could use it to destroy
-    /// other clients' data or state.
+    /// True if only the leader itself may issue the operation. Clients are refused, because they could use
+    /// the operation to destroy other clients' data or state.
     pub is_internal: bool,
-    /// True if the proposing thread may write the change to the database itself, instead of passing the write
-    /// to the disk queue. The write can block. It is therefore allowed only if the thread holds no lock that
-    /// would stall other threads for long.
+    /// True if the calling thread may write this change to the database directly. Otherwise the thread passes
+    /// the write to the disk queue.
+    ///
+    /// A direct write can block. It is therefore not allowed if the thread holds a lock that would stall
+    /// other threads for long.
     pub may_block: bool,
 }
 
@@ -32,8 +35,8 @@ pub enum PolicyChange {
     New(Ino),
     /// Only the policy of this inode may change. The inode has no descendants.
     Of(Ino),
-    /// The policy may change for the inodes that the operation's reply returns. If a directory was moved, it
-    /// may also change for everything below that directory.
+    /// The affected inodes are known only from the operation's reply. The policy may change for each inode in
+    /// that reply. If a directory was moved, the policy may also change for everything below it.
     OfReply,
     /// The policy of any inode may change.
     All,
@@ -45,7 +48,7 @@ pub enum JobChange {
     Unchanged,
     /// The records of individual jobs change.
     Records,
-    /// The job quotas and the shares of the memory tier change.
+    /// The operation changes the job quotas, and how the memory tier is divided into shares.
     Quotas,
 }
 
@@ -64,8 +67,8 @@ impl OpEffects {
         Self { inodes: [Some(ino), None], ..Self::NOTHING }
     }
 
-    /// Returns the effects of a quick change to names, attributes or extents. The proposing thread may write
-    /// such a change to the database itself.
+    /// Builds the effects of a quick operation on names, attributes or extents. This sets `may_block`, which
+    /// lets the calling thread write the change to the database directly.
     const fn short(ino: Ino, policies: PolicyChange) -> Self {
         Self { policies, may_block: true, ..Self::inode(ino) }
     }
@@ -144,8 +147,8 @@ impl Op {
             Self::SetXattr { ino, name, value, .. } => OpEffects::xattr(*ino, name, Some(value)),
             Self::RemoveXattr { ino, name } => OpEffects::xattr(*ino, name, None),
             Self::Clone { to, .. } => OpEffects::inode(*to),
-            // Deleting an inode counts as a policy change, because an unnamed (`O_TMPFILE`) file inherits its
-            // directory's policy until it is deleted.
+            // Report a policy change for the deleted inode. It may be an unnamed (`O_TMPFILE`) file. Such a
+            // file inherits its directory's policy, and the deletion ends that inheritance.
             Self::Reap { ino } => OpEffects { policies: PolicyChange::Of(*ino), ..OpEffects::inode(*ino) },
             Self::Compact { ino, .. } => OpEffects { is_internal: true, ..OpEffects::inode(*ino) },
             Self::OpenBatch

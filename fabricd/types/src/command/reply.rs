@@ -18,7 +18,8 @@ pub enum Reply {
         /// The inode that previously had the target name, with its updated link count.
         replaced: Option<Attr>,
     },
-    /// The number of the batch (range of stripe IDs) that `Op::OpenBatch` has opened for allocation.
+    /// The reply to `Op::OpenBatch`, which reserves a new range of stripe IDs. The value is the number that
+    /// identifies this range.
     Batch(u64),
     /// A session's ID and its epoch, a number that rises each time the session is fenced.
     Session(SessionId, u64),

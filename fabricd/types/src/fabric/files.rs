@@ -10,8 +10,8 @@ pub trait Files: Send + Sync {
     /// `NotFound`, `NotDir`, `NameTooLong`.
     fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Attr>;
 
-    /// For a mount whose process has restarted, returns the unlinked inodes that the previous process may
-    /// have had open.
+    /// Returns the inodes that have no name but still exist. A mount calls this after its process restarts,
+    /// because the previous process may have had them open.
     ///
     /// # Errors
     /// If the metadata cannot be read.
@@ -48,7 +48,8 @@ pub trait Files: Send + Sync {
     /// `Invalid` if the inode is not a symbolic link.
     fn readlink(&self, ino: Ino) -> Result<Vec<u8>>;
 
-    /// Returns the value of an extended attribute that is set on this inode itself.
+    /// Returns the value of an extended attribute. Values inherited from a parent directory are not
+    /// considered.
     ///
     /// # Errors
     /// `NoAttr`.
@@ -98,8 +99,10 @@ pub trait Files: Send + Sync {
     /// `Io`.
     fn snapshots(&self) -> Result<Vec<Snapshot>>;
 
-    /// Registers an open of the inode and returns its attributes. Until the matching [`Self::close`], the
-    /// inode survives being unlinked, and cannot be sealed if it is open for writing.
+    /// Records that the inode has been opened, and returns its attributes. Two rules apply until the matching
+    /// [`Self::close`]:
+    /// - The inode continues to exist even if it is unlinked.
+    /// - If it was opened for writing, it cannot be sealed (made immutable).
     ///
     /// # Errors
     /// `Stale`; `NotPermitted` for writing to a sealed file.
@@ -107,6 +110,6 @@ pub trait Files: Send + Sync {
         self.attr(ino)?.check_open(access)
     }
 
-    /// Releases one open that was registered with [`Self::open`].
+    /// Records that the inode has been closed. Each call undoes one call of [`Self::open`].
     fn close(&self, _ino: Ino, _access: Access) {}
 }

@@ -23,11 +23,11 @@ pub trait Locks: Send + Sync {
     /// idempotent.
     ///
     /// For a blocking request, pass a request ID in `wait`. On a conflict, the request is queued and the call
-    /// returns `Waiting`. Repeat the call after [`Self::locks_changed`] to learn whether the lock was
-    /// granted.
+    /// returns `Waiting`. Wait with [`Self::locks_changed`], and then repeat the call to learn whether the
+    /// lock was granted.
     ///
-    /// A non-blocking request can also return `Waiting`, but only while the locks of other mounts are not
-    /// known yet.
+    /// A non-blocking request can also return `Waiting`. That happens only while the backend does not yet
+    /// know which locks the other mounts hold.
     ///
     /// # Errors
     /// `Invalid`.
@@ -49,16 +49,19 @@ pub trait Locks: Send + Sync {
         Vec::new()
     }
 
-    /// Called when the mount has lost its session. Stops sending requests that depend on leases or locks.
-    /// Returns the lost session's ID if the mount can try to reclaim its locks and buffered writes.
+    /// Stops sending requests that depend on leases or locks. Called when the mount has lost its session with
+    /// the leader.
+    ///
+    /// Returns the lost session's ID, with which the mount can try to reclaim its locks and buffered writes.
+    /// Returns `None` if reclaiming is not possible.
     fn suspend_session(&self) -> Option<SessionId> {
         None
     }
 
     /// Reacquires the mount's locks in a new session, after the old session was lost. Either all locks are
-    /// reacquired or none.
+    /// reacquired, or all are lost.
     ///
-    /// If none are, the callback receives the lost locks. It runs before the mount can send any change to the
+    /// Lost locks are reported to the callback. The callback runs before the mount can send any change to the
     /// leader.
     ///
     /// # Errors

@@ -65,16 +65,16 @@ pub enum Access {
     Write,
 }
 
-/// The reply to a directory operation. For a client mount, the metadata server includes extra results that
-/// save round trips.
+/// The reply to an operation on a directory entry. If the mount is remote, the reply also includes results
+/// that the mount would otherwise have to request next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct DirOpReply {
     pub reply: Reply,
     /// The directory's attributes after the operation.
     pub dir: Option<Attr>,
-    /// The attributes of the created file, if the metadata server also [opened](Files::open) that file as
-    /// requested.
+    /// The attributes of the newly created file. Present only if the caller asked for the file to be
+    /// [opened](Files::open) too, and the server did so.
     pub opened: Option<Attr>,
 }
 
@@ -137,7 +137,8 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
     /// Makes every mount known to the backend commit its buffered writes.
     ///
     /// # Errors
-    /// `TimedOut` if a mount has neither flushed nor been fenced by the deadline.
+    /// `TimedOut` if a mount has not flushed by the deadline. Mounts that have been fenced (cut off) do not
+    /// cause this error.
     fn flush_mounts(&self) -> Result<()> {
         Ok(())
     }
@@ -154,8 +155,8 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
         None
     }
 
-    /// Whether the leader is certain that no client has changed the file's contents since the given session
-    /// was fenced.
+    /// Asks the leader whether a file's contents are unchanged since the given session was fenced (cut off).
+    /// Returns false if a client has changed them, or if the leader cannot be sure.
     ///
     /// # Errors
     /// `Io` if the leader does not answer.
@@ -177,8 +178,8 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
         Ok(self.usage()?.bytes_free)
     }
 
-    /// Whether other mounts may currently modify the filesystem. If so, this mount must not buffer writes or
-    /// serve reads from a cache unless it holds a lease.
+    /// Whether other mounts may currently modify the filesystem. If so, this mount needs a lease before it
+    /// buffers writes or serves reads from a cache.
     fn shared(&self) -> bool {
         false
     }
@@ -191,10 +192,11 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
     /// thread that does.
     fn on_read_lease_end(&self, _callback: Option<crate::lease::OnReadLeaseEnd>) {}
 
-    /// Runs the callback `act` if this mount may cache the given attributes, which requires a read lease. The
-    /// lease guarantees that the attributes stay current until the `on_read_lease_end` callback runs.
+    /// Calls `act` if this mount has a read lease that covers the given attributes. A read lease is
+    /// permission to cache them. They stay current until the lease ends, which is reported through
+    /// `on_read_lease_end`.
     ///
-    /// The argument of `act` is the time left until the mount's session expires. The callback must not call
-    /// this backend, or wait for a thread that does.
+    /// `act` receives the time left until the mount's session expires. It must not call this backend, or wait
+    /// for a thread that does.
     fn with_read_lease(&self, _attr: &Attr, _act: &mut dyn FnMut(std::time::Duration)) {}
 }

@@ -24,9 +24,11 @@ pub trait SealedCacheAccess: Send + Sync {
         None
     }
 
-    /// Fills `out` from offset `off` of an open sealed file, using a cached copy that may still be loading.
-    /// The range must be within the file. Returns false if the range is not cached and will not be soon; the
-    /// caller then reads the stripes.
+    /// Reads from the cached copy of a sealed (immutable) file, starting at offset `off`. The copy may still
+    /// be incomplete. The file must be open, and the range must be within the file.
+    ///
+    /// Returns false if the range is neither cached nor about to be cached. The caller then reads the stripes
+    /// instead.
     fn read_cached(&self, _ino: Ino, _off: u64, _out: &mut [u8]) -> bool {
         false
     }

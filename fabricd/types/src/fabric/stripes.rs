@@ -11,7 +11,8 @@ pub trait Stripes: Send + Sync {
     /// `NoSpace`, `QuotaExceeded`.
     fn reserve(&self, ino: Ino, bytes: u64, grows: u64) -> Result<()>;
 
-    /// Releases `bytes` of a file's space reservation, after the data was committed or discarded.
+    /// Reduces a file's space reservation by the given number of bytes. Call this after the data was
+    /// committed or discarded.
     fn release(&self, ino: Ino, bytes: u64);
 
     /// Erasure-codes and stores one stripe of 1 to [`crate::limits::STRIPE_BYTES_MAX`] bytes.
@@ -23,7 +24,7 @@ pub trait Stripes: Send + Sync {
     /// `NoSpace`, `Io`.
     fn write_stripe(&self, policy: Policy, data: &[u8]) -> Result<StripeId>;
 
-    /// Discards a stripe that will never be committed, so that its space is freed without waiting for the
+    /// Discards a stripe that will never be committed. Without this call, its space is freed only after a
     /// timeout.
     fn drop_stripe(&self, _stripe: StripeId) {}
 

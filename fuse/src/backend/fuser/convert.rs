@@ -120,7 +120,8 @@ pub(super) fn attributes(reply: ReplyAttr) -> impl ReplyFn<AttrReply> {
 
 pub(super) fn created(reply: ReplyCreate) -> impl ReplyFn<CreateReply> {
     move |answer: FuseResult<CreateReply>| match answer {
-        // fuser takes a single TTL for both the name and the attributes.
+        // Use the name's cache lifetime (TTL) for the attributes too, because the `fuser` crate accepts only
+        // one value.
         Ok(CreateReply { found: AttrReply { attr, name_ttl, .. }, handle, caching }) => {
             let (handle, flags) = (FileHandle(handle), open_flags(&caching));
             reply.created(&name_ttl, &file_attr(&attr), Generation(0), handle, flags);

@@ -1,4 +1,5 @@
-//! Replies to a timed-out request on behalf of the blocked thread that is serving it.
+//! Sends an error reply for a request that has timed out. The thread that serves the request is blocked, so
+//! another thread must reply.
 //!
 //! The kernel accepts a reply only on the descriptor that delivered the request, and each fuser thread has a
 //! separate descriptor. This module therefore tries every /dev/fuse descriptor of the process. That is safe

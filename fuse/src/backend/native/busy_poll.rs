@@ -1,8 +1,8 @@
-//! Busy polling. After a reply, one thread briefly polls for the next request instead of sleeping, because
-//! waking an idle CPU takes longer than serving most requests.
+//! Busy polling. After a reply, one thread briefly polls for the next request instead of sleeping. This helps
+//! because waking an idle CPU takes longer than serving most requests.
 //!
-//! Polling backs off while it finds nothing. It stops while several application threads send requests,
-//! because they keep the CPUs awake and need the CPU time.
+//! Polls become less frequent while they find nothing. Polling stops completely while several application
+//! threads send requests. Those threads already keep the CPUs awake, and they need the CPU time.
 
 use std::os::fd::AsFd;
 use std::sync::Mutex;
@@ -14,10 +14,10 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// How long to poll: enough for a program to wake up and send its next request.
 const LIMIT: Duration = Duration::from_micros(50);
-/// The largest exponent of the backoff. At this limit, only one reply in 2^6 is followed by a poll.
-/// Unsuccessful polls then waste less than a microsecond per reply.
+/// Limits the exponential backoff after polls that find no request. At this limit, the mount polls after only
+/// one in 2^6 replies. Unsuccessful polls then waste less than a microsecond per reply.
 const BACKOFF_EXPONENT_MAX: u32 = 6;
-/// Number of consecutive requests after which a thread counts as the only active caller.
+/// An application thread counts as the only active caller once it has sent this many requests in a row.
 const STREAK_MIN: u32 = 8;
 
 /// Tracks which application thread sent the latest request, and how many it has sent in a row. Concurrent
@@ -53,8 +53,8 @@ impl PollBackoff {
         is_due
     }
 
-    /// Records whether a poll found a request. A single miss causes no backoff, because every burst of
-    /// requests ends with one.
+    /// Records whether a poll found a request. The backoff starts only at the second empty poll in a row. One
+    /// empty poll is normal at the end of every burst of requests.
     fn note(&mut self, found: bool) {
         self.misses = if found { 0 } else { (self.misses + 1).min(BACKOFF_EXPONENT_MAX + 1) };
         self.skips = (1 << self.misses.saturating_sub(1)) - 1;
@@ -65,8 +65,10 @@ impl PollBackoff {
 #[derive(Debug)]
 pub(super) struct BusyPoll {
     streak: CallerStreak,
-    /// The backoff state, locked by the thread that is polling. It is `None` on a machine with a single CPU,
-    /// where polling is disabled because it would take that CPU from the application.
+    /// The backoff state. A thread holds this lock while it polls.
+    ///
+    /// `None` disables polling. That is done on a machine with a single CPU, where polling would take the CPU
+    /// from the application.
     backoff: Option<Mutex<PollBackoff>>,
 }
 

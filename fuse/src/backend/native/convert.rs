@@ -123,7 +123,8 @@ impl ReadReply for NativeReply {
     }
 }
 
-/// The pending reply to an OPEN, which can register a passthrough backing file.
+/// The unsent reply to an OPEN request. Before replying, the handler can use it to register a backing file
+/// for FUSE passthrough.
 pub(super) struct PendingOpen {
     pub(super) reply: NativeReply,
     pub(super) backings: Arc<BackingFiles>,

@@ -1,6 +1,8 @@
 //! The queue of FUSE requests that arrived over io_uring and may block. A thread pool serves this queue, so
-//! the io_uring threads stay free for other requests. Each queued request occupies a ring entry, so the
-//! number of entries bounds the queue.
+//! the io_uring threads stay free for other requests.
+//!
+//! The queue cannot grow without bound. Each request in it occupies one of a limited number of io_uring
+//! entries.
 
 use std::collections::VecDeque;
 use std::io;
@@ -48,7 +50,8 @@ struct DeferredState {
 pub(super) struct DeferredQueue {
     state: Mutex<DeferredState>,
     available: Condvar,
-    /// The kinds of request that turned out to be slow when an io_uring thread served them itself.
+    /// Records which combinations of inode and opcode were recently slow when served directly on an io_uring
+    /// thread.
     pub(super) slow: SlowRequests,
 }
 
@@ -77,8 +80,8 @@ impl DeferredQueue {
         self.available.notify_one();
     }
 
-    /// Fails a request with `errno` on behalf of the thread that serves it. Returns `NotFound` if the request
-    /// is not pending here.
+    /// Sends an error reply to a request that another thread is responsible for. Returns `NotFound` if this
+    /// queue has no unanswered request with that ID.
     pub(super) fn fail_request(&self, unique: u64, errno: i32) -> io::Result<()> {
         let found = lock(&self.state).pending.iter().find(|pending| pending.unique == unique).cloned();
         let reply = found.and_then(|pending| pending.reply.take()).ok_or(io::ErrorKind::NotFound)?;
@@ -86,8 +89,8 @@ impl DeferredQueue {
         Ok(())
     }
 
-    /// Handles an INTERRUPT of a deferred request. A read-only request is cancelled if its caller is being
-    /// killed.
+    /// Handles a FUSE INTERRUPT for a request that was passed to the thread pool. The request is cancelled
+    /// only if it is read-only and the calling program is being killed.
     pub(super) fn interrupt(&self, unique: u64) {
         let mut state = lock(&self.state);
         let found =
@@ -97,7 +100,8 @@ impl DeferredQueue {
         self.cancel_killed();
     }
 
-    /// Replies EINTR to the interrupted requests whose caller is now being killed.
+    /// Checks each request whose calling program has received a signal. If the program is now being killed,
+    /// the request fails with EINTR.
     pub(super) fn cancel_killed(&self) {
         lock(&self.state).signalled.retain(|pending| {
             if !is_killed(pending.thread) {

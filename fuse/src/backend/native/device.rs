@@ -15,14 +15,15 @@ use super::unanswered::InheritedRequest;
 use crate::arena::InheritedBuffer;
 use crate::backend::protocol::{OutHeader, opcode};
 
-/// The bit in a reply's request ID that marks it as a reply to an INTERRUPT.
+/// A flag bit in the request ID of a reply. If it is set, the reply answers the request's INTERRUPT message
+/// instead of the request itself.
 const INTERRUPT_BIT: u64 = 1;
 
 /// One /dev/fuse descriptor and its pending requests.
 #[derive(Debug)]
 pub(super) struct Channel {
     device: Arc<OwnedFd>,
-    /// The request ID and calling thread of each unanswered request that can be cancelled.
+    /// The unanswered requests that can be cancelled. Each item is (request ID, ID of the calling thread).
     pending: Mutex<Vec<(u64, u32)>>,
 }
 
@@ -31,8 +32,8 @@ pub(super) struct Channel {
 pub(super) struct Channels {
     primary: Arc<Channel>,
     others: Mutex<Vec<Arc<Channel>>>,
-    /// The request ID and calling thread of each cancellable request whose caller received a non-fatal
-    /// signal.
+    /// The cancellable requests whose caller has received a non-fatal signal. Each item is (request ID, ID of
+    /// the calling thread).
     ///
     /// A fatal signal may still follow, but the kernel sends an INTERRUPT only for the first signal. The
     /// mount therefore checks periodically whether these callers are being killed.
@@ -51,7 +52,7 @@ impl Channels {
         }
     }
 
-    /// Adds an existing descriptor of the connection.
+    /// Adds a channel for a /dev/fuse descriptor that already belongs to this connection.
     pub(super) fn add(&self, device: OwnedFd) {
         lock(&self.others).push(Arc::new(Channel::new(Arc::new(device))));
     }
@@ -126,7 +127,8 @@ impl Channels {
         }
     }
 
-    /// Replies EINTR to the interrupted requests whose caller is now being killed.
+    /// Checks each request whose calling program has received a signal. If the program is now being killed,
+    /// the request fails with EINTR.
     pub(super) fn cancel_killed(&self) {
         let all = self.all();
         lock(&self.signalled).retain(|&(unique, thread)| {
@@ -176,7 +178,8 @@ impl Channel {
     /// Removes a pending request before replying. Returns false if another thread has already replied.
     pub(super) fn remove_pending(&self, unique: u64) -> bool {
         let mut pending = lock(&self.pending);
-        // The list is short, and the request is usually the newest.
+        // Search from the end, because the request is usually the newest. The list is short, so a linear
+        // search is enough.
         let at = pending.iter().rposition(|other| other.0 == unique);
         at.map(|at| pending.swap_remove(at)).is_some()
     }
@@ -192,8 +195,10 @@ impl Channel {
         &self.device
     }
 
-    /// Whether the kernel is still waiting for a reply to request `unique` on this channel. As a side effect,
-    /// this check makes the kernel resend the INTERRUPT of an interrupted request.
+    /// Whether the kernel is still waiting for a reply on this channel. `unique` is the request's ID.
+    ///
+    /// The check has a side effect: if the request was interrupted, the kernel sends its INTERRUPT message
+    /// again.
     fn is_pending_in_kernel(&self, unique: u64) -> bool {
         // Probe for the request by pretending to answer its INTERRUPT with EAGAIN. The kernel then looks the
         // request up, but does not complete it. Two results mean that the request is pending:

@@ -158,8 +158,8 @@ impl<F: Fabric + 'static> FuseDispatcher<F> {
                 all.tmpfile(node, (mode, umask), flags, context, opened(reply));
             }
             Operation::Read { fh, off, size, lock_owner, .. } => {
-                // A read without a lock owner fills the page cache. The kernel sends a lock owner only for
-                // direct reads.
+                // Use the lock owner to tell two kinds of read apart. The kernel sends a lock owner for a
+                // direct read, but not for a read that fills the page cache.
                 all.read((node, fh), (off, size), lock_owner.is_none(), context, reply);
             }
             Operation::Write { fh, off, data, flags, cache, kill_suidgid, .. } => {
@@ -223,7 +223,8 @@ impl<F: Fabric + 'static> FuseDispatcher<F> {
         }
     }
 
-    /// Handles an INTERRUPT, which means that the caller of request `unique` received a signal.
+    /// Handles a FUSE INTERRUPT, which means that a program received a signal while it waited for a request.
+    /// `unique` is that request's ID.
     pub(super) fn interrupt(&self, unique: u64) {
         self.requests.interrupt(unique);
         if let Some(channels) = self.channels.upgrade() {

@@ -7,9 +7,10 @@ use crate::backend::protocol::{InHeader, opcode};
 use crate::fs::InodeDomain;
 use crate::metrics::CallTimer;
 
-/// Starts a latency timer for a request, or returns `None` if the request is not measured. Asynchronous
-/// requests and blocking lock requests are not measured. Neither are requests for virtual files, because
-/// reading the metrics file would otherwise change the metrics.
+/// Starts a latency timer for a request. Returns `None` for these requests, which are not measured:
+/// - Asynchronous requests.
+/// - Blocking lock requests.
+/// - Requests for virtual files. Otherwise reading the metrics file would change the metrics.
 pub(super) fn begin(header: &InHeader, payload: &[u8]) -> Option<CallTimer> {
     let call = call_of(header.opcode).filter(|_| InodeDomain::of(Ino(header.node)).is_stored())?;
     let bytes = if call == CallKind::Write { payload.len() } else { 0 };

@@ -82,7 +82,7 @@ const WANTED: [(u64, &str); 16] = [
 /// `ENTRIES_MAX` entries.
 const DEPTH: usize = 4;
 const ENTRIES_MAX: usize = 512;
-/// Minimum number of pool threads for io_uring requests that may block.
+/// The minimum size of the thread pool that serves blocking requests for the io_uring backend.
 const WORKERS: usize = 8;
 
 /// A FUSE connection served by kosfs's own backend. `RING` says whether to try io_uring.
@@ -127,7 +127,7 @@ fn dispatch<F: Fabric + 'static>(
     })
 }
 
-/// Sets up the io_uring queues, or logs the reason and returns `None` if io_uring is unavailable.
+/// Sets up the io_uring queues. If io_uring is unavailable, logs the reason and returns `None`.
 fn prepare<F: Fabric + 'static>(wanted: &InitConfig, router: &Arc<RingRouter<F>>) -> Option<PreparedRing> {
     let payload_bytes = (u32::from(wanted.max_pages) * PAGE_BYTES) as usize;
     let config = RingConfig { payload_bytes, depth: DEPTH, entries_max: ENTRIES_MAX };
@@ -194,8 +194,8 @@ impl<F: Fabric + 'static, const RING: bool> FuseBackend<F> for NativeBackend<F, 
             max_readahead: MAX_READAHEAD,
             max_pages: WRITE_BYTES_MAX.div_ceil(PAGE_BYTES) as u16,
             max_background: BACKGROUND_MAX,
-            // A stacking depth of 1 suffices, because passthrough backing files are not on a stacked
-            // filesystem such as overlayfs.
+            // Passthrough backing files are never on a stacked filesystem such as overlayfs, so a stacking
+            // depth of 1 is enough.
             max_stack_depth: 1,
             ..InitConfig::default()
         };

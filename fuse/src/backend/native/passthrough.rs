@@ -1,9 +1,10 @@
 //! Manages backing files for FUSE passthrough. A backing file is a cached copy of a sealed (immutable) file.
 //! Once the copy is registered, the kernel reads it without involving the mount process.
 //!
-//! A file stays sealed for as long as the kernel holds its copy, so a restarted process must be able to find
-//! all registrations of a crashed process. Each backing file therefore has a record in shared memory. The
-//! record is written before the file is registered, and removed after the file is unregistered.
+//! A file cannot be unsealed while its copy is registered. After a crash, the restarted process must
+//! therefore find all registrations, so that it can release them. For that purpose, each backing file has a
+//! record in shared memory. The record is written before the file is registered, and removed after the file
+//! is unregistered.
 
 use std::collections::HashMap;
 use std::io;
@@ -53,7 +54,8 @@ impl Drop for BackingRegistration {
         // If the connection is closed, the kernel has already released all backing files.
         let Some(channels) = self.table.channels.upgrade() else { return };
         match ioctl::backing_close(channels.primary().device(), self.id) {
-            // ENOENT means that the previous process was killed just after it unregistered the file.
+            // Ignore ENOENT: the file is already unregistered. This happens if the previous mount process was
+            // killed just after it unregistered the file.
             Ok(()) | Err(Errno::NOENT) => {}
             Err(e) => kos_types::log!("kos-fuse: cannot close the cached copy of a sealed file: {e}"),
         }

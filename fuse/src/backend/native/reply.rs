@@ -15,8 +15,8 @@ use crate::backend::requests::FuseResult;
 use crate::file::ReadData;
 use crate::metrics::CallTimer;
 
-/// An io_uring reply that several threads may try to send: the thread that serves the request, and a thread
-/// that cancels it or times it out. Only the first thread to take the reply sends it.
+/// A reply handle for an io_uring request, shared between threads. One thread serves the request, while
+/// another may cancel it or time it out. Only the first thread to take the handle sends a reply.
 #[derive(Debug, Clone)]
 pub(super) struct SharedReply(Arc<Mutex<Option<RingReply>>>);
 
@@ -43,7 +43,7 @@ enum ReplyTransport {
     Device { channel: Arc<Channel>, cancellable: bool, unanswered: Arc<Unanswered> },
     /// An io_uring entry.
     Ring(RingReply),
-    /// An io_uring entry whose request was passed to the thread pool.
+    /// The reply is sent through io_uring, for a request that the thread pool serves.
     Shared(SharedReply),
 }
 
@@ -145,7 +145,8 @@ impl NativeReply {
     }
 
     fn complete(&mut self, answer: FuseResult<&[u8]>) {
-        // Record the call before replying, so that a program that reads the metrics next sees its own call.
+        // Update the latency metrics before replying. A program that reads the metrics right after its system
+        // call then finds that call included.
         self.timed.take().into_iter().for_each(|timed| timed.end(answer.is_ok()));
         match self.to.take() {
             Some(ReplyTransport::Device { channel, cancellable, unanswered })

@@ -79,11 +79,15 @@ pub(super) fn enable_uring() -> io::Result<bool> {
 
 /// Handles the requests that arrive on the io_uring queues.
 pub(super) trait RingHandler: Send + Sync + 'static {
-    /// Replies to a request, or stores `answer` to reply later. Must not block.
+    /// Handles one request without blocking. The handler either replies immediately, or keeps the handle
+    /// `answer` and replies later.
     ///
-    /// `header` is `fuse_in_header`. `args` always has 128 bytes: the operation's structure, followed by
-    /// leftovers from earlier requests. `payload` holds names and data. Even NOTIFY_REPLY needs a reply,
-    /// whose contents do not matter.
+    /// - `header` is the request's `fuse_in_header`.
+    /// - `args` always has 128 bytes. It starts with the operation's structure, and the rest is left over
+    ///   from earlier requests.
+    /// - `payload` holds names and data.
+    ///
+    /// Every request needs a reply, even NOTIFY_REPLY. For that request, the reply's contents do not matter.
     fn handle(&self, header: &[u8; HEADER_BYTES], args: &[u8], payload: &[u8], answer: RingReply);
 }
 
@@ -127,7 +131,7 @@ struct QueueThread {
     thread: JoinHandle<()>,
 }
 
-/// A command to a queue's thread, which exits when the command channel closes.
+/// A command for the thread that runs an io_uring queue. The thread exits when its command channel closes.
 enum QueueCommand {
     /// Register the queue's first entry, and report the result.
     Register(Arc<OwnedFd>, Sender<io::Result<()>>),
@@ -161,9 +165,9 @@ impl Ring {
                 let result = catch_unwind(AssertUnwindSafe(run));
                 let result = result.unwrap_or_else(|_| Err(io::Error::other("a queue's thread panicked")));
                 if result.is_ok() {
-                    // The connection has ended, so stop the other queues too. They may not notice by
-                    // themselves, because the kernel reports a disconnect only to a queue that has a free
-                    // entry.
+                    // The connection has ended, so stop the other queues too. The kernel reports a disconnect
+                    // through a free queue entry. A queue whose entries are all busy would therefore not
+                    // notice.
                     all.iter().for_each(|mailbox| mailbox.end());
                 }
                 // The send fails only if the ring was dropped.
@@ -195,8 +199,9 @@ impl Ring {
         Ok(())
     }
 
-    /// Returns a function that stops all queues. Call that function when /dev/fuse reports ENODEV, because a
-    /// queue cannot detect the disconnect while all its entries hold unanswered requests.
+    /// Returns a function that stops all queues. Call that function when /dev/fuse reports ENODEV, which
+    /// means that the connection has ended. A queue cannot detect this by itself while all its entries hold
+    /// unanswered requests.
     pub(super) fn stopper(&self) -> impl Fn() + Send + Sync + 'static {
         let mailboxes = self.queues.iter().map(|member| Arc::clone(&member.mailbox)).collect::<Vec<_>>();
         move || mailboxes.iter().for_each(|mailbox| mailbox.end())
@@ -220,8 +225,8 @@ impl PreparedRing {
         }
         drop(reporting);
         for e in reports.into_iter().filter_map(Result::err) {
-            // Prefer the original error. After one queue was rejected, the others may fail with just
-            // EOPNOTSUPP.
+            // Do not let EOPNOTSUPP replace another error. Once the kernel has rejected one queue, the others
+            // may fail with EOPNOTSUPP, which would hide the real cause.
             if failed.is_none() || e.raw_os_error() != Some(libc::EOPNOTSUPP) {
                 failed = Some(e);
             }
@@ -278,8 +283,9 @@ fn run<H: RingHandler>(
 ) -> io::Result<()> {
     pin(usize::from(number));
     let made = RingQueue::new(number, config, handler, mailbox);
-    // Ignore errors when sending results to the thread that set up the queues. If that receiver is gone, the
-    // command channel is closed too, so this thread exits anyway.
+    // The code below reports results to the thread that set up the queues, and ignores send errors. A send
+    // fails only if the receiver is gone. The command channel is then closed too, so this thread exits
+    // anyway.
     let mut queue = match made {
         Ok(queue) => {
             let _ = prepared.send(Ok(()));

@@ -1,5 +1,5 @@
-//! A seeded simulation of one stripe through node outages, rebuilds and returns. It checks the real decision
-//! functions, and confirms that deliberately broken ones are detected.
+//! A seeded simulation of one stripe, in which nodes fail and come back and shards are rebuilt. It checks the
+//! real safety rules. It also runs deliberately broken rules, to confirm that the checks catch them.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,8 @@ const SHIPPED: Rules = Rules { surplus: decide_surplus, is_rebuild_useless };
 enum Violation {
     /// `kos rescue` could not read the stripe after the loss of one disk.
     OneFailureLosesStripe,
-    /// After a shard was freed, the shards on reachable nodes could not survive one more node failure.
+    /// A shard was freed too early. With only the shards on reachable nodes, the stripe could not survive one
+    /// more node failure.
     FreedWithoutRedundancy,
     /// A rebuild started although it adds no fault tolerance.
     UselessRebuild,
@@ -65,14 +66,16 @@ impl Simulation {
         self.placed.iter().filter(is_left).count() >= CODE.k()
     }
 
-    /// Tries a complete rebuild, and compares the stripe before and after it under every set of further failures.
+    /// Whether a complete rebuild would add fault tolerance. This rebuilds a clone of the stripe, and
+    /// compares the clone with the original under every combination of further node failures.
     fn rebuild_adds_tolerance(&self) -> bool {
         let mut rebuilt = self.clone();
         (0..CODE.m()).for_each(|_| rebuilt.move_shard());
         (0..2 << self.members).any(|failed| rebuilt.is_readable(failed) && !self.is_readable(failed))
     }
 
-    /// Rebuilds one missing shard, or moves one from a crowded node, to the node with the fewest shards.
+    /// Places one shard on the node that has the fewest shards. If a shard is missing, that shard is rebuilt
+    /// there. Otherwise a shard is moved there from a node that has too many.
     fn move_shard(&mut self) {
         let (live, mut good) = (self.live(), shards(self.placed, &self.down));
         let missing = (0..).zip(&good).find(|(_, location)| location.is_none()).map(|(index, _)| index);

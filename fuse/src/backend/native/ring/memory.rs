@@ -22,9 +22,9 @@ const PAGE_BYTES: usize = 4096;
 /// The offset of the payload buffer in an entry's memory. The headers occupy the first page, and the payload
 /// starts in the middle of the second page.
 ///
-/// This placement keeps copies fast. A CPU copies at half speed if the destination's offset within its page
-/// is slightly higher than the source's. Application buffers start at or just after a page boundary, so they
-/// are about half a page away from the payload, for both reads and writes.
+/// Starting mid-page keeps copies fast. A CPU copies at half speed if the destination's page offset is
+/// slightly higher than the source's. Application buffers have a page offset near zero. The two offsets
+/// therefore differ by about half a page, whichever way the data is copied.
 const PAYLOAD_AT: usize = PAGE_BYTES + PAGE_BYTES / 2;
 
 /// The header and payload buffers of one io_uring queue entry. They hold a request first, and are then reused
@@ -35,7 +35,7 @@ pub(super) struct EntryBuffers {
     payload_bytes: usize,
 }
 
-/// A request, borrowed from the entry into which the kernel wrote it.
+/// A FUSE request that arrived over io_uring. Its fields point into the buffers that the kernel filled.
 pub(super) struct RingRequest<'a> {
     pub(super) header: &'a [u8; HEADER_BYTES],
     /// The operation's fixed structure, followed by leftover bytes from earlier requests.
@@ -144,7 +144,8 @@ impl EntryBuffers {
         headers[ENTRY_AT..].copy_from_slice(&entry.encode());
     }
 
-    /// Releases the whole pages of the payload buffer, which read as zeros afterwards.
+    /// Releases the payload buffer's memory. Only pages that are entirely inside the buffer are released, and
+    /// they read as zeros afterwards.
     ///
     /// # Safety
     /// The kernel must own the entry, no CQE for it may be pending, and the caller must be the queue's

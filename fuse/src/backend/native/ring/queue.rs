@@ -14,19 +14,22 @@ use super::{RingConfig, RingHandler};
 
 /// The number of queue entries to keep free while any request is waiting for a delayed reply.
 ///
-/// Each new request needs a free entry, and the delayed reply may depend on new requests. For example, the
-/// reply may wait for a lease recall, which cannot finish until the kernel's write-back requests arrive.
+/// The kernel needs a free entry to deliver a new request, and the delayed reply may depend on new requests.
+/// For example, the reply may have to wait until the mount has given a lease back. That in turn requires the
+/// kernel's write-back requests to arrive.
 const FREE_ENTRIES_MIN: usize = 16;
-/// The number of entries reserved for requests that are answered immediately. They let a queue at its maximum
-/// size keep serving while all other entries hold waiting requests.
+/// The number of queue entries reserved for requests that are answered immediately. A queue may reach its
+/// maximum size, with all other entries waiting for delayed replies. This reserve lets it keep serving.
 const RESERVE: usize = 2;
-/// The maximum number of unanswered requests that [`RingQueue::nudge`] examines in its search for a file that
-/// the kernel has cached. It needs such a file to trigger a dummy request.
+/// The maximum number of unanswered requests that [`RingQueue::nudge`] examines. That function triggers a
+/// dummy request, which must name a file in the kernel's cache. It looks for such a file among the unanswered
+/// requests.
 const TRIES: usize = 8;
-/// The threshold for releasing a payload buffer's memory when the queue is idle. A buffer keeps its memory if
-/// no more than this many bytes were used.
+/// When the queue is idle, it releases a payload buffer's memory only if more than this many bytes of the
+/// buffer were used.
 const TOUCHED_BYTES: usize = 64 << 10;
-/// How long a queue must be idle before it releases the memory of the entries that it added under load.
+/// After a queue has been idle for this long, it releases buffer memory. This affects only the extra entries
+/// that were added under load.
 const IDLE: Duration = Duration::from_secs(1);
 
 pub(super) struct RingQueue<H> {
@@ -36,27 +39,28 @@ pub(super) struct RingQueue<H> {
     // Declared before `entries`, so that the ring is closed before their memory is unmapped.
     submission: QueueUring,
     entries: Vec<QueueEntry>,
-    /// Number of entries that the kernel holds for new requests.
+    /// The number of free entries, which the kernel can fill with new requests.
     free: usize,
-    /// The number of free entries that were returned to the kernel with a reply.
+    /// The number of entries that carried a reply to the kernel and have stayed free since. If this is
+    /// nonzero, no request is waiting in the kernel.
     ///
-    /// On each reply, the kernel refills the entry if a request is waiting. A nonzero count therefore proves
-    /// that no request is waiting. Entries added to a running queue prove nothing and are not counted,
-    /// because the kernel does not check for waiting requests when an entry is registered.
+    /// The reason is that the kernel checks for waiting requests on each reply, and refills the entry at
+    /// once. It makes no such check when an entry is added to a running queue, so those entries are not
+    /// counted.
     fetching: usize,
-    /// The number of dummy requests that [`Self::nudge`] has triggered. The flag `nudged` is true from each
-    /// trigger until the next request arrives.
+    /// The number of dummy requests that [`Self::nudge`] has triggered, to make the kernel deliver waiting
+    /// requests. The next field, `nudged`, is set at each trigger and cleared when any request arrives.
     nudges: u64,
     nudged: bool,
-    /// A regular file that was recently read or written. [`Self::nudge`] needs a cached file to trigger a
-    /// dummy request, and uses this file as a last resort.
+    /// The inode of a regular file that was recently read or written. [`Self::nudge`] triggers dummy
+    /// requests, which must name a file in the kernel's cache. It uses this file if it finds no other.
     file: Option<u64>,
     /// Number of entries whose request will be answered later.
     parked: usize,
     /// The current limit on entries, which is lowered if adding an entry fails.
     entries_max: usize,
-    /// The number of entries that have payload memory to release once the queue is idle. Only entries added
-    /// under load are counted.
+    /// The number of entries whose payload memory should be released once the queue is idle. The queue's
+    /// initial entries keep their memory, and are not counted.
     touched: usize,
     // Scratch vectors, which are reused to avoid allocations.
     events: Vec<RingEvent>,
@@ -132,15 +136,15 @@ impl<H: RingHandler> RingQueue<H> {
     pub(super) fn register(&mut self, device: Arc<OwnedFd>) -> io::Result<()> {
         self.submission.open(&device, self.mailbox.wake_fd())?;
         self.device = Some(device);
-        // A nonzero `fetching` count means that no request is waiting in the kernel. That is always true when
-        // the first entry is registered, so count this entry.
+        // Count the first entry in `fetching`. A nonzero count tells the queue that no request is waiting in
+        // the kernel, and none can be waiting yet.
         self.entries[0].fetching = true;
         self.fetching += 1;
         self.register_entry(0)?;
         self.submission.submit()?;
-        // Check whether the kernel rejected the registration, which it reports immediately as a failed
-        // completion. There may also be a successful completion. That is a first request, which can arrive as
-        // soon as all queues are registered.
+        // Check whether the kernel rejected the registration. A rejection appears immediately as a failed
+        // completion. Skip successful completions here: they carry requests, which can arrive as soon as all
+        // queues are registered.
         self.submission.events(&mut self.events)?;
         let refused = self.events.iter().find_map(|event| match event {
             RingEvent::Entry { result, .. } if *result < 0 => Some(-result),
@@ -152,8 +156,9 @@ impl<H: RingHandler> RingQueue<H> {
     /// Makes the kernel abandon io_uring and send requests through /dev/fuse. Returns false if that fails.
     pub(super) fn fall_back(&mut self, device: &OwnedFd) -> bool {
         match self.submission.register_invalid(device) {
-            // EINVAL is the intended failure, and EOPNOTSUPP means that the connection already does not use
-            // io_uring.
+            // Both errors mean that the kernel now uses /dev/fuse. EINVAL is the expected answer to the
+            // deliberately invalid registration. EOPNOTSUPP means that io_uring was already disabled for this
+            // connection.
             Ok(errno) => matches!(errno, libc::EINVAL | libc::EOPNOTSUPP),
             Err(_) => false,
         }
@@ -208,8 +213,8 @@ impl<H: RingHandler> RingQueue<H> {
         }
         // Keep the empty vector for reuse.
         //
-        // New completions may already exist, because the loop above submits early if the submission queue
-        // fills up. They are collected after the next `io_uring_enter`.
+        // More completions may have arrived during the loop, because a full submission queue is submitted
+        // immediately. Those completions are collected after the next `io_uring_enter`.
         self.events = events;
         Ok(())
     }
@@ -261,7 +266,8 @@ impl<H: RingHandler> RingQueue<H> {
             return self.commit(index);
         }
         let reply = slot.begin(payload_len > 0, self.parked < parked_max);
-        // If the handler panics, the dropped reply sends EIO and the panic hook logs the error.
+        // Catch a panic in the handler, so that the queue keeps running. The unwinding drops the reply
+        // handle, which replies with EIO. The panic hook logs the error.
         let handled = catch_unwind(AssertUnwindSafe(|| {
             self.handler.handle(request.header, request.args, request.payload, reply);
         }));
@@ -285,7 +291,8 @@ impl<H: RingHandler> RingQueue<H> {
         Ok(())
     }
 
-    /// Queues an entry's reply for the next `io_uring_enter`, which returns the entry to the kernel.
+    /// Queues an entry's reply for sending. The next `io_uring_enter` sends the reply, and gives the entry
+    /// back to the kernel.
     fn commit(&mut self, index: usize) -> io::Result<()> {
         let entry = &mut self.entries[index];
         assert!(entry.owner == EntryOwner::Process, "commit of an entry that the kernel owns");
@@ -332,9 +339,9 @@ impl<H: RingHandler> RingQueue<H> {
         self.submission.submit()?;
         self.nudges += 1;
         self.nudged = true;
-        // The dummy request must name a file that the kernel has cached. Prefer the file of an unanswered
-        // request, because that request keeps the file open. With any other file, this thread might drop the
-        // kernel's last reference to the inode, which it must avoid.
+        // Choose a file for the dummy request. The file must be in the kernel's cache. Also, this thread must
+        // avoid dropping the kernel's last reference to the inode. Prefer the file of an unanswered request,
+        // because that request keeps the file open.
         let parked =
             self.entries.iter().filter(|entry| entry.owner == EntryOwner::Process).map(|entry| entry.node);
         let mut nodes = parked.take(TRIES).chain(self.file);

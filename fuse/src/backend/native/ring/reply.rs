@@ -18,7 +18,8 @@ const SMALL_BYTES: usize = 352;
 
 /// Slot state: the handler is still running.
 const HANDLING: u8 = 0;
-/// Slot state: the handler returned without replying, so the thread that replies must notify the queue.
+/// Slot state: the handler has returned, and the reply will come later. The thread that stores the reply must
+/// then notify the queue's thread.
 const PARKED: u8 = 1;
 /// Slot state: the reply is stored. If the handler is still running, the queue's thread picks the reply up
 /// after the handler returns.
@@ -57,16 +58,15 @@ impl ReplySlot {
         Arc::new(Self { index, buffers, mailbox, state: AtomicU8::new(HANDLING), answer })
     }
 
-    /// Creates the reply handle for a new request. `has_payload` says whether the handler borrows the payload
-    /// buffer.
+    /// Creates the reply handle for a new request. `has_payload` is true if the request has data in the
+    /// payload buffer. The reply must not overwrite that data while the handler is running.
     pub(super) fn begin(self: &Arc<Self>, has_payload: bool, may_park: bool) -> RingReply {
         self.state.store(HANDLING, Ordering::Relaxed);
         RingReply { slot: Some(Arc::clone(self)), has_payload, may_park }
     }
 
-    /// Marks the request as waiting for a later reply, after its handler has returned. The thread that
-    /// replies will then notify the queue through the mailbox. Returns false if the request already has a
-    /// reply.
+    /// Records that the handler has returned and the reply will come later. The thread that replies must then
+    /// notify the queue's thread through the `Mailbox`. Returns false if the request already has a reply.
     pub(super) fn park(&self) -> bool {
         self.state.compare_exchange(HANDLING, PARKED, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
@@ -104,8 +104,8 @@ impl ReplySlot {
     }
 }
 
-/// The handle for replying to a request once, from any thread. Dropping it unused replies with EIO. If the
-/// connection has ended, the reply is discarded.
+/// A handle for sending the one reply to a request. Any thread may use it. If the handle is dropped without a
+/// reply, the request fails with EIO. If the connection has ended, the reply is discarded.
 pub(in super::super) struct RingReply {
     /// `None` once the reply has been stored.
     slot: Option<Arc<ReplySlot>>,
@@ -149,12 +149,15 @@ impl RingReply {
         });
     }
 
-    /// Replies with up to `len` bytes that `fill` produces. `fill` returns the length or an errno.
+    /// Replies with data that the callback `fill` writes into a buffer of `len` bytes. The callback returns
+    /// the number of bytes written, or an errno.
     ///
-    /// `fill` normally writes directly into the payload buffer, which still holds data of earlier requests.
-    /// If the request's payload occupies that buffer, `fill` gets a temporary `Vec` instead.
+    /// The callback normally writes directly into the payload buffer. That buffer is not cleared, so it may
+    /// contain data of earlier requests. If the current request has a payload in that buffer, the callback
+    /// gets a temporary `Vec` instead.
     ///
-    /// The reply is EIO if `len` exceeds the buffer, or if `fill` panics or returns more than `len`.
+    /// The reply is EIO if `len` exceeds the payload buffer's size. It is also EIO if the callback panics or
+    /// returns more than `len`.
     pub(in super::super) fn fill(mut self, len: usize, fill: impl FnOnce(&mut [u8]) -> Result<usize, i32>) {
         let Some(slot) = &self.slot else { return };
         if len > slot.buffers.payload_bytes() {
@@ -203,8 +206,8 @@ impl fmt::Debug for RingReply {
     }
 }
 
-/// A list through which other threads tell an io_uring queue's thread that replies are ready. Each queue
-/// entry appears in the list at most once.
+/// Tells the thread of an io_uring queue which replies are ready to send. When another thread finishes a
+/// reply, it adds the index of the request's queue entry here. Each entry appears at most once.
 #[derive(Debug)]
 pub(super) struct Mailbox {
     answered: Mutex<Vec<u32>>,
@@ -225,8 +228,8 @@ impl Mailbox {
         Ok(Self { answered: Mutex::default(), any: no(), asleep: no(), ended: no(), wake_fd })
     }
 
-    /// Returns the eventfd that wakes the queue's thread. It is never read, because the ring's multishot poll
-    /// fires on every write.
+    /// Returns the eventfd that wakes the queue's thread. The eventfd never needs to be reset by a read. The
+    /// ring watches it with a multishot poll, which fires on every write.
     pub(super) fn wake_fd(&self) -> &OwnedFd {
         &self.wake_fd
     }
@@ -248,7 +251,8 @@ impl Mailbox {
 
     fn wake(&self) {
         self.any.store(true, Ordering::SeqCst);
-        // Only the first of several posts needs to wake the thread.
+        // Wake the queue's thread if it is asleep. Clear the flag, so that further replies do not repeat the
+        // wake-up.
         if self.asleep.swap(false, Ordering::SeqCst) {
             // The write fails only if the eventfd's 64-bit counter would overflow.
             let _ = rustix::io::write(&self.wake_fd, &1u64.to_ne_bytes());

@@ -12,12 +12,14 @@ use super::memory::{EntryBuffers, IOVECS};
 use crate::backend::protocol::notify;
 use crate::backend::protocol::ring::{COMMAND_BYTES, COMMIT_AND_FETCH, REGISTER, command};
 
-/// The size of the submission queue. A full queue is submitted early.
+/// The size of the submission queue. If the queue fills up, its commands are submitted immediately to make
+/// room.
 const SUBMISSIONS: u32 = 64;
-/// The `user_data` tag that identifies completions of the poll on the wake-up eventfd. Completions for a
-/// queue entry are tagged with the entry's index instead.
+/// The `user_data` tag of a wake-up completion, which occurs when another thread writes to the eventfd.
+/// Completions for a queue entry are tagged with the entry's index instead.
 const WAKE: u64 = u64::MAX;
-/// The `user_data` of the deliberately invalid registration that makes the kernel fall back to /dev/fuse.
+/// The `user_data` tag of a deliberately invalid registration. Submitting such a registration makes the
+/// kernel fall back to /dev/fuse.
 const INVALID_REGISTRATION: u64 = u64::MAX - 1;
 
 /// The bit that marks the ID of a dummy request triggered by [`nudge`]. The IDs of real requests count up in
@@ -27,8 +29,8 @@ const NUDGE: u64 = 1 << 62;
 /// A decoded completion (CQE).
 #[derive(Debug, Clone, Copy)]
 pub(super) enum RingEvent {
-    /// Another thread signalled the wake-up eventfd. The queue may already have collected the replies that
-    /// this signal announces.
+    /// Another thread wrote to the wake-up eventfd to announce replies. There may be nothing to do, because
+    /// the queue may already have collected them.
     Wake,
     /// The kernel returned an entry, which holds a request if `result` is 0.
     Entry { index: usize, result: i32 },
@@ -78,8 +80,8 @@ impl QueueUring {
         self.arm_wake_poll()
     }
 
-    /// Arms a multishot poll on the wake-up eventfd, which fires on every write even if the eventfd is never
-    /// read.
+    /// Starts a multishot poll on the wake-up eventfd. The poll fires on every write, even if the eventfd is
+    /// never read.
     fn arm_wake_poll(&mut self) -> io::Result<()> {
         let Some(wake_fd) = self.wake_fd else { return Ok(()) };
         let poll = opcode::PollAdd::new(Fd(wake_fd), libc::POLLIN as u32).multi(true).build().user_data(WAKE);
@@ -191,10 +193,14 @@ impl QueueUring {
     }
 }
 
-/// Triggers a dummy request on the current CPU's queue without waiting for it. A zero-length RETRIEVE makes
-/// the kernel send a NOTIFY_REPLY request. `number` must differ for each call.
+/// Makes the kernel send a dummy request to the current CPU's queue. This does not wait for the request. It
+/// sends a zero-length RETRIEVE notification for a file, which the kernel answers with a NOTIFY_REPLY
+/// request.
 ///
-/// Returns false if `node` is not a cached regular file or the connection has ended.
+/// `node` is the file's inode number. `number` is used to build the request ID, and must differ for each
+/// call.
+///
+/// Returns false if the inode is not a regular file in the kernel's cache, or if the connection has ended.
 pub(super) fn nudge(device: &OwnedFd, number: u64, node: u64) -> bool {
     rustix::io::write(device, &notify::retrieve(NUDGE | number << 1, node, 0, 0)).is_ok()
 }

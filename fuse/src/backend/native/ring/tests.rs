@@ -1,5 +1,6 @@
-//! Tests the io_uring transport on real mounts. `files` is a minimal filesystem, and `mounted` mounts it and
-//! issues system calls from chosen CPUs, so that a test controls which queue receives them.
+//! Tests the io_uring transport on real mounts. The module `files` is a minimal filesystem. The module
+//! `mounted` mounts it, and issues system calls from chosen CPUs. Each CPU has its own queue, so a test can
+//! control which queue receives a request.
 
 mod files;
 mod mounted;
@@ -116,8 +117,8 @@ fn an_unanswered_request_is_an_error() {
     mounted.end();
 }
 
-/// Leaves more requests unanswered on one CPU than its queue initially has entries. Other requests must still
-/// be served.
+/// A queue must keep serving while many requests wait for their replies. The test leaves so many requests
+/// unanswered on one CPU that they exceed the queue's initial size.
 #[test]
 fn parked_requests_do_not_block_others() {
     if !uring_available() {
@@ -237,13 +238,14 @@ fn full_queue_refuses_parking_and_shuts_down() {
     read("f0", processor).recv_timeout(DEADLINE).expect("in time").expect("another is served");
 
     let hogs: Vec<_> = (0..6).flat_map(|_| processors()).map(|processor| read("hogs", processor)).collect();
-    // Each CPU's queue has four entries. On the first CPU, two already hold parked requests.
+    // Expect four unanswered requests per CPU, one for each queue entry. This total includes the two earlier
+    // requests on the first CPU.
     let kept = processors().len() * 4;
     wait_for("all entries are taken", || mounted.files.parked() == kept);
     mounted.end();
     for waiting in polite.into_iter().chain(hogs) {
         let error = waiting.recv_timeout(DEADLINE).expect("in time").expect_err("no answer");
-        // Some threads had not opened their file yet when the mount ended.
+        // Accept several errors, because some threads had not opened their file yet when the mount ended.
         let expected = [libc::EAGAIN, libc::ECONNABORTED, libc::ENOTCONN, libc::ENOENT].map(Some);
         assert!(expected.contains(&error), "{error:?}");
     }
