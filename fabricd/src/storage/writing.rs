@@ -155,7 +155,8 @@ impl Stripes {
         Ok(())
     }
 
-    /// Chooses the storage tier for a new stripe. `bytes` is the total size of its shards.
+    /// Chooses the storage tier for shards of a new stripe. `bytes` is the amount of shard data to be
+    /// written.
     pub(super) fn target(&self, policy: Policy, bytes: u64) -> Result<TargetTier> {
         let tiers = self.tiers();
         let target = policy.into();
