@@ -16,14 +16,14 @@ use kos_types::{Error, LogLevel, Result, lock};
 
 use self::history::{EventHistory, EventTime, FileUpdate, PERIOD};
 
-/// How many bytes of the newest events the leader sends to the replicas, for use after a failover. The limit
-/// is small because every new event causes all of these bytes to be sent again.
+/// The leader sends the end of its event log to the replicas, so that recent events survive a failover. This
+/// is the maximum size of that part. It is small because the whole part is sent again after every new event.
 const REPLICATED_BYTES_MAX: usize = 64 << 10;
-/// How long [`EventLog::add`] waits for its event to be written to the log file. Waiting normally preserves
-/// the event even if the daemon crashes right afterwards. `add` does not wait if earlier events are still
-/// unwritten.
+/// How long [`EventLog::add`] waits for its event to be written to the log file. Thanks to this wait, the
+/// event normally survives a crash that follows immediately. The wait is skipped if the writer is still
+/// behind on earlier events.
 const ADD_WAIT: Duration = Duration::from_millis(50);
-/// How long the last events may take to reach the file when the log is closed.
+/// How long closing the log waits for the remaining events to be written to the file.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
 /// The interval of the log writer's periodic work. Each time, it retries any failed write, and logs how many
 /// events the rate limit has suppressed.

@@ -17,12 +17,14 @@ pub use usage::{drain, metrics, usage_text};
 
 const PROC_GPUS: &str = "/proc/driver/nvidia/gpus";
 
-/// Returns the GPUs that can be assigned to jobs. Only GPUs with a device file `/dev/nvidia<N>` count,
-/// because a container may have fewer devices than the driver lists. GPUs that are partitioned with NVIDIA's
-/// Multi-Instance GPU (MIG) mode are excluded, because they cannot be assigned whole.
+/// Returns the GPUs that can be assigned to jobs. Two kinds of GPU are left out:
+///
+/// - GPUs without a device file `/dev/nvidia<N>`. In a container, the driver may list such GPUs.
+/// - GPUs that are partitioned with NVIDIA's Multi-Instance GPU (MIG) mode. They cannot be assigned whole.
 #[must_use]
 pub fn find() -> Vec<Gpu> {
-    // Query NVML first, because it creates the device files if nothing has used the GPUs since boot.
+    // Query NVIDIA's NVML library before listing `/dev`. The device files may be missing if nothing has used
+    // the GPUs since boot, and the query creates them.
     let queried = query_nvml();
     let minors = names("/dev").into_iter().filter_map(|name| name.strip_prefix("nvidia")?.parse().ok());
     let mut minors: Vec<u32> = minors.collect();

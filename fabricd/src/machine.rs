@@ -14,19 +14,22 @@ use crate::jobs::workers::Workers;
 use crate::storage::memory_shares::ShareUsage;
 use crate::storage::tiers::ShardDirUsage;
 
-/// Reads a file in `/proc`. The error is a line to display instead of the contents.
+/// Reads a file in `/proc`. On failure, returns a one-line message that the caller can display in place of
+/// the file's contents.
 fn proc(path: &str) -> Result<String, String> {
     fs::read_to_string(path).map_err(|e| format!("error {path}: {e}\n"))
 }
 
-/// Returns the value of `name` from a text of `name: value` lines, or `unknown`.
+/// Looks up a field in text that consists of `name: value` lines. Returns the string "unknown" if the field
+/// is missing.
 #[must_use]
 pub fn field<'a>(text: &'a str, name: &str) -> &'a str {
     let value = text.lines().filter_map(|line| line.split_once(':')).find(|(key, _)| key.trim() == name);
     value.map_or("unknown", |(_, value)| value.trim())
 }
 
-/// Returns the field `name`, converted from `kB` to bytes, or `unknown`.
+/// Looks up a field whose value is in `kB`, and returns the value in bytes. Returns the string "unknown" if
+/// there is no such value.
 #[must_use]
 pub fn bytes(text: &str, name: &str) -> String {
     let number = field(text, name).strip_suffix("kB").and_then(|kib| kib.trim().parse::<u64>().ok());
@@ -86,9 +89,11 @@ fn numa() -> String {
     numbered_entries("/sys/devices/system/node", "node").map(line).collect()
 }
 
-/// Renders the `memory` control file, which shows the memory use of the system, the daemon and the memory
-/// tier. `tier` holds the tier's used and total bytes, and `shares` holds the usage of each quota within the
-/// tier.
+/// Renders the `memory` control file. It shows how much memory the system, the daemon and the memory tier
+/// use.
+///
+/// The `tier` argument is the memory tier's (used bytes, total bytes). The `shares` argument is the usage of
+/// each quota within that tier.
 #[must_use]
 pub fn memory(tier: Result<(u64, u64), Error>, shares: Vec<ShareUsage>) -> String {
     let (info, own) = match (proc("/proc/meminfo"), proc("/proc/self/status")) {
@@ -158,9 +163,9 @@ pub fn disks(shard_dirs: Vec<ShardDirUsage>) -> String {
 
 /// Renders the `gpus` control file, with one paragraph per GPU.
 ///
-/// `includes_worker` selects the workers whose GPUs are listed. `usage` holds the current GPU usage, as
-/// formatted by `gpus::usage_text`. These figures are added to each GPU's paragraph. GPUs that appear only in
-/// `usage` are listed last.
+/// The file lists the GPUs of each worker for which `includes_worker` returns true. The `usage` argument is
+/// the output of `gpus::usage_text`, and supplies each GPU's current usage. If that text mentions any other
+/// GPUs, they are listed last.
 #[must_use]
 pub fn gpus(workers: &Workers, includes_worker: impl Fn(&str) -> bool, usage: &str) -> String {
     let mut text = String::new();

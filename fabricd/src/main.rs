@@ -1,10 +1,15 @@
 //! The `fabricd` executable, which `kos up` starts. This file parses the arguments and selects one of the
 //! modes in `daemon`.
 //!
-//! By default the process is a standalone node, with the metadata server and the mount in one process. Other
-//! modes are its supervisor (`--supervise`), a cluster node (`--store`), a job agent (`--agent`) and its
-//! launcher (`launch`), the GPU memory process (`gpu-memory`), and the offline tools `--rescue` and
-//! `--from-backup`.
+//! By default the process is a standalone node, with the metadata server and the mount in one process. The
+//! other modes are:
+//!
+//! - `--supervise`: the supervisor that restarts a standalone node.
+//! - `--store`: a cluster node.
+//! - `--agent`: the agent that runs jobs.
+//! - `launch`: the helper that starts an agent's tasks.
+//! - `gpu-memory`: the process that holds files in GPU memory.
+//! - `--rescue` and `--from-backup`: offline recovery tools.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod daemon;
@@ -27,7 +32,8 @@ use kos_types::{Error, Kind, Result};
 
 use self::daemon::{agent, control_files, gpu_memory, migrate, rescue, restore, run, store};
 
-/// The file in the data directory that tells the supervisor which binary to start as the next daemon.
+/// The name of a file in the data directory. The file tells the supervisor which binary to use when it next
+/// starts the daemon.
 const UPGRADE: &str = "upgrade";
 
 /// The kosfs daemon; `kos up` starts it with the right arguments.
@@ -116,9 +122,9 @@ pub(crate) fn main() -> ExitCode {
     exit_with(run(&args))
 }
 
-/// Updates the list of data directories. On entry, `given` holds the directories from the command line. They
-/// are replaced with the list that is stored in the first of them. The command line can be outdated, because
-/// disks can be added and removed at run time.
+/// Replaces the data directories from the command line with the current list. That list is stored in the
+/// first data directory. The command line can be outdated, because disks can be added and removed at run
+/// time.
 fn resolve_data_dirs(given: &mut Vec<PathBuf>) -> Result<()> {
     // Canonicalize the paths, so that they match the stored list.
     for dir in given.iter_mut().skip(1) {
@@ -127,16 +133,18 @@ fn resolve_data_dirs(given: &mut Vec<PathBuf>) -> Result<()> {
     }
     let disks = Disks::load(given).map_err(|e| Error::io("the list of data directories", &e))?;
     *given = disks.dirs();
-    // Leave out disks whose removal is nearly complete. Such a disk is marked for removal in the list, and
-    // its `PRIMARY_LINK` file is gone. Either it is already detached, or the previous daemon emptied it and
-    // was killed before it could update the list.
+    // Skip a disk if it is marked for removal and its `PRIMARY_LINK` file is gone. There are two ways to
+    // reach that state:
+    //
+    // - The disk is already detached.
+    // - The previous daemon emptied the disk, but was killed before it could update the list of disks.
     given.retain(|dir| disks.find(dir).is_some_and(Disk::is_active) || dir.join(PRIMARY_LINK).exists());
     Ok(())
 }
 
 fn detach() {
-    // A failure of `setsid` is harmless. It fails only for a process group leader, which either has its own
-    // session already or was started by hand from a shell.
+    // Detach from the terminal with `setsid`. The call fails only if this process is a process group leader.
+    // That is harmless: the process is then either detached already, or was started by hand from a shell.
     if let Err(e) = rustix::process::setsid()
         && rustix::process::getsid(None) != Ok(rustix::process::getpid())
     {
@@ -153,11 +161,11 @@ fn exit_with(how: Result<()>) -> ExitCode {
     signal_hook::low_level::exit(how.is_err().into())
 }
 
-/// Switches to cluster mode if this standalone node has since become part of a cluster. Returns `Ok` if the
-/// node is still standalone.
+/// Switches to cluster mode if this node was started as standalone but now belongs to a cluster. Returns `Ok`
+/// if the node is still standalone.
 ///
-/// The switch replaces this process with `kos go-on`. That command takes over the mount, which the supervisor
-/// has kept alive, and connects it to the cluster's leader.
+/// The switch replaces this process with `kos go-on`. The supervisor has kept the mount alive. The new
+/// command takes the mount over and connects it to the cluster's leader.
 fn exec_cluster_mount(args: &Args) -> Result<()> {
     let Some(state) = args.state.first() else { return Ok(()) };
     if !state.join(cluster_files::JOINED).exists() && !MemberList::load(state)?.spans_machines() {

@@ -1,9 +1,11 @@
 //! Returns freed heap memory to the operating system while no file data is being read or written. Under load
 //! the memory is retained, because faulting pages in again costs more than copying data into them.
 
-/// The number of polls without file I/O after which the heap is trimmed. The trim repeats at this interval
-/// for as long as there is no file I/O. Metadata operations may continue during that time, and they also
-/// leave freed memory behind.
+/// The heap is trimmed after this many consecutive polls have seen no file I/O. Trimming returns freed memory
+/// to the operating system.
+///
+/// The trim repeats at the same interval until file I/O resumes. It must repeat because metadata operations
+/// may still be allocating and freeing memory.
 const IDLE_POLLS: u32 = 5;
 
 /// The maximum number of arenas (separate heaps) in glibc's malloc. The default is eight per core.

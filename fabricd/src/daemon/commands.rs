@@ -69,7 +69,8 @@ pub(crate) fn run(
     })
 }
 
-/// Undrains all nodes and agents of a standalone machine.
+/// Cancels the drain of every node and agent on a standalone machine, so that they receive data and jobs
+/// again.
 fn undrain_machine(node: &MetadataServer, workers: &Workers) -> Result<()> {
     let ids: Vec<_> = node.storage_nodes().into_iter().map(|other| other.id).collect();
     for name in ids.iter().map(|id| id.name()).chain(workers.expected().iter().cloned()).chain([host()]) {
@@ -121,9 +122,9 @@ pub(crate) fn run_for_node(
     sync: &dyn Fn() -> Result<()>,
 ) -> Result<()> {
     let drain = |drains| {
-        // On the machine that started the cluster, drain the agent under its host name as well. In a cluster,
-        // agents are named after their node ID. This machine's agent was named after the host while the
-        // machine was standalone, and keeps that name until it is idle.
+        // If this machine started the cluster, its agent may have either of two names, so drain both. Agents
+        // in a cluster are named after their node ID. But an agent that was started before the cluster
+        // existed is named after the host. It keeps that name until it is idle.
         let founder = node.storage_nodes().into_iter().find(|other| other.id == id && id == NodeId::FIRST);
         let host = founder
             .map(|founder| founder.host)

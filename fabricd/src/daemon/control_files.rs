@@ -47,9 +47,11 @@ pub(crate) struct DaemonView {
     pub(crate) leader_handle: Option<LeaderHandle>,
 }
 
-/// Returns a warning about stripes that would not survive the loss of one data directory. Such stripes do not
-/// make the health `degraded`, because the file's owner chose their erasure code. The warning is omitted
-/// while any stripe needs repair.
+/// Returns a warning if the loss of a single data directory would destroy some stripes. The warning is
+/// omitted while any stripe needs repair.
+///
+/// This risk comes from the erasure code that the file's owner chose. It therefore does not change the health
+/// status to `degraded`.
 fn exposure_warning(redundancy: Redundancy) -> Option<String> {
     let count = redundancy.exposed;
     (count > 0 && redundancy.is_full()).then(|| {
@@ -115,7 +117,8 @@ impl DaemonView {
         self.leader_handle.as_ref()?.cluster_state()
     }
 
-    /// Lists the storage nodes. For a node that is down, the host name and rack come from the cluster state.
+    /// Lists the storage nodes. A node that is down cannot report its host name and rack, so the values
+    /// stored in the cluster state are used.
     fn storage_nodes(&self) -> Vec<StorageNodeInfo> {
         let (mut others, cluster_state) = (self.node.storage_nodes(), self.cluster_state());
         for other in others.iter_mut().filter(|other| other.host.is_empty()) {
@@ -187,7 +190,8 @@ impl DaemonView {
             copy: None,
             away: None,
         };
-        // An elected leader's node is already listed among the storage nodes.
+        // In a cluster, omit the separate entry for this node, because the list of storage nodes already
+        // includes it.
         let own = Some(own).filter(|_| self.leader_id.is_none());
         let nodes_up = usize::from(own.is_some()) + others.iter().filter(|other| other.is_reachable).count();
         let nodes = own.into_iter().chain(others.iter().map(other)).collect();
@@ -238,12 +242,13 @@ impl DaemonView {
         Ok(PoolSpace { bytes_total, bytes_free, ram_bytes_total, ram_bytes_used })
     }
 
-    /// Lists all mounts, starting with the daemon's embedded mount.
+    /// Lists all mounts. The mount that runs inside this daemon comes first.
     fn mounts(&self, pid: u32) -> Vec<MountStatus> {
         let (dir, source) = (self.mount.clone(), self.source.clone());
         let own = MountStatus { dir, source, pid: Some(pid), host: None, state: "mounted" };
         let others = self.sessions.client_mounts().into_iter().map(|client| mount_status(client, "mounted"));
-        // An elected leader has no embedded mount.
+        // In a cluster, omit the entry for the daemon's own mount. Only a standalone daemon runs a mount
+        // inside its process.
         Some(own).filter(|_| self.leader_id.is_none()).into_iter().chain(others).collect()
     }
 
@@ -325,14 +330,15 @@ impl DaemonView {
         why
     }
 
-    /// Makes the writes of all mounts durable. First the other mounts flush their buffered writes. Then the
-    /// `sync` callback makes everything durable, including the writes of the mount that issued the command.
+    /// Makes the writes of all mounts durable, in two steps. First, the other mounts are told to flush their
+    /// buffered writes. Then the `sync` callback runs. It covers the mount that requested the sync, and makes
+    /// all writes durable.
     fn sync_all(&self, sync: &dyn Fn() -> Result<()>) -> Result<()> {
         self.sessions.flush_all().and_then(|()| sync())
     }
 
-    /// Returns the line that tells local programs how to reach `fabricd gpu-memory`, the process that holds
-    /// files in GPU memory. Returns an empty string if there is no such process.
+    /// Returns one line that says how to connect to the `fabricd gpu-memory` process. That process holds
+    /// files in GPU memory for local programs. Returns an empty string if it is not running.
     fn gpu_memory(&self) -> String {
         gpu_memory::control_file_text(&self.state)
     }
@@ -548,7 +554,7 @@ impl DaemonView {
         ]
     }
 
-    /// Returns the control files of an agent that uses only a slice of the machine.
+    /// Returns the control files for one agent. They are needed when several agents share the machine.
     fn agent_files(self: &Arc<Self>, name: &str) -> [ControlFile; 2] {
         let path = |file: &str| format!("nodes/{name}/{file}");
         let (view, of) = (Arc::clone(self), name.to_owned());
@@ -636,8 +642,8 @@ impl DaemonView {
         files.extend(self.directories().into_iter().flat_map(|(id, dir)| self.storage_node_files(id, &dir)));
         files.extend(self.sched_files());
         files.extend(metrics_files::all(&self.node, &self.workers));
-        // Create a directory under `nodes/` only for agents that share the machine. An agent that has the
-        // whole machine is already described by its node's files.
+        // If several agents share the machine, give each its own directory under `nodes/`. An agent that has
+        // the whole machine needs no directory, because the node's own files describe it.
         let agents = self.workers.expected().iter().filter(|name| **name != host());
         files.extend(agents.flat_map(|name| self.agent_files(name)));
         files.push(file("bin/srun".into(), |_| include_str!("../jobs/srun.sh").to_owned()));

@@ -38,7 +38,8 @@ pub(crate) struct Args {
     kept: bool,
 }
 
-/// Runs the supervisor or, with `--kept`, the GPU memory process itself, until a signal arrives.
+/// Runs `fabricd gpu-memory` until a signal arrives. With `--kept`, this process is the server that holds
+/// files in GPU memory. Without that option, it starts and supervises the server.
 ///
 /// # Errors
 /// If the process cannot start.
@@ -54,8 +55,8 @@ fn supervise() -> io::Result<()> {
         let mut command = Command::new("/proc/self/exe");
         command.arg0("fabricd").args(std::env::args_os().skip(1)).arg(SUPERVISED_FLAG).stdin(Stdio::null());
         let ended = command.status()?;
-        // Restart the child only if a signal killed it. If it exited by itself, it either was asked to stop
-        // or has logged why it cannot start.
+        // Restart the child only if a signal killed it. A child that returns an exit code was either asked to
+        // stop or unable to start. In the second case, it has already logged the reason.
         if ended.code().is_some() {
             return Ok(());
         }
@@ -80,7 +81,8 @@ fn serve(args: &Args, failed: impl Fn(io::Error) -> Error) -> Result<()> {
         return Err(Error::new(Kind::Unsupported, "GPU memory: no usable GPU was found"));
     }
     listener.serve(gpus, args.tier_gpu).map_err(&failed)?;
-    // Wait for a signal. The channel cannot close, because the signal thread never exits first.
+    // Wait for a signal. `recv` cannot fail, because the thread that forwards signals keeps its end of the
+    // channel open.
     _ = ended.recv();
     listener.close().map_err(&failed)
 }

@@ -35,10 +35,12 @@ const IDENTITY_FILES: [&str; 2] = ["cert.pem", "key.pem"];
 const CERTIFICATES: &str = "tls";
 /// In a cluster with at least this many metadata replicas, every replica votes in Raft elections.
 const ALL_VOTE_REPLICAS_MIN: usize = 3;
-/// The timeout for each step that the leader performs before it steps down.
+/// The timeout for each of the two actions in `prepare_step_down`, which runs before this machine gives up
+/// the leadership.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the leader waits for a client mount to take over from the daemon's embedded mount. This handover
-/// happens when a standalone node becomes a cluster member.
+/// How long the leader waits for the local mount to be handed over to a new process. A standalone daemon
+/// serves the mount itself. When the node becomes a cluster member, a separate client process takes the mount
+/// over.
 const MOUNT_TAKEOVER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The interval at which the leader expires sessions, writes its status file, and sends the cluster files
 /// (keys and member list) to the replicas.
@@ -55,11 +57,11 @@ pub(super) struct Leadership {
     needs_restart: Arc<AtomicBool>,
     began: Instant,
     last_published: Instant,
-    /// The modification times that the cluster files (keys and member list) had when they were last sent to
-    /// the replicas.
+    /// The modification times of the cluster's key files and member list. They are recorded whenever the
+    /// leader sends these files to the replicas, so that it can detect later changes.
     cluster_file_mtimes: Vec<Option<SystemTime>>,
-    /// The machines with a metadata replica, as of the last time the leader sent out the cluster files (keys
-    /// and member list). If the set changes, the files are sent again at once.
+    /// The machines that held a metadata replica when the leader last distributed the cluster's keys and
+    /// member list. If the set of replicas changes, the leader distributes those files again at once.
     replicas: BTreeSet<NodeId>,
     /// The member list with which the metadata server was started.
     cluster: MemberList,
@@ -114,8 +116,8 @@ fn install_cluster_files(local: LocalNode<'_>, dir: &Path) -> io::Result<MemberL
     cluster.listen = Some(own.addr);
     cluster.has_all = true;
     cluster.write(dir)?;
-    // Delete the bundle that the previous leader sent. From now on this machine updates the unpacked files,
-    // which stay authoritative until a later leader sends a new bundle.
+    // Delete the bundle of files that the previous leader sent, now that it is unpacked. This machine will
+    // update only the unpacked files. They remain the valid version until a later leader sends a new bundle.
     ignore_not_found(fs::remove_file(dir.join(cluster_files::CLUSTER_FILES)))?;
     Ok(cluster)
 }
@@ -200,8 +202,9 @@ impl Leadership {
             unreachable.is_some() || replica.has_rebooted(node)
         });
         let sessions = Arc::clone(&view.sessions);
-        // To commit a job's output, flush all mounts. A leader has no embedded mount, so even the jobs on
-        // this machine write through a client mount.
+        // This callback commits a job's output by flushing all client mounts. That also covers the jobs on
+        // this machine. They write through a client mount too, because a cluster's leader runs no mount
+        // inside its own process.
         let flush = Box::new(move |_, _| sessions.flush_all());
         let sessions = Arc::clone(&view.sessions);
         let has_lost = Box::new(move |node, time| sessions.was_fenced_within(node, time));
@@ -289,11 +292,12 @@ impl Leadership {
         self.needs_restart.load(Ordering::SeqCst)
     }
 
-    /// Resumes granting leases and locks once the local mount's handover has finished. Does not block.
+    /// Checks whether the local mount has been handed over to a new process. If so, the leader resumes
+    /// granting leases and locks. Does not block.
     ///
-    /// When a standalone node becomes a cluster member, a client mount replaces the daemon's embedded mount.
-    /// The leader pauses all grants until the new mount has reclaimed the old mount's leases and locks. The
-    /// pause lasts at most `MOUNT_TAKEOVER_TIMEOUT`.
+    /// A standalone daemon serves the mount itself. When the node becomes a cluster member, a separate client
+    /// process takes the mount over. That process must reclaim the mount's leases and locks, so the leader
+    /// grants no others in the meantime. The pause lasts at most `MOUNT_TAKEOVER_TIMEOUT`.
     fn await_mount(&self) {
         if !self.view.sessions.is_resuming() {
             return;
@@ -309,8 +313,11 @@ impl Leadership {
         }
     }
 
-    /// Writes the status file for `kos`, sends the cluster files (keys and member list) to the replicas, and
-    /// updates the list of machines that Raft replicates.
+    /// Publishes the leader's current state:
+    ///
+    /// - Writes the status file for `kos`.
+    /// - Sends the cluster's keys and member list to the replicas.
+    /// - Updates the list of machines in the Raft state.
     fn publish_state(&self, replica: &Replica) -> Result<()> {
         let colocated = self.view.sessions.colocated().into_iter().map(|session| format!(" {}", session.0));
         let own = self.view.leader_id.map_or(0, |own| own.0);
@@ -373,11 +380,10 @@ impl Leadership {
     }
 }
 
-/// Stops waiting for the mounts on the previous leader's machine if that machine is down or has rebooted. The
-/// `is_gone` callback checks this.
+/// Checks whether the previous leader's machine is down or has rebooted, using the `is_gone` callback.
 ///
-/// Returns `None` if the machine is gone. Otherwise returns `previous_leader` unchanged, so that the caller
-/// can check again later.
+/// If so, this leader stops waiting for that machine's mounts to reconnect, and the result is `None`.
+/// Otherwise the result is the `previous_leader` argument, so that the caller can check again later.
 fn fence_previous_mounts(
     previous_leader: Option<(NodeId, Vec<SessionId>)>,
     sessions: &Sessions,
@@ -397,7 +403,8 @@ fn cluster_file_mtimes(dir: &Path) -> Vec<Option<SystemTime>> {
     cluster_files::WATCHED_PATHS.iter().map(changed).collect()
 }
 
-/// Removes the leader marker file that a process leaves behind if it dies while it is the leader.
+/// Removes the file that marks this machine as the leader. The file is left behind if the daemon dies while
+/// it is the leader.
 pub(super) fn remove_leader_marker(state: &Path) -> Result<()> {
     ignore_not_found(fs::remove_file(state.join(cluster_files::REPLICA_DIR).join(LEADER_MARKER)))
         .map_err(|e| failed(&e))

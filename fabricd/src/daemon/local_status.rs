@@ -21,8 +21,8 @@ const PERIOD: Duration = Duration::from_millis(500);
 struct LocalStatus {
     disks: Vec<DiskStatus>,
     copies: Vec<ReplicaStatusEntry>,
-    /// One line for each old metadata replica or shard directory that was set aside. kosfs no longer uses
-    /// these directories, but has renamed them instead of deleting them.
+    /// One line for each directory of old metadata or shards that kosfs no longer uses. kosfs renames such a
+    /// directory ("sets it aside") instead of deleting it.
     set_aside: Vec<String>,
 }
 

@@ -32,7 +32,8 @@ pub(crate) fn run(args: Args) -> ExitCode {
         Args { without_quorum: true, .. } => Proof::Reachable,
         _ => Proof::Quorum,
     };
-    // The exit status still reports the result if the caller has closed its pipes.
+    // Ignore errors when printing, because the calling program may have closed the pipe. It still learns the
+    // result from the exit status.
     let report = |line: &str| _ = writeln!(io::stdout(), "{line}");
     let mut dirs = vec![args.state];
     let prepared =

@@ -54,13 +54,13 @@ use super::{Args, agents};
 /// The marker file that `kos up --accept-loss` creates. It permits the daemon to start even though damage to
 /// the metadata has destroyed some changes.
 const ACCEPT_LOSS: &str = "accept-loss";
-/// The number of client connections allowed at the lowest supported open-file limit, `FILES_MIN`. It is
-/// enough for eight busy mounts. A higher limit allows one more connection for every two descriptors.
+/// The base value of the limit on client connections. It is enough for eight busy mounts. The daemon allows
+/// one more connection for every two file descriptors that it may open beyond `FILES_MIN`.
 const CONNECTIONS_MIN: usize = 64;
 /// How long shutdown waits for exiting threads to release the metadata server.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long startup waits for the agents to register before it announces the mount. They normally need far
-/// less.
+/// How long startup waits for the job agents to register. The daemon reports the mount as ready only after
+/// this wait. The agents normally register much sooner.
 const AGENT_START_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of threads that serve FUSE requests.
 const THREADS_MAX: usize = 8;
@@ -136,11 +136,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let runner = node.run_jobs(RunnerOptions { began, workers, mount: dir, flush, was_fenced: has_lost });
     let was_gone = mounted.was_unmounted();
     let served = match &runner {
-        // The mount inherited from the previous daemon has already been unmounted, so shut down without
-        // serving.
+        // This daemon inherited its mount from the previous daemon, but the mount has already been unmounted.
+        // Skip the main loop and shut down.
         //
-        // This avoids a restart loop if the shutdown keeps failing. Once a daemon starts serving, the
-        // supervisor restarts it after any failure.
+        // Entering the main loop would tell the supervisor to restart this daemon after any failure. A
+        // shutdown that always fails would then cause endless restarts.
         Ok(_) if was_gone => Ok(StopReason::Unmounted),
         Ok(_) => {
             view.workers.await_expected(AGENT_START_TIMEOUT);
@@ -207,8 +207,9 @@ fn mount(
         threads: if view.node.storage_nodes().is_empty() {
             std::thread::available_parallelism().map_or(4, |n| n.get().clamp(2, THREADS_MAX))
         } else {
-            // In a cluster, use the maximum number of FUSE threads, because they mostly wait for replication.
-            // Concurrent changes are replicated together in no extra time, so more threads raise throughput.
+            // In a cluster, use the maximum number of FUSE threads. The threads mostly wait for their changes
+            // to be replicated. Replicating several changes together takes no longer than replicating one, so
+            // more threads raise throughput.
             THREADS_MAX
         },
         flags: MountFlags::empty(),
@@ -271,13 +272,13 @@ fn listen(
         .ok()
 }
 
-/// Disconnects the client mounts, then ends the embedded mount. The `served` argument is the result of the
-/// daemon's main loop.
+/// Disconnects the client mounts, then shuts down the mount that runs inside this daemon. The `served`
+/// argument is the result of the daemon's main loop.
 ///
 /// Returns two results:
 ///
 /// - The main loop's result. A success becomes an error if the RPC server fails to stop.
-/// - The result of flushing the embedded mount's writes.
+/// - The result of flushing the buffered writes of the daemon's own mount.
 fn unmount(
     view: &DaemonView,
     mounted: Mounted,
@@ -341,7 +342,8 @@ fn await_sole_owner(mut node: Arc<MetadataServer>) -> Result<MetadataServer> {
     }
 }
 
-/// Returns the callbacks with which the session manager flushes the embedded mount on behalf of other mounts.
+/// Returns callbacks that flush the embedded mount, which is the mount that runs inside this daemon. The
+/// session manager calls them when other mounts need that mount's buffered writes to be committed.
 fn embedded_mount_hooks(mounted: &Mounted) -> EmbeddedMountHooks {
     let (recall, flush) = (mounted.recall(), mounted.recall());
     EmbeddedMountHooks {

@@ -1,8 +1,10 @@
-//! Shortens a failover by probing the previous leader's machine with a TCP connection.
-//! A new leader normally waits for all mounts to reconnect. If the previous leader's machine is unreachable
-//! or has rebooted, the new leader need not wait for the mounts on that machine. A refused connection does
-//! not count as unreachable: the machine's kernel is running, so perhaps only the daemon has died and the
-//! mounts will reconnect.
+//! Shortens a failover by checking whether the previous leader's machine is still up.
+//!
+//! A new leader normally waits for all mounts to reconnect. It need not wait for the mounts on the previous
+//! leader's machine if that machine is unreachable or has rebooted.
+//!
+//! The check, called a probe, opens a TCP connection. A refused connection shows that the machine is up. In
+//! that case perhaps only the daemon has died, and the mounts may still reconnect.
 
 use std::fs;
 use std::io;
@@ -21,7 +23,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Tracks changes of leader, and probes the previous leader when this machine takes over.
 pub(super) struct Predecessor {
     node_id: NodeId,
-    /// The leader that the cluster state named at the last poll.
+    /// The node that was the leader at the last poll, according to the cluster state.
     leader: Option<NodeId>,
     /// The machine being probed, and the probing thread, which returns true if the machine is unreachable.
     probe: Option<(NodeId, JoinHandle<bool>)>,
@@ -57,7 +59,8 @@ impl Predecessor {
     }
 }
 
-/// Probes `addr` in a new thread, which returns true if connections are neither accepted nor refused.
+/// Starts a thread that tries to connect to `addr`. The thread returns true if the machine is unreachable. A
+/// machine that refuses the connection counts as reachable.
 fn spawn_probe(addr: SocketAddr) -> io::Result<JoinHandle<bool>> {
     let is_unreachable = move || {
         let probed = TcpStream::connect_timeout(&addr, detection_time(PROBE_TIMEOUT)).err();
@@ -67,11 +70,11 @@ fn spawn_probe(addr: SocketAddr) -> io::Result<JoinHandle<bool>> {
     thread::Builder::new().name("silent".into()).spawn(move || is_unreachable() && is_unreachable())
 }
 
-/// Returns the previous leader's node ID, and the sessions of the mounts on its machine. Both are read from a
-/// file in `dir`.
+/// Returns the previous leader's node ID, and the session IDs of the mounts on that leader's machine. Both
+/// are read from a file in `dir`.
 ///
-/// These sessions have already expired. A session on a leader's own machine ends together with that leader's
-/// leadership lease.
+/// These sessions have already expired. A leader holds its role under a time-limited lease, and the sessions
+/// on its own machine expire when that lease does.
 pub(super) fn colocated_sessions(dir: &Path, term_start: TermStart) -> Option<(NodeId, Vec<SessionId>)> {
     let text = fs::read_to_string(dir.join(cluster_files::COLOCATED_SESSIONS)).ok()?;
     let numbers = text.split_whitespace().map(|word| word.parse::<u64>().ok()).collect::<Option<Vec<_>>>()?;

@@ -16,7 +16,7 @@ pub(super) const FILES_MIN: u64 = 1024;
 pub(super) enum StopReason {
     Signal,
     Unmounted,
-    /// Only this process exits, and a new process takes over its work.
+    /// The daemon is restarting. This process exits, and a new process takes over its work.
     Restart,
 }
 
@@ -43,7 +43,7 @@ pub(super) fn watch_signals(stop_sender: Sender<StopReason>) -> Result<()> {
     let watch = move || {
         for signal in signals.forever() {
             let reason = if signal == SIGHUP { StopReason::Restart } else { StopReason::Signal };
-            // The receiver is gone only when the daemon ends anyway.
+            // The send fails only if the daemon is already exiting.
             if stop_sender.send(reason).is_err() {
                 break;
             }

@@ -80,8 +80,8 @@ pub(super) fn serve(
                 if let Err(e) = view.sessions.expire(Instant::now()) {
                     kos_types::log!("fabricd: cannot close expired sessions: {e}; retrying");
                 }
-                // Rewrite `status.json` even if nothing has changed, because `kos status` concludes from an
-                // old file that the daemon hangs.
+                // Rewrite `status.json` even if nothing has changed. If the file has not been updated
+                // recently, `kos status` reports the daemon as hung.
                 let (path, status) = (state.join("status.json"), view.status());
                 let write_status =
                     || disk.writes.submit(move || publish(&path, &status), drop)?.wait_for(STATUS_TIMEOUT)?;

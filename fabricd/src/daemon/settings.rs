@@ -9,7 +9,8 @@ use kos_types::{Error, Kind, Result, lock, utf8_text};
 
 /// The functions that read, validate and store one settings file, such as `sched/policy`.
 pub(super) struct Setting {
-    /// The event kind under which rejected writes to this file are logged.
+    /// The setting's name in the event log. When a write to the file is rejected, this name is used as the
+    /// kind of the event.
     pub(super) name: &'static str,
     /// Returns the stored contents of the settings file, exactly as the user wrote them.
     pub(super) stored: fn(&MetadataServer) -> Result<String>,

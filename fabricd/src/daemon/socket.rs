@@ -81,9 +81,11 @@ impl RpcBackend for SocketHost {
             (WriteControl::Commands(run), None) => run(bytes, &|| self.node.sync()),
             (WriteControl::Commands(_), Some(_)) => Err(refused()),
             (WriteControl::Settings(write), Some(edit)) => write(edit, bytes),
-            // A write without an edit mode comes from a mount of release 0.1.0, and replaces the whole file.
-            // Such a mount also sends an empty write when the file is opened with `O_TRUNC`. Ignore that
-            // write for the scheduler's settings, so that it does not erase them.
+            // Mounts of release 0.1.0 do not say whether a write appends or replaces, so the edit mode is
+            // `None`. Each of their writes replaces the whole file.
+            //
+            // These mounts also send an empty write when the file is opened with `O_TRUNC`. Ignore an empty
+            // write to the scheduler's settings, because it would erase them.
             (WriteControl::Settings(_), None) if bytes.is_empty() && file.starts_with("sched/") => Ok(()),
             (WriteControl::Settings(write), None) => {
                 write(SettingsEdit { appends: false, only_checks: false }, bytes)

@@ -70,16 +70,19 @@ pub(crate) fn run(args: Args) -> Result<()> {
     let listener = TcpListener::bind(args.listen)
         .map_err(|e| Error::io(&format!("cannot listen at {}", args.listen), &e))?;
     store.serve(listener, &identity)?;
-    // Serve shards and nothing else for now. Restart as a full cluster node once a Raft cluster contacts this
-    // node, or once `kos` prepares a cluster in this data directory.
+    // This node is not part of a Raft cluster yet, so it only serves shards. It restarts as a full cluster
+    // node when either of these happens:
+    //
+    // - A Raft cluster contacts this node.
+    // - `kos` prepares a new cluster in this data directory.
     loop {
         match stop_receiver.recv_timeout(PERIOD) {
             Err(RecvTimeoutError::Timeout) if uses_raft(&data_dir) => {
                 return store.close_for_restart().and_then(|()| reexec());
             }
-            // A Raft cluster has contacted this node, so join that cluster. Joining replaces the node's
-            // metadata. A former leader therefore does not join here: `kos` must first compare or save its
-            // metadata.
+            // A Raft cluster has contacted this node. Join that cluster, unless this node used to be a
+            // leader. Joining overwrites the node's metadata, and `kos` must compare or save a former
+            // leader's metadata first.
             Err(RecvTimeoutError::Timeout) if store.is_met() && !migrate::was_leader(&data_dir) => {
                 return store
                     .close_for_restart()
@@ -97,8 +100,8 @@ pub(crate) fn run(args: Args) -> Result<()> {
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long startup waits for a previous, killed daemon process to release its locks and its port.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The minimum uptime before the process restarts to resync a damaged replica. It limits the restart rate
-/// while no peer is reachable.
+/// If its metadata replica is damaged, the process restarts to fetch the metadata from a peer. It does so
+/// only after it has been running for this long. This prevents rapid restarts while no peer is reachable.
 const RESYNC_DELAY: Duration = Duration::from_secs(5);
 /// After this many failed attempts to start the leader's services, an elected machine passes the leadership
 /// to another machine.
@@ -142,8 +145,8 @@ fn run_cluster_node(args: Args, data_dir: &Path) -> Result<()> {
             role_loop(local, (&roles, &stop_receiver))
         })
     })?;
-    // Here `StopReason::Unmounted` means that `role_loop` wants a restart. The value is free for that
-    // purpose, because this process has no mount.
+    // `role_loop` returns `StopReason::Unmounted` to request a restart. The value cannot mean a real unmount
+    // here, because this process has no mount.
     let restarts = end == StopReason::Unmounted;
     let is_excluded = store.must_rejoin() || restarts;
     store.stop_replica();
@@ -204,7 +207,8 @@ fn role_loop(
     let end = loop {
         match stop_receiver.recv_timeout(ROLE_POLL_INTERVAL) {
             Err(RecvTimeoutError::Timeout) => {}
-            // The channel cannot close, because the signal thread never exits first.
+            // The default value is never used, because the thread that forwards signals keeps the channel
+            // open.
             end => break end.unwrap_or(StopReason::Signal),
         }
         if store.must_rejoin() {

@@ -53,25 +53,26 @@ impl Supervised {
         self.link.as_ref().is_some_and(|link| link.holds_devices())
     }
 
-    /// Returns true on the first call after the supervisor has exited, and drops the connection.
+    /// Checks whether the supervisor has exited. If so, drops the connection to it and returns true. Later
+    /// calls return false.
     pub(crate) fn detect_supervisor_exit(&mut self) -> bool {
         self.link.take_if(|link| link.is_lost()).is_some()
     }
 }
 
-/// Exits without unmounting, so that the next daemon can take over the mount. Applications block until it
-/// does.
+/// Exits without unmounting, so that the next daemon can take over the mount. Applications that use the mount
+/// block until then.
 ///
 /// First tries to flush all buffered writes. If any remain, the next daemon recovers them as it would after a
 /// crash.
 ///
-/// Client mounts are also told to flush and to stop buffering. The next daemon may be a version that refuses
-/// their connections.
+/// Client mounts are also told to flush and to stop buffering. They might be unable to flush later, because
+/// the next daemon may be a version that refuses their connections.
 pub(crate) fn hand_over(mounted: &Mounted, DaemonView { node, sessions, .. }: &DaemonView) -> ! {
     let ending = ProgressLogger::start("hand-over");
-    // Have the client mounts flush, unless the metadata store has failed and needs a restart. The failed
-    // store would reject their writes, and the mounts would then discard data that the next daemon could
-    // accept.
+    // Tell the client mounts to flush their buffered writes. Skip this if the metadata store has failed. It
+    // would reject the writes, and the mounts would then discard them. Without the flush, the mounts keep the
+    // writes for the next daemon.
     if !node.metadata_health().wants_restart() {
         ending.waits_for("other mounts to flush their buffered writes");
         if let Err(e) = sessions.quiesce() {

@@ -9,8 +9,8 @@ pub(super) const BYTES_MAX: usize = 512 << 10;
 /// The maximum length of an event's line. A longer event is truncated in the event log, but appears in full
 /// in the daemon's diagnostic log.
 pub(super) const LINE_BYTES_MAX: usize = 1024;
-/// The maximum number of events of one kind that are listed per [`PERIOD`], so that a failing disk cannot
-/// push all other events out of the log.
+/// The rate limit: at most this many events of one kind are logged per [`PERIOD`]. Without the limit, a
+/// failing disk could push all other events out of the log.
 pub(super) const BURST: u32 = 20;
 pub(super) const PERIOD: Duration = Duration::from_mins(1);
 /// Length of the time at the start of each line, as in `2026-12-24T08:00:00Z`.
@@ -80,8 +80,8 @@ impl EventHistory {
         }
     }
 
-    /// Closes the rate limit's counting windows (bursts) that have reached the given age. Each kind of event
-    /// has its own window. Logs how many events were suppressed in each closed window.
+    /// Ends every burst that is at least `age` old, and logs how many of its events were suppressed. A burst
+    /// is a time window in which the rate limiter counts the events of one kind.
     pub(super) fn end_bursts(&mut self, now: EventTime, age: Duration) {
         let is_over = |burst: &Burst| now.instant.duration_since(burst.since) >= age;
         let ended: Vec<_> = self.bursts.extract_if(.., |_, burst| is_over(burst)).collect();

@@ -114,11 +114,11 @@ fn device_usage(device: &Device<'_>) -> GpuUsageReport {
     GpuUsageReport { numbers, lines: divided.into_iter().chain(programs).collect() }
 }
 
-/// Drains a GPU: evicts all files from its memory, and stops loading files into it. If `drains` is false,
-/// allows loading again instead. The GPU is identified by its minor device number.
+/// Drains a GPU if `drains` is true: evicts all files from the GPU's memory, and stops loading files into it.
+/// If `drains` is false, allows files to be loaded again. The GPU is identified by its minor device number.
 ///
 /// # Errors
-/// `NotFound` if this machine runs no `fabricd gpu-memory` process, or the error that this process returns.
+/// `NotFound` if this machine runs no `fabricd gpu-memory` process. Errors from that process are passed on.
 pub fn drain(state: &Path, minor: u32, drains: bool) -> Result<()> {
     let failed = |e: io::Error| Error::io("GPU memory", &e);
     let socket = socket(state).map_err(failed)?;

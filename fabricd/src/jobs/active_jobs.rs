@@ -41,8 +41,8 @@ pub(super) struct ActiveJob {
 /// The priority of a job if neither its specification nor its job type sets one.
 const DEFAULT_PRIORITY: u8 = 5;
 
-/// The unfinished jobs, and the quotas from which their scheduling requests were computed. All jobs are
-/// reloaded when the quotas change.
+/// A cache of the unfinished jobs. It also remembers the quotas that applied when the jobs were loaded. Each
+/// job's scheduling request depends on the quotas, so all jobs are reloaded when the quotas change.
 #[derive(Default)]
 pub(super) struct ActiveJobs {
     pub(super) jobs: BTreeMap<JobId, ActiveJob>,
@@ -89,12 +89,12 @@ impl ActiveJobs {
         }
     }
 
-    /// Returns the compute-kernel jobs whose task count should be changed to the value in `parts`. A job
-    /// qualifies if all of these are true:
+    /// Returns the jobs that should be divided into a new number of tasks. The `parts` argument is that
+    /// number. A job qualifies if all of these are true:
     ///
-    /// - It lets the scheduler choose its task count.
+    /// - It runs a compute kernel, and lets the scheduler choose its task count.
     /// - It has not started.
-    /// - Its current task count is different.
+    /// - Its current task count differs from the new one.
     pub(super) fn to_divide(&self, parts: u32) -> Vec<JobId> {
         let is_candidate = |entry: &&ActiveJob| {
             let Job { state, tasks, .. } = entry.job;
@@ -104,8 +104,8 @@ impl ActiveJobs {
         self.jobs.values().filter(is_candidate).map(|entry| entry.job.id).collect()
     }
 
-    /// Returns the unstarted jobs that are too large for any single node, each with the smallest number of
-    /// nodes across which it fits.
+    /// Finds the jobs that have not started and are too large for any single node. Returns each job's ID and
+    /// the smallest number of nodes that the job needs.
     pub(super) fn to_spread(&self, nodes: impl FnOnce() -> Vec<NodeView>) -> Vec<(JobId, u32)> {
         let is_candidate = |entry: &&ActiveJob| {
             let Job { state, tasks, .. } = entry.job;
@@ -161,8 +161,9 @@ impl ActiveJobs {
         }
         let workload = spec.kernel.as_mut().map(|kernel| {
             let device = kernel.choose(spec.gpus, |workload| memory.learned_ms(workload));
-            // If the compute kernel should run on the CPU, record that in the job's specification. Otherwise
-            // leave the device setting unchanged. `kos-kernel` then checks at run time whether it has a GPU.
+            // If the CPU was chosen for this compute kernel, store that choice in the job's specification.
+            // Any other choice is not stored. In that case the `kos-kernel` program checks for a GPU when it
+            // runs.
             if device == Device::Cpu {
                 kernel.device = device;
             }
@@ -208,8 +209,8 @@ fn cancelled(task: &JobTask) -> Option<u32> {
     (task.state == JobState::Running && task.cancel).then_some(task.index)
 }
 
-/// Substitutes the default for a stored setting that this version cannot parse, so that jobs keep running.
-/// Reading the settings file still shows the error.
+/// Returns the setting's default value if this version cannot parse the stored value. This keeps jobs
+/// running. A user who reads the settings file still sees the parse error.
 pub(super) fn or_default<T: Default>(setting: Result<T>) -> Result<T> {
     match setting {
         Err(e) if e.kind() == Kind::Invalid => Ok(T::default()),
@@ -246,7 +247,7 @@ pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: 
     // same port.
     let apart =
         spec.apart.iter().chain(Some(&name).filter(|_| is_service && spec.network)).cloned().collect();
-    // The ranks of a distributed job prefer to share a machine if it has capacity.
+    // Prefer to place the processes (ranks) of a distributed job on the same machine, if it has capacity.
     let is_colocated = spec.ranks.as_ref().is_some_and(|ranks| !ranks.has_steps);
     let together = spec.with.iter().chain(Some(&name).filter(|_| is_colocated)).cloned().collect();
     let requested = spec.kubernetes.as_ref();

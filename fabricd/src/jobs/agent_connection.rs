@@ -1,9 +1,11 @@
 //! The leader's side of the connection to an agent, the process that runs job tasks on a machine.
 //!
-//! A closed connection does not mean that the agent's tasks are lost, because the agent may reconnect. If the
-//! agent is on the leader's machine (colocated), its tasks count as lost when its lock file is released. A
-//! remote agent's tasks count as lost when its lease expires. By then the launcher process that started those
-//! tasks has stopped them.
+//! A closed connection does not mean that the agent's tasks are lost, because the agent may reconnect. The
+//! tasks count as lost only when they can no longer be running:
+//!
+//! - For an agent on the leader's machine, that is when the agent's lock file is unlocked.
+//! - For a remote agent, that is when the agent's lease expires. The agent's launcher process has stopped the
+//!   tasks by then.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -55,12 +57,14 @@ pub fn serve(
             AgentMessage::InUse(in_use) => workers.set_usage(id, in_use),
         }
     });
-    // Close the outbox before the agent's attempts can be reassigned, so that the agent receives no further
-    // commands.
+    // Close the queue of outgoing messages first. The agent must receive no more commands once its tasks can
+    // be reassigned.
     outbox.close();
     // Start the grace period in which the agent may reconnect. If the connection timed out, the period counts
-    // from the agent's last message. Otherwise it counts from now, because the agent may have closed the
-    // connection while the leader's process was paused.
+    // from the agent's last message.
+    //
+    // In all other cases the period counts from now. The last message may be old only because the leader's
+    // own process was paused, and the agent closed the connection during that pause.
     let has_timed_out = served.as_ref().is_err_and(|e| e.kind() == Kind::TimedOut);
     workers.disconnected(id, if has_timed_out { last_contact } else { Instant::now() });
     served
@@ -96,8 +100,8 @@ fn register(workers: &Workers, connection: &AgentConnection, lease: Duration) ->
 /// When this executor is dropped, an agent on the leader's machine is told to exit. A remote agent keeps
 /// running and waits for the next leader.
 ///
-/// A full send queue closes the connection. Callers must therefore queue only a few messages for each task
-/// that the agent can run at once.
+/// The connection is closed if its send queue fills up. Callers must therefore limit the queued messages to a
+/// few per task slot. An agent has one slot for each task that it can run concurrently.
 struct AgentExecutor {
     outbox: AgentOutbox,
     is_remote: bool,

@@ -58,7 +58,7 @@ pub fn acquire(state: &Path, name: &str) -> Result<Option<File>> {
     Ok(Some(file))
 }
 
-/// Blocks until the lock of the agent `name` is free.
+/// Blocks until the named agent's lock file is unlocked.
 ///
 /// # Errors
 /// `Io`.
@@ -72,8 +72,8 @@ pub fn await_release(state: &Path, name: &str) -> Result<()> {
     }
 }
 
-/// Returns whether the lock of the agent `name` is held. Returns `None` if there is no lock file, because the
-/// agent never ran here or is of an older version.
+/// Returns whether the named agent's lock file is locked, or `None` if the file does not exist. The file is
+/// missing if the agent never ran on this machine, or if the agent is of an older version.
 ///
 /// # Errors
 /// `Io`.

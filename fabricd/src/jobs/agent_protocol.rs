@@ -15,10 +15,10 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::ser::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// The exit status recorded for an attempt whose worker or output was lost. It is the status of a process
-/// killed by SIGKILL.
+/// The exit status that is recorded when a task's worker is lost, or when the task's output is lost. It
+/// equals the status of a process killed by SIGKILL.
 pub const EXIT_LOST: i32 = 128 + 9;
-/// The prefix of the exit reason that an agent reports when an attempt's output may be incomplete.
+/// If some of a task's output may be lost, the agent reports an exit reason that starts with this text.
 pub const OUTPUT_LOST: &str = "its output may be incomplete";
 
 /// The interval at which an agent renews its lease.
@@ -28,14 +28,15 @@ pub const LEASE_MARGIN: Duration = Duration::from_millis(500);
 /// Idle timeout for an agent on the leader's machine. If the agent sends nothing for this long, the leader
 /// drops the connection.
 const COLOCATED_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long an agent on a machine other than the leader's may run its tasks without renewing its lease.
+/// The length of the lease for an agent that is not on the leader's machine. The agent may run its tasks for
+/// this long without a renewal.
 ///
 /// The goal is to restart a dead machine's jobs elsewhere within ten seconds, even if the dead machine was
 /// the leader. In that case, electing a new leader takes two seconds. The new leader then waits this long for
 /// the old leases to expire.
 const REMOTE_LEASE: Duration = Duration::from_secs(7);
-/// Extra lease time for an agent on the leader's machine. The agent's lease ends this long after the leader's
-/// own lease.
+/// Extra lease time for an agent on the leader's machine. The leader holds its role under a lease of its own.
+/// The agent may keep running tasks for this long after the leader's lease has expired.
 const COLOCATED_GRACE: Duration = Duration::from_secs(4);
 /// Limits the lease of an agent on the leader's machine. That agent gets a lease of `min(time left on the
 /// leader's lease, LEADER_LEASE_MAX) + COLOCATED_GRACE`.
@@ -47,8 +48,9 @@ pub fn idle_timeout(is_remote: bool) -> Duration {
     detection_time(if is_remote { REMOTE_LEASE } else { COLOCATED_IDLE_TIMEOUT })
 }
 
-/// Returns the lease to grant to an agent: the time for which it may run its tasks even if this leader fails.
-/// `lease_remaining` is the time left on the leader's own lease.
+/// Returns the length of the lease to grant to an agent. The agent may run its tasks for that long, even if
+/// this leader fails. The `lease_remaining` argument is how much longer this machine is guaranteed to be the
+/// leader.
 #[must_use]
 pub fn lease(is_remote: bool, lease_remaining: Duration) -> Duration {
     match lease_remaining {
@@ -58,11 +60,11 @@ pub fn lease(is_remote: bool, lease_remaining: Duration) -> Duration {
     }
 }
 
-/// Returns how long a new leader waits for an agent to reconnect before it reassigns the agent's attempts.
-/// The wait counts from the new leader's start.
+/// Returns how long a new leader waits for an agent to reconnect. After the wait, the leader reassigns the
+/// agent's tasks. The wait counts from the new leader's start.
 ///
-/// `is_remote` is false for an agent on the previous leader's machine. The wait is then shorter, because that
-/// agent's lease ends at most `COLOCATED_GRACE` after the previous leader's lease.
+/// Pass `is_remote = false` for an agent on the previous leader's machine. Such an agent needs a shorter
+/// wait. Its lease expires at most `COLOCATED_GRACE` after the previous leader's own lease has expired.
 #[must_use]
 pub fn takeover_wait(is_remote: bool) -> Duration {
     detection_time(if is_remote { REMOTE_LEASE } else { COLOCATED_GRACE })
@@ -103,7 +105,8 @@ pub struct AgentInfo {
     /// host's files.
     #[serde(default)]
     pub has_images: bool,
-    /// Whether the agent supports distributed jobs, whose ranks need each other's addresses.
+    /// Whether the agent supports distributed jobs. The processes (ranks) of such a job must be given each
+    /// other's addresses.
     #[serde(default)]
     pub has_ranks: bool,
     /// Whether the agent can run and proxy services. Only such agents are sent service routes.
@@ -113,7 +116,8 @@ pub struct AgentInfo {
     /// reports.
     #[serde(default)]
     pub measures: bool,
-    /// Whether the agent flushes its mount before it reports an exit, and detects lost output itself.
+    /// Whether the agent checks a task's output itself. Such an agent flushes its mount and looks for lost
+    /// writes before it reports that the task has exited.
     #[serde(default)]
     pub verifies_output: bool,
     /// The attempts that are running, and the finished attempts whose results the leader has not acknowledged
@@ -153,8 +157,8 @@ pub enum AgentMessage {
 /// An agent's report on its service instances and proxy ports.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Serving {
-    /// The gateway port through which other agents reach this agent's instances. `None` if it runs no
-    /// instance.
+    /// The port on which this agent accepts connections from other agents, and forwards them to its service
+    /// instances. `None` if the agent runs no service instance.
     pub gate: Option<u16>,
     /// The service instances that this agent runs. Each entry has the instance's health and a secret token.
     /// The agent's gateway forwards a connection to the instance only if it presents that token.
@@ -192,8 +196,8 @@ pub enum RouteState {
     Open(SocketAddr, String),
     /// The instance receives no new connections for now.
     Closed,
-    /// The instance is draining, and never receives connections again. Its agent reports when the last
-    /// connection has closed.
+    /// The instance is being shut down, and will receive no new connections. Its agent tells the leader when
+    /// the last open connection has closed.
     Leaving,
     /// The instance's agent has not reported to this leader yet, so proxies keep their previous route.
     Unknown,
@@ -202,7 +206,8 @@ pub enum RouteState {
 /// The port of each service, with the routes to its instances.
 pub type Routes = Vec<(u16, Vec<InstanceRoute>)>;
 
-/// A message from the leader to an agent, or the error with which the agent's registration is rejected.
+/// What the leader sends to an agent. `Ok` holds a normal message. `Err` means that the leader has rejected
+/// the agent's registration.
 pub type LeaderMessageResult = kos_rpc::AgentResponse<LeaderMessage>;
 
 /// A message from the leader to a registered agent.
@@ -282,16 +287,20 @@ mod tests {
         FROM_LEADER.into_iter().for_each(assert_compatible::<LeaderMessage>);
     }
 
-    /// A new leader must never restart an attempt while the previous agent's lease may still be valid.
+    /// A new leader must not restart a task elsewhere while the task's original agent may still have a valid
+    /// lease.
     #[test]
     fn no_lease_outlives_the_wait_of_the_next_leader() {
         for lease_remaining in [1, 500, 3000, 9000].map(Duration::from_millis) {
-            // A remote agent's whole lease must fit within the next leader's wait. That leader may start, on
-            // any machine, immediately after the lease was renewed.
+            // A new leader must wait at least as long as a remote agent's full lease. The lease may have been
+            // renewed just before the new leader started, whichever machine that leader is on.
             assert!(lease(true, lease_remaining) <= takeover_wait(true));
-            // An agent on the leader's machine may get a lease that is longer than the wait by
-            // `lease_remaining`, because no other machine can become the leader before then. A new leader on
-            // the same machine checks the agent's lock file instead of waiting.
+            // For an agent on the leader's machine, the lease may exceed a new leader's wait. No other
+            // machine can become the leader until `lease_remaining` has elapsed, so the wait starts that much
+            // later.
+            //
+            // A new leader on the same machine does not rely on the wait. It checks the agent's lock file
+            // instead.
             assert!(lease(false, lease_remaining) <= lease_remaining + takeover_wait(false));
         }
         assert_eq!([true, false].map(|is_remote| lease(is_remote, Duration::ZERO)), [Duration::ZERO; 2]);

@@ -28,8 +28,8 @@ type LookupKey = (String, u32, u32, Vec<u32>);
 #[derive(Clone, Copy, Default)]
 struct CachedBytes {
     actual: u64,
-    /// The byte count that the scheduler uses for placement: the cached bytes, plus half of the bytes that
-    /// are still being prefetched. The latter count in part because a task can read them as they arrive.
+    /// The byte count that the scheduler uses to choose a machine. Cached bytes count in full. Bytes that are
+    /// still being prefetched count half, because a task can read them as they arrive.
     weighted: u64,
 }
 
@@ -86,8 +86,8 @@ pub(super) struct InputLocator {
     lookups: RefCell<HashMap<LookupKey, Arc<InputPath>>>,
     /// The time of the last prefetch request. Cached byte counts from before that time are stale.
     last_prefetch: Cell<Instant>,
-    /// Recently requested prefetches, as (job, node) pairs, and the time when this set was last cleared. The
-    /// set keeps the tasks of one job from repeating the same request.
+    /// The time at which the set was last cleared, and the set of (job, node) pairs for which a prefetch has
+    /// been requested since. This prevents every task of a job from requesting the same prefetch.
     requested: RefCell<(Instant, HashSet<(JobId, NodeId)>)>,
     observed: RefCell<Option<ObservedPrefetch>>,
 }

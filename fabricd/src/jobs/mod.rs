@@ -1,10 +1,13 @@
 //! The leader's job runner: a thread that assigns tasks to workers and records their results.
 //! [`kos_core::job::sched`] decides which task runs when and where.
 //!
-//! The runner works in rounds (`runner`), triggered by changes to jobs or workers. An attempt's start is
-//! synced to the metadata before the attempt runs, and a task is restarted elsewhere only once its previous
-//! attempt can no longer be running. A new leader rebuilds the runner's state from the metadata and the
-//! agents' reports.
+//! The runner works in rounds (see `runner`). A change to a job or a worker triggers a round. Each execution
+//! of a task is called an *attempt*, and two rules apply:
+//!
+//! - An attempt runs only after its start is durably recorded in the metadata.
+//! - A task is restarted elsewhere only when its previous attempt can no longer be running.
+//!
+//! A new leader rebuilds the runner's state from the metadata and the agents' reports.
 //!
 //! `workers` lists the connected agents, `agent_protocol` defines their messages, `task` builds a task's
 //! command and environment, and `services` manages service instances.
@@ -70,7 +73,7 @@ impl fmt::Debug for RunnerOptions {
     }
 }
 
-/// The handle of the job runner thread. Dropping it stops the thread and the colocated agents.
+/// The handle of the job runner thread. Dropping it stops the thread and the job agents on this machine.
 pub struct Runner {
     node: Arc<NodeState>,
     stop: Arc<AtomicBool>,

@@ -1,4 +1,5 @@
-//! The host entries and environment variables through which the ranks of a distributed job find each other.
+//! Builds the `/etc/hosts` entries and environment variables for a distributed job. The job's processes,
+//! called *ranks*, use them to find each other.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -13,7 +14,8 @@ use super::workers::Worker;
 const PORTS: std::ops::Range<u64> = 20_000..32_000;
 const PORTS_OF_JOB: u64 = 8;
 
-/// The addresses and host names of a distributed job's ranks, in rank order, and their rendezvous port.
+/// Describes where the processes (ranks) of a distributed job run. Holds each rank's address and host name,
+/// in rank order. Also holds the port on which the ranks first contact each other.
 pub(super) struct Ranks {
     members: Vec<(IpAddr, String)>,
     /// The attempt number. Each attempt has its own port and its own directory for `srun` steps.
@@ -59,8 +61,9 @@ impl Ranks {
         self.common(set);
     }
 
-    /// Sets the PyTorch and Slurm environment variables for one rank of a distributed job. The variables
-    /// describe each rank as running on a node of its own, because a rank sees only its own GPUs.
+    /// Sets the PyTorch and Slurm environment variables for one process (rank) of a distributed job. Each
+    /// rank sees only its own GPUs. The variables therefore present each rank as a separate node, even if
+    /// several ranks share a machine.
     pub(super) fn variables(&self, job: &Job, rank: u32, mut set: impl FnMut(&str, String)) {
         let count = self.members.len();
         let mut all = |names: &[&str], value: &dyn ToString| {

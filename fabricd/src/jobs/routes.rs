@@ -7,8 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use super::agent_protocol::{RouteState, Routes};
 use super::workers::Worker;
 
-/// The service routing table that was sent last, and the workers that received it. Its addresses are those
-/// through which this machine reaches the instances.
+/// The most recently sent routing table for services, and the workers that received it. The addresses in the
+/// table are as seen from this machine.
 #[derive(Default)]
 pub(super) struct PublishedRoutes {
     routes: Routes,
@@ -21,7 +21,7 @@ fn remote_endpoints(worker: &Worker) -> Option<(IpAddr, IpAddr)> {
     worker.endpoints.filter(|(local, its)| local != its && !its.is_loopback())
 }
 
-/// Returns the address at which this machine reaches a worker's gateway `port`.
+/// Returns the socket address that this machine uses to connect to the given port on a worker.
 pub(super) fn gateway_addr(worker: &Worker, port: u16) -> SocketAddr {
     SocketAddr::new(remote_endpoints(worker).map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |(_, its)| its), port)
 }

@@ -31,8 +31,8 @@ const WRITE_BUFFER_AGE_MAX: Duration = Duration::from_secs(15);
 
 /// The exit status of a task that could not be started, following the shell convention.
 const EXIT_CANNOT_RUN: i32 = 126;
-/// How long shutdown waits for the colocated agents to stop their tasks. That takes a second, plus the time
-/// that the Linux kernel needs to end the processes.
+/// How long shutdown waits for the agents on this machine to stop their tasks. An agent needs one second for
+/// that, plus the time that Linux takes to end the processes.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 const SHUTDOWN_POLL: Duration = Duration::from_millis(5);
 /// If the wall clock gets this far ahead of the runner's monotonic clock, the runner treats the difference as
@@ -51,14 +51,15 @@ struct RunningAttempt {
     worker: u64,
 }
 
-/// An attempt whose worker is disconnected, or has not connected since this runner started. The attempt may
-/// still be running.
+/// An attempt (one execution of a task) that may still be running on a worker that is not connected. The
+/// worker has either disconnected, or has not connected since this runner started.
 struct DisconnectedAttempt {
     run: ActiveAttempt,
     worker: String,
     since: Instant,
-    /// The time at which the worker's lease expires. After that, the attempt counts as lost. If the worker
-    /// has a lock file on this machine, the runner checks that lock instead of this deadline.
+    /// The time at which the worker's lease expires. After that, the attempt counts as lost. This deadline is
+    /// ignored for a worker that has a lock file on this machine, because the lock shows whether its tasks
+    /// are alive.
     until: Instant,
     /// True if an earlier leader started the attempt. In that case this leader does not know how long the
     /// attempt has been frozen; only the worker does.
@@ -86,8 +87,9 @@ pub(super) struct RunnerState {
     /// The results that still have to be recorded in the metadata, oldest first.
     outcomes: VecDeque<AttemptOutcome>,
     began: Instant,
-    /// The same moment as `began`, but as wall-clock time in milliseconds since 1970. The runner computes the
-    /// current time as this value plus the time elapsed since `began`, so its clock never goes backwards.
+    /// The wall-clock time that corresponds to the `began` field, in milliseconds since 1970. To get the
+    /// current time, the runner adds `began.elapsed()` to this value. The runner's clock therefore never goes
+    /// backwards.
     began_ms: u64,
 }
 
@@ -140,8 +142,9 @@ impl RunnerState {
         self.began_ms.saturating_add(u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// Advances the runner's clock after a suspend or a forward jump of the wall clock. Scheduled starts then
-    /// happen on time, and the jump does not count as run time.
+    /// Moves the runner's clock forward if it has fallen behind the wall clock. That happens when the machine
+    /// was suspended or the wall clock was set forward. The correction lets scheduled jobs start on time. The
+    /// skipped time does not count as run time.
     fn follow_clock_jump(&mut self) {
         let ahead_ms = millis(crate::committer::now()).saturating_sub(self.now_ms());
         if ahead_ms >= DRIFT_MS {
@@ -214,8 +217,9 @@ impl RunnerState {
                 if is_inherited {
                     run.skip(u64::try_from(frozen_for.as_millis()).unwrap_or(0));
                 }
-                // Tell the worker again whether the attempt should be running or frozen. The worker may have
-                // frozen the attempt when its lease expired, or to free cores for a task that has since
+                // Tell the worker whether the attempt should now be running or frozen, because the worker's
+                // state may be out of date. The worker may have frozen the attempt when the worker's lease
+                // expired. Or the attempt may have been frozen to make room for another task, which has since
                 // ended.
                 let how = if run.since_ms.is_some() { AttemptCommand::Thaw } else { AttemptCommand::Freeze };
                 self.runs.insert(id(attempt), RunningAttempt { run, worker: worker_id });
@@ -225,19 +229,22 @@ impl RunnerState {
                 stop(&worker, attempt, AttemptCommand::Force);
             }
         }
-        // Some attempts may be assigned to this agent but missing from its report. If the agent is on this
-        // machine, mark them as lost now. The agent could acquire its lock file only after all tasks of its
-        // predecessor had ended. A remote agent gives no such proof, so its old tasks may still be stopping.
+        // Handle the attempts that are assigned to this agent but missing from its report.
+        //
+        // If the agent is on this machine, mark them as lost now. They cannot be running, because a new agent
+        // gets its lock file only after all tasks of the previous agent have ended. For a remote agent there
+        // is no such proof, and the old tasks may still be stopping.
         if !worker.is_remote {
             self.mark_lost(|run| run.worker == *name);
         }
     }
 
-    /// Marks the attempts of a disconnected worker as lost once they can no longer be running. If the worker
-    /// has a lock file on this machine, that is when the file is unlocked. Otherwise it is when the worker's
-    /// lease expires.
+    /// Marks the attempts of disconnected workers as lost once they can no longer be running:
     ///
-    /// If any of those files is still locked, returns the time at which to check again.
+    /// - If the worker has a lock file on this machine, its attempts are lost when that file is unlocked.
+    /// - For any other worker, they are lost when the worker's lease expires.
+    ///
+    /// If a lock file is still locked, returns the time at which to check again.
     fn expire_disconnected(&mut self) -> Option<u64> {
         let now = Instant::now();
         let workers: BTreeSet<String> = self.disconnected.values().map(|run| run.worker.clone()).collect();
@@ -428,15 +435,16 @@ impl RunnerState {
                 let Some(node) = ids.iter().position(|&id| id == assigned.worker) else { continue };
                 let run = &assigned.run;
                 if run.is_preempted && !entry.job.cancel {
-                    // A preempted task counts as queued even while it is still exiting. `held_back` keeps
-                    // other tasks from starting in its place until then.
+                    // Report a preempted task to the scheduler as queued, even if it has not exited yet. The
+                    // scheduler may then give its resources to other tasks. `held_back` delays those tasks
+                    // until the preempted task has exited.
                     tasks.push(task(index, SchedState::Queued, 0));
                     continue;
                 }
                 if run.paused || run.terminate_sent_ms.is_some() {
-                    // Leave a paused or terminating task out of scheduling, and subtract its resources from
-                    // the worker's capacity instead. A paused task keeps its memory and GPUs, but its cores
-                    // are free for other tasks.
+                    // Hide a paused or terminating task from the scheduler. Account for it by reducing the
+                    // worker's capacity instead. For a paused task, subtract the memory and GPUs but not the
+                    // cores, which other tasks may use.
                     let (mut need, capacity) = (entry.request.need, &mut nodes[node].capacity);
                     need.cpus = if run.paused { 0 } else { need.cpus };
                     capacity.mem_bytes = capacity.mem_bytes.saturating_sub(need.mem_bytes);
@@ -478,7 +486,7 @@ impl RunnerState {
         Ok(again_ms.into_iter().chain(turns_again_ms).min())
     }
 
-    /// Returns, for each of `workers`, how much of the job's input data its machine caches.
+    /// Returns how much of the job's input data is cached on each worker's machine.
     fn input_locality(&self, request: &SchedRequest, workers: &[u64]) -> Vec<CachedInput> {
         // Locality is ignored for services, because their instances run long enough to fetch their data
         // anywhere.
@@ -522,8 +530,8 @@ impl RunnerState {
         if started.is_empty() {
             return logged;
         }
-        // Make the records of these starts durable before launching the attempts. Otherwise an attempt could
-        // run and have side effects, and a power cut could then erase the record that it ever started.
+        // Sync the metadata, which now records these attempts as started, before launching them. Otherwise a
+        // power cut could erase the record of an attempt that has already run and had side effects.
         let synced = self.node.sync();
         for (job, index, worker) in &started {
             let attempt = Attempt { job: job.id.0, task: *index, number: job.attempt };
@@ -598,8 +606,8 @@ impl RunnerState {
         let (Some(worker), Some(entry)) = (self.workers().get(worker), self.active.jobs.get(&id)) else {
             return Ok(None);
         };
-        // A job's tasks must start in index order, except for retries. If the scheduler's choice would skip a
-        // task that has never run, start that task instead.
+        // Tasks must have their first run in index order. If the scheduler's choice would skip a task that
+        // has never run, start the skipped task instead. Retries may start in any order.
         let index = index.min(entry.job.tasks.started);
         let run = run((id, index), self.now_ms(), entry);
         let (inputs, node) = (self.inputs.resolve(&entry.job, &entry.spec), worker.node());
@@ -694,8 +702,9 @@ impl RunnerState {
                     "the mount on its machine was fenced, so its last writes may be lost".to_owned(),
                 ),
                 Err(e) => (exit.max(1), EndCause::Exited, format!("its files could not be flushed: {e}")),
-                // The time limit was reached. A cancellation needs no case here, because the job's record
-                // already shows it.
+                // The runner terminated the attempt because it reached its time limit. The runner also
+                // terminates cancelled attempts. They need no match arm here, because the job's record
+                // already shows the cancellation.
                 Ok(()) if run.terminate_sent_ms.is_some() && run.is_timed_out(self.now_ms()) => {
                     (exit, EndCause::TimeLimit, "its time was over".to_owned())
                 }
@@ -745,7 +754,7 @@ impl RunnerState {
         Ok(())
     }
 
-    /// Stops the colocated agents and their tasks, which would otherwise keep the mount busy.
+    /// Stops the agents on this machine, and their tasks. They would otherwise keep the mount busy.
     pub(super) fn shut_down(self) {
         let until = Instant::now() + SHUTDOWN_TIMEOUT;
         // Repeat, because an agent that is still starting must connect before it can be told to exit.
@@ -755,8 +764,8 @@ impl RunnerState {
     }
 }
 
-/// Creates the state of an attempt that has been running from `since_ms` on. The caller sets the attempt
-/// number.
+/// Creates the state of a running attempt. `since_ms` is the attempt's start time. The caller must fill in
+/// the attempt number.
 fn run((id, task): TaskKey, since_ms: u64, entry: &ActiveJob) -> ActiveAttempt {
     ActiveAttempt {
         id,

@@ -48,7 +48,7 @@ pub(crate) struct CoreUsage {
     pub(crate) busy_ms: u64,
 }
 
-/// The tasks of a job that one worker runs.
+/// Describes the tasks of one job that are running on one worker.
 pub(crate) struct RunningTasks {
     pub(crate) id: JobId,
     pub(crate) node: String,
@@ -116,8 +116,8 @@ impl Schedule {
         round
     }
 
-    /// Simulates the last scheduling round with some tasks removed, and returns whether a task of this job
-    /// would then have started. `without` lists the tasks to remove.
+    /// Returns whether a task of this job could start if certain other tasks were gone. The `without`
+    /// argument lists those other tasks. The answer comes from simulating the last scheduling round.
     pub(super) fn would_start(&self, job: JobId, without: &[(JobId, u32)]) -> bool {
         let mut items = self.items();
         items.retain(|item| !without.contains(&(item.request.job, item.index)));
@@ -134,7 +134,8 @@ impl Schedule {
         self.memory.skip(ms);
     }
 
-    /// Adds the busy and the available core time since the last round to the counters.
+    /// Updates two counters for the time since the last round: the core time that tasks used, and the core
+    /// time that was available.
     fn account(&mut self, now_ms: u64) {
         let millis = now_ms.saturating_sub(self.now_ms);
         if self.now_ms == 0 {
@@ -179,7 +180,8 @@ impl Schedule {
         self.reasons.get_or_init(reasons)[at].clone()
     }
 
-    /// Explains why a job that was submitted after the last round would have to wait.
+    /// Predicts why a newly submitted job will have to wait. The job has not been through a scheduling round
+    /// yet.
     fn why_new(&self, job: &Job, spec: &[u8]) -> Option<String> {
         let request = request(job, &spec::parse(spec).ok()?, None, &self.policy.quotas);
         let tasks = if request.gang { job.tasks.total } else { 1 };
@@ -226,7 +228,7 @@ impl Schedule {
         }
     }
 
-    /// Returns the highest job ID that was part of the last round.
+    /// Returns the highest ID among the jobs that the last scheduling round considered.
     pub(crate) fn newest(&self) -> JobId {
         let last = self.tasks.last().map(|task| task.request.job);
         last.max(self.retries.keys().next_back().copied()).unwrap_or(JobId(0))

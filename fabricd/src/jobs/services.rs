@@ -27,7 +27,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// instances of the old version are drained to make room.
 const CAPACITY_WAIT: Duration = Duration::from_secs(3);
 
-/// An attempt of a service, as the runner knows it.
+/// The job runner's view of one instance of a service.
 pub(super) struct Instance {
     attempt: Attempt,
     /// The ID of the instance's worker, or `None` while the worker is disconnected.
@@ -68,11 +68,12 @@ struct InstanceState {
 
 /// The progress of a rolling update to a new version of a service.
 struct RollingUpdate {
-    /// The minimum number of old instances that must stay stopped, because the new version needs their
-    /// resources.
+    /// The minimum number of the old version's instances that must stay stopped. The new version needs the
+    /// resources that they used.
     displaced: usize,
-    /// How many instances of the new version were healthy when old instances were last drained to make room.
-    /// No more are drained for that purpose until the healthy count exceeds this value.
+    /// The number of healthy instances of the new version, recorded when old instances were last stopped to
+    /// free resources. The number of healthy new instances must exceed this value before more resources are
+    /// freed in that way.
     healthy_at_last_drain: Option<usize>,
     /// When the next instance of the new version began to wait for resources.
     since: Instant,
@@ -106,8 +107,9 @@ fn reported_state(instance: &Instance, workers: &[Worker]) -> Option<(InstanceHe
 }
 
 impl ServiceManager {
-    /// Updates the health and the rolling update of every service, and publishes the routes. Returns the jobs
-    /// that a newer version has fully replaced.
+    /// Updates the health of all service instances, advances the rolling updates, and publishes the routes.
+    /// Each version of a service is a separate job. Returns the job IDs of the old versions that are now
+    /// fully replaced.
     pub(super) fn round(
         &mut self,
         active: &ActiveJobs,
@@ -177,7 +179,8 @@ impl ServiceManager {
         RolloutVersion { wanted, instances: instances.iter().map(running).collect() }
     }
 
-    /// Advances the rolling update of one service. Returns the jobs of the versions that are fully replaced.
+    /// Advances the rolling update of one service. Each version of the service is a separate job. Returns the
+    /// job IDs of the old versions that are now fully replaced.
     fn roll(&mut self, service: &ServiceVersions<'_>, workers: &[Worker], schedule: &Schedule) -> Vec<JobId> {
         let service: Vec<_> = service.iter().filter(|(entry, _)| !entry.job.cancel).collect();
         let versions: Vec<_> =
@@ -210,8 +213,8 @@ impl ServiceManager {
     /// Chooses old instances of a service to stop, to make room for one more instance of the new version.
     /// `job` is the new version's job.
     ///
-    /// Returns the fewest instances on a single worker that free enough resources. Returns an empty list if
-    /// resources are not the problem, or not the only one.
+    /// Returns the smallest set of instances that frees enough resources. All of them are on the same worker.
+    /// Returns an empty list unless a lack of resources is the only reason why the new instance cannot start.
     fn free_capacity<'a>(
         &mut self,
         (job, healthy): (JobId, usize),

@@ -47,8 +47,8 @@ wait "$program"; status=$?
 for turn in {1..250}; do kill -0 "${kos_copies[@]}" || break; sleep 0.02; done
 exit "$status""#;
 
-/// The environment variable that defines `srun` as a bash function. Having the mount's `bin/` first in `PATH`
-/// is not enough, because a login shell resets `PATH`.
+/// An environment variable that defines `srun` as a bash function. The function calls `bin/srun` in the kosfs
+/// mount. Putting that directory first in `PATH` is not enough, because a login shell resets `PATH`.
 const SRUN_FUNCTION: (&str, &str) = ("BASH_FUNC_srun%%", r#"() { "$KOS_MOUNT"/bin/srun "$@"; }"#);
 /// The Slurm commands, besides `srun`, that are defined as bash functions in a job's environment. A bash
 /// script can therefore use them even if nobody has installed them with `kos slurm`.
@@ -134,8 +134,9 @@ impl SlurmAttempt<'_> {
     }
 }
 
-/// Returns the command prefix that copies a program's output to the job's output and error files, or nothing
-/// if no wrapper is needed. Relative paths are resolved in `work/`.
+/// Returns a wrapper command to put in front of the program's command line. The wrapper copies the program's
+/// output to the job's output and error files. Relative file paths are resolved in `work/`. The result is
+/// empty if no wrapper is needed.
 pub(super) fn output_wrapper(
     spec: &Spec,
     attempt: Attempt,
@@ -168,10 +169,12 @@ pub(super) fn output_wrapper(
     // another task of this job.
     let is_fresh = attempt.number == 1 && spec.slurm.as_ref().is_some_and(|slurm| !slurm.appends);
     let is_alone = spec.array.batches() == 1 || spec.ranks.as_ref().is_some_and(|ranks| ranks.has_steps);
-    // Check whether several tasks write to the same file: expand the file name pattern for a second task, and
-    // compare the names. The second task's number is higher by ten. This catches `%b`, which expands to the
-    // last digit of the task number. In an array job, the second task also gets a different job ID, because
-    // each array task has its own.
+    // Check whether several tasks would write to the same file. To do so, expand the file name pattern for an
+    // imaginary second task, and compare the two names.
+    //
+    // - Add ten to the task number. `%b` expands to the number's last digit, so tasks that are ten apart
+    //   collide.
+    // - In an array job, also change the job ID, because each array task has its own ID.
     let (id, task) = (of.id + u64::from(job.reserved_ids), of.task.map(|task| task.wrapping_add(10)));
     let other = PatternValues { id, task, ..of };
     let truncates =

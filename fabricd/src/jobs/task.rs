@@ -43,8 +43,8 @@ pub(super) fn build_task(
     let is_restricted = !(spec.reads.is_empty() && spec.writes.is_empty());
     let work = dir.join("work");
     let user = JobUser::lookup(job.submitter.uid, mount);
-    // A restricted job uses its work directory as its home. Such a job declares paths in `reads` or `writes`,
-    // and cannot access the rest of the mount.
+    // A job that declares `reads` or `writes` paths is restricted: it cannot access the rest of the mount.
+    // Such a job uses its work directory as its home directory.
     let (user_home, is_made) = if is_restricted { (work.clone(), false) } else { user.home(mount) };
     // Slurm scripts expect to start in the directory from which they were submitted.
     let submitted = Path::new(OsStr::from_bytes(&job.submitter.cwd));
@@ -118,8 +118,10 @@ pub(super) fn build_task(
     }
 }
 
-/// Whether `dir`, relative to the mount, is usable as a working directory. It must be in `mem/` or `home/`,
-/// or below a job's directory. A file written to `jobs/` itself would be submitted as a job, and the other
+/// Whether a job can use `dir` as its working directory. The path is relative to the mount. It must be in
+/// `mem/` or `home/`, or below a job's directory.
+///
+/// `jobs/` itself is not allowed, because any file written there would be submitted as a job. The remaining
 /// directories are read-only.
 fn is_working_dir(dir: &Path) -> bool {
     let parts: Vec<_> = dir.iter().take(3).filter_map(OsStr::to_str).collect();
@@ -146,8 +148,11 @@ fn value<'a>(env: &'a [(String, String)], name: &str) -> Option<&'a str> {
     env.iter().rev().find(|(own, _)| own == name).map(|(_, value)| &**value)
 }
 
-/// Builds `PATH` for a Slurm job: the mount's `bin/` first, so that it overrides any installed Slurm, then
-/// the submitter's `PATH`, then the system directories.
+/// Builds `PATH` for a Slurm job, in this order:
+///
+/// - the mount's `bin/`, so that kosfs's commands override any installed Slurm;
+/// - the submitter's `PATH`;
+/// - the system directories.
 fn path(submitter_env: &[(String, String)], mount: &Path) -> String {
     let submitter_env = value(submitter_env, "PATH").filter(|path| !path.is_empty());
     [Some(&*text(&mount.join("bin"))), submitter_env, Some(PATH)]
@@ -203,7 +208,8 @@ fn environment(
             set("KOS_TASK_LAST", spec.array.last(attempt.task).to_string());
             set("KOS_TASK_STEP", spec.array.step.to_string());
         }
-        // Also set the names that scripts and images written for Kubernetes or Slurm expect.
+        // Set the task's number under kosfs's own variable name, and under the names that Kubernetes and
+        // Slurm use. Scripts and images written for those systems expect them.
         for name in ["KOS_TASK", "JOB_COMPLETION_INDEX", "SLURM_ARRAY_TASK_ID"] {
             if ranks.is_none() || name != "SLURM_ARRAY_TASK_ID" {
                 set(name, number.clone());
@@ -214,7 +220,7 @@ fn environment(
         slurm.variables(spec, &mut set);
     }
     if let Some(ranks) = ranks {
-        // The job's specification may override the rank variables.
+        // Set each variable of a distributed job only if the job's specification does not already define it.
         let set = |name: &str, text| {
             if value(&spec.env, name).is_none() {
                 set(name, text);

@@ -37,7 +37,8 @@ const WORKERS_MAX: usize = AGENTS_MAX + NODES_MAX;
 /// A binary counts as completely installed once it has not been modified for this long.
 const INSTALL_SETTLE_TIME: Duration = Duration::from_secs(2);
 
-/// The commands that the leader can send to a worker: those of `Executor`, plus service routes.
+/// The commands that the leader can send to a worker. Extends `Executor` with a command that updates the
+/// worker's service routes.
 pub(crate) trait WorkerExecutor: Executor {
     /// Sends the worker the routes to all service instances.
     fn send_routes(&self, routes: Routes);
@@ -64,7 +65,7 @@ pub(crate) struct Worker {
     pub(crate) is_remote: bool,
     /// The local and the peer IP address of the worker's network connection.
     pub(crate) endpoints: Option<(IpAddr, IpAddr)>,
-    /// True for a colocated agent that still runs the binary from before an upgrade.
+    /// True if the agent is on this machine and still runs the binary from before an upgrade.
     is_outdated: bool,
     pub(crate) executor: Arc<dyn WorkerExecutor>,
     /// The worker's latest report on its service instances.
@@ -115,7 +116,8 @@ pub struct WorkerStatus {
 struct WorkerTable {
     last: u64,
     connected: BTreeMap<String, Worker>,
-    /// The names of the drained workers, which receive no new attempts. They need not be connected.
+    /// The names of the drained workers. A drained worker is assigned no new tasks. The set may include
+    /// workers that are not connected.
     drained: BTreeSet<String>,
     events: Vec<WorkerEvent>,
 }
@@ -175,7 +177,8 @@ impl Workers {
         lock(&self.table)
     }
 
-    /// Registers a worker and returns its ID. `make` creates its executor once it is accepted.
+    /// Registers a worker and returns its ID. If the worker is accepted, the `make` callback creates the
+    /// executor that sends commands to it.
     ///
     /// # Errors
     /// `Busy` if the name is in use or there are too many workers. `Stale` if the worker has tasks on a mount
@@ -295,8 +298,8 @@ impl Workers {
             let draining = table.is_draining(worker);
             (worker.id, NodeView { name: name.clone(), capacity, labels, draining, held: Vec::new() })
         };
-        // Skip workers whose join event is still queued, because their running attempts are not accounted for
-        // yet.
+        // Skip a worker if the runner has not processed its `Joined` event yet. Until then, the runner does
+        // not know which tasks the worker is already running.
         let is_new = |worker: &&Worker| {
             table.events.iter().any(|event| matches!(event, WorkerEvent::Joined(id, _) if *id == worker.id))
         };
@@ -306,8 +309,9 @@ impl Workers {
         ids.into_iter().zip(nodes).collect()
     }
 
-    /// Whether `kos-kernel` is installed on this machine. Only a positive result is cached, because the
-    /// binary may still be being built when the daemon first starts.
+    /// Whether `kos-kernel` is installed on this machine. The check is repeated until the binary is found,
+    /// and the result is then cached. The binary may appear late, because its build may still be running when
+    /// the daemon first starts.
     fn has_kernels(&self) -> bool {
         let is_there = || {
             let program = std::env::current_exe().ok()?.with_file_name(KERNEL);
@@ -335,14 +339,15 @@ impl Workers {
         }
     }
 
-    /// Unregisters a worker and returns it, so that its executor is dropped outside the registry's lock.
+    /// Unregisters a worker. The worker is returned to the caller, so that it is dropped only after the
+    /// registry's mutex has been released.
     pub(crate) fn remove(&self, id: u64) -> Option<Worker> {
         let mut table = self.table();
         let name = table.connected.values().find(|worker| worker.id == id)?.info.name.clone();
         table.connected.remove(&name)
     }
 
-    /// Waits up to `max` until all colocated agents have connected.
+    /// Waits until all agents on this machine have connected. `max` is the timeout.
     pub fn await_expected(&self, max: Duration) {
         let (mut seen, until) = (0, Instant::now() + max);
         let is_there = || {
@@ -356,8 +361,8 @@ impl Workers {
         }
     }
 
-    /// Tells the colocated agents to stop their tasks and exit. Returns true while any of their processes is
-    /// still alive.
+    /// Tells the agents on this machine to stop their tasks and exit. Returns true if any of those agents or
+    /// tasks is still alive.
     pub(crate) fn stop_colocated(&self) -> bool {
         let ended: Vec<_> = self.table().connected.extract_if(.., |_, worker| !worker.is_remote).collect();
         // Drop the workers only now that the table is unlocked, because dropping a `Worker` sends the exit
@@ -366,16 +371,16 @@ impl Workers {
         self.expected.iter().any(|name| self.is_alive(name) == Some(true))
     }
 
-    /// Tells idle colocated agents that run an outdated binary to exit. They are then restarted with the
-    /// current binary.
+    /// Restarts the agents on this machine that are idle and run an outdated binary. This function only tells
+    /// them to exit. Their supervisor then starts them with the current binary.
     pub(crate) fn restart_outdated(&self) {
         let is_over = |_: &String, worker: &mut Worker| worker.is_outdated && worker.busy == 0;
         let ended: Vec<_> = self.table().connected.extract_if(.., is_over).collect();
         drop(ended);
     }
 
-    /// Whether a colocated agent or any of its tasks is still alive, according to its lock file. Returns
-    /// `None` if it has no lock file.
+    /// Whether an agent on this machine, or any of its tasks, is still alive. The agent's lock file stays
+    /// locked for that long. Returns `None` if the agent has no lock file.
     pub(crate) fn is_alive(&self, name: &str) -> Option<bool> {
         agent_lock::is_held(&self.state, name).unwrap_or_else(|e| {
             kos_types::log!("fabricd: jobs: {e}");
@@ -431,7 +436,8 @@ impl Workers {
         names.into_iter().map(status).collect()
     }
 
-    /// Returns the registration data of the worker `name`, if it is connected.
+    /// Returns the information that the named worker sent when it registered, or `None` if the worker is not
+    /// connected.
     #[must_use]
     pub fn info(&self, name: &str) -> Option<Arc<AgentInfo>> {
         self.table().connected.get(name).map(|worker| Arc::clone(&worker.info))

@@ -36,8 +36,8 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long shutdown waits for the backup's I/O thread to notice that it was cancelled.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the data directory under which backups are stored. Normally that is `state` itself. On a cluster
-/// member, `state` may be the subdirectory that holds the metadata replica; its parent is then returned.
+/// Returns the data directory in which backups are stored. Normally that is the given path. On a cluster
+/// member, the given path may be the metadata replica's subdirectory. In that case, returns its parent.
 fn backup_root(state: &Path) -> &Path {
     state
         .parent()
@@ -47,9 +47,10 @@ fn backup_root(state: &Path) -> &Path {
         .unwrap_or(state)
 }
 
-/// Fails if a metadata backup exists. Called before an empty metadata store is created. A backup proves that
-/// the filesystem had files, and starting with empty metadata would make every node free the shards of those
-/// files.
+/// Fails if a metadata backup exists. Called before an empty metadata store is created.
+///
+/// A backup proves that this filesystem already had files. Empty metadata would not reference their shards,
+/// so every node would delete those shards.
 pub(crate) fn ensure_no_backup_exists(state: &Path) -> Result<()> {
     let all =
         backups::list(backup_root(state)).map_err(|e| Error::io("cannot list the metadata backups", &e))?;
@@ -138,7 +139,8 @@ impl BackupWorker {
         Ok(())
     }
 
-    /// Returns the identity (commit sequence number and time) that a backup would have if it were taken now.
+    /// Describes the backup that would be taken now. A backup is identified by the sequence number of the
+    /// last commit and by the time.
     fn next(&self) -> Result<Backup> {
         Ok(Backup { seq: read::state(&*self.node.db)?.seq.0, taken: now().secs })
     }
@@ -219,8 +221,11 @@ fn shutdown_error() -> Error {
     Error::new(Kind::TimedOut, "backup: the node is stopping")
 }
 
-/// Calls `act`, which does disk I/O, on a detached thread, so that a hung disk cannot block shutdown. `act`
-/// receives a weak reference as a cancellation token, and should stop when `Weak::upgrade` fails.
+/// Runs a closure that does disk I/O, and waits for its result. The closure runs on a detached thread, so
+/// that a hung disk cannot block shutdown.
+///
+/// The closure's argument is a cancellation token. The closure should stop once `Weak::upgrade` fails on that
+/// token.
 fn run_detached<T: Send + 'static>(
     stop: &Stop,
     act: impl FnOnce(&Weak<()>) -> Result<T> + Send + 'static,

@@ -37,8 +37,11 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
 /// unbalanced but no shard could be moved.
 fn pass(node: &NodeState, stop: &Stop) -> Result<bool> {
     let (mut moved, mut last) = (0, None);
-    // Rebalance only while every stripe is complete and evenly spread, because repairs take priority. Also
-    // require more than two disks: with two, each disk must hold half of every stripe, so no shard can move.
+    // Keep rebalancing only while both of these are true:
+    //
+    // - No stripe has missing or badly placed shards. Repairing such stripes takes priority.
+    // - There are more than two disks. With two, each disk must hold half of every stripe, so no shard can
+    //   move.
     while node.stripes.defects.counts().is_full() && node.stripes.tiers().placement_view().disk > 2 {
         let Some((from, to)) = node.stripes.tiers().imbalance(moved > 0)? else { return Ok(true) };
         let begun = Instant::now();

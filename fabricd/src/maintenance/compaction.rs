@@ -68,17 +68,18 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
 struct ExtentRun {
     extents: Vec<ExtentPut>,
     bytes: u64,
-    /// True if any of these extents must be rewritten for a reason other than being small. The rewrite then
-    /// happens even if there is only one extent.
+    /// True if these extents must be rewritten even when there is nothing to merge. It is set when any of
+    /// them needs a rewrite for a reason other than its small size.
     due: bool,
 }
 
 impl ExtentRun {
-    /// Processes the file's next extent. The extent is collected if it is small, or if `due` says that it
-    /// must be rewritten.
+    /// Offers the file's next extent to the current run. A run is a group of adjacent extents that will be
+    /// rewritten together. The extent is accepted if it is small, or if the caller sets the `due` flag to
+    /// force a rewrite.
     ///
-    /// The current run of collected extents ends at an extent that is not collected, at a gap, or at the
-    /// maximum stripe size. Returns the run that has just ended, if it is worth rewriting.
+    /// The run ends when an extent is not accepted, when there is a gap, or when the maximum stripe size is
+    /// reached. If this call ends a run that is worth rewriting, returns that run's extents.
     fn add(&mut self, put: ExtentPut, due: bool) -> Option<Vec<ExtentPut>> {
         let joins = self.extents.last().is_none_or(|last| last.off + last.len == put.off)
             && self.bytes + put.len <= STRIPE_BYTES_MAX as u64;
@@ -102,9 +103,9 @@ struct CompactionPass<'a> {
     node: &'a NodeState,
     stop: &'a Stop,
     rate: u64,
-    /// Set when too few nodes accepted shards, so that this pass had to write a stripe with the fallback
-    /// erasure code 2+2. From then on, the pass skips rewrites whose only purpose is to change the erasure
-    /// code. They would be wasted work.
+    /// True once this pass has had to use the fallback erasure code 2+2, because too few nodes accepted
+    /// shards. The pass then stops rewriting stripes merely to change their erasure code. Those rewrites
+    /// would probably get the fallback code too.
     is_degraded: Cell<bool>,
 }
 
@@ -124,9 +125,11 @@ impl CompactionPass<'_> {
             }
             Ok(true)
         })?;
-        // First move inline extents (small writes stored in the metadata) into stripes. An inline extent
-        // between two other extents would keep them from being merged. This includes inline extents from
-        // before the last restart, because the scan above has queued them again.
+        // First move inline extents into stripes. An inline extent is a small write that is stored in the
+        // metadata. It would keep the extents before and after it from being merged.
+        //
+        // This also moves the inline extents that were written before the last restart, because the scan
+        // above has queued them.
         destage(self.node, true);
         // Data in a manual snapshot is not rewritten, because it would then be stored twice. Automatic
         // snapshots are ignored here, because they are deleted when their space is needed.
@@ -145,10 +148,12 @@ impl CompactionPass<'_> {
                     file = self.node.policies.of(&*self.node.db, ino).map(|policy| Some((ino, policy)))?;
                 }
                 let Some((_, policy)) = file else { return Ok(should_continue) };
-                // Leave alone the stripes that predate a metadata rollback, such as `kos recover`. The
-                // discarded metadata may still reference them, and a rewrite would free data that `kos
-                // rescue` needs. The exception is an urgent rewrite, which applies a user's setting or adds
-                // fault tolerance.
+                // Skip stripes that were written before the metadata was rolled back, for example by `kos
+                // recover`. The discarded metadata may still reference these stripes, and `kos rescue` may
+                // need to read them. A rewrite would free them.
+                //
+                // An urgent rewrite happens anyway. A rewrite is urgent if it applies a user's setting or
+                // adds fault tolerance.
                 let is_held = last_shared.is_some_and(|last| put.stripe.batch() <= last)
                     && !is_recoding_urgent(stripe.policy, policy, domains);
                 // Rewriting an extent that a snapshot references would store its data twice.
@@ -197,9 +202,9 @@ impl CompactionPass<'_> {
                 let record = ExtentRecord::decode(value)?;
                 let (ino, off) = (Ino(keys::field(key, 1)), keys::field(key, 9));
                 let ExtentLocation::Stripe(id, at) = record.location else {
-                    // This extent's data is stored inline in the metadata. Queue it to be moved into a
-                    // stripe, unless the file is small enough to stay inline. The original write already
-                    // queued it, but the queue does not survive a restart.
+                    // This extent's data is stored inline in the metadata. Queue the data to be moved into a
+                    // stripe, unless the file is small enough to stay inline. The data was already queued
+                    // when it was written, but a restart may have emptied the queue since.
                     if off + record.len > INLINE_BYTES_MAX as u64 {
                         self.node.staged.record(ino, off, record.len);
                     }
@@ -229,8 +234,9 @@ impl CompactionPass<'_> {
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale | Kind::NotFound) => {
                 counters.compact_conflicts.fetch_add(1, Ordering::Relaxed)
             }
-            // Skip this file and continue with the others. It is pinned to memory, and pinned data has filled
-            // the memory tier or the portion of the tier that the file may use.
+            // The file is pinned to memory, and there is no room for its new stripe. Pinned data has filled
+            // either the whole memory tier or the file's quota in that tier. Skip this file and continue with
+            // the others.
             Err(e) if e.kind() == Kind::NoSpace && policy.pin == Pin::Ram => {
                 counters.compact_failed.fetch_add(1, Ordering::Relaxed)
             }
@@ -256,8 +262,9 @@ impl CompactionPass<'_> {
             ));
         }
         let len = extents.iter().map(|put| put.len).sum::<u64>();
-        // Check that pinned data fits in the file's share of the memory tier. A normal write checks this when
-        // it reserves space, but compaction makes no reservation.
+        // If the file is pinned to memory, check that the new stripe fits in the file's memory quota (its
+        // share). Normal writes get this check when they reserve space. Compaction reserves no space, so it
+        // must check here.
         if policy.pin == Pin::Ram
             && !self.node.stripes.tiers().shares.has_space(policy.share, coded(policy, len))
         {

@@ -18,8 +18,8 @@ use crate::sync::thread::Worker;
 
 /// Interval between checks of how much inline data is waiting to be moved into stripes.
 const PERIOD: Duration = Duration::from_millis(500);
-/// Inline data that has not been overwritten for this long is moved into a stripe, however little of it there
-/// is.
+/// Small writes are first stored inline in the metadata. Once such data has been unchanged for this long, it
+/// is moved into a stripe, even if the stripe will be small.
 const IDLE_AGE: Duration = Duration::from_secs(30);
 /// Minimum pause after a failed attempt to move inline data into stripes.
 const RETRY: Duration = Duration::from_secs(2);
@@ -51,7 +51,8 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
 pub(crate) fn destage(node: &NodeState, all: bool) -> bool {
     let batch = node.staged.begin_destage(all);
     let (mut stripe, mut result) = (StripeBuilder::default(), Ok(()));
-    // Ranges may overlap, so remember the last inode and the offset up to which it was read.
+    // Track the inode and the end offset of the last read. Queued ranges may overlap, and the overlap must
+    // not be read twice.
     let mut read = (Ino(0), 0);
     for &(ino, off, len) in &batch.ranges {
         let from = if read.0 == ino { off.max(read.1) } else { off };
@@ -148,8 +149,8 @@ impl StripeBuilder {
         let stripe = (id, policy, data.len() as u64);
         let op = Op::Destage { stripe, extents: extents.clone() };
         match node.commit(Origin::default(), op) {
-            // All the extents were overwritten in the meantime. Nothing needs to be queued again, because the
-            // newer writes have queued their own ranges.
+            // Newer writes have replaced all of these extents, so there is nothing left to move. Do not queue
+            // the ranges again, because the newer writes have already done so.
             Err(e) if e.kind() == Kind::Busy => Ok(()),
             moved => moved.map(drop).inspect_err(|_| requeue(&extents)),
         }

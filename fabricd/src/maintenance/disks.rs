@@ -27,10 +27,12 @@ use crate::sync::thread::{Stop, Worker};
 
 /// Interval between checks of the disk list for changes.
 const PERIOD: Duration = Duration::from_millis(500);
-/// Delay before a failed round is retried, and the minimum interval between full scans of the shard index.
+/// The delay before the disk worker retries after an error. It is also the minimum interval between full
+/// scans of the shard index.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// Timeout for reading the disk list, so that a hung disk does not delay shutdown for longer.
+/// The timeout for reading the file that lists the node's disks. It limits how long a hung disk can delay
+/// shutdown.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A node whose disks this worker manages: either the metadata server or a node that only stores shards.
@@ -41,8 +43,8 @@ pub(crate) trait DiskOwner: Send + Sync + 'static {
     /// Called after a new disk list has been applied to the tiers.
     fn on_disks_changed(&self) {}
 
-    /// Moves shards to match the current disk list, or queues that work for the rebuilder. Called in every
-    /// round.
+    /// Moves shards between disks to match the current disk list. An implementation may instead queue the
+    /// moves for the rebuild worker. Called in every round of the disk worker.
     fn redistribute(&self, stop: &Stop) -> Result<()>;
 
     /// Makes the shard index durable.
@@ -72,9 +74,11 @@ impl DiskOwner for NodeState {
     }
 }
 
-/// Starts the worker that watches the disk list. `disks` is the list with which the node started. `copied` is
-/// the shared list of directories that should hold a metadata mirror. The worker updates `copied` when disks
-/// are added or removed.
+/// Starts the worker that watches the disk list.
+///
+/// - `disks` is the disk list at the time when the node started.
+/// - `copied` lists the directories that should hold a metadata mirror. The worker updates this shared list
+///   when disks are added or removed.
 pub(crate) fn start<O: DiskOwner>(
     node: &Arc<O>,
     disks: Disks,
@@ -111,12 +115,13 @@ struct DiskListWatcher<O> {
     copied: Arc<Mutex<Vec<PathBuf>>>,
     /// New data directories that have yet to be added to the list of metadata mirrors.
     pending_mirrors: Vec<PathBuf>,
-    /// I/O threads for reading the disk list, whose disk may hang.
+    /// The threads that read the disk list file. The reads run there because the disk that holds the file may
+    /// hang.
     queues: DiskQueues,
     /// The version of the disk list file that was read last.
     seen: Option<FileId>,
-    /// When a full scan of the shard index last found shards on a draining disk. Used to limit the rate of
-    /// scans.
+    /// The time of the last full scan of the shard index that still found shards on a draining disk. It is
+    /// used to limit how often the scan is repeated.
     last_index_scan: Option<Instant>,
 }
 

@@ -14,9 +14,10 @@ use crate::sync::thread::Worker;
 /// Interval between garbage collection rounds. A stripe that loses its last reference is freed in the next
 /// round. If a reader still uses the stripe, it gets `NotFound` and fetches the file's extents again.
 const PERIOD: Duration = Duration::from_secs(1);
-/// The longest time, in seconds, that applying a commit is assumed to take. Garbage entries are scanned by
-/// timestamp, and a slow commit can add an entry whose timestamp was already scanned. Each scan therefore
-/// overlaps the previous scan by this much.
+/// The number of seconds by which each garbage scan overlaps the previous scan.
+///
+/// Garbage entries are scanned in timestamp order. A slow commit can add an entry with a timestamp that the
+/// scan has already passed. The overlap finds such entries, assuming that no commit takes longer than this.
 const COMMIT_SECS_MAX: u64 = 120;
 /// Maximum number of stripes that one metadata command frees.
 const STRIPES_MAX: usize = 1024;
@@ -36,9 +37,11 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
             }
             // If the clock is before 1970, nothing is collected until the clock is set.
             let before = u64::try_from(now().secs).unwrap_or(0);
-            // `swept` is the timestamp at which the scan starts. Older garbage entries are already deleted,
-            // and scanning over deleted entries is slow. Reset it to zero if the clock was set back, because
-            // new entries may then have older timestamps.
+            // If the clock was set back, scan from timestamp zero, because new garbage entries may have old
+            // timestamps.
+            //
+            // Normally the scan starts at the timestamp in `swept`. All older entries are already deleted,
+            // and scanning over deleted entries is slow.
             swept = if before < swept { 0 } else { swept };
             match collect(&node, (swept, before)) {
                 Ok(()) => swept = before.saturating_sub(COMMIT_SECS_MAX),
@@ -54,7 +57,8 @@ fn reap(node: &NodeState) -> Result<()> {
     loop {
         let next = lock(&node.partly_deleted).pop();
         let Some(ino) = next else { return Ok(()) };
-        // If this command does not finish the file, the file is added to `partly_deleted` again.
+        // Delete the next part of the file. If more remains, the file is put back on the `partly_deleted`
+        // list.
         node.propose(Op::Reap { ino })?;
     }
 }

@@ -35,8 +35,9 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
         let mut must_reassess = false;
         while stop.sleep(PERIOD) {
             let what = "Changes and fsync fail until it has answered";
-            // Recheck the redundancy of all stripes when the metadata disk recovers. A commit that had timed
-            // out may complete at that point, and its stripes have not been checked yet.
+            // Find out whether the metadata disk has just recovered from a stall. If so, the redundancy of
+            // all stripes is rechecked below. A commit that timed out during the stall may complete now, and
+            // its stripes have never been checked.
             let answered = report_changes(&node, &mut metadata, &node.db.status(), what);
             let statuses = node.stripes.tiers().statuses();
             all = carry_over(&dirs, &all, &statuses);
@@ -63,9 +64,11 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-/// Carries each directory's stall state over from the previous round, and returns the states in the order of
-/// `statuses`. `dirs` holds the previous round's paths, and `all` holds their states. Directories are matched
-/// by path, because disks can be added and removed between rounds.
+/// Returns the previous round's stall state for each directory in `statuses`. Directories are matched by
+/// path, because disks can be added and removed between rounds.
+///
+/// The first two arguments are parallel lists from the previous round: the directories' paths and their
+/// states.
 fn carry_over(dirs: &[PathBuf], all: &[DirStallState], statuses: &[ShardDirStatus]) -> Vec<DirStallState> {
     let seen = |status: &ShardDirStatus| {
         let before = dirs.iter().position(|dir| *dir == status.dir).and_then(|at| all.get(at).copied());

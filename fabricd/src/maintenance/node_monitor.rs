@@ -17,7 +17,8 @@ use crate::sync::thread::{Stop, Worker};
 
 /// Interval between status requests to a node.
 const PERIOD: Duration = Duration::from_millis(500);
-/// How long a new leader may take to load the list of drained nodes. Until then every node looks undrained.
+/// The time allowed for a new leader to load the list of drained nodes. During this time, a drained node may
+/// wrongly appear to be in normal use.
 const DRAIN_LIST_LOAD_TIME: Duration = Duration::from_secs(3);
 
 /// Interval between routine comparisons of a node's shards with the metadata. The comparison frees orphaned
@@ -65,12 +66,13 @@ struct NodeMonitor<'a> {
     must_reconcile: bool,
     reconciled_at: Instant,
     started: Instant,
-    /// Shards on the node that the metadata does not reference, but that cannot safely be freed yet. They are
-    /// checked again in each round.
+    /// Shards on this node that may be orphans. The metadata does not reference them, but it is not yet safe
+    /// to free them. They are checked again in each round.
     undecided: Vec<ShardName>,
     /// The set of usable nodes has changed, so the redundancy of all stripes must be reassessed.
     must_reassess: bool,
-    /// The node has become unreachable, and its stripes are not yet counted as under-replicated.
+    /// Set when the node becomes unreachable. It means that the stripes with shards on this node still have
+    /// to be counted as having reduced redundancy.
     became_unreachable: bool,
     /// The earliest time of the next scan for stripes that reference the draining node.
     search_at: Instant,
@@ -132,8 +134,9 @@ impl<'a> NodeMonitor<'a> {
         }
     }
 
-    /// Whether the node is reachable and this machine is certainly still the leader. A deposed leader must
-    /// send no commands: its metadata is out of date, so it could free shards that the new leader references.
+    /// Whether this machine may send commands to the node. The node must be reachable, and this machine must
+    /// be certain that it is still the leader. A former leader has outdated metadata, so its commands could
+    /// free shards that are still in use.
     fn may_command(&self) -> bool {
         self.node.is_reachable() && self.state.db.has_lease()
     }
@@ -198,8 +201,8 @@ impl<'a> NodeMonitor<'a> {
 
     /// Tracks the node's drain, and logs an event when it completes.
     fn track_drain(&mut self) {
-        // Tell the replication layer that the node is drained only after all its shards have moved. Until
-        // then, the machine keeps its metadata replica and its Raft vote.
+        // Report the node's drain state to the replication layer. The node is reported as drained only after
+        // all its shards have moved. Until then, its machine keeps its metadata replica and its Raft vote.
         if let Some(lead) = self.state.db.leadership()
             && (self.node.is_removable()
                 || !self.node.is_drained() && self.started.elapsed() > DRAIN_LIST_LOAD_TIME)

@@ -17,8 +17,8 @@ const PERIOD: Duration = Duration::from_millis(500);
 const RETRY: Duration = Duration::from_secs(10);
 /// Maximum number of stripes that are repaired between two syncs.
 const STRIPES_MAX: usize = 64;
-/// Limit on the shard bytes read and written per second. It refills a replaced disk within hours, and leaves
-/// most of the bandwidth to applications.
+/// Limit on the shard bytes that are read and written per second. At this rate, a replaced disk is refilled
+/// within hours, and applications keep most of the bandwidth.
 const BYTES_PER_SEC: u64 = 128 << 20;
 
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
@@ -41,8 +41,8 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-/// Excludes a lost stripe from the reported counts if only automatic snapshots reference it. No current file
-/// is affected by such a loss, because the data was already deleted or overwritten.
+/// Updates the reported number of lost stripes. A lost stripe is not counted if only automatic snapshots
+/// reference it. Its data was already deleted or overwritten, so no current file is affected.
 fn recount_lost(node: &NodeState) -> Result<()> {
     if node.stripes.defects.has_lost() {
         let held = kos_core::auto_snapshots::reclaimable_space(&*node.db)?;

@@ -15,7 +15,7 @@ use crate::sync::thread::{Stop, Worker};
 const PERIOD: Duration = Duration::from_millis(500);
 /// Seconds from the start of one scheduled scrub pass to the start of the next.
 const PASS_SECS: u64 = 7 * 24 * 3600;
-/// Read rate of a scheduled pass, which covers 19 TB in a week.
+/// The read rate of a scheduled scrub pass. At this rate, a pass can read 19 TB in a week.
 const BYTES_PER_SEC: u64 = 32 << 20;
 /// Read rate of a manually requested pass.
 const BYTES_PER_SEC_MANUAL: u64 = 256 << 20;
@@ -53,7 +53,8 @@ impl ScrubPass {
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     let mut pass = match node.db.get(CHECKPOINT_KEY)? {
         Some(bytes) => ScrubPass::decode(&bytes),
-        // A new node has no old data, so its first pass is due after a full interval.
+        // There is no checkpoint, so the node is new and has no old data to scrub. Pretend that a pass has
+        // just run, so that the first real pass starts after a full interval.
         None => ScrubPass { began: u64::try_from(now().secs).unwrap_or(0), next: None },
     };
     node.db.write([(CHECKPOINT_KEY.to_vec(), Some(pass.encode()))])?;

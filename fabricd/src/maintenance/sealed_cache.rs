@@ -1,5 +1,5 @@
-//! Drives the sealed-file caches of the other nodes. One thread per node sends the list of files to cache and
-//! receives the node's progress.
+//! Tells the other nodes which sealed (immutable) files to cache. There is one thread for each node. It sends
+//! the node its list of files, and receives the node's progress.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,9 +10,9 @@ use crate::committer::NodeState;
 use crate::storage::cache_coordinator::SentAssignments;
 use crate::sync::thread::Worker;
 
-/// Interval between checks for changes to the cache assignments.
+/// Interval between checks for changes to the list of files that a node should cache.
 const PERIOD: Duration = Duration::from_millis(20);
-/// Interval between status requests to a node whose assignments have not changed.
+/// Interval between status requests to a node, while its list of files to cache stays the same.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks for a slow node in a fetch chain. In a fetch chain, each node copies a file from
 /// the previous node.
@@ -61,8 +61,8 @@ pub(crate) fn start(state: &Arc<NodeState>) -> Result<Vec<Worker>> {
                     halved = Instant::now();
                 }
                 polled_at = Some(Instant::now());
-                // Send no assignments if the node is unreachable, or if another machine may have become the
-                // leader.
+                // Do not tell the node what to cache if it is unreachable, or if another machine may have
+                // become the leader.
                 if !node.is_reachable() || !state.db.has_lease() {
                     sent = SentAssignments::default();
                     state.remote_sealed_caches.remove_node(node.client.node());

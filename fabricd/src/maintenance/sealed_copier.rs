@@ -22,15 +22,15 @@ use crate::sync::thread::{Stop, Worker};
 const PERIOD: Duration = Duration::from_millis(50);
 /// Pause between the steps of a copy. It is zero because the sleep call is used only to check for shutdown.
 const STEP: Duration = Duration::ZERO;
-/// How long this node may delay caching a file while other machines are fetching that file. It waits because
-/// both transfers would read the same shards over the same network links.
+/// If other machines are fetching a file, this node waits before it caches the same file. This is the longest
+/// such wait. Without the wait, the transfers would compete for the same shards and network links.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// How many bytes of a cache file are memory-mapped at a time while it is filled. The value is a multiple of
 /// the huge page size. It is limited because mapped pages count towards the process's memory use.
 const WINDOW: u64 = 32 << 20;
-/// Number of verified stripes that stay in memory while a file is copied. After small writes, a file's
-/// extents alternate between several stripes. Without this cache, each extent would require reading and
-/// verifying a whole stripe.
+/// The number of stripes that stay cached in memory while a file is copied. In a file that received small
+/// writes, consecutive extents alternate between several stripes. Without the cache, a whole stripe would be
+/// read and verified again for each extent.
 const STRIPES_CACHED: usize = 8;
 /// Maximum number of retries when compaction moves a file's extents during the copy.
 const TRIES_MAX: u32 = 16;
@@ -80,8 +80,11 @@ fn copy(node: &NodeState, stop: &Stop, ino: Ino, may_evict: bool) -> Result<()> 
     made
 }
 
-/// Makes room for a new cache entry whose size is `bytes`. Other entries are evicted only if `may_evict` is
-/// set. The cache may use at most half of the memory tier, and never so much that shards would spill to disk.
+/// Makes room in the cache for a new entry of the given size. Other entries are evicted only if `may_evict`
+/// is set.
+///
+/// The cache may use at most half of the memory tier. It must also leave enough memory that no shards have to
+/// move to disk.
 fn make_space(node: &NodeState, bytes: u64, may_evict: bool) -> Result<()> {
     let missing = || -> Result<u64> {
         let (used, total) = node.stripes.tiers().ram_usage()?;
@@ -119,8 +122,8 @@ impl VerifiedStripeCache {
     }
 }
 
-/// Waits while other nodes are fetching the file, but not beyond `until`. Fails if the node is stopping or
-/// the copy was cancelled.
+/// Waits until no other node is fetching the file, or until the deadline passes. Fails if this node is
+/// stopping, or if caching the file was cancelled.
 fn yield_to_remote_fetches(
     node: &NodeState,
     stop: &Stop,

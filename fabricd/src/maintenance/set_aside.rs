@@ -1,9 +1,10 @@
-//! Deletes set-aside data when it expires. Set-aside data consists of the metadata replicas and shards that
-//! were taken out of use, for example by `kos recover`, but are kept for a while so that `kos rescue` can
-//! read them.
+//! Deletes *set-aside* data when it expires.
 //!
-//! The leader also copies every machine's list of such data, with its expiry warnings, into the cluster's
-//! event log.
+//! Commands such as `kos recover` take metadata replicas and shards out of use. That data is set aside: it is
+//! kept for a while, so that `kos rescue` can still read it.
+//!
+//! The leader also asks every machine for a list of its set-aside data. It writes these lists and their
+//! expiry warnings to the cluster's event log.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -61,11 +62,12 @@ pub(crate) fn space(dir: &Path) -> io::Result<SpaceLevel> {
     ))
 }
 
-/// Starts the worker that deletes expired set-aside data on a standalone node. Restoring a backup sets the
-/// replaced data aside, so that `kos rescue` can still read it.
+/// On a standalone node, starts the worker that deletes old data left by a restore. When a backup is
+/// restored, the replaced data is kept for a while so that `kos rescue` can read it. The worker deletes that
+/// data when it expires.
 ///
-/// Returns `None` if there is no such data. Also returns `None` in a cluster, where each shard node runs this
-/// worker itself.
+/// Returns `None` if there is no such data. Also returns `None` in a cluster, where each node starts its own
+/// worker.
 pub(crate) fn start_expiry(state: &NodeState, dir: &Path) -> Result<Option<Worker>> {
     if state.db.is_elected()
         || set_aside::list(dir).map_err(|e| Error::io("list set-aside data", &e))?.is_empty()
@@ -75,8 +77,8 @@ pub(crate) fn start_expiry(state: &NodeState, dir: &Path) -> Result<Option<Worke
     expire_in(vec![dir.to_owned()], Arc::clone(&state.events)).map(Some)
 }
 
-/// Starts a worker that deletes the set-aside data (data kept only for `kos rescue`) in `dirs` when it
-/// expires.
+/// Starts a worker that deletes expired set-aside data in the given directories. Set-aside data is no longer
+/// in use, and is kept only for `kos rescue`.
 pub(crate) fn expire_in(dirs: Vec<PathBuf>, events: Arc<EventLog>) -> Result<Worker> {
     Worker::start("set-aside", move |stop| {
         while stop.sleep(PERIOD) {

@@ -1,5 +1,5 @@
-//! Takes automatic snapshots. If a write would fail for lack of space, these snapshots are deleted first,
-//! starting with the oldest. Space that only they use is therefore reported as free.
+//! Takes automatic snapshots. When a write needs more space than is free, automatic snapshots are deleted to
+//! make room, oldest first. Space that is used only by automatic snapshots is therefore reported as free.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,9 +37,9 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
         let mut measure = Instant::now();
         while stop.sleep(PERIOD) {
             let rules_changed = node.snapshots.rules_changed.swap(false, Ordering::Relaxed);
-            // Delay the next snapshot after the retention rules change, because the user may still be
-            // appending rules with `>>`. Taking a snapshot also deletes the snapshots that no rule retains.
-            // With incomplete rules, that could delete too many.
+            // If the retention rules have just changed, delay the next snapshot. The user may still be
+            // appending more rules with `>>`. Taking a snapshot also deletes all snapshots that the rules do
+            // not retain, so incomplete rules could delete too many.
             if rules_changed && !auto_snapshots::names(&*node.db).is_ok_and(|names| names.is_empty()) {
                 next_check = Instant::now() + FIRST_CHECK_DELAY;
             } else if rules_changed || Instant::now() >= next_check {
@@ -90,8 +90,8 @@ fn take_if_due(node: &NodeState, last: Option<Instant>) -> Result<bool> {
     Ok(true)
 }
 
-/// Measures the space that only automatic snapshots use, and deletes the oldest of them if the pool is nearly
-/// full.
+/// Measures how much space deleting the automatic snapshots would free. If the storage pool is nearly full,
+/// deletes the oldest automatic snapshots.
 fn maintain_free_space(node: &NodeState) -> Result<()> {
     let held: u64 = reclaimable_bytes(node, Pin::None)?.values().sum();
     node.snapshots.reclaimable_bytes.store(held, Ordering::Relaxed);
@@ -126,8 +126,9 @@ fn stored_bytes(node: &NodeState, id: StripeId, stripe: &Stripe) -> Result<u64> 
     Ok(each.map_or_else(|| coded(stripe.policy, stripe.len), |each| each * stripe.policy.geometry.n() as u64))
 }
 
-/// Deletes the oldest automatic snapshots until `bytes` are freed or nothing more can be freed. With
-/// `Pin::Ram`, counts only pinned data. Returns whether any space could be freed.
+/// Deletes automatic snapshots, oldest first, to free the given number of bytes. Stops early if nothing more
+/// can be freed. With `Pin::Ram`, only data that is pinned in memory counts as freed. Returns whether any
+/// space could be freed.
 pub(crate) fn reclaim_space(node: &NodeState, pin: Pin, bytes: u64) -> Result<bool> {
     let seq = read::state(&*node.db)?.seq;
     let mut nothing_at = lock(&node.snapshots.reclaim_lock);

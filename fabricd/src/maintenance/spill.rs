@@ -1,5 +1,8 @@
-//! The spiller: moves the least recently used stripes to disk before the memory tier, or a share of it, fills
-//! up. When memory is available, it promotes pinned and recently read stripes back into memory.
+//! The spiller moves stripes between the memory tier and disk.
+//!
+//! When the tier is nearly full, the least recently used stripes move to disk. The same applies within each
+//! *share*, which is a named portion of the tier. When memory is available again, pinned and recently read
+//! stripes move back.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,8 +31,8 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
         let mut pause = PERIOD;
         let mut size = None;
         while stop.sleep(pause) {
-            // Recompute the limits of the memory shares when the tier's size changes, as with `kos up
-            // --tier-ram`. A limit can be a percentage of that size.
+            // If the memory tier was resized, for example by `kos up --tier-ram`, recompute the quotas
+            // (shares) within it. A quota can be defined as a percentage of the tier's size.
             let now = node.stripes.tiers().ram_usage().ok().map(|(_, total)| total);
             if std::mem::replace(&mut size, now) != now {
                 node.update_memory_shares();
@@ -103,7 +106,8 @@ fn promote(node: &NodeState, stop: &Stop) -> Result<()> {
     loop {
         let (used, total) = node.stripes.tiers().ram_usage()?;
         let low = total / 100 * LOW_WATERMARK;
-        // Count memory as used if it is reserved for buffered writes to pinned files.
+        // Some memory is reserved for writes to pinned files that are still buffered. Count that memory as
+        // used.
         let used = used + node.stripes.tiers().pinned_reservation();
         let Some(id) = (used < low).then(|| node.stripes.lru.take_promotions(1)) else { break };
         if id.is_empty() {

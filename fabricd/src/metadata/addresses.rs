@@ -15,7 +15,8 @@ const ADDRESSES_MAX: usize = 4;
 pub(super) struct PeerAddresses(BTreeMap<NodeId, VecDeque<SocketAddr>>);
 
 impl PeerAddresses {
-    /// Makes `addr` the first choice for `node`, because the node has announced it or was reached there.
+    /// Moves this address to the front of the node's list, so that it is tried first. Called when the node
+    /// has announced the address, or was reached at it.
     pub(super) fn confirm(&mut self, node: NodeId, addr: SocketAddr) {
         let candidates = self.0.entry(node).or_default();
         candidates.retain(|other| *other != addr);
@@ -23,8 +24,8 @@ impl PeerAddresses {
         candidates.truncate(ADDRESSES_MAX);
     }
 
-    /// Adds a possible address for `node`, to be tried last. It is used for addresses that did not come from
-    /// that node itself.
+    /// Adds an address to the end of the node's list, so that it is tried last. Called for addresses that
+    /// were learned from a source other than the node itself.
     pub(super) fn add_candidate(&mut self, node: NodeId, addr: SocketAddr) {
         let candidates = self.0.entry(node).or_default();
         if candidates.len() < ADDRESSES_MAX && !candidates.contains(&addr) {

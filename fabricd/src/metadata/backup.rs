@@ -1,6 +1,9 @@
-//! The format of a metadata backup: a header line, then LZ4-compressed blocks, each with its lengths and a
-//! checksum. The first block holds the accompanying files, such as the cluster files. The following blocks
-//! hold the key-value records, and an empty block marks the end.
+//! The file format of a metadata backup. A header line is followed by LZ4-compressed blocks. Each block
+//! starts with its original length, its compressed length and a checksum.
+//!
+//! - The first block holds extra files, such as the cluster's keys and member list.
+//! - The following blocks hold the database's key-value records.
+//! - An empty block marks the end.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
@@ -108,8 +111,8 @@ fn read_block(from: &mut impl Read) -> io::Result<Vec<Pair>> {
     Ok(pairs)
 }
 
-/// Restores `backup` into a new database in `dir`, deleting the directory's contents. Returns the database,
-/// which the caller must flush, and the accompanying files.
+/// Deletes the contents of `dir`, and restores a backup into a new database there. Returns the database and
+/// the extra files that the backup contains. The caller must flush the database.
 pub(crate) fn unpack(backup: &Path, dir: &Path) -> Result<(DB, Vec<Pair>)> {
     let failed = |e: io::Error| Error::io(&backup.display().to_string(), &e);
     let mut from = BufReader::new(File::open(backup).map_err(failed)?);
@@ -134,25 +137,26 @@ pub(crate) fn unpack(backup: &Path, dir: &Path) -> Result<(DB, Vec<Pair>)> {
         pairs.iter().for_each(|(key, value)| batch.put(key, value));
         tables.write_opt(batch, &unlogged).map_err(db::io("metadata: cannot restore the backup"))?;
     }
-    // Check that the file ends after the end marker. A block that corruption has zeroed also looks like the
-    // end marker.
+    // An empty block marks the end of the backup, so check that no data follows it. This detects a corrupted
+    // block of zeros, which would also look like an empty block.
     if from.read(&mut [0]).map_err(failed)? > 0 {
         return Err(failed(damaged()));
     }
     Ok((tables, files))
 }
 
-/// Gives a restored database a new random epoch ID. Mirrors are compared by these IDs at startup. If a disk
-/// with an old mirror reappears, that mirror lacks the new ID. It then counts as diverged, and does not
-/// replace the restored metadata.
+/// Protects a restored database from being replaced by an old mirror whose disk reappears later.
+///
+/// It does so by giving the database a new random ID, called an epoch ID. At startup, these IDs show which
+/// mirrors share a history. An old mirror lacks the new ID, so it counts as diverged.
 pub(crate) fn assign_new_epoch(dir: &Path) -> Result<()> {
     let mut epoch = [0; 8];
     getrandom(&mut epoch, GetRandomFlags::empty()).map_err(|e| Error::io("metadata: epoch", &e.into()))?;
     Epochs::default().next(u64::from_le_bytes(epoch)).write(dir)
 }
 
-/// Returns the sequence number of the last commit in `dir`, if that directory holds a filesystem's metadata
-/// and all records are readable.
+/// Returns the sequence number of the last commit in the database in `dir`. Returns `None` if the directory
+/// holds no filesystem metadata, or if any record is unreadable.
 pub(crate) fn last_commit_if_intact(dir: &Path) -> Result<Option<Seq>> {
     let found = inspect::inspect(dir.to_owned()).filter(|found| !found.candidate.epochs.unfinished);
     let Some(tables) = found.and_then(|found| found.db) else { return Ok(None) };

@@ -1,5 +1,5 @@
-//! Brings a database that lags after a crash or a power cut up to date, by replaying the write-ahead log of a
-//! newer mirror.
+//! Brings a metadata database up to date by replaying the write-ahead log of a newer mirror. A database can
+//! be behind its mirrors after a crash or a power cut.
 
 use kos_rpc::limits::DATA_BYTES_MAX;
 use kos_types::Result;

@@ -12,8 +12,9 @@ pub(crate) struct MirrorCandidate {
     /// The mirror's directory.
     pub(crate) dir: PathBuf,
     pub(crate) epochs: Epochs,
-    /// How far this mirror has got in the history of changes. Unlike raw RocksDB sequence numbers, positions
-    /// can be compared between mirrors. Holds an error if the mirror is unusable.
+    /// A number that shows how up to date this mirror is, or an error if the mirror is unusable. A mirror
+    /// with more changes has a higher position. RocksDB's own sequence numbers are not used, because they
+    /// cannot be compared between mirrors.
     pub(crate) position: Result<u64>,
 }
 

@@ -42,7 +42,8 @@ const DISCOVERY_INTERVAL_FAST: Duration = Duration::from_millis(300);
 const DISCOVERY_INTERVAL_SLOW: Duration = Duration::from_secs(5);
 const STARTUP_PERIOD: Duration = Duration::from_secs(60);
 
-/// The connections and known addresses of the other machines, which serve as the transport for replication.
+/// The network transport for metadata replication. It holds the connections to the other machines, and their
+/// known addresses.
 pub(crate) struct PeerConnections {
     identity: Identity,
     /// This machine's node ID and its advertised address.
@@ -51,8 +52,8 @@ pub(crate) struct PeerConnections {
     replica: OnceLock<Weak<Replica>>,
     clients: Mutex<BTreeMap<NodeId, Arc<ShardClient>>>,
     addresses: Mutex<PeerAddresses>,
-    /// The cluster's current ID and then its earlier IDs, as stored on disk at startup. Each `kos recover`
-    /// gives the cluster a new ID.
+    /// All IDs that this cluster has had, with the current ID first. Each `kos recover` gives the cluster a
+    /// new ID. The list is read from disk at startup.
     clusters: Mutex<Vec<u64>>,
     /// Set when a peer reports that `kos recover` has restarted the cluster under a new ID, without this
     /// machine.
@@ -93,7 +94,9 @@ impl PeerConnections {
         Ok(client)
     }
 
-    /// Merges a peer's announcement of cluster IDs and addresses, and returns this machine's announcement.
+    /// Handles an announcement from a peer, and returns this machine's announcement as the reply. An
+    /// announcement lists the cluster IDs and the machine addresses that its sender knows. The peer's
+    /// information is merged into this machine's.
     pub(crate) fn exchange_announcement(&self, peer: &PeerAnnouncement) -> PeerAnnouncement {
         let clusters = self
             .cluster_state()
@@ -157,7 +160,7 @@ impl PeerConnections {
     }
 }
 
-/// Whether the data directory `state` belongs to a Raft cluster, or is about to bootstrap one.
+/// Whether the given data directory belongs to a Raft cluster, or has been prepared to start a new one.
 #[must_use]
 pub fn uses_raft(state: &Path) -> bool {
     let dir = state.join(cluster_files::REPLICA_DIR);
@@ -197,8 +200,8 @@ pub(super) fn new_cluster_id() -> Result<u64> {
     Ok((u64::from_le_bytes(id) >> 1).max(1))
 }
 
-/// The discovery thread: exchanges addresses with every peer, because all machines may have received new
-/// addresses while they were off.
+/// The body of the discovery thread, which exchanges addresses with every peer. The stored addresses may be
+/// outdated, because any machine may have received a new address while it was off.
 fn discover_peers(peers: &Weak<PeerConnections>) {
     let (began, mut contacted) =
         (Instant::now(), BTreeSet::from_iter(peers.upgrade().map(|peers| peers.own.1)));
@@ -324,8 +327,8 @@ pub fn bootstrap(state: &Path, member: &Replica, own: &MemberEntry) -> Result<()
     fs::remove_file(&begins).map_err(|e| Error::io(BOOTSTRAP, &e))
 }
 
-/// Updates the machines in the cluster state to match the leader's member list in `dir`. `reported` holds the
-/// host name and the rack that each node has reported.
+/// Copies the leader's member list, which is stored in `dir`, into the replicated cluster state. The
+/// `reported` argument supplies each node's host name and rack.
 ///
 /// # Errors
 /// `TimedOut` without a quorum, or `Io`.

@@ -1,12 +1,12 @@
 //! The metadata store: a RocksDB database that holds the filesystem's metadata and this node's shard index.
 //!
-//! Writes are atomic batches, made one at a time. They are forwarded to the mirrors of a standalone node, or
-//! replicated to the followers of a cluster. A write survives a process crash immediately, and a power cut
-//! after `MetadataStore::sync`.
+//! Writes are atomic batches, made one at a time. A standalone node forwards them to its mirrors, and a
+//! cluster's leader replicates them to the followers. A completed write survives a crash of the process. To
+//! survive a power cut, it needs `MetadataStore::sync`.
 //!
 //! A disk can hang, so disk I/O normally runs on dedicated threads and callers wait with a timeout. A write
-//! that timed out may still take effect later. Reads (`read`) that can be served from memory run on the
-//! caller's thread.
+//! that timed out may still take effect later. Reads that can be served from memory run on the caller's
+//! thread (see `read`).
 
 mod read;
 
@@ -44,7 +44,8 @@ const LOG_ARCHIVE: &str = "archive";
 /// write-ahead log may then fail, because other writers share the disk and RocksDB allocates about 70 MiB at
 /// a time.
 const NEARLY_FULL_BYTES: u64 = 256 << 20;
-/// The number of records copied to a new mirror in one step, during which writes are blocked.
+/// The number of records that are copied to a new mirror in one step. Metadata writes are blocked during each
+/// step.
 const MIRROR_COPY_BATCH: usize = 512;
 /// The text in RocksDB's error for a full disk. RocksDB recovers from this error by itself once space is
 /// available.
@@ -102,8 +103,8 @@ struct MetadataStoreInner {
     record_cache: RecordCache,
     extent_cache: ExtentCache,
     overwrite_cache: OverwriteCache,
-    /// Set if a write has failed, or if there is reason to expect the next write to fail. It is cleared,
-    /// under the write lock, when a test write succeeds.
+    /// Set if a write has failed, or if the next write is expected to fail. While it is set, the store checks
+    /// its health with a test write. A successful test clears the flag while holding the write lock.
     write_failed: AtomicBool,
     /// Set once a read has found corruption.
     damaged: AtomicBool,
@@ -209,7 +210,7 @@ pub(super) fn io(step: &'static str) -> impl Fn(rocksdb::Error) -> Error {
 impl MetadataStore {
     /// Opens or creates the primary database in `dir`, with `mirrors` as its mirrors.
     pub(super) fn open(dir: &Path, mirrors: MirrorSet) -> Result<Self> {
-        // Delete the logs that this database archived while it was a mirror.
+        // Delete any archived write-ahead logs. They exist if this database used to be a mirror.
         match std::fs::remove_dir_all(dir.join(LOG_ARCHIVE)) {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
                 return Err(Error::io("metadata: old logs", &e));
@@ -218,16 +219,17 @@ impl MetadataStore {
         }
         let db = DB::open(&options(), dir).map_err(io("metadata: open"))?;
         let dir_file = File::open(dir).map_err(|e| Error::io("metadata: directory", &e))?;
-        // Mark all existing changes as durable. They are, because opening the database made RocksDB replay
-        // its log and flush the result to an SST file.
+        // Record that all existing changes are durable. No sync is needed for that: when RocksDB opened the
+        // database, it replayed its log and flushed the result to an SST file.
         let marker = SyncMarker::create(dir, db.latest_sequence_number())?;
         Ok(Self::from_parts(dir, dir_file, DbHandle::Standalone(db, marker), mirrors, None))
     }
 
-    /// Creates the store of a cluster's leader on top of the local replica.
+    /// Creates the metadata store for a cluster's leader. The store uses the database of this machine's
+    /// replica.
     ///
     /// # Errors
-    /// `Busy` while a resync replaces the replica, or `Io`.
+    /// `Busy` while a resync is replacing that database, or `Io`.
     pub(crate) fn for_leader(leader: LeaderHandle) -> Result<Self> {
         let tables = leader.replica_db()?;
         let dir = tables.dir().to_owned();
@@ -282,8 +284,10 @@ impl MetadataStore {
         self.queues.check()
     }
 
-    /// Returns the health of the metadata disk. Must be called periodically: a write made with
-    /// `WriteThread::Caller` has no timeout, and this call is what detects that such a write has stalled.
+    /// Returns the health of the metadata disk.
+    ///
+    /// Call this periodically, because it also detects stalled writes. A write that runs on its caller's
+    /// thread (`WriteThread::Caller`) has no timeout of its own.
     pub(crate) fn status(&self) -> ShardDirStatus {
         self.queues.check_inline_io(DISK_WRITE_TIMEOUT);
         let (silent_since, silences) = (self.queues.stalled_since(), self.queues.stall_count());
@@ -301,8 +305,8 @@ impl MetadataStore {
         let _ = self.inner.late_write_hook.set(Box::new(act));
     }
 
-    /// Writes `changes` atomically. They survive a process crash when this returns, and a power cut after
-    /// [`Self::sync`].
+    /// Writes the changes atomically. Once this returns, they survive a crash of the process. To make them
+    /// survive a power cut, call [`Self::sync`].
     ///
     /// # Errors
     /// `TimedOut` if the disk was already stalled, in which case nothing is written. After `Io` or `NoSpace`,
@@ -311,8 +315,8 @@ impl MetadataStore {
         self.write_by(WriteThread::DiskQueue, changes)
     }
 
-    /// Like [`Self::write`], on the thread that `by` selects. With `WriteThread::Caller`, the call can block for as
-    /// long as the disk hangs.
+    /// Like [`Self::write`], but lets the caller choose which thread does the write. With
+    /// `WriteThread::Caller`, the call can block for as long as the disk hangs.
     pub(crate) fn write_by(&self, by: WriteThread, changes: impl IntoIterator<Item = Change>) -> Result<()> {
         let changes = changes.into_iter().collect();
         let guard = self.write_lock.acquire(|| self.check())?;
@@ -339,7 +343,8 @@ impl MetadataStore {
         written.map(|()| guard)
     }
 
-    /// Checks that the store accepts writes. After a failed write, it finds out by writing an empty batch.
+    /// Checks that the store accepts writes. If an earlier write has failed, this writes an empty batch as a
+    /// test.
     pub(crate) fn check_writable(&self) -> Result<()> {
         self.lock_writable().map(drop)
     }
@@ -359,9 +364,11 @@ impl MetadataStore {
 
     /// Checks that the store accepts writes, and returns the permit that [`Self::sync`] requires.
     ///
-    /// If the disk is nearly full, the permit blocks writes until the sync ends. Otherwise a write to the log
-    /// could fail for lack of space just before the sync. RocksDB can recover from such a write by starting a
-    /// new log. But syncing the old log after that failure is a fatal error.
+    /// If the disk is nearly full, the permit blocks all writes until the sync ends. This prevents the
+    /// following sequence:
+    ///
+    /// - A write to the log fails for lack of space. RocksDB could recover from this by starting a new log.
+    /// - The sync then runs on the old log. RocksDB treats this as a fatal error.
     ///
     /// # Errors
     /// Fails while the store accepts no writes.
@@ -464,15 +471,15 @@ impl MetadataStore {
     /// Syncs if more than `UNSYNCED_MAX` changes are unsynced. This prevents IDs from being reused after a
     /// power cut.
     ///
-    /// A power cut loses the unsynced changes, including the record of which IDs they allocated. At the next
-    /// start, the node therefore skips a fixed number of IDs. That is enough only if the number of lost
-    /// changes is limited.
+    /// A power cut loses the unsynced changes, so the node forgets which IDs they allocated. To avoid those
+    /// IDs, the node advances its ID counters by a fixed amount at the next start. Limiting the unsynced
+    /// changes ensures that this amount is large enough.
     pub(crate) fn limit_unsynced(&self) -> Result<()> {
         let unsynced = self.inner.db.latest_sequence_number() - self.inner.durable.load(Ordering::SeqCst);
         if unsynced > UNSYNCED_MAX { self.sync_now() } else { Ok(()) }
     }
 
-    /// Drops the mirror in `dir`, whose data directory is being drained.
+    /// Stops using the metadata mirror in `dir`. Called when the disk that holds the mirror is being drained.
     pub(crate) fn remove_mirror(&self, dir: &Path) -> Result<()> {
         self.inner.mirrors.remove_dir(dir)
     }
@@ -586,9 +593,9 @@ impl MetadataStore {
         done
     }
 
-    /// Copies all records to a new mirror in batches. Meanwhile, new writes are also forwarded to the mirror.
-    /// A key may thus reach the mirror twice, which is harmless because this function always copies the key's
-    /// current value.
+    /// Copies all records to a new mirror in batches. New writes are forwarded to the mirror at the same
+    /// time, so a key may be written there twice. That is harmless. This function always copies a key's
+    /// current value, so it cannot overwrite a newer one.
     fn copy_all(&self, mirror: &Arc<Mirror>, should_continue: impl Fn() -> bool) -> Result<bool> {
         let (mut from, end) = (Vec::new(), [u8::MAX]);
         while should_continue() {
@@ -607,9 +614,11 @@ impl MetadataStore {
                 }
                 _ => {
                     let last = mirror.drain(DISK_WRITE_TIMEOUT)?;
-                    // Sync the primary before marking the mirror as complete. After a power cut, the primary
-                    // recovers lost changes by replaying the mirror's log. That works only for changes made
-                    // after this point, because the two logs differ before it.
+                    // Sync the primary database before marking the mirror as complete.
+                    //
+                    // Normally, a primary that loses changes in a power cut recovers them from the mirror's
+                    // log. That is impossible for the changes made so far, because the two logs match only
+                    // from this point on.
                     self.inner.db.flush_wal(true).map_err(io("metadata: sync"))?;
                     self.inner.mirrors.complete(mirror, self.inner.db.latest_sequence_number(), last)?;
                     return Ok(true);

@@ -12,8 +12,11 @@ use serde::{Deserialize, Serialize};
 
 /// The epoch file. It is stored in the database directory, so that it moves with the database.
 const NAME: &str = "KOSFS-EPOCHS";
-/// How many recent epoch IDs each mirror keeps in its list. If a mirror has missed more epochs than this, its
-/// last ID is in no other list, and it is treated as diverged.
+/// The maximum length of a mirror's list of epoch IDs. A new ID is added whenever the set of in-sync mirrors
+/// changes, and the oldest IDs are dropped.
+///
+/// A mirror that misses more epochs than this is treated as diverged, because the other mirrors have
+/// forgotten its last ID.
 const EPOCHS_MAX: usize = 1024;
 
 /// The contents of a metadata mirror's epoch file. An epoch is a period during which the set of in-sync
@@ -24,17 +27,18 @@ const EPOCHS_MAX: usize = 1024;
 pub(crate) struct Epochs {
     /// The random IDs of the epochs that this mirror took part in, oldest first.
     pub(crate) all: Vec<u64>,
-    /// The value to add to this database's RocksDB sequence number to get a position that is comparable
-    /// across mirrors.
+    /// A correction for this database's RocksDB sequence numbers. Mirrors with the same contents can have
+    /// different sequence numbers. Adding each mirror's offset makes the numbers comparable.
     pub(crate) offset: i64,
-    /// The number of databases in the newest epoch, including the primary.
+    /// The number of databases that were in sync when this file was written, including the primary.
     pub(crate) copies: u32,
     /// True while the mirror is still being created, and is therefore unusable.
     pub(crate) unfinished: bool,
-    /// The term of the pre-Raft leader that wrote the database. Only the migration to Raft reads this field and the next two.
+    /// The election term of the leader that wrote the database, in a cluster that does not use Raft yet. This
+    /// field and the next two are read only when such a cluster is migrated to Raft.
     #[serde(default)]
     pub(crate) life: u64,
-    /// The nodes that could elect a pre-Raft leader.
+    /// The nodes that could vote in leader elections before the cluster was migrated to Raft.
     #[serde(default)]
     pub(crate) voters: Vec<u16>,
     /// The previous voters, if a change of voters was in progress.
@@ -80,8 +84,9 @@ impl Epochs {
         Self { all, ..self.clone() }
     }
 
-    /// Whether this mirror's list of epoch IDs contains the other mirror's latest ID. If so, the two have not
-    /// diverged: the other mirror is in the same epoch or is merely behind.
+    /// Whether this mirror's history includes the other mirror's history. If so, the other mirror may be
+    /// behind, but it has not diverged. The test is whether this mirror's list contains the other mirror's
+    /// latest epoch ID.
     pub(crate) fn covers(&self, other: &Self) -> bool {
         other.all.last().is_none_or(|last| self.all.contains(last))
     }

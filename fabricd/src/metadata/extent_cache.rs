@@ -1,8 +1,8 @@
-//! A cache of the extent maps of recently read files. For a small read, the RocksDB lookup would take longer
-//! than reading the data.
+//! A cache of the extent maps of recently read files. Without it, a small read would spend more time on the
+//! RocksDB lookup than on reading the data.
 //!
-//! The cache never returns stale data: a file's maps are evicted before a change to the file is written, and
-//! a lookup that overlaps such a write is not cached.
+//! The cache never returns stale data. A file's maps are evicted before any change to the file is written. If
+//! a lookup runs at the same time as a change, its result is not cached.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -48,7 +48,8 @@ impl ExtentCacheState {
         self.weight -= gone.map(|(_, map)| weight(&map)).sum::<usize>();
     }
 
-    /// Caches `map` for a window or, if it is `None`, marks the window as uncacheable.
+    /// Caches the extent map of one aligned file range (a window). Passing `None` as the map marks the range
+    /// as uncacheable.
     fn insert(&mut self, ino: Ino, window: Window, map: Option<Arc<ExtentMap>>) {
         let more = map.as_deref().map_or(1, weight);
         if self.weight + more > CAPACITY {
@@ -130,8 +131,8 @@ impl ExtentCache {
                 state.insert(ino, window, whole.clone());
             }
             drop(state);
-            // Answer from the loaded map only if it was fit for caching. Otherwise the map may be truncated,
-            // and may end before the requested offset.
+            // Use the loaded extent map only if it qualified for the cache. A map that did not qualify may be
+            // truncated, so it may not reach the requested offset.
             if let Some(map) = whole {
                 return Ok(cut(&map, off, off + len));
             }
@@ -185,8 +186,8 @@ mod tests {
 
     const FILE: Ino = Ino(7);
 
-    /// Returns extents of a synthetic file in which stripes and holes of `step` bytes alternate. Tests use
-    /// `size` as a version number.
+    /// Returns the extents of a synthetic file that alternates between data and holes. Each extent is `step`
+    /// bytes long. Tests change the file's size to tell its versions apart.
     fn look_up(step: u64, size: u64, off: u64, len: u64) -> ExtentMap {
         let end = off.saturating_add(len).min(size);
         let (mut extents, mut at) = (Vec::new(), off);

@@ -29,10 +29,11 @@ impl GroupSync {
         self.state().failed
     }
 
-    /// Waits for a flush that starts after this call. If no other thread starts one, this thread does so: it
-    /// calls `ready` to prepare, and then `flush`.
+    /// Waits until a flush has completed. Only a flush that starts after this call counts.
     ///
-    /// A failed flush makes all later calls fail. An error from `ready` fails only this call.
+    /// If no other thread starts a flush, this thread runs the two callbacks: first `ready`, which prepares
+    /// the flush, and then `flush`. If `ready` fails or `flush` times out, only this call fails. After any
+    /// other error from `flush`, all later calls fail too.
     pub(crate) fn run<T>(
         &self,
         ready: impl Fn() -> Result<T>,

@@ -10,8 +10,8 @@ use super::epochs::Epochs;
 use super::options::options;
 use kos_replication::SyncMarker;
 
-/// The marker file of a database that is partly unreadable. It is written only if another mirror can be used
-/// instead.
+/// The name of the file that marks a database as partly unreadable. The file is created only if another
+/// mirror can replace that database.
 const DAMAGED: &str = "KOSFS-DAMAGED";
 
 /// An inspected mirror: its state, and a read-only handle if its database could be opened.
@@ -25,7 +25,8 @@ pub(crate) fn inspect(dir: PathBuf) -> Option<InspectedMirror> {
     if !dir.join("CURRENT").exists() && !dir.join("IDENTITY").exists() {
         return None;
     }
-    // If the epoch file is unreadable, the mirror's age is unknown, so it counts as older than any other.
+    // Read the epoch file, which shows how up to date this mirror is. If the file is unreadable, treat the
+    // mirror as older than all others.
     let epochs = Epochs::read(&dir).map(Option::unwrap_or_default);
     let opened = epochs.as_ref().map_err(Clone::clone).and_then(|_| open(&dir));
     let epochs = epochs.unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Detects cache fills that race with a change to the same file, so that a stale result is never cached.
+//! Keeps stale results out of the metadata caches. It detects when a file changes while a lookup for that
+//! file is in progress. The result of such a lookup must not be cached.
 
 use std::collections::HashMap;
 
@@ -30,7 +31,8 @@ impl InFlightLookups {
         self.in_flight.remove(&lookup).is_some()
     }
 
-    /// Marks `files` as being changed, and invalidates their lookups in progress.
+    /// Records that a change to these files has started. Any lookup that is in progress for them will not be
+    /// cached.
     pub(super) fn begin_change(&mut self, files: &[Ino]) {
         self.changing.extend(files);
         self.in_flight.retain(|_, looked_up| !files.contains(looked_up));

@@ -16,7 +16,8 @@ use super::db;
 use super::options;
 use kos_replication::SyncMarker;
 
-/// The maximum bytes of changes that are queued for a mirror whose disk is slower than the primary's.
+/// The maximum total size of the changes that wait in a mirror's queue. The queue grows if the mirror's disk
+/// is slower than the primary database's disk.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 
 /// The handle of a mirror and its writer thread. Dropping it does not wait for the thread, because the disk
@@ -42,8 +43,8 @@ struct MirrorShared {
 struct MirrorQueue {
     waiting: Vec<Vec<u8>>,
     bytes: usize,
-    /// Running totals of write batches. This field and the next three count the batches that were queued,
-    /// applied to the mirror, covered by a sync request, and synced.
+    /// The number of write batches that have been queued so far. The next three fields count how many of them
+    /// have reached each later stage: applied to the mirror, included in a sync request, and synced.
     enqueued: u64,
     applied: u64,
     sync_requested: u64,
@@ -158,7 +159,8 @@ impl Mirror {
         self.wait(limit, |state| state.bytes < QUEUE_BYTES_MAX / 8)
     }
 
-    /// Marks the mirror as failed and stops its thread, because it may no longer match the primary.
+    /// Marks the mirror as failed, and stops its writer thread. Called when the mirror's contents may no
+    /// longer match the primary database.
     pub(crate) fn fail(&self, why: Error) {
         let mut state = lock(&self.shared.state);
         state.failed.get_or_insert(why);

@@ -22,17 +22,20 @@ pub(crate) struct MirrorSet {
     removal_lock: Mutex<()>,
 }
 
-/// Empties `dir` to make room for a new mirror. `epochs` is the primary database's history. It is used to
-/// check that an old mirror in `dir` has not diverged from the primary, and so is safe to delete.
+/// Empties `dir` to make room for a new mirror.
+///
+/// If the directory holds an old mirror, this first checks that deleting it is safe. The old mirror must not
+/// have diverged from the primary database. The `epochs` argument supplies the primary's history for this
+/// check.
 ///
 /// # Errors
-/// `Io` if the disk fails or the old mirror has diverged. The latter can happen if the mirror's disk has only
-/// just reappeared.
+/// `Io` if the disk fails or the old mirror has diverged. A diverged mirror can turn up on a disk that has
+/// only just reappeared.
 pub(crate) fn prepare_mirror_dir(dir: &Path, epochs: &Epochs) -> Result<()> {
     let there = Epochs::read(dir);
-    // If the directory holds a database with an unreadable epoch file, keep that database for `kos rescue`
-    // instead of deleting it. It may contain changes that the primary lacks, and only the epoch file could
-    // rule that out.
+    // Do not delete an old database if its history (the epoch file) is unreadable. Without the history, there
+    // is no way to tell whether the database has changes that the primary lacks. Keep the database for `kos
+    // rescue`.
     if there.is_err()
         && dir.join("CURRENT").exists()
         && let Some(parent) = dir.parent()
@@ -51,7 +54,8 @@ pub(crate) fn prepare_mirror_dir(dir: &Path, epochs: &Epochs) -> Result<()> {
     clear(dir, &Epochs::default())
 }
 
-/// Empties `dir` unconditionally, and marks it as an unfinished mirror with the given `epochs`.
+/// Empties `dir` without checking what it holds. Then writes an epoch file that marks the directory as an
+/// unfinished mirror.
 pub(crate) fn clear(dir: &Path, epochs: &Epochs) -> Result<()> {
     let io = |e| Error::io("metadata: cannot create a mirror", &e);
     match std::fs::remove_dir_all(dir) {
@@ -74,8 +78,9 @@ fn epoch() -> Result<u64> {
 }
 
 impl MirrorSet {
-    /// Creates the set for the primary database in the directory `own`. The given mirrors must be up to date.
-    /// Each is paired with the offset of its sequence numbers (`Epochs::offset`).
+    /// Creates the set of mirrors for a primary database. The first argument is the primary's directory. All
+    /// given mirrors must be up to date. The number next to each mirror is its `Epochs::offset`, which makes
+    /// its sequence numbers comparable with the others.
     pub(crate) fn new(own: PathBuf, epochs: Epochs, mirrors: Vec<(Arc<Mirror>, i64)>) -> Self {
         Self {
             primary_dir: own,
@@ -113,8 +118,9 @@ impl MirrorSet {
         self.all().iter().for_each(|(mirror, _)| mirror.enqueue(batch.to_vec()));
     }
 
-    /// Marks all mirrors as failed. Called when a write to the primary database fails. That write may still
-    /// have reached the primary's log, but was not forwarded, so the mirrors may no longer match.
+    /// Marks all mirrors as failed. Called when a write to the primary database fails. A failed write is not
+    /// forwarded to the mirrors, but it may still have reached the primary's log. The mirrors may therefore
+    /// differ from the primary.
     pub(crate) fn fail_all(&self, why: &Error) {
         self.all().iter().for_each(|(mirror, _)| mirror.fail(why.clone()));
     }
@@ -156,9 +162,11 @@ impl MirrorSet {
             let _one_at_a_time = lock(&self.removal_lock);
             let is_lost = |one: &Arc<Mirror>| lost.iter().any(|(mirror, _)| Arc::ptr_eq(mirror, one));
             if self.all().iter().any(|(mirror, _)| is_lost(mirror)) {
-                // First record on disk that the lost mirrors are stale, by starting a new epoch. Only then
-                // remove them from the list. In the other order, a concurrent sync could succeed without
-                // these mirrors while they still look up to date on disk.
+                // Record on disk that the failed mirrors are stale before removing them from the list.
+                // Starting a new epoch makes that record.
+                //
+                // In the opposite order, a concurrent sync could skip these mirrors and succeed. They would
+                // then lack synced changes, but still look up to date on disk.
                 let begun = self.begin_epoch_without(&is_lost);
                 self.set(|all| all.retain(|(mirror, _)| !is_lost(mirror)));
                 // Wake any other threads that are waiting for these mirrors to sync.

@@ -26,8 +26,8 @@ const AGE_MIN: Duration = Duration::from_mins(1);
 /// The health of a node's metadata store, shared between the monitor thread and the daemon.
 #[derive(Debug, Default)]
 pub struct MetadataHealth {
-    /// Set once the node serves clients. Mirrors are not created earlier, because a failed start may still be
-    /// rolled back to an older version of kosfs.
+    /// Set once the node has started serving clients. New mirrors are created only after that. Until then the
+    /// start may still fail, and the node may be rolled back to an older version of kosfs.
     serving: AtomicBool,
     restart: AtomicBool,
     problem: Mutex<Option<String>>,
@@ -93,9 +93,9 @@ impl MetadataMonitor {
                 self.health.restart.store(true, Ordering::Relaxed);
             }
             if let Some(problem) = problem {
-                // Publish the problem, but normally leave out a "disk full" error. A full disk is reported
-                // elsewhere, and RocksDB recovers once there is space. Publish that error only if it persists
-                // although the disk accepts writes again.
+                // Publish the problem, unless it is an ordinary "disk full" error. A full disk is reported
+                // elsewhere, and RocksDB normally recovers once there is space. The error is published if
+                // RocksDB keeps reporting it after the disk accepts writes again.
                 *lock(&self.health.problem) = Some(problem).filter(|text| lasts || !text.contains(DISK_FULL));
             } else if tried.is_none_or(|tried| tried.elapsed() >= scaled_timeout(RETRY)) {
                 let serves = self.health.is_serving();
@@ -122,8 +122,8 @@ impl MetadataMonitor {
         })
     }
 
-    /// Returns whether a restarted daemon would find usable metadata. As a side effect, marks the primary
-    /// database if it is damaged, so that the next start uses a mirror instead.
+    /// Returns whether a restarted daemon would find usable metadata. If the primary database is damaged,
+    /// this also tries to record the damage on disk, so that the next start uses a mirror instead.
     fn restart_would_help(&self) -> bool {
         if self.db.is_damaged() {
             return abandon_damaged_primary(&self.db);

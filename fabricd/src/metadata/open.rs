@@ -26,8 +26,8 @@ pub(crate) fn dirs(state: &[PathBuf]) -> Vec<PathBuf> {
     state.iter().map(|state| state.join(METADATA_DIR)).collect()
 }
 
-/// Opens the newest mirror in these data directories, or creates a database in the first directory. Anything
-/// unusual is reported through the callback.
+/// Opens the most up-to-date metadata database in these data directories. If there is none, creates a
+/// database in the first directory. Anything unusual is reported through the callback.
 ///
 /// # Errors
 /// `Io` if opening would lose synced changes and `accepts_loss` is false.

@@ -15,14 +15,17 @@ const WAL_BYTES_MAX: u64 = 256 << 20;
 /// How long a mirror keeps write-ahead logs that it no longer needs itself. A power cut can lose the end of
 /// the primary database's log. The primary then recovers those changes from the mirror's logs.
 const MIRROR_LOG_SECONDS: u64 = 60;
-/// The age and size limits of a replica's retained logs. A follower that has missed more needs a full resync.
+/// The age and size limits for the old write-ahead logs that a replica keeps. A lagging follower catches up
+/// from these logs. If they do not reach back far enough, the follower needs a full resync.
 const REPLICA_LOG_SECONDS: u64 = 2 * 3600;
 const REPLICA_LOG_MIB: u64 = 512;
 /// The maximum number of open SST files.
 const FILES_MAX: i32 = 256;
-/// RocksDB examines each SST file through a sliding window of this many entries. If half of the entries in a
-/// window are tombstones, it compacts the file. Without this, a seek in a key range that is used as a queue
-/// would scan every entry ever deleted from that range.
+/// The window size for compactions that are triggered by deletions. RocksDB compacts an SST file if any
+/// window of this many consecutive entries is at least half tombstones.
+///
+/// This matters for key ranges that serve as queues. Without these compactions, a seek would scan every entry
+/// that was ever deleted from the queue.
 const DELETIONS_WINDOW: usize = 1024;
 
 /// Returns the options for a primary database.

@@ -36,8 +36,8 @@ impl ColocatedDaemon {
         &self.state
     }
 
-    /// Whether this machine is standalone, so that no other machine could become the leader. Checking the
-    /// stored member list is enough, because a machine must be on that list before it can lead.
+    /// Whether this machine is standalone, which means that no other machine could become the leader. Only
+    /// machines on the stored member list can become the leader, so checking that list is enough.
     pub(super) fn is_standalone(&self) -> bool {
         let cluster = MemberList::load(&self.state);
         cluster.is_ok_and(|cluster| cluster.members.iter().all(|member| member.state.is_some()))
@@ -46,7 +46,8 @@ impl ColocatedDaemon {
 
     /// Checks that the mount still exists while the daemon is down. Does not block.
     ///
-    /// An unanswered probe is not an error. A healthy mount answers no requests until the next daemon starts.
+    /// The check sends the mount a test request, called a probe. An unanswered probe is not an error, because
+    /// even a healthy mount cannot answer until the next daemon starts.
     ///
     /// # Errors
     /// `Stale` if the mount is gone, which means that running tasks have lost access to their files.

@@ -31,9 +31,9 @@ impl FromStr for MachineSlice {
 }
 
 impl MachineSlice {
-    /// Returns the items, such as cores, that belong to this part of the machine. With fewer items than
-    /// parts, the result may be empty. Set the `any` flag to get one item in that case, shared with another
-    /// part.
+    /// Divides a list of resources, such as cores, and returns this agent's share. The share may be empty if
+    /// there are fewer items than agents. With `any == true`, an empty share is replaced by one item, which
+    /// another agent uses too.
     fn share<T: Clone>(self, all: &[T], any: bool) -> Vec<T> {
         let share = &all[all.len() * self.number / self.total..all.len() * (self.number + 1) / self.total];
         match all.get(self.number % all.len().max(1)) {

@@ -54,7 +54,8 @@ use services::ServiceProxy;
 
 /// The initial delay between attempts to connect to a local daemon.
 const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(20);
-/// The delay between attempts to connect to a remote leader, and the maximum delay for a local daemon.
+/// The longest delay between two connection attempts. An agent that connects over the network always uses
+/// this delay. An agent that connects to a local daemon starts with a shorter one.
 const RECONNECT_DELAY_MAX: Duration = Duration::from_millis(200);
 /// The timeout for the connection handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -63,9 +64,11 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the agent waits for the mount to answer a probe, before and after a job.
 const MOUNT_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long tasks stay frozen after the agent's lease has expired, before the agent kills them. Frozen tasks
-/// may hold resources outside kosfs. Those resources must be freed so that the leader can run the tasks
-/// again.
+/// How long the agent waits after its lease has expired before it kills its tasks. The tasks are frozen
+/// during that time.
+///
+/// They cannot stay frozen forever, because they may hold resources outside kosfs. Those resources must be
+/// free when the leader runs the tasks again.
 const LAPSED_MAX: Duration = Duration::from_secs(20);
 
 /// Runs the jobs that the scheduler assigns to this machine.
@@ -119,7 +122,8 @@ enum AgentEvent {
     /// The connection to the leader has closed.
     Closed,
     Launcher(ExecutorEvent),
-    /// An attempt has ended, and its output is committed or known to be lost.
+    /// A task has ended, and the check of its output has finished. The output is either committed or known to
+    /// be lost.
     Verified(Ended),
     Signal,
     /// The health of a local service instance has changed.
@@ -133,11 +137,12 @@ enum AgentEvent {
 struct LeaderLink {
     connection: Arc<AgentConnection>,
     requested_at: Duration,
-    /// When the agent sent its unanswered request to the leader, or `None` if there is no such request. The
-    /// request is either a registration or a lease renewal.
+    /// The time at which the agent started waiting for a response from the leader, or `None` if it is not
+    /// waiting. The agent expects a response to its registration and to each lease renewal.
     awaiting_since: Option<Instant>,
-    /// Whether the leader supports services, which are long-running jobs that accept connections. Only then
-    /// does the agent report on its service instances. The last report is kept in `serving`.
+    /// Whether the leader supports services, which are long-running jobs that accept connections. If this is
+    /// false, the agent sends no reports about its service instances. The next field holds the last report
+    /// that was sent.
     has_services: bool,
     serving: Option<Serving>,
     /// Whether the leader has asked for reports of the jobs' resource usage.
@@ -153,13 +158,14 @@ struct Agent {
     services: ServiceProxy,
     events: Sender<AgentEvent>,
     link: Option<LeaderLink>,
-    /// Since when the agent has been without a leader. `None` while it is registered.
+    /// The time at which the agent began to wait for a leader. `None` while the agent is registered with a
+    /// leader.
     disconnected_since: Option<Instant>,
     renewed: Instant,
     /// When the agent's lease expires. Zero until the first lease is granted.
     lease_expiry: Duration,
-    /// When the launcher froze the tasks because the agent's lease had expired. Cleared when a leader accepts
-    /// the agent again.
+    /// The time at which the tasks were frozen because the agent's lease had expired. It is reset to `None`
+    /// when a leader accepts the agent again.
     lapsed: Option<Instant>,
     /// The running attempts, and the finished attempts whose results the leader has not confirmed yet.
     attempts: BTreeMap<Attempt, AssignedAttempt>,
@@ -178,7 +184,8 @@ impl DaemonLocation {
     }
 }
 
-/// The data directory and mount probe of an agent that reaches the leader over the network.
+/// The state of an agent that reaches the leader over the network: the path of its data directory, and the
+/// monitor that checks its mount.
 struct RemoteDaemon {
     state: PathBuf,
     mount: MountMonitor,
@@ -189,8 +196,8 @@ struct RemoteDaemon {
 struct AssignedAttempt {
     began: Option<Instant>,
     ended: Option<Ended>,
-    /// The total duration of this attempt's past freezes. If its processes are frozen right now, that time is
-    /// not included, and `frozen_since` says when it began.
+    /// The total time for which this task's processes have been frozen. A freeze that is still in progress is
+    /// not counted. The next field holds the start time of such a freeze.
     frozen_for: Duration,
     frozen_since: Option<Duration>,
 }
@@ -211,13 +218,15 @@ impl AssignedAttempt {
     }
 }
 
-/// Runs the agent until the daemon tells it to exit or, for a remote agent, until SIGTERM.
+/// Runs the agent. An agent on a local socket runs until the daemon tells it to exit. An agent that uses the
+/// network runs until it receives SIGTERM.
 pub(crate) fn run(args: Args) -> Result<()> {
     let (remote, next) = (args.remote_state_dir(), args.next.clone());
     let work = || {
         let ended = work(args);
-        // Switch to a replacement agent if `kos` has written its command line to the `--next` file. This
-        // cannot undo a deliberate stop, because `kos` deletes that file before it stops the agent for good.
+        // If the `--next` file exists, execute the command line in it. `kos` writes that file to replace this
+        // agent with a new one. When `kos` wants no agent to run, it deletes the file before it stops this
+        // agent.
         next.as_deref().inspect(|file| successor::exec_if_present(file));
         ended
     };
@@ -384,8 +393,8 @@ impl Agent {
                 }
                 Ok(AgentEvent::Signal) if self.is_remote() => return Ok(()),
                 Ok(AgentEvent::Signal) => return Err(Error::new(Kind::Io, "stopped by a signal")),
-                // Send the resource usage only if the leader has answered the last request. Otherwise the
-                // leader may be stalled and not reading its socket.
+                // Send the usage report only if no request to the leader is pending. A leader that has not
+                // answered may be stalled, and may not be reading its socket.
                 Ok(AgentEvent::Usage(in_use))
                     if self
                         .link
@@ -401,9 +410,11 @@ impl Agent {
         }
     }
 
-    /// Checks that the files written by a finished attempt are committed, then sends `AgentEvent::Verified`.
-    /// The check runs in another thread, because the mount may have to wait for a leader. An agent that uses
-    /// a local daemon's socket skips the check, because that daemon flushes the mount itself.
+    /// Checks that the files written by a finished task are committed, then sends `AgentEvent::Verified`. The
+    /// check runs in another thread, because the mount may have to wait for a leader.
+    ///
+    /// The check is skipped if the agent is connected to a local daemon through its socket. In that case the
+    /// daemon flushes the mount.
     fn verify(&self, ended: Ended) -> Result<()> {
         let began = self
             .attempts
@@ -462,8 +473,8 @@ impl Agent {
         }
     }
 
-    /// Makes one attempt to connect and register with the leader. Only a permanent refusal is returned as an
-    /// error.
+    /// Tries once to connect to the leader and register. Returns an error only if the leader refuses the
+    /// agent permanently. A temporary failure returns `Ok`.
     fn connect(&mut self) -> Result<()> {
         let (requested_at, awaiting_since) = (now(), Some(Instant::now()));
         self.about.running =
@@ -565,9 +576,9 @@ impl Agent {
                 link.awaiting_since = None;
                 let requested_at = link.requested_at;
                 self.extend_lease(requested_at + lease)?;
-                // Clear the record of an expired lease (`lapsed`) only if the new lease is still valid. The
-                // new lease counts from when the agent began to connect. It may therefore have run out during
-                // the search for the leader.
+                // Clear `lapsed`, the marker for an expired lease, unless the new lease has already expired
+                // too. That can happen if finding the leader took long, because the new lease counts from
+                // when the agent began to connect.
                 self.lapsed = self.lapsed.filter(|_| self.lease_expiry < now() + LEASE_MARGIN);
                 self.disconnected_since = None;
                 if let DaemonLocation::Remote(remote) = &self.daemon {
@@ -579,15 +590,16 @@ impl Agent {
             LeaderMessage::Renewed(at, lease) => {
                 self.link.iter_mut().for_each(|link| link.awaiting_since = None);
                 self.extend_lease(at + lease)?;
-                // If the previous lease had expired, close the connection so that the agent registers again.
-                // The tasks were frozen at the expiry. Only the leader's response to a registration says
-                // which of them may resume.
+                // If the lease expired before this renewal arrived, the tasks are frozen. The agent must
+                // register again to learn which tasks may resume. Close the connection to trigger that
+                // registration.
                 if self.lapsed.is_some() && !lease.is_zero() {
                     self.link.iter().for_each(|link| link.connection.close());
                 }
             }
-            // Start no task after the lease has expired. The agent registers again after the next lease
-            // renewal, and the leader then learns that this attempt is not running.
+            // Ignore the command to start a task, because the agent's lease has expired. The agent will
+            // register again after its next lease renewal. The leader then learns that the task is not
+            // running.
             LeaderMessage::Start(_) if self.lapsed.is_some() => {}
             LeaderMessage::Start(mut task) => {
                 // If the mount has failed, exit without starting the task, so that the leader assigns it to

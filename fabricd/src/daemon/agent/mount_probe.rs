@@ -23,7 +23,8 @@ const FRESH: Duration = Duration::from_millis(100);
 /// `STATX_MNT_ID_UNIQUE`, which requests a mount ID that is never reused (Linux 6.8 and later).
 const MNT_ID_UNIQUE: StatxFlags = StatxFlags::from_bits_retain(0x4000);
 
-/// The device minor number and mount ID, which distinguish a mount from a later one at the same path.
+/// Identifies a mount by its device minor number and its mount ID. Comparing two identities shows whether the
+/// path was remounted in between.
 type MountIdentity = (u32, u64);
 
 pub(super) struct MountMonitor {
@@ -53,8 +54,8 @@ impl MountMonitor {
         self.probe(Duration::ZERO)
     }
 
-    /// Probes the mount now, and waits up to `limit` for the result. A probe that is merely still pending is
-    /// not an error.
+    /// Probes the mount now, and waits up to `limit` for the result. Reaching that timeout is not an error by
+    /// itself.
     ///
     /// # Errors
     /// As [`Self::check`].
@@ -93,10 +94,12 @@ impl MountMonitor {
     /// If the mount on which the job started is dead or has been replaced.
     pub(super) fn after_job(&mut self, limit: Duration) -> Result<()> {
         if self.pending.is_some() {
-            // Poll the probe that was started earlier.
+            // An earlier probe is still pending, so check it without waiting.
             //
-            // - If it has finished, its result may predate the job's end, so a new probe follows below.
-            // - If it is still waiting, no new probe is needed. A dead mount would have failed it at once.
+            // - If that probe has finished, its result may be from before the job ended. The code below then
+            //   starts a new probe.
+            // - If that probe is still blocked, no new probe is needed. The mount must be alive, because a
+            //   dead mount fails all requests at once.
             self.probe(Duration::ZERO)?;
         }
         if self.pending.is_none() {
@@ -118,8 +121,8 @@ impl MountMonitor {
         self.last_success.is_some()
     }
 
-    /// Resets the error count and the hang timer. Called while the leader is unreachable, when even a healthy
-    /// mount blocks.
+    /// Resets the count of failed probes, and restarts the timeout of the pending probe. Called while the
+    /// leader is unreachable, because even a healthy mount blocks during that time.
     pub(super) fn reset_failures(&mut self) {
         self.errors = 0;
         self.pending.iter_mut().for_each(|(_, since)| *since = Instant::now());

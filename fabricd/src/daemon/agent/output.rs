@@ -8,8 +8,8 @@ use kos_fuse::probe::{self, ProbeOutcome};
 use kos_kernels::Ended;
 use kos_types::Losses;
 
-/// The timeout for the mount to commit its buffered writes. It is longer than any request waits while the
-/// leader is reachable.
+/// How long the agent waits for the mount to commit its buffered writes. While the leader is reachable, no
+/// request of the mount waits this long.
 const FLUSH_TIMEOUT: Duration = Duration::from_mins(4);
 
 /// Flushes the mount after a task has ended, and returns the result to report to the leader.

@@ -33,7 +33,8 @@ const DELETED_SUFFIX: &[u8] = b" (deleted)";
 /// If the function fails, the agent restarts itself with `exec`. All tasks have already been stopped by then.
 /// Using `exec` preserves the PID, which `kos` uses to stop the agent.
 pub(super) fn run_with_restart(state: &Path, work: impl FnOnce() -> Result<()>) -> Result<()> {
-    // `setsid` fails harmlessly after a re-exec, because the process already leads its session.
+    // Detach from the terminal's session. After the agent has restarted itself with `exec`, it is already
+    // detached. `setsid` then fails, which is harmless.
     _ = rustix::process::setsid();
     let mut signals = Signals::new([SIGTERM]).map_err(|e| Error::io("signals", &e))?;
     let began = Instant::now();
@@ -54,8 +55,8 @@ pub(super) fn run_with_restart(state: &Path, work: impl FnOnce() -> Result<()>) 
     Ok(())
 }
 
-/// Re-executes the agent, preferring a newly installed binary because the leader may already run that
-/// version. Returns only on failure.
+/// Restarts the agent with `exec`, and returns only on failure. If a new binary has been installed, that
+/// binary is tried first, because the leader may already run the new version.
 fn reexec() -> Error {
     let exec = |program: &Path| Command::new(program).arg0("fabricd").args(env::args_os().skip(1)).exec();
     if let Some(program) = installed_binary() {
@@ -97,7 +98,8 @@ fn report_unavailable(state: &Path, why: &Error) {
     }
 }
 
-/// Deletes the recorded reason for running no jobs, because the agent works again or was stopped on purpose.
+/// Deletes the file that tells `kos status` why this machine cannot run jobs. Called when the agent can run
+/// jobs again, and when it is stopped on purpose.
 pub(super) fn clear_unavailable(state: &Path) {
     if let Err(e) = ignore_not_found(fs::remove_file(state.join(NO_JOBS))) {
         kos_types::log!("fabricd: agent: {NO_JOBS}: {e}");

@@ -14,8 +14,8 @@ use fabricd::agent_lock;
 use kos_rpc::cluster_files;
 use kos_types::{Error, Result};
 
-/// The threshold and the delay for slowing down a restart loop. If an agent exits within this time of
-/// starting, twice in a row, the supervisor waits this long before restarting it.
+/// An agent that exits within this time of starting has made a quick exit. After two quick exits in a row,
+/// the supervisor delays the restart by this same duration. This slows down a restart loop.
 const QUICK_EXIT: Duration = Duration::from_secs(1);
 
 /// While this guard exists, agents that exit are restarted. Dropping it ends the restarts.
@@ -28,8 +28,9 @@ impl Drop for AgentSupervisor {
     }
 }
 
-/// Starts a supervising thread for each agent in `names`. With `is_shared`, the agents divide the machine
-/// into equal slices. Jobs cannot see the directories in `hidden`.
+/// Starts one thread for each agent in `names`, to keep that agent running. If `is_shared` is true, each
+/// agent gets an equal part of the machine's resources. `hidden` lists the directories that jobs must not
+/// see.
 ///
 /// # Errors
 /// `Io` if a thread cannot be started.

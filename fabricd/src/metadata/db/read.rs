@@ -11,8 +11,8 @@ use rocksdb::{DB, ErrorKind, ReadOptions, ReadTier};
 use super::{DISK_WRITE_TIMEOUT, MetadataStore};
 use crate::metadata::overwrite_cache::{self, ExtentRecords, OverwriteLookup};
 
-/// The timeout for a disk read. It is as long as for a write, because there is no other source to fall back
-/// on.
+/// The timeout for reading metadata from disk. It is as long as the write timeout. Giving up sooner would not
+/// help, because the data cannot be read from anywhere else.
 const READ_TIMEOUT: Duration = DISK_WRITE_TIMEOUT;
 /// Limits how many deleted or overwritten keys RocksDB may skip while it searches a file's extents. If a
 /// search exceeds the limit, the file's extents are loaded into `OverwriteCache` and searched there.
@@ -21,8 +21,8 @@ const SKIPPED_MAX: u64 = 32;
 const SKIPPED: &str = "internal keys skipped";
 
 impl MetadataStore {
-    /// Runs the query `read`, first on this thread and using only data in memory. If the query needs the
-    /// disk, runs it again on a disk I/O thread.
+    /// Runs a query. The first try runs on the calling thread, and may use only data that is in memory. If
+    /// the query needs the disk, it runs again on a disk I/O thread.
     fn read<T: Send + 'static>(
         &self,
         step: &'static str,

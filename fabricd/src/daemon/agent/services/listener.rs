@@ -11,8 +11,10 @@ use rustix::net::{
     AddressFamily, Shutdown, SocketFlags, SocketType, bind, listen, shutdown, socket_with, sockopt,
 };
 
-/// The maximum number of open connections. Client connections to all service ports count against one such
-/// limit. Connections from other agents count against a second one.
+/// The maximum number of open connections. The limit applies separately to two groups:
+///
+/// - connections from clients, summed over all service ports;
+/// - connections from other agents.
 ///
 /// Further connections are closed immediately, because each connection costs a thread, two descriptors and
 /// buffers.

@@ -31,7 +31,8 @@ use table::RoutingTable;
 /// The agent's service proxy: its routing table and its listening ports.
 pub(super) struct ServiceProxy {
     table: Arc<RoutingTable>,
-    /// The listener on each service's loopback port, or the error from opening it, keyed by port.
+    /// The listeners that accept clients of services on the loopback address, keyed by port. If a port could
+    /// not be opened, its entry holds the error.
     frontends: BTreeMap<u16, io::Result<ServiceListener>>,
     /// The listener for connections from other agents. The flag is true if it is bound to loopback only.
     gateway: Option<(ServiceListener, bool)>,
@@ -87,8 +88,10 @@ impl ServiceProxy {
         self.table.set_routes(routes);
     }
 
-    /// Opens and closes listeners to match the current routes and local instances. If `is_standalone` returns
-    /// true, there are no other machines, so the gateway (the port for other agents) binds to loopback only.
+    /// Opens and closes listening ports to match the current routes and this agent's service instances.
+    ///
+    /// This includes the gateway port, to which other agents connect. It is bound to the loopback address if
+    /// `is_standalone` returns true, because there are no other machines then.
     pub(super) fn update_listeners(&mut self, is_standalone: impl FnOnce() -> bool) {
         let ports = self.table.ports();
         self.frontends.retain(|port, frontend| frontend.is_ok() && ports.contains(port));

@@ -10,8 +10,8 @@ use rustix::io::Errno;
 
 /// The buffer size for each direction.
 const BUFFER_BYTES: usize = 64 << 10;
-/// The idle time after which a connection is aborted if its service instance no longer exists. The delay
-/// gives the instance's last data time to arrive.
+/// After a connection has been idle for this long, the relay checks whether the service instance still
+/// exists. If not, it aborts the connection. The delay gives the instance's last data time to arrive.
 const IDLE_TIMEOUT: Timespec = Timespec { tv_sec: 5, tv_nsec: 0 };
 
 /// One direction of a relayed connection.
@@ -87,8 +87,8 @@ impl<'a> Flow<'a> {
             match self.to.write(&self.buffer[self.pending.clone()]) {
                 Ok(written) => self.pending.start += written,
                 Err(e) if is_retryable(&e) => {}
-                // The peer at `self.to` accepts no more data. End only this direction, because the data that
-                // this peer has already sent must still be forwarded the other way.
+                // The write failed, so the receiver accepts no more data. Close only this direction. The
+                // opposite direction may still have data to deliver.
                 Err(_) => (self.is_closed, self.pending) = (true, 0..0),
             }
         }

@@ -172,8 +172,9 @@ impl RoutingTable {
         self.state().unreachable.insert(attempt, Instant::now());
     }
 
-    /// Counts a new connection to the local instance with this token. Returns `None` if no instance matches
-    /// or it is draining.
+    /// Finds the local service instance that has this secret token, and increments its connection count.
+    /// Returns `None` if there is no such instance, or if the instance is draining (accepting no new
+    /// connections).
     pub(super) fn admit(&self, token: &[u8]) -> Option<ConnectionGuard<'_>> {
         // Compare in constant time, so that timing does not reveal the token.
         let has_token = |local: &LocalInstance| {
