@@ -1,5 +1,5 @@
-//! The control tree: the mount's root directory, and the virtual files below it whose contents are generated
-//! when they are opened.
+//! The control tree. It consists of the mount's root directory and virtual files such as `sys/metrics`. These
+//! *control files* are not stored. Their contents are generated when they are opened.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -18,15 +18,18 @@ pub(crate) const MOUNT_ROOT: Ino = Ino(1);
 pub(crate) const BASE: u64 = 0x3ff << 54;
 /// The directory of snapshots.
 pub(crate) const SNAP: Ino = Ino(BASE + 1);
-/// The stored directories that appear in the mount's root, alongside the control directories.
+/// The real directories in the mount's root, by name and inode. The node stores them, whereas the other
+/// directories in the root are virtual.
 pub(crate) const TREES: [(&str, Ino); 4] =
     [("mem", ROOT), ("jobs", JOBS), ("kernels", KERNELS), ("home", HOMES)];
-/// The help file of the job search directory. Every other name in that directory is interpreted as a job
-/// query.
+/// The path of the file that explains how to search for jobs.
+///
+/// A user searches by reading `sched/find/QUERY`. Every file name in that directory except `help` is treated
+/// as a query.
 pub const FIND: &str = "sched/find/help";
 /// The path prefix of control files that are executable.
 const PROGRAMS: &str = "bin/";
-/// The first readdir cookie of control entries, above those of `.` and `..`.
+/// The readdir cookie of the first entry in a control directory. `.` and `..` have lower cookies.
 const COOKIE_BASE: u64 = 16;
 
 /// A file of the control tree.
@@ -36,14 +39,17 @@ pub struct ControlFile {
     pub path: String,
     /// Generates the file's current contents.
     pub read: Box<dyn Fn() -> Vec<u8> + Send + Sync>,
-    /// Whether the contents are regenerated for each read, for files that grow. Otherwise a descriptor reads
-    /// a snapshot taken at open.
+    /// If true, every read generates the contents again. This suits files that grow. If false, the contents
+    /// are generated once, when the file is opened.
     pub live: bool,
-    /// The handler for writes, which only the mount's owner may make. `None` makes the file read-only.
+    /// The handler for writes, or `None` if the file is read-only. Only the user who mounted the filesystem
+    /// may write.
     pub write: Option<WriteControl>,
-    /// An optional query handler for this file's directory. With a handler, a lookup of any unknown name in
-    /// the directory yields a virtual file. The handler receives that name and returns the file's contents.
-    /// Such files do not appear in directory listings.
+    /// An optional handler that answers queries in this file's directory. A user runs a query by using it as
+    /// a file name.
+    ///
+    /// If the handler is set, every unknown name in the directory resolves to a virtual file. The handler
+    /// receives the name and returns that file's contents. Such files do not appear in directory listings.
     pub query: Option<QueryControl>,
 }
 
@@ -53,9 +59,9 @@ pub type QueryControl = Box<dyn Fn(&str) -> Vec<u8> + Send + Sync>;
 /// The control files that hold settings. Users can edit them like regular text files.
 pub const SETTINGS: [&str; 3] = ["sched/policy", "sched/quotas", "sys/snapshots"];
 
-/// A handler that executes the commands written to a control file. Its first argument is the data of one
-/// write(2), or empty for a truncation. The second is a function that the handler can call to sync the whole
-/// mount.
+/// A handler that executes the commands written to a control file. It receives two arguments:
+/// - The data of one write(2). The data is empty if the file was truncated instead.
+/// - A function that syncs the whole mount, which the handler may call.
 type RunCommands = Box<dyn Fn(&[u8], &dyn Fn() -> Result<()>) -> Result<()> + Send + Sync>;
 type EditSettings = Box<dyn Fn(SettingsEdit, &[u8]) -> Result<()> + Send + Sync>;
 
@@ -79,7 +85,7 @@ impl fmt::Debug for WriteControl {
 pub struct SettingsEdit {
     /// Whether the written data is appended to the current settings instead of replacing them.
     pub appends: bool,
-    /// Whether to only check the written data for invalid lines, without applying it. This is set while the
+    /// If true, the written data is checked for invalid lines but is not applied. This is set while the
     /// program may still write more.
     pub only_checks: bool,
 }
@@ -147,7 +153,8 @@ impl SizeCache {
     }
 }
 
-/// The control tree, in which entry 0 is the root. Entries can be added while mounted, but are never removed.
+/// The mount's root directory and the virtual files below it. Entry 0 of `nodes` is the root. Entries can be
+/// added while mounted, but are never removed.
 pub(crate) struct ControlTree {
     nodes: RwLock<Vec<(Ino, ControlNode)>>,
     queries: QueryFiles,
@@ -158,8 +165,9 @@ pub(crate) struct ControlTree {
 }
 
 impl ControlTree {
-    /// Builds the tree from the given control files, and adds the `snap/` directory. Each stored directory in
-    /// `TREES` is added to the root if the callback `has` reports that it exists.
+    /// Builds the tree from the given control files. The root also gets the `snap/` directory and the
+    /// directories in `TREES`. The callback `has` says whether a directory in `TREES` exists. Missing
+    /// directories are left out.
     pub(crate) fn new(files: Vec<ControlFile>, mounted: Time, has: impl Fn(Ino) -> bool) -> Self {
         let trees = TREES.iter().filter(|&&(_, ino)| has(ino));
         let root = ControlNode::Dir(trees.map(|&(name, ino)| (name.to_owned(), ino)).collect());
@@ -240,7 +248,8 @@ impl ControlTree {
         Ok(self.node(dir)?.0)
     }
 
-    /// Returns the entries after the cookie `after`, each with its own cookie.
+    /// Lists a directory, and returns each entry's readdir cookie, name and inode. The `after` argument is
+    /// the cookie of the last entry already listed.
     pub(crate) fn list(&self, dir: Ino, after: u64) -> Result<impl Iterator<Item = (u64, String, Ino)>> {
         let entries = (COOKIE_BASE..).zip(self.entries(dir)?);
         Ok(entries.filter(move |(at, _)| *at > after).map(|(at, (name, ino))| (at, name, ino)))

@@ -1,5 +1,5 @@
-//! The interface to the kernel's caches, which each FUSE backend implements: invalidating pages, names and
-//! attributes, and registering passthrough backing files.
+//! The interface to the kernel's caches. It invalidates cached pages, names and attributes. It also registers
+//! backing files for FUSE passthrough. Each FUSE backend implements it.
 
 use std::any::Any;
 use std::fmt;
@@ -45,8 +45,10 @@ pub(crate) fn no_passthrough(_: &File) -> io::Result<Backing> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Invalidates the kernel's caches of a mount. An invalidation may wait for FUSE requests, so the calling
-/// thread must neither serve requests nor hold a lock that a request may need.
+/// Invalidates what the kernel has cached for a mount.
+///
+/// An invalidation may block until pending FUSE requests are answered. To avoid a deadlock, do not call these
+/// methods on a thread that serves requests. Do not hold a lock that a request may need, either.
 pub(crate) trait KernelCache: Send + Sync {
     /// Writes back and invalidates all cached pages of a file. Succeeds if the kernel has not cached the
     /// inode.

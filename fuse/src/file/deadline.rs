@@ -4,8 +4,10 @@
 //! waits for such an operation gives up at the request's own deadline.
 //!
 //! Short operations need no deadline, because each call to the node (through `Fabric`) times out even if a
-//! disk hangs. That also bounds the wait for the ordinary mutexes on a file's state and the mount's tables,
-//! which are held for at most three such calls.
+//! disk hangs.
+//!
+//! The mutexes on a file's state and on the mount's tables need no timeout either. A thread makes at most
+//! three calls to the node while it holds such a mutex.
 
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -39,7 +41,7 @@ impl Deadline {
     /// Checks that the deadline has not passed.
     ///
     /// # Errors
-    /// `TimedOut`, with the message `what`.
+    /// `TimedOut` if it has passed. The `what` argument becomes the error message.
     pub(crate) fn check(self, what: &'static str) -> Result<()> {
         if self.remaining().is_zero() { Err(Error::new(Kind::TimedOut, what)) } else { Ok(()) }
     }

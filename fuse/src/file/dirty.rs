@@ -48,8 +48,8 @@ impl DirtyRanges {
             existing.overwrite(at, data);
             return Ok(());
         }
-        // Reuse the buffers of the ranges that overlap either end of the write. Extending the preceding
-        // range's buffer makes appends fast.
+        // Find the existing ranges that touch the start and the end of the write, so that their buffers can
+        // be reused. This makes appends fast, because an append just extends the preceding buffer.
         let straddling = self.straddling_end(off, end);
         let before = self.ranges.range(..off).next_back().map(|(&start, before)| (start, before.len()));
         let before = before.filter(|&(start, len)| start + len as u64 >= off);
@@ -92,7 +92,8 @@ impl DirtyRanges {
         (start + range.len() as u64 >= end).then_some(((off - start) as usize, range))
     }
 
-    /// Returns the start of the range that begins within `off..end` and extends beyond `end`, if any.
+    /// Finds a buffered range that starts inside `off..end` and continues past its end. Returns the file
+    /// offset at which that range starts.
     fn straddling_end(&self, off: u64, end: u64) -> Option<u64> {
         let (&start, range) = self.ranges.range(off..end).next_back()?;
         (start + range.len() as u64 > end).then_some(start)
@@ -119,7 +120,7 @@ impl DirtyRanges {
         }
     }
 
-    /// Splits the range that spans `at`.
+    /// If a range crosses the file offset `at`, splits it into two ranges there.
     ///
     /// # Errors
     /// `NoSpace` if no buffer is available. The map is then unchanged.
@@ -143,7 +144,8 @@ impl DirtyRanges {
         }
     }
 
-    /// Copies the dirty bytes over `out`, which holds the file's contents from offset `off`.
+    /// Applies the buffered writes to `out`. On entry, `out` holds older contents of the file, starting at
+    /// offset `off`.
     pub(crate) fn overlay(&self, off: u64, out: &mut [u8]) {
         let end = off + out.len() as u64;
         let from = self.ranges.range(..off).next_back().map_or(off, |(&start, _)| start);
@@ -157,7 +159,7 @@ impl DirtyRanges {
         }
     }
 
-    /// Adds all ranges of `newer`, which take precedence where they overlap.
+    /// Moves all ranges from the map `newer` into this map. Where the two maps overlap, the newer data wins.
     pub(crate) fn merge(&mut self, newer: Self) {
         for (off, range) in newer.ranges {
             self.insert_buffer(off, range);
@@ -210,7 +212,7 @@ impl DirtyRanges {
         self.ranges.values().filter_map(ArenaBuf::mtime).max()
     }
 
-    /// Clears the ranges' modification times, because the file's committed mtime has superseded them.
+    /// Clears the modification times of all ranges. Call this when the file's committed mtime is newer.
     pub(crate) fn clear_mtime(&mut self) {
         let written = self.ranges.values().filter(|range| range.mtime().is_some());
         written.for_each(|range| range.set_mtime(None));

@@ -11,8 +11,9 @@ use super::dirty::DirtyRanges;
 use super::open_file::{FlushData, OpenFile};
 use super::pack::{HOLE_BYTES, PackedStripe, pack};
 
-/// The size limit for storing a flush's data inline in the metadata, for the durability classes `memory` and
-/// `scratch`. Above this size, writing a stripe to memory is faster, because these classes need no disk sync.
+/// The maximum number of bytes that a flush stores inline in the metadata. This limit applies to the
+/// durability classes `memory` and `scratch`. Their stripes need no disk sync, so writing a stripe is faster
+/// for anything larger.
 const INLINE_WITHOUT_SYNC_MAX: usize = 16 << 10;
 /// Number of stripes that one flush encodes and writes in parallel.
 const PARALLEL_STRIPES: usize = 4;
@@ -25,7 +26,8 @@ struct FileFlush<'a> {
     policy: Policy,
     /// Whether the file is small enough to be stored inline in the metadata.
     inline: bool,
-    /// Excludes other flushes, and changes to the file's committed data, until this flush ends.
+    /// The file's flush lock. While it is held, nothing else on this mount can flush the file or change its
+    /// committed data.
     _lock: TimedLockGuard<'a>,
 }
 
@@ -95,8 +97,10 @@ pub(crate) fn flush<'a, F: Fabric>(
     (released, failed)
 }
 
-/// Whether the whole file will be small enough after this flush to be stored inline in the metadata. It is
-/// harmless if another mount extends the file meanwhile: the file's first bytes then stay inline.
+/// Whether the file is small enough to be stored inline in the metadata. The size that counts is the size
+/// after this flush.
+///
+/// Another mount may extend the file meanwhile. That is harmless: the file's first bytes then stay inline.
 fn is_small<F: Fabric>(fabric: &F, ino: Ino, taken: &FlushData) -> Result<bool> {
     let max = INLINE_BYTES_MAX as u64;
     let end = taken.dirty.iter().last().map_or(0, |(off, bytes)| off + bytes.len() as u64);
@@ -104,12 +108,12 @@ fn is_small<F: Fabric>(fabric: &F, ino: Ino, taken: &FlushData) -> Result<bool> 
     Ok(end > 0 && end.max(taken.size.unwrap_or(0)) <= max && fabric.attr(ino)?.size <= max)
 }
 
-/// Whether the flush is small enough to store its data inline in the metadata. An inline commit costs one
-/// write instead of six shard writes, and one sync instead of seven. The node moves the data into stripes
+/// Whether the flush is small enough to store its data inline in the metadata. That costs one write and one
+/// sync, whereas a stripe costs six shard writes and seven syncs. The node moves inline data into stripes
 /// later.
 ///
-/// Returns false if any range is long enough to contain a hole, because runs of zeros become holes only when
-/// data is packed into stripes.
+/// Returns false if any range has at least `HOLE_BYTES` bytes. Such a range may contain a block of zeros that
+/// should become a hole. Only the code that writes stripes detects those blocks.
 fn commits_inline(policy: Policy, jobs: &[&FileFlush<'_>]) -> bool {
     let max = if policy.class == Class::Disk { INLINE_COMMIT_MAX } else { INLINE_WITHOUT_SYNC_MAX };
     let bytes = jobs.iter().map(|job| job.data.dirty.bytes()).sum::<usize>();
@@ -173,8 +177,8 @@ fn write<F: Fabric>(
     let plan = pack(&dirty);
     let packed = &plan.stripes;
     let ids = write_stripes(fabric, policy, packed, deadline);
-    // For each stripe, the index of the file whose commit adds the stripe to the metadata. Other files with
-    // data in the same stripe only refer to it.
+    // Several files can share a stripe, but only one file's commit adds the stripe to the metadata. This list
+    // holds the index of that file for each stripe.
     let mut registered_by = vec![None; packed.len()];
     let mut ops = Vec::with_capacity(jobs.len());
     let mut commit = |file: usize, job: &FileFlush<'_>| {

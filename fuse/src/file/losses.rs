@@ -11,9 +11,11 @@ use std::time::Instant;
 
 use kos_types::{Error, Ino, Kind, Loss, Losses as Report, Result};
 
-/// The maximum number of files that are remembered as having lost writes. The next fsync of a remembered file
-/// fails, on any descriptor. For a file beyond this limit, only the descriptors that were open at the time of
-/// the loss get an error.
+/// The maximum number of files with lost writes that the mount remembers. The next fsync of such a file
+/// fails, on any descriptor.
+///
+/// If more files lose writes, they are not remembered. Their loss is then reported only on descriptors that
+/// were open when it happened.
 const UNSYNCED_MAX: usize = 1 << 20;
 /// Number of recent losses whose paths are recorded. The list must fit into one extended attribute of 64 KiB.
 const LISTED_MAX: usize = 100;
@@ -26,8 +28,8 @@ pub(crate) struct LossLog {
     /// The latest losses, oldest first.
     listed: VecDeque<(Instant, String)>,
     total: u64,
-    /// The total number of losses as of each of the last two fsyncs of the mount's root. The older count
-    /// comes first.
+    /// Two saved values of `total`. The second was saved at the latest fsync of the mount's root. The first
+    /// was saved at the fsync before that.
     reported: (u64, u64),
 }
 
@@ -45,7 +47,7 @@ impl LossLog {
         self.total += 1;
     }
 
-    /// Returns the files that have lost writes which no fsync has reported yet.
+    /// Returns the files whose lost writes have not been reported by an fsync yet.
     pub(crate) fn unsynced(&self) -> Vec<Ino> {
         self.unsynced.iter().copied().collect()
     }

@@ -62,8 +62,8 @@ const BATCH_FILES: usize = 1024;
 /// Number of threads that flush batches of files in parallel.
 const FLUSHERS: usize = 4;
 
-/// The timeout of a single wait within a request. A request that involves several files may wait this long
-/// for each file.
+/// How long a request may wait for any one thing, such as a lease or a flush. A request that involves several
+/// files may wait this long for each file.
 ///
 /// The timeout is long enough to flush a full buffer at 1 MB/s. With a longer timeout, the kernel would
 /// report the waiting task as hung.
@@ -94,11 +94,12 @@ pub(crate) struct FileTable<F> {
     /// has changed.
     evictions: AtomicU64,
     read_cache: ReadCache,
-    /// The number of times that this mount was fenced, that is, lost its session with the leader. A fence
-    /// puts all buffered writes on hold. While the count is zero, requests can skip the check for writes on
-    /// hold.
+    /// The number of times that this mount has lost its session with the leader (was *fenced*). After each
+    /// loss, the buffered writes may not be flushed until they have been checked for conflicts. While the
+    /// count is zero, requests need not look for such writes.
     fences: AtomicU64,
-    /// Held while the mount decides whether to keep or discard a file's buffered writes after a fence.
+    /// Held while the mount decides whether to keep or discard a file's buffered writes. That decision is
+    /// needed after the mount has lost its session with the leader.
     resolving: TimedLock,
     pub(crate) losses: Mutex<LossLog>,
 }
@@ -122,7 +123,7 @@ impl<F: Fabric> FileTable<F> {
         }
     }
 
-    /// Returns the timeout of a single wait within a request.
+    /// Returns how long a request may wait for any one thing, such as a flush.
     pub(crate) const fn timeout(&self) -> Duration {
         self.timeout
     }
@@ -149,10 +150,11 @@ impl<F: Fabric> FileTable<F> {
     /// Registers a new descriptor. Returns the file, the descriptor's I/O mode, and the backing file for FUSE
     /// passthrough, if any.
     ///
-    /// - `sealed` is set only for a sealed file. It holds the identity of the sealed contents and the file's
-    ///   attributes.
+    /// - `sealed` is set only for a sealed (immutable) file. Its `Seal` identifies the version of the
+    ///   contents.
     /// - `cacheable` says whether the descriptor may use the page cache.
-    /// - `lend` is a callback that asks the node for a cached copy to use as the backing file.
+    /// - `lend` is a callback that asks the node for its cached copy of the file. The copy becomes the
+    ///   backing file.
     ///
     /// The backing file and the consistency mode are chosen at the file's first open, and stay the same until
     /// its last close.
@@ -191,8 +193,8 @@ impl<F: Fabric> FileTable<F> {
         (file, io_mode, backing)
     }
 
-    /// Unregisters a descriptor. Returns the passthrough backing file, if any, when the last descriptor
-    /// closes.
+    /// Unregisters a descriptor. If this was the file's last descriptor and the file used FUSE passthrough,
+    /// returns the backing file.
     pub(crate) fn close(&self, ino: Ino, io_mode: IoMode, writes: bool) -> Option<Backing> {
         let ended = self.find(ino).and_then(|file| file.close(io_mode, writes));
         self.evict_if_idle(ino);
@@ -212,15 +214,16 @@ impl<F: Fabric> FileTable<F> {
         self.find(ino).is_some_and(|file| file.state().opens.any_direct_writer())
     }
 
-    /// Returns the `Seal` that was recorded when a sealed file was last opened.
+    /// Returns the `Seal` that a sealed (immutable) file had when it was last opened.
     ///
-    /// A `Seal` identifies the file's contents. It reveals whether another mount has unsealed, changed and
-    /// resealed the file. It is therefore recorded only while other mounts exist.
+    /// A `Seal` identifies a version of the file's contents. It changes if another mount unseals, modifies
+    /// and reseals the file. It is recorded only while other mounts exist.
     pub(crate) fn seal(&self, ino: Ino) -> Option<Seal> {
         self.find(ino)?.state().users.sealed.as_ref().map(|(seal, _)| *seal)
     }
 
-    /// Returns the attributes from the last open of a sealed file, if the file is being read by passthrough.
+    /// Returns the attributes that a sealed file had when it was last opened. Returns `None` unless the
+    /// kernel is reading the file through FUSE passthrough.
     pub(crate) fn passthrough_attr(&self, ino: Ino) -> Option<Attr> {
         let file = self.find(ino)?;
         let users = &file.state().users;
@@ -304,7 +307,8 @@ impl<F: Fabric> FileTable<F> {
         )
     }
 
-    /// Fetches committed attributes with `get`, and overlays the size and mtime of any buffered writes.
+    /// Calls `get` to fetch a file's committed attributes. Then updates their size and mtime to include any
+    /// buffered writes.
     pub(crate) fn attr_with_buffered(&self, get: impl Fn() -> Result<Attr>) -> Result<Attr> {
         let evictions = self.evictions.load(Ordering::SeqCst);
         let attr = get()?;
@@ -332,7 +336,8 @@ impl<F: Fabric> FileTable<F> {
             .map(|read| read.fill(out))
     }
 
-    /// Reads through this process's read cache, for descriptors that bypass the kernel's page cache.
+    /// Reads a file through this process's read cache. This is used for descriptors that bypass the kernel's
+    /// page cache.
     pub(crate) fn read_cached(&self, ino: Ino, off: u64, out: &mut [u8]) -> Result<ReadData> {
         self.get_or_insert(ino).read((&*self.fabric, Some(&self.read_cache)), off, out, self.deadline())
     }
@@ -348,7 +353,8 @@ impl<F: Fabric> FileTable<F> {
         self.is_full(self.find(ino).map_or(0, |file| file.state().bytes()))
     }
 
-    /// Buffers a write at `off`, or an append if `off` is `None`. Returns the offset that was written.
+    /// Buffers a write at offset `off`. If `off` is `None`, the data is appended. Returns the file offset at
+    /// which the data was placed.
     pub(crate) fn write(&self, ino: Ino, off: Option<u64>, data: &[u8]) -> Result<u64> {
         let file = self.get_or_insert(ino);
         let own = file.state().bytes();
@@ -393,9 +399,11 @@ impl<F: Fabric> FileTable<F> {
         }
     }
 
-    /// Whether only other processes wrote the file's buffered data, and all of them are still running.
-    /// `thread` identifies the calling process. If this returns true, the caller can leave the commit to
-    /// those processes, which commit when they close the file.
+    /// Whether the calling process can leave it to other processes to commit the file's buffered data. This
+    /// is true if the caller wrote none of the data, and all the writers are still running. The writers will
+    /// commit the data when they close the file.
+    ///
+    /// `thread` is the ID of the calling thread.
     pub(crate) fn is_written_by_others(&self, ino: Ino, thread: u32) -> bool {
         self.find(ino)
             .map(|file| file.state().writers.clone())
@@ -449,7 +457,8 @@ impl<F: Fabric> FileTable<F> {
         }
     }
 
-    /// Returns how many bytes of a range are not covered by committed data.
+    /// Returns how many bytes of the range have no committed data yet. These bytes are in holes or beyond the
+    /// end of the file.
     fn unmapped(&self, ino: Ino, off: u64, len: u64) -> Result<u64> {
         let map = self.fabric.extents(ino, off, len)?;
         let mapped: u64 = map.extents.iter().filter(|e| e.source != Source::Hole).map(|e| e.len).sum();
@@ -516,8 +525,8 @@ impl<F: Fabric> FileTable<F> {
         self.find(ino).map_or(Ok(()), |file| file.unseen_error(seen))
     }
 
-    /// Flushes every file, even if some fail, and returns the first error. If a user ID is given, only errors
-    /// of that user's files are returned.
+    /// Flushes every file, even if some flushes fail, and returns the first error. If a user ID is given,
+    /// errors for other users' files are not returned. Those files are still flushed.
     pub(crate) fn flush_all(&self, user: Option<u32>) -> Result<()> {
         let reports_error = |file: &OpenFile| {
             user.is_none_or(|uid| self.fabric.attr(file.ino()).map_or(true, |attr| attr.uid == uid))
@@ -525,8 +534,8 @@ impl<F: Fabric> FileTable<F> {
         self.flush_matching(|_| true, reports_error)
     }
 
-    /// Flushes the files that `wanted` selects. Returns the first error among the files that `reports_error`
-    /// selects.
+    /// Flushes the files for which the callback `wanted` returns true, and returns the first error. A file's
+    /// error is returned only if the callback `reports_error` returns true for that file.
     fn flush_matching(
         &self,
         wanted: impl Fn(&OpenFile) -> bool,
@@ -592,8 +601,8 @@ impl<F: Fabric> FileTable<F> {
         (to, to_off): (Ino, u64),
         len: u64,
     ) -> Result<()> {
-        // Flush the target as well as the source. The cloned range may start beyond the target's committed
-        // size. The target's buffered bytes at lower offsets must then be committed first.
+        // Flush the target as well as the source. The clone may extend the target's committed size past data
+        // that is still buffered. That data must be committed first.
         self.flush(from)?;
         self.flush(to)?;
         let op = Op::Clone { from, from_off, to, to_off, len };
@@ -620,8 +629,8 @@ impl<F: Fabric> FileTable<F> {
         }
     }
 
-    /// Returns the inodes that are queued to be freed. Returns `None` while [`Self::reap`] is running,
-    /// because the queue then lacks the inodes that are being freed.
+    /// Returns the inodes that are queued to be freed. Returns `None` while [`Self::reap`] is running. The
+    /// list would be incomplete then, because `reap` takes inodes off the queue before it frees them.
     pub(crate) fn queued_reaps(&self) -> Option<Vec<Ino>> {
         let _not_reaping = self.reaping.try_lock().ok()?;
         Some(lock(&self.reap_queue).clone())

@@ -1,4 +1,5 @@
-//! A single open or dirty file, whose contents are its committed data overlaid with its buffered writes.
+//! A file that is open or has buffered writes. Reads see the committed data with the buffered writes applied
+//! on top.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -24,7 +25,7 @@ const READ_TRIES: usize = 16;
 /// because on a busy machine concurrent flushes could otherwise force every attempt to restart.
 const READ_TRIES_UNLOCKED: usize = 3;
 
-/// The data, size and mtime that a flush in progress commits.
+/// The changes to one file that a running flush will commit: the data, the size and the mtime.
 #[derive(Debug)]
 pub(crate) struct FlushData {
     pub(crate) dirty: Arc<DirtyRanges>,
@@ -93,8 +94,8 @@ impl OpenFile {
         self.owner.ino
     }
 
-    /// Unregisters a descriptor. Returns the passthrough backing file, if any, when the last descriptor
-    /// closes.
+    /// Unregisters a descriptor. If this was the file's last descriptor and the file used FUSE passthrough,
+    /// returns the backing file.
     pub(crate) fn close(&self, io_mode: IoMode, writes: bool) -> Option<Backing> {
         let mut state = self.state();
         state.opens.close(io_mode);
@@ -106,15 +107,15 @@ impl OpenFile {
         if state.opens.any() { None } else { state.users.backing.take() }
     }
 
-    /// Marks the end of an operation that may have sealed the file. Opens for writing wait during such an
-    /// operation, so this wakes them.
+    /// Records that an attempt to seal the file has ended. This wakes the requests that are waiting to open
+    /// the file for writing.
     pub(crate) fn end_sealing(&self) {
         let mut state = self.state();
         state.users.sealing = state.users.sealing.saturating_sub(1);
         self.closed.notify_all();
     }
 
-    /// Waits up to `time` for `done` to become true. Returns false on timeout.
+    /// Waits until the callback `done` returns true. Returns false if the given time passes first.
     pub(crate) fn await_close(&self, time: Duration, done: impl Fn(&FileUsers) -> bool) -> bool {
         let state = self.closed.wait_timeout_while(self.state(), time, |state| !done(&state.users));
         !state.unwrap_or_else(PoisonError::into_inner).1.timed_out()
@@ -130,10 +131,11 @@ impl OpenFile {
         self.state_and_attr(fabric).map(|(_, attr)| attr)
     }
 
-    /// Returns the file's locked state, and attributes that include the writes buffered in that state.
+    /// Locks the file's state, and returns it together with the file's attributes. The attributes include the
+    /// buffered writes.
     ///
-    /// The state is not locked while the attributes are fetched from the node. The node may wait for the file
-    /// to be closed, and closing needs the lock.
+    /// The attributes are fetched from the node before the lock is taken, to avoid a deadlock. The node may
+    /// wait for the file to be closed, and closing needs the lock.
     fn state_and_attr<F: Fabric>(&self, fabric: &F) -> Result<(MutexGuard<'_, FileState>, Attr)> {
         loop {
             let flushes = self.state_after_truncate()?.flushes;
@@ -149,8 +151,8 @@ impl OpenFile {
         }
     }
 
-    /// Buffers a write at `off`, or an append if `off` is `None`. Returns the offset written and the growth
-    /// of the buffer in bytes.
+    /// Buffers a write at offset `off`. If `off` is `None`, the data is appended. Returns the file offset at
+    /// which the data was placed, and the number of bytes by which the buffer grew.
     pub(crate) fn write<F: Fabric>(&self, fabric: &F, off: Option<u64>, data: &[u8]) -> Result<(u64, usize)> {
         let (mut state, off) = match (off, self.state_after_truncate()?) {
             (Some(off), state) => (state, off),
@@ -181,16 +183,16 @@ impl OpenFile {
         self.state().overcommit_error.is_some()
     }
 
-    /// Lets the file buffer data although reserving space for it failed. `why` is the reservation's error. If
-    /// `unreported` is true, the next open of the file fails with that error.
+    /// Allows the file to buffer data without reserved space. Call this after a reservation has failed, and
+    /// pass the error as `why`. If `unreported` is true, the next open of the file fails with that error.
     pub(crate) fn overcommit(&self, why: Error, unreported: bool) {
         let mut state = self.state();
         state.error_unreported |= unreported;
         state.overcommit_error = Some(why);
     }
 
-    /// Fails if data was buffered despite a lack of space and no program has been told yet. The error is
-    /// returned only once.
+    /// Returns a pending out-of-space error, and marks it as reported. Such an error is pending if the mount
+    /// buffered data without space for it, and has not told any program yet.
     pub(crate) fn take_unreported_error(&self) -> Result<()> {
         let mut state = self.state();
         let unreported = std::mem::take(&mut state.error_unreported);
@@ -239,8 +241,8 @@ impl OpenFile {
         Ok(ReadData::Filled(done))
     }
 
-    /// Reads a sealed file from this machine's cached copy while that copy is still being filled. Returns
-    /// `None` if the copy does not contain the range.
+    /// Tries to read a sealed file from this machine's cached copy. This is used while the copy is still
+    /// being filled. Returns `None` if the copy does not contain the range.
     fn read_sealed_cache<F: Fabric>(&self, fabric: &F, off: u64, out: &mut [u8]) -> Option<usize> {
         let size = self.state().users.sealed.as_ref().map(|(_, attr)| attr.size);
         let size = size.filter(|&size| size >= limits::SEALED_CACHE_FILE_BYTES_MIN)?;
@@ -356,8 +358,9 @@ impl OpenFile {
                 kept.merge(std::mem::take(&mut state.dirty));
                 state.dirty = kept;
                 state.dirty_since.get_or_insert_with(Instant::now);
-                // Do not record `Fenced` as a flush error, because the mount may still commit the data in its
-                // next session. If the data is discarded instead, an error is recorded then.
+                // Record the error, unless the mount has only lost its session (`Fenced`). In that case, the
+                // mount may still commit the data in its next session. If it discards the data instead, it
+                // records an error then.
                 if e.kind() != Kind::Fenced {
                     state.errors += 1;
                     state.error = Some(e);
@@ -423,8 +426,8 @@ impl OpenFile {
             // extended the file. If the hole removes that write, the file must still keep its size.
             size_min.max(state.size)
         };
-        // Extend the file by giving a minimum size in the same command as the hole. Setting an exact size
-        // could shrink the file if another mount extends it concurrently.
+        // If the file must grow, send a minimum size together with the hole. An exact size would be unsafe:
+        // it could shrink a file that another mount has just extended.
         let change = match size_min {
             None => Op::Punch { ino: self.ino(), off, len },
             Some(size_min) => Op::Commit {
@@ -448,8 +451,8 @@ impl OpenFile {
         Ok(before - state.dirty.bytes())
     }
 
-    /// Runs `change`, which replaces the committed data in `off..end`, and discards the buffered data in that
-    /// range. Returns the number of buffered bytes released.
+    /// Replaces the file's contents in `off..end`. The callback `change` replaces the committed data. This
+    /// function then discards the buffered data in the range. Returns the number of buffered bytes released.
     pub(crate) fn replace(
         &self,
         (off, end): (u64, u64),
@@ -490,8 +493,8 @@ impl OpenFile {
 
     /// Discards the buffer of a deleted file. Returns the number of buffered bytes released.
     pub(crate) fn drop_buffer(&self, deadline: Deadline) -> usize {
-        // A timeout is harmless: the flush that holds the lock will find the file deleted and discard its own
-        // data.
+        // Wait for any flush in progress. A timeout can be ignored, because that flush will see that the file
+        // was deleted and will discard its own data.
         let _no_flush = self.lock_flush(deadline);
         let mut state = self.state();
         let bytes = state.dirty.bytes();

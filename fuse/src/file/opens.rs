@@ -27,8 +27,8 @@ pub(crate) enum IoMode {
     Passthrough,
 }
 
-/// Counts a file's descriptors by I/O mode. Memory mappings count too, because the kernel releases an open
-/// file only after its last mapping is gone.
+/// Counts a file's open descriptors by I/O mode. A closed descriptor still counts while a memory mapping made
+/// from it exists, because the kernel releases the descriptor only after its last mapping is gone.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct DescriptorCounts {
     cached: u32,
@@ -111,7 +111,8 @@ mod tests {
         assert_eq!(opens.open(Read, false), DirectRead);
     }
 
-    /// No sequence of opens and closes may leave a cached descriptor and a direct writer open together.
+    /// Checks random sequences of opens and closes. While one descriptor writes with direct I/O, no other
+    /// descriptor may use the page cache.
     #[test]
     fn cached_and_direct_write_never_coexist() {
         let mut state = 1_u64;

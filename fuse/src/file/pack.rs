@@ -8,8 +8,8 @@ use kos_types::{ExtentPut, StripeId};
 use super::dirty::DirtyRanges;
 use super::zeros::is_zero;
 
-/// Aligned all-zero blocks of this size are stored as holes. The size is small enough for sparse images, and
-/// large enough to keep the number of extents low.
+/// The block size for detecting holes. An aligned block that contains only zeros is stored as a hole. The
+/// size is small enough for sparse images, and large enough to keep the number of extents low.
 pub(super) const HOLE_BYTES: usize = 64 << 10;
 
 /// A range of a file and where its bytes are in the stripe.
@@ -53,8 +53,8 @@ impl FlushPlan<'_> {
     }
 }
 
-/// Returns the first run of `bytes`, and whether that run is a hole. A run is a sequence of blocks that are
-/// either all holes or all data. `off` is the file offset at which `bytes` starts.
+/// Returns the longest prefix of `bytes` that consists only of hole blocks or only of data blocks. The
+/// returned flag is true for holes. `off` is the file offset at which the slice starts.
 fn next_run(off: u64, bytes: &[u8]) -> (&[u8], bool) {
     let block = |at: usize| {
         let to_boundary = HOLE_BYTES - (off as usize + at) % HOLE_BYTES;

@@ -12,7 +12,8 @@ use super::ReadData;
 
 /// The cache capacity of one mount.
 const BYTES_MAX: u64 = 256 << 20;
-/// The bookkeeping overhead that is charged for each entry.
+/// The memory that an entry's bookkeeping uses. It counts towards the cache's capacity, in addition to the
+/// entry's data.
 const ENTRY_OVERHEAD_BYTES: u64 = 192;
 
 /// A stripe and a byte offset within it.
@@ -40,8 +41,8 @@ impl<T: Clone> RangeLru<T> {
         Self { entries: BTreeMap::new(), order: BTreeMap::new(), clock: 0, bytes: 0, bytes_max }
     }
 
-    /// Returns the entries that cover a range, in order and with their start offsets, or `None` if there is a
-    /// gap.
+    /// Returns the entries that together cover a range, in offset order. Each comes with its start offset.
+    /// Returns `None` if any part of the range has no entry.
     fn cover(&mut self, (stripe, at): StripeOffset, len: u64) -> Option<Vec<(u64, T)>> {
         let (mut found, mut next) = (Vec::new(), at);
         while next < at + len {

@@ -24,9 +24,11 @@ pub(crate) struct FileState {
     pub(super) dirty: DirtyRanges,
     /// The data of the flush in progress. `dirty` is newer where the two overlap.
     pub(super) flushing: Arc<DirtyRanges>,
-    /// The file size implied by buffered writes, if it may exceed the committed size.
+    /// The file size according to the buffered writes. It is set only if those writes may have extended the
+    /// file.
     pub(super) size: Option<u64>,
-    /// A lower bound on the file size. It is valid until the mount gives up any lease on the file's contents.
+    /// A lower bound on the file size. It is cleared whenever the mount gives up a lease on the file's
+    /// contents, because another mount may then truncate the file.
     pub(crate) size_min: Option<u64>,
     /// The time of the last write, if it is not committed yet.
     pub(super) mtime: Option<Time>,
@@ -38,24 +40,25 @@ pub(crate) struct FileState {
     /// The latest flush error. `errors` counts all errors so far.
     pub(super) error: Option<Error>,
     pub(super) errors: u64,
-    /// True if buffered writes of this file were discarded. The `error` field is normally cleared when an
-    /// outage ends. This flag keeps it, so that the loss is still reported.
+    /// True if buffered writes of this file were discarded. While this is set, the `error` field is not
+    /// cleared at the end of an outage, so the loss is still reported.
     pub(super) has_lost: bool,
-    /// The session in which the buffered writes were made, if the mount has since lost that session (was
-    /// fenced). The writes must not be flushed while this is set, because another mount may have changed the
-    /// file.
+    /// Set if the mount lost its session with the leader while this file had buffered writes. The value is
+    /// the ID of the lost session. The writes must not be flushed while this is set, because another mount
+    /// may have changed the file.
     pub(super) suspended: Option<SessionId>,
-    /// True if a file lock was released although the buffered writes could not be committed. If the mount is
-    /// then fenced, it must discard the writes. Committing them late could change the file in the middle of
-    /// the next lock holder's transaction.
+    /// True if a file lock was released although the buffered writes could not be committed. If the mount
+    /// then loses its session, it must discard the writes. Committing them late could change the file in the
+    /// middle of the next lock holder's transaction.
     pub(super) missed_unlock: bool,
     /// The threads that wrote the buffered data.
     pub(crate) writers: Writers,
     /// True if the last flush failed. This ensures that only the first of several consecutive failures is
     /// reported to the node.
     pub(super) failing: bool,
-    /// The space or quota error that was ignored in order to buffer some of the data. The mount ignores such
-    /// errors for writes that it cannot refuse, such as the write-back of mapped pages.
+    /// Set if some data was buffered although it exceeded a space or quota limit. The value is the error that
+    /// was ignored. This happens for writes that the mount cannot refuse, such as the write-back of mapped
+    /// pages.
     pub(super) overcommit_error: Option<Error>,
     /// Whether the next open of the file must fail with `overcommit_error`. The program that wrote the data
     /// may have exited, so the error goes to the next program that opens the file.
@@ -69,26 +72,29 @@ pub(crate) struct FileState {
     pub(super) truncating: bool,
 }
 
-/// The state that all descriptors of a file share. It includes the counters through which opens and seal
-/// operations wait for each other.
+/// The state that all descriptors of a file share.
+///
+/// Its counters keep writing and sealing (making the file immutable) apart. Sealing waits for the writers to
+/// close the file. A new writer waits for sealing to finish.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FileUsers {
     /// Number of descriptors that are open for writing.
     pub(crate) writers: u32,
-    /// Number of writable descriptors whose release is in progress.
+    /// The number of writable descriptors for which the mount is currently handling a RELEASE request.
     pub(crate) closing: u32,
     /// A descriptor was closed since the last write.
     pub(crate) closed_since_write: bool,
-    /// Number of operations in progress that may seal the file. Opens for writing wait until it is zero.
+    /// The number of running operations that may seal the file. A request to open the file for writing waits
+    /// until this is zero.
     pub(crate) sealing: u32,
     /// The passthrough backing file that all descriptors read, if any.
     pub(crate) backing: Option<Backing>,
     /// The file's consistency mode at its first open.
     pub(crate) consistency: Consistency,
-    /// The `Seal` and attributes that a sealed file had when it was last opened.
+    /// The `Seal` and attributes that a sealed (immutable) file had when it was last opened.
     ///
-    /// A `Seal` identifies the file's contents. It reveals whether another mount has unsealed, changed and
-    /// resealed the file. This field is therefore set only while other mounts exist.
+    /// A `Seal` identifies a version of the file's contents. It changes if another mount unseals, modifies
+    /// and reseals the file. This field is set only while other mounts exist.
     pub(crate) sealed: Option<(Seal, Attr)>,
 }
 
@@ -98,8 +104,8 @@ impl FileState {
         self.dirty.bytes() + self.flushing.bytes()
     }
 
-    /// Whether the buffer is large enough to flush immediately. Returns false after a failed flush, so that
-    /// the flush is not retried until the buffer has reached its maximum age.
+    /// Whether the buffer is large enough to be flushed immediately. This is always false if the last flush
+    /// failed. The retry then waits until the buffer is old enough for a periodic flush.
     pub(crate) fn is_large(&self) -> bool {
         self.dirty.bytes() >= super::FLUSH_BYTES && !self.failing
     }

@@ -1,5 +1,7 @@
-//! Handles buffered writes after the mount was fenced. Each dirty file is *suspended*: its buffer is kept,
-//! but is not flushed until the mount knows that no other mount has changed the file.
+//! Handles buffered writes after the mount has lost its session with the leader (was *fenced*).
+//!
+//! Each file with buffered writes is then *suspended*. Its writes are kept, but are on hold. They may be
+//! flushed only once the mount knows that no other mount has changed the file.
 
 use std::sync::atomic::Ordering;
 
@@ -8,8 +10,11 @@ use kos_types::{Error, Fabric, Ino, Kind, Result, SessionId};
 use super::FileTable;
 
 impl<F: Fabric> FileTable<F> {
-    /// Puts the buffered writes of all files on hold, because the mount has lost the given session. Each file
-    /// records the ID of that session. A file that is already on hold keeps the ID of the earlier session.
+    /// Stops all buffered writes from being flushed. Call this when the mount has lost its session with the
+    /// leader, and pass that session's ID.
+    ///
+    /// The ID is recorded in each file with buffered writes. If a file still has the ID of an earlier lost
+    /// session, it keeps that ID.
     pub(crate) fn suspend_all(&self, fenced: SessionId) {
         self.fences.fetch_add(1, Ordering::SeqCst);
         for file in self.known_files().into_iter().filter_map(|ino| self.find(ino)) {
@@ -30,32 +35,34 @@ impl<F: Fabric> FileTable<F> {
         }
     }
 
-    /// A counter that increases whenever the mount is fenced.
+    /// Returns how many times the mount has lost its session with the leader.
     pub(crate) fn fences(&self) -> u64 {
         self.fences.load(Ordering::SeqCst)
     }
 
-    /// If the file's buffered writes are on hold after a fence, returns the fenced session in which they were
-    /// made.
+    /// Checks whether the file has buffered writes that are on hold because the mount lost its session. If
+    /// so, returns the ID of that session.
     pub(crate) fn suspended_by(&self, ino: Ino) -> Option<SessionId> {
         (self.fences() > 0).then(|| self.find(ino)?.state().suspended)?
     }
 
-    /// Returns the files whose buffered writes are on hold after a fence.
+    /// Returns the files whose buffered writes are on hold because the mount lost its session.
     pub(crate) fn suspended(&self) -> Vec<Ino> {
         let mut files = if self.fences() > 0 { self.known_files() } else { Vec::new() };
         files.retain(|&ino| self.suspended_by(ino).is_some());
         files
     }
 
-    /// Marks the file's buffered writes to be discarded if the mount is fenced before they are committed.
+    /// Marks the file's buffered writes as valid only in the current session. If the mount loses the session
+    /// before committing them, it discards them.
     pub(crate) fn forbid_reclaim(&self, ino: Ino) {
         if let Some(file) = self.find(ino) {
             file.state().missed_unlock = true;
         }
     }
 
-    /// Allows a file to be flushed again after a fence.
+    /// Allows the file's buffered writes to be flushed again. They were put on hold when the mount lost its
+    /// session.
     pub(crate) fn resume(&self, ino: Ino) {
         if let Some(file) = self.find(ino) {
             let mut state = file.state();
@@ -67,9 +74,9 @@ impl<F: Fabric> FileTable<F> {
         }
     }
 
-    /// Decides what happens to a file's buffered writes after a fence. If no other mount has changed the
-    /// file, the writes may be flushed again. Otherwise they are discarded. The caller must hold an exclusive
-    /// lease on the whole file.
+    /// Decides what happens to a file's buffered writes after the mount has lost its session. If no other
+    /// mount has changed the file, the writes may be flushed again. Otherwise they are discarded. The caller
+    /// must hold an exclusive lease on the whole file.
     pub(crate) fn resolve(&self, ino: Ino) -> Result<()> {
         if self.suspended_by(ino).is_none() {
             return Ok(());

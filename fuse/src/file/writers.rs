@@ -7,8 +7,8 @@
 
 use std::path::Path;
 
-/// The ID recorded for a writer that the kernel did not identify, and for all writers beyond the first
-/// `THREADS_MAX`.
+/// The placeholder for an unknown thread ID. It is used if the kernel did not identify the writer, or if
+/// `THREADS_MAX` writers are already recorded.
 pub(super) const UNKNOWN: u32 = 0;
 /// Number of writer threads that are tracked individually.
 const THREADS_MAX: usize = 16;
@@ -28,7 +28,7 @@ impl Writers {
         self.0.clear();
     }
 
-    /// Whether all writers are running threads of processes other than the one that is closing the file.
+    /// Whether every writer is still running, and none belongs to the process that is closing the file.
     /// `closer` is the ID of the closing thread. Returns false if the answer cannot be determined.
     pub(super) fn are_others_than(&self, closer: u32) -> bool {
         let exists = |path: String| Path::new(&path).exists();

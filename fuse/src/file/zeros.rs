@@ -1,7 +1,8 @@
 //! Detects data that consists only of zeros, which a flush can store as a hole.
 
-/// The number of bytes that are checked at once, which fill a few vector registers. This is large enough for
-/// the compiler to vectorize the check, and small enough to stop soon after the first nonzero byte.
+/// The number of bytes that are checked at once. It equals the size of a few vector registers, so the
+/// compiler can vectorize the check. It is also small enough for the check to stop soon after the first
+/// nonzero byte.
 const LANE: usize = 128;
 
 /// Whether every byte is zero. Returns true for an empty slice.

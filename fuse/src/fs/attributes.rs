@@ -33,8 +33,8 @@ impl<F: Fabric> Fs<F> {
         }
         self.await_submission(ino);
         if let Some(attr) = self.submissions.recent.set(ino, &set) {
-            // A tool such as cp is setting attributes of a job file that was already submitted. Report
-            // success.
+            // This file was just submitted as a job, which removed it. A tool such as cp is still setting its
+            // attributes. Report success, so that the tool does not fail.
             return Ok(attr);
         }
         let attr = self.files.set_attr(ino, set);

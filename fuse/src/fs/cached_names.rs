@@ -12,9 +12,10 @@ use super::Fs;
 use crate::jobs;
 use crate::leases::{DirVersion, OwnedName, whole_file};
 
-/// The mount caches a directory's complete listing only if the directory has fewer entries than this. Such a
-/// short listing costs as much as a few lookups. It is fetched after repeated lookups of names that do not
-/// exist.
+/// The limit on entries for caching a directory's complete listing. The directory must have fewer entries
+/// than this, so that listing it costs only as much as a few lookups.
+///
+/// The mount fetches the listing after repeated lookups of names that do not exist.
 const FULL_LISTING_MAX: usize = 256;
 
 /// The outcome of a lookup in a directory whose entries may be cached.
@@ -27,8 +28,9 @@ pub(crate) enum LookupOutcome {
 }
 
 impl<F: Fabric> Fs<F> {
-    /// Runs a namespace change under exclusive leases on `dirs`. `names` are entries that the change moves or
-    /// removes, whose inodes need leases too.
+    /// Runs a namespace change, such as a rename, under exclusive leases on the directories in `dirs`. The
+    /// `names` argument lists the entries that the change moves or removes. The inodes of those entries are
+    /// leased too.
     pub(crate) fn with_name_leases(
         self: &Arc<Self>,
         (dirs, thread): (Vec<Ino>, u32),
@@ -68,8 +70,8 @@ impl<F: Fabric> Fs<F> {
         for (dir, name) in names {
             match self.lookup((*dir, name)) {
                 Ok(attr) if attr.kind == FileKind::Dir => add(LeaseSpec::names(attr.ino, Mode::Exclusive)),
-                // A rename that replaces a file first flushes the source file. Take a lease on the file, so
-                // that other mounts flush their buffered writes too.
+                // Take a lease on the file, which makes other mounts flush their buffered writes to it. A
+                // file must be flushed before it is renamed over another file.
                 Ok(attr) if attr.kind == FileKind::File => add(whole_file(attr.ino, Mode::Shared)),
                 Ok(_) => {}
                 // The operation itself will report this error.
@@ -89,8 +91,8 @@ impl<F: Fabric> Fs<F> {
         Ok(may.then(|| cache.begin(dir)))
     }
 
-    /// Returns the lease that is needed to cache a directory's entries and attributes. Returns `None` if the
-    /// mount has paused caching the directory because its lease was recalled too often.
+    /// Returns the lease that is needed to cache a directory's entries and attributes. Returns `None` while
+    /// caching is paused for this directory. The mount pauses caching when the lease is recalled too often.
     pub(crate) fn lease_for_caching(&self, dir: Ino) -> Option<LeaseSpec> {
         (!self.leases.names.is_paused(Instant::now(), dir)).then(|| LeaseSpec::names(dir, Mode::Shared))
     }
@@ -118,8 +120,9 @@ impl<F: Fabric> Fs<F> {
         };
         let target = found.as_ref().map(|attr| (attr.ino, attr.kind));
         if let Some(version) = version.filter(|&version| cache.insert_name(version, name, target)) {
-            // Ignore errors, because a guest may be allowed to traverse a directory but not to list it.
-            // Without the listing, the mount looks up each name separately.
+            // Try to cache the directory's complete listing. This can fail, because a guest may be allowed to
+            // traverse a directory but not to list it. The error is ignored, and the mount then looks up each
+            // name separately.
             drop(self.cache_listing(dir, version));
         }
         Ok(match found {
@@ -171,7 +174,8 @@ impl<F: Fabric> Fs<F> {
     }
 }
 
-/// Maps `Stale` to `NotFound`, for an inode that was deleted after the lookup resolved its name.
+/// Converts the error `Stale` into `NotFound`. A lookup gets `Stale` if the inode is deleted just after its
+/// name was resolved.
 fn not_found(e: Error) -> Error {
     if e.kind() == Kind::Stale { Error::new(Kind::NotFound, "lookup") } else { e }
 }

@@ -19,11 +19,11 @@ pub(crate) struct Caller {
 const UNKNOWN: u32 = u32::MAX;
 /// The ID of the unprivileged user and group `nobody`, used if the caller cannot be identified.
 const NOBODY: u32 = 65534;
-/// The programs whose environment a job inherits when they submit it.
+/// If one of these programs submits a job, the job inherits the program's environment variables.
 ///
-/// The environment is read from /proc, which shows it as it was when the program started. For these tools,
-/// that is the user's current environment. Shells and interpreters are not listed, because they may have
-/// changed their environment since they started.
+/// The variables are read from /proc, which shows their values at the program's start. For these tools, that
+/// is the user's current environment. Shells and interpreters are not listed, because they may have changed
+/// their environment since they started.
 const COPY_TOOLS: &[&str] = &["kos", "sbatch", "cp", "mv", "ln", "install", "rsync", "dd", "tee"];
 
 impl Caller {
@@ -38,11 +38,12 @@ impl Caller {
         fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default()
     }
 
-    /// Returns the identity under which a job submitted by this caller runs. Supplementary groups and the
-    /// working directory are empty if the process is not visible.
+    /// Returns the caller's identity for a job submission. The job will run under this identity. If the
+    /// calling process is not visible in /proc, the supplementary groups and the working directory are left
+    /// empty.
     ///
-    /// On an ID-mapped mount the request names the new file's owner instead of the caller, so the credentials
-    /// are read from /proc.
+    /// On an ID-mapped mount, the user and group IDs are read from /proc too. The IDs in the request are then
+    /// those of the new file's owner, and not those of the caller.
     pub(crate) fn submitter(self, idmapped: bool) -> Submitter {
         let status = self.status();
         let cred = if idmapped { fs_credentials(&status) } else { self.cred };

@@ -85,9 +85,11 @@ impl<F: Fabric> Fs<F> {
         })
     }
 
-    /// Wraps a change to a file's contents in the steps that every such change needs:
-    /// - Before the change, removes the privileges that a write revokes, such as the setuid bit.
-    /// - After the change, marks the file for another validation if it is being submitted as a job.
+    /// Runs the callback `change`, which modifies a file's contents. Adds two steps that every modification
+    /// needs:
+    /// - Beforehand, it removes the file's privileges, such as the setuid bit.
+    /// - Afterwards, if the file is being submitted as a job, it records that the file must be validated
+    ///   again.
     fn change_bytes<T>(&self, ino: Ino, kill_suidgid: bool, change: impl FnOnce() -> Result<T>) -> Result<T> {
         self.remove_privileges(ino, kill_suidgid)?;
         let changed = change()?;
@@ -95,8 +97,10 @@ impl<F: Fabric> Fs<F> {
         Ok(changed)
     }
 
-    /// Removes the privileges that a write revokes: setuid and setgid if `kill_suidgid` is set, and file
-    /// capabilities. The kernel removes capabilities itself, except for writes that bypass the page cache.
+    /// Removes the privileges that a file must lose when it is written:
+    /// - The setuid and setgid bits, if `kill_suidgid` is set.
+    /// - The file capabilities, if a writer bypasses the page cache. For other writes, the kernel removes
+    ///   them itself.
     fn remove_privileges(&self, ino: Ino, kill_suidgid: bool) -> Result<()> {
         if kill_suidgid && self.fabric.attr(ino)?.mode & SUID_SGID != 0 {
             self.files.set_attr(ino, SetAttr { kill_suidgid: true, ..SetAttr::default() })?;
@@ -170,8 +174,8 @@ impl<F: Fabric> Fs<F> {
         Ok((!data && off < size).then_some(size))
     }
 
-    /// Implements copy_file_range(2), and returns the number of bytes copied, which is short at the end of
-    /// the source. `uid` is the caller's user ID.
+    /// Implements copy_file_range(2), and returns the number of bytes copied. The number is less than `len`
+    /// if the source ends first. `uid` is the caller's user ID.
     pub(crate) fn copy(&self, from: (Ino, u64), to: (Ino, u64), len: u64, uid: u32) -> Result<u64> {
         if !InodeDomain::of(from.0).is_stored() || !InodeDomain::of(to.0).is_stored() {
             return Err(Error::new(Kind::Unsupported, "copy_file_range: not supported on generated files"));

@@ -1,4 +1,5 @@
-//! Classifies inodes as stored, snapshot or virtual, so that each operation can dispatch on the result.
+//! Tells apart ordinary inodes, inodes in snapshots, and virtual inodes that the mount generates. File
+//! operations handle each kind differently.
 
 use kos_types::{Error, Ino, JobId, Kind, Result};
 
@@ -37,7 +38,7 @@ impl InodeDomain {
         matches!(self, Self::Stored | Self::Snapshot)
     }
 
-    /// Whether other mounts can change the inode, so that caching it needs a lease.
+    /// Whether other mounts can change the inode. If they can, this mount needs a lease to cache it.
     pub(crate) const fn is_shared(self) -> bool {
         matches!(self, Self::Stored)
     }

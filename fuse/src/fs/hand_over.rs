@@ -12,7 +12,8 @@ use kos_types::{Error, Fabric, Ino, Kind, Result, lock};
 
 use super::Fs;
 
-/// How long one handover attempt holds back new requests while it waits for the running ones.
+/// How long one handover attempt waits for running requests to finish. New requests are paused during that
+/// time.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The delay between handover attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
@@ -60,7 +61,8 @@ impl<F: Fabric> Fs<F> {
         tried.unwrap_or_else(|| busy("requests are waiting for the leader or for other mounts"))
     }
 
-    /// Describes any state that cannot be passed to the next process, and that therefore blocks the handover.
+    /// Returns the reason why the mount cannot be handed over now, if there is one. A handover is blocked
+    /// while the mount has state that cannot be passed to the new process.
     fn handover_blocker(&self) -> Option<&'static str> {
         let mut handles = self.handles.files().into_iter().filter(|(_, opened)| opened.writes);
         let has_unreported_error = handles

@@ -17,14 +17,17 @@ use crate::file::IoMode;
 /// - the ID of the request that opened the handle
 /// - the ID of the passthrough backing file
 const WORDS: usize = 5;
-/// Bit position of the I/O mode in a record's flags word, above the open(2) flags.
+/// The bit position of the I/O mode in the third word of a handle's record. The lower bits of that word hold
+/// the open(2) flags.
 const IO_MODE_SHIFT: u32 = 32;
 const WRITES: u64 = 1 << 40;
 /// Marks the handle of a control file or of a job's virtual file.
 const CONTROL: u64 = 1 << 41;
 
-/// The number of low bits of a handle number that hold a per-process counter. The higher bits hold a
-/// generation number, which increases whenever a new process takes over the mount.
+/// The width in bits of the counter in a handle number.
+///
+/// A handle number has two parts. The low bits count the handles that this process has opened. The high bits
+/// hold a generation number, which increases whenever a new process takes over the mount.
 const PROCESS_BITS: u32 = 40;
 
 /// One open file description.
@@ -32,8 +35,8 @@ const PROCESS_BITS: u32 = 40;
 pub(crate) enum Handle {
     /// A regular file that the node stores.
     File(StoredHandle),
-    /// A control file or a job's virtual file, with its contents at open. `None` means that each read
-    /// regenerates the contents.
+    /// A control file or a job's virtual file. The value holds the contents that were generated when the file
+    /// was opened. It is `None` if each read generates the contents again.
     Control(Option<Arc<[u8]>>),
 }
 
@@ -142,7 +145,8 @@ impl Handles {
         lock(&self.all).get(&number).map(|entry| entry.handle.clone())
     }
 
-    /// Returns the handle's state, unless it belongs to a virtual file.
+    /// Returns the state of the handle with the given number. Returns `None` if the handle is unknown or
+    /// belongs to a virtual file.
     pub(crate) fn file(&self, number: u64) -> Option<StoredHandle> {
         match lock(&self.all).get(&number)?.handle {
             Handle::File(opened) => Some(opened),

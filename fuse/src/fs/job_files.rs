@@ -22,7 +22,8 @@ impl<F: Fabric> Fs<F> {
         self.fabric.propose(Op::Job(op))?.into_job()
     }
 
-    /// Returns the job and virtual file that a name refers to, if `parent` is a job's directory.
+    /// Checks whether a name refers to a virtual file in a job's directory, such as `status`. If so, returns
+    /// the job's ID and the kind of file.
     pub(crate) fn job_file(&self, (parent, name): Name<'_>) -> Result<Option<(JobId, JobFile)>> {
         let Some(file) = JobFile::named(name) else { return Ok(None) };
         if !InodeDomain::of(parent).is_stored() {
@@ -76,7 +77,8 @@ impl<F: Fabric> Fs<F> {
         Ok(tasks)
     }
 
-    /// Opens a job's virtual file, and returns the snapshot of its contents that the descriptor will read.
+    /// Opens a job's virtual file, and returns its current contents. Reads through the new descriptor will
+    /// see these contents.
     pub(crate) fn job_file_open(&self, id: JobId, file: JobFile, flags: i32) -> Result<Arc<[u8]>> {
         if flags & libc::O_ACCMODE != libc::O_RDONLY && file != JobFile::Ctl {
             return Err(not_permitted("ctl is the only writable control file of a job"));
@@ -116,13 +118,14 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Cancels a job. Unlinking one of its virtual files also cancels it, so that `rm -r` of the directory
-    /// stops the job.
+    /// Cancels a job. This is also called when a user unlinks one of the job's virtual files. `rm -r` on a
+    /// job's directory therefore stops the job.
     pub(crate) fn job_cancel(&self, id: JobId) -> Result<()> {
         self.job_op(JobOp::Cancel(id)).map(drop)
     }
 
-    /// Whether `ino` is in a job's directory and is already the standard output or error of process `pid`.
+    /// Whether the file is a job's output file that the given process already has open. The file must be in a
+    /// job's directory, and must be the process's standard output or standard error.
     pub(crate) fn is_own_output(&self, ino: Ino, pid: u32) -> bool {
         // Check `is_writable` first, because it is cheap and usually false: programs rarely reopen or
         // truncate a file that is already open for writing.
@@ -131,7 +134,7 @@ impl<F: Fabric> Fs<F> {
             && self.fabric.parent(ino).is_ok_and(|dir| self.fabric.job_of(dir).is_ok_and(|job| job.is_some()))
     }
 
-    /// Whether reads of this inode wait for the end of a job.
+    /// Whether this inode is a job's `wait` file. A read of that file blocks until the job ends.
     pub(crate) fn is_wait(&self, ino: Ino) -> bool {
         matches!(InodeDomain::of(ino), InodeDomain::Job(_, JobFile::Wait))
     }

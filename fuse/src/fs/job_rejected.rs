@@ -20,7 +20,8 @@ impl<F: Fabric> Fs<F> {
         let written =
             self.remove_rejected(&error_name(name)).and_then(|()| self.prune_rejected()).and_then(|()| {
                 let cred = Cred { uid: submitter.uid, gid: submitter.gid };
-                // The reason can quote the job file, so only users who may read that file may read the reason.
+                // Give the `.error` file the same read permissions for group and others as the job file. The
+                // error message may quote the job file's contents.
                 let made = self.create_rejected(&error_name(name), 0o600 | (mode & 0o044), cred)?;
                 self.files.write(made, Some(0), format!("{why}\n").as_bytes()).map(drop)
             });
@@ -93,9 +94,11 @@ impl<F: Fabric> Fs<F> {
         entries.iter().take(surplus).try_for_each(|entry| self.unlink_internal((JOBS_REJECTED, &entry.name)))
     }
 
-    /// Handles job files that were still being written when the node stopped. If `resumes` is set, this
-    /// process has taken over a running mount, and the submissions continue. Otherwise the files are
-    /// rejected.
+    /// Handles the job files that are left in `jobs/` at startup. They were still being written when the
+    /// previous process stopped.
+    ///
+    /// `resumes` is true if this process has taken over a running mount. The submissions then continue.
+    /// Otherwise the files are rejected.
     pub(crate) fn recover_submissions(&self, resumes: bool) -> Result<()> {
         let mut after = 0;
         match self.fabric.attr(JOBS) {

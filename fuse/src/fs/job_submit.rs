@@ -19,7 +19,8 @@ fn already_submitted() -> Error {
 }
 
 impl<F: Fabric> Fs<F> {
-    /// Checks a create against the rules for the `jobs/` tree, and returns the permitted mode bits.
+    /// Checks that the rules for the `jobs/` tree allow this inode to be created. Returns the mode bits that
+    /// the new inode may have.
     pub(crate) fn check_job_create(
         &self,
         (parent, name): Name<'_>,
@@ -37,8 +38,9 @@ impl<F: Fabric> Fs<F> {
         Ok(mode)
     }
 
-    /// Checks an `O_TMPFILE` create against the rules for the `jobs/` tree, and returns the permitted mode
-    /// bits. Such a file becomes a job only when it is linked into `jobs/`.
+    /// Checks that the rules for the `jobs/` tree allow an unnamed file (`O_TMPFILE`) in this directory.
+    /// Returns the mode bits that the file may have. Such a file becomes a job only when it is linked into
+    /// `jobs/`.
     pub(crate) fn check_job_tmpfile(dir: Ino, mode: u32) -> Result<u32> {
         check_create(dir, FileKind::File, mode)
     }
@@ -80,7 +82,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// If the job file was just closed, waits for its RELEASE to complete the submission.
+    /// If the job file was just closed, waits until its submission is complete. The submission completes when
+    /// the kernel's RELEASE request arrives, shortly after close(2).
     pub(super) fn await_submission(&self, ino: Ino) {
         self.submissions.await_closing(|leaving, _| leaving == ino);
     }
@@ -98,8 +101,8 @@ impl<F: Fabric> Fs<F> {
         self.submissions.recent.being_set(ino).map(Some).ok_or_else(already_submitted)
     }
 
-    /// Runs before open. Fails with `Stale` for a just-submitted job file, which makes the kernel repeat the
-    /// lookup.
+    /// Runs before a file is opened. Fails with `Stale` if the file was just submitted as a job, and so no
+    /// longer exists. That error makes the kernel look up the name again.
     pub(crate) fn job_before_open(&self, ino: Ino) -> Result<()> {
         self.await_submission(ino);
         if self.submissions.recent.has(ino) { Err(already_submitted()) } else { Ok(()) }
@@ -119,8 +122,8 @@ impl<F: Fabric> Fs<F> {
         self.submissions.written(ino);
     }
 
-    /// Validates and submits a job file's current contents at close(2), so that the close can report a
-    /// rejection.
+    /// Handles close(2) of a job file by validating and submitting its current contents. If the job is
+    /// rejected, close(2) returns the error.
     pub(crate) fn job_flushed(&self, ino: Ino, handle: u64) -> Result<()> {
         let Some(dropped) = self.submissions.find(ino) else { return Ok(()) };
         let mut dropped = lock(&dropped);
@@ -158,15 +161,18 @@ impl<F: Fabric> Fs<F> {
             // waiting for the result, so a rejection is reported only in `rejected/`.
             let _ = self.validate_submission(ino, dropped);
         }
-        // A file that was never written stays in `jobs/`, so that it can be written later.
+        // Complete the submission only if the file has been validated. A file that was never written has not
+        // been validated. It stays in `jobs/`, so that it can be written later.
         if dropped.verdict != SubmitVerdict::None {
             self.apply_verdict(ino, dropped);
             self.submissions.take(ino);
         }
     }
 
-    /// Resumes a submission that was in progress when the mount's previous process was killed. The
-    /// submitter's supplementary groups are known only if the job had already been created.
+    /// Resumes a submission that was in progress when the mount's previous process was killed.
+    ///
+    /// If the job was already created, its record identifies the submitter. Otherwise the file's owner counts
+    /// as the submitter, without any supplementary groups.
     pub(super) fn resume_submission(&self, entry: &Dirent, owner: Submitter) -> Result<()> {
         let (ino, name) = (entry.attr.ino, &entry.name);
         // This size includes buffered writes, unlike the one in `entry`.
@@ -183,8 +189,8 @@ impl<F: Fabric> Fs<F> {
         dropped.written = !is_empty;
         dropped.verdict = before.map_or(SubmitVerdict::None, |job| SubmitVerdict::Accepted(job.id));
         if writers.is_empty() && dropped.verdict != SubmitVerdict::None {
-            // The file was accepted as a job and has no writers, so the previous process was killed during
-            // its last close. Complete the submission now.
+            // Complete the submission now. The file was accepted as a job and has no writers. The previous
+            // process must therefore have been killed while it handled the file's last close.
             //
             // A file that was not accepted yet is left alone, because another mount may still be writing it.
             self.finish_submission(ino, &mut dropped);
@@ -192,8 +198,8 @@ impl<F: Fabric> Fs<F> {
         Ok(())
     }
 
-    /// Returns the job that was created from a file of this name, if it is still waiting for the file's last
-    /// close.
+    /// Finds the job that was submitted under this file name. Returns the job only if it is still waiting for
+    /// the last writer to close the job file.
     fn pending_job(&self, name: &[u8]) -> Result<Option<Job>> {
         let link = match self.fabric.lookup(JOBS_BY_NAME, name) {
             Ok(link) => self.fabric.readlink(link.ino)?,
@@ -206,8 +212,8 @@ impl<F: Fabric> Fs<F> {
         Ok((job.state == JobState::New).then_some(job))
     }
 
-    /// Removes a validated file from `jobs/`. An accepted job becomes ready to run, and a rejected file moves
-    /// to `rejected/`.
+    /// Acts on the result of a job file's validation. If the file was accepted, it is removed from `jobs/`
+    /// and its job becomes ready to run. If it was rejected, it moves to `rejected/`.
     fn apply_verdict(&self, ino: Ino, dropped: &PendingSubmission) {
         let done = match dropped.verdict {
             SubmitVerdict::None => Ok(()),
@@ -369,8 +375,8 @@ impl<F: Fabric> Fs<F> {
             return Ok(true);
         }
         self.job_unlinked(from.0, source.ino);
-        // Wait for a pending RELEASE. If the file still counted as open, it would stay visible under its new
-        // name.
+        // If the source file was just closed, wait for the kernel's RELEASE request. Until then, the file
+        // counts as open. An open file would stay visible under its new name after the submission.
         self.await_release(source.ino);
         let submitted = self.submit(to.1, source.ino, &caller.submitter(self.idmapped), None);
         let id = submitted.map_err(|e| match e.kind() {
@@ -386,7 +392,8 @@ impl<F: Fabric> Fs<F> {
         Ok(true)
     }
 
-    /// Removes an unfinished job file that the rename replaces, if there is one.
+    /// Removes the file with this name from `jobs/`, if it exists. Called when a rename replaces a job file
+    /// whose submission is unfinished.
     fn remove_replaced_job_file(&self, name: &[u8]) -> Result<()> {
         match self.fabric.lookup(JOBS, name) {
             Ok(attr) => {

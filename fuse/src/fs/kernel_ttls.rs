@@ -1,9 +1,11 @@
 //! Chooses how long the kernel may cache names and attributes (their TTL) while other mounts exist. A reply
-//! gets a nonzero TTL only while the mount holds the inode's read lease.
+//! gets a nonzero TTL only while the mount holds the inode's *read lease*. That lease is the leader's
+//! permission to cache the inode's metadata.
 //!
-//! The mount can also keep the kernel from using a cached name that has become stale. With the mount option
-//! `default_permissions`, the kernel needs a directory's attributes before it resolves a name there. The
-//! mount delays its reply to that GETATTR until the stale name is gone.
+//! A cached name can become stale before its TTL ends. The mount then keeps the kernel from using the name,
+//! as follows. Before the kernel resolves a name, it needs the directory's attributes for a permission check
+//! (mount option `default_permissions`). It requests them with a GETATTR. The mount delays its reply until
+//! the stale name has left the kernel's cache.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -28,8 +30,9 @@ impl<F: Fabric> Fs<F> {
         !self.is_client_mount
     }
 
-    /// Records a reply that carries attributes, and returns its TTL. The TTL is zero unless the inode's read
-    /// lease is held and `grants` returns true.
+    /// Records that a reply with these attributes is about to be sent, and returns how long the kernel may
+    /// cache it. The result is nonzero only if the mount holds the inode's read lease and the callback
+    /// `grants` returns true.
     fn grant_ttl(
         &self,
         (attr, counts): (&Attr, bool),
@@ -54,13 +57,13 @@ impl<F: Fabric> Fs<F> {
         ttl
     }
 
-    /// Returns how long the kernel may cache the attributes in a GETATTR reply, or `None` if read leases do
-    /// not apply to the inode. `size_accepted` is true if the kernel will update its cached file size from
-    /// the reply.
+    /// Returns how long the kernel may cache the attributes in a GETATTR reply. Returns `None` if the mount
+    /// does not use read leases for this inode. `size_accepted` is true if the kernel will update its cached
+    /// file size from the reply.
     ///
-    /// Attributes in other replies get no TTL, because they could not be invalidated reliably. Such a reply
-    /// can describe an inode that the kernel has not set up yet, and the kernel ignores invalidations of
-    /// unknown inodes.
+    /// Only GETATTR replies let the kernel cache attributes. Other replies can describe an inode that the
+    /// kernel has not set up yet. The kernel ignores invalidations for such an inode, so it could keep stale
+    /// attributes.
     pub(crate) fn attr_ttl(&self, attr: &Attr, thread: u32, size_accepted: bool) -> Option<Duration> {
         // Do not let the kernel cache the attributes of files with `release` or `eventual` consistency. Their
         // contents are not leased, so this mount would not learn of other mounts' buffered writes.
@@ -69,8 +72,8 @@ impl<F: Fabric> Fs<F> {
         self.uses_leased_ttls(attr.ino).then(|| self.grant_ttl((attr, size_accepted), thread, grants))
     }
 
-    /// Returns the TTL of the name in a LOOKUP reply. The inode's read lease protects the name, because
-    /// changing the name recalls that lease.
+    /// Returns how long the kernel may cache the name in a LOOKUP reply. Caching is safe while the mount
+    /// holds a read lease on the named inode, because any change to the name recalls that lease.
     pub(crate) fn entry_ttl(
         &self,
         (dir, name): Name<'_>,
@@ -83,8 +86,9 @@ impl<F: Fabric> Fs<F> {
             return TTL_MAX;
         }
         self.note_entry_reply((dir, name), attr);
-        // Give the name no TTL if this reply will be delayed. That is the case if `size_accepted` is false:
-        // another thread must first notify the kernel of the larger file size.
+        // Let the kernel cache the name only if this reply is sent without delay. The reply is delayed if
+        // `size_accepted` is false, because another thread must first tell the kernel that the file has
+        // grown.
         let may = size_accepted && self.expires_names.load(Ordering::Relaxed);
         self.grant_ttl((attr, size_accepted), thread, |ttls, now| {
             // Check the name cache again, because the directory's lease may have been recalled since the
@@ -98,11 +102,11 @@ impl<F: Fabric> Fs<F> {
         matches!(self.leases.names.target(dir, name), Some(Some((known, _))) if known == ino)
     }
 
-    /// Keeps track of the kernel's cached names when a reply resolves a name to a directory. Call this before
-    /// sending the reply.
+    /// Updates the mount's record of the names that the kernel has cached. Call this before sending a reply
+    /// that resolves a name.
     ///
-    /// The kernel may have cached the same directory under an old name. It then moves that cache entry, with
-    /// its TTL, to the name in the reply.
+    /// This matters only if the name refers to a directory. The kernel may have cached that directory under
+    /// an old name. It then moves the cache entry, with its remaining TTL, to the name in the reply.
     pub(crate) fn note_entry_reply(&self, name: Name<'_>, attr: &Attr) {
         if attr.kind == FileKind::Dir && self.uses_leased_ttls(name.0) {
             self.leases.sweeps.revoke(|ttls, now| ttls.note_entry(now, name, attr));
@@ -120,13 +124,12 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Checks that the kernel's cache entry for the source of a rename still refers to the correct inode.
-    /// This matters because the kernel moves the entry, with its TTL, to the new name. The caller must hold
-    /// the rename's leases.
+    /// Checks that the kernel's cached entry for the old name of a rename is not stale. The kernel will move
+    /// that entry to the new name and keep using it. The caller must hold the rename's leases.
     ///
     /// # Errors
-    /// `Stale` if another mount has replaced the source. The kernel then resolves the path again, and the
-    /// mount delays that until the stale entry has been removed.
+    /// `Stale` if another mount has made the old name refer to a different inode. The kernel then resolves
+    /// the path again. The mount makes that attempt wait until the stale entry has been removed.
     pub(super) fn check_moved(&self, from: Name<'_>, to: Name<'_>, mode: RenameMode) -> Result<()> {
         let moved = [Some(from), (mode == RenameMode::Exchange).then_some(to)];
         for (dir, name) in moved.into_iter().flatten().filter(|&(dir, _)| self.uses_leased_ttls(dir)) {
@@ -152,8 +155,11 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Returns the possibly stale names that the kernel must drop before a path walk may pass through `dir`.
-    /// The caller holds a lease, so the mount's own name cache is current.
+    /// Returns the names in `dir` that may be stale in the kernel's cache. The kernel must drop them before
+    /// it resolves a path through this directory.
+    ///
+    /// The names are compared with the mount's own name cache. That cache is current, because the caller
+    /// holds a lease.
     pub(crate) fn stale_names(&self, dir: &Attr) -> Result<Vec<UnleasedName>> {
         if dir.kind != FileKind::Dir || !self.uses_leased_ttls(dir.ino) {
             return Ok(Vec::new());
@@ -164,10 +170,11 @@ impl<F: Fabric> Fs<F> {
         for loose in all {
             let is_current = match loose.ino {
                 Some(ino) if self.is_name_cached((dir.ino, &loose.name), ino) => true,
-                // Ask the leader whether the name is really stale, because a needless invalidation would do
-                // harm here. The kernel may still be processing a reply about this name, so expiring the name
-                // is not enough. It would have to be reported as deleted, which also unmounts anything
-                // mounted on it.
+                // Ask the leader whether the name is really stale, to avoid a harmful invalidation.
+                //
+                // The kernel may still be processing a reply about this name. If the mount only marked the
+                // name as expired, that reply would make it valid again. The mount would therefore have to
+                // report the name as deleted, which also unmounts anything mounted on it.
                 Some(ino) if loose.has_reply_in_flight => match self.fabric.lookup(dir.ino, &loose.name) {
                     Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => false,
                     found => found?.ino == ino,

@@ -18,8 +18,8 @@ pub(crate) const LISTED_MAX: usize = 32;
 const TRIES: u32 = 3;
 
 impl<F: Fabric> Fs<F> {
-    /// Starts a request without leases if this is the only mount. A second mount cannot join until the
-    /// returned guard is dropped.
+    /// Returns a guard if this is the filesystem's only mount. While a request holds the guard, it needs no
+    /// leases, because no second mount can join.
     pub(crate) fn sole_mount(&self) -> Option<SoleMountGuard<'_>> {
         self.leases.gate.enter(|| self.fabric.shared())
     }
@@ -29,9 +29,9 @@ impl<F: Fabric> Fs<F> {
         self.leases.gate.drain(REQUEST_TIMEOUT)
     }
 
-    /// Acquires the leases that `wants` returns, and then calls `run`, either immediately or later on another
-    /// thread. `run` receives an error if a lease was not granted. If no other mount exists, `run` is called
-    /// without any leases.
+    /// Acquires leases and then calls `run`, either immediately or later on another thread. The callback
+    /// `wants` lists the leases to acquire. If a lease is not granted, `run` receives an error. If no other
+    /// mount exists, no leases are acquired.
     pub(crate) fn with_leases(
         self: &Arc<Self>,
         wants: impl FnOnce() -> Vec<LeaseSpec>,
@@ -81,8 +81,9 @@ impl<F: Fabric> Fs<F> {
         let run = move |held: Result<Box<dyn kos_types::lease::LeaseGuard>>| match held {
             Ok(held) => {
                 let admitted = held.admitted();
-                // The mount may have been fenced while the request waited. A file with buffered writes then
-                // needs an exclusive lease on the whole file, so check the leases again.
+                // Check that the granted leases are still sufficient. The mount may have lost its session
+                // while the request waited. If a file has buffered writes from that session, the request now
+                // needs an exclusive lease on the whole file.
                 if fs.widen_for_suspended(&mut leased) {
                     fs.acquire_holding_pages(leased, holds, range, run);
                 } else {
@@ -92,8 +93,9 @@ impl<F: Fabric> Fs<F> {
                     fs.files.forget_size(ino);
                     fs.leases.pages.admitted_request_done(ino, range);
                 }
-                // Ignore whether the session was lost during the request. The cleanup after a fence handles
-                // the buffered writes, and reports any that are lost.
+                // Stop using the leases. The result says whether the session stayed valid during the request,
+                // and can be ignored. If the session was lost, a separate cleanup handles the buffered writes
+                // and reports any that it discards.
                 let _still_valid = held.end();
             }
             Err(e) => run(&fs, Err(e)),
@@ -127,8 +129,8 @@ impl<F: Fabric> Fs<F> {
             _ => HeldPages::AcrossLeases(to_span(touched.range)),
         };
         self.acquire_holding_pages(vec![want], holds, Some(touched.range), move |fs, leased| {
-            // The file may have been opened for writing meanwhile, in which case filling pages needs an
-            // exclusive lease.
+            // Start over if the file was opened for writing while this read waited. A shared lease is then
+            // not enough: reading such a file into the page cache needs an exclusive lease.
             if leased.is_ok() && mode == Mode::Shared && fs.leases.is_writable(ino) {
                 return fs.with_lease_for_read(ino, touched, run);
             }
@@ -136,8 +138,9 @@ impl<F: Fabric> Fs<F> {
         });
     }
 
-    /// Runs a write of `len` bytes under an exclusive lease. `at` is `None` for an append. `range` is what
-    /// the write may add to the page cache.
+    /// Runs a write of `len` bytes under an exclusive lease.
+    /// - `at` is the file offset, or `None` for an append.
+    /// - `range` is the byte range that the write may add to the page cache.
     pub(crate) fn with_lease_for_write(
         self: &Arc<Self>,
         ino: Ino,
@@ -195,8 +198,8 @@ impl<F: Fabric> Fs<F> {
         Ok(self.range_lease(ino, range, Mode::Exclusive))
     }
 
-    /// Whether the lease `want` suffices for a write. A write that extends the file needs a lease on all
-    /// offsets from the current end of the file onwards, so that no other mount can change the size.
+    /// Whether the given lease is sufficient for a write. If the write extends the file, the lease must cover
+    /// everything from the current end of the file onwards. That keeps other mounts from changing the size.
     fn lease_covers_write(&self, want: &LeaseSpec, at: Option<u64>, len: u64) -> Result<bool> {
         if want.span == Span::ALL || !InodeDomain::of(want.ino).is_shared() || self.is_relaxed(want.ino) {
             return Ok(true);

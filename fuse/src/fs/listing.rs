@@ -14,8 +14,10 @@ const DOTDOT: u64 = 2;
 const BATCH: usize = 128;
 
 impl<F: Fabric> Fs<F> {
-    /// Calls `add` for each directory entry after the cookie `after`. Stops when `add` returns true, which
-    /// means that the reply is full. File attributes include buffered writes only if `sizes` is set.
+    /// Lists a directory by calling `add` for each entry. The callback returns true when the reply is full,
+    /// which ends the listing.
+    /// - `after` is the readdir cookie of the last entry already listed.
+    /// - `sizes` says whether the files' attributes must include buffered writes.
     pub(crate) fn list(
         &self,
         dir: Ino,

@@ -91,7 +91,7 @@ pub(crate) struct Fs<F> {
     pub(crate) fabric: Arc<F>,
     /// Shared memory with the state that survives a restart of this process.
     pub(crate) arena: Arc<Arena>,
-    /// The running requests that must not be executed a second time if the kernel resends them after a crash.
+    /// Tracks running requests, so that they are not executed twice if the kernel resends them after a crash.
     requests: Arc<exactly_once::RequestTracker>,
     pub(crate) files: Arc<FileTable<F>>,
     pub(crate) control: ControlTree,
@@ -106,9 +106,11 @@ pub(crate) struct Fs<F> {
     pub(crate) interrupts: Arc<InterruptTracker>,
     pub(crate) confined: ConfinedJobs,
     pub(crate) pause: Arc<RequestPause>,
-    /// Keeps a handover to a new process from missing an unlinked inode. Such an inode moves from
-    /// `kernel_inodes` to the queue of inodes to free, and is briefly in neither. The move holds the read
-    /// lock, and the handover takes the write lock.
+    /// Ensures that every unlinked inode is passed on when a new process takes over the mount.
+    ///
+    /// A FORGET moves an unlinked inode from `kernel_inodes` to the queue of inodes to free. For a moment,
+    /// the inode is in neither place. The FORGET holds the read lock during the move. The handover takes the
+    /// write lock before it lists the inodes.
     forgetting: RwLock<()>,
     /// Whether write-only descriptors may bypass the page cache. This needs a kernel that can mmap direct-I/O
     /// files and does not split 1 MiB writes.
@@ -117,7 +119,8 @@ pub(crate) struct Fs<F> {
     pub(crate) is_client_mount: bool,
     /// Whether another process may take over this mount, after a crash or in an upgrade.
     pub(crate) is_resumable: AtomicBool,
-    /// Whether the leader manages file locks for all mounts, instead of the local kernel.
+    /// If true, the leader manages file locks, so they apply across all mounts. If false, the local kernel
+    /// manages them.
     pub(crate) share_locks: bool,
     /// See [`crate::MountOptions::idmapped`].
     pub(crate) idmapped: bool,
@@ -143,7 +146,8 @@ impl<F: Fabric> Fs<F> {
         Self::with_timeout(fabric, control, arena, crate::file::REQUEST_TIMEOUT)
     }
 
-    /// Creates the mount's state. `timeout` limits each single wait within a request.
+    /// Creates the mount's state. `timeout` limits how long a request may wait for any one thing, such as a
+    /// flush.
     pub(crate) fn with_timeout(
         fabric: Arc<F>,
         control: Vec<ControlFile>,
@@ -195,7 +199,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Returns how long the kernel may cache attributes that no read lease covers.
+    /// Returns how long the kernel may cache these attributes. This is the default, which applies if the
+    /// mount has no read lease on the inode.
     pub(crate) fn ttl(&self, attr: &Attr) -> Duration {
         // Always let the kernel cache control directories, including the mount's root. Their attributes never
         // change, and the kernel needs them to resolve every path.
@@ -240,8 +245,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Records the removal of a link. A file without links is freed when the kernel forgets it, after its
-    /// last user has closed it.
+    /// Records that a link to a file was removed. If it was the last link, the file will be freed when the
+    /// kernel sends a FORGET for it. The kernel does so only after all programs have closed the file.
     pub(crate) fn unlinked(&self, attr: &Attr) {
         if attr.nlink == 0 {
             self.mark_orphan(attr.ino);

@@ -34,8 +34,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Resolves a name that leads from a virtual directory to a stored directory, such as `mem` in the
-    /// mount's root. Returns `None` for all other names.
+    /// Looks up a name in a virtual directory. Returns the inode only if it is a real directory that the node
+    /// stores. An example is `mem` in the mount's root.
     pub(crate) fn control_target(&self, (parent, name): Name<'_>) -> Option<Ino> {
         let found =
             if InodeDomain::of(parent).is_stored() { None } else { self.control.lookup(parent, name).ok() };
@@ -53,8 +53,8 @@ impl<F: Fabric> Fs<F> {
         self.create_and_open(name, (kind, target), bits, caller, None).map(|(attr, _)| attr)
     }
 
-    /// Creates an inode. If `opens` is set, asks the node to open it in the same call. Also returns whether
-    /// the node did open it.
+    /// Creates an inode, and returns its attributes. If `opens` is set, the node is asked to open the new
+    /// file in the same call. The returned flag is true if the node did so.
     pub(crate) fn create_and_open(
         &self,
         (parent, name): Name<'_>,
@@ -80,7 +80,8 @@ impl<F: Fabric> Fs<F> {
         Ok((attr, is_open))
     }
 
-    /// Applies an operation on one name, and updates the cache of its directory.
+    /// Sends an operation that changes one directory entry to the leader. Then updates the mount's cache of
+    /// that directory.
     fn change_name(&self, name: Name<'_>, op: Op, opens: Option<Access>) -> Result<DirOpReply> {
         let mut changed = self.fabric.propose_in(op, exactly_once::request_id(), name.0, opens);
         self.leases.names.changed(name, changed.as_mut().ok().and_then(|changed| changed.dir.take()));
@@ -90,8 +91,8 @@ impl<F: Fabric> Fs<F> {
     /// Creates an unnamed file for `O_TMPFILE`.
     ///
     /// The caller must pass the returned attributes to [`Fs::unlinked`], so that the file is freed if it
-    /// never gets a name. Make that call after incrementing the inode's lookup count, or after the request
-    /// has failed.
+    /// never gets a name. If the request succeeds, the caller must increment the inode's lookup count before
+    /// that call. The call is also needed if the request fails.
     pub(crate) fn create_tmpfile(
         &self,
         parent: Ino,

@@ -40,9 +40,10 @@ impl<F: Fabric> Fs<F> {
         Ok((self.handles.add(Handle::Control(contents)), CacheMode::Direct))
     }
 
-    /// Opens a stored file, which may have been deleted since its lookup. Returns the handle, its caching
-    /// mode and the committed attributes. `opened` holds the attributes if the node already opened the file
-    /// while creating it.
+    /// Opens a file that the node stores. The file may have been deleted since its lookup. Returns the
+    /// handle, its caching mode and the file's committed attributes.
+    ///
+    /// If the node already opened the file while creating it, pass the attributes from that call as `opened`.
     pub(crate) fn open_stored(
         &self,
         (ino, opened): (Ino, Option<Attr>),
@@ -52,9 +53,8 @@ impl<F: Fabric> Fs<F> {
         self.files.find(ino).map_or(Ok(()), |file| file.take_unreported_error())?;
         // Decide whether the descriptor bypasses the page cache (FUSE direct I/O).
         //
-        // While this is the only mount, O_DIRECT and O_APPEND do not by themselves select FUSE direct I/O.
-        // The kernel keeps the page cache coherent when it handles these flags itself, and would not do so
-        // with FUSE direct I/O.
+        // While this is the only mount, O_DIRECT and O_APPEND are left to the kernel, which then keeps the
+        // page cache coherent. With FUSE direct I/O it would not, so these flags alone do not turn it on.
         //
         // While other mounts exist, most files bypass the page cache, because the kernel's cached file size
         // may be stale. The exceptions are sealed files, and files with `release` or `eventual` consistency.

@@ -18,11 +18,13 @@ use crate::leases::{PageInvalidator, invalidate_unlocked, to_range};
 
 /// The delay between flush attempts during a recall.
 const FLUSH_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// How long a recall retries a flush that is refused, for example for lack of space. The buffer is then
-/// discarded, because another mount is waiting for the lease.
+/// How long the mount retries a failing flush when the leader recalls a lease. The flush may fail for lack of
+/// space, for example. After this time, the buffered writes are discarded, because another mount is waiting
+/// for the lease.
 const FLUSH_RETRY_LIMIT: Duration = Duration::from_secs(8);
 
-/// Lets the lease client flush the mount's buffers and invalidate its caches.
+/// The mount's handler for lease recalls. The lease client calls it to flush buffered writes and to
+/// invalidate caches.
 pub(crate) struct MountCache<F> {
     pub(crate) fs: Arc<Fs<F>>,
     pub(crate) kernel: Arc<dyn KernelCache>,
@@ -31,9 +33,9 @@ pub(crate) struct MountCache<F> {
 /// Whether a lease recall should stop retrying a flush and discard the file's buffered writes. `waited` is
 /// how long the flush has been failing, and `error` is its latest error.
 ///
-/// Normally the recall gives up after `FLUSH_RETRY_LIMIT`. During an outage it keeps retrying if
-/// `can_await_fence` is set, because the leader will eventually fence this mount. The fence frees the lease
-/// for the waiting mount, and the writes stay buffered.
+/// Normally the recall gives up after `FLUSH_RETRY_LIMIT`. It keeps retrying if the error indicates an outage
+/// and `can_await_fence` is true. In that case, the leader will eventually end this mount's session (fence
+/// it). The waiting mount then gets the lease, and the writes stay buffered here.
 fn should_discard(error: Kind, waited: Duration, can_await_fence: bool) -> bool {
     let is_outage = matches!(error, Kind::Io | Kind::TimedOut | Kind::Busy);
     waited > FLUSH_RETRY_LIMIT && !(is_outage && can_await_fence)
@@ -54,21 +56,24 @@ impl<F: Fabric> MountCache<F> {
     }
 
     fn files(&self, ino: Ino) -> Vec<Ino> {
-        // Include closed files, which may still have buffered writes.
+        // `TREE` stands for the whole filesystem. Include closed files in that case, because they may still
+        // have buffered writes.
         if ino == TREE { self.fs.files.known_files() } else { vec![ino] }
     }
 
-    /// Commits a file's buffered writes for a recall, and retries after errors. If `should_discard` says so,
-    /// discards the writes and reports the loss. Stops retrying if the mount is fenced.
+    /// Commits a file's buffered writes because its lease is being recalled. A failed commit is retried until
+    /// one of these happens:
+    /// - `should_discard` returns true. The writes are then discarded and reported as lost.
+    /// - The mount loses its session.
     ///
-    /// `start` is the time at which the recall began, and `fences` is the number of times that the mount had
-    /// been fenced by then.
+    /// `start` is the time at which the recall began. `fences` is the number of sessions that the mount had
+    /// lost by then.
     fn flush_file(&self, ino: Ino, (start, fences): (Instant, u64)) {
         while self.fs.files.fences() == fences
             && let Err(e) = self.fs.files.flush(ino)
         {
-            // The mount was fenced, so it has no lease left to return. It decides in its next session whether
-            // to commit or discard the buffered writes.
+            // The mount has lost its session, so it has no lease left to return. It decides in its next
+            // session whether to commit or discard the buffered writes.
             if e.kind() == Kind::Fenced {
                 return;
             }
@@ -174,11 +179,13 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
 
     fn freeze(&self) {
         self.await_recovery();
-        // A client mount drops only the pages that no request has locked. It uses background threads, which
-        // can stay blocked if a request locks a page meanwhile.
+        // Choose how to drop the cached pages.
         //
-        // The daemon's embedded mount waits until all pages are dropped instead. A blocked thread would keep
-        // the daemon from exiting when it hands over to another process.
+        // A client mount uses background threads, and skips the pages that requests have locked. Such a
+        // thread can still get stuck if a request locks a page meanwhile.
+        //
+        // The mount inside the daemon cannot risk a stuck thread, which would keep the daemon from exiting
+        // during a handover. It therefore drops all pages on this thread.
         let leases = self.fs.leases.client.get().and_then(Weak::upgrade).filter(|_| self.fs.is_client_mount);
         let Some(leases) = leases else { return self.clear_all_caches() };
         let kernel = Arc::clone(&self.kernel);
@@ -204,7 +211,8 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
     }
 }
 
-/// Forwards invalidations to the kernel, and records them in the table of the kernel's inodes.
+/// A wrapper that forwards cache invalidations to the kernel. It also notes in `Fs::kernel_inodes` which
+/// inodes were invalidated.
 pub(crate) struct TrackedCaches<F> {
     pub(crate) fs: Arc<Fs<F>>,
     pub(crate) kernel: Arc<dyn KernelCache>,

@@ -22,13 +22,14 @@ use kos_types::{Error, Fabric, Ino, Kind, Result};
 use super::Fs;
 use crate::leases::whole_file;
 
-/// The delay before retrying an operation that failed because the session was fenced.
+/// The delay before retrying an operation that failed because the mount lost its session (`Fenced`).
 pub(crate) const FENCE_RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Maximum attempts of a request that fails with `Fenced`. The mount notices the fence within a few attempts,
-/// and the next attempt then waits for a lease in the new session.
+/// The maximum number of attempts for a request that keeps failing with `Fenced`. That error means that the
+/// mount's session has ended. The mount notices this within a few attempts. The next attempt then waits for a
+/// lease in the new session.
 pub(crate) const ATTEMPTS_MAX: u32 = 50;
-/// The maximum number of files for which `commit_suspended` requests leases at once. It is well below the
-/// limit on a session's waiting lease requests.
+/// The maximum number of files for which `commit_suspended` requests leases at once. A session may have only
+/// a limited number of lease requests waiting, and this value is well below that limit.
 const RESOLVING_MAX: usize = 256;
 
 /// Returns true if a request should be retried, because it failed with `Fenced` and has attempts left. Sleeps
@@ -68,8 +69,9 @@ impl<F: Fabric> Fs<F> {
         Ok(())
     }
 
-    /// Adjusts lease requests for files whose buffered writes are on hold after a fence. Such a file needs an
-    /// exclusive lease on the whole file. Returns true if any request was changed.
+    /// Upgrades lease requests after the mount has lost a session. If a file still has buffered writes on
+    /// hold from that session, its request becomes exclusive and covers the whole file. Returns true if any
+    /// request was changed.
     pub(super) fn widen_for_suspended(&self, wants: &mut [LeaseSpec]) -> bool {
         let mut was_narrow = false;
         for want in wants.iter_mut().filter(|want| want.lane == Lane::Data) {
@@ -81,16 +83,16 @@ impl<F: Fabric> Fs<F> {
         was_narrow
     }
 
-    /// Decides whether to keep or discard the buffered writes that were put on hold by a fence. This covers
-    /// only the files of the given leases, which the caller must hold in exclusive mode.
+    /// Decides whether to keep or discard buffered writes that are left from a lost session. Only the files
+    /// covered by the leases in `held` are handled. The caller must hold these leases in exclusive mode.
     pub(super) fn resolve_suspended(&self, held: &[LeaseSpec]) -> Result<()> {
         let files = held.iter().filter(|want| want.lane == Lane::Data);
         files.into_iter().try_for_each(|want| self.files.resolve(want.ino))
     }
 
-    /// Starts committing the buffered writes that are on hold after a fence. A file's writes are discarded
-    /// instead if another mount has changed the file. Does nothing while an earlier call is still waiting for
-    /// leases.
+    /// Starts committing the buffered writes that are left from a lost session. If another mount has changed
+    /// a file meanwhile, that file's writes are discarded instead. Does nothing while an earlier call is
+    /// still waiting for leases.
     pub(super) fn commit_suspended(self: &Arc<Self>)
     where
         F: 'static,
@@ -110,8 +112,11 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Runs `flush`, and retries while it fails because the mount was fenced. The caller must hold no lease,
-    /// because the mount cannot open its next session until all requests that hold leases have finished.
+    /// Calls `flush`, and retries as long as it fails with `Fenced`. That error means that the mount has lost
+    /// its session.
+    ///
+    /// The caller must not hold a lease. The retry needs a new session, and the mount cannot open one while
+    /// any request holds a lease.
     pub(super) fn retry_while_fenced(&self, flush: impl Fn() -> Result<()>) -> Result<()> {
         let deadline = self.files.deadline();
         loop {

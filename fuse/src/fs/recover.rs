@@ -27,8 +27,9 @@ impl<F: Fabric> Fs<F> {
         drop(backings);
         self.fabric.reopened();
         self.locks.recover(&*self.fabric);
-        // Restore the jobs' write restrictions from the metadata. Client mounts skip this, because the
-        // records identify jobs by mount namespace IDs, which are valid only on the daemon's machine.
+        // Restore the records of which files each job may change. Client mounts skip this step. The records
+        // identify a job by the ID of its Linux mount namespace, and that ID is valid only on the daemon's
+        // machine.
         if !self.is_client_mount {
             self.confined.recover(&*self.fabric)?;
         }
@@ -70,8 +71,10 @@ impl<F: Fabric> Fs<F> {
         all.filter(|(_, opened)| opened.ino == ino && opened.writes).map(|(number, _)| number).collect()
     }
 
-    /// Invalidates the page cache and commits all buffers, because the previous process's leases no longer
-    /// protect them. This must finish before other mounts are granted leases. Requests are served meanwhile.
+    /// Invalidates the page cache and commits all buffered writes after a restart. The previous process
+    /// cached this data under its leases, which are no longer valid.
+    ///
+    /// This must finish before other mounts are granted leases. The mount keeps serving requests meanwhile.
     pub(crate) fn flush_inherited_caches(&self, kernel: &dyn KernelCache) {
         if !self.fabric.shared() {
             return;
@@ -94,8 +97,9 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Closes the handle, if any, that the previous process opened for a request that it never answered.
-    /// `unique` is the request's ID.
+    /// Closes a handle that the kernel never received. The previous mount process may have opened a file for
+    /// a request, and crashed before replying. `unique` is that request's ID. Does nothing if there is no
+    /// such handle.
     pub(crate) fn close_unreturned_handle(&self, unique: u64) {
         if let Some(handle) = self.handles.take_inherited(unique) {
             self.release(handle);

@@ -1,6 +1,8 @@
-//! Files with relaxed consistency (`user.kos.consistency` is `release` or `eventual`), which mounts share
-//! without leases. Committed data is visible to all mounts immediately. This module decides when buffers are
-//! committed and cached pages are invalidated.
+//! Handles files with relaxed consistency. These are files whose `user.kos.consistency` attribute is
+//! `release` or `eventual`.
+//!
+//! Mounts access such files without leases. Committed data is visible to all mounts immediately. This module
+//! decides when buffers are committed and cached pages are invalidated.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
@@ -41,7 +43,8 @@ impl<F: Fabric> Fs<F> {
         self.consistency(ino) != Consistency::Strong
     }
 
-    /// Decides whether an open that uses the page cache keeps or invalidates the file's cached pages.
+    /// Decides whether the kernel keeps or drops a file's cached pages when the file is opened. This applies
+    /// only to descriptors that use the page cache.
     pub(crate) fn page_cache_mode(&self, consistency: Consistency) -> CacheMode {
         let shared = self.fabric.shared() || self.was_shared.load(Ordering::Relaxed);
         if !shared || consistency == Consistency::Strong {
@@ -55,12 +58,13 @@ impl<F: Fabric> Fs<F> {
 
     /// Commits a file's buffered writes, if necessary, at a close or before an unlock.
     ///
-    /// The embedded mount commits only files with `release` consistency, and only while other mounts exist.
+    /// The mount inside the daemon commits only files with `release` consistency, and only while other mounts
+    /// exist.
     ///
     /// A client mount always commits, for two reasons:
     /// - A closed file's buffered data would be lost if this machine failed.
-    /// - If the mount is fenced, the writes could be committed late, in the middle of the next lock holder's
-    ///   transaction.
+    /// - If the mount lost its session, the writes could be committed late. They could then change the file
+    ///   in the middle of the next lock holder's transaction.
     pub(crate) fn commit_on_release(&self, ino: Ino) -> Result<()> {
         if self.is_client_mount || self.fabric.shared() && self.consistency(ino) == Consistency::Release {
             return self.commit(ino);
@@ -68,8 +72,9 @@ impl<F: Fabric> Fs<F> {
         Ok(())
     }
 
-    /// Delivers the result of a lock request. With `release` consistency, a granted lock first invalidates
-    /// the file's pages, so that the new holder reads the previous holder's writes.
+    /// Replies to a request for a file lock. If the lock was granted and the file has `release` consistency,
+    /// the file's cached pages are invalidated first. The new lock holder then sees the previous holder's
+    /// writes.
     pub(crate) fn invalidate_on_acquire(
         &self,
         ino: Ino,
@@ -92,8 +97,8 @@ impl<F: Fabric> Fs<F> {
         for ino in open {
             // The file was deleted or the node did not respond. The next call checks again.
             let Ok(attr) = self.fabric.attr(ino) else { continue };
-            // Compare mtime as well as ctime: a write made before a chmod(2) but committed after it changes
-            // only the mtime.
+            // Compare the mtime too, because the contents can change without a new ctime. That happens if a
+            // write is buffered before a chmod(2) and committed after it.
             let now = (attr.mtime, attr.ctime, attr.size);
             if seen.insert(ino, now).is_some_and(|before| before != now)
                 && let Err(e) = kernel.invalidate_pages(ino)

@@ -22,7 +22,8 @@ use crate::leases::KernelNotification;
 const RELEASE_PAUSE: Duration = Duration::from_millis(2);
 
 impl<F: Fabric> Fs<F> {
-    /// Registers an open with the node. An open for writing first waits for any seal operation in progress.
+    /// Tells the node that a file is being opened. If the file is opened for writing while it is being
+    /// sealed, this first waits for the sealing to finish.
     pub(crate) fn open_in_fabric(&self, ino: Ino, writes: bool) -> Result<Attr> {
         if writes {
             self.await_seal(ino)?;
@@ -30,8 +31,9 @@ impl<F: Fabric> Fs<F> {
         self.fabric.open(ino, if writes { Access::Write } else { Access::Read })
     }
 
-    /// Gets a descriptor for the node's cached copy of a sealed file, and registers it with the kernel for
-    /// passthrough. Called at the file's first open. Returns `None` if passthrough is not possible.
+    /// Sets up FUSE passthrough for a sealed file at its first open. This gets a descriptor for the node's
+    /// cached copy of the file, and registers the descriptor with the kernel. Returns `None` if passthrough
+    /// is not possible.
     pub(crate) fn borrow_backing(&self, attr: &Attr, register: RegisterBacking<'_>) -> Option<Backing> {
         if !attr.sealed
             || attr.size < SEALED_CACHE_FILE_BYTES_MIN
@@ -82,9 +84,12 @@ impl<F: Fabric> Fs<F> {
         self.kernel_inodes.is_sealed(ino) && (self.files.seal(ino).is_some() || !self.is_open(ino))
     }
 
-    /// Returns the attributes that a sealed file had at its last open, so that stat succeeds while the leader
-    /// is unreachable. Returns `None` if the mount has a valid session, or if the file is not open in
-    /// passthrough mode.
+    /// Returns saved attributes, so that stat(2) works while the leader is unreachable. They are the
+    /// attributes that the file had when it was last opened.
+    ///
+    /// Returns `None` unless both of these conditions hold:
+    /// - The mount has no valid session.
+    /// - The file is sealed, and is open in passthrough mode.
     pub(crate) fn attr_while_disconnected(&self, ino: Ino) -> Option<Attr> {
         let is_disconnected = self.fabric.shared() && self.arena.valid_until() == 0;
         if is_disconnected { self.files.passthrough_attr(ino) } else { None }
@@ -104,7 +109,8 @@ impl<F: Fabric> Fs<F> {
         let file = self.files.get_or_insert(ino);
         let is_last = {
             let mut state = file.state();
-            // Block opens for writing until it is known whether this close seals the file.
+            // This close may seal the file. Until that is decided, keep programs from opening the file for
+            // writing.
             state.users.sealing += 1;
             state.users.closing += 1;
             state.users.writers == state.users.closing
@@ -116,12 +122,13 @@ impl<F: Fabric> Fs<F> {
         }
         file.end_sealing();
         drop(file);
-        // The result is always `None`. Only sealed files have a passthrough backing file, and a file that is
-        // open for writing is not sealed.
+        // Unregister the descriptor. `close` never returns a passthrough backing file here. Only sealed files
+        // have one, and a file that is open for writing is not sealed.
         drop(self.files.close(ino, io_mode, true));
     }
 
-    /// Returns the effective value of `user.kos.seal`. For a directory, the value applies to the files in it.
+    /// Returns the value of the attribute `user.kos.seal`. It is `1` for a sealed file, and `on-close` for a
+    /// directory whose files are sealed when they are closed. Otherwise it is `0`.
     pub(crate) fn seal_xattr(&self, ino: Ino) -> Result<Vec<u8>> {
         self.await_seal(ino)?;
         let attr = self.fabric.attr(ino)?;
@@ -141,8 +148,8 @@ impl<F: Fabric> Fs<F> {
 
     pub(crate) fn set_seal(&self, ino: Ino, value: &[u8], mode: XattrMode) -> Result<()> {
         let file = self.files.get_or_insert(ino);
-        // Block opens for writing until the file is sealed. Buffered writes are flushed first, so that they
-        // become part of the sealed contents.
+        // Keep programs from opening the file for writing until it is sealed. Buffered writes are flushed
+        // before the sealing, so that they become part of the sealed contents.
         file.state().users.sealing += 1;
         let released = file.await_close(RELEASE_WAIT_MAX, |users| users.writers == 0);
         let sealed = if released || value != b"1" {
@@ -171,8 +178,8 @@ impl<F: Fabric> Fs<F> {
         Ok(())
     }
 
-    /// Requests that a sealed file be loaded into GPU memory, if its attributes ask for that. If the queue is
-    /// full, the file is loaded on first use instead.
+    /// Queues a sealed file to be loaded into GPU memory, if the file's extended attributes ask for that. If
+    /// the queue is full, the file is loaded on first use instead.
     pub(super) fn prefetch_to_gpu(&self, ino: Ino) {
         if let Some(wanted) = &self.gpu_prefetch
             && self.fabric.sharing(ino).is_ok_and(|sharing| sharing.on_gpu)
@@ -240,8 +247,8 @@ impl<F: Fabric> Fs<F> {
         self.fabric.report("unsealed", &format!("cannot seal inode {} on close: {e}", ino.0));
     }
 
-    /// If a program has just closed a writable descriptor of the file, waits for the kernel's RELEASE
-    /// request, which arrives after close(2) has returned.
+    /// Waits for a recent close(2) of a writable descriptor to finish, if there was one. A close finishes
+    /// when the kernel's RELEASE request arrives. That happens after close(2) has returned to the program.
     pub(crate) fn await_release(&self, ino: Ino) {
         if let Some(file) = self.files.find(ino) {
             // Ignore a timeout. No RELEASE arrives while a duplicate of the descriptor is still open.
@@ -249,8 +256,11 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Waits for any operation that is about to seal the file, including a close(2) that has already
-    /// returned. Call this before anything that depends on whether the file is sealed.
+    /// Waits for any operation that is about to seal the file. Call this before anything that depends on
+    /// whether the file is sealed.
+    ///
+    /// A recent close(2) can be such an operation, because sealing on close happens after the system call has
+    /// returned.
     pub(crate) fn await_seal(&self, ino: Ino) -> Result<()> {
         let Some(file) = self.files.find(ino) else { return Ok(()) };
         let idle = |users: &FileUsers| users.sealing == 0;

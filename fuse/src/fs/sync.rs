@@ -7,9 +7,11 @@ use crate::control::MOUNT_ROOT;
 use crate::file::IoMode;
 
 impl<F: Fabric> Fs<F> {
-    /// Handles close(2) of one descriptor. A background flush error is returned but not cleared, so that
-    /// fsync reports it again. Otherwise a forked child that closes an inherited descriptor would consume the
-    /// error.
+    /// Handles close(2) of one descriptor.
+    ///
+    /// If a background flush has failed, this returns the error but does not mark it as reported. A later
+    /// fsync therefore reports it again. Otherwise a forked child could hide the error from its parent just
+    /// by closing an inherited descriptor.
     pub(crate) fn close_descriptor(&self, ino: Ino, handle: u64, (owner, thread): (u64, u32)) -> Result<()> {
         let writes = self.handles.file(handle).is_some_and(|opened| opened.writes);
         if writes {
@@ -63,8 +65,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Makes a write durable if its descriptor has O_DSYNC and bypasses the page cache. For writes through
-    /// the page cache, the kernel sends an fsync itself.
+    /// Syncs the file after a write through a descriptor with O_DSYNC. This is done only if the descriptor
+    /// bypasses the page cache. For writes through the page cache, the kernel sends an fsync itself.
     pub(crate) fn write_through(&self, ino: Ino, handle: u64, flags: i32) -> Result<()> {
         let is_direct = || self.handles.file(handle).is_some_and(|opened| opened.io_mode != IoMode::Cached);
         if flags & libc::O_DSYNC != 0 && is_direct() { self.fsync(ino, handle) } else { Ok(()) }
@@ -108,8 +110,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Flushes all files and makes them durable. If a user ID is given, only flush errors of that user's
-    /// files are returned.
+    /// Flushes all files and makes them durable. If a user ID is given, flush errors for other users' files
+    /// are not returned.
     pub(crate) fn flush_all(&self, user: Option<u32>) -> Result<()> {
         self.files.reap();
         let flushed = self.files.flush_all(user);

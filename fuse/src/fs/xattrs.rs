@@ -8,8 +8,8 @@ use super::domain::InodeDomain;
 use super::{Fs, is_privileged};
 use crate::arena::exactly_once;
 
-/// Checks that only root changes the attributes that can pin files in memory. These are the pin attribute and
-/// `user.kos.type`, because some types imply pinning.
+/// Fails if a user other than root changes an attribute that can pin files in memory. There are two such
+/// attributes: the pin attribute itself, and `user.kos.type`. Some values of `user.kos.type` turn pinning on.
 ///
 /// Pinned files take memory from all other users. Root therefore decides where pinning applies, and can limit
 /// it with a quota.
@@ -68,8 +68,8 @@ impl<F: Fabric> Fs<F> {
     ) -> Result<()> {
         InodeDomain::of(ino).check_stored()?;
         if self.submissions.recent.has(ino) {
-            // A tool such as cp is setting attributes of a job file that was already submitted. Report
-            // success.
+            // This file was just submitted as a job, which removed it. A tool such as cp is still setting its
+            // attributes. Report success, so that the tool does not fail.
             return Ok(());
         }
         if name == SEAL {
@@ -99,7 +99,8 @@ impl<F: Fabric> Fs<F> {
         if name == SEAL {
             return self.remove_seal(ino);
         }
-        // Removing the attribute can pin the file, by letting it inherit the setting of a pinned directory.
+        // Check the permission to pin files in memory. Even removing an attribute can pin a file, because the
+        // file then inherits its directory's setting.
         may_pin(name, uid)?;
         let remove = Op::RemoveXattr { ino, name: name.to_vec() };
         let removed = self.fabric.propose_once(remove, exactly_once::request_id());

@@ -1,8 +1,11 @@
-//! Keeps a job from changing the mode, owner, times or extended attributes of files that it has not declared
-//! as writable.
+//! Restricts which files' attributes a job may change. A job declares a list of writable files. It may change
+//! the mode, owner, times and extended attributes of those files only.
 //!
-//! Each job runs in its own mount namespace, by which this module recognizes the job's processes. Bind mounts
-//! could enforce the restriction in the kernel, but renames between two bind mounts would fail with EXDEV.
+//! Each job runs in its own Linux mount namespace. This module uses the namespace to recognize the job's
+//! processes.
+//!
+//! Bind mounts could enforce the restriction in the kernel. They are not used, because a rename between two
+//! bind mounts fails with EXDEV.
 
 use std::collections::HashMap;
 use std::fs;
@@ -14,12 +17,12 @@ use kos_types::{Error, Fabric, Ino, JOBS, Kind, Op, Result, XattrMode, lock};
 
 use crate::control;
 
-/// The extended attribute through which a job confines itself. The job's first process sets it on the mount's
-/// root. The value lists the inode numbers of the files and directories that this process and its descendants
-/// may change.
+/// The extended attribute that a job sets to restrict itself. The job's first process sets it on the mount's
+/// root. The value is a list of inode numbers. The process and its descendants may then change only the
+/// listed files and directories.
 pub(crate) const CONFINE: &[u8] = b"user.kos.confine";
-/// The name prefix of the extended attributes that record confined jobs. They are stored on the `jobs/`
-/// directory, so that confinement survives a restart of the mount.
+/// The mount saves each job's restriction as an extended attribute of the `jobs/` directory, so that it
+/// survives a restart. This is the prefix of those attributes' names.
 const XATTR_PREFIX: &str = "trusted.kosfs.confined.";
 /// Maximum number of writable files and directories that one job may list.
 const WRITABLE_MAX: usize = 1024;
@@ -38,7 +41,8 @@ pub(crate) struct ConfinedJobs {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ConfinedJob {
-    /// The PID of the job's first process. The namespace is considered gone when this process exits.
+    /// The PID of the job's first process. When this process exits, the job's mount namespace is assumed to
+    /// be gone.
     root_pid: u32,
     writable: Vec<Ino>,
 }
@@ -48,7 +52,8 @@ fn namespace(pid: u32) -> Option<u64> {
     fs::metadata(format!("/proc/{pid}/ns/mnt")).map(|found| found.ino()).ok()
 }
 
-/// Returns the name of the attribute that records the confinement of `namespace`.
+/// Returns the name of the extended attribute that stores a job's restriction. The argument is the ID of the
+/// job's mount namespace.
 fn xattr_name(namespace: u64) -> Vec<u8> {
     format!("{XATTR_PREFIX}{namespace}").into_bytes()
 }

@@ -5,13 +5,15 @@ use kos_types::{Ino, JobId};
 
 use crate::control;
 
-/// The first inode number of jobs' virtual files. It is above the inode numbers of the control files. It is
-/// also above the numbers that release 0.1 used, because the kernel may still have those cached after an
+/// The lowest inode number of the virtual files in job directories. It is higher than the numbers of the
+/// control files.
+///
+/// It is also higher than the numbers that kosfs 0.1 used. The kernel may still have those cached after an
 /// upgrade.
 const BASE: u64 = control::BASE | 1 << 46;
 const FILE_BITS: u32 = 3;
-/// The first readdir cookie of a job's virtual files, which are listed after `..` and before the stored
-/// entries.
+/// The readdir cookie of the first virtual file in a job's directory. The virtual files are listed after `..`
+/// and before the directory's real files.
 pub(crate) const COOKIE_BASE: u64 = 3;
 
 /// A virtual file in a job's directory.

@@ -1,6 +1,8 @@
-//! Protects the output files of jobs from truncation. Scripts reopen /dev/stdout and /dev/stderr, for example
-//! with `>`, which would truncate and overwrite a regular file. When a process reopens its own output file,
-//! the mount therefore skips the truncation and turns the writes into appends.
+//! Protects the output files of jobs from truncation.
+//!
+//! A job's standard output and standard error are regular files. A command such as `echo x > /dev/stdout`
+//! reopens such a file, and would truncate and overwrite it. When a process reopens its own output file, the
+//! mount therefore skips the truncation and turns the writes into appends.
 
 use std::collections::HashSet;
 use std::fs;
@@ -21,7 +23,7 @@ pub(crate) fn is_output(ino: Ino, pid: u32) -> bool {
 #[derive(Debug, Default)]
 pub(crate) struct OutputHandles {
     handles: Mutex<HashSet<u64>>,
-    /// The number of handles, so that writes can skip the lock while there are none.
+    /// The number of entries in `handles`. While it is zero, writes need not lock that set.
     count: AtomicUsize,
 }
 

@@ -1,8 +1,8 @@
-//! Remembers job files that were just removed from `jobs/` by their submission.
+//! Remembers job files for a few seconds after they were submitted.
 //!
-//! Copy tools set a file's times and mode by name after closing it, when the file is already gone. To keep
-//! them from failing, the name still resolves briefly for system calls that set attributes. Those calls
-//! succeed and have no effect.
+//! Closing a job file submits it and removes it from `jobs/`. Copy tools then try to set the file's times and
+//! mode by name. To keep them from failing, the name still resolves briefly for system calls that set
+//! attributes. Those calls succeed and have no effect.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -40,8 +40,8 @@ const SETTERS: &[libc::c_long] = &[
     452,
     463,
 ];
-/// How long to wait for a calling thread to go to sleep after it has sent a FUSE request. The mount needs to
-/// know the thread's system call, and /proc shows that only for a sleeping thread.
+/// How long the mount waits for the thread that sent a FUSE request to go to sleep. The mount needs to know
+/// which system call the thread is in. /proc shows that only while the thread sleeps.
 const ASLEEP_MAX: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_micros(50);
 
@@ -100,7 +100,7 @@ struct SubmittedFiles {
 #[derive(Debug, Default)]
 pub(crate) struct RecentSubmissions {
     files: Mutex<SubmittedFiles>,
-    /// Whether any file is remembered, so that requests can usually skip the lock.
+    /// Whether `files` has any entries. Usually it has none, and requests then need not lock it.
     any: AtomicBool,
 }
 
@@ -149,7 +149,8 @@ impl RecentSubmissions {
         Some(file.attr.clone())
     }
 
-    /// Returns a submitted file's former attributes, if a tool is in the middle of setting them.
+    /// Returns the attributes that a job file had before its submission removed it. Returns `None` unless a
+    /// copy tool is in the middle of setting the file's attributes.
     pub(crate) fn being_set(&self, ino: Ino) -> Option<Attr> {
         self.files()?
             .all

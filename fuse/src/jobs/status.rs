@@ -4,7 +4,8 @@ use std::fmt::Write as _;
 
 use kos_types::{Job, JobState, JobTask, Time, quoted, utc};
 
-/// The size limit of a job table, which must fit in one response to a remote mount.
+/// The maximum size in bytes of a formatted table of jobs. The whole text must fit in one response to a
+/// remote mount.
 const TABLE_BYTES_MAX: usize = 3 << 20;
 
 /// Formats a job's `status` file as TOML. Every key is always present, with an empty string if its value is
@@ -13,9 +14,9 @@ pub(crate) fn text(job: &Job) -> String {
     table(&fields(job))
 }
 
-/// Formats `jobs` as a tab-separated table with a header line, last job first. Rows beyond `TABLE_BYTES_MAX`
-/// are omitted. Each row holds the values from the job's `status` file, and the reason why the job is
-/// waiting.
+/// Formats jobs as a tab-separated table with a header line. The rows are in the reverse order of the input.
+/// Each row holds the values from the job's `status` file, and the reason why the job is waiting. Rows that
+/// do not fit in `TABLE_BYTES_MAX` are omitted.
 #[must_use]
 pub fn jobs_table(jobs: &[(Job, String)]) -> String {
     rows(jobs.iter().rev().map(|(job, why)| (job, [("why", quoted(why))])))

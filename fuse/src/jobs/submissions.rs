@@ -24,8 +24,8 @@ pub(crate) enum SubmitVerdict {
     None,
     /// The file was accepted, and became the job with this ID.
     Accepted(JobId),
-    /// The file was rejected. Every close returns the error, because the first close may come from a forked
-    /// child that ignores it.
+    /// The file was rejected with this error. Every close(2) of the file returns the error. Returning it only
+    /// once would not be enough, because a forked child may close the file first and ignore the result.
     Rejected(Error),
 }
 
@@ -41,7 +41,8 @@ pub(crate) struct PendingSubmission {
     pub(crate) verdict: SubmitVerdict,
 }
 
-/// A table entry, with the fields that can be read without locking the submission.
+/// An entry in the table of pending submissions. `name` and `closing` are outside the submission's mutex, so
+/// they can be read without locking it.
 struct SubmissionEntry {
     name: Vec<u8>,
     /// True if the file was validated during a close(2). The kernel's RELEASE request, which completes the
@@ -56,18 +57,20 @@ pub(crate) struct PendingSubmissions {
     all: Mutex<HashMap<Ino, SubmissionEntry>>,
     /// Notified when a file leaves the table.
     removed: Condvar,
-    /// The number of submissions, so that writes can skip the lock while there are none.
+    /// The number of entries in `all`. While it is zero, writes need not lock that table.
     count: AtomicUsize,
     /// Recently looked-up job files that this mount did not create.
     foreign: Mutex<VecDeque<(Ino, Vec<u8>, Submitter)>>,
-    /// The length of `foreign`, so that opens can skip the lock while it is empty.
+    /// The number of entries in `foreign`. While it is zero, open requests need not lock that list.
     foreign_count: AtomicUsize,
     pub(crate) recent: RecentSubmissions,
 }
 
 impl PendingSubmissions {
-    /// Returns a copy of the table, so that the caller can lock submissions without holding the table's lock.
-    /// Holding it could deadlock, because other threads lock the table while they hold a submission's lock.
+    /// Returns a copy of the table. The caller can then lock each submission while the table is unlocked.
+    ///
+    /// Locking the table first and a submission second could deadlock, because other threads take the two
+    /// locks in the opposite order.
     fn snapshot(&self) -> Vec<(Ino, Arc<Mutex<PendingSubmission>>)> {
         lock(&self.all).iter().map(|(&ino, entry)| (ino, Arc::clone(&entry.submission))).collect()
     }

@@ -10,8 +10,8 @@ use kos_types::{
 /// Maximum length of a job file's name, so that `rejected/NAME.error` is still a valid name.
 const NAME_BYTES_MAX: usize = limits::NAME_BYTES_MAX - ".error".len();
 const SUID_SGID: u32 = 0o6000;
-/// The group and other write bits. Job files must not have them, or other users could choose what the owner
-/// runs.
+/// The mode bits that give write access to the group and to others. A job file must not have these bits.
+/// Otherwise another user could edit the file and run commands as its owner.
 const WRITABLE_BY_OTHERS: u32 = 0o022;
 
 /// Returns how long the kernel may cache names in `dir`. This is normally `ttl`. It is zero for `jobs/` and
@@ -25,7 +25,8 @@ pub(crate) fn is_shared_job_dir(dir: Ino) -> bool {
     matches!(dir, JOBS | JOBS_BY_NAME | JOBS_REJECTED) || JOBS_VIEWS.iter().any(|&(_, view)| view == dir)
 }
 
-/// Whether `name` looks like the temporary file of an editor or copy tool, which is not submitted.
+/// Whether the name looks like a temporary file of an editor or copy tool. Such files are not submitted as
+/// jobs.
 pub(crate) fn is_temporary_name(name: &[u8]) -> bool {
     name.starts_with(b".") || [&b"~"[..], b".tmp", b".part"].iter().any(|end| name.ends_with(end))
 }

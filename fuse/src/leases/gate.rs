@@ -47,7 +47,8 @@ fn slot() -> usize {
 }
 
 impl SoleMountGate {
-    /// Starts a request without leases, or returns `None` if `shared` reports that other mounts exist.
+    /// Registers a request that will run without leases, and returns its guard. The callback `shared` says
+    /// whether other mounts exist. If they do, the request needs leases, and this returns `None`.
     pub(crate) fn enter(&self, shared: impl FnOnce() -> bool) -> Option<SoleMountGuard<'_>> {
         let slot = &self.slots[slot()];
         slot.0.fetch_add(1, Ordering::SeqCst);

@@ -1,6 +1,8 @@
-//! Remembers the attributes of newly created files. Before the creating open(2) returns, the kernel asks for
-//! the attributes again to check permissions. The mount answers with the remembered attributes, which saves a
-//! lease and a call to the leader.
+//! Remembers the attributes of newly created files.
+//!
+//! When open(2) creates a file, the kernel immediately asks for the file's attributes again, to check
+//! permissions. The mount answers with the remembered attributes. It then needs neither a lease nor a call to
+//! the leader.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -20,8 +22,10 @@ impl JustCreated {
         }
     }
 
-    /// Removes the file's remembered attributes, and returns them if the calling thread created the file. A
-    /// call from any other thread removes them too, because that thread may be about to modify the file.
+    /// Returns the file's remembered attributes if the calling thread created the file.
+    ///
+    /// The attributes are forgotten after this call, whichever thread makes it. A different thread may be
+    /// about to modify the file, which would make them stale.
     pub(crate) fn take(&self, ino: Ino, thread: u32) -> Option<Attr> {
         lock(&self.0).remove(&ino).filter(|(maker, _)| *maker == thread).map(|(_, attr)| attr)
     }

@@ -1,14 +1,17 @@
-//! Keeps a mount's caches coherent with other mounts. A *lease* is the leader's permission to cache part of a
-//! file or directory, and the leader *recalls* it when another mount needs conflicting access. This module
-//! tracks what the mount and its kernel have cached, and invalidates it at a recall.
+//! Keeps a mount's caches coherent with other mounts.
 //!
-//! `name_cache` holds directory entries in this process. `ttls` records which names and attributes the kernel
-//! may cache, and `sweeps` invalidates them. `pages` and `unlocked_pages` invalidate the page cache without
-//! deadlocking against requests that have locked pages. `gate` counts the requests that run without leases
-//! while there is only one mount.
+//! A *lease* is the leader's permission to cache part of a file or directory. The leader *recalls* the lease
+//! when another mount needs conflicting access. This module tracks what the mount and its kernel have cached,
+//! and invalidates it at a recall. Once a lease is returned, other mounts may change the data, and no program
+//! may then see the old cached copy.
 //!
-//! No program may see a cached item that became stale after its lease was returned. The lease protocol itself
-//! is in the kos-lease crate, and the design is in docs/design/leases.md.
+//! - `name_cache` holds directory entries in this process.
+//! - `ttls` records which names and attributes the kernel may cache, and `sweeps` invalidates them.
+//! - `pages` and `unlocked_pages` invalidate the page cache. They avoid deadlocks with requests that have
+//!   locked pages.
+//! - `gate` counts the requests that run without leases while there is only one mount.
+//!
+//! The lease protocol itself is in the kos-lease crate, and the design is in docs/design/leases.md.
 
 mod gate;
 mod just_created;
@@ -60,9 +63,8 @@ pub(crate) struct LeaseState {
     /// - A memory mapping modifies cached pages without sending a request.
     /// - A write keeps its pages locked while it waits for a lease.
     writable: Mutex<HashMap<Ino, WriterCounts>>,
-    /// Number of files that `commit_suspended` is still working on. That function reacquires leases to commit
-    /// the writes that were buffered when the mount lost its session. It starts no new pass until this count
-    /// is 0.
+    /// The number of files that `commit_suspended` is still working on. That function commits the buffered
+    /// writes that are left from a lost session. Further calls to it do nothing until this count is 0.
     pub(crate) resolving: AtomicUsize,
     /// Write-locked while a restarted process recovers the previous process's state. Lease recalls wait for
     /// this lock, but renewals of the mount's session do not.
@@ -130,9 +132,11 @@ impl LeaseState {
         lock(&self.writable).contains_key(&ino)
     }
 
-    /// Whether a memory mapping may have dirtied pages of the file, so that the caller should request a
-    /// write-back. Always false if the mount has no lease client, because such a mount has no thread to
-    /// trigger the write-back.
+    /// Whether the file may have dirty pages from a memory mapping. If so, the caller should ask the kernel
+    /// to write them back.
+    ///
+    /// Always returns false if the mount has no lease client. Such a mount lacks the thread that requests
+    /// write-backs.
     pub(crate) fn may_have_dirty_pages(&self, ino: Ino) -> bool {
         self.client.get().is_some()
             && lock(&self.writable).get(&ino).is_some_and(|counts| counts.mappable > 0)

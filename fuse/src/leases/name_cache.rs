@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use kos_types::limits::NAME_BYTES_MAX;
 use kos_types::{Attr, Dirent, FileKind, Ino, Time, lock};
 
-/// Limit on cached names and directories, which amounts to a few megabytes. The cache is cleared when the
-/// limit is reached.
+/// The maximum number of cached names and directories, counted together. That many entries use a few
+/// megabytes. The cache is cleared when the limit is reached.
 const NAMES_MAX: usize = 65_536;
 /// After this many lookups of nonexistent names in a directory, the mount fetches the complete listing and
 /// answers further lookups from it. This pays off because programs that create files or search for modules
@@ -20,8 +20,9 @@ const MISSES_BEFORE_LISTING: u32 = 4;
 /// A directory's lease counts as useful if it served at least this many cache hits before it was recalled.
 /// With fewer hits, the recall costs more than the cache saved.
 const USEFUL_HITS: u32 = 16;
-/// Caching of a directory is paused if its lease is recalled twice within this time, each time with too few
-/// hits.
+/// The time window for detecting wasted leases. A directory's lease is wasted if it is recalled after fewer
+/// than `USEFUL_HITS` cache hits. If that happens twice within this window, the mount pauses caching the
+/// directory.
 const BOUNCE_WINDOW: Duration = Duration::from_secs(1);
 /// Length of the first pause in caching a directory. Each further pause doubles, up to `PAUSE_MAX`.
 const PAUSE_FIRST: Duration = Duration::from_secs(5);
@@ -36,8 +37,8 @@ pub(crate) type OwnedName = (Ino, Vec<u8>);
 /// The inode and file type that a name refers to, or `None` if the name does not exist.
 pub(crate) type NameTarget = Option<(Ino, FileKind)>;
 
-/// A directory and the version of its cached state, noted before a query to the leader. If the version
-/// changes during the query, the response may be stale and is not cached.
+/// A directory, and the version number of its entry in the cache. The mount saves this before it queries the
+/// leader. If the version has changed when the response arrives, the response may be stale and is not cached.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DirVersion(Ino, u64);
 
@@ -57,13 +58,14 @@ struct CachedDir {
     hits: u32,
 }
 
-/// The backoff state of a directory whose lease was recalled after too few cache hits.
+/// Tracks the pause in caching one directory. The mount pauses caching if the directory's lease is repeatedly
+/// recalled after only a few cache hits.
 struct Bounce {
     /// When the pause in caching ends. A directory's first lease recall causes no pause, and this field then
     /// holds the time of that recall.
     until: Instant,
     pause: Duration,
-    /// Uncached lookups since the directory's ctime was last checked.
+    /// The number of lookups that bypassed the cache since the mount last checked the directory's ctime.
     lookups: u32,
     ctime: Option<Time>,
 }
@@ -209,7 +211,8 @@ impl NameCache {
         })
     }
 
-    /// Resumes caching of a directory if its ctime is the same as at the previous check.
+    /// Ends the pause in caching a directory if the directory has stopped changing. That is the case if its
+    /// ctime is the same as in the previous call.
     pub(crate) fn resume_if_unchanged(&self, dir: &Attr) {
         let bounces = &mut self.state().bounces;
         if bounces.get_mut(&dir.ino).and_then(|bounce| bounce.ctime.replace(dir.ctime)) == Some(dir.ctime) {

@@ -1,9 +1,11 @@
 //! Invalidates cached pages while programs are using them.
 //!
 //! Before the mount returns a recalled lease, it must invalidate the file's pages. That can deadlock: the
-//! invalidation waits for pages that a read has locked, while the read waits for the recall to finish. If an
-//! invalidation takes too long, the waiting requests are therefore *admitted*, that is, run despite the
-//! recall. Another round of invalidation then removes the pages that they filled.
+//! invalidation waits for pages that a read has locked, while the read waits for the recall to finish.
+//!
+//! If an invalidation takes too long, the mount therefore lets the waiting requests run despite the recall.
+//! This is called *admitting* them. The admitted requests may add pages to the cache, so another round of
+//! invalidation follows.
 
 use std::collections::HashMap;
 use std::io;
@@ -21,9 +23,9 @@ pub(crate) const BLOCKED_AFTER: Duration = Duration::from_millis(5);
 /// The maximum number of ranges per file that are queued for invalidation. With more ranges, the whole file
 /// is invalidated instead.
 ///
-/// The limit equals the maximum number of requests that can wait for leases, so the ranges of those requests
-/// always fit. A repeated invalidation therefore never falls back to the whole file, and each round covers
-/// less than the previous round.
+/// Requests that run during an invalidation queue their ranges for another round. At most this many requests
+/// can be waiting for leases, so their ranges always fit. This ensures that each round covers less than the
+/// previous round, instead of starting over with the whole file.
 const RANGES_MAX: usize = 1024;
 /// The wake-up interval of idle threads.
 const IDLE: Duration = Duration::from_secs(1);
@@ -32,11 +34,11 @@ const IDLE: Duration = Duration::from_secs(1);
 pub(crate) type OffsetLen = (u64, u64);
 const WHOLE: OffsetLen = (0, 0);
 
-/// Programs can read pages back into the cache while a lease recall invalidates them. Those pages are
-/// invalidated again, in chunks of this size.
+/// The chunk size for repeated invalidations. While the mount invalidates a file, programs can read pages
+/// back into the cache. The mount then invalidates those pages again, one chunk at a time.
 ///
 /// Chunks ensure that the repetition ends. While the kernel writes back a chunk's last page, a program can
-/// reread only the pages before it. Each round therefore leaves fewer pages to invalidate.
+/// reread only the chunk's earlier pages. Each round therefore leaves fewer pages to invalidate.
 const CHUNK_BYTES: u64 = 64 << 10;
 
 /// Converts an offset and length into a span.
@@ -49,7 +51,7 @@ pub(crate) const fn to_range(span: Span) -> OffsetLen {
     (span.start, if span.end == u64::MAX { 0 } else { span.end - span.start })
 }
 
-/// Clips `ranges` to `all`, removes overlaps, and splits the result into chunks.
+/// Splits the given ranges into non-overlapping chunks. Anything outside the span `all` is left out.
 fn chunks(mut ranges: Vec<OffsetLen>, all: Span) -> impl Iterator<Item = Span> {
     ranges.sort_unstable();
     let mut next = all.start;
@@ -71,7 +73,8 @@ fn chunks(mut ranges: Vec<OffsetLen>, all: Span) -> impl Iterator<Item = Span> {
 /// A callback that runs after the kernel has been notified.
 pub(crate) type AfterNotify = Box<dyn FnOnce() + Send>;
 
-/// Adds a range to a list. A full list is first replaced by a range that covers the whole file.
+/// Adds a range to a list. If the list is full, its entries are first replaced by one range that covers the
+/// whole file.
 fn add(ranges: &mut Vec<OffsetLen>, range: Option<OffsetLen>) {
     if ranges.len() == RANGES_MAX {
         *ranges = vec![WHOLE];
@@ -89,23 +92,24 @@ fn wait_for<'a>(
 
 #[derive(Debug)]
 struct InvalidationRound {
-    /// The lease recalls that are waiting for this invalidation. These are the recall that started it, if
-    /// any, and later recalls for the same inode.
+    /// The lease recalls that are waiting for this invalidation. If a recall started the invalidation, it is
+    /// listed here. So are all later recalls for the same inode.
     recalls: Vec<GrantId>,
-    /// The start time and range of the kernel call in progress.
+    /// Set while the kernel is invalidating a range. It holds the time at which that call began, and the
+    /// range.
     since: Option<(Instant, Span)>,
-    /// Whether the watcher thread is currently starting requests to unblock this invalidation. `running` does
-    /// not count these requests yet.
+    /// True while the watcher thread is starting the requests whose locked pages block this invalidation. The
+    /// `running` field does not include those requests yet.
     admitting: bool,
-    /// The number of unfinished requests that were allowed to run because their locked pages blocked the
-    /// invalidation. Requests are counted only after they start, so a fast request can make the count briefly
-    /// negative.
+    /// The number of requests that were started to unblock this invalidation and have not finished yet. The
+    /// count can be briefly negative, because a fast request may finish before it has been counted.
     running: i64,
-    /// The ranges that requests accessed during this round, which must be invalidated again.
+    /// The ranges that must be invalidated again. Requests accessed them during the invalidation, so they may
+    /// be back in the page cache.
     ranges: Vec<OffsetLen>,
 }
 
-/// A notification that the kernel gets before a request is answered.
+/// A notification that the mount must send to the kernel before it replies to a request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum KernelNotification {
     /// Write back and invalidate all pages of the file.
@@ -120,7 +124,8 @@ struct InvalidatorState {
     /// Ranges that must be invalidated because the kernel cached appended data at the wrong offset. That
     /// happens when the kernel's file size is out of date.
     misplaced: HashMap<Ino, Vec<OffsetLen>>,
-    /// Queued notifications, each with the callback that then replies to its request.
+    /// The notifications that are waiting to be sent to the kernel. Each has a callback that runs afterwards
+    /// and replies to the waiting request.
     waiting: Vec<(Ino, KernelNotification, AfterNotify)>,
     stopping: bool,
 }
@@ -147,7 +152,8 @@ impl PageInvalidator {
         wait_for(&self.changed, state, time)
     }
 
-    /// Invalidates all pages in a range of a file, including those that are filled during the call.
+    /// Invalidates all cached pages in a range of a file. This includes pages that requests add to the cache
+    /// during the call.
     pub(crate) fn invalidate(
         &self,
         kernel: &dyn KernelCache,
@@ -230,8 +236,8 @@ impl PageInvalidator {
         self.changed.notify_all();
     }
 
-    /// Queues the invalidation of a range in which the kernel wrongly cached appended data, because its file
-    /// size was out of date.
+    /// Queues a range for invalidation. Call this if the kernel has cached appended data at the wrong offset.
+    /// That happens when the kernel's cached file size is out of date.
     pub(crate) fn invalidate_later(&self, ino: Ino, range: OffsetLen) {
         add(self.state().misplaced.entry(ino).or_default(), Some(range));
         self.changed.notify_all();
@@ -297,8 +303,8 @@ impl PageInvalidator {
 
     /// Watches for blocked invalidations until [`Self::stop`] is called.
     ///
-    /// An invalidation blocks if a request has locked its pages and is waiting for a lease. The callback
-    /// `admit` must then let such requests run, and return their number.
+    /// An invalidation blocks on pages that a request keeps locked while it waits for a lease. This function
+    /// then calls `admit`. That callback must start the blocking requests, and return how many it started.
     pub(crate) fn watch(&self, admit: impl Fn(&[GrantId], Ino, Span) -> usize) {
         let mut state = self.state();
         while !state.stopping {

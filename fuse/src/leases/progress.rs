@@ -9,20 +9,21 @@ use std::fs;
 
 use super::ttls::UnconfirmedReply;
 
-/// A thread has certainly processed its reply once its CPU time has grown by this many clock ticks. An
-/// increase of one could be only a fraction of a tick. Two guarantee a full tick, which is far longer than
-/// the processing takes.
+/// The CPU time, in clock ticks, that proves that a thread has processed its reply.
+///
+/// The tick counter can advance by one after the thread has run only briefly. If it advances by two, the
+/// thread has run for at least one full tick. Processing a reply takes far less time.
 const TICKS: u64 = 2;
 
-/// A baseline CPU time, in clock ticks, for each thread that may not have processed its reply yet. The
-/// baseline is taken when the thread is first seen runnable.
+/// Tracks the threads that may not have processed their reply yet. For each thread, it stores the CPU time in
+/// clock ticks from when the thread was first seen runnable. A later increase shows that the thread has run.
 #[derive(Default)]
 pub(super) struct ThreadProgress(HashMap<UnconfirmedReply, u64>);
 
 /// Returns a thread's CPU time in clock ticks, or `None` if the thread is asleep or has exited.
 ///
-/// `None` proves that the thread has processed its reply. The reply woke the thread, so it must have run
-/// since.
+/// `None` proves that the thread has processed its reply. The reply woke the thread, and the thread had to
+/// run before it could sleep again or exit.
 fn ticks_if_runnable(thread: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{thread}/task/{thread}/stat")).ok()?;
     // Skip past the thread's name before splitting the fields, because the name may contain any character.

@@ -23,13 +23,14 @@ use crate::kernel_cache::KernelCache;
 pub(crate) const SWEEPER: &str = "sweep";
 /// Maximum number of directories whose entries are invalidated concurrently.
 const SWEEPS_MAX: usize = 64;
-/// The number of path walks after which cached names without a lease are invalidated, even if they are still
-/// correct.
+/// The number of path walks after which the mount invalidates names that are correct but costly.
 ///
-/// While the kernel caches such names, each walk through their directory costs a GETATTR. This many GETATTRs
-/// cost about as much as one invalidation.
+/// The kernel may still cache a name after the name's lease has ended. Each path walk through the directory
+/// then costs a GETATTR, so that the mount can check the name. This many GETATTRs cost about as much as one
+/// invalidation.
 const WALKS_PER_SWEEP: u32 = 16;
-/// How often to check whether the names that block a path walk have expired.
+/// The polling interval for blocked path walks. A blocked walk may continue once the stale names in its
+/// directory have expired from the kernel's cache.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A path walk that waits for stale names in a directory to be invalidated. An application thread has at most
@@ -44,7 +45,8 @@ struct BlockedWalk {
 #[derive(Default)]
 struct SweeperState {
     ttls: TtlTracker,
-    /// The kernel's caches. `None` before startup and after shutdown, when no TTLs may be granted.
+    /// The interface for invalidating the kernel's caches. It is `None` before startup and after shutdown.
+    /// While it is `None`, replies must not let the kernel cache anything.
     kernel: Option<Arc<dyn KernelCache>>,
     walks: Vec<BlockedWalk>,
     sweeping: HashSet<Ino>,
@@ -76,9 +78,10 @@ impl DentrySweeper {
         act(&mut self.state().ttls, Instant::now())
     }
 
-    /// Updates the TTL tracker through the callback `act`. The callback returns inodes, and this invalidates
-    /// their attributes in the kernel. One lock covers both steps, so no other thread sees the update before
-    /// the kernel has been notified.
+    /// Updates the TTL tracker, and invalidates the affected attributes in the kernel. The callback `act`
+    /// makes the update and returns the inodes to invalidate.
+    ///
+    /// One lock covers both steps, so no other thread sees the update before the kernel has been notified.
     pub(crate) fn revoke<I: IntoIterator<Item = Ino>>(
         &self,
         act: impl FnOnce(&mut TtlTracker, Instant) -> I,
@@ -104,14 +107,16 @@ impl DentrySweeper {
         then: AfterNotify,
     ) {
         let mut state = self.state();
-        // If the mount is stopping, `then` is dropped, which replies with EIO.
+        // Queue the reply, unless the mount is stopping. In that case, the callback `then` is dropped, which
+        // replies with EIO.
         if state.kernel.is_some() {
             state.walks.push(BlockedWalk { dir, thread: Some(thread), stale, then });
             self.changed.notify_all();
         }
     }
 
-    /// Schedules the invalidation of the names in `dir` that the kernel caches without a lease.
+    /// Schedules an invalidation for the directory. It removes the names that the kernel still caches
+    /// although their lease has ended.
     ///
     /// The next path walk would trigger the invalidation anyway. However, that walk might hold the kernel's
     /// lock on the directory, which would block the invalidation.
@@ -141,8 +146,8 @@ impl DentrySweeper {
         }
     }
 
-    /// Runs until shutdown, starting invalidation threads and resuming the path walks whose stale names are
-    /// gone.
+    /// Serves blocked path walks until shutdown. It starts threads that invalidate stale names. It lets each
+    /// walk continue once the stale names in its directory are gone.
     pub(crate) fn run(self: &Arc<Self>) {
         let (mut pruned, mut progress) = (Instant::now(), ThreadProgress::default());
         loop {
@@ -164,9 +169,9 @@ impl DentrySweeper {
                     && state.sweeping.insert(walk.dir)
                 {
                     let wanted: HashSet<&[u8]> = walk.stale.iter().map(|loose| &loose.name[..]).collect();
-                    // Fetch the current records of the names, because the walk's copies may have outdated
-                    // serial numbers. With an outdated number, the record would not be removed after the
-                    // invalidation.
+                    // Fetch the names from the tracker again, because the copies in `walk` may be out of
+                    // date. After the invalidation, the tracker forgets a name only if the copy has the
+                    // name's current serial number.
                     let mut names = state.ttls.unleased(now, walk.dir);
                     names.retain(|loose| wanted.contains(&loose.name[..]));
                     if !self.spawn_sweep(Arc::clone(&kernel), walk.dir, names) {
@@ -203,8 +208,8 @@ impl DentrySweeper {
         });
     }
 
-    /// Starts a thread that invalidates `names`. Returns false if that fails, in which case the names still
-    /// expire eventually.
+    /// Starts a thread that invalidates the given names. Returns false if the thread cannot be started. The
+    /// names then stay in the kernel's cache until they expire.
     fn spawn_sweep(
         self: &Arc<Self>,
         kernel: Arc<dyn KernelCache>,

@@ -26,25 +26,26 @@ use super::OwnedName;
 pub(crate) const TTL_MAX: Duration = Duration::from_secs(1);
 /// A safety margin on TTL expiry, because the kernel measures time in clock ticks.
 const MARGIN: Duration = Duration::from_millis(100);
-/// How long the mount waits after a reply before it checks in /proc whether the calling thread has processed
-/// it. The check is needed only if the thread sends no further request.
+/// How long after a reply the mount waits for the calling thread's next request. Such a request proves that
+/// the thread has processed the reply. If none arrives, the mount inspects the thread in /proc instead.
 ///
-/// The check assumes that the reply has reached the kernel. That is certain after this time, because a mount
-/// that stalled for so long would have lost its session.
+/// The inspection is valid only if the reply has really been sent to the kernel. That is certain after this
+/// time, because a mount that stalled for so long would have lost its session.
 const INSPECT_AFTER: Duration = Duration::from_secs(5);
 /// After this mount modifies a directory, names in that directory get no TTL for this long.
 ///
 /// Names in a busy directory are hard to invalidate. An invalidation needs the kernel's lock on the
 /// directory, and each modification holds that lock.
 const QUIET: Duration = Duration::from_secs(5);
-/// Limit on the tracked threads, inodes and names, each counted separately. Untracked items get no TTL.
+/// The maximum number of entries in each of the tracker's tables: threads, inodes and names. If an item does
+/// not fit, the kernel is not allowed to cache it.
 const ENTRIES_MAX: usize = 65_536;
 /// The maximum number of in-flight replies per name. A reply is in flight until the kernel is known to have
 /// processed it.
 const IN_FLIGHT_MAX: usize = 256;
-/// The maximum number of unleased names per directory that are checked for staleness during a path walk. A
-/// name is unleased if the kernel still caches it after its read lease has ended. If a directory has more
-/// such names, all of them are invalidated without a check.
+/// The maximum number of names per directory that the mount checks for staleness during a path walk. A name
+/// needs this check if the kernel still caches it after its read lease has ended. If more names need the
+/// check, the mount invalidates them all instead.
 const COMPARED_MAX: usize = 16;
 
 /// Identifies a version of an inode's attributes: ctime, mode, owner, group and size. An ACL change shows in
@@ -55,8 +56,8 @@ const fn version(attr: &Attr) -> AttrVersion {
     (attr.ctime, attr.mode, attr.uid, attr.gid, attr.size)
 }
 
-/// The timing of a reply: when it was sent, and an upper bound on when the kernel processed it. The bound is
-/// filled in once it is known.
+/// The timing of a reply. `sent` is when the mount sent the reply. `processed` is empty at first, and is set
+/// when the mount learns that the kernel has processed the reply.
 #[derive(Debug, Clone)]
 struct SentReply {
     sent: Instant,
@@ -83,14 +84,15 @@ struct SentInode {
     version: AttrVersion,
     /// The sequence number of the first reply that carried this version.
     since: u64,
-    /// The reply that will confirm that the kernel has accepted this version of the attributes. The
-    /// confirmation takes effect when the kernel has processed the reply.
+    /// A reply that proves that the kernel has this version of the attributes. The proof holds once the
+    /// kernel has processed the reply.
     ///
-    /// Sending a version once is not enough. If an invalidation arrives during a request, the kernel ignores
-    /// the attributes in the reply, and keeps checking permissions against the old attributes. The confirming
-    /// reply must therefore answer a request that started after the version was first sent.
+    /// The first reply with a new version proves nothing. If an invalidation arrived during that request, the
+    /// kernel ignores the reply's attributes. It then keeps checking permissions against the old attributes.
     ///
-    /// Until the confirmation, the inode gets no TTL, so no further invalidation is needed.
+    /// The proof must therefore come from a second request, which started after the first reply was sent. No
+    /// invalidation is needed during that second request, because the inode gets no TTL until the proof
+    /// holds.
     confirmation: Option<SentReply>,
     has_ttl: bool,
 }
@@ -112,11 +114,12 @@ struct KernelDentry {
     /// record changed while the name was being invalidated.
     created: u64,
     serial: u64,
-    /// An upper bound on when the kernel last processed a reply about this name. It does not cover the
-    /// replies that are still in `in_flight`.
+    /// The time by which the kernel had processed all replies about this name, apart from those in
+    /// `in_flight`.
     processed: Instant,
     in_flight: Vec<SentReply>,
-    /// Whether, after a rename, the kernel may map this name to an inode other than `ino`.
+    /// True if the mount is not sure which inode the kernel has cached for this name. After a rename, it may
+    /// be a different inode than `ino`.
     is_ambiguous: bool,
 }
 
@@ -139,8 +142,8 @@ impl KernelDentry {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct UnleasedName {
     pub(crate) name: Vec<u8>,
-    /// The inode that the kernel has cached for this name, for checking whether the name is still valid.
-    /// `None` if the name must be invalidated without a check.
+    /// The inode that the name refers to in the kernel's cache. The mount compares it with the current inode
+    /// to see whether the name is stale. `None` means that the name must be invalidated without a comparison.
     pub(crate) ino: Option<Ino>,
     /// Whether the kernel may still have to process a reply about this name. Such a reply would renew the
     /// TTL, so the name must be removed from the cache instead of just being marked as expired.
@@ -153,7 +156,7 @@ pub(crate) struct UnleasedName {
 /// inodes, the caller must invalidate their attributes before it calls any other method.
 #[derive(Debug, Default)]
 pub(crate) struct TtlTracker {
-    /// The latest sequence number, which each reply and each change to a name increments.
+    /// The latest sequence number. It is incremented for each reply, and for each change to a name's record.
     sequence: u64,
     /// The last reply to each thread, and its sequence number.
     threads: HashMap<u32, (SentReply, u64)>,
@@ -171,8 +174,8 @@ pub(crate) struct TtlTracker {
 }
 
 impl TtlTracker {
-    /// Records a request from `thread`, which proves that it has processed its previous reply. Returns that
-    /// reply's sequence number.
+    /// Records that the given thread has sent a new request. This proves that the thread has processed the
+    /// previous reply. Returns the sequence number of that reply.
     pub(crate) fn note_request(&mut self, now: Instant, thread: u32) -> Option<u64> {
         let (reply, count) = self.threads.get(&thread)?;
         reply.processed.get_or_init(|| now);
@@ -214,8 +217,8 @@ impl TtlTracker {
             self.threads.insert(thread, (reply.clone(), self.sequence));
         }
         if self.inodes.len() == ENTRIES_MAX && !self.inodes.contains_key(&attr.ino) {
-            // Make room by dropping the inodes without a TTL. There always are some, because a TTL needs a
-            // read lease and a mount holds fewer than `ENTRIES_MAX` read leases.
+            // The table is full, so remove the inodes that have no TTL. This always frees some entries. Each
+            // inode with a TTL needs a read lease, and a mount holds fewer than `ENTRIES_MAX` read leases.
             self.inodes.retain(|_, inode| inode.has_ttl);
         }
         let new =
@@ -236,13 +239,14 @@ impl TtlTracker {
         }
     }
 
-    /// Whether this mount modified `dir` too recently to grant TTLs in it.
+    /// Whether this mount has modified the directory within the last `QUIET` period. If so, the kernel must
+    /// not cache the directory's names.
     pub(crate) fn was_recently_changed(&self, now: Instant, dir: Ino) -> bool {
         self.changed.get(&dir).is_some_and(|&at| now < at + QUIET)
     }
 
-    /// Tries to grant a TTL for the attributes just recorded with `note_reply`. The caller must hold the
-    /// inode's read lease.
+    /// Returns true if the kernel may cache these attributes, and records that decision. The caller must
+    /// first call `note_reply` for them, and must hold the inode's read lease.
     pub(crate) fn grant_attr_ttl(&mut self, attr: &Attr) -> bool {
         let is_open = !self.has_unleased(attr.ino) && !self.is_handing_over;
         let Some(inode) = self.inodes.get_mut(&attr.ino).filter(|_| is_open) else { return false };
@@ -251,8 +255,8 @@ impl TtlTracker {
         granted
     }
 
-    /// Tries to grant a TTL for the name in the reply just recorded for `thread`. The caller must hold the
-    /// read lease of `ino`.
+    /// Returns true if the kernel may cache the name in `key`, and records that decision. The caller must
+    /// first call `note_reply` for the same thread, and must hold the inode's read lease.
     pub(crate) fn grant_entry_ttl(&mut self, now: Instant, thread: u32, key: OwnedName, ino: Ino) -> bool {
         let Some((reply, _)) = self.threads.get(&thread).cloned() else { return false };
         let is_loose = self.is_unleased(&key);
@@ -288,8 +292,8 @@ impl TtlTracker {
         name
     }
 
-    /// Handles the end of an inode's read lease, or of all read leases for [`TREE`]. Returns the inodes whose
-    /// attributes must be invalidated.
+    /// Records that an inode's read lease has ended. If `ino` is [`TREE`], all read leases have ended.
+    /// Returns the inodes whose attributes must be invalidated.
     #[must_use]
     pub(crate) fn read_lease_ended(&mut self, now: Instant, ino: Ino) -> Vec<Ino> {
         if ino == TREE {
@@ -309,16 +313,17 @@ impl TtlTracker {
 
     /// Records that the kernel still caches a name although its read lease has ended.
     ///
-    /// The mount must now check the name at every path walk through the directory. It sees a walk only if the
-    /// kernel sends a GETATTR for the directory. If the kernel may have the directory's attributes cached,
-    /// this returns the directory, and the caller must invalidate them.
+    /// Returns the parent directory if the kernel may have that directory's attributes cached. The caller
+    /// must then invalidate those attributes. This forces the kernel to send a GETATTR at every path walk
+    /// through the directory, which lets the mount check the name.
     fn mark_unleased(&mut self, now: Instant, (dir, name): OwnedName) -> Option<Ino> {
         self.names.get(&(dir, name.clone())).filter(|known| !known.has_expired(now))?;
         self.unleased.entry(dir).or_default().insert(name);
         self.revoke_ttl(dir)
     }
 
-    /// Returns the inode that the kernel may still have cached for a name whose read lease has ended.
+    /// Returns the inode that a name refers to in the kernel's cache. Returns `None` unless the name's read
+    /// lease has ended and the kernel may still have the name cached.
     pub(crate) fn unleased_target(&self, now: Instant, key: &OwnedName) -> Option<Ino> {
         let name = self.names.get(key).filter(|name| self.is_unleased(key) && !name.has_expired(now))?;
         Some(name.ino)
@@ -344,10 +349,10 @@ impl TtlTracker {
         self.mark_unleased(now, to)
     }
 
-    /// Records a reply that resolves `name` in `dir` to `attr`. Returns the inodes whose attributes must be
-    /// invalidated.
+    /// Records a reply that resolves a name in `dir`. `attr` describes the inode that was found. Returns the
+    /// inodes whose attributes must be invalidated.
     ///
-    /// If the result is a directory that the kernel has cached under another name, the kernel moves the
+    /// The inode may be a directory that the kernel has cached under another name. The kernel then moves the
     /// cached entry to the new name. This function records that move as a rename.
     #[must_use]
     pub(crate) fn note_entry(&mut self, now: Instant, (dir, name): (Ino, &[u8]), attr: &Attr) -> Vec<Ino> {

@@ -1,7 +1,8 @@
 //! Invalidates cached pages when the mount's session with the leader may have expired.
 //!
-//! Pages that pending requests have locked are skipped, because the invalidation would block while those
-//! requests wait for the leader. Skipping them is safe, because a page cannot be read before it is filled.
+//! Pages are skipped if a pending request has locked them. The request may be waiting for the leader, and
+//! would block the invalidation. Skipping is safe, because programs cannot read such a page until the request
+//! has filled it.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -24,7 +25,8 @@ const LIMIT: Duration = Duration::from_millis(300);
 /// A byte range of a file.
 type FileSpan = (Ino, Span);
 
-/// Splits ranges into the pages that requests have locked, and the unlocked remainder.
+/// Splits file ranges into two lists. The first holds the pages that requests have locked, and the second
+/// holds the rest. The callback `held` returns a file's locked ranges.
 fn split_locked(pieces: &[FileSpan], held: impl Fn(Ino) -> Vec<Span>) -> (Vec<FileSpan>, Vec<FileSpan>) {
     let (mut all_held, mut all_free) = (Vec::new(), Vec::new());
     for &(ino, span) in pieces {
@@ -53,8 +55,9 @@ pub(crate) fn invalidate_unlocked(
     let mut pieces: Vec<FileSpan> = files.iter().map(|&ino| (ino, Span::ALL)).collect();
     for _ in 0..PASSES_MAX {
         let (mut remaining, free) = split_locked(&pieces, &held);
-        // Retry unfinished ranges in the next pass. An invalidation blocks if a request has just locked one
-        // of its pages, and the next pass then skips that page.
+        // Invalidate the unlocked ranges, and keep the unfinished ones for the next pass. A range stays
+        // unfinished if a request has just locked one of its pages. The next pass sees that lock and skips
+        // the page.
         remaining.extend(run_parallel(free, until, drop.clone()));
         if remaining.is_empty() {
             return;
@@ -99,8 +102,8 @@ mod tests {
         assert_eq!(dropped, expected);
     }
 
-    /// An invalidation that blocks on a newly locked page never reaches the later pages, so another pass must
-    /// cover them.
+    /// A request locks a page just before it is invalidated, so the invalidation blocks there. Checks that
+    /// another pass still invalidates the pages after it.
     #[test]
     fn newly_locked_page_does_not_block_others() {
         let (page_lock, dropped) = (Arc::new(Mutex::new(())), Arc::new(Mutex::new(Vec::new())));

@@ -65,8 +65,11 @@ impl<F: Fabric + 'static> RingHandler for RingRouter<F> {
             || may_block(header.opcode)
             || header.opcode == opcode::SETLKW
             || header.opcode == opcode::READ && fs.is_wait(Ino(header.node));
-        // A full queue has no room for another waiting request, so reply with EAGAIN. FLUSH and RELEASE are
-        // exempt, because a close is never retried. They run on this thread instead.
+        // Reply with EAGAIN if the request may have to wait and the io_uring queue is almost full. One more
+        // waiting request could deadlock the queue.
+        //
+        // FLUSH and RELEASE never get EAGAIN, because a close is never retried. They run on this thread
+        // instead.
         let closes = matches!(header.opcode, opcode::FLUSH | opcode::RELEASE);
         if may_wait && !closes && !answer.may_park() {
             return answer.error(libc::EAGAIN);

@@ -18,8 +18,8 @@ use super::threads::{PoolWorker, ThreadPool};
 use super::unanswered::{RequestBuffer, Unanswered};
 use crate::backend::protocol::{HEADER_BYTES, InHeader, Negotiated, Operation, decode, opcode, split};
 
-/// Serves /dev/fuse until the connection ends. Starts the requested number of threads, or one thread per
-/// descriptor if that is more.
+/// Serves requests from /dev/fuse until the connection ends. The `threads` argument is the number of threads
+/// to start. It is raised if necessary, so that every /dev/fuse descriptor has a thread.
 pub(super) fn serve_device<F: Fabric + 'static>(
     dispatch: &Arc<FuseDispatcher<F>>,
     channels: &Arc<Channels>,
@@ -60,8 +60,11 @@ pub(super) fn serve_deferred<F: Fabric + 'static>(
     thread::Builder::new().name("fuse-work".into()).spawn(run).map(drop)
 }
 
-/// Replays the previous process's unanswered requests, and then serves `channel` until the mount ends or the
-/// pool no longer needs this thread.
+/// Serves requests from one /dev/fuse descriptor. Returns when the mount ends or the pool no longer needs
+/// this thread.
+///
+/// If this process took over the mount, it first replays the requests that the previous process left
+/// unanswered.
 fn serve_channel<F: Fabric + 'static>(
     channel: &Arc<Channel>,
     (channels, busy_poll): (&Channels, &BusyPoll),
@@ -104,8 +107,9 @@ fn serve_channel<F: Fabric + 'static>(
 /// the handover.
 fn is_replay_safe(header: &InHeader, request: &[u8], negotiated: &Negotiated) -> bool {
     match header.opcode {
-        // Among writes, only the write-back of mapped pages counts as safe. It must not be paused for a
-        // handover, because lease recalls wait for it.
+        // A write counts as safe only if the kernel is writing back pages of a memory mapping. Such a write
+        // must keep running while the mount is handed over to a new process, because lease recalls wait for
+        // the write.
         opcode::WRITE => {
             split(header.opcode, &request[HEADER_BYTES..], negotiated).is_ok_and(|(args, payload)| {
                 matches!(decode(header, args, payload, negotiated), Ok(Operation::Write { cache: true, .. }))
@@ -136,7 +140,8 @@ fn handle_request<F: Fabric + 'static>(
     let reply = NativeReply::to(channel, header.unique, cancellable, Arc::clone(&unanswered));
     match split(header.opcode, &request[HEADER_BYTES..], &dispatch.negotiated) {
         Ok((args, payload)) => {
-            // Another thread may already have received the INTERRUPT for this request.
+            // Cancel the request if it has already been interrupted. Another thread may have received the
+            // INTERRUPT first.
             if cancellable && dispatch.requests.fs.interrupts.take(header.unique) {
                 dispatch.interrupt(header.unique);
             }

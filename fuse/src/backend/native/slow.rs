@@ -1,5 +1,8 @@
-//! Tracks which combinations of inode and opcode were recently slow. Further requests with such a combination
-//! run on the thread pool. On the io_uring thread, they would delay all other programs on the same CPU.
+//! Predicts which requests will be slow. A request is expected to be slow if a recent request with the same
+//! inode and opcode was slow.
+//!
+//! Such requests run on the thread pool. On the io_uring thread, they would delay all other programs on the
+//! same CPU.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
@@ -12,7 +15,8 @@ const SLOW: Duration = Duration::from_millis(1);
 /// After a slow request, requests with the same inode and opcode run on the thread pool. They return to the
 /// io_uring thread once this many in a row have been fast.
 const FAST_STREAK: u8 = 8;
-/// The size of the hash table. Operations that collide are treated as slow together.
+/// The number of slots in the hash table. Different requests can hash to the same slot. If one is slow, all
+/// are then treated as slow.
 const SLOTS: usize = 256;
 
 /// A hash table that records which combinations of inode and opcode were recently slow.
@@ -41,8 +45,8 @@ impl SlowRequests {
         let start = Instant::now();
         run();
         let (slot, took) = (self.slot(header), start.elapsed());
-        // This update is not atomic. If one is lost, the operation only moves to or from the thread pool
-        // slightly early or late.
+        // This update is not atomic, so a concurrent update can be lost. That is harmless: requests then move
+        // to or from the thread pool slightly early or late.
         match slot.load(Ordering::Relaxed) {
             _ if took >= SLOW => slot.store(FAST_STREAK, Ordering::Relaxed),
             0 => {}

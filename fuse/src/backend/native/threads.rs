@@ -9,10 +9,11 @@ use std::sync::mpsc::{self, Sender};
 use std::thread;
 use std::time::Duration;
 
-/// The interval between checks. A thread that serves the same request at two consecutive checks counts as
-/// blocked.
+/// How often the pool checks for blocked threads. A thread counts as blocked if it is still serving the same
+/// request as at the previous check.
 const PERIOD: Duration = Duration::from_millis(10);
-/// Maximum number of additional threads. Each needs a buffer for the largest request.
+/// The maximum number of threads that the pool may add to its initial size. Each thread needs a buffer that
+/// can hold the largest request.
 const EXTRA_THREADS_MAX: usize = 64;
 
 /// A thread's progress counter. It is incremented at the start and end of each request, so it is odd while
@@ -22,7 +23,8 @@ const EXTRA_THREADS_MAX: usize = 64;
 #[repr(align(64))]
 struct ProgressCounter(AtomicU64);
 
-/// The initial value of a thread's progress counter: even, meaning idle, and nonzero.
+/// The initial value of a thread's progress counter. It must be even, because a new thread is idle. It cannot
+/// be 0, because 0 means that there is no thread.
 const INITIAL_COUNT: u64 = 2;
 
 /// Whether a thread's progress counter shows that the thread is idle.
@@ -31,14 +33,14 @@ const fn is_idle(count: u64) -> bool {
 }
 
 enum PoolEvent {
-    /// A request has started, so the suspended checks for blocked threads must resume.
+    /// A request has started. This wakes the monitor thread, which then resumes checking for blocked threads.
     RequestStarted,
     ThreadExited(io::Result<()>),
 }
 
 #[derive(Debug)]
 pub(super) struct ThreadPool {
-    /// Number of permanent threads, which occupy the first slots.
+    /// The number of threads that the pool keeps even when it is idle. They use the first entries of `slots`.
     permanent: usize,
     slots: Box<[ProgressCounter]>,
     /// Whether monitoring for blocked threads is suspended until the next request starts.
@@ -69,8 +71,9 @@ impl PoolWorker {
     /// thread survives and the request fails with EIO.
     pub(super) fn serve(&mut self, request: impl FnOnce()) -> bool {
         let slot = &self.pool.slots[self.slot].0;
-        // The monitor thread must not sleep through this request. With `SeqCst`, either the monitor sees the
-        // new count and stays awake, or this thread sees `unwatched` and wakes it.
+        // Mark this thread as busy, and wake the monitor thread if it is asleep. `SeqCst` prevents a missed
+        // wake-up: either the monitor sees the new count and stays awake, or this thread sees that
+        // `unwatched` is set.
         slot.store(self.count + 1, Ordering::SeqCst);
         if self.pool.unwatched.load(Ordering::SeqCst) && self.pool.unwatched.swap(false, Ordering::SeqCst) {
             // The send fails only after the connection has ended.

@@ -14,8 +14,8 @@ const PAGE_BYTES: usize = 4096;
 
 /// The position of the opcode in a request's header.
 const OPCODE: Range<usize> = 4..8;
-/// The value that replaces a FORGET's opcode in the buffer once the request is processed. It prevents a
-/// replay after a crash.
+/// The opcode value that marks a FORGET request as processed. It is written over the real opcode in the
+/// request buffer, so that the FORGET is not replayed after a crash.
 const DONE: u32 = 0;
 
 /// Whether an opcode is FORGET or BATCH_FORGET, which take no reply.
@@ -39,8 +39,9 @@ impl RequestBuffer {
         // slower to an unaligned destination.
         let head = HEADER_BYTES + args_bytes(opcode::WRITE, negotiated);
         let offset = head.wrapping_neg() % PAGE_BYTES;
-        // Fault in all pages of the buffer now. Page faults fail while this process is being killed. The
-        // kernel could then not copy a request into the buffer, and would fail that request.
+        // Write to every page of the buffer now, so that no page fault is needed later. While this process is
+        // being killed, its page faults fail. If the kernel hit such a fault while copying a request into the
+        // buffer, it would fail the request.
         let pages = vec![0; offset + negotiated.buffer_bytes()];
         Ok(Self { buf: ArenaBuf::for_request(buffers, offset, &pages)?, offset })
     }

@@ -2,18 +2,20 @@
 
 use super::cursor::{Cursor, Fault, Malformed};
 
-/// The length of an extension's header, which holds its size and type. The size includes the header.
+/// The length of an extension's header in bytes. The header holds the extension's type and total size. That
+/// total includes the header itself.
 const HEAD_BYTES: u32 = 8;
 /// The size of each extension is a multiple of this.
 const ALIGNMENT: u32 = 8;
-/// The extension type for supplementary groups. Types 0 to 31 all denote a list of security contexts, and the
-/// type value is the length of that list.
+/// The type code of the extension that lists supplementary groups. The codes 0 to 31 are taken by security
+/// contexts: code N means a list of N contexts.
 const GROUPS: u32 = 32;
 
-/// Splits the extensions off the end of `payload` and parses them. `bytes` is their total length.
+/// Removes the extensions from the end of `payload` and parses them. The `bytes` argument is their total
+/// length.
 ///
-/// Returns the remaining payload and an optional group ID. The kernel sends the parent directory's group ID
-/// if it is one of the caller's supplementary groups.
+/// Returns the remaining payload, and the group ID from the extensions, if any. That ID is the group of the
+/// parent directory. The kernel sends it only if the caller has this group as a supplementary group.
 pub(super) fn split_off(payload: &[u8], bytes: u32) -> Result<(&[u8], Option<u32>), Malformed> {
     let short = Malformed::new("payload with extensions", Fault::Short);
     let at = payload.len().checked_sub(bytes as usize).ok_or(short)?;

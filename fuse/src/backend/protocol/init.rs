@@ -63,7 +63,8 @@ pub(crate) mod flag {
     pub(crate) const CREATE_SUPP_GROUP: u64 = 1 << 34;
     pub(crate) const HAS_EXPIRE_ONLY: u64 = 1 << 35;
     pub(crate) const DIRECT_IO_ALLOW_MMAP: u64 = 1 << 36;
-    /// Requires a nonzero `max_stack_depth`, and cannot be combined with [`WRITEBACK_CACHE`].
+    /// Lets the kernel access a backing file directly. This flag requires a nonzero `max_stack_depth`, and
+    /// cannot be combined with [`WRITEBACK_CACHE`].
     pub(crate) const PASSTHROUGH: u64 = 1 << 37;
     pub(crate) const NO_EXPORT_SUPPORT: u64 = 1 << 38;
     pub(crate) const HAS_RESEND: u64 = 1 << 39;
@@ -124,7 +125,8 @@ pub(crate) struct InitConfig {
     pub(crate) max_background: u16,
     /// The granularity of timestamps in nanoseconds. 0 is treated as 1.
     pub(crate) time_gran: u32,
-    /// The filesystem stacking depth for passthrough, 1 or 2. 0 disables [`flag::PASSTHROUGH`].
+    /// How many layers of stacked filesystems FUSE passthrough may involve: 1 or 2. A value of 0 disables
+    /// [`flag::PASSTHROUGH`].
     pub(crate) max_stack_depth: u32,
     /// The request timeout in seconds. Used only with [`flag::REQUEST_TIMEOUT`].
     pub(crate) request_timeout: u16,
@@ -146,8 +148,8 @@ pub(crate) struct Negotiated {
 }
 
 impl Negotiated {
-    /// Encodes the parameters as words, which are saved for a process that takes over the mount. The first
-    /// word is never 0, because 0 means that nothing was saved.
+    /// Encodes the parameters as 64-bit words. The words are saved, so that another process can take over the
+    /// mount. The first word is never 0, because 0 means that nothing was saved.
     pub(crate) fn to_words(self) -> [u64; 8] {
         let version = u64::from(MAJOR) << u32::BITS | u64::from(self.minor);
         let sizes = [self.max_write, self.max_readahead, self.max_pages.into()].map(u64::from);
@@ -200,8 +202,8 @@ const fn larger(a: usize, b: usize) -> usize {
 /// A protocol version mismatch in INIT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum InitVersionError {
-    /// The kernel has a newer major version. Replying with these bytes makes it resend INIT in the supported
-    /// version.
+    /// The kernel uses a newer major version than kosfs. The field holds the reply to send. That reply makes
+    /// the kernel send INIT again, in the version that kosfs supports.
     Newer(Vec<u8>),
     /// The kernel's protocol is too old (see [`MINOR_MIN`]). The fields are its major and minor version.
     Older(u32, u32),
@@ -269,8 +271,9 @@ fn encode_reply(negotiated: &Negotiated, wanted: &InitConfig) -> Vec<u8> {
         .u32(negotiated.minor)
         .u32(negotiated.max_readahead)
         .u32((negotiated.flags & FIRST_WORD) as u32);
-    // Set the limit on background requests, and set the congestion threshold to three quarters of it. The
-    // kernel would otherwise keep the threshold that belongs to its default limit.
+    // Set the limit on background requests, and the congestion threshold. The threshold is three quarters of
+    // the limit. It must be set explicitly, because the kernel does not adjust its default threshold to a new
+    // limit.
     out.u16(wanted.max_background).u16(wanted.max_background / 4 * 3);
     out.u32(negotiated.max_write).u32(wanted.time_gran.max(1));
     out.u16(negotiated.max_pages).u16(0);

@@ -13,7 +13,7 @@ const TYPE_SHIFT: u32 = 12;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FuseDirent<'n> {
     pub(crate) ino: u64,
-    /// The cookie with which a listing resumes after this entry.
+    /// The position (readdir cookie) of the next entry. The kernel passes it back to continue the listing.
     pub(crate) next: u64,
     /// The inode's mode, of which only the file type bits are used.
     pub(crate) mode: u32,
@@ -34,13 +34,13 @@ impl<'b> DirentWriter<'b> {
         Self { buffer, len: 0 }
     }
 
-    /// Adds a READDIR entry. Returns true, without adding it, if the buffer is full.
+    /// Adds a READDIR entry and returns false. If the buffer is full, adds nothing and returns true.
     #[must_use]
     pub(crate) fn add(&mut self, name: &FuseDirent<'_>) -> bool {
         self.put(FixedReply::new(), name)
     }
 
-    /// Adds a READDIRPLUS entry. Returns true, without adding it, if the buffer is full.
+    /// Adds a READDIRPLUS entry and returns false. If the buffer is full, adds nothing and returns true.
     ///
     /// If `entry` is `None`, only the name is sent. Otherwise the kernel increments the inode's lookup count,
     /// except for "." and "..".

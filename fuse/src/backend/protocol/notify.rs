@@ -53,8 +53,8 @@ pub(crate) fn store(ino: u64, off: u64, len: u32) -> Vec<u8> {
     bytes
 }
 
-/// Requests `len` cached bytes of a file from offset `off`. The kernel sends them in a NOTIFY_REPLY with the
-/// ID `unique`.
+/// Asks the kernel for `len` bytes of a file's page cache, starting at offset `off`. The kernel sends the
+/// data in a NOTIFY_REPLY request. The `unique` argument becomes the ID of that request.
 pub(crate) fn retrieve(unique: u64, ino: u64, off: u64, len: u32) -> Vec<u8> {
     message(
         code::RETRIEVE,

@@ -49,8 +49,8 @@ pub(crate) enum Operation<'a> {
         new_name: &'a [u8],
         flags: u32,
     },
-    /// Creates a hard link to the inode `node`. The request header identifies the directory that receives the
-    /// new name.
+    /// Creates a hard link. The `node` field is the existing inode. The request header identifies the
+    /// directory that receives the new name.
     Link {
         node: u64,
         name: &'a [u8],
@@ -97,12 +97,13 @@ pub(crate) enum Operation<'a> {
         flags: i32,
         acl_kill_sgid: bool,
     },
-    /// A `size` of 0 requests only the value's length.
+    /// Reads an extended attribute. If `size` is 0, the caller wants only the length of the value.
     Getxattr {
         name: &'a [u8],
         size: u32,
     },
-    /// A `size` of 0 requests only the list's length.
+    /// Lists the names of the extended attributes. If `size` is 0, the caller wants only the length of the
+    /// list.
     Listxattr {
         size: u32,
     },
@@ -116,8 +117,8 @@ pub(crate) enum Operation<'a> {
     Opendir {
         flags: i32,
     },
-    /// Lists the entries after the cookie `off`. With `plus`, each entry includes attributes and counts as a
-    /// lookup.
+    /// Lists a directory. `off` is the position (readdir cookie) after which to continue. If `plus` is set,
+    /// the reply includes attributes, and the kernel counts each entry as a lookup.
     Readdir {
         fh: u64,
         off: u64,
@@ -132,7 +133,8 @@ pub(crate) enum Operation<'a> {
         datasync: bool,
     },
     Getlk(LockIn),
-    /// If `wait` is set, the request blocks until the lock is granted or the caller is interrupted.
+    /// Acquires or releases a file lock. If `wait` is set, the request blocks until the lock is granted or
+    /// the caller is interrupted.
     Setlk {
         lock: LockIn,
         wait: bool,
@@ -175,7 +177,7 @@ pub(crate) enum Operation<'a> {
         flags: u32,
         events: u32,
     },
-    /// The cached data that a RETRIEVE notification requested.
+    /// The kernel's answer to a RETRIEVE notification. It carries the requested data from the page cache.
     NotifyReply {
         off: u64,
         data: &'a [u8],

@@ -93,8 +93,8 @@ pub(crate) const fn args_bytes(op: u32, negotiated: &Negotiated) -> usize {
         opcode::GETLK | opcode::SETLK | opcode::SETLKW => 48,
         opcode::COPY_FILE_RANGE | opcode::COPY_FILE_RANGE_64 => 56,
         opcode::SETATTR => 88,
-        // This includes NOTIFY_REPLY. It has a fixed structure, but the kernel sends that as part of the
-        // payload.
+        // All other opcodes have no fixed arguments. NOTIFY_REPLY does have a fixed structure, but the kernel
+        // sends that structure as part of the payload.
         _ => 0,
     }
 }

@@ -5,8 +5,8 @@ use super::cursor::{Cursor, Malformed};
 
 /// The size of an entry's header buffer.
 pub(crate) const HEADERS_BYTES: usize = 288;
-/// Offset in the header buffer of the request's [`InHeader`](super::InHeader), which the reply's
-/// [`OutHeader`](super::OutHeader) overwrites.
+/// The offset of the request's [`InHeader`](super::InHeader) in the header buffer. The reply's
+/// [`OutHeader`](super::OutHeader) is later written to the same place.
 pub(crate) const IN_OUT_AT: usize = 0;
 /// The offset of the request's fixed arguments in the header buffer. Replies do not use this area, because
 /// their whole body goes into the payload buffer.
@@ -59,7 +59,8 @@ impl RingEntryHeader {
     }
 }
 
-/// Encodes the command data of an SQE: the queue number, and the commit ID, which is 0 for [`REGISTER`].
+/// Encodes the command data of an io_uring submission (SQE). `commit_id` identifies the request that is being
+/// answered. Pass 0 for a [`REGISTER`] command.
 pub(crate) fn command(commit_id: u64, queue: u16) -> [u8; COMMAND_BYTES] {
     let mut bytes = [0; COMMAND_BYTES];
     bytes[8..16].copy_from_slice(&commit_id.to_ne_bytes());

@@ -51,7 +51,8 @@ pub(crate) struct RequestHandler<F> {
     timeouts: RequestTimeouts,
 }
 
-/// The supported inode flags: the bit in linux/fs.h, kosfs's mode bit, and the chattr(1) letter.
+/// The supported inode flags. Each tuple holds the flag's bit in linux/fs.h, its bit in a kosfs inode's mode,
+/// and its letter in chattr(1).
 const FLAGS: [(u32, u32, u8); 2] = [(0x10, IMMUTABLE, b'i'), (0x20, APPEND_ONLY, b'a')];
 
 /// The ID and caller of a request.
@@ -151,14 +152,16 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         self.exactly_once(context)
     }
 
-    /// Checks that the caller may change the inode's attributes. Fails if the calling process has lost a file
-    /// lock, or if it belongs to a sandboxed job that may not write to the inode.
+    /// Checks that the caller may change the inode's attributes. The check fails in two cases:
+    /// - The calling process held a file lock, and the mount has lost that lock.
+    /// - The calling process belongs to a sandboxed job, and the job may not write to this inode.
     fn check_attr_change(&self, node: Ino, context: RequestContext) -> Result<(), Error> {
         self.fs.locks.check_process(context.caller.pid)?;
         self.fs.confined.check(&*self.fs.fabric, node, context.caller.pid)
     }
 
-    /// Handles an INTERRUPT by ending the request's wait for a lock or a job.
+    /// Handles an INTERRUPT. If the given request is waiting for a file lock or for the end of a job, it
+    /// stops waiting.
     pub(crate) fn interrupt(&self, request: u64) {
         self.fs.interrupts.record(request);
         self.fs.locks.interrupt(&*self.fs.fabric, request);
@@ -184,8 +187,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let want = || vec![whole_file(node, Mode::Shared)];
         self.fs.with_leases(want, move |fs, leased| {
             match leased.and_then(|()| fs.attr(node)) {
-                // The leader may have become unreachable during the request, so try again to answer from
-                // local state. That works for a sealed file that is open in passthrough mode.
+                // The request failed, possibly because the leader has just become unreachable. Fall back to
+                // locally saved attributes. These exist only for a sealed (immutable) file that is open in
+                // passthrough mode.
                 Err(e) => {
                     reply_with_size(fs, attributes(fs, fs.attr_while_disconnected(node).ok_or(e)), reply)
                 }
@@ -258,8 +262,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             }
             if appends && let Ok((handle, caching)) = &mut opened {
                 fs.outputs.add(*handle);
-                // Writes through this handle are turned into appends, which the kernel does not know. Bypass
-                // the page cache, because the kernel would cache the data at the wrong offset.
+                // Bypass the page cache for this handle. The mount turns the handle's writes into appends
+                // without telling the kernel, so the kernel would cache the data at the wrong offset.
                 *caching = CacheMode::Direct;
             }
             unless_fenced(opened, reply, |reply, opened| match map_errno(opened) {
@@ -400,7 +404,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         }))
     }
 
-    /// Acquires or releases a lock. With `sleep`, the request waits until the lock is available.
+    /// Acquires or releases a file lock. If `sleep` is true, the request waits until the lock is available.
     pub(crate) fn setlk(
         &self,
         (node, handle): (Ino, u64),
@@ -467,7 +471,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         reply(map_errno(self.fs.fsync_dir(node)));
     }
 
-    /// Lists the entries after the cookie `after`.
+    /// Lists a directory. The `after` argument is the position (readdir cookie) of the last entry already
+    /// listed.
     pub(crate) fn readdir<L: DirReply>(&self, dir: Ino, after: u64, reply: L) {
         let sole_mount = self.fs.sole_mount();
         if sole_mount.is_some() || !L::IS_PLUS {
@@ -521,8 +526,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         };
         let (timeout, once) = (self.start_timeout(context), self.exactly_once(context));
         let (name, value) = (name.to_vec(), value.to_vec());
-        // Take the lease on the inode's directory entries. That lease also covers a directory's cached mode,
-        // which setting an ACL can change.
+        // Take the lease on directory entries, in case the inode is a directory. Setting an ACL can change a
+        // directory's mode, and other mounts cache the mode under that lease.
         //
         // When sealing a file, take the lease on its contents too. This makes other mounts commit their
         // buffered writes first.
@@ -539,9 +544,12 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         if !is_quota {
             return run(&self.fs);
         }
-        // Flush all mounts before setting a quota. Earlier writes then count towards the quota, and the quota
-        // cannot make their fsync(2) fail. Flush errors can be ignored here, because they are recorded for
-        // the affected files. If the spawn fails, `reply` is dropped, which sends EIO.
+        // Flush all mounts before setting a quota. Data that was written earlier then counts towards the
+        // quota. It is also already committed, so a later fsync(2) of that data cannot fail because of the
+        // quota.
+        //
+        // Flush errors can be ignored here, because they are recorded for the affected files. If the thread
+        // cannot be started, `reply` is dropped, which sends EIO.
         let fs = Arc::clone(&self.fs);
         let set = move || {
             drop(fs.flush_all_mounts());
@@ -695,9 +703,9 @@ fn with_attribute_leases<F: Fabric + 'static>(fs: &Arc<Fs<F>>, node: Ino, resize
     let holds = if resizes {
         // Allow this request to fail with EINTR if it blocks a lease recall. Programs retry after EINTR.
         //
-        // This prevents a deadlock when two mounts with dirty pages resize the same file. Each needs the
-        // other to write back its pages and return its lease, but the kernel suspends write-back during a
-        // size change.
+        // This prevents a deadlock when two mounts with dirty pages resize the same file. Each mount waits
+        // for the other's lease. A mount returns its lease only after writing back its dirty pages. Neither
+        // mount can do that, because the kernel suspends write-back during a size change.
         HeldPages::AcrossLeases(Span::ALL)
     } else {
         // The inode may be a directory. Mounts cache a directory's attributes under the lease on its entries,

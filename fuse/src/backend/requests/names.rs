@@ -161,9 +161,11 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         retrying(&self.fs, lease, reply, move |fs, leased, reply| {
             let (_timeout, _current) = (&timeout, once.enter());
             let linked = leased.and_then(|()| fs.link(node, (dir, &name), context.caller));
-            // Keep the exactly-once record (`once`) until the reply is sent. The reply may have to wait for
-            // another lease. If the process crashes during that wait, the request is replayed, and the record
-            // prevents a second link.
+            // Keep `once` alive until the reply is sent. It records that this request has already been
+            // executed.
+            //
+            // The reply may have to wait for another lease. If this process crashes during that wait, the
+            // request is replayed. The record then keeps the link from being created twice.
             let once = once.clone();
             unless_fenced(linked, reply, |reply, linked| {
                 leased_entry(fs, dir, linked, move |found| {
@@ -187,8 +189,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let (name, bits) = (name.to_vec(), (mode & 0o7777, umask, 0));
         // Nothing is cached for the new file yet, so only the directory needs a lease.
         let lease = name_leases((vec![dir], context.caller.pid), Vec::new());
-        // Remember the new file across retries. If the mount is fenced after creating the file but before
-        // opening it, the retry repeats only the open.
+        // Remember the new file across retries. The mount may lose its session after creating the file but
+        // before opening it. The retry then repeats only the open.
         let made = Cell::new(None);
         retrying(&self.fs, lease, reply, move |fs, leased, reply| {
             let (_timeout, _current) = (&timeout, once.enter());
@@ -324,7 +326,8 @@ fn leased_entry<F: Fabric + 'static>(
     reply_under_lease(fs, dir, None, whole_file(file, Mode::Shared), reply);
 }
 
-/// Acquires the given lease, and replies with a directory entry for the leased inode.
+/// Acquires the lease in `want`, and reads the attributes of the inode that the lease covers. Then replies
+/// with a directory entry for that inode.
 fn reply_under_lease<F: Fabric + 'static>(
     fs: &Arc<Fs<F>>,
     dir: Ino,

@@ -37,7 +37,7 @@ pub(crate) trait DirReply: Send + 'static {
     /// True for READDIRPLUS. The reply then includes each entry's attributes, and the kernel counts each
     /// entry as a lookup.
     const IS_PLUS: bool;
-    /// Adds an entry. Returns true, without adding it, if the reply is full.
+    /// Adds an entry and returns false. If the reply is full, adds nothing and returns true.
     fn add(&mut self, entry: &Dirent, ttl: Duration) -> bool;
     fn done(self, answer: FuseResult<()>);
 }
@@ -46,7 +46,7 @@ pub(crate) trait DirReply: Send + 'static {
 pub(crate) struct AttrReply {
     pub(crate) attr: Attr,
     pub(crate) ttl: Duration,
-    /// How long the kernel may cache the name, for requests that resolve or create one.
+    /// How long the kernel may cache the name. This is used only if the request looks up or creates a name.
     pub(crate) name_ttl: Duration,
     /// Whether the kernel will update its cached file size from this reply. If not, the mount must extend the
     /// cached size with a notification before it replies.
@@ -192,9 +192,9 @@ pub(super) fn lock_result(answer: Result<LockOutcome, Error>) -> FuseResult<()> 
 
 /// Replies with a directory listing.
 ///
-/// `leased` optionally lists the files for which the mount holds a lease on the attributes. The reply then
-/// ends just before the first regular file without such a lease. As an exception, the first entry is always
-/// included, because an empty reply would mean the end of the directory.
+/// If `leased` is given, it lists the files whose attributes are covered by a lease. The listing then stops
+/// before the first regular file that is not in this list. However, the reply always includes its first
+/// entry, because an empty reply would mean the end of the directory.
 pub(super) fn listing<F: Fabric, L: DirReply>(
     fs: &Fs<F>,
     mut reply: L,

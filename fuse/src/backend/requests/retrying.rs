@@ -1,5 +1,7 @@
-//! Runs changes to the filesystem under leases. If the mount is fenced before a change is applied, the mount
-//! acquires the leases again in its next session and retries the change.
+//! Runs changes to the filesystem under leases, and retries them if necessary.
+//!
+//! The mount may lose its session with the leader (be *fenced*) before a change is applied. It then acquires
+//! the leases again in its next session, and retries the change.
 
 use std::sync::Arc;
 use std::thread;
@@ -25,7 +27,8 @@ pub(super) fn leases<F: Fabric + 'static>(wants: Vec<LeaseSpec>) -> impl Acquire
     move |fs: &Arc<Fs<F>>, run: LeasedWork<F>| fs.with_leases(|| wants, run)
 }
 
-/// Returns a function that runs a namespace change under the leases that [`Fs::with_name_leases`] acquires.
+/// Returns a function that acquires the leases for a namespace change and then runs the change.
+/// [`Fs::with_name_leases`] decides which leases are needed.
 pub(super) fn name_leases<F: Fabric + 'static>(
     dirs: (Vec<Ino>, u32),
     names: Vec<OwnedName>,
@@ -33,10 +36,10 @@ pub(super) fn name_leases<F: Fabric + 'static>(
     move |fs: &Arc<Fs<F>>, run: LeasedWork<F>| fs.with_name_leases(dirs, names, run)
 }
 
-/// Replies to a request, unless it failed because the mount was fenced.
+/// Replies to a request by passing `reply` and `result` to the callback `answer`. Then returns `None`.
 ///
-/// Normally this passes `reply` and `result` to the callback `answer`, and returns `None`. After a fence, it
-/// returns the unused `reply`, so that the caller can retry the request.
+/// If the request failed because the mount lost its session (`Fenced`), nothing is sent. The unused `reply`
+/// is returned instead, so that the caller can retry the request.
 pub(super) fn unless_fenced<T, R>(
     result: Result<T>,
     reply: R,
@@ -49,8 +52,11 @@ pub(super) fn unless_fenced<T, R>(
     None
 }
 
-/// Acquires leases with `lease`, and then runs `change`. `change` either sends the reply, or returns
-/// `Some(reply)` to ask for a retry. The request fails after `ATTEMPTS_MAX` attempts.
+/// Runs a change under leases, with retries. Each attempt calls two callbacks:
+/// - `lease` acquires the leases.
+/// - `change` applies the change and sends the reply. To ask for a retry, it returns `Some(reply)` instead.
+///
+/// The request fails after `ATTEMPTS_MAX` attempts.
 pub(super) fn retrying<F: Fabric + 'static, R: Send + 'static>(
     fs: &Arc<Fs<F>>,
     lease: impl AcquireLeases<F>,

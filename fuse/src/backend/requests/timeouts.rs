@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 
 use kos_types::{lock, scaled_timeout};
 
-/// The time allowed for one flush, which is added to a request's normal timeout.
+/// Extra time that a request gets on top of its normal timeout. It allows for one flush of buffered writes.
 const FLUSH_ALLOWANCE: Duration = Duration::from_mins(1);
 /// The interval between checks for overdue requests.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The ID and start time of each running request that a disk could block.
+/// The running requests that could block on a hung disk. Each entry holds a request's ID and start time.
 type RunningRequests = Mutex<Vec<(u64, Instant)>>;
 
 /// Times out the hung requests of one mount.

@@ -1,5 +1,5 @@
-//! Runs writes and fsyncs under leases. If the mount is fenced during a request, the request acquires its
-//! lease again in the next session and is retried.
+//! Runs writes and fsyncs under leases. The mount may lose its session with the leader during such a request.
+//! It then acquires the lease again in its next session, and retries the request.
 
 use std::sync::Arc;
 

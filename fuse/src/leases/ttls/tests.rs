@@ -12,8 +12,8 @@ const NAMES: usize = 2;
 const THREADS: usize = 4;
 const STEP: Duration = Duration::from_millis(10);
 const STEPS: u32 = 6000;
-/// The time limit for one simulated call. It covers the worst case, in which every thread queued before the
-/// call stalls and also waits for a TTL to expire.
+/// The time limit for one simulated system call. It allows for the worst case: the call is queued behind
+/// other threads, and each of them stalls and then waits for a TTL to expire.
 const DEADLINE: Duration = Duration::from_secs(40);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,8 +67,8 @@ struct Thread {
     next: WalkStep,
     name: usize,
     renames: bool,
-    /// When the thread's current call began, as an index into `truths` (the history of the directory's
-    /// states) and as a simulation step.
+    /// When the thread's current call began. The first value is an index into `truths`, the history of the
+    /// directory's states. The second value is the simulation step.
     began: (usize, u32),
     stalled_until: u32,
 }
@@ -87,7 +87,8 @@ struct KernelSim {
     dentries: [Option<Dentry>; NAMES],
     mode: u32,
     mode_until: Option<Instant>,
-    /// The step of the last invalidation. The kernel ignores replies to requests sent up to this step.
+    /// The simulation step of the last invalidation. If a request was sent at or before this step, the kernel
+    /// ignores its reply.
     ignores: u32,
     locker: Option<usize>,
     sharers: usize,
@@ -200,8 +201,8 @@ impl KernelSim {
         self.times.prune(self.now());
     }
 
-    /// Replies to a thread, which may then stall for up to 3 s. Rarely it stalls for up to 15 s, which does
-    /// not count against any call's deadline.
+    /// Replies to a thread. The thread may then stall for up to 3 s, or in rare cases for up to 15 s. A rare
+    /// long stall extends the deadlines of all calls by the same time.
     fn answer(&mut self, nth: usize, attr: &Attr) {
         self.times.note_reply(self.now(), nth as u32 + 1, attr, true);
         if self.bug == Some(Bug::TtlStartsAtReply) {

@@ -36,7 +36,8 @@ fn every_opcode_has_a_sample() {
 #[test]
 fn trailing_ring_args_are_ignored() {
     for sample in all() {
-        // The kernel does not clear leftover bytes from earlier requests.
+        // Fill the argument area with garbage first. The kernel also leaves bytes from earlier requests
+        // there.
         let mut op_in = vec![0xa5; 128];
         op_in[..sample.args.len()].copy_from_slice(&sample.args);
         let header = header(sample.opcode, sample.extensions);

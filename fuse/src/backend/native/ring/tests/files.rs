@@ -8,12 +8,12 @@ use std::thread;
 
 use super::super::{RingHandler, RingReply};
 
-/// Number of ordinary files, named f0 to f7 and numbered from inode 2. The special files have the next inode
-/// numbers.
+/// The number of ordinary files. They are named f0 to f7, and their inode numbers start at 2. The files with
+/// special behavior (see `Special`) have the inode numbers after those.
 const FILES: u64 = 8;
 const FIRST: u64 = 2;
-/// FOPEN_DIRECT_IO and FOPEN_PARALLEL_DIRECT_WRITES, so that each read and write is a request and writes run
-/// concurrently.
+/// The open flags FOPEN_DIRECT_IO and FOPEN_PARALLEL_DIRECT_WRITES. The first makes the kernel send a request
+/// for every read and write. The second lets writes run concurrently.
 const DIRECT: u32 = 1 | 1 << 6;
 const FILE_BYTES_MAX: usize = 8 << 20;
 
@@ -61,7 +61,8 @@ pub(super) struct TestFiles {
 }
 
 pub(super) enum ParkedIo {
-    /// A read. Each byte of the reply holds the number of the page that the byte belongs to.
+    /// A read that is waiting for its reply. The reply is a test pattern: page N of the file is filled with
+    /// the byte N.
     Read {
         off: u64,
         len: usize,

@@ -149,7 +149,8 @@ impl RingMount {
 impl Drop for RingMount {
     fn drop(&mut self) {
         drop(self.watched.take());
-        // This has an effect only if the test failed before it unmounted.
+        // Force an unmount, in case the test failed early. If the test has already unmounted, this does
+        // nothing.
         let _ = unmount(self.dir.path(), UnmountFlags::FORCE | UnmountFlags::DETACH);
     }
 }
@@ -170,7 +171,8 @@ fn watch(dir: PathBuf) -> Sender<()> {
 fn reply(device: &OwnedFd, unique: &[u8], error: i32, body: &[u8]) {
     let len = (16 + body.len()) as u32;
     let head = [&len.to_ne_bytes()[..], &error.to_ne_bytes(), unique].concat();
-    // The write fails if the caller or the connection is gone.
+    // Send the reply, and ignore errors. The write fails if the calling program or the FUSE connection is
+    // gone.
     let _ = rustix::io::writev(device, &[IoSlice::new(&head), IoSlice::new(body)]);
 }
 
