@@ -15,8 +15,10 @@ const STALL: Duration = Duration::from_millis(10);
 /// A small stack suffices, because the threads do little more than one system call per item.
 const STACK_BYTES: usize = 128 << 10;
 
-/// Calls `act` on all items in parallel. Stops waiting when all remaining calls are blocked, or after the
-/// deadline `until`. Returns the items that have not finished. Their threads keep running in the background.
+/// Runs the callback `act` on all items in parallel, and returns the items that have not finished.
+///
+/// The function returns early if all remaining calls are blocked, or if the deadline has passed. The
+/// unfinished calls keep running on background threads.
 pub(crate) fn run_parallel<T: Copy + Send + Sync + 'static>(
     items: Vec<T>,
     until: Instant,

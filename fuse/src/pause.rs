@@ -21,7 +21,7 @@ pub(crate) struct RequestPause {
     changed: Condvar,
 }
 
-/// Counts a request as in progress until this guard is dropped after the reply.
+/// A guard that marks one request as in progress. It is dropped after the request has been answered.
 #[derive(Debug)]
 pub(crate) struct InFlightGuard(Arc<RequestPause>);
 
@@ -43,9 +43,11 @@ impl RequestPause {
         InFlightGuard(Arc::clone(self))
     }
 
-    /// Holds back new requests, waits for the running requests to finish, and calls `act`. Gives up and
-    /// returns `None` after `limit`. The limit prevents a deadlock, because a running request may depend on a
-    /// request that is held back.
+    /// Runs the callback `act` while no request is modifying the filesystem. To get there, it blocks new
+    /// requests and waits for the running ones to finish.
+    ///
+    /// Returns `None` if they do not finish within the time limit. The limit prevents a deadlock, because a
+    /// running request may depend on one of the blocked requests.
     pub(crate) fn while_paused<R>(&self, limit: Duration, act: impl FnOnce() -> R) -> Option<R> {
         let mut state = lock(&self.state);
         state.is_paused = true;

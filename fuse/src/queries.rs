@@ -7,21 +7,22 @@ use std::sync::{Arc, Mutex};
 
 use kos_types::lock;
 
-/// The bit that is set in the inode number of every query file. It keeps these numbers above the range of
-/// ordinary control files and below the range of the jobs' virtual files.
+/// A bit that is set in the inode number of every query file (a virtual file whose name is a query). The bit
+/// gives these files their own range of inode numbers. Ordinary control files have lower numbers, and the
+/// virtual files of jobs have higher ones.
 const MARK: u64 = 1 << 45;
 /// Number of queries that are remembered. Forgetting an older query is harmless: its inode is reported as
 /// stale, and the kernel then looks the name up again.
 const QUERIES_MAX: usize = 4096;
 
-/// The directory that a name was looked up in, and the name.
+/// Identifies a query file by its parent directory and its file name.
 type QueryName = (usize, Arc<str>);
 
 /// The most recent queries, by number.
 #[derive(Default)]
 pub(crate) struct QueryFiles {
-    /// Hashes a query to its inode number. Each process uses a different seed, so an inode number that the
-    /// kernel cached before a restart matches no query afterwards.
+    /// Hashes a query to its inode number. Each process uses a different seed. After a restart, the kernel
+    /// may still use old inode numbers, and the new seed keeps them from matching any query.
     hasher: RandomState,
     recent: Mutex<(HashMap<u64, QueryName>, VecDeque<u64>)>,
 }

@@ -35,8 +35,8 @@ impl DraftEntry {
 
 struct Draft {
     file: Arc<ControlFile>,
-    /// The complete new contents of the settings file. If `appends` is set, this holds only the part to
-    /// append to the current settings.
+    /// The edited text. It is normally the complete new contents of the settings file. If the field `appends`
+    /// is true, it is only the text to add at the end of the file.
     bytes: Vec<u8>,
     appends: bool,
     is_changed: bool,
@@ -126,9 +126,10 @@ impl Drafts {
             .insert(handle, DraftEntry { ino, opener, draft: Arc::new(Mutex::new(Draft::new(file))) });
     }
 
-    /// Returns the contents that readers of a settings file should see while it is being rewritten. They come
-    /// from the newest edit that has not been applied yet, ignoring edits that only append. This imitates a
-    /// regular file, where writes are visible before the writer closes it.
+    /// Returns the contents that readers should see while a settings file is being rewritten.
+    ///
+    /// An edit is not applied until the writer closes the file. Readers see it earlier, as they would with a
+    /// regular file. If several edits are pending, they see the newest. Edits that only append are not shown.
     pub(crate) fn text(&self, ino: Ino) -> Option<Vec<u8>> {
         self.of_file(ino).iter().find_map(|entry| {
             let draft = lock(&entry.draft);
@@ -136,7 +137,9 @@ impl Drafts {
         })
     }
 
-    /// Buffers a write to a settings file in the file handle's pending edit. An `offset` of `None` appends.
+    /// Buffers a write to a settings file. Each file handle has its own buffer, which is applied to the
+    /// settings later. If no offset is given, the data is appended.
+    ///
     /// Returns `None` if the handle is not editing a settings file.
     pub(crate) fn write(&self, handle: u64, offset: Option<u64>, data: &[u8]) -> Option<Result<()>> {
         let entry = self.entry(handle)?;
@@ -146,10 +149,12 @@ impl Drafts {
         Some(written)
     }
 
-    /// Truncates a settings file. If the calling process has pending edits of the file, only the newest of
-    /// them is truncated. Otherwise the settings change immediately.
+    /// Truncates a settings file.
     ///
-    /// The edit is looked up by process because the kernel sends no file handle for `O_TRUNC`.
+    /// If the calling process is editing the file, this truncates the buffer of its newest edit, and the
+    /// settings do not change yet. Otherwise the settings change immediately.
+    ///
+    /// The edit has to be found by process, because the kernel sends no file handle for `O_TRUNC`.
     pub(crate) fn truncate(&self, ino: Ino, file: Arc<ControlFile>, size: u64, thread: u32) -> Result<()> {
         if let Some(entry) = self.of_file(ino).iter().find(|entry| entry.is_opened_by(thread)) {
             return lock(&entry.draft).truncate(size);

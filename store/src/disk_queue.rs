@@ -1,8 +1,9 @@
-//! Runs the I/O of one disk on dedicated threads, so that callers can time out if the disk hangs. A request
-//! owns all its data, and stays on its thread until the disk completes it.
+//! Runs the I/O of one disk on dedicated threads, so that callers can time out if the disk hangs. A timeout
+//! does not cancel the request. It keeps occupying its thread until the disk completes it, so it must own all
+//! its buffers.
 //!
-//! A disk is *stalled* while any timed-out request is outstanding. Callers send it no new requests until all
-//! of those have completed.
+//! A disk is *stalled* while a request has timed out and has not completed yet. Callers send no new requests
+//! to a stalled disk.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -30,8 +31,8 @@ pub struct DiskQueues {
     pub writes: DiskQueue,
     pub syncs: DiskQueue,
     stall: Arc<StallTracker>,
-    /// When the current inline I/O started, on the `since_start` clock, or 0 if none is running. Inline I/O
-    /// is disk I/O that a caller runs on its own thread instead of through a queue.
+    /// Tracks disk I/O that a caller runs on its own thread instead of through a queue. The value is the
+    /// start time of that I/O, as returned by `since_start()`. It is 0 if no such I/O is running.
     inline_io: AtomicU64,
 }
 
@@ -39,7 +40,8 @@ pub struct DiskQueues {
 /// is still running.
 const TIMED_OUT: u64 = u64::MAX;
 
-/// Marks disk I/O on the caller's own thread as in progress until this guard is dropped.
+/// A guard that a caller holds while it does disk I/O on its own thread. Dropping the guard marks the I/O as
+/// finished.
 #[derive(Debug)]
 pub struct InlineIoGuard<'a>(&'a DiskQueues);
 
@@ -147,15 +149,17 @@ impl DiskQueues {
         {
             return;
         }
-        // Hold the lock, so that the I/O's completion cannot be recorded before its timeout.
+        // Record the timeout while holding the lock. The I/O may complete at any moment, and the timeout must
+        // be recorded before the completion.
         let mut since = lock(&self.stall.since);
         if self.inline_io.compare_exchange(began, TIMED_OUT, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
             self.stall.add(&mut since);
         }
     }
 
-    /// Whether any request has been running for longer than `SLOW_THRESHOLD`. Callers should then avoid all I/O on
-    /// their own threads, even calls that rarely block.
+    /// Whether the disk is slow, meaning that a request has been running for longer than `SLOW_THRESHOLD`.
+    /// Callers should then send all I/O through the queues. This includes calls that they normally make
+    /// directly because they rarely block.
     #[must_use]
     pub fn is_slow(&self) -> bool {
         [&self.reads, &self.writes, &self.syncs].into_iter().any(|queue| {
@@ -344,8 +348,8 @@ impl<T> PendingIo<T> {
         match mem::replace(&mut *result, IoOutcome::Abandoned) {
             IoOutcome::Ready(result) => Ok(result),
             IoOutcome::Pending | IoOutcome::Abandoned => {
-                // The lock is still held, so that the I/O thread cannot record the completion before this
-                // timeout.
+                // Record the timeout while still holding the lock. Otherwise the I/O thread could record the
+                // request's completion first.
                 self.stall.record_timeout();
                 Err(stalled_error())
             }

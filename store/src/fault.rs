@@ -1,10 +1,12 @@
-//! Failpoints, with which tests inject faults into the commit path through the environment variable
-//! `KOS_FAULTS`. They exist only with the Cargo feature `faults`, which installed binaries do not have.
-//! Without it, every call is a no-op.
+//! Fault injection for tests. A *failpoint* is a named place in the commit path at which a test can cause a
+//! failure.
 //!
-//! `KOS_FAULTS` is a comma-separated list:
-//! - `POINT=ACTION@N` fails the Nth pass through a failpoint.
-//! - `POINT=ACTION@NxM` fails M passes, starting with the Nth.
+//! Failpoints work only with the Cargo feature `faults`. Installed binaries lack that feature, so their
+//! failpoints do nothing.
+//!
+//! The environment variable `KOS_FAULTS` selects the faults. It is a comma-separated list:
+//! - `POINT=ACTION@N` injects a fault the Nth time that the failpoint is reached.
+//! - `POINT=ACTION@NxM` injects it M times in a row, starting with the Nth time.
 //! - `no-fsync` skips the fsync calls in kosfs's own code.
 //!
 //! The actions `io` and `nospace` return disk errors, and `abort` kills the process.
@@ -35,7 +37,8 @@ pub const SEGMENT: &str = "segment";
 pub const APPEND: &str = "append";
 /// A shard directory is about to be synced.
 pub const SHARD_DIR_SYNC: &str = "place-sync";
-/// A commit's shards are as durable as required, but the metadata has not been written yet.
+/// A commit is half done. Its shards have reached the required durability, but its metadata has not been
+/// written yet.
 pub const SHARDS_DURABLE: &str = "settled";
 /// The metadata store is about to be written.
 pub const METADATA_WRITE: &str = "tables-write";
@@ -53,12 +56,13 @@ pub const FREE: &str = "free";
 /// The memory tier is about to be moved to disk.
 pub const MOVE: &str = "move";
 
-/// A changed disk list has just been applied.
+/// The node has just applied a change to its list of disks.
 pub const DISK_LIST_APPLIED: &str = "disk-taken";
-/// A data directory has been drained, so the shard index no longer references it. Its files have not been
-/// deleted yet.
+/// All shards have been moved out of a data directory, and the shard index no longer refers to the directory.
+/// The directory's files have not been deleted yet.
 pub const DISK_EMPTY: &str = "disk-empty";
-/// A drained data directory has been cleared, but is still in the disk list.
+/// The files of a drained data directory have been deleted. The directory is still in the node's list of
+/// disks.
 pub const DISK_CLEARED: &str = "disk-cleared";
 
 /// Marks a failpoint in the calling code. Does nothing, because this build lacks the feature `faults`.
@@ -105,8 +109,8 @@ mod on {
         point: String,
         /// The error to inject, or `None` to abort the process.
         error: Option<Errno>,
-        /// The fault is first injected when execution reaches the failpoint for the Nth time. This field is
-        /// N, counted from 1. The next field says how many times in a row the fault is injected.
+        /// When to start injecting the fault. For example, 3 means the third time that the failpoint is
+        /// reached. The next field says how many times in a row the fault is injected.
         first: u64,
         count: u64,
         passes: AtomicU64,

@@ -56,7 +56,7 @@ impl FdCache {
         Ok(file)
     }
 
-    /// The file of a segment if it is open.
+    /// Returns a segment's file if it is already in the cache.
     pub(crate) fn get_if_open(&self, segment: u64) -> Option<Arc<File>> {
         lock(&self.open).touch(segment)
     }

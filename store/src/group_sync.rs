@@ -1,5 +1,5 @@
-//! Batches the syncs of one shard directory. A *round* calls fdatasync on all dirty files. Concurrent callers
-//! share a round, provided that it started after their writes.
+//! Batches the syncs of one shard directory. Syncing happens in *rounds*, and each round calls fdatasync on
+//! all dirty files. One round serves all callers whose writes completed before the round started.
 //!
 //! If a round fails, all later syncs of the directory fail too. Retrying would be unsafe: the kernel has
 //! dropped the dirty pages, so a second fsync would falsely report success.
@@ -34,12 +34,12 @@ struct ShardDirSyncState {
     /// The sequence number of the latest file creation in the directory.
     created: u64,
     dirty: DirtyFiles,
-    /// Whether a thread is currently syncing, which it does without holding the lock.
+    /// Whether a sync is in progress. The syncing thread does not hold the lock during the I/O.
     running: bool,
     poison: Option<Error>,
 }
 
-/// The files, and possibly the directory, that the next round must sync.
+/// The files that need to be synced, and whether their directory needs a sync too.
 #[derive(Debug, Default)]
 struct DirtyFiles {
     files: Vec<Arc<File>>,
@@ -57,7 +57,7 @@ impl ShardDirSync {
         &self.dir
     }
 
-    /// Records a completed write to `file`, which the next round must sync.
+    /// Records a completed write, so that the next sync includes this file.
     pub(crate) fn record_write(&self, file: &Arc<File>) {
         let mut state = lock(&self.state);
         state.changes += 1;
@@ -66,7 +66,7 @@ impl ShardDirSync {
         }
     }
 
-    /// Records that a file was created, so that the next round syncs the directory too.
+    /// Records that a file was created, so that the next sync includes the directory too.
     pub(crate) fn record_create(&self) {
         let mut state = lock(&self.state);
         state.changes += 1;
@@ -79,13 +79,14 @@ impl ShardDirSync {
         lock(&self.state).poison.clone().map_or(Ok(()), Err)
     }
 
-    /// Whether so many segment files are dirty that the caller must sync to release their descriptors.
+    /// Whether too many segment files are waiting for a sync. Each of them keeps a descriptor open, so the
+    /// caller must then sync to release the descriptors.
     pub(crate) fn has_too_many_dirty(&self) -> bool {
         lock(&self.state).dirty.files.len() > UNSYNCED_SEGMENTS_MAX
     }
 
-    /// Returns the sequence number of the latest change. Passing it to [`Self::sync_to`] makes all writes
-    /// durable that have completed so far.
+    /// Returns the sequence number of the latest change. The number stands for all writes that have completed
+    /// so far. Pass it to [`Self::sync_to`] to make those writes durable.
     pub(crate) fn ticket(&self) -> u64 {
         lock(&self.state).changes
     }
@@ -122,7 +123,7 @@ impl ShardDirSync {
         if created > durable { self.sync() } else { self.check() }
     }
 
-    /// Runs one sync round on behalf of all waiters, and releases the lock during the I/O.
+    /// Syncs all dirty files once, for all callers that are waiting. The lock is released during the I/O.
     fn run_round<'a>(
         &'a self,
         mut state: MutexGuard<'a, ShardDirSyncState>,

@@ -5,8 +5,8 @@ use std::time::Duration;
 pub(crate) use kos_types::limits::SHARD_DIRS_MAX;
 use kos_types::limits::{BLOCK_BYTES, STRIPE_BYTES_MAX};
 
-/// Maximum size of a segment file. It is large enough that starting a new segment, with its directory fsync,
-/// is negligible, and small enough to rewrite in about a second.
+/// Maximum size of a segment file. Each new segment costs a directory fsync, and at this size that cost is
+/// negligible. A segment is still small enough to rewrite in about a second.
 pub(crate) const SEGMENT_BYTES: u64 = 256 << 20;
 /// Maximum number of segment files open for reading: a quarter of the customary limit of 1024 descriptors.
 /// The number is divided equally among the shard directories. Each directory has a separate cache, which
@@ -17,11 +17,13 @@ pub(crate) const READ_FDS_MAX: usize = 256;
 pub(crate) const UNSYNCED_SEGMENTS_MAX: usize = 8;
 /// Maximum number of buffers in one pwritev(2), which is Linux's `IOV_MAX`.
 pub(crate) const WRITE_PARTS_MAX: usize = 1024;
-/// Timeout for a read, after which the disk counts as stalled. It covers the worst case of a busy disk, and
-/// is short because the data can be reconstructed from other shards.
+/// Timeout for a read. If it expires, the disk counts as stalled.
+///
+/// The timeout is long enough for a disk that is merely busy. Waiting longer is unnecessary, because the data
+/// can be reconstructed from other shards.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for an append or a free, which can block while the kernel writes back dirty pages. It is below
-/// Linux's own 30 s timeout for disk commands.
+/// Timeout for appending or freeing a shard. Both operations can block while the kernel writes back dirty
+/// pages. The value is below Linux's own 30 s timeout for disk commands.
 pub const DISK_WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a sync. A few hundred megabytes may be dirty, which takes a slow disk about ten seconds.
 pub const DISK_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
@@ -35,14 +37,14 @@ pub(crate) const READERS: usize = 4;
 /// Threads per shard directory for appends and frees. Two are enough, because appends only copy into the page
 /// cache.
 pub(crate) const WRITERS: usize = 2;
-/// Sync threads per shard directory. Two are enough, because one sync covers all requests made before it
-/// starts: one thread runs the current sync, and the other waits to run the next.
+/// The number of sync threads per shard directory. One thread runs the current sync, and the other waits to
+/// run the next. More threads would not help, because the next sync covers all waiting requests.
 pub(crate) const SYNCERS: usize = 2;
 /// Maximum number of requests in one disk queue. It exceeds the number of daemon threads that submit
 /// requests.
 pub(crate) const QUEUE_DEPTH_MAX: usize = 256;
-/// The number and maximum size of pooled I/O buffers. A buffer fits one shard of a full 4+2 stripe; only rare
-/// geometries have larger shards.
+/// The number of pooled I/O buffers, and the maximum size of each. A buffer can hold one shard of a full
+/// stripe with 4 data and 2 parity shards. Only rarely used erasure codes have larger shards.
 pub(crate) const BUFFERS: usize = 16;
 pub(crate) const BUFFER_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 

@@ -43,7 +43,8 @@ impl Location {
         if location.is_valid() { Ok(location) } else { Err(bad("range")) }
     }
 
-    /// Whether an append could have returned this location: it is non-empty, block-aligned and in range.
+    /// Whether the location is well-formed. It must be non-empty, block-aligned and in range, like every
+    /// location that an append returns.
     pub(crate) fn is_valid(&self) -> bool {
         let block = BLOCK_BYTES as u64;
         // Reject `u64::MAX`, so that computing the next segment number cannot overflow.

@@ -1,5 +1,5 @@
-//! Appends to, reads and frees ranges in the segment files of one shard directory. Ranges are reserved under
-//! a mutex, and the I/O happens outside it.
+//! Manages the segment files of one shard directory. It appends, reads and frees byte ranges in them. An
+//! append reserves its range under a mutex, and does the I/O after releasing the mutex.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -27,13 +27,14 @@ pub struct SegmentUsage {
     pub active: bool,
 }
 
-/// The contents of a shard directory at startup, according to the filesystem and to the caller's index.
+/// Describes a shard directory at startup. It lists the segment files that exist, and the ranges that the
+/// caller's shard index refers to.
 #[derive(Debug)]
 pub(crate) struct SegmentInventory {
     /// The length of each segment file, by segment number.
     pub(crate) files: BTreeMap<u64, u64>,
-    /// The `(offset, length)` ranges that the index references in each segment, even if the segment's file is
-    /// missing.
+    /// The `(offset, length)` ranges that the shard index refers to, by segment number. This includes
+    /// segments whose file is missing.
     pub(crate) live: BTreeMap<u64, Vec<(u64, u64)>>,
 }
 
@@ -69,13 +70,15 @@ struct Segment {
     end: u64,
     /// The bytes that have been appended and not freed.
     live: u64,
-    /// The number of appends and hole punches in progress, which prevent the segment's deletion.
+    /// The number of appends and hole punches in progress. The segment is not deleted while this is above 0.
     pending: u32,
 }
 
 impl SegmentLog {
-    /// Starts a new segment, and frees all segments and ranges that the index does not reference. `dir_file`
-    /// is the open directory, and `lock_file` holds its lock.
+    /// Opens the segments of a shard directory. It starts a new segment for appends, and frees all data that
+    /// the caller's shard index does not refer to.
+    ///
+    /// `dir_file` is the open directory. `lock_file` is the directory's lock file, already locked.
     pub(crate) fn open(
         dir: PathBuf,
         (dir_file, lock_file): (File, File),
@@ -126,7 +129,8 @@ impl SegmentLog {
     /// recorded in the caller's index. Errors, such as from a read-only disk, are ignored.
     fn punch_gaps(&self, number: u64, end: u64, mut live: Vec<(u64, u64)>) {
         live.sort_unstable();
-        // Round the end up: a torn write may end within a block, and a hole frees only whole blocks.
+        // Round the end of the file up to a whole block. After a torn write, the file may end in the middle
+        // of a block. Punching a hole frees that block only if the hole covers all of it.
         live.push((end.next_multiple_of(BLOCK_BYTES as u64), 0));
         let Ok(file) = File::options().write(true).open(segment::path(&self.dir, number)) else { return };
         let mut at = 0;
@@ -187,10 +191,11 @@ impl SegmentLog {
         self.flush.check()
     }
 
-    /// Checks that the range `at..at + len` is within `location`.
+    /// Checks that a read stays within a stored shard. The read covers `len` bytes, and its offset `at` is
+    /// relative to the start of the shard.
     ///
     /// # Errors
-    /// `Invalid` if it is not.
+    /// `Invalid` if the read goes beyond the shard.
     pub(crate) fn check_range(location: Location, at: u64, len: usize) -> Result<()> {
         let end = at.checked_add(len as u64);
         if location.is_valid() && end.is_some_and(|end| end <= location.len) {
@@ -199,8 +204,9 @@ impl SegmentLog {
         Err(Error::new(Kind::Invalid, format!("read of {len} bytes at {at} of {location:?}")))
     }
 
-    /// Reads from the page cache only, without waiting for the disk. The read starts `at` bytes into the
-    /// stored range, and stops at the first byte that is not cached. Returns the number of bytes read.
+    /// Reads part of a stored shard from the page cache, without waiting for the disk. The offset `at` is
+    /// relative to the start of the shard. Stops at the first byte that is not cached, and returns the number
+    /// of bytes read.
     pub(crate) fn read_cached(&self, location: Location, at: u64, out: &mut [u8]) -> usize {
         let Some(file) = self.fds.get_if_open(location.segment) else { return 0 };
         let mut done = 0;
@@ -213,7 +219,8 @@ impl SegmentLog {
         done
     }
 
-    /// Fills the buffer `out`, starting `at` bytes into the stored range.
+    /// Reads part of a stored shard, and fills the whole output buffer. The offset `at` is relative to the
+    /// start of the shard.
     pub(crate) fn read(&self, location: Location, at: u64, out: &mut [u8]) -> Result<()> {
         Self::check_range(location, at, out.len())?;
         let path = segment::path(&self.dir, location.segment);
@@ -223,7 +230,7 @@ impl SegmentLog {
             .map_err(|e| Error::io(&format!("read {}", path.display()), &e))
     }
 
-    /// Whether the segment of `location` exists and is long enough to contain it.
+    /// Whether the location lies completely within an existing segment.
     pub(crate) fn holds(&self, location: Location) -> bool {
         let end = location.offset.checked_add(location.len);
         let state = lock(&self.state);
@@ -278,8 +285,10 @@ impl SegmentLog {
         }
     }
 
-    /// Starts a new segment, unless another thread has already made space for `len` bytes. Returns the number
-    /// of the previous segment if that is empty and should be deleted.
+    /// Starts a new segment for an append of `len` bytes. Does nothing if another thread has already started
+    /// one with enough space.
+    ///
+    /// If the previous segment holds no live data, returns its number so that the caller can delete it.
     fn roll(&self, len: u64) -> Result<Option<u64>> {
         let _one_at_a_time = lock(&self.rolling);
         let number = {
@@ -302,19 +311,20 @@ impl SegmentLog {
         Ok(number.checked_sub(1).and_then(|previous| state.take_dead(previous)))
     }
 
-    /// Completes an append or a free, and deletes the segment if it is now empty. `live` says whether
-    /// `location` holds live data afterwards.
+    /// Records that an append or a hole punch has finished, and deletes the segment if it is now empty. The
+    /// flag `live` is true if the location now holds live data.
     fn finish_io(&self, location: Location, live: bool) {
         let dead = lock(&self.state).finish_io(location, live);
         dead.into_iter().for_each(|number| self.delete(number));
     }
 
-    /// Deletes the file of an empty segment. If that fails, the next open deletes it.
+    /// Deletes the file of an empty segment. If that fails, the file is deleted the next time that the store
+    /// is opened.
     fn delete(&self, number: u64) {
         self.fds.forget(number);
-        // Sync the directory before deleting the file, so that this segment's number is never reused. After a
-        // restart, numbering continues from the highest existing segment file. The sync ensures that a file
-        // with a higher number survives a crash.
+        // Sync the directory first, so that the newest segment's file is sure to survive a crash. After a
+        // restart, numbering continues from the highest existing segment file. If the newer files were lost,
+        // the deleted segment's number could be used again.
         if self.flush.sync_dir().is_ok() {
             let _ = fs::remove_file(segment::path(&self.dir, number));
         }
@@ -360,8 +370,11 @@ impl SegmentTable {
         self.take_dead(location.segment)
     }
 
-    /// If a segment has no live data and no I/O in progress, removes it from the table and returns its
-    /// number. The newest segment is never removed, because numbering resumes from its file after a restart.
+    /// Removes an unused segment from the table, and returns its number. A segment is unused if it has no
+    /// live data and no I/O in progress.
+    ///
+    /// The newest segment is always kept. After a restart, its file name shows which segment number comes
+    /// next.
     fn take_dead(&mut self, number: u64) -> Option<u64> {
         let segment = self.segments.get(&number)?;
         let dead = segment.live == 0 && segment.pending == 0 && number + 1 < self.next;

@@ -100,8 +100,8 @@ impl OpeningShardDir {
         let claimed = match claim {
             DirLockAttempt::Done(claimed) => claimed,
             DirLockAttempt::Pending(pending) => pending.wait(until).unwrap_or_else(|_| {
-                // Drop the queues, so that a late response does not make the directory look as if it had
-                // recovered.
+                // The disk did not respond in time, so drop its I/O queues. If they were kept, a late
+                // response would make the failed directory look healthy again.
                 queues = None;
                 let why = "its disk did not answer during startup; check dmesg, then restart the node";
                 Err(Error::new(Kind::Io, why))
@@ -142,11 +142,11 @@ impl ShardDir {
     }
 }
 
-/// Locks a shard directory and returns its lock file. That file records the directory's number within the
-/// store, which must equal the argument `number`.
+/// Locks a shard directory and returns its lock file. Each directory of a store has a fixed number, which the
+/// lock file records. Fails if the caller passes a different number.
 ///
-/// `claimed` is true if the caller's index lists shards in this directory. A missing directory is then an
-/// error. Otherwise it is created.
+/// The flag `claimed` is true if the caller's index lists shards in this directory. The directory must then
+/// already exist. If the flag is false, a missing directory is created.
 fn claim(dir: &Path, number: usize, claimed: bool) -> Result<File> {
     let path = dir.join(LOCK);
     let step = |e: io::Error| Error::io(&format!("lock {}", path.display()), &e);
@@ -206,7 +206,7 @@ fn open_lock(path: &Path) -> io::Result<File> {
     }
 }
 
-/// The length of every segment in a directory.
+/// Returns the length of each segment file in a directory, by segment number.
 fn list(dir: &Path) -> io::Result<BTreeMap<u64, u64>> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(dir)? {

@@ -76,7 +76,8 @@ pub struct ShardDirStatus {
     /// The reason why the directory accepts no appends: it could not be opened, a sync has failed, or its
     /// disk is stalled.
     pub failed: Option<Error>,
-    /// When the disk stalled, if requests to it have timed out and are still outstanding.
+    /// When the disk stalled, or `None` if it is responsive. A disk is stalled while a request has timed out
+    /// and has not completed yet.
     pub stalled_since: Option<Instant>,
     /// The number of times that the disk has stalled.
     pub stall_count: u64,
@@ -106,19 +107,23 @@ impl Store {
         Self::open_all(&dirs, live, medium, segment_bytes)
     }
 
-    /// Opens shard directories with explicit numbers. A directory must keep its number for as long as it
-    /// holds live data.
+    /// Opens a store. The caller gives each shard directory a number. A directory must keep its number for as
+    /// long as it holds live data.
     ///
-    /// `live` must list every location in the caller's index, because all other data is deleted. A listed
-    /// shard that is missing causes an error only when it is read.
+    /// The argument `live` must list every location in the caller's index, because all other data is deleted.
+    /// If a listed shard is missing, opening still succeeds, but reading that shard fails.
     ///
-    /// A directory that is broken or does not respond within 30 s is *failed*, and serves no reads or
-    /// appends. A directory whose disk hangs later is *stalled*: its requests fail with `TimedOut` until the
-    /// outstanding I/O completes. It then resumes with its contents unchanged.
+    /// A directory can become unusable in two ways:
+    /// - It is *failed* if it is broken or does not respond within 30 s during this call. It then serves no
+    ///   reads or appends.
+    /// - It is *stalled* if its disk hangs later. Requests fail with `TimedOut` until the outstanding I/O
+    ///   completes. The directory then works again, with its contents unchanged.
     ///
     /// # Errors
-    /// `Invalid` for 0 or more than 32 directories, for a live location in an unlisted directory, and for a
-    /// directory whose number has changed; `Busy` if another store has locked a directory.
+    /// - `Invalid` if there are no directories, or more than 32.
+    /// - `Invalid` if a live location is in a directory that is not listed.
+    /// - `Invalid` if a directory's number has changed.
+    /// - `Busy` if another store has locked a directory.
     pub fn open_numbered(
         dirs: &[(usize, PathBuf)],
         live: impl IntoIterator<Item = (usize, Location)>,
@@ -139,8 +144,8 @@ impl Store {
                 format!("{} shard directories were given; expected 1 to {SHARD_DIRS_MAX}", dirs.len()),
             ));
         }
-        // Reject a directory that is listed twice before opening any. The directories are locked in parallel
-        // below, so a duplicate could otherwise be opened under either of its two numbers.
+        // Check for duplicate paths before opening any directory. The directories are opened in parallel
+        // below. If a path were listed under two numbers, a race would decide which number it gets.
         let is_twice = |nth: usize, dir: &PathBuf| dirs[..nth].iter().any(|(_, other)| other == dir);
         if let Some((_, (_, dir))) = dirs.iter().enumerate().find(|(nth, (_, dir))| is_twice(*nth, dir)) {
             return Err(Error::new(Kind::Busy, format!("shard directory {} is listed twice", dir.display())));
@@ -235,7 +240,8 @@ impl Store {
         parts.iter().for_each(|part| bytes.extend_from_slice(part));
         let pending = queues.writes.submit(
             move || (log.append(&[&bytes]), log, bytes),
-            // If the append completes after its timeout, nothing will reference it, so free it.
+            // Free the data if the append completes after it has timed out. The caller never learns its
+            // location, so nothing refers to it.
             |(appended, log, _)| drop(appended.map(|location| log.free(location))),
         );
         let (appended, log, bytes) = pending?.wait_for(DISK_WRITE_TIMEOUT)?;
@@ -279,10 +285,11 @@ impl Store {
         pending.into_iter().map(|(shard_dir, pending)| (shard_dir, wait(pending))).collect()
     }
 
-    /// Reads part of a stored shard. Fills the buffer `out`, starting `at` bytes into the shard.
+    /// Reads part of a stored shard, and fills the whole output buffer. The offset `at` is relative to the
+    /// start of the shard.
     ///
     /// # Errors
-    /// `Invalid` if the range exceeds the location; `TimedOut` if the disk is stalled; `NotFound` or `Io` if
+    /// `Invalid` if the read goes beyond the shard; `TimedOut` if the disk is stalled; `NotFound` or `Io` if
     /// the data is lost.
     pub fn read(&self, shard_dir: usize, location: Location, at: u64, out: &mut [u8]) -> Result<()> {
         let shard_dir = self.shard_dir(shard_dir)?;
@@ -352,8 +359,8 @@ impl Store {
             .collect()
     }
 
-    /// Whether the directory is usable, and the segment of `location` exists and is long enough. The data
-    /// itself is not verified.
+    /// Whether a shard appears to be present. Its directory must be usable, and its location must lie within
+    /// an existing segment. The data itself is not verified.
     #[must_use]
     pub fn holds(&self, shard_dir: usize, location: Location) -> bool {
         self.shard_dir(shard_dir)
@@ -409,9 +416,11 @@ impl Store {
 
     /// Returns the total and free space of all disks.
     ///
-    /// A disk's free space counts only if one of its shard directories accepts appends. A directory accepts
-    /// none while it is stalled, or after a sync has failed. However, if every directory of the store is
-    /// stalled, their free space still counts. Otherwise a hang would be reported as a full pool.
+    /// A disk's free space counts only if one of its shard directories accepts appends. A directory refuses
+    /// appends while it is stalled, or after a sync has failed.
+    ///
+    /// There is one exception: if all directories are stalled, their free space still counts. This keeps hung
+    /// disks from being reported as full.
     ///
     /// # Errors
     /// `Io` if no shard directory can be queried.

@@ -36,7 +36,8 @@ const DEVICE: &str = "/dev/fuse";
 const PROGRAM: &str = "fusermount3";
 /// Directories that are searched for fusermount3 in addition to PATH.
 const DIRS: [&str; 2] = ["/bin", "/usr/bin"];
-/// The environment variable that tells fusermount3 which descriptor is its socket.
+/// An environment variable that fusermount3 reads. Its value is the descriptor number of a socket.
+/// fusermount3 sends the FUSE descriptor back over that socket.
 const COMMFD_VARIABLE: &str = "_FUSE_COMMFD";
 /// The configuration file in which the administrator sets what fusermount3 allows.
 const SETTINGS: &str = "/etc/fuse.conf";
@@ -108,8 +109,8 @@ fn attach_as(
     Ok(device.into())
 }
 
-/// Whether `e` is a permission error that the setuid helper fusermount3 could overcome. Always false for
-/// root, who gains no privileges from the helper.
+/// Whether it is worth retrying with the setuid helper fusermount3 after the error `e`. This is true for a
+/// permission error, unless the caller is root. Root gains no privileges from the helper.
 fn is_denied(e: &io::Error) -> bool {
     e.kind() == io::ErrorKind::PermissionDenied && !geteuid().is_root()
 }
@@ -127,7 +128,8 @@ fn attach_by_helper(program: &Path, options: &MountOptions, read_bytes_max: u32)
     run(&mut command, HELPER_TIMEOUT)?;
     drop(command);
     receive(&ours).inspect_err(|_| {
-        // Remove the mount, which cannot be served without its descriptor.
+        // Unmount again if fusermount3 did not deliver the FUSE descriptor. No process could serve the mount
+        // without that descriptor.
         let _ = detach_by_helper(program, &options.dir, true);
     })
 }
@@ -158,8 +160,11 @@ fn helper_options(options: &MountOptions, read_bytes_max: u32, others: bool) -> 
     words
 }
 
-/// Whether fuse.conf contains `user_allow_other`, without which fusermount3 refuses the option `allow_other`.
-/// The parsing matches fusermount3: `#` starts a comment, and overlong or unterminated lines are ignored.
+/// Whether fuse.conf contains the setting `user_allow_other`. fusermount3 accepts the mount option
+/// `allow_other` only if it does.
+///
+/// The file is parsed as fusermount3 parses it. `#` starts a comment. A line is ignored if it is too long or
+/// does not end in a newline.
 fn others_allowed(settings: &[u8]) -> bool {
     let says = |line: &[u8]| {
         let output = line.split(|&byte| byte == b'#').next().unwrap_or_default();
@@ -192,7 +197,7 @@ pub(crate) enum Detach {
     Unused,
     /// Unmount even if programs are using the mount.
     Forced,
-    /// Lazily detach a mount whose process has exited, without following a symbolic link.
+    /// Lazily detach a mount whose process has exited. If the path is a symbolic link, it is not followed.
     Dead,
 }
 
@@ -226,7 +231,8 @@ fn detach_by_helper(program: &Path, dir: &Path, lazy: bool) -> io::Result<()> {
     let mut command = Command::new(program);
     command.arg("-u").args(lazy.then_some("-z")).arg("--").arg(dir).stdin(Stdio::null());
     run(&mut command, HELPER_TIMEOUT).map_err(|e| {
-        // fusermount3 prints strerror(3) messages and never sets a locale, so the text is always English.
+        // Detect a busy mount from the text of fusermount3's error. That text comes from strerror(3). It is
+        // always English, because fusermount3 never sets a locale.
         let busy = e.to_string().contains("Device or resource busy");
         if busy { Errno::BUSY.into() } else { e }
     })
@@ -243,8 +249,11 @@ pub(crate) fn abort(connection: u32) -> io::Result<()> {
     AbortHandle::open(connection)?.abort()
 }
 
-/// The open `abort` file of a FUSE connection in the fusectl filesystem. The open file always refers to the
-/// same connection. A connection number is less safe, because the kernel may reuse it for another mount.
+/// A handle for aborting one FUSE connection. It keeps the connection's `abort` file open, in the fusectl
+/// filesystem.
+///
+/// This is safer than remembering the connection's number. The kernel may reuse a number for another mount,
+/// but the open file always refers to the same connection.
 #[derive(Debug)]
 pub(super) struct AbortHandle(OwnedFd);
 

@@ -1,5 +1,5 @@
-//! Mounts the filesystem with the type `fuseblk`, because Linux forwards sync(2) and syncfs(2) to no other
-//! FUSE type.
+//! Mounts the filesystem with the type `fuseblk`. This is the only type of FUSE mount to which Linux forwards
+//! sync(2) and syncfs(2).
 //!
 //! A `fuseblk` mount requires a block device. This module supplies a dummy loop device, backed by one unused
 //! page of memory. The device is released at unmount.

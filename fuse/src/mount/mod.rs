@@ -1,9 +1,12 @@
 //! Starts and stops a mount.
 //!
-//! `mount` either attaches a new FUSE connection (`attach`, `loop_device`) or takes over the connection of a
-//! previous process. It then starts the lease client, the FUSE backend and the background threads. In a
-//! takeover, all inherited state is restored before any request is served. The caller uses the returned
-//! `Mounted` to flush the mount, hand it over to a new process, or unmount it.
+//! The function `mount` first gets a FUSE connection. It either attaches a new one (see the modules `attach`
+//! and `loop_device`) or takes over the connection of a previous process. It then starts the lease client,
+//! the FUSE backend and the background threads. In a takeover, all inherited state is restored before any
+//! request is served.
+//!
+//! The function returns a `Mounted` handle. With this handle, the caller can flush the mount, hand it over to
+//! a new process, or unmount it.
 
 mod attach;
 mod loop_device;
@@ -95,12 +98,13 @@ fn start_new<F: Fabric + 'static, S: FuseBackend<F>>(fs: &Arc<Fs<F>>, options: &
     })
 }
 
-/// Opens this process's mount namespace. Every process that holds a FUSE connection must keep the returned
-/// file open, to avoid a deadlock when it is killed.
+/// Opens this process's mount namespace. The open file keeps the namespace alive. Every process that holds a
+/// FUSE connection must keep this file open.
 ///
-/// A killed process leaves its namespace before its descriptors are closed. Without this file, that could
-/// destroy the namespace and unmount the filesystem. The unmount would wait forever for a FUSE reply from the
-/// dying process.
+/// Otherwise the process could deadlock when it is killed:
+/// 1. The process leaves its namespace while its descriptors are still open.
+/// 2. If nothing else uses the namespace, the kernel destroys it and unmounts the filesystem.
+/// 3. The unmount waits forever for a FUSE reply from the dying process.
 pub(crate) fn namespace() -> Result<File> {
     File::open("/proc/self/ns/mnt").map_err(|e| Error::io("cannot open the mount namespace", &e))
 }
@@ -171,8 +175,8 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     let leases = if resumes {
         recover(&fs, &backend, &inherited.handover_state, lease)?
     } else {
-        // If the lease client fails to start, remove the new mount. A failed takeover, in contrast, leaves
-        // the mount in place for the next process.
+        // Start the lease client, and unmount again if that fails. Only a new mount is removed in this way.
+        // An inherited mount stays in place after a failure, so that the next process can take it over.
         lease().inspect_err(|_| drop(detach(&options.dir, Detach::Forced)))?
     };
     if options.recovers_submissions {
@@ -272,9 +276,10 @@ fn resume<F: Fabric + 'static, S: FuseBackend<F>>(
     S::resume(Arc::clone(fs), devices, threads).map_err(|e| Error::io("cannot resume the mount", &e))
 }
 
-/// Starts the lease client and then restores the previous process's state. The order matters, because the
-/// lease client renews the mount's session with the leader. The session could otherwise expire while many
-/// open files are restored.
+/// Starts the lease client, and then restores the state of the previous mount process.
+///
+/// The lease client must start first, because it keeps the mount's session with the leader alive. Restoring
+/// many open files can take so long that the session would otherwise expire.
 fn recover<F: Fabric, S: FuseBackend<F>, L>(
     fs: &Fs<F>,
     backend: &S,
@@ -291,7 +296,8 @@ fn recover<F: Fabric, S: FuseBackend<F>, L>(
 }
 
 fn hand_over<F: Fabric + 'static, S: FuseBackend<F>>(fs: &Arc<Fs<F>>, backend: &S) -> Box<HandOver> {
-    // Use weak references, so that the connection still closes when the backend drops its descriptors.
+    // Keep only weak references to the FUSE descriptors. Strong references would keep the connection open
+    // after the backend has dropped the descriptors.
     let devices: Vec<_> = backend.devices().iter().map(Arc::downgrade).collect();
     let fs = Arc::clone(fs);
     Box::new(move |timeout, exec| {
@@ -314,8 +320,9 @@ fn hand_over<F: Fabric + 'static, S: FuseBackend<F>>(fs: &Arc<Fs<F>>, backend: &
     })
 }
 
-/// Serves FUSE requests on a new thread. Returns a channel with which the caller can wait for the end. The
-/// channel disconnects once the backend has stopped and has dropped its reference to the `Fabric`.
+/// Serves FUSE requests on a new thread. Returns a channel on which the caller can wait until serving has
+/// stopped. The channel disconnects once the FUSE backend has exited and has dropped its reference to the
+/// `Fabric`.
 fn serve<F: Fabric, S: FuseBackend<F>>(
     backend: S,
     ended: impl FnOnce() + Send + 'static,

@@ -20,20 +20,24 @@ use crate::fs::{CacheThreads, TTL};
 use crate::supervisor::Inherited;
 use crate::waiting::{JobWaiters, MountLocks, WaiterThread};
 
-/// Flushes all files. If a user ID is given, only errors of that user's files are returned.
+/// A function that flushes all files. Its argument is an optional user ID. If an ID is given, the function
+/// reports errors only for that user's files.
 pub(super) type Flush = dyn Fn(Option<u32>) -> Result<()> + Send + Sync;
 /// The implementation of [`Mounted::hand_over`].
 pub(super) type HandOver = dyn Fn(Duration, &dyn Fn(Inherited) -> Error) -> Error + Send + Sync;
 /// A function that adds virtual control files to the mount. It skips paths that already exist.
 pub type AddControl = dyn Fn(Vec<ControlFile>) + Send + Sync;
 
-/// Extra time to wait for the kernel's cached names and attributes to expire when a second mount joins. It
-/// covers replies that are still on their way to the kernel, and whose cache timeout therefore starts later.
+/// A safety margin that is used when a second mount joins the filesystem. This mount then waits for the
+/// kernel's cached names and attributes to expire, and adds the margin to that wait.
+///
+/// The margin is needed because some replies may still be on their way to the kernel. Their cache timeout
+/// starts only when they arrive.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(100);
 /// How long to wait for the backend to stop after an unmount. Requests in flight need far less.
 const END_DEADLINE: Duration = Duration::from_secs(30);
-/// How long after an unmount to wait before aborting the FUSE connection. A connection that is still alive by
-/// then means that the mount is in use elsewhere.
+/// How long to wait for the FUSE connection to end by itself after an unmount. If it does not end, the mount
+/// is still in use elsewhere, and the connection is aborted.
 const ABORT_AFTER: Duration = Duration::from_secs(2);
 
 /// A mount in this process.
@@ -45,8 +49,8 @@ pub struct Mounted {
     /// started.
     pub(super) abort: Option<AbortHandle>,
     pub(super) flush: Arc<Flush>,
-    /// Invalidates all cached pages. It first waits for the requests that started while this was the only
-    /// mount, because they run without leases.
+    /// A function that invalidates all cached pages when a second mount joins the filesystem. It first waits
+    /// for the requests that started before the join, because those requests run without leases.
     pub(super) drop_pages: Arc<dyn Fn() -> Result<()> + Send + Sync>,
     /// Makes the kernel write back the dirty pages of memory mappings.
     pub(super) write_back: Arc<dyn Fn() -> Result<()> + Send + Sync>,
@@ -58,7 +62,8 @@ pub struct Mounted {
     /// Whether the filesystem was already unmounted when this process took over.
     pub(super) was_unmounted: bool,
     pub(super) _namespace: File,
-    /// A channel that disconnects once the FUSE backend has stopped and dropped its reference to the node.
+    /// A channel for waiting until the FUSE backend has stopped. It disconnects once the backend has exited
+    /// and has dropped its reference to the `Fabric`.
     pub(super) ended: Receiver<()>,
     pub(super) _flusher: Flusher,
     pub(super) _waiter_threads: (WaiterThread<JobWaiters>, WaiterThread<MountLocks>),
@@ -89,8 +94,11 @@ impl fmt::Debug for MountRecall {
 }
 
 impl MountRecall {
-    /// Flushes all buffers, invalidates cached pages, and waits for the kernel's cached names and attributes
-    /// to expire. [`Fabric::shared`](kos_types::Fabric::shared) must already return true.
+    /// Flushes all buffers and invalidates the cached pages. It then waits for the kernel's cached names and
+    /// attributes to expire.
+    ///
+    /// Call this only after [`Fabric::shared`](kos_types::Fabric::shared) has started to report that the
+    /// filesystem has other mounts.
     ///
     /// # Errors
     /// As [`Mounted::flush_all`].
@@ -132,17 +140,19 @@ impl Mounted {
     }
 
     /// Invalidates the pages that the previous mount process had cached, and commits that process's buffered
-    /// writes. This may block until other mounts have returned their existing leases.
+    /// writes.
     ///
-    /// Call this after a takeover, before any other mount is granted a new lease.
+    /// Call this after taking over the mount, and before the leader grants new leases to other mounts. Other
+    /// mounts may still hold older leases. The call may block until they return those.
     pub fn flush_inherited_caches(&self) {
         (self.flush_inherited_caches)();
     }
 
-    /// Hands this client mount over to a new binary by calling `exec`. Returns only if the handover fails.
+    /// Hands this client mount over to a new binary. Returns only if the handover fails.
     ///
-    /// The call is made at a moment when no request is modifying the filesystem. If an attempt fails with
-    /// `Busy`, it is retried for up to `timeout`.
+    /// The callback `exec` must replace this process with the new binary. It is called at a moment when no
+    /// request is modifying the filesystem. An attempt that fails with `Busy` is repeated until the timeout
+    /// expires.
     pub fn hand_over(&self, timeout: Duration, exec: &dyn Fn(Inherited) -> Error) -> Error {
         (self.hand_over)(timeout, exec)
     }
@@ -207,8 +217,8 @@ impl Mounted {
         self.flush_all()
     }
 
-    /// Aborts the connection of a mount that was unmounted here but persists in another mount namespace, such
-    /// as a container's copy of the mount table.
+    /// Aborts the FUSE connection when an unmount has not ended it. That happens if another mount namespace,
+    /// such as a container's, still has a copy of the mount.
     fn abort_in_other_namespace(&self) -> Result<()> {
         kos_types::log!(
             "kos-fuse: {} is in use elsewhere, in another mount namespace; disconnecting it",
@@ -247,8 +257,9 @@ impl Mounted {
         kos_types::log!("kos-fuse: {} is in use; disconnecting its open files", self.dir.display());
         self.flush_best_effort();
         detach(&self.dir, Detach::Forced).map_err(|e| Error::io("unmount", &e))?;
-        // Without root, also abort the FUSE connection. In that case fusermount3 did the unmount, and it can
-        // only detach lazily, which leaves open files connected.
+        // If this process is not root, also abort the FUSE connection to disconnect the open files. An
+        // unprivileged unmount goes through fusermount3. That helper can only detach the mount lazily, so the
+        // open files would stay connected.
         if rustix::process::geteuid().is_root() { Ok(()) } else { self.abort_connection() }
     }
 }

@@ -24,9 +24,11 @@ pub struct MountOptions {
     pub recovers_submissions: bool,
     /// The flags for mount(2), such as read-only or nodev.
     pub flags: MountFlags,
-    /// True for a client mount, which runs in its own `mount.kosfs` process. False for a mount that is
-    /// embedded in the daemon. A client mount caches directories under leases, because its calls to the
-    /// leader are slower.
+    /// Whether this is a client mount, which runs in its own `mount.kosfs` process. If false, the mount runs
+    /// inside the daemon.
+    ///
+    /// Calls to the leader are slower from a client mount. It therefore caches directories, and takes leases
+    /// to keep that cache valid.
     pub remote: bool,
     /// How long a call may wait for an unreachable leader. The mount adds this duration to its request
     /// timeouts.
@@ -36,12 +38,12 @@ pub struct MountOptions {
     pub share_locks: bool,
     /// The FUSE backend to use.
     pub backend: FuseBackendKind,
-    /// Whether to allow ID-mapped mounts, as used for container volumes. If this is set, most FUSE requests
-    /// no longer carry the caller's user and group IDs. Only requests that create a file carry IDs, which
-    /// give the new file's owner.
+    /// Whether to allow ID-mapped mounts, as used for container volumes. If this is set, the kernel omits the
+    /// caller's user and group IDs from most FUSE requests. The exception is a request that creates a file:
+    /// it carries the IDs of the new file's owner.
     pub idmapped: bool,
-    /// A queue of files to load into GPU memory. The mount adds such a file when it is sealed (made
-    /// immutable). If the queue is full, the file is skipped.
+    /// A queue of files to load into GPU memory. If a file is meant for GPU memory, the mount queues it when
+    /// it is sealed (made immutable). If the queue is full, the file is skipped.
     pub gpu_prefetch: Option<SyncSender<Ino>>,
 }
 

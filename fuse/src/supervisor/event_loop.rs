@@ -62,8 +62,8 @@ pub fn supervise(program: &Path, args: &[OsString], upgrade: &Path) -> ExitCode 
 pub(super) type CommandFactory = Box<dyn Fn(&Path) -> Command>;
 
 pub(super) fn run(program: &Path, command: CommandFactory, upgrade: &Path) -> io::Result<u8> {
-    // Lock the supervisor into RAM, because swapping it back in might depend on the daemon that it has to
-    // restart.
+    // Lock the supervisor into RAM. Reading from swap might need the daemon. If the daemon crashed, a
+    // swapped-out supervisor could then never restart it.
     if let Err(e) = mlockall(MlockAllFlags::CURRENT) {
         kos_types::log!("fabricd: supervisor: cannot lock its memory, which may be swapped out: {e}");
     }
@@ -157,8 +157,8 @@ impl MountSupervisor {
         }
     }
 
-    /// Returns the binary named in the upgrade file, and deletes the file. Without the file, returns the
-    /// current binary.
+    /// Returns the binary to start for an upgrade. Its path is read from the upgrade file, and that file is
+    /// then deleted. If there is no upgrade file, returns the current binary.
     fn upgrade_binary(&self) -> PathBuf {
         let read = fs::read(&self.upgrade).and_then(|name| fs::remove_file(&self.upgrade).map(|()| name));
         match read {
@@ -179,7 +179,8 @@ impl MountSupervisor {
         let mut child = (self.command)(&self.program).stdin(Stdio::from(theirs)).spawn()?;
         let handle = pidfd_open(Pid::from_child(&child), PidfdFlags::empty());
         let handle = handle.inspect_err(|_| {
-            // Kill the child, because its exit could not be detected without a pidfd.
+            // Opening a pidfd for the child failed, so kill the child. The supervisor needs the pidfd to
+            // notice when the child exits.
             let _ = child.kill().and_then(|()| child.wait());
         });
         Ok(SupervisedDaemon { child, pidfd: handle?, socket: Some(ours) })
@@ -192,11 +193,13 @@ impl MountSupervisor {
             SignalDaemon::HandOver => Signal::HUP,
             SignalDaemon::Kill => Signal::KILL,
         };
-        // This fails if the daemon has exited, which the event loop will notice.
+        // Ignore the error. Sending the signal fails if the daemon has already exited, and the event loop
+        // detects that exit separately.
         let _ = pidfd_send_signal(&daemon.pidfd, signal);
     }
 
-    /// Waits for a signal, a message, the daemon's exit, `deadline` or the watchdog's next check.
+    /// Blocks until a signal or a message arrives, or the daemon exits. It also returns at the deadline, or
+    /// when the watchdog's next check is due.
     fn wait(&self, signals: &SignalPipe, deadline: Option<Instant>) -> io::Result<()> {
         let mut descriptors = vec![PollFd::new(signals.0.get_read(), PollFlags::IN)];
         if let Some(daemon) = &self.daemon {
@@ -211,8 +214,8 @@ impl MountSupervisor {
     }
 
     fn events(&mut self, signals: &mut SignalPipe) -> io::Result<Vec<SupervisorEvent>> {
-        // Check for the exit before reading messages, so that all messages sent before the exit are handled
-        // first.
+        // Check whether the daemon has exited, and only then read its messages. In this order, the daemon's
+        // last messages are always handled before its exit.
         let ended = self.daemon.as_mut().map_or(Ok(None), |daemon| daemon.child.try_wait())?;
         let mut events = self.receive();
         events.extend(signals.0.pending().map(|signal| match signal {

@@ -21,7 +21,8 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The lowest descriptor number after standard input, output and error.
 const MIN_FD: i32 = 3;
 
-/// Takes the supervisor's socket from standard input, which is then redirected to /dev/null.
+/// Returns the socket to the supervisor, which this process inherited as its standard input. Afterwards,
+/// standard input refers to /dev/null.
 pub(super) fn standard_input() -> io::Result<OwnedFd> {
     let socket = fcntl_dupfd_cloexec(stdin(), MIN_FD)?;
     if socket_type(&socket).ok() != Some(SocketType::SEQPACKET) {
@@ -32,8 +33,9 @@ pub(super) fn standard_input() -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Whether the supervisor holds a mount for this process to take over. This only peeks at the supervisor's
-/// socket on standard input, so [`SupervisorLink::take`] still receives all messages.
+/// Whether the supervisor has a mount that this process should take over. The function finds out by peeking
+/// at the supervisor's first message on standard input. It consumes nothing, so [`SupervisorLink::take`] can
+/// still be called afterwards.
 #[must_use]
 pub fn holds_mount() -> bool {
     wire::peek(stdin()).is_some_and(|kind| kind != LinkMessageKind::End)
@@ -110,11 +112,11 @@ impl SupervisorLink {
         Ok((Self { socket, supervisor, devices, is_watchdog }, inherited))
     }
 
-    /// Prepares to pass this link and the mount's state across an exec. Returns a socket in which both are
-    /// queued as messages.
+    /// Prepares for an exec, so that the new binary inherits the mount's state and the connection to the
+    /// supervisor. Both are written as messages to a new socket, and that socket is returned.
     ///
-    /// The caller must make the socket its standard input before the exec. The new binary then reads the
-    /// messages with [`Self::take`].
+    /// The caller must make the returned socket its standard input before the exec. The new binary then reads
+    /// the messages with [`Self::take`].
     ///
     /// # Errors
     /// Fails if the descriptors cannot be created or sent.
@@ -172,7 +174,7 @@ impl SupervisorLink {
         self.devices.load(Ordering::SeqCst) > 0 && !self.is_lost()
     }
 
-    /// Whether the supervisor has exited, which also closes the descriptors that it held.
+    /// Whether the supervisor has exited. If it has, its copies of the mount's descriptors are gone too.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         let mut socket = [PollFd::new(&self.socket, PollFlags::empty())];

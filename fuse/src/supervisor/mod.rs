@@ -27,11 +27,11 @@ pub use watchdog::{run_watchdog, spawn_watchdog};
 /// mount from a supervisor.
 pub const TAKE_OVER: &str = "--take-over";
 
-/// The name of the file, in the data directory, that is used to upgrade client mounts. The file contains the
-/// path of the new binary, and a mount switches to that binary when it receives SIGUSR1.
+/// The name of a file in the data directory. The file holds the path of the binary to which client mounts
+/// should upgrade. A mount process switches to that binary when it receives SIGUSR1.
 ///
-/// The mount reports the result in the file `next-mount.PID`. That file is empty on success, and otherwise
-/// contains the error.
+/// The process reports the result in a second file, `next-mount.PID`. That file is empty on success, and
+/// otherwise contains the error.
 pub const NEXT_MOUNT: &str = "next-mount";
 
 /// Maximum number of FUSE descriptors that the supervisor holds. A mount has one per serving thread.

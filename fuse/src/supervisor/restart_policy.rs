@@ -4,14 +4,16 @@
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// The exit code of a daemon that has left its mount for a successor to take over.
+/// The exit code for a handover. The daemon uses it when it exits without unmounting, so that the next daemon
+/// can take over the mount.
 pub const HANDED_OVER: u8 = 75;
 
 /// Number of consecutive failed starts after which the supervisor gives up.
 const FAILED_MAX: u32 = 5;
 /// The delay after the first failed start. It doubles with each further failure.
 const RESTART_DELAY: Duration = Duration::from_millis(100);
-/// How long programs may be blocked without a serving daemon before the supervisor gives up.
+/// How long the supervisor keeps trying to get a daemon running before it gives up. Programs that use the
+/// mount are blocked during this time.
 const DOWNTIME_MAX: Duration = Duration::from_secs(120);
 /// How long an upgraded binary may take to start before the supervisor rolls back.
 const TRIAL_MAX: Duration = Duration::from_secs(40);
@@ -65,7 +67,7 @@ pub(super) enum SupervisorEvent {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BinaryChoice {
     Same,
-    /// The binary that the upgrade file names.
+    /// The new binary of an upgrade. Its path is read from the upgrade file.
     New,
     /// The binary that ran before the upgrade.
     Previous,
@@ -94,14 +96,15 @@ fn log_line(line: impl Into<String>) -> SupervisorAction {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DaemonPhase {
-    /// The daemon is starting, and is killed if it is not ready by `until`.
+    /// The daemon is starting. It is killed if it is not ready by the deadline.
     Starting {
         until: Option<Instant>,
     },
     /// The daemon was killed for starting too slowly, and has not exited yet.
     Killed,
     Serving,
-    /// The daemon was asked to hand over, and is killed if it has not exited by `until`.
+    /// The daemon was asked to exit, so that a new daemon can take over the mount. It is killed if it is
+    /// still running at the deadline.
     HandingOver {
         until: Option<Instant>,
     },
@@ -114,10 +117,11 @@ enum DaemonPhase {
 #[derive(Debug)]
 pub(super) struct RestartPolicy {
     phase: DaemonPhase,
-    /// When the current period without a serving daemon began.
+    /// When the current outage began. An outage lasts until a daemon serves the mount again.
     down_since: Instant,
     failed: u32,
-    /// Whether an upgraded binary is starting for the first time, so that a failure causes a rollback.
+    /// Whether the new binary of an upgrade is starting for the first time. If that start fails, the
+    /// supervisor goes back to the previous binary.
     on_trial: bool,
     /// Whether a shutdown was requested.
     ///
@@ -131,8 +135,8 @@ pub(super) struct RestartPolicy {
 }
 
 impl RestartPolicy {
-    /// Returns the state for the first start, which has no time limit because no program is blocked on the
-    /// mount yet.
+    /// Returns the initial state, in which the first daemon is starting. This start has no time limit,
+    /// because no program is blocked on the mount yet.
     pub(super) fn new(now: Instant) -> Self {
         Self {
             phase: DaemonPhase::Starting { until: None },
@@ -220,8 +224,8 @@ impl RestartPolicy {
 
     fn failed_start(&mut self, now: Instant, how: DaemonExit) -> Vec<SupervisorAction> {
         if std::mem::take(&mut self.on_trial) {
-            // Reset the downtime and the failure count, so that the rollback gets the full time limit no
-            // matter how long the failed upgrade took.
+            // Reset the outage timer and the failure count before rolling back. The previous binary then gets
+            // the full time to start, no matter how long the failed upgrade took.
             (self.down_since, self.failed) = (now, 0);
             let line = format!("{how} during startup; rolling back to the previous version");
             return self.start(now, true, BinaryChoice::Previous, line);
@@ -261,8 +265,8 @@ impl RestartPolicy {
     fn stop(&mut self, holds_mount: bool) -> Vec<SupervisorAction> {
         self.stop = true;
         if let DaemonPhase::HandingOver { until } = &mut self.phase {
-            // Cancel the handover timeout. The daemon may act on the stop signal instead of handing over, and
-            // a shutdown can take longer than that timeout allows.
+            // A stop was requested during a handover, so cancel the handover's deadline. The daemon may now
+            // do a full shutdown instead, and that can take longer than a handover.
             *until = None;
         }
         match self.phase {

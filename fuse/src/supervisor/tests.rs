@@ -101,7 +101,8 @@ impl Drop for Supervisor {
         }
         drop(self.child.kill());
         drop(self.child.wait());
-        // A daemon outlives its supervisor, but exits when this file is removed.
+        // Remove the file "mode", which tells the test daemons to exit. They would otherwise keep running
+        // after the supervisor is gone.
         let _ = fs::remove_file(self.path("mode"));
     }
 }

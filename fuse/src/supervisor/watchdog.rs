@@ -26,18 +26,21 @@ use crate::leases::SWEEPER;
 use crate::mount::abort;
 use crate::parallel::run_parallel;
 
-/// The longest interval between checks, which applies while no session is about to expire.
+/// The normal interval between the watchdog's checks. The watchdog checks sooner if the mount's session with
+/// the leader is about to expire.
 const IDLE: Duration = Duration::from_millis(500);
-/// How long the watchdog waits after the mount's session has expired before it invalidates the kernel's
-/// caches. The delay lets a mount process that is still responsive invalidate them first. That is preferable,
-/// because the mount process can skip pages that are locked by requests in progress.
+/// The delay between the expiry of the mount's session and the watchdog's reaction, which is to invalidate
+/// the kernel's caches.
+///
+/// If the mount process is still responsive, the delay lets it invalidate the caches itself. That is
+/// preferable, because the mount process can skip pages that are locked by requests in progress.
 const GRACE_MICROS: u64 = 100_000;
 /// The time limit for invalidating the kernel's caches. They must be empty before the leader gives this
 /// mount's expired leases to another mount.
 const LIMIT: Duration = Duration::from_millis(300);
 
-/// If a killed mount process stays blocked for this long, it is assumed to be deadlocked: waiting for a FUSE
-/// reply that only it could send.
+/// How long a killed mount process may stay blocked before the watchdog treats it as deadlocked. Such a
+/// process is assumed to be waiting for a FUSE reply from itself.
 const STUCK: Duration = Duration::from_secs(1);
 
 /// Whether a killed mount process cannot exit because one of its threads is blocked in the kernel. The thread
@@ -51,13 +54,15 @@ fn is_stuck(process: u32) -> bool {
     fs::read_dir(dir.join("task")).is_ok_and(|all| all.flatten().any(waits))
 }
 
-/// Whether the process has been killed, but the given thread is blocked and keeps the FUSE connection open.
-/// Both arguments are /proc `stat` lines: `main` for the main thread, and `thread` for the thread to check.
+/// Whether a blocked thread is keeping the FUSE connection of a killed process open. If so, the watchdog may
+/// abort the connection.
 ///
-/// - For `mount.kosfs`, this is true of any blocked thread, because no other process will take over the
-///   mount.
-/// - For a daemon, it is true only of a thread that invalidates directory entries. Other threads may just be
-///   waiting for a disk, and the next daemon still needs the connection.
+/// Both arguments are `stat` lines from /proc. The first describes the process's main thread, and the second
+/// describes the thread to check.
+///
+/// - In `mount.kosfs`, every blocked thread counts. No other process will take over the mount.
+/// - In a daemon, a blocked thread counts only if it invalidates directory entries. Other threads may just be
+///   waiting for a disk. Aborting would then destroy a connection that the next daemon needs.
 fn holds_connection(main: &str, thread: &str) -> bool {
     main.contains("(mount.kosfs) Z ") && thread.contains(") D ")
         || main.contains(") Z ") && thread.contains(&format!("({SWEEPER}) D "))
@@ -81,7 +86,8 @@ const fn due(until: u64) -> u64 {
 pub(super) struct Watchdog {
     arena: Arc<Arena>,
     device: Arc<OwnedFd>,
-    /// The time of the last session expiry that the watchdog has handled by invalidating the caches.
+    /// The session's expiry time when the watchdog last invalidated the caches. It keeps the watchdog from
+    /// handling the same expiry twice.
     handled_expiry: u64,
     /// When the killed mount process was first found unable to exit.
     stuck_since: Option<Instant>,
@@ -120,8 +126,8 @@ impl Watchdog {
         }
     }
 
-    /// Aborts the connection if the mount's process is stuck, and invalidates all cached inodes if its
-    /// session has expired.
+    /// Checks the mount once. If the mount process was killed but cannot exit, aborts the FUSE connection. If
+    /// the mount's session with the leader has expired, invalidates all cached inodes.
     pub(super) fn check(&mut self) {
         self.abort_if_stuck();
         let until = self.arena.valid_until();

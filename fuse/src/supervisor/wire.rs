@@ -31,14 +31,14 @@ pub(super) enum LinkMessageKind {
     End = 3,
     /// Tells the supervisor that the daemon has finished starting.
     Ready = 4,
-    /// The attached descriptor is the connection to the supervisor. A process sends this to itself, to keep
-    /// the connection after an exec.
+    /// The attached descriptor is the connection to the supervisor. A process queues this message before an
+    /// exec, and the new binary receives it.
     Supervisor = 5,
-    /// The attached descriptor is the connection to the watchdog. A process sends this to itself, to keep the
-    /// connection after an exec.
+    /// The attached descriptor is the connection to the watchdog. A process queues this message before an
+    /// exec, and the new binary receives it.
     Watchdog = 6,
-    /// The attached descriptor is a file in which a process leaves state for the new binary that it is about
-    /// to exec.
+    /// The attached descriptor is a file with additional state of the mount. A process writes the file before
+    /// an exec, and the new binary reads it.
     HandoverState = 7,
 }
 

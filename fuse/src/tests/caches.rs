@@ -35,8 +35,9 @@ fn map_to_read(file: &File) -> io::Result<Mmap> {
     }
 }
 
-/// Write-back of mapped pages must not be treated as an append. The kernel may send it through any descriptor
-/// that maps the file for writing, including one opened with `O_APPEND`.
+/// When the kernel writes back a mapped page, the mount must store it at its own offset and not append it.
+/// The kernel may send the page through any descriptor that maps the file for writing. That descriptor may
+/// have `O_APPEND` set.
 #[test]
 fn mmap_writeback_ignores_o_append() {
     let live = LiveMount::new();
@@ -72,8 +73,8 @@ fn o_append_follows_fcntl_changes() {
     assert_eq!(fs::read(&path).expect("read"), b"01ab456789cdef");
 }
 
-/// One thread appends to a log while others read its tail. The new size may become visible before the data,
-/// but readers must never see bytes that were not written.
+/// One thread appends to a log while other threads read its tail. A reader may see the new file size before
+/// the new data is available. Even then, a read must return only bytes that the writer wrote.
 #[test]
 fn tail_reader_sees_only_appended_bytes() {
     let live = LiveMount::new();
@@ -148,8 +149,8 @@ fn tail_reader_sees_only_streamed_bytes() {
     }
 }
 
-/// A 1 MiB write arrives as one request even if its buffer is not page-aligned, so a concurrent reader never
-/// sees a torn block.
+/// A concurrent reader must see either all of a 1 MiB write or none of it. This requires the write to reach
+/// the mount as one FUSE request, even if the writer's buffer is not page-aligned.
 #[test]
 fn streamed_block_is_never_torn() {
     const LEN: usize = 1 << 20;
@@ -269,9 +270,9 @@ fn mapping_sees_streamed_writes() {
     let path = live.path("mapped");
     put(&path, &[0; 2 * BLOCK]);
     for round in 0..50_u8 {
-        // Give the kernel time to tell the mount that the previous round's descriptors are closed. The new
-        // descriptor bypasses the page cache only if the mount knows of no other descriptor that uses the
-        // cache.
+        // Wait until the mount has learned that the previous iteration's descriptors are closed. The
+        // descriptor opened below is meant to bypass the page cache. The mount allows that only while no
+        // other descriptor of the file uses the cache.
         thread::sleep(Duration::from_millis(10));
         let stream = OpenOptions::new().write(true).open(&path).expect("open");
         let pages = [(); 2].map(|()| File::open(&path).and_then(|file| map_to_read(&file)).expect("mmap"));

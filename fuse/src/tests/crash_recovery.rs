@@ -92,8 +92,8 @@ fn restart_preserves_changes_made_after_buffered_write() {
     before
         .set_attr(timed, SetAttr { mtime: Some(TimeChange::Set(long_ago)), ..SetAttr::default() })
         .expect("utimens");
-    // Punch a hole at the end of the file. The file must keep its size, although that size is not committed
-    // yet and is known only from the buffered write.
+    // Punch a hole at the end of the file. This must not shrink the file. The size is at risk because it is
+    // not committed yet: only the buffered write shows where the file ends.
     before.punch(punched, 6000, 4000, None).expect("punch");
     let size = Some(SetSize { size: 50 });
     before.set_attr(cut, SetAttr { size, ..SetAttr::default() }).expect("truncate");

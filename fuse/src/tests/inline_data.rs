@@ -22,9 +22,9 @@ fn pinned_file_is_inline_only_while_small() {
     write(MAX - 10, &[2; 10]);
     expected.extend([2; 10]);
     assert_eq!(model.stripes(), 0, "all of it fits");
-    // Grow the file to one byte more than fits inline in the metadata. Beyond that size, a file that is
-    // pinned in RAM stores even small writes in stripes. The new byte therefore creates a stripe, and the
-    // earlier data stays inline.
+    // Append one byte, so that the file no longer fits inline in the metadata. This file is pinned in RAM.
+    // Once a pinned file exceeds the inline limit, all new writes to it go to stripes. The new byte therefore
+    // creates a stripe, while the earlier data stays inline.
     write(MAX, &[3]);
     expected.push(3);
     assert_eq!(model.stripes(), 1);

@@ -60,8 +60,8 @@ fn cold_reader_blocks_others_at_most_once() {
     assert!(live.shut_down());
 }
 
-/// Blocks many requests on a slow disk, more than the FUSE backend's initial number of threads. Other
-/// requests must still be served.
+/// The mount must keep serving other requests while many requests wait for a slow disk. The test blocks more
+/// requests than the FUSE backend has threads at startup.
 #[test]
 fn requests_waiting_for_disk_do_not_block_others() {
     for session in ["dev", "uring"] {

@@ -1,7 +1,7 @@
 //! A real FUSE mount for one test, backed by the in-memory `ModelFabric` instead of a node.
 //!
-//! A child process serves the mount, because the test process cannot do so safely. A process that maps a file
-//! from a mount that it serves can deadlock on its mmap lock, and then cannot be killed.
+//! A child process serves the mount, because the tests map files into memory. If one process both served the
+//! mount and mapped its files, it could deadlock on its mmap lock. It could then not even be killed.
 
 use std::fs::{self, Permissions};
 use std::io::{BufRead, BufReader, Lines, Write};

@@ -1,5 +1,7 @@
-//! An in-memory stand-in for the node (a `Fabric`), which runs the real metadata state machine and stores
-//! stripes in a map. It frees unreferenced stripes immediately, to expose races between reading a stripe and
+//! An in-memory implementation of `Fabric`, which replaces the storage node in tests. It runs the real
+//! metadata state machine, and stores stripes in a map.
+//!
+//! A stripe is freed as soon as nothing references it. This exposes races between reading a stripe and
 //! freeing it.
 
 use std::collections::BTreeMap;
@@ -17,8 +19,8 @@ use kos_types::{
 
 use crate::file::now;
 
-/// The byte value that fills every read from the simulated cache of sealed files. It lets tests tell whether
-/// a read used that cache.
+/// The simulated cache of sealed (immutable) files returns this byte instead of the real data. A test can
+/// thus tell whether a read used the cache.
 pub(super) const CACHED_BYTE: u8 = 0xc0;
 /// The capacity of the simulated pool.
 const POOL_BYTES: u64 = 1 << 40;
@@ -38,7 +40,8 @@ pub(super) struct ModelFabric {
     pub(super) delay_millis: AtomicU64,
     /// The number of calls that are currently being delayed.
     pub(super) waiting: AtomicU64,
-    /// The inode number of a file whose commits fail with `QuotaExceeded`, or 0 for none.
+    /// The inode number of a file whose commits should fail with `QuotaExceeded`. The value 0 disables this
+    /// fault.
     pub(super) refused_ino: AtomicU64,
     /// Bytes that have been reserved and not yet released.
     pub(super) reserved: AtomicI64,

@@ -43,8 +43,8 @@ fn replaced_inode_lives_until_kernel_forgets_it() {
     fs.forget(b, 1);
     fs.files.reap();
     assert!(model.orphans().is_empty());
-    // Make the kernel forget the inode before the unlink. No FORGET will follow, so the unlink alone must get
-    // the inode deleted.
+    // Send the kernel's FORGET before the unlink. No further FORGET will arrive, so the unlink itself must
+    // trigger the deletion of the inode.
     fs.forget(a, 1);
     fs.unlink((ROOT, b"b")).expect("unlink");
     fs.files.reap();

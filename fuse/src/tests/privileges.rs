@@ -89,7 +89,8 @@ fn a_change_by_others_clears_setuid_and_setgid_and_one_by_root_does_not() {
 #[test]
 fn any_change_clears_capabilities() {
     let live = LiveMount::new();
-    // A revision 2 capability set with the effective flag and the first 32 capabilities permitted.
+    // The raw value of the xattr `security.capability`, in format revision 2. It sets the "effective" flag
+    // and permits the first 32 capabilities.
     let capability = [&[1, 0, 0, 2], &[255; 4][..], &[0; 12]].concat();
     let name = "security.capability";
     let chown: (&str, Change) = ("chown", |_, path| chown(path, Some(NOBODY), None).expect("chown"));
@@ -106,7 +107,8 @@ fn any_change_clears_capabilities() {
     }
 }
 
-/// The kernel does not clear capabilities for writes that bypass the page cache, so the mount must.
+/// A write that bypasses the page cache must clear the file's capabilities. The kernel does not clear them
+/// for such writes, so the mount has to.
 #[test]
 fn streamed_write_clears_capabilities() {
     let live = LiveMount::new();

@@ -54,7 +54,8 @@ fn sync_and_syncfs_flush() {
     assert!(live.shut_down());
 }
 
-/// Covers both `O_DSYNC` writes that bypass the page cache and writes that go through it.
+/// An `O_DSYNC` write must be flushed before it returns. The test checks one write that bypasses the page
+/// cache, and one that goes through the cache.
 #[test]
 fn o_dsync_write_is_flushed_before_returning() {
     let mut live = LiveMount::with_backend("dev");

@@ -320,14 +320,16 @@ impl MountedFiles {
         self.file(file, kind)
     }
 
-    /// A shared mapping of the whole file, through a descriptor of any kind.
+    /// Creates a shared mapping of the whole file, through a randomly chosen read-write descriptor. Returns
+    /// `None` if the file is empty.
     fn map(&mut self, file: usize) -> Option<MmapMut> {
         let kind = self.rng.below(3);
         let file = self.file(file, kind);
         let len = file.metadata().expect("stat").len();
         (len > 0).then(|| {
             #[expect(unsafe_code, reason = "mapping a file is unsafe in Rust; the test owns the file")]
-            // SAFETY: only this thread touches the file, and not while a slice of the mapping lives.
+            // SAFETY: Only this thread accesses the file. It does not access the file in any other way while
+            // it holds a slice of the mapping.
             unsafe { MmapMut::map_mut(file) }.expect("mmap")
         })
     }
@@ -432,8 +434,8 @@ fn a_mount_equals_a_byte_array_by_descriptors_of_every_kind() {
     compare(&mut target, &mut rng, 2000, BYTES_MAX);
 }
 
-/// Checks that serving one request never requires another request, such as a write-back of mapped pages, to
-/// be served first. The mount has only one thread here, so such a dependency would deadlock.
+/// Checks that the mount works with a single thread. It would deadlock if one request had to wait for another
+/// request, such as a write-back of mapped pages.
 #[test]
 fn one_thread_serves_descriptors_of_every_kind() {
     let mut rng = Rng::seeded(4);

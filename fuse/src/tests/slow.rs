@@ -91,8 +91,8 @@ fn slow_read_is_not_starved_by_flushes() {
     let (model, fs) = with_timeout(60_000);
     let file = create(&fs, "a");
     pin_in_ram(&fs, file);
-    // Spread the data over two stripes. Reading a stripe takes as long as one flush, so every read of the
-    // data overlaps a flush.
+    // Spread the data over two stripes. Reading one stripe takes as long as one flush. Reading both therefore
+    // always overlaps one of the concurrent flushes.
     for at in [0, 5000] {
         fs.write(file, Some(at), &[1; 5000], false).expect("write");
         fs.files.flush(file).expect("flush");
@@ -139,8 +139,9 @@ fn a_write_that_fails_has_buffered_nothing() {
     assert!(read(&fs, file, written - part.len() as u64, part.len()).expect("read") == part);
 }
 
-/// Files that are flushed together share a stripe, and the first file's commit adds that stripe to the
-/// metadata. The other files' commits must succeed even if the first commit is refused.
+/// A refused commit must not affect the other files of the same flush. Such files share a stripe, and
+/// normally the first file's commit adds that stripe to the metadata. The other commits must succeed even if
+/// that first commit is refused.
 #[test]
 fn a_refused_commit_fails_its_own_file_only() {
     let (model, fs) = unmounted();

@@ -60,7 +60,7 @@ fn tmpfile_is_deleted_on_forget_unless_linked() {
         b"not flushed",
         "what it has is not dropped"
     );
-    // Once linked, the file is unlinked and deleted like any other.
+    // Once the temporary file has a name, removing that name deletes it like any other file.
     count_lookup(named.ino);
     fs.unlink((ROOT, b"named")).expect("unlink");
     fs.forget(named.ino, 1);

@@ -9,13 +9,16 @@ use std::time::{Duration, Instant};
 use kos_types::caller::signal_masks;
 use kos_types::lock;
 
-/// Maximum number of interrupts that are remembered for later.
+/// Maximum number of FUSE interrupts that are remembered for later.
 ///
-/// An interrupt can arrive while the interrupted request is not in any wait list. The request may not have
-/// been added yet, or may have been taken out briefly to check whether it can be answered.
+/// Blocked requests are kept in wait lists. An interrupt must be remembered if its request is not in a list
+/// at that moment. The request may not have been added yet. It may also have been taken out briefly, to check
+/// whether it can be answered.
 const INTERRUPTS_MAX: usize = 1024;
-/// How long an interrupt is remembered. This is enough for its request to enter or re-enter a wait list, even
-/// while the daemon restarts. Most interrupts simply expire, because their request was already answered.
+/// How long a FUSE interrupt is remembered if its request is not in a wait list. The request may be added to
+/// a list later. This time is long enough for that, even if the daemon is restarting.
+///
+/// Most remembered interrupts are never used, because their request had already been answered.
 const RETENTION: Duration = Duration::from_secs(60);
 
 /// Identifies a request and its calling thread.
@@ -34,7 +37,7 @@ pub(crate) struct InterruptTracker {
     from_backend: AtomicBool,
     /// Requests that were interrupted.
     requests: Mutex<VecDeque<(u64, Instant)>>,
-    /// The length of `requests`, so that checks can skip the lock while it is empty.
+    /// The number of entries in `requests`. If it is 0, a check for interrupts need not lock that queue.
     count: AtomicUsize,
 }
 

@@ -7,7 +7,8 @@ use kos_types::{Error, Fabric, Job, JobId, Kind};
 
 use super::{Deliver, InterruptTracker, Requester, WaitList, WaitSource, Waiter};
 
-/// The reads of jobs' `wait` files that are blocked until their job ends.
+/// The blocked reads of `wait` files. Each job has such a virtual file, and reading it blocks until the job
+/// ends.
 pub(crate) struct JobWaiters {
     interrupts: Arc<InterruptTracker>,
     waiting: WaitList<JobId, Vec<u8>>,
@@ -34,8 +35,8 @@ impl JobWaiters {
         }
     }
 
-    /// Answers a read at offset `off` of a job's `wait` file, which contains the exit status. If the job has
-    /// not ended yet, `deliver` is called when it does.
+    /// Answers a read of a job's `wait` file, which contains the job's exit status. The reply goes to the
+    /// callback `deliver`. If the job has not ended yet, the reply is delayed until it ends.
     pub(crate) fn read<F: Fabric>(
         &self,
         fabric: &F,

@@ -9,7 +9,7 @@ use kos_types::Ino;
 /// `is_wanted` decides which inodes match. Returns false if the process is not visible in /proc.
 pub(super) fn has_open(thread: u32, is_wanted: impl Fn(Ino) -> bool) -> bool {
     let Ok(descriptors) = fs::read_dir(format!("/proc/{thread}/fdinfo")) else { return false };
-    // A descriptor that cannot be read has just been closed.
+    // Skip the entries in /proc that cannot be read. The process has just closed those descriptors.
     let mut descriptions = descriptors.flatten().filter_map(|entry| fs::read_to_string(entry.path()).ok());
     descriptions.any(|text| {
         let field = |name| text.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);

@@ -29,7 +29,8 @@ impl PendingLock {
 
 type Waiter = super::Waiter<PendingLock, LockOutcome>;
 
-/// A possible lock holder: inode, lock owner, file handle, and whether the lock is a flock(2) lock.
+/// Identifies an owner that may hold a file lock. The fields are the inode, the lock owner's ID, the file
+/// handle, and whether the lock is a flock(2) lock.
 type HandleLockOwner = (Ino, u64, u64, bool);
 
 /// Tracks a mount's file locks: who holds them, which have been lost, and which requests are waiting for one.
@@ -68,8 +69,9 @@ impl MountLocks {
                 lost.push((handle, ino));
             }
         }
-        // Mark these handles as having lost a lock, but keep their lock owners registered. Other locks of the
-        // same handle may have been restored, and closing the handle must release them.
+        // Mark these file handles as having lost a lock. Do not remove them from `owners`, the list of lock
+        // holders. A handle may have other locks that were restored, and the list is needed to release those
+        // when the handle is closed.
         self.has_lost.fetch_or(!lost.is_empty(), Ordering::Relaxed);
         lock(&self.lost).extend(lost);
     }
@@ -93,8 +95,11 @@ impl MountLocks {
         Ok(())
     }
 
-    /// Fails if the thread's process has lost a lock on one of its open files. Such a process must not open
-    /// or change any file, because the lost lock may have protected other files too.
+    /// Checks that a process has not lost a lock on any of its open files. The argument is the ID of one of
+    /// its threads.
+    ///
+    /// A process that has lost a lock must not open or change any file. It may have used that lock to protect
+    /// other files too.
     pub(crate) fn check_process(&self, thread: u32) -> Result<()> {
         if !self.has_lost.load(Ordering::Relaxed) {
             return Ok(());
@@ -111,7 +116,8 @@ impl MountLocks {
         lock(&self.owners).iter().any(|own| own.0 == ino && own.1 == owner && !own.3)
     }
 
-    /// Returns the handle's inode, if a lock may have been taken through the handle.
+    /// Checks whether a file lock may have been taken through this file handle. If so, returns the file's
+    /// inode.
     pub(crate) fn locked_through(&self, handle: u64) -> Option<Ino> {
         lock(&self.owners).iter().find(|own| own.2 == handle).map(|own| own.0)
     }
@@ -121,7 +127,8 @@ impl MountLocks {
         !lock(&self.lost).is_empty()
     }
 
-    /// Unlocks a range. `what.kind` must be `None`.
+    /// Unlocks a byte range of a file. The argument `what` describes the range. Its `kind` must be `None`,
+    /// which means "unlock".
     pub(crate) fn unlock<F: Fabric>(
         &self,
         fabric: &F,
@@ -144,8 +151,8 @@ impl MountLocks {
         deliver: Deliver<LockOutcome>,
     ) {
         self.add_owner(ino, handle, &wanted);
-        // Identify the lock request to the leader by the kernel's request ID. That ID stays the same if the
-        // request is replayed after a restart, so the request keeps its place in the queue.
+        // Send the kernel's request ID to the leader as the ID of this lock request. If the mount restarts,
+        // the request is replayed with the same ID. It therefore keeps its place in the leader's queue.
         let request = requester.request;
         let waiter =
             Waiter { target: PendingLock { request, ino, handle, lock: wanted, waits }, requester, deliver };
@@ -164,9 +171,9 @@ impl MountLocks {
         let PendingLock { ino, handle, lock, .. } = waiter.target;
         self.records.record(fabric, (ino, handle), &lock, &answer);
         if answer == Ok(LockOutcome::Granted) {
-            // Register the lock's owner again, so that closing the file releases the lock. Closing any
-            // descriptor of the file removes the registration, and the owner may have done that while this
-            // request waited.
+            // Add the owner to the list of lock holders again, so that closing the file will release this
+            // lock. The earlier entry may be gone. It is removed when the owner closes any descriptor of the
+            // file, and that may have happened while this request waited.
             self.add_owner(ino, handle, &lock);
         }
         (waiter.deliver)(answer);

@@ -52,7 +52,8 @@ impl<T, A> WaitList<T, A> {
         Self { state: Mutex::new(WaitListState { list: Vec::new(), stop: false }), changed: Condvar::new() }
     }
 
-    /// Adds a request to the list. Returns the request instead if the list is full or the mount is stopping.
+    /// Adds a request to the list, and returns `None` on success. If the list is full or the mount is
+    /// stopping, gives the request back to the caller.
     pub(crate) fn add(&self, waiter: Waiter<T, A>) -> Option<Waiter<T, A>> {
         let mut state = lock(&self.state);
         if state.stop || state.list.len() >= WAITERS_MAX {
@@ -74,8 +75,8 @@ impl<T, A> WaitList<T, A> {
         Some(list.remove(at))
     }
 
-    /// Passes each waiting request to `check`, which either answers the request or returns it to keep it
-    /// waiting.
+    /// Calls the callback `check` for each waiting request. The callback returns `None` if it has answered
+    /// the request. Otherwise it returns the request, which then stays in the list.
     pub(crate) fn recheck(&self, check: impl FnMut(Waiter<T, A>) -> Option<Waiter<T, A>>) {
         let waiting = self.take();
         let mut still = waiting.into_iter().filter_map(check).collect();
@@ -101,7 +102,7 @@ pub(crate) trait WaitSource: Send + Sync + 'static {
 
     fn waiting(&self) -> &WaitList<Self::Target, Self::Answer>;
 
-    /// Answer the requests that need not wait any more.
+    /// Answers the waiting requests whose wait is over.
     fn answer_ready<F: Fabric>(&self, fabric: &F);
 }
 
@@ -112,11 +113,11 @@ pub(crate) struct WaiterThread<W: WaitSource> {
 }
 
 impl<W: WaitSource> WaiterThread<W> {
-    /// Starts the thread.
+    /// Starts the thread that replies to waiting requests.
     ///
-    /// The callback `changed` receives the last seen value of the node's change counter, and a timeout. It
-    /// must block until the counter exceeds that value or the timeout passes, and then return the current
-    /// value.
+    /// The thread uses the callback `changed` to sleep until something changes on the node. Changes are
+    /// tracked by a counter. The callback receives the last value that the thread saw, and a timeout. It must
+    /// block until the counter is higher or the timeout expires, and then return the current value.
     pub(crate) fn start<F: Fabric + 'static>(
         fabric: &Arc<F>,
         awaited: &Arc<W>,

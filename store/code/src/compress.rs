@@ -7,8 +7,11 @@ use kos_types::limits::{BLOCK_BYTES, STRIPE_BYTES_MAX};
 use kos_types::{Error, Kind, Result};
 use lz4_flex::block;
 
-/// The uncompressed size of a chunk. A 4 KiB read fetches and decompresses at most two chunks. Smaller chunks
-/// compress worse, and larger ones slow down small reads: 64 KiB doubles the median latency of a 4 KiB read.
+/// The size of the chunks in which data is compressed, measured before compression. A 4 KiB read fetches and
+/// decompresses at most two chunks.
+///
+/// Smaller chunks would compress worse. Larger chunks would slow down small reads: with 64 KiB chunks, the
+/// median latency of a 4 KiB read doubles.
 pub const CHUNK_BYTES: usize = 16 << 10;
 /// Maximum number of compression chunks in a stripe.
 pub const CHUNKS_MAX: usize = STRIPE_BYTES_MAX / CHUNK_BYTES;
@@ -20,8 +23,8 @@ const SAMPLES: usize = 3;
 pub struct Layout {
     /// The uncompressed length of the stripe's data.
     pub user_len: usize,
-    /// The stored length of each chunk. A chunk whose stored length equals its original length is
-    /// uncompressed. Empty if the whole stripe is uncompressed.
+    /// The stored length of each chunk. If this equals the chunk's original length, the chunk is stored
+    /// uncompressed. The list is empty if the whole stripe is uncompressed.
     pub chunks: Vec<u32>,
 }
 
@@ -32,7 +35,7 @@ impl Layout {
         Self { user_len, chunks: Vec::new() }
     }
 
-    /// Returns the length of the data after compression, which is the input to erasure coding.
+    /// Returns the length of the data after compression and before erasure coding.
     #[must_use]
     pub fn coded_len(&self) -> usize {
         if self.chunks.is_empty() { self.user_len } else { self.chunks.iter().map(|&len| len as usize).sum() }
@@ -49,8 +52,10 @@ impl Layout {
             && self.chunks.iter().enumerate().all(fits)
     }
 
-    /// Fills `out` with user data starting at offset `at`, decompressing as needed. `fetch(offset, buffer)`
-    /// must read the stored, possibly compressed data.
+    /// Reads a range of the stripe's user data, and decompresses it if necessary. The range starts at offset
+    /// `at`, and is as long as the output buffer.
+    ///
+    /// The callback `fetch(offset, buffer)` supplies the data in its stored form, which may be compressed.
     ///
     /// # Errors
     /// Any error of `fetch`; `Invalid` if the range is outside the stripe; `Io` if a chunk cannot be

@@ -1,12 +1,13 @@
 //! Computes the CRC-32C of each 4 KiB block.
 //!
-//! Several blocks are processed in an interleaved way, because the CRC instruction has a latency of three
-//! cycles but a throughput of one per cycle. Each block has its own checksum, so the results need not be
+//! The CPU can start one CRC instruction per cycle, but each result takes three cycles. To keep the CPU busy,
+//! the code works on several blocks at once. Each block has its own checksum, so the results need not be
 //! combined.
 
 use kos_types::limits::BLOCK_BYTES;
 
-/// The number of blocks that are interleaved: one more than the CRC instruction's latency in cycles.
+/// The number of blocks that are checksummed at once to keep the CPU busy. The CRC instruction takes three
+/// cycles, and this number is one higher.
 #[cfg(target_arch = "x86_64")]
 const LANES: usize = 4;
 
@@ -18,8 +19,8 @@ pub fn checksum(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
 }
 
-/// Calls `each` with the index and CRC of every block; the last block may be short. Stops and returns false
-/// as soon as `each` returns false.
+/// Computes the CRC of every block, and passes the block's index and CRC to the callback. The last block may
+/// be short. If the callback returns false, this function stops and returns false too.
 pub(crate) fn each_block(bytes: &[u8], mut each: impl FnMut(usize, u32) -> bool) -> bool {
     let (blocks, rest) = bytes.as_chunks::<BLOCK_BYTES>();
     let done = each_block_interleaved(blocks, &mut each);
@@ -29,8 +30,10 @@ pub(crate) fn each_block(bytes: &[u8], mut each: impl FnMut(usize, u32) -> bool)
     all && (rest.is_empty() || each(blocks.len(), crc_fast::crc32_iscsi(rest)))
 }
 
-/// Checksums the blocks in interleaved groups of `LANES`, if the CPU has SSE 4.2. Blocks that do not fill a
-/// group are left to the caller. Returns the number of blocks processed, or `None` if `each` returned false.
+/// Checksums `LANES` blocks at a time, if the CPU has SSE 4.2. Returns the number of blocks that it
+/// processed. The caller must checksum the remaining blocks.
+///
+/// Returns `None` if the callback stopped the loop by returning false.
 #[cfg(target_arch = "x86_64")]
 fn each_block_interleaved(blocks: &[Block], each: &mut impl FnMut(usize, u32) -> bool) -> Option<usize> {
     if !std::arch::is_x86_feature_detected!("sse4.2") {

@@ -16,8 +16,8 @@ pub const HEADER_BYTES: usize = BLOCK_BYTES;
 const MAGIC: [u8; 8] = *b"KOSSHRD1";
 const VERSION: u32 = 2;
 
-/// The byte offsets of the header's fields. The bytes between the last chunk length and `HEADER_CRC` are
-/// zero.
+/// The byte offsets of the header's fields. The list of chunk lengths varies in size. The unused bytes
+/// between that list and `HEADER_CRC` are zero.
 mod field {
     pub(super) const MAGIC: usize = 0;
     pub(super) const VERSION: usize = 8;
@@ -29,8 +29,8 @@ mod field {
     pub(super) const PAYLOAD_LEN: usize = 32;
     pub(super) const PAYLOAD_HASH: usize = 40;
     pub(super) const TABLE_CRC: usize = 72;
-    /// This byte is 1 if the stripe's data is compressed. `CHUNKS` then holds the stored length of each
-    /// chunk.
+    /// The offset of a flag byte, which is 1 if the stripe's data is compressed. In that case, the stored
+    /// length of each chunk is listed at offset `CHUNKS`.
     pub(super) const PACKED: usize = 76;
     pub(super) const CHUNKS: usize = 80;
     /// The CRC-32C of all preceding bytes of the header.
@@ -39,7 +39,7 @@ mod field {
 
 const _: () = assert!(field::CHUNKS + CHUNKS_MAX * 4 <= field::HEADER_CRC);
 
-/// The decoded header of a shard, which identifies the shard without any other metadata.
+/// The decoded header of a shard. The header alone is enough to identify the shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardHeader {
     /// The stripe to which the shard belongs.
@@ -54,7 +54,7 @@ pub struct ShardHeader {
     pub payload_len: u64,
     /// BLAKE3 of the payload.
     pub payload_hash: [u8; 32],
-    /// CRC32C of the checksum table with its padding.
+    /// The CRC-32C of the table of block checksums, including the table's padding.
     pub table_crc: u32,
 }
 
@@ -80,7 +80,7 @@ pub const fn stored_len(payload_len: usize) -> usize {
     HEADER_BYTES + payload_len.next_multiple_of(BLOCK_BYTES) + table_len(payload_len)
 }
 
-/// Bytes of the checksum table of a payload, with its padding.
+/// Returns the size in bytes of a payload's checksum table, rounded up to whole blocks.
 #[must_use]
 pub const fn table_len(payload_len: usize) -> usize {
     (payload_len.div_ceil(BLOCK_BYTES) * size_of::<u32>()).next_multiple_of(BLOCK_BYTES)
@@ -103,7 +103,8 @@ pub fn frame(
     sums.frame(stripe, index, geometry, layout)
 }
 
-/// Computes a payload's block checksums and hash incrementally, while each part is still in the CPU cache.
+/// Computes the block checksums and the hash of a shard's payload, one part at a time. The caller can thus
+/// checksum each part while it is still in the CPU cache.
 pub(crate) struct PayloadChecksums {
     payload_len: usize,
     table: Vec<u8>,
@@ -260,7 +261,7 @@ pub fn verify_whole(header: &ShardHeader, payload: &[u8]) -> bool {
     payload.len() as u64 == header.payload_len && *blake3::hash(payload).as_bytes() == header.payload_hash
 }
 
-/// The `N` bytes of the header at a field's offset.
+/// Returns the header field of `N` bytes that starts at the given offset.
 fn take<const N: usize>(block: &[u8; HEADER_BYTES], at: usize) -> [u8; N] {
     let mut bytes = [0; N];
     bytes.copy_from_slice(&block[at..at + N]);

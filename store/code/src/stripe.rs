@@ -19,11 +19,12 @@ const COLUMN_BYTES: usize = 64 << 10;
 const K_MAX: usize = 16;
 const M_MAX: usize = 4;
 
-/// One codec per geometry with parity, created on first use. Codecs are cached because building the matrix
-/// costs more than encoding a small stripe.
+/// A cache of Reed-Solomon codecs, one for each combination of data and parity shard counts. Each codec is
+/// created on first use. Caching pays off because building a codec's matrix costs more than encoding a small
+/// stripe.
 static CODECS: [OnceLock<ReedSolomon>; K_MAX * M_MAX] = [const { OnceLock::new() }; K_MAX * M_MAX];
 
-/// The part of a stripe's byte range that is stored in one data shard.
+/// A byte range within one data shard. A byte range of a stripe maps to one or more of these.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardRange {
     /// Index of the shard.
@@ -34,8 +35,8 @@ pub struct ShardRange {
     pub len: usize,
 }
 
-/// Returns the payload length of each shard of a stripe with `user_len` bytes, rounded up to whole checksum
-/// blocks.
+/// Returns the payload length of each shard in a stripe. This is the stripe's length (`user_len`) divided by
+/// the number of data shards, and rounded up to whole checksum blocks.
 #[must_use]
 pub fn shard_len(geometry: Geometry, user_len: usize) -> usize {
     user_len.div_ceil(geometry.k()).next_multiple_of(BLOCK_BYTES)
@@ -63,8 +64,8 @@ pub fn locate(
     })
 }
 
-/// Prepares `data` for erasure coding. It is compressed if `policy` allows that and the shards become
-/// smaller.
+/// Prepares a stripe's data for erasure coding. The data is compressed only if the policy allows compression,
+/// and if compression makes the shards smaller.
 #[must_use]
 pub fn pack(policy: Policy, data: &[u8]) -> (Cow<'_, [u8]>, Layout) {
     let should_compress = match policy.compress {
@@ -222,7 +223,7 @@ pub fn reconstruct(geometry: Geometry, shards: &mut [Option<Vec<u8>>]) -> Result
     Ok(())
 }
 
-/// The codec of a geometry; `None` without parity.
+/// Returns the Reed-Solomon codec for a geometry, or `None` if the geometry has no parity shards.
 fn codec(geometry: Geometry) -> Result<Option<&'static ReedSolomon>> {
     let (k, m) = (geometry.k(), geometry.m());
     if m == 0 {
@@ -253,7 +254,8 @@ mod tests {
         GEOMETRIES.into_iter().flat_map(move |g| LENS.map(|len| (geometry(g), noise(len as u64, len))))
     }
 
-    /// Returns `shards` with `None` for each shard whose bit is set in `lost`.
+    /// Returns a copy of the shards in which some are replaced by `None`. The bit mask `lost` selects those
+    /// shards.
     fn without(shards: &[Vec<u8>], lost: u32) -> Vec<Option<Vec<u8>>> {
         shards.iter().enumerate().map(|(i, s)| (lost >> i & 1 == 0).then(|| s.clone())).collect()
     }
@@ -342,7 +344,7 @@ mod tests {
         assert_eq!(locate(Geometry::DEFAULT, 0, 0, 5).count(), 0);
     }
 
-    /// a·b in GF(2^8) modulo x^8+x^4+x^3+x^2+1, bit by bit.
+    /// Multiplies two elements of GF(2^8), one bit at a time. The field's polynomial is x^8+x^4+x^3+x^2+1.
     fn mul(mut a: u8, mut b: u8) -> u8 {
         let mut product = 0;
         while b != 0 {
@@ -355,8 +357,11 @@ mod tests {
         product
     }
 
-    /// Computes the 4+2 coding matrix independently, to detect a library change that would alter stored
-    /// parity. It is the Vandermonde matrix `V[r][c] = r^c` times the inverse of its top four rows.
+    /// Computes the 4+2 coding matrix without using the Reed-Solomon library. Tests use it to detect if a new
+    /// version of the library produces different parity.
+    ///
+    /// The result is the Vandermonde matrix `V[r][c] = r^c`, multiplied by the inverse of the top four rows
+    /// of `V`.
     fn matrix() -> [[u8; 4]; 6] {
         let vandermonde: [[u8; 4]; 6] =
             std::array::from_fn(|r| std::array::from_fn(|c| (0..c).fold(1, |power, _| mul(power, r as u8))));

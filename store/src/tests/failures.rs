@@ -120,7 +120,7 @@ fn mount_point_of_unmounted_disk_is_not_written() {
     let why = failed(&dirs.open(&live)).expect("failed").to_string();
     assert!(why.contains("mounted") && why.contains("touch"), "{why}");
     assert!(!dirs.dir(1).join("lock").exists());
-    // Follow the advice in the error message.
+    // Create the missing lock file, as the error message advises.
     File::create(dirs.dir(1).join("lock")).expect("creates");
     let store = dirs.open(&live);
     assert_eq!(failed(&store), None);

@@ -5,8 +5,8 @@ use kos_rpc::limits::PORT;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
 
-/// Returns a free address to listen on. If `requested` is set, only that address is tried. Otherwise the
-/// function tries the default port on `ip`, and then any free port.
+/// Returns a free address to listen on. If the caller requests an address, only that address is tried.
+/// Otherwise the function uses the given IP address. It tries the default port first, and then any free port.
 pub(crate) fn find_free(requested: Option<SocketAddr>, ip: IpAddr) -> Outcome<SocketAddr> {
     let tried = requested.map_or_else(|| vec![PORT, 0], |addr| vec![addr.port()]);
     let ip = requested.map_or(ip, |addr| addr.ip());

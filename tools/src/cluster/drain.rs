@@ -1,4 +1,5 @@
-//! `kos drain` and `kos undrain`: write to a node's `ctl` file, and wait until the node holds no data and runs no jobs.
+//! The commands `kos drain` and `kos undrain`. Both send their request by writing to the node's control file,
+//! `ctl`. `kos drain` then waits until the node holds no data and runs no jobs.
 
 use crate::cli::progress::{Progress, Unit};
 use crate::cli::{Exit, Failure, Outcome, print_line};
@@ -153,8 +154,8 @@ impl Node {
 
     /// Counts the tasks that are running on this node's workers (the processes that run jobs).
     ///
-    /// Workers are matched by name, and are normally named after their node. Node 1 started as a standalone
-    /// node, so its workers may still be named after the host instead.
+    /// The workers are found by name. A worker is normally named after its node. The exception is node 1,
+    /// which ran standalone before the cluster was formed. Its workers may still be named after the host.
     fn running_tasks(&self, cluster: &Value) -> u64 {
         let is_own = |worker: &&Value| {
             let name = worker["name"].as_str().unwrap_or_default();

@@ -1,4 +1,5 @@
-//! `--failure-timeout`: stores the setting in the data directory, where the machine's processes read it when they start.
+//! Handles the option `--failure-timeout`. The value is stored in the data directory. The kosfs processes on
+//! this machine read it when they start.
 
 use kos_types::FailureTimeout;
 

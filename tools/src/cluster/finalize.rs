@@ -68,8 +68,8 @@ pub(crate) fn run(node: &DataDir) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// Asks the leader to finalize the upgrade by raising the protocol version that the cluster uses, and waits
-/// until that is done.
+/// Asks the leader to finalize the upgrade, and waits until it has done so. Finalizing raises the protocol
+/// version that the cluster uses.
 fn finalize_step(mount: &Path) -> Outcome<()> {
     let (file, started) = (mount.join(FILE), Instant::now());
     loop {

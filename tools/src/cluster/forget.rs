@@ -31,16 +31,17 @@ pub(crate) fn run(args: &cli::Forget) -> Outcome {
     };
     let status = Value::Object(status::read_local(&leader_dir).unwrap_or_default());
     let leaver = find(&args.machine, &nodes_on(&status, &args.machine), &cluster)?;
-    // Check that removing the node loses no data. Node 1, which started the cluster, needs no check. While
-    // node 1 is the leader, it cannot be removed at all. Once another machine has replaced it, the data of
-    // node 1 is no longer used.
+    // Check that removing the node loses no data. Skip the check for node 1, the cluster's original leader:
+    // - If node 1 is still the leader, it cannot be removed at all.
+    // - If another machine has become the leader, the cluster no longer uses the data on node 1.
     if leaver != RevocationTarget::Node(NodeId::FIRST) {
         refuse_loss(&status, leaver, args.accept_loss)?;
     }
     let _lock = leader_dir.lock()?;
     send_request(args, &listen.to_string(), &leader_dir, leaver)?;
     if let RevocationTarget::Node(_) = leaver {
-        // Restart the daemon, so that it uses the new node list and a new key that no other machine knows.
+        // Restart the daemon, so that it loads the new node list and switches to a new key. The removed
+        // machine may know the old key.
         upgrade::replace(&leader_dir, SkipUnresponsive::All).map_err(|mut failure| {
             failure.message.push_str(
                 "; until the daemon is replaced, this machine uses a key that the removed machine may know",
@@ -99,8 +100,11 @@ fn loss_without(status: &Value, id: NodeId) -> Option<String> {
     })
 }
 
-/// Resolves the user's argument (`3`, `node-3`, an address or a host name) to the machine to remove. `named`
-/// lists the nodes whose host name equals the argument.
+/// Finds the machine that the user wants to remove. The user may write `3`, `node-3`, an address or a host
+/// name.
+///
+/// The caller looks up host names in advance. The list `named` holds the IDs of the nodes whose host name
+/// matched.
 fn find(argument: &str, named: &[u16], cluster: &MemberList) -> Outcome<RevocationTarget> {
     let number = argument.strip_prefix("node-").unwrap_or(argument).parse().ok();
     let is_local = |id: &u16| cluster.members.iter().all(|member| member.id != *id || member.state.is_some());

@@ -75,7 +75,7 @@ fn print_join_command(
     Ok(Exit::Done)
 }
 
-/// Returns the access rights of a guest that may mount only `dir`.
+/// Returns the access rights for a guest, a machine that may mount only the given directory.
 fn guest_rights(mount: &Path, dir: &Path, root: bool) -> Outcome<GuestRights> {
     let failed = |error: std::io::Error| Failure::io("share", dir, &error);
     let canonical = dir.canonicalize().map_err(failed)?;

@@ -1,11 +1,14 @@
 //! `kos join`, and the behaviour of the other commands on a machine that has joined a cluster.
 //!
-//! Joining exchanges a token for a certificate and stores the membership (`LocalMembership`) in the data directory.
-//! The machine then starts its storage node, its mount and its agent, in that order. A client-only machine
-//! starts just the mount.
+//! To join, a machine presents a token and receives a certificate. It stores its membership
+//! (`LocalMembership`) in the data directory. It then starts its storage node, its mount and its job agent,
+//! in that order. A client-only machine starts just the mount.
 //!
-//! `supervise` starts and supervises these processes, and `lifecycle` stops and upgrades them. `mount` manages the
-//! mount, and `leaderless` explains why the cluster has no leader.
+//! The main submodules are:
+//! - `supervise`, which starts these processes and keeps them running.
+//! - `lifecycle`, which stops and upgrades them.
+//! - `mount`, which manages the mount.
+//! - `leaderless`, which tells the user why the cluster has no leader.
 
 mod agents;
 mod convert;
@@ -50,7 +53,8 @@ use std::time::{Duration, Instant};
 
 /// How long to keep trying to tell the leader this node's address.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Replaces `ANNOUNCE_TIMEOUT` when the leader responds but rejects this machine.
+/// How long to keep announcing this node's address if the leader rejects this machine. Other errors get the
+/// longer `ANNOUNCE_TIMEOUT`.
 const REFUSED_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(200);
 
@@ -68,8 +72,8 @@ pub(crate) struct LocalMembership {
     /// The addresses (`HOST:PORT,…`) through which the leader is found.
     host: String,
     mount: PathBuf,
-    /// The ID of this machine's storage node, which listens at `addr`. Both are `None` on a machine that only
-    /// mounts.
+    /// The ID of this machine's storage node. The next field is the node's listen address. Both fields are
+    /// `None` on a client-only machine, which stores no data.
     node: Option<u16>,
     addr: Option<SocketAddr>,
     /// Whether the node listens on all addresses of the machine.
@@ -144,7 +148,8 @@ fn join_cluster(args: &cli::Join) -> Outcome {
     joined.start(&data_dir, tier_ram)
 }
 
-/// Rejoins the cluster as a regular member after the machine at `host` has replaced this one as leader.
+/// Rejoins the cluster as a regular member after this machine has lost the leadership. `host` is the address
+/// of the new leader.
 fn after_lost_leadership(data_dir: &DataDir, host: &str, args: &cli::Join) -> Outcome {
     let dir = data_dir.path.display();
     let mount = mount_dir(args.mount.as_deref())?;
@@ -288,8 +293,8 @@ impl LocalMembership {
     fn set_cluster_address(self, data_dir: &DataDir, host: String) -> Outcome<Self> {
         let found = resolve(&host)?;
         let joined = Self { host, ..self };
-        // Also publish the address to the running processes. One address is enough, because any member can
-        // redirect to the leader.
+        // Also save the first address as the leader's address, so that the running processes pick it up. It
+        // need not be the actual leader, because any member redirects them to the leader.
         let noted = joined.write(data_dir).and_then(|()| save_leader_addr(&data_dir.path, found[0]));
         noted.map_err(|error| Failure::io("write to", &data_dir.path, &error))?;
         Ok(joined)
@@ -300,7 +305,8 @@ impl LocalMembership {
         if self.addr.is_none_or(|addr| address::is_local(addr.ip())) {
             return Ok(self);
         }
-        // Without a network, keep the old address. The node then reports that it cannot listen.
+        // If this machine has no usable IP address, keep the old one. The storage node will then report that
+        // it cannot listen there.
         let Some(ip) = address::source_for(&self.host).or_else(address::external) else { return Ok(self) };
         // Stop the node, because it may still be listening on the old, unreachable address.
         nodes::stop(self.nodes(data_dir)?)?;
@@ -318,8 +324,8 @@ impl LocalMembership {
         for (MemberEntry { id: node, addr, .. }, dir) in self.nodes(data_dir)? {
             let started = Instant::now();
             while let Err(error) = announce(&self.host, &dir.path, NodeId(node), addr) {
-                // Keep retrying even if the leader is unreachable. The leader may have moved to a new
-                // address. In that case it sends that address to this node, and a later attempt succeeds.
+                // Retry until the timeout, even if the leader is unreachable. The leader may have a new
+                // address. It then contacts this node to report that address, and a later attempt succeeds.
                 let limit =
                     if error.kind() == Kind::NotPermitted { REFUSED_TIMEOUT } else { ANNOUNCE_TIMEOUT };
                 if started.elapsed() > limit {
@@ -362,7 +368,8 @@ impl LocalMembership {
         Ok(Exit::Done)
     }
 
-    /// Returns advice to append to an error if the leader is unreachable, or else an empty string.
+    /// Checks whether the leader is reachable. If it is not, returns advice that the caller appends to an
+    /// error message. Otherwise returns an empty string.
     fn advice(&self, data_dir: &DataDir) -> String {
         let leader =
             Identity::load(&data_dir.path).and_then(|identity| Address::cluster(&self.host, identity));

@@ -1,8 +1,11 @@
 //! The commands that form and change a cluster: `kos init`, `kos join`, `kos drain`, `kos forget` and `kos
 //! recover`. Each has a module of the same name.
+//!
 //! A machine is a cluster member if and only if its data directory contains `joined.toml`. The module `join`
-//! reads and writes that file, and starts a member's processes. `take_over` makes a running node a member
-//! without unmounting, and `finalize` completes an upgrade.
+//! reads and writes that file, and starts a member's processes.
+//!
+//! The module `take_over` turns a running node into a member without unmounting. The module `finalize`
+//! completes an upgrade.
 
 pub(crate) mod address;
 pub(crate) mod drain;

@@ -1,11 +1,11 @@
-//! `kos recover`: forces this machine to become the leader after the cluster has lost its quorum.
+//! `kos recover`: forces this machine to become the leader after the cluster has lost its quorum. The command
+//! refuses to run while a leader responds.
 //!
-//! The command refuses to run while a leader responds. It first chooses the metadata to continue from: the
-//! newest reachable replica (see `survey`) or a backup. It then writes a request file that tells the local
-//! node to become the leader.
+//! It first chooses the metadata to continue from: the newest reachable replica (see `survey`) or a backup.
+//! It then writes a request file that tells the local node to become the leader.
 //!
-//! The request is valid only while the command runs. Otherwise a request left by a failed command could take
-//! effect when the node next starts.
+//! The node obeys the request only while the command is still running. A failed command may leave the file
+//! behind, and that file must have no effect when the node next starts.
 
 mod survey;
 
@@ -43,8 +43,9 @@ pub(crate) fn run(args: &cli::Recover) -> Outcome {
         .map_err(|error| Failure::io("find", &data_dir.path, &error))?;
     let replicas = if uses_raft(&data_dir) { survey::run(&data_dir) } else { Ok(Vec::new()) };
     let source = if args.from_backup {
-        // If the replicas cannot be listed, print the error and continue. This machine's copy of the cluster
-        // state may be unreadable, and restoring a backup fixes that too.
+        // If the replicas cannot be listed, print the error but still restore the backup. The cause may be
+        // that this machine's copy of the cluster state is unreadable. Restoring the backup repairs that
+        // copy.
         let replicas = replicas.inspect_err(|failure| cli::print_error(&failure.message)).unwrap_or_default();
         if let Some(other) = replicas.iter().find(|replica| replica.is_newest && !replica.is_own) {
             let advice = "has a metadata replica; run kos recover without --from-backup";
@@ -130,7 +131,8 @@ fn confirm(replicas: &[survey::SurveyedReplica]) -> Outcome<String> {
     }
 }
 
-/// Returns the leader's data directory if this cluster member is currently the leader.
+/// If this machine is currently the leader, returns the directory that holds the leader's state. That is the
+/// metadata replica's subdirectory of the data directory.
 pub(crate) fn local_leader_dir(data_dir: &DataDir) -> Outcome<Option<DataDir>> {
     let replica_dir = DataDir::resolve(&data_dir.path.join(REPLICA_DIR))
         .map_err(|error| Failure::io("find", &data_dir.path, &error))?;
@@ -143,8 +145,8 @@ pub(crate) fn uses_raft(data_dir: &DataDir) -> bool {
     data_dir.path.join(REPLICA_DIR).join(RAFT_STATE_FILE).exists()
 }
 
-/// Polls until `has_started` returns true. `missing` is the error message for a timeout, to which the end of
-/// the node's log is appended.
+/// Polls until the callback `has_started` returns true. On a timeout, fails with the message given in
+/// `missing`, followed by the last lines of the node's log.
 fn await_start(data_dir: &DataDir, missing: &str, has_started: impl Fn() -> Outcome<bool>) -> Outcome<()> {
     let started = Instant::now();
     while !has_started()? {
@@ -170,8 +172,8 @@ fn refuse_if_leader_alive(data_dir: &DataDir, host: &str) -> Outcome<()> {
 }
 
 fn check_replica_complete(data_dir: &DataDir, replica_dir: &DataDir) -> Outcome<()> {
-    // Look for the cluster's keys in both forms. A follower stores them in an archive, and the most recent
-    // leader stores them as separate files.
+    // Check whether this machine has the cluster's keys. They can be stored in two forms. A follower keeps
+    // them in one archive, while the most recent leader keeps them as separate files.
     let has_keys =
         replica_dir.path.join(CLUSTER_FILES).exists() || CertificateAuthority::exists_in(&replica_dir.path);
     if uses_raft(data_dir) && has_keys {

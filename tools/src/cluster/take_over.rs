@@ -17,7 +17,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// How long to keep trying to join the cluster, in case the network is unstable. The supervisor process keeps
-/// the mount alive in the meantime, and its own timeout is longer.
+/// the mount alive in the meantime. The value is shorter than the time after which the supervisor gives up.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -27,8 +27,8 @@ pub(crate) fn run(args: &cli::GoOn) -> Outcome {
     if args.prepare {
         return prepare(args, &data_dir);
     }
-    // Join the cluster in a subprocess. Joining starts the node and the agents, and they must not be children
-    // of this process, which becomes `mount.kosfs`.
+    // Join the cluster in a subprocess, because joining starts the storage node and the job agents. This
+    // process is about to become `mount.kosfs`, and must not be their parent.
     let own = std::env::current_exe();
     let own = own.map_err(|error| Failure::new(format!("cannot find this program: {error}")))?;
     let mut prepare = Command::new(&own);

@@ -28,9 +28,9 @@ const TIMEOUT_SECS_MAX: u64 = 3600;
 /// How the mount reaches the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MountSource {
-    /// Through this Unix socket on the local machine.
+    /// The daemon is on this machine, and is reached through this Unix socket.
     Socket(PathBuf),
-    /// Over the network, through any of the addresses in `HOST:PORT,…`.
+    /// The cluster is reached over the network, through any address in this `HOST:PORT,…` list.
     Remote(String),
 }
 
@@ -199,7 +199,7 @@ fn set_flag(flags: &mut MountFlags, option: &[u8]) -> bool {
     true
 }
 
-/// Options that mount(8), fstab(5) and systemd read themselves.
+/// Whether a mount option is meant for mount(8), fstab(5) or systemd instead of for kosfs.
 fn is_userspace_option(option: &[u8]) -> bool {
     const WORDS: [&[u8]; 13] = [
         b"",

@@ -13,7 +13,7 @@ use kos_types::{Kind, Result, lock};
 /// The interval at which the mount checks for a new leader.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The control files on this mount, in the order that determines their inode numbers.
+/// The control files on this mount. A file's position in the list determines its inode number.
 pub(crate) type ControlFileList = Arc<Mutex<Vec<ControlInfo>>>;
 
 pub(crate) fn files(client: &Arc<Client>, data_dir: &Path, files: &[ControlInfo]) -> Vec<ControlFile> {
@@ -21,8 +21,11 @@ pub(crate) fn files(client: &Arc<Client>, data_dir: &Path, files: &[ControlInfo]
         let (reader, name) = (Arc::clone(client), info.path.clone());
         let read = move || read_control(&reader, &name);
         let (writer, name) = (Arc::clone(client), info.path.clone());
-        // Forward writes to the leader, either as edits to a settings file or as commands. Commands ignore
-        // the local `_sync` argument, because the leader makes their effects durable.
+        // Forward writes to the leader. A write is an edit if the file holds settings, and a command
+        // otherwise.
+        //
+        // The command handler does not call `_sync`, which would sync this mount. The leader itself makes a
+        // command's effects durable.
         let write = if SETTINGS.contains(&name.as_str()) {
             WriteControl::Settings(Box::new(move |edit, bytes| edit_settings(&writer, &name, edit, bytes)))
         } else {
@@ -49,8 +52,8 @@ fn edit_settings(client: &Client, path: &str, edit: SettingsEdit, bytes: &[u8]) 
         Err(e) if e.kind() == Kind::NotFound => {}
         done => return done,
     }
-    // Fall back to replacing the whole settings file, which is all that a leader of release 0.1.0 supports.
-    // Such a leader has two more limitations:
+    // The leader runs release 0.1.0, which can only replace a settings file as a whole. Send the complete new
+    // contents. That release has two more limitations:
     // - It cannot check lines in advance. An invalid line is therefore reported only when the file is closed.
     // - It ignores an empty write. An empty file is therefore sent as a newline.
     if edit.only_checks {

@@ -34,8 +34,10 @@ pub(crate) fn start(client: Arc<Client>) -> Sender<()> {
     running
 }
 
-/// Fetches the metrics samples in the leader's `sys/history`. `saved` is this mount's copy from an earlier
-/// fetch. If the leader does not have those samples, they are sent to it first.
+/// Fetches the recent metrics samples (`sys/history`) from the leader.
+///
+/// The argument `saved` holds the samples from an earlier fetch. After a failover, the new leader may lack
+/// them. In that case they are first sent to the leader.
 fn refresh(client: &Client, saved: &[u8]) -> Result<Vec<u8>> {
     let current = client.history()?;
     if continues(&current, saved) {
@@ -45,8 +47,8 @@ fn refresh(client: &Client, saved: &[u8]) -> Result<Vec<u8>> {
     client.history()
 }
 
-/// Whether the metrics table `current` contains the newest row of the table `saved`. The first line of each
-/// table is a header.
+/// Whether the leader's current metrics table still contains the newest row that this mount has saved. The
+/// first line of each table is a header.
 fn continues(current: &[u8], saved: &[u8]) -> bool {
     let [current, saved] = [current, saved].map(String::from_utf8_lossy);
     saved.lines().skip(1).last().is_none_or(|newest| current.lines().any(|row| row == newest))

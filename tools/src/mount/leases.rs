@@ -20,11 +20,12 @@ struct LeaseTransport {
 /// The lease client's current session. Messages for any other session are ignored.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CurrentSession {
-    /// The lease client has no session yet. The next call of `open` uses the session that the RPC client
-    /// already has.
+    /// The lease client has no session yet. When it asks for one, it gets the RPC client's existing session
+    /// with the leader.
     None,
-    /// The mount has lost its session, so the RPC client must open a new one. The old session cannot be
-    /// reused, because it may still hold locks that the mount considers lost.
+    /// The mount has lost its session, so the RPC client must open a new one. The mount already treats its
+    /// file locks as lost. It must not reuse the old session, because the leader may still list those locks
+    /// under that session.
     Lost,
     Open(SessionId),
 }
@@ -70,8 +71,9 @@ impl LeaseReceiver {
 impl LeaseHandler for LeaseReceiver {
     fn connected(&self, session: SessionId, term: u64) -> bool {
         let present = *lock(&self.socket.current);
-        // Tell the lease client if its session ended while the mount was disconnected. Session IDs only
-        // increase, so this is the case if the new connection has a higher session ID.
+        // Check whether the old session ended while the mount was disconnected, and if so, tell the lease
+        // client. Session IDs only increase. A higher ID on the new connection therefore means that the old
+        // session was replaced.
         if matches!(present, CurrentSession::Open(present) if present < session) {
             self.holder.upgrade().iter().for_each(|holder| holder.session_replaced());
         }
@@ -101,12 +103,15 @@ impl LeaseHandler for LeaseReceiver {
 /// buffer writes. A process that takes over an existing mount inherits kernel caches and write buffers, and
 /// must know whether they are still valid.
 pub(crate) enum InitialLeases {
-    /// No cached data can be stale. This applies to a new mount. It also applies to a mount that is taken
-    /// over from the daemon, provided that the leader is still waiting for the takeover.
+    /// The mount has no stale cached data. There are two such cases:
+    /// - The mount is new.
+    /// - This process is taking over the daemon's mount, and the leader is still waiting for it to do so. No
+    ///   other mount can have changed files during that wait.
     Fresh,
-    /// The caches and buffers belong to a session that was lost.
+    /// The inherited caches and write buffers are no longer covered by leases, because the previous session
+    /// with the leader was lost.
     AfterLoss,
-    /// The previous process's session continues with these leases.
+    /// This process continues the previous process's session with the leader, and inherits these leases.
     Resumed(LeaseHandoff),
 }
 

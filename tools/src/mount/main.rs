@@ -1,11 +1,14 @@
-//! `mount.kosfs`, the helper that mount(8) runs for `mount -t kosfs HOST[:/subtree] DIR`. On the node's own
-//! machine, the source can also be `STATE/kos.sock`.
+//! `mount.kosfs`, the helper that mount(8) runs for `mount -t kosfs HOST[:/subtree] DIR`. If the daemon runs
+//! on the same machine, the source can also be the path of `kos.sock` in its data directory.
 //!
-//! The helper starts itself again as a background process that serves the mount, and exits once the mount
-//! responds.
+//! The helper starts a copy of itself in the background to serve the mount. The original process exits once
+//! the mount responds.
 //!
-//! `serve` is the main loop of that process. `leases` and `control` connect its leases and control files to
-//! the leader, `report` and `history` handle metrics, and `upgrade` replaces the binary during an upgrade.
+//! The background process uses these modules:
+//! - `serve` is its main loop.
+//! - `leases` and `control` get leases and control files from the leader.
+//! - `report` and `history` handle metrics.
+//! - `upgrade` replaces the binary during an upgrade.
 
 mod args;
 mod control;
@@ -71,8 +74,9 @@ fn main() -> ExitCode {
         let code = match served {
             Ok(()) => 0,
             Err(why) => {
-                // During startup, the parent process reads the error from stdout. Later errors only reach the
-                // log, through stderr.
+                // For a new mount, also write the error to stdout. The parent process reads stdout until the
+                // mount is ready, and shows such errors to the user. After that, errors reach only the log,
+                // through stderr.
                 if origin == MountOrigin::New {
                     let _ignored = write!(io::stdout(), "{why}").and_then(|()| io::stdout().flush());
                 }
@@ -80,9 +84,9 @@ fn main() -> ExitCode {
                 FAILED
             }
         };
-        // Exit without running exit handlers, which would free the TLS library's random number generator. A
-        // background thread may still be using the generator to connect to the leader, and the process would
-        // then abort.
+        // Exit without running the exit handlers. They would free the TLS library's random number generator
+        // while a background thread may still be using it to connect to the leader. That would abort the
+        // process.
         signal_hook::low_level::exit(code.into());
     }
     if !may_mount(&args) {
@@ -97,8 +101,10 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns whether the current user may create this mount. Root always may. Any other user must own a node,
-/// and may mount only that node's cluster.
+/// Returns whether the current user may create this mount. Root always may.
+///
+/// Other users may mount only a cluster that they have joined themselves. The source must be a network
+/// address, and the user must own the file `joined.toml` in the data directory.
 fn may_mount(args: &MountArgs) -> bool {
     let user = rustix::process::geteuid();
     let owns_node = || {
@@ -150,9 +156,11 @@ fn read_startup_output(child: &mut Child, deadline: Duration) -> Option<String> 
     receiver.recv_timeout(deadline).ok()
 }
 
-/// Opens `log/mount.log` in the data directory, or `/dev/null` if the data directory is unwritable, missing
-/// or empty. An empty data directory must stay empty, because a log file would prevent it from being
-/// initialized later.
+/// Opens `log/mount.log` in the data directory. Opens `/dev/null` instead if the data directory is
+/// unwritable, missing or empty.
+///
+/// An empty directory gets no log because it may be initialized later, and kosfs initializes only empty
+/// directories.
 fn open_log(args: &MountArgs) -> io::Result<File> {
     let data_dir = match &args.server {
         MountSource::Socket(socket) => socket.with_file_name("."),

@@ -21,11 +21,11 @@ pub(crate) fn start(client: Arc<Client>) -> Sender<()> {
                 continue;
             }
             calls.host = local_hostname();
-            // Send the report once. Retrying after a failure is not useful, because a new leader starts
-            // counting from zero anyway.
+            // Send the report, and do not retry if that fails. After a failover, the new leader starts its
+            // counters from zero anyway.
             //
-            // End the thread on `NotPermitted`. That error means that this machine is a guest, and guests may
-            // never send reports.
+            // Stop reporting if the error is `NotPermitted`. This machine is then a guest (it may mount only
+            // one directory), and the leader never accepts reports from guests.
             let result = serde_json::to_vec(&calls).map(|json| client.report_calls(json));
             if matches!(result, Ok(Err(e)) if e.kind() == Kind::NotPermitted) {
                 return;

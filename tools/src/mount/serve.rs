@@ -30,10 +30,11 @@ use crate::{control, history, report};
 
 /// How long a mount waits to connect to the local daemon, which may still be starting.
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
-/// The number of threads that serve FUSE requests. It stays high even on a machine with few cores.
+/// The number of threads that serve FUSE requests. It does not depend on the number of cores.
 ///
-/// While the daemon is down, each pending request blocks one thread. A thread must still be free then,
-/// because the process that restarts the daemon may need to close a file on this mount.
+/// Many threads are needed while the daemon is down, because each pending request then blocks one thread. The
+/// process that restarts the daemon may need to close a file on this mount. If no thread were free to serve
+/// that close, the restart would hang.
 const THREADS: usize = kos_rpc::limits::CLIENT_CONNECTIONS_MAX;
 
 type Outcome<T = ()> = Result<T, String>;
@@ -48,10 +49,10 @@ enum MountEvent {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MountOrigin {
     New,
-    /// This process took over a mount that a standalone daemon used to serve itself. The daemon's supervisor
-    /// kept the mount open in between.
+    /// This process took over the mount from a standalone daemon. The daemon's supervisor kept the mount open
+    /// during the switch.
     TakenOver,
-    /// This process already served the mount before it executed a new binary.
+    /// This process was already serving the mount, and has just switched to a new binary with exec.
     Upgraded,
 }
 
@@ -75,7 +76,7 @@ pub(crate) const fn connect_wait(args: &MountArgs) -> Duration {
 
 /// Serves the mount until it is unmounted, then closes its session.
 pub(crate) fn run(args: &MountArgs, origin: MountOrigin) -> Outcome {
-    // Detach from the caller's terminal session. Ignore a failure, which happens only if this process is
+    // Detach from the terminal with setsid(2). Ignore a failure, which happens only if this process is
     // already a process group leader.
     let _own_session = rustix::process::setsid();
     // Set the process name, which top(1) would otherwise show as `exe`.
@@ -115,10 +116,11 @@ fn options(args: &MountArgs, dir: &Path) -> Outcome<ClientOptions> {
     Ok(ClientOptions { server, dir, source, timeout: args.request_timeout })
 }
 
-/// Returns the path of a marker file for taking over a mount from the daemon. The file exists while the
-/// leader is waiting for the takeover.
+/// Returns the path of a marker file that is used when this process takes over the daemon's mount. The file
+/// exists for as long as the leader waits for that takeover.
 ///
-/// Once the file is gone, the mount's caches may be stale, because other mounts may have changed files.
+/// If the file is gone, the leader has stopped waiting. Other mounts may then have changed files, so the
+/// inherited caches may be stale.
 fn takeover_marker(args: &MountArgs) -> PathBuf {
     args.data_dir.join(cluster_files::REPLICA_DIR).join(cluster_files::MOUNT_HANDOFF_PENDING)
 }
@@ -187,7 +189,8 @@ fn serve(args: &MountArgs, client: &Arc<Client>, startup: MountStartup) -> Outco
         holder = Arc::downgrade(&lease_client);
         Ok(Some(lease_client as _))
     };
-    // The send can fail harmlessly: when this process itself unmounts, it no longer waits for events.
+    // Report the unmount to the main loop, and ignore a failed send. If this process did the unmount itself,
+    // the loop has already ended.
     let ended = move || _ = sender.send(MountEvent::Unmounted);
     let failed = |e: kos_types::Error| e.to_string();
     let mounted =
@@ -244,7 +247,8 @@ fn hidden_dir() -> Outcome<PathBuf> {
     Ok(dir)
 }
 
-/// Bind-mounts `subtree` at `dir`, then removes the temporary mount of the whole filesystem at `whole`.
+/// Bind-mounts a subtree of the filesystem at the final mount point, `dir`. The argument `whole` is the path
+/// of a temporary mount of the entire filesystem. That temporary mount is removed afterwards.
 fn mount_subtree(whole: &Path, subtree: &Path, dir: &Path) -> Outcome {
     let shown = bind(whole, subtree, dir).map_err(|e| match e.kind() {
         io::ErrorKind::NotFound => format!("there is no directory /{} in the filesystem", subtree.display()),

@@ -24,11 +24,12 @@ use crate::control::ControlFileList;
 /// The environment variable that tells the new binary to continue serving an existing mount. The binary then
 /// reads the mount's saved state from its standard input.
 pub(crate) const RESUME_VARIABLE: &str = "KOS_MOUNT_GOES_ON";
-/// The flag for a compatibility check. `mount.kosfs --takes FORMAT` exits with 0 if it can resume from state
-/// in that format.
+/// A command-line flag that checks whether a new binary can take over a running mount. `mount.kosfs --takes
+/// FORMAT` exits with 0 if it can read saved mount state in that format.
 pub(crate) const CHECK_FORMAT_FLAG: &str = "--takes";
-/// How long an upgrade waits for the mount to become quiescent. It allows for the kernel's cached directory
-/// entries to expire (up to 8 s), and for a failover (up to 5 s).
+/// How long an upgrade waits for a moment at which the mount can be handed over. The kernel's cached
+/// directory entries may take up to 8 s to expire. A failover may take up to 5 s. The timeout leaves room for
+/// both.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(30);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(5);
@@ -61,8 +62,8 @@ pub(crate) struct RunningMount<'a> {
     pub(crate) control: &'a ControlFileList,
 }
 
-/// Writes the result for `kos upgrade` to the data directory. `why` is the reason for a failure, or empty on
-/// success.
+/// Writes the result of this mount's upgrade to a file in the data directory, where `kos upgrade` reads it.
+/// The text is the reason for a failure, or empty on success.
 pub(crate) fn write_result(data_dir: &Path, why: &str) {
     if let Err(e) = atomic_file::write(data_dir, &format!("{NEXT_MOUNT}.{}", std::process::id()), why) {
         kos_types::log!(
@@ -72,8 +73,8 @@ pub(crate) fn write_result(data_dir: &Path, why: &str) {
     }
 }
 
-/// Checks that `program` supports this handoff format, because executing an incompatible binary would kill
-/// the mount.
+/// Checks that the new binary can read the state that this process will pass to it. Executing an incompatible
+/// binary would kill the mount.
 fn check_compatible(program: &Path) -> Result<()> {
     let failed = |e| Error::io(&program.display().to_string(), &e);
     let mut command = Command::new(program);

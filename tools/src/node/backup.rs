@@ -1,5 +1,5 @@
-//! Metadata backups for `kos up` and `kos recover`: suggests a backup when no newer metadata survives, and
-//! restores it. `fabricd` is run as a subprocess to read the backups.
+//! Restores metadata backups for `kos up` and `kos recover`. If a backup is the newest metadata that is left,
+//! this module also advises the user to restore it. It runs `fabricd` as a subprocess to read the backups.
 
 use crate::cli::{Failure, Outcome};
 use crate::cluster::join::LocalMembership;
@@ -11,7 +11,7 @@ use std::io::{self, Read as _};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// The flag that runs `fabricd` as the backup restore tool.
+/// The command-line flag that makes `fabricd` restore a metadata backup.
 const MODE: &str = "--from-backup";
 /// The time allowed for `fabricd` to inspect the surviving metadata. After a timeout, no backup is suggested.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -60,7 +60,8 @@ pub(crate) fn describe_fallback(state: &DataDir) -> Option<String> {
     inspect().ok().flatten()
 }
 
-/// Returns the recovery advice for a cluster member whose only surviving metadata is `backup`.
+/// Returns advice on how to recover when this cluster member has no metadata left except a backup. The
+/// argument is a description of that backup.
 pub(crate) fn advice_to_recover(backup: &str) -> String {
     format!(
         "the newest metadata on this machine is a backup: {backup}. If no other machine has a metadata \

@@ -44,9 +44,10 @@ fn discovery_name(what: &[&[u8]]) -> String {
     format!("kosfs-console-{}", &blake3::hash(&what.join(&0)).to_hex()[..32])
 }
 
-/// Returns the name of the abstract Unix socket on which a node's console can be found. The name is derived
-/// from both the path and the inode of the data directory. The path alone is not unique, because a node in
-/// another mount namespace can use the same path.
+/// Returns the name of the abstract Unix socket through which `kos` finds a node's web console.
+///
+/// The name is derived from the path and the inode number of the data directory. The path alone is not
+/// unique, because a node in another mount namespace can use the same path.
 fn node_discovery_name(node: &DataDir) -> io::Result<String> {
     let found = fs::metadata(&node.path)?;
     Ok(discovery_name(&[
@@ -79,8 +80,10 @@ impl RunningConsole {
         })
     }
 
-    /// Connects to a console at the abstract Unix socket `name`. Any user can bind such a name, so this
-    /// returns `None` unless the listener runs as root or as the current user.
+    /// Connects to a web console through the abstract Unix socket with the given name.
+    ///
+    /// Returns `None` unless the listening process runs as root or as the current user. Any user can bind an
+    /// abstract socket, so other listeners are not trusted.
     fn connect(name: &str) -> Option<Self> {
         // Connect without blocking. A suspended console accepts no connections, so a blocking `connect` would
         // hang once the socket's backlog is full.
@@ -106,8 +109,8 @@ impl RunningConsole {
         daemon::option_value(self.pid.as_raw_pid(), name)
     }
 
-    /// Kills the console. `SIGKILL` is safe because the console has no unsaved state. The console has two
-    /// processes, but killing this process makes the other exit too.
+    /// Kills the web console. `SIGKILL` is safe because the console has no unsaved state. The console
+    /// consists of two processes. Only one needs the signal, because the other then exits too.
     fn kill(self) -> io::Result<()> {
         match pidfd_send_signal(&self.handle, Signal::KILL) {
             Err(Errno::SRCH) => Ok(()),
@@ -140,7 +143,8 @@ fn program() -> Outcome<PathBuf> {
     Ok(up::daemon_binary()?.with_file_name(PROGRAM))
 }
 
-/// Builds the `kos-serve` command line for a mount and, optionally, the mount's node.
+/// Builds the command that runs the web console, `kos-serve`, for a mount. `node` is the data directory of
+/// the node behind that mount, if there is one to pass.
 pub(crate) fn command(mount: &Path, node: Option<&DataDir>) -> Outcome<Command> {
     let mount = mounts::resolve(mount).map_err(|error| Failure::io("find", mount, &error))?;
     let mut command = Command::new(program()?);
@@ -151,15 +155,15 @@ pub(crate) fn command(mount: &Path, node: Option<&DataDir>) -> Outcome<Command> 
         command.arg("--state").arg(&node.path).args(["--beacon", &socket_name]);
     }
     let socket_name = mount_discovery_name(&mount).map_err(|error| Failure::io("find", &mount, &error))?;
-    // If a console is already running, pass its actual socket name, which may have a suffix. `kos login`
-    // needs that name to connect to the console.
+    // If a console is already running, pass the name of the socket on which it really listens. A console adds
+    // a suffix if its usual socket name is taken. `kos login` needs the exact name to connect.
     let found = RunningConsole::find(Ok(socket_name.clone())).filter(|_| node.is_none());
     command.args(["--beacon", &found.map_or(socket_name, |running| running.name)]);
     Ok(command)
 }
 
-/// Starts the console of a mounted node. A running console is replaced only if its address or mount point
-/// differs.
+/// Starts the web console for a node whose filesystem is mounted. A console that is already running is
+/// normally kept. It is replaced if it has the wrong web address or mount point.
 pub(crate) fn start(node: &DataDir, web: Option<&str>) {
     match ensure_running(node, web) {
         Ok(Some(address)) => print_line(format_args!("the console is at {address}")),
@@ -172,10 +176,11 @@ pub(crate) fn start(node: &DataDir, web: Option<&str>) {
 
 /// Starts or replaces the console if necessary. Returns its address only if this call started it.
 fn ensure_running(node: &DataDir, web: Option<&str>) -> Outcome<Option<String>> {
-    // Do nothing in two cases:
-    // - `--web` was not given and `kos-serve` is missing, which can happen because it is built last.
-    // - The node has no mount. This is checked before locking, because locking would leave a lock file in a
-    //   data directory that was just wiped.
+    // Skip starting the console in two cases:
+    // - The `kos-serve` binary is missing, and the user did not ask for a console with `--web`. The binary
+    //   can be missing because it is built last.
+    // - The node has no mount. Check this before taking the lock. The data directory may just have been
+    //   wiped, and locking would create a file in it.
     if (web.is_none() && !program()?.exists()) || mount_of(node)?.is_none() {
         return Ok(None);
     }
@@ -217,7 +222,8 @@ fn spawn(node: &DataDir, mount: &Path, web: Option<&str>) -> Outcome<String> {
     // end of file if the child exits.
     drop(command);
     if let Some(address) = first_word(reader, START_TIMEOUT) {
-        // Reap the child, because this process may keep running as a systemd service.
+        // Wait for the child on a background thread, so that it does not become a zombie. This matters under
+        // systemd, where this process may keep running.
         std::thread::spawn(move || child.wait());
         return Ok(address);
     }

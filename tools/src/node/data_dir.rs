@@ -22,7 +22,7 @@ pub(crate) const PROTECTED_MOUNT_DIR: &str = "closed-mount-dir";
 /// The suffix of temporary files that are still being written.
 const TEMP_SUFFIX: &str = ".new";
 const MARKER_TEXT: &str = "kosfs state, format 1\n";
-/// The only entry on a newly formatted disk. A directory that contains nothing else counts as empty.
+/// The directory that mkfs creates on a new disk. A data directory counts as empty if this is its only entry.
 pub(crate) const LOST_FOUND: &str = "lost+found";
 
 /// How long to wait for the data directory's lock. This exceeds the time for which `kos up` or `kos down`
@@ -63,8 +63,8 @@ impl DataDir {
     /// Returns the node's primary data directory. That directory identifies the node and contains the list of
     /// its other disks.
     ///
-    /// The primary directory is normally the first `--state` argument. That argument may also name one of the
-    /// other disks, because each of them records the path of the primary directory.
+    /// The first `--state` argument is normally the primary directory. If it is one of the other disks
+    /// instead, the primary directory's path is read from that disk.
     pub(crate) fn primary(args: &DataDirArgs) -> Outcome<Self> {
         let states = Self::all(args)?;
         let Some(state) = states.into_iter().next() else { return Err(Failure::new("no --state given")) };
@@ -82,8 +82,8 @@ impl DataDir {
         self.file("status.json")
     }
 
-    /// Returns whether the directory is missing, empty or initialized by kosfs. Fails if it contains
-    /// unrelated files or has an unknown format.
+    /// Classifies the directory as missing, empty, or initialized by kosfs. Fails if it contains unrelated
+    /// files or has an unknown format.
     pub(crate) fn condition(&self) -> Outcome<DataDirCondition> {
         let failed = |error: io::Error| Failure::io("read the data directory", &self.path, &error);
         let entries = match std::fs::read_dir(&self.path) {
@@ -204,7 +204,8 @@ impl DataDir {
         self.write("upgrade", program.as_os_str().as_bytes())
     }
 
-    /// Records whether the next daemon may start with damaged metadata and give up the unreadable parts.
+    /// Records whether the user accepts losing metadata. If so, the next daemon starts even if its metadata
+    /// is damaged, and discards the unreadable parts.
     pub(crate) fn accept_loss(&self, accepts: bool) -> io::Result<()> {
         if accepts { self.write("accept-loss", b"") } else { self.remove("accept-loss") }
     }
@@ -222,8 +223,8 @@ impl DataDir {
         self.remove(CREATED_MOUNT_DIR)
     }
 
-    /// Returns the mount point that `kos up` write-protected, and its original mode. This applies only to a
-    /// directory that existed before `kos up` ran.
+    /// Returns the mount point that `kos up` write-protected, along with its original permissions. These are
+    /// recorded only if the directory already existed. A mount point that `kos up` created is not returned.
     pub(crate) fn protected_mount_dir(&self) -> io::Result<Option<(PathBuf, u32)>> {
         let text = self.read(PROTECTED_MOUNT_DIR)?;
         Ok(text.and_then(|text| match &lines(&text)[..] {
@@ -291,8 +292,8 @@ impl DataDir {
         std::fs::metadata(self.log_file()).map_or(0, |log| log.len())
     }
 
-    /// Returns the last lines of the daemon's log after offset `from`, indented for an error message. Empty
-    /// if there are none.
+    /// Returns the last lines of the daemon's log, indented for use in an error message. Text before the
+    /// given byte offset is ignored. The result is empty if no lines remain.
     pub(crate) fn log_tail(&self, from: u64) -> String {
         let Ok(bytes) = read_end(&self.log_file(), from) else { return String::new() };
         tail_lines(&String::from_utf8_lossy(&bytes), LOG_TAIL_LINES)

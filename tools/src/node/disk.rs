@@ -1,5 +1,7 @@
-//! `kos disk`: lists, adds and drains a node's data directories by editing the disk list, which the running
-//! daemon watches. This module also decides which directories a node starts with.
+//! `kos disk`: lists, adds and drains a node's data directories. The directories are recorded in a file, the
+//! *disk list*. The command edits that file, and the running daemon picks up the change.
+//!
+//! This module also decides which directories a node starts with.
 
 use crate::cli::{self, DiskChange, Exit, Failure, Outcome, print_error, print_line, shell_quote};
 use crate::cluster::join::LocalMembership;
@@ -24,8 +26,10 @@ use std::time::{Duration, Instant};
 const APPLY_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL: Duration = Duration::from_millis(100);
 
-/// Returns the node's disk list, after checking the command line against it. `given` contains the data
-/// directories from the command line. `known` is the disk list that is stored in the first of them.
+/// Returns the list of the node's disks, and checks that the command line agrees with it.
+///
+/// - `given`: the data directories on the command line.
+/// - `known`: the disk list that is stored in the first of those directories, if any.
 pub(crate) fn resolve_list(given: &[DataDir], known: Option<Disks>) -> Outcome<Disks> {
     let first = &given[0];
     let Some(disks) = known.map_or_else(|| recover_list(given), |known| Ok(Some(known)))? else {
@@ -52,7 +56,8 @@ pub(crate) fn resolve_list(given: &[DataDir], known: Option<Disks>) -> Outcome<D
     }
 }
 
-/// Recovers the newest disk list from the other data directories, for when the first directory has been lost.
+/// Recovers the node's disk list after its primary data directory has been lost. The other data directories
+/// hold copies of the list, and the newest copy is returned.
 fn recover_list(given: &[DataDir]) -> Outcome<Option<Disks>> {
     let mut newest: Option<Disks> = None;
     for other in given.iter().skip(1).filter(|other| !other.has_node()) {
@@ -66,8 +71,8 @@ fn recover_list(given: &[DataDir]) -> Outcome<Option<Disks>> {
     Ok(newest)
 }
 
-/// Returns the data directories to start the node with. `given` contains the directories from the command
-/// line. Their paths are kept as the user typed them.
+/// Returns the data directories to start the node with. If a directory is also on the command line (`given`),
+/// its path is kept as the user typed it.
 pub(crate) fn active_dirs(disks: &Disks, given: &[DataDir]) -> Outcome<Vec<DataDir>> {
     let further = disks.all().iter().skip(1).filter(|disk| disk.is_active());
     let state = |disk: &Disk| match given.iter().find(|state| state.path == disk.dir) {
@@ -88,8 +93,9 @@ pub(crate) fn write_list_to_all(disks: &Disks, states: &[DataDir], given: &[Data
         ));
     }
     let disks = match disks.version() {
-        // Rebuild a new node's list (version 0) with canonical paths. The list was made from the command line
-        // before the directories existed, when their paths could not be canonicalized yet.
+        // Version 0 is the disk list of a new node. Build it again, this time with canonical paths. The
+        // directories did not exist when the list was first built, so their paths could not be canonicalized
+        // then.
         0 => Disks::initial(&states.iter().map(|state| state.path.clone()).collect::<Vec<_>>()),
         _ => disks.clone().with_primary(&states[0].path),
     };
@@ -320,7 +326,7 @@ fn gib(bytes: u64) -> String {
     format!("{:.1}", bytes as f64 / f64::from(1 << 30))
 }
 
-/// What mount(8) shows as the source of the filesystem that a directory is on.
+/// Returns the device that holds a directory. This is the source of its filesystem, as mount(8) shows it.
 fn device(table: &[mounts::MountEntry], dir: &Path) -> Option<String> {
     let above = table.iter().filter(|mount| dir.starts_with(&mount.point));
     above.max_by_key(|mount| mount.point.components().count()).map(|mount| mount.source.clone())
@@ -331,11 +337,11 @@ fn list(node: &DataDir, disks: &Disks, is_running: bool, as_json: bool) {
         reported_disks(node).filter(|_| is_running).unwrap_or_default(),
         mounts::table().unwrap_or_default(),
     );
-    // A drained directory is listed for as long as it exists.
+    // Keep showing a drained directory until the directory itself is deleted.
     let visible = disks.all().iter().filter(|disk| !disk.is_removed() || disk.dir.exists());
     let one = |disk: &Disk| {
-        // Match the primary data directory by its position, first in the daemon's report, because the daemon
-        // may know it by a different path.
+        // The daemon may know the primary data directory by a different path. If the path does not match, use
+        // the first entry of the daemon's report, which is always the primary directory.
         let own = || reported.first().filter(|_| disk.dir == node.path).cloned();
         let mut body = find(&reported, &disk.dir).or_else(own).unwrap_or_else(|| {
             let state = match (disk.is_removed(), is_running) {

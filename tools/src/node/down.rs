@@ -29,7 +29,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(12);
 const PROGRESS: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(20);
-/// The maximum number of stacked dead mounts that are removed from one directory.
+/// The maximum number of dead mounts to remove from one mount point. Several mounts can be stacked on the
+/// same directory.
 const STACKED_MAX: usize = 16;
 
 pub(crate) fn run(args: &cli::Down) -> Outcome {
@@ -46,7 +47,8 @@ pub(crate) fn run(args: &cli::Down) -> Outcome {
         return not_a_data_dir(&node, args.wipe);
     }
     let daemon = DaemonProcess::find(&node)?;
-    // Stop the GPU memory process and the console first, because they may be reading from the mount.
+    // First stop the web console and the process that holds files in GPU memory. Both may be reading from the
+    // mount.
     let had_gpu_memory = gpu_memory::stop(&node)?;
     console::stop(&node);
     let did_something = if let Some(joined) = LocalMembership::load(&node)? {
@@ -73,8 +75,8 @@ pub(crate) fn run(args: &cli::Down) -> Outcome {
     )))
 }
 
-/// Stops a node, its mount and the other nodes on this machine. Returns whether there was anything to stop or
-/// clean up.
+/// Stops the main daemon, its mount, and any additional storage nodes on this machine. Returns whether there
+/// was anything to stop or clean up.
 fn stop_node(node: &DataDir, daemon: Option<&DaemonProcess>, wipes: bool) -> Outcome<bool> {
     let did_something = match daemon {
         Some(daemon) => {
@@ -107,8 +109,8 @@ fn flush_all_mounts(node: &DataDir, daemon: &DaemonProcess) {
     }
 }
 
-/// Lists the node's other local mounts, which stay mounted. Their requests wait for the daemon to return, and
-/// fail with `EIO` after a timeout.
+/// Tells the user about other mounts on this machine that use the stopped daemon. `kos down` does not unmount
+/// them. Their requests wait for the daemon to start again, and fail with `EIO` after a timeout.
 fn report_other_mounts(node: &DataDir, wipes: bool) {
     let how = if wipes { "its data was deleted" } else { "access waits until you run `kos up`" };
     let socket = node.path.join("kos.sock");
@@ -198,8 +200,8 @@ fn await_exit(node: &DataDir, daemon: &DaemonProcess) -> Outcome<()> {
 
 /// Cleans up after a stopped daemon, and returns whether there was anything to clean up.
 ///
-/// Stops the remaining agents, unmounts the dead mount and removes `run.json`. Removes the mount point too,
-/// if `kos up` created it. `also` is an additional directory to check for a dead mount.
+/// It stops the remaining agents, unmounts the dead mount and removes `run.json`. It removes the mount point
+/// too, if `kos up` created it. The last argument can name a second directory to check for a dead mount.
 pub(crate) fn clean_leftovers(node: &DataDir, also: Option<&Path>) -> Outcome<bool> {
     let failed = |error: io::Error| Failure::io("clean up after the last run in", &node.path, &error);
     let agents = daemon::stop_agents(node).map_err(failed)?;
@@ -289,12 +291,13 @@ fn wipe_all(node: &DataDir, given: &[DataDir]) -> Outcome<()> {
     Ok(())
 }
 
-/// Unmounts the memory tier that a killed daemon left behind.
+/// Unmounts the tmpfs in which the node keeps data in RAM (the memory tier). A killed daemon leaves it
+/// mounted.
 pub(crate) fn unmount_memory_tier(data_dir: &DataDir) -> Outcome<()> {
     if crate::node::memory_tier::is_mounted(data_dir)? {
         let ram = data_dir.path.join("ram");
-        // Unmount lazily, because programs may still be reading cached sealed files. That memory is freed
-        // when they close the files.
+        // Unmount lazily, because programs may still be reading sealed files directly from this tmpfs. The
+        // memory of those files is freed when the programs close them.
         rustix::mount::unmount(&ram, rustix::mount::UnmountFlags::DETACH)
             .map_err(|errno| Failure::io("unmount", &ram, &errno.into()))?;
     }

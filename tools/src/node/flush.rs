@@ -34,7 +34,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct UnresponsiveMount {
     dir: String,
     host: IpAddr,
-    /// The node on the mount's machine, if that machine has one.
+    /// The ID of the storage node on the same machine as the mount, if there is one.
     node: Option<NodeId>,
 }
 
@@ -85,7 +85,8 @@ fn read_mount_lists(mount: &Path) -> Outcome<MountLists> {
     serde_json::from_slice(&text).map_err(|error| Failure::new(format!("{}: {error}", path.display())))
 }
 
-/// Returns whether a node's machine is reachable. A refused connection also proves that it is.
+/// Returns whether a storage node's machine is reachable over TCP. A refused connection counts as reachable,
+/// because the machine has answered.
 fn is_reachable(node: &MemberEntry) -> bool {
     let refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
     try_connect(node.addr).map_or_else(refused, |()| true)
@@ -96,8 +97,8 @@ pub(crate) fn try_connect(addr: SocketAddr) -> io::Result<()> {
     TcpStream::connect_timeout(&addr, CONNECT_TIMEOUT).map(drop)
 }
 
-/// Returns the remote mounts that did not respond to a flush. These are the mounts that were listed before
-/// the flush (`before`) but are missing from `responsive`.
+/// Returns the remote mounts that did not respond to a flush. The first argument lists the mounts that
+/// existed before the flush, and the second lists those that responded.
 fn unresponsive(
     before: Vec<ListedMount>,
     responsive: &[ListedMount],
@@ -122,7 +123,7 @@ pub(crate) struct FlushReport {
     /// The mounts that did not respond. The daemon evicts such a mount after 10 s, and its buffered writes
     /// are lost.
     pub(crate) unresponsive: Vec<UnresponsiveMount>,
-    /// The mount point of the daemon's embedded mount, or `None` if the flush was skipped.
+    /// The path of the mount that the daemon itself serves, or `None` if the flush was skipped.
     mount: Option<PathBuf>,
 }
 
@@ -134,8 +135,9 @@ impl FlushReport {
         }
     }
 
-    /// Flushes the data written since the first flush. Call this right before stopping the daemon, because a
-    /// daemon of kosfs 0.1.0 lets mounts keep buffering writes until it exits.
+    /// Flushes a second time, to catch the data written since the first flush. Call this right before
+    /// stopping the daemon. It is needed for kosfs 0.1.0, where mounts keep buffering writes until the daemon
+    /// exits.
     pub(crate) fn flush_again(&self) -> io::Result<()> {
         // Ignore flush errors, which the first flush has already reported.
         self.mount
@@ -147,12 +149,13 @@ impl FlushReport {
 /// Makes all mounts of a daemon flush their buffered writes.
 pub(crate) fn all_mounts(node: &DataDir, run: &RunFile, limit: Duration) -> Outcome<FlushReport> {
     let found = responsive_mount(node, run).map_err(|error| Failure::io("access", &run.mount, &error))?;
-    // Skip the flush if the daemon hangs, because it must still be possible to stop or replace it.
+    // Skip the flush if the daemon hangs. The user must still be able to stop or replace a hung daemon.
     let Some(mount) = found else { return Ok(FlushReport::default()) };
     let MountLists { mounts: mut before, silent_mounts } = read_mount_lists(&mount)?;
     before.extend(silent_mounts);
     if before.len() < 2 {
-        // The only mount is the daemon's embedded mount, which the daemon flushes when it exits.
+        // No flush is needed. The only mount is the daemon's own, and the daemon flushes that mount when it
+        // exits.
         return Ok(FlushReport::default());
     }
     let mut last_report = Duration::ZERO;
@@ -176,8 +179,8 @@ pub(crate) fn all_mounts(node: &DataDir, run: &RunFile, limit: Duration) -> Outc
         }
     }
     let members = nodes::cluster(node)?.members;
-    // Finds the node on another machine that has the given IP address. Nodes on this machine are skipped.
-    // They are the only members for which `state`, the data directory, is set.
+    // Finds the remote storage node that has the given IP address. A node is remote if its `state` field is
+    // `None`. That field holds the data directory, and is set only for nodes on this machine.
     let node_at =
         |host: IpAddr| members.iter().find(|member| member.state.is_none() && member.addr.ip() == host);
     let mut responsive = read_mount_lists(&mount)?.mounts;

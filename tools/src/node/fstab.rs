@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 
 const FSTAB: &str = "/etc/fstab";
 
-/// Returns the fstab mount point that contains `dir`, if nothing is mounted there.
+/// Checks whether a directory belongs on a filesystem that `/etc/fstab` lists but that is not mounted. If so,
+/// returns that filesystem's mount point.
 pub(crate) fn unmounted(dir: &Path) -> Outcome<Option<PathBuf>> {
     let fstab = match std::fs::read(FSTAB) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

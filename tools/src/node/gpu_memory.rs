@@ -22,7 +22,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(20);
 
-/// Whether this machine has a GPU: /dev/nvidia<N>.
+/// Whether this machine has a GPU, judged by whether a device `/dev/nvidia<N>` exists.
 fn has_gpu() -> bool {
     let names = fs::read_dir("/dev")
         .into_iter()
@@ -63,7 +63,8 @@ pub(crate) fn start(data_dir: &DataDir, bytes: u64) -> Outcome<()> {
     while status(&socket, RESPONSE_TIMEOUT).is_err() {
         let ended = child.try_wait().map_err(failed)?.is_some();
         if ended || started.elapsed() > START_TIMEOUT {
-            // Only warn, because files can be read without the GPU memory process.
+            // The process did not start properly. Print a warning instead of failing, because files can still
+            // be read without GPU memory.
             let (what, tail) = (if ended { "ended" } else { "does not answer" }, data_dir.log_tail(log_end));
             print_error(format_args!("the process that holds GPU memory {what}; the log ends with:{tail}"));
             break;

@@ -1,4 +1,6 @@
-//! `--tier-ram`: chooses the size of a machine's memory tier, remembers it, and resizes a tier that is in use.
+//! Handles `--tier-ram`, the size of the memory tier. The memory tier is the tmpfs in which a node keeps file
+//! data in RAM. This module chooses the size, remembers it for later starts, and resizes a tier that is in
+//! use.
 
 use std::path::Path;
 
@@ -14,13 +16,14 @@ const REMEMBERED: &str = "tier-ram";
 /// The source that the mount table shows for a memory tier.
 const SOURCE: &str = "kosfs-ram";
 
-/// Returns how many bytes of RAM each node on this machine may use for file data. The machine's total is
-/// divided equally among its nodes, whose data directories are `data_dir` and `others`.
+/// Returns how many bytes of RAM each storage node on this machine may use for file data. The first two
+/// arguments are the data directories of those nodes. The machine's total is divided equally among them.
 ///
-/// The total is the first of these values that exists:
-/// 1. The argument `given`. This value is also stored for later starts and applied to running nodes.
-/// 2. The value stored earlier.
-/// 3. A quarter of the available memory.
+/// The total is chosen as follows:
+/// 1. If the user passed `--tier-ram` (the argument `given`), that value is used. It is also stored for later
+///    starts, and applied to running nodes.
+/// 2. Otherwise the stored value is used, if there is one.
+/// 3. Otherwise the total is a quarter of the available memory.
 pub(crate) fn size(data_dir: &DataDir, others: &[DataDir], given: Option<u64>) -> Outcome<u64> {
     let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let limit = cgroup_limit().unwrap_or(u64::MAX);
@@ -66,7 +69,8 @@ pub(crate) fn is_mounted(data_dir: &DataDir) -> Outcome<bool> {
     Ok(table.iter().any(|mount| mount.point == dir && mount.source == SOURCE))
 }
 
-/// Resizes a node's tier, or says why the new size has to wait for a restart.
+/// Resizes a node's memory tier. If that is not possible now, tells the user why, and that the new size
+/// applies after a restart.
 fn resize(data_dir: &DataDir, bytes: u64) -> Outcome<()> {
     let later =
         |why: &str| print_line(format_args!("{why}; the new size applies after `kos down` and `kos up`"));
@@ -115,7 +119,8 @@ fn resize(data_dir: &DataDir, bytes: u64) -> Outcome<()> {
     Ok(())
 }
 
-/// Returns the lowest memory limit of this process's cgroup and its ancestors, such as a container's limit.
+/// Returns the cgroup memory limit that applies to this process, for example in a container. It is the lowest
+/// limit among the process's cgroup and that cgroup's ancestors.
 fn cgroup_limit() -> Option<u64> {
     const GROUPS: &str = "/sys/fs/cgroup";
     let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;

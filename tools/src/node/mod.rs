@@ -1,6 +1,8 @@
 //! The commands that manage this machine's node, such as `kos up`, `kos down`, `kos status` and `kos
-//! upgrade`. `data_dir` owns the data directory and its lock, which keeps two commands from changing the node
-//! at once. On a cluster member, these commands delegate to `cluster::join`.
+//! upgrade`. On a cluster member, they delegate to `cluster::join`.
+//!
+//! The module `data_dir` manages the data directory and its lock. The lock keeps two commands from changing
+//! the node at once.
 
 pub(crate) mod backup;
 pub(crate) mod console;

@@ -50,7 +50,8 @@ fn inspect(dir: &Path) -> Outcome<MountPointState> {
         Ok(names) if names.is_empty() => may_write(dir).map(|()| MountPointState::Empty).map_err(failed),
         Ok(names) => Err(Failure::new(not_empty_message(dir, names, Path::exists))),
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(error)),
-        // Only the mount point itself is created and later removed, so its parent must exist.
+        // A missing mount point is acceptable if its parent directory exists. `kos` creates and removes only
+        // the mount point itself, never its parents.
         Err(_) if dir.parent().is_some_and(Path::is_dir) => {
             let created = dir.parent().map_or(Ok(()), may_write);
             created
@@ -70,8 +71,8 @@ fn names(dir: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Builds the error message for a non-empty mount point, with commands that move the files away. `exists` is
-/// used to pick an unused destination.
+/// Builds the error message for a mount point that is not empty. The message suggests commands that move the
+/// files to an unused path. The callback `exists` reports whether a path is already taken.
 fn not_empty_message(dir: &Path, names: Vec<String>, exists: impl Fn(&Path) -> bool) -> String {
     let more = names.len().saturating_sub(NAMED_MAX);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
@@ -113,8 +114,8 @@ pub(crate) fn check_available(dir: &Path) -> Outcome<()> {
     inspect(dir).map(drop)
 }
 
-/// A mount point that is ready for mounting. For a non-root user it is write-protected only after mounting,
-/// because mounting requires write access.
+/// A directory that is ready to be mounted on. If the user is root, the directory is already write-protected.
+/// Other users need write access in order to mount, so for them it must be protected afterwards.
 #[derive(Debug)]
 #[must_use = "the directory must be write-protected after mounting"]
 pub(crate) struct PreparedMountPoint(Option<File>);
@@ -136,9 +137,9 @@ pub(crate) fn prepare(node: &DataDir, dir: &Path) -> Outcome<PreparedMountPoint>
             )));
         }
         MountPointState::Missing => {
-            // Write the record "created by `kos`" first, and create the directory second. A crash in between
-            // leaves only a harmless record. In the other order, a crash could leave a directory that `kos
-            // down` would not remove.
+            // Record that `kos` creates this directory, and only then create it. `kos down` removes the
+            // directory only if the record exists. With this order, a crash in between leaves just a harmless
+            // record, and never an unrecorded directory.
             let created = node.record_created_mount_dir(dir).and_then(|()| std::fs::create_dir(dir));
             created.map_err(failed)?;
         }
@@ -157,7 +158,8 @@ pub(crate) fn prepare(node: &DataDir, dir: &Path) -> Outcome<PreparedMountPoint>
 }
 
 impl PreparedMountPoint {
-    /// Write-protects the underlying directory if that is still pending. Call this after mounting.
+    /// Write-protects the directory underneath the mount, unless that was already done before mounting. Call
+    /// this after mounting.
     pub(crate) fn protect_after_mount(self, node: &DataDir, dir: &Path) {
         if let Some(underlying) = self.0 {
             write_protect(node, dir, &underlying);
@@ -194,9 +196,11 @@ fn write_protect(node: &DataDir, dir: &Path, underlying: &File) {
     }
 }
 
-/// After the node has stopped, removes its mount point if `kos` created that directory. Returns whether there
-/// was such a directory. Does nothing under systemd, where the directory must stay write-protected until the
-/// service starts again.
+/// Removes the mount point of a stopped node, but only if `kos` created it. Returns whether there was such a
+/// directory.
+///
+/// Does nothing under systemd. There, the directory must stay in place and write-protected until the service
+/// starts again.
 pub(crate) fn remove_created(node: &DataDir) -> io::Result<bool> {
     if notify::socket().is_some() { Ok(false) } else { remove(node) }
 }

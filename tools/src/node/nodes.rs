@@ -14,7 +14,8 @@ use std::net::{TcpListener, TcpStream};
 use std::process::Child;
 use std::time::{Duration, Instant};
 
-/// The subdirectory of the leader's data directory that holds the data directories of additional local nodes.
+/// The name of a subdirectory in the leader's data directory. Each additional node on this machine (see
+/// `--nodes`) has its own data directory in there.
 const DIR: &str = "nodes";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -48,11 +49,11 @@ pub(crate) fn authority(leader_dir: &DataDir) -> Outcome<CertificateAuthority> {
     made.map_err(|error| Failure::io("read or make the certificates in", &leader_dir.path, &error))
 }
 
-/// Adds nodes on this machine. `wanted` is the total number of nodes that the cluster should have, including
+/// Adds storage nodes on this machine until the cluster has the wanted number of nodes. That number includes
 /// the leader.
 ///
-/// If `in_namespaces` is true, each added node gets its own network namespace. This can be chosen only the
-/// first time that nodes are added. Later nodes use the same setting.
+/// If `in_namespaces` is true, each added node gets its own network namespace. This choice is fixed when the
+/// first nodes are added, and applies to all later nodes.
 pub(crate) fn grow_to(leader_dir: &DataDir, wanted: u32, in_namespaces: bool) -> Outcome<()> {
     let mut cluster = cluster(leader_dir)?;
     let existing = cluster.members.len() as u32 + 1;
@@ -150,8 +151,8 @@ pub(crate) fn upgrade(nodes: Vec<(MemberEntry, DataDir)>) -> Outcome<usize> {
         let Some(daemon) = DaemonProcess::find_store(&data_dir)? else { continue };
         let tier_ram =
             daemon::option_value(daemon.pid, "--tier-ram").and_then(|bytes| bytes.parse().ok()).unwrap_or(0);
-        // Stop the node with `SIGHUP`, which makes it leave its memory tier in place. Programs may be reading
-        // cached files directly from that memory.
+        // Stop the node with `SIGHUP`. With this signal, the node exits without unmounting its memory tier (a
+        // tmpfs). Programs may still be reading cached files directly from that tmpfs.
         signal_and_wait(&[(member.id, data_dir.clone(), daemon)], Signal::HUP)?;
         start(vec![(member, data_dir)], tier_ram)?;
         count += 1;
@@ -204,7 +205,8 @@ fn signal_and_wait(nodes: &[(u16, DataDir, DaemonProcess)], how: Signal) -> Outc
     Ok(())
 }
 
-/// Returns the data directories that `--nodes` has created below this one.
+/// Returns the data directories of the additional nodes that `--nodes` has created. They are inside the given
+/// data directory.
 pub(crate) fn local_dirs(data_dir: &DataDir) -> Outcome<Vec<DataDir>> {
     let dir = data_dir.path.join(DIR);
     match std::fs::read_dir(&dir)

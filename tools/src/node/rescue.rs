@@ -11,9 +11,12 @@ const EXIT_DAMAGED: i32 = 4;
 
 pub(crate) fn run(args: &cli::Rescue) -> Outcome {
     let to = DataDir::resolve(&args.to).map_err(|error| Failure::io("find", &args.to, &error))?;
-    // A rescue normally requires the nodes to be stopped. The exception is a rescue from a `meta.before-*`
-    // directory, which holds an old metadata replica kept after `kos recover`. Running nodes are harmless
-    // then: they never modify that replica, and the rescue verifies every shard that it reads.
+    // A rescue normally requires the nodes to be stopped. They may keep running if the metadata comes from a
+    // `meta.before-*` directory. Such a directory holds an old metadata replica that `kos recover` has set
+    // aside.
+    //
+    // This is safe for two reasons. Running nodes never modify the old replica, and the rescue verifies every
+    // shard that it reads.
     let is_set_aside = |dir: &std::path::PathBuf| {
         dir.file_name().is_some_and(|name| name.to_string_lossy().starts_with("meta.before-"))
     };

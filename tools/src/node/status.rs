@@ -1,8 +1,11 @@
 //! `kos status`: prints the health of this machine and its cluster.
 //!
-//! The report starts from the daemon's `status.json` or, on a cluster member, from `sys/status` on the mount.
-//! The command also checks that the daemon is running and that the mount responds. `reading` applies a
-//! timeout to reads from the mount, so that a hung mount cannot block the command.
+//! On a standalone node, the report is based on the daemon's `status.json`. On a cluster member, it is based
+//! on `sys/status` on the mount. The command also checks that the daemon is running and that the mount
+//! responds.
+//!
+//! Reads from the mount have a timeout (see the module `reading`), so that a hung mount cannot block the
+//! command.
 
 pub(crate) mod reading;
 
@@ -22,7 +25,8 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The daemon updates its status every second, so it is considered hung if the status is older than this.
+/// The daemon is considered hung if its status file is older than this. A healthy daemon updates the file
+/// every second.
 const AGE_MAX: Duration = Duration::from_secs(10);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for the leader to send the cluster's status. The timeout is long enough for a failover to
@@ -124,8 +128,8 @@ pub(crate) fn read_local(node: &DataDir) -> Option<Map<String, Value>> {
     parse_with_defaults(&std::fs::read(node.status_file()).ok()?)
 }
 
-/// Returns the name of the worker that runs inside the daemon process `pid`. Only older versions have such a
-/// worker.
+/// Returns the name of the daemon's built-in job worker, given the daemon's PID. Only older versions run jobs
+/// inside the daemon.
 pub(crate) fn in_process_worker(node: &DataDir, pid: i32) -> Option<String> {
     let body = read_local(node)?;
     let own = body["workers"].as_array()?.iter().find(|worker| worker["pid"] == pid)?;
@@ -146,7 +150,8 @@ fn exit_of(body: &Value) -> Exit {
     }
 }
 
-/// Returns a status with a default value for every field that the JSON output guarantees.
+/// Returns a status that is filled with default values. It has every field that must always appear in the
+/// JSON output of `kos status`.
 fn defaults(health: &str) -> Map<String, Value> {
     let body = json!({
         "health": health,
@@ -220,13 +225,13 @@ fn running_report(node: &DataDir, daemon: &DaemonProcess) -> io::Result<StatusRe
     Ok(StatusReport { body, remarks })
 }
 
-/// Returns the notes for the user that a status contains.
+/// Returns the `remarks` of a status. These are messages to show to the user.
 fn remarks_in(body: &Map<String, Value>) -> Vec<String> {
     let reported = body.get("remarks").and_then(Value::as_array);
     reported.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-/// Returns the notes for the user from the status file in a data directory.
+/// Reads the daemon's status file, and returns the messages in it that are meant for the user.
 pub(crate) fn remarks(node: &DataDir) -> Vec<String> {
     read_local(node).map_or_else(Vec::new, |body| remarks_in(&body))
 }

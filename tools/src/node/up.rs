@@ -32,7 +32,8 @@ use std::time::{Duration, Instant};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const SERVICE_START_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long to wait for the mount of an already running daemon to respond, or for that daemon to exit.
+/// How long `kos up` waits if it finds a daemon already running. The wait ends when that daemon's mount
+/// responds, or when the daemon exits.
 const RUNNING_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const PROGRESS: Duration = Duration::from_secs(5);
@@ -61,8 +62,8 @@ pub(crate) fn run(args: &cli::Up) -> Outcome {
     Ok(done)
 }
 
-/// Returns the startup timeout. It is longer under systemd, where no user can repeat the command to keep
-/// waiting.
+/// Returns how long to wait for the daemon to start. An interactive user can simply run the command again
+/// after a timeout. Under systemd no user is there to do that, so the timeout is longer.
 fn start_timeout() -> Duration {
     if notify::socket().is_some() { SERVICE_START_TIMEOUT } else { START_TIMEOUT }
 }
@@ -143,7 +144,8 @@ fn up(args: &cli::Up) -> Outcome {
     if started.is_ok() {
         mount_dir.protect_after_mount(node, &mount);
     } else if DaemonProcess::find(node)?.is_none() {
-        // Stop the other local nodes, which are useless without the leader.
+        // The leader's daemon failed to start. Stop the other nodes on this machine, which are useless
+        // without it.
         nodes::stop(nodes::local(node)?)?;
         mount_point::remove_created(node).map_err(|error| Failure::io("clean up in", &node.path, &error))?;
         return started.map_err(|failure| backup::add_restore_advice(node, failure));
@@ -175,8 +177,8 @@ fn check_fuse_access() -> Outcome<()> {
     found.map_err(|error| Failure::new(format!("{error}, or: {}", cli::sudo_command())))
 }
 
-/// Fails if one data directory is inside another, or if a data directory and the mount point are nested
-/// either way. The mount could otherwise hide a node's data, or `kos down --wipe` could delete too much.
+/// Checks that the data directories and the mount point do not overlap. None of them may be inside another.
+/// Otherwise the mount could hide a node's data, or `kos down --wipe` could delete too much.
 pub(crate) fn refuse_overlaps(data_dirs: &[DataDir], mount: &Path) -> Outcome<()> {
     let data_dirs: Vec<&Path> = data_dirs.iter().map(|data_dir| data_dir.path.as_path()).collect();
     for (nth, one) in data_dirs.iter().enumerate() {
@@ -206,10 +208,11 @@ fn init_and_lock(data_dirs: &mut Vec<DataDir>, mount: &Path) -> Outcome<File> {
                  --state {first}"
             )));
         }
-        // Check the mount point first and the data directories second. A concurrent `kos up` initializes the
-        // directories and then mounts. If this command checked the directories first, it could find them
-        // uninitialized and then find the new mount. It would wrongly conclude that the mount belongs to
-        // another node.
+        // Check the mount point before the data directories, to avoid a race with a concurrent `kos up`. That
+        // command initializes the directories and then mounts.
+        //
+        // In the opposite order, this command could see uninitialized directories and then the new mount. It
+        // would wrongly conclude that the mount belongs to another node.
         let mount_dir = mount_point::check_available(mount);
         let known = given[0].disks()?;
         let disks = disk::resolve_list(&given, known.clone())?;
@@ -236,7 +239,8 @@ fn init_and_lock(data_dirs: &mut Vec<DataDir>, mount: &Path) -> Outcome<File> {
             data_dir.create()?;
         }
         let lock = data_dirs[0].lock()?;
-        // Retry if the previous lock holder wiped the directory or changed the disk list.
+        // Check that nothing changed while this command waited for the lock. Another command may have wiped
+        // the directory or changed the disk list. In that case, start over.
         if data_dirs[0].condition()? == DataDirCondition::Initialized && data_dirs[0].disks()? == known {
             disk::write_list_to_all(&disks, data_dirs, &given)?;
             return Ok(lock);

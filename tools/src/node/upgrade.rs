@@ -48,8 +48,9 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
     let lock = node.lock()?;
     if let Some(joined) = LocalMembership::load(&node)? {
         match recover::local_leader_dir(&node)? {
-            // This machine is the leader. Only validate `--without`, and do not flush the mounts. Another
-            // machine becomes the leader during the upgrade, and the mounts send their buffered writes there.
+            // This machine is the leader of a cluster. The mounts need no flush before the upgrade: another
+            // machine will become the leader, and will receive their buffered writes. The option `--without`
+            // affects only that flush, so just check that its values are valid.
             Some(leader_dir) => refuse_unknown(&leader_dir, &args.without)?,
             None if args.without.is_empty() || recover::uses_raft(&node) => {}
             None => {
@@ -62,8 +63,9 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
         return joined.upgrade(&node).inspect(|_| console::upgrade(&node));
     }
     confirm_job_restarts(&node)?;
-    // Release the data directory's lock if the cluster includes other machines. In that case the new daemon
-    // converts this node into a member of a Raft cluster, and the conversion needs the same lock.
+    // If the cluster includes other machines, release the data directory's lock now. The upgrade will convert
+    // this node into a member of a Raft cluster. That conversion runs in another process, and takes the same
+    // lock.
     let _lock = (!nodes::cluster(&node)?.spans_machines()).then_some(lock);
     let (old, new, version) = replace(&node, SkipUnresponsive::Listed(&args.without))?;
     print_line(format_args!("upgraded: pid {old} → pid {new}, version {version}"));
@@ -110,8 +112,8 @@ pub(crate) fn not_running(node: &DataDir) -> Failure {
     ))
 }
 
-/// An unresponsive mount normally prevents the daemon from being replaced. This type selects the machines
-/// whose unresponsive mounts are ignored instead.
+/// Selects the machines whose mounts may be unresponsive when the daemon is replaced. An unresponsive mount
+/// on any other machine prevents the replacement.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum SkipUnresponsive<'a> {
     /// Ignore unresponsive mounts only on the listed machines.
@@ -136,8 +138,8 @@ fn refuse_unknown(node: &DataDir, without: &[String]) -> Outcome<()> {
     Ok(())
 }
 
-/// Flushes all mounts, and fails if one of them does not respond. The argument `without` selects machines
-/// whose unresponsive mounts are ignored.
+/// Flushes all mounts before the daemon is replaced. Fails if a mount does not respond, unless the last
+/// argument says to skip that mount's machine.
 fn flush_all(node: &DataDir, run: &RunFile, without: SkipUnresponsive<'_>) -> Outcome<FlushReport> {
     let SkipUnresponsive::Listed(without) = without else {
         let flushed = flush::all_mounts(node, run, FLUSH_TIMEOUT)?;
@@ -239,8 +241,8 @@ fn version_of(program: &Path) -> Outcome<String> {
     version.ok_or_else(|| Failure::new(format!("{} did not report its version", program.display())))
 }
 
-/// Waits until the new daemon's mount responds, and returns its PID. Returns `None` on a timeout or if the
-/// supervisor exits.
+/// Waits until the new daemon's mount responds, and returns the new daemon's PID. Returns `None` on a timeout
+/// or if the supervisor exits.
 fn await_new_daemon(node: &DataDir, daemon: &DaemonProcess, old: &RunFile) -> io::Result<Option<i32>> {
     let start = Instant::now();
     let mut next_report = PROGRESS;
@@ -251,8 +253,9 @@ fn await_new_daemon(node: &DataDir, daemon: &DaemonProcess, old: &RunFile) -> io
         {
             return Ok(Some(run.pid));
         }
-        // Also accept a cluster node (`fabricd --store`) with a responding client mount as the replacement.
-        // The upgrade produces these if the old daemon led a cluster that did not use Raft yet.
+        // If the old daemon led a cluster without Raft, the upgrade replaces it with two processes: a storage
+        // node (`fabricd --store`) and a client mount. Such an upgrade is complete once the node runs and the
+        // mount responds.
         if let Ok(Some(joined)) = LocalMembership::load(node)
             && matches!(joined.mount_responds(), Ok(Some(true)))
             && let Ok(Some(member)) = DaemonProcess::find_store(node)

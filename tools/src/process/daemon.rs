@@ -25,9 +25,10 @@ pub(crate) const STORE: &str = "--store";
 pub(crate) const RESCUE: &str = "--rescue";
 /// The time allowed for agents to exit. An agent normally needs about a second to stop its tasks.
 const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(15);
-/// If an agent is still running this long after `SIGTERM`, it is sent `SIGINT`. This is for agents of kosfs
-/// 0.1.0, which ignore `SIGTERM` after the daemon has rejected them. Such an agent has no tasks left, so
-/// `SIGINT` stops it safely.
+/// How long to wait after `SIGTERM` before also sending `SIGINT` to a job agent.
+///
+/// An agent of kosfs 0.1.0 ignores `SIGTERM` once the daemon has rejected it. Such an agent has no tasks
+/// left, so `SIGINT` stops it safely.
 const SIGINT_DELAY: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(20);
 
@@ -111,9 +112,9 @@ impl DaemonProcess {
 
     /// Asks the daemon to flush, unmount and exit.
     pub(crate) fn terminate(&self, data_dir: &DataDir) -> io::Result<()> {
-        // Signal the supervisor before the daemon, which is the order of `processes`. The daemon could crash
-        // at this moment and be restarted. The supervisor then already knows that it must stop the new daemon
-        // too.
+        // Signal the supervisor first and the daemon second. `processes()` returns them in that order. If the
+        // daemon crashes right now, the supervisor already knows about the shutdown, and also stops the
+        // restarted daemon.
         let mut result = Ok(());
         for pid in self.processes() {
             let one = signal(pid, data_dir, Signal::TERM);
@@ -147,8 +148,8 @@ pub(crate) fn agents(data_dir: &DataDir) -> io::Result<Vec<i32>> {
     Ok(all.filter(|(_, role)| *role == ProcessRole::Agent).map(|(pid, _)| pid).collect())
 }
 
-/// Returns the PIDs of the node's GPU memory service. It has two processes: the process that holds the GPU
-/// memory, and its parent.
+/// Returns the PIDs of the service that keeps files in GPU memory. The service has two processes: a child
+/// that holds the memory, and its parent.
 pub(crate) fn gpu_memory(data_dir: &DataDir) -> io::Result<Vec<i32>> {
     let all = scan_processes(data_dir)?.into_iter();
     Ok(all.filter(|(_, role)| *role == ProcessRole::GpuMemory).map(|(pid, _)| pid).collect())
@@ -179,7 +180,7 @@ pub(crate) fn runs_executable(pid: i32, program: &Path) -> bool {
     executed.is_ok_and(|executed| program.canonicalize().is_ok_and(|program| program == executed))
 }
 
-/// Sends a signal to `pid`, but only if that process belongs to the data directory.
+/// Sends a signal to a process, but only if it is a `fabricd` process that uses this data directory.
 pub(crate) fn signal(pid: i32, data_dir: &DataDir, signal: Signal) -> io::Result<()> {
     let Some(raw) = Pid::from_raw(pid) else { return Ok(()) };
     // Open the pidfd before checking the process, so that the signal cannot reach another process that reuses
@@ -195,7 +196,8 @@ pub(crate) fn signal(pid: i32, data_dir: &DataDir, signal: Signal) -> io::Result
     Ok(())
 }
 
-/// The source of a PID, which determines how strictly the process is verified.
+/// Says how a PID was found. Before a PID is used, `kos` checks that the process uses the right data
+/// directory. That check is stricter for a PID from a scan of `/proc`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PidSource {
     /// The PID comes from the data directory's `run.json`.
@@ -212,8 +214,8 @@ enum ProcessRole {
     Supervisor,
     /// Runs jobs for the daemon, and keeps running for a while if the daemon exits.
     Agent,
-    /// A cluster node, which stores shards. A supervisor with the same data directory may be running too,
-    /// left from the time when the node was standalone.
+    /// A storage node of a cluster. If the node used to be standalone, its old supervisor may still be
+    /// running with the same data directory.
     Store,
     /// Holds GPU memory across restarts of the daemon.
     GpuMemory,
@@ -270,17 +272,18 @@ fn parse_cmdline(cmdline: &[u8]) -> Option<(ProcessRole, Vec<&Path>)> {
     Some((role, data_dirs))
 }
 
-/// Returns whether a path on a process's command line refers to the data directory. `given` is that path. It
-/// is resolved against the root or working directory of that process, and then compared by inode.
+/// Returns whether a path from another process's command line refers to the data directory. The path is
+/// resolved as that process would see it, using its root or working directory. The two directories are then
+/// compared by inode.
 pub(crate) fn is_data_dir(pid: i32, given: &Path, data_dir: &DataDir, source: PidSource) -> bool {
     let from = if given.is_absolute() { "root" } else { "cwd" };
     let seen =
         Path::new("/proc").join(pid.to_string()).join(from).join(given.strip_prefix("/").unwrap_or(given));
     match (std::fs::metadata(seen), std::fs::metadata(&data_dir.path)) {
         (Ok(theirs), Ok(ours)) if (theirs.dev(), theirs.ino()) == (ours.dev(), ours.ino()) => true,
-        // If the PID came from `run.json`, fall back to comparing the paths as text. The inode comparison can
-        // fail because the process has changed its working directory, or because its `/proc` entry is
-        // inaccessible.
+        // The inodes could not be matched, but this may still be the right process. It may have changed its
+        // working directory, or its `/proc` entry may be inaccessible. Compare the paths as text instead, but
+        // only if the PID came from `run.json`.
         _ => source == PidSource::Recorded && may_refer_to(given, &data_dir.path),
     }
 }

@@ -1,4 +1,5 @@
-//! Finds the `mount.kosfs` processes of a data directory by their command lines, and stops or upgrades them.
+//! Finds, stops and upgrades the `mount.kosfs` processes that use a data directory. The processes are
+//! recognized by their command lines.
 
 use crate::node::data_dir::DataDir;
 use crate::process::daemon::{PidSource, is_data_dir};
@@ -101,8 +102,9 @@ impl MountServer {
         exits_within(&self.handle, limit)
     }
 
-    /// Returns whether the process handles `SIGUSR1`, which requests an upgrade. The signal would kill an
-    /// older version.
+    /// Returns whether the mount process can be upgraded while it runs. An upgrade is requested with
+    /// `SIGUSR1`, so this checks for a handler of that signal. Older versions have no handler, and the signal
+    /// would kill them.
     fn supports_upgrade(&self) -> bool {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
         let caught = status
@@ -136,8 +138,8 @@ impl MountServer {
     }
 }
 
-/// Makes all mount processes of the data directory execute `program`. Returns each mount point, with the
-/// reason if its upgrade failed.
+/// Upgrades all mount processes that use the data directory to the given binary. Returns one entry for each
+/// mount: its mount point, and an error message if its upgrade failed.
 pub(crate) fn upgrade(data_dir: &DataDir, program: &Path) -> io::Result<Vec<(PathBuf, Option<String>)>> {
     let (upgradable, too_old): (Vec<_>, Vec<_>) =
         MountServer::all(data_dir)?.into_iter().partition(MountServer::supports_upgrade);

@@ -6,8 +6,8 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
-/// The filesystem types under which kosfs appears in the mount table. kosfs can mount as `fuseblk` because
-/// Linux forwards sync(2) only to that FUSE type, which has a block device.
+/// The filesystem types under which kosfs appears in the mount table. `fuseblk` is FUSE with a block device.
+/// kosfs uses it where possible, because Linux does not forward sync(2) to plain FUSE mounts.
 const FSTYPES: [&str; 2] = ["fuse.kosfs", "fuseblk.kosfs"];
 
 const SYMLINKS_MAX: usize = 40;
@@ -27,13 +27,14 @@ impl MountEntry {
     }
 }
 
-/// Returns the mounts of this process's namespace, except those hidden by a mount on a parent directory.
-/// Mounts stacked on the same point are all included.
+/// Returns the mounts in this process's mount namespace. A mount is left out if another mount covers one of
+/// its parent directories. If several mounts are stacked on the same directory, all of them are returned.
 pub(crate) fn table() -> io::Result<Vec<MountEntry>> {
     Ok(reachable(parse(&std::fs::read("/proc/self/mountinfo")?)))
 }
 
-/// Removes the mounts that are hidden by a mount on a parent directory, along with their submounts.
+/// Filters the unreachable mounts out of the table. A mount is unreachable if another mount covers one of its
+/// parent directories. Its submounts are then unreachable too.
 fn reachable(mut table: Vec<MountEntry>) -> Vec<MountEntry> {
     let points: HashSet<(u64, &Path)> = table.iter().map(|mount| (mount.parent, &*mount.point)).collect();
     let is_covered = |mount: &&MountEntry| {

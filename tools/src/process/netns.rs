@@ -1,7 +1,7 @@
 //! Network namespaces for the local nodes of `kos up --netns`.
 //!
-//! A node's address determines its namespace: 247.A.B.N is in `kos-A-B-N`. The veth link to the namespace has
-//! the same name, and the host's end has the address 247.A.B.1.
+//! A node with the IP address 247.A.B.N runs in the namespace `kos-A-B-N`. A veth link of the same name
+//! connects that namespace to the host. The host's end of the link has the address 247.A.B.1.
 
 use crate::cli::{self, Failure, Outcome};
 use kos_rpc::MemberEntry;
@@ -38,10 +38,12 @@ ip link del "$1" 2>/dev/null || true
 [ ! -e "/run/netns/$1" ] || ip netns del "$1"
 "#;
 
-/// Returns the IP address that the host uses on its virtual links to the nodes' network namespaces.
+/// Returns the host's IP address on the virtual network that connects it to the nodes' namespaces. The flag
+/// `wanted` says whether the user passed `--netns`.
 ///
-/// If the existing local nodes use namespaces, the host keeps its current address. Otherwise a new address is
-/// picked, provided that `wanted` is true. Returns `None` if namespaces are neither in use nor requested.
+/// - If the local nodes already use namespaces, returns the existing address.
+/// - Otherwise, with `--netns`, picks a new address.
+/// - Otherwise returns `None`.
 pub(crate) fn network(members: &[MemberEntry], wanted: bool) -> Outcome<Option<Ipv4Addr>> {
     // Either all local nodes have namespaces or none does, so checking one is enough.
     let local = members.iter().find(|member| member.state.is_some());
@@ -64,23 +66,23 @@ pub(crate) fn network(members: &[MemberEntry], wanted: bool) -> Outcome<Option<I
     getrandom(&mut bytes, GetRandomFlags::empty())
         .map_err(|errno| Failure::new(format!("cannot get random numbers: {errno}")))?;
     let own = Ipv4Addr::new(FIRST_OCTET, bytes[0], bytes[1], 1);
-    // Test that namespaces can be created before nodes permanently depend on them. The test uses node ID 0,
-    // which no cluster has.
+    // Create and remove a trial namespace to check that this machine supports them. Nodes that are set up
+    // with namespaces can never run without them. The trial uses node ID 0, which no real node has.
     let tried = SocketAddr::from((node_address(own, 0), 0));
     run_inside(tried, || Ok(()))?;
     remove(tried)?;
     Ok(Some(own))
 }
 
-/// Returns the address of node `id` in `network`. IDs of 255 and above share one address, and therefore one
-/// namespace.
+/// Returns a node's IP address in the virtual network. The last octet is the node's ID, capped at 255. Nodes
+/// with IDs of 255 and above therefore share one address and one namespace.
 pub(crate) fn node_address(network: Ipv4Addr, id: u16) -> Ipv4Addr {
     let [first, a, b, _] = network.octets();
     Ipv4Addr::new(first, a, b, u8::try_from(id).unwrap_or(u8::MAX))
 }
 
-/// Returns the name of the namespace for a node's address, and the host's address on its link. Returns `None`
-/// if the node has no namespace.
+/// Finds the network namespace of the node with this address. Returns the namespace's name, and the IP
+/// address at which the node reaches the host. Returns `None` if the node has no namespace.
 fn namespace_of(addr: SocketAddr) -> Option<(String, Ipv4Addr)> {
     let IpAddr::V4(ip) = addr.ip() else { return None };
     let [first, a, b, node] = ip.octets();

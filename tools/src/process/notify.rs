@@ -24,8 +24,8 @@ pub(crate) fn socket() -> Option<OsString> {
     std::env::var_os(SOCKET).filter(|name| !name.is_empty())
 }
 
-/// Tells systemd that the node is ready. The main PID is the supervisor's, or the daemon's if there is no
-/// supervisor.
+/// Tells systemd that the node is ready, and which process is the service's main process. That is the
+/// supervisor if there is one, and otherwise the daemon.
 pub(crate) fn ready(node: &DataDir) -> io::Result<()> {
     if socket().is_none() {
         return Ok(());

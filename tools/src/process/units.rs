@@ -13,8 +13,8 @@ const DROP_IN: &str = "kosfs.service.d/disks.conf";
 pub(crate) fn run(args: &cli::Units) -> Outcome {
     let file = args.dir.join(DROP_IN);
     let mut data_dirs = args.place.states.clone();
-    // Include the disks added with `kos disk add`. If the first data directory is not mounted yet, only the
-    // disks in the configuration file are known.
+    // Include the disks that were added with `kos disk add`. They are listed in the first data directory. If
+    // that directory is not mounted yet, only the disks from the configuration file are used.
     let known = data_dirs.first().and_then(|first| Disks::read(first).ok()?);
     let known = known.iter().flat_map(Disks::dirs).filter(|dir| !args.place.states.contains(dir));
     data_dirs.extend(known);

@@ -1,4 +1,4 @@
-//! Starts, upgrades and stops the agents of a cluster member.
+//! Starts, upgrades and stops the agents of a cluster member. An agent is a process that runs jobs.
 
 use std::ffi::OsString;
 use std::io;
@@ -13,12 +13,13 @@ use crate::node::data_dir::DataDir;
 use crate::node::up;
 use crate::process::daemon;
 
-/// The command-line option that gives an agent the path of its upgrade file. That file contains a new command
-/// line. If the file exists, the agent waits until it has no running tasks, and then executes that command
-/// line.
+/// A command-line option of the job agent. Its value is the path of the agent's upgrade file.
+///
+/// To upgrade the agent, `kos` writes a new command line to that file. The agent executes the command line as
+/// soon as it has no running tasks.
 const NEXT: &str = "--next";
-/// The command-line option that gives an agent only a part of the machine. The machine's cores, memory and
-/// GPUs are divided into equal parts.
+/// A command-line option of the job agent, for machines that run several agents. The machine's cores, memory
+/// and GPUs are divided into equal parts. The option assigns one part to the agent.
 const PART: &str = "--part";
 
 impl LocalMembership {
@@ -68,8 +69,8 @@ impl LocalMembership {
 
     pub(super) fn stop_agents(&self, state: &DataDir) -> Outcome<()> {
         let failed = |error: io::Error| Failure::io("stop the agents of", &state.path, &error);
-        // Delete the agents' upgrade files first. If an agent found its upgrade file, it would execute the
-        // command line in that file instead of exiting.
+        // Cancel pending upgrades before stopping the agents, by deleting their upgrade files. An agent that
+        // found its upgrade file would start the new version instead of exiting.
         (1..=self.agent_count())
             .try_for_each(|number| state.remove(&next_agent_file(number)))
             .map_err(failed)?;

@@ -1,7 +1,8 @@
-//! Turns a standalone node, or the leader of a pre-Raft cluster, into a member of a Raft cluster.
+//! Converts a node into a member of a Raft cluster. The node is either standalone, or the leader of an older
+//! cluster that does not use Raft.
 //!
-//! `fabricd --migrate` first confirms that this machine has the newest metadata. Writing `joined.toml` then
-//! commits the conversion. Every earlier step can be repeated after a crash.
+//! First, `fabricd --migrate` confirms that this machine has the newest metadata. The conversion takes effect
+//! when `joined.toml` is written. If the machine crashes before that, all steps can safely be repeated.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,8 +24,8 @@ use crate::process::daemon::DaemonProcess;
 /// The state of a node at the time when it is converted into a cluster member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Conversion {
-    /// The node is still mounted, because its supervisor process keeps the mount open. The mount's locks and
-    /// buffered writes must survive the conversion.
+    /// The filesystem is still mounted, because the supervisor process keeps the mount open. The mount's
+    /// locks and buffered writes must survive the conversion.
     Mounted,
     Stopped,
     /// The node is stopped, and its metadata may not be the newest. The user has accepted that newer changes
@@ -37,8 +38,8 @@ pub(crate) fn migrate(state: &DataDir, option: Option<&str>) -> Outcome<()> {
     up::run_offline(state, &["--migrate"].into_iter().chain(option).collect::<Vec<_>>())
 }
 
-/// Starts the migration to Raft if this machine joined a pre-Raft cluster and became its leader in a
-/// failover.
+/// Starts migrating an older cluster to Raft, if this machine is its leader. This function handles a machine
+/// that joined as a regular member and later became the leader in a failover.
 pub(super) fn migrate_elected_leader(state: &DataDir) -> Outcome<()> {
     let Some(leader) = recover::local_leader_dir(state)? else { return Ok(()) };
     let is_migrated = leader.path.join(cluster_files::BOOTSTRAP).exists() || recover::uses_raft(state);
@@ -47,8 +48,8 @@ pub(super) fn migrate_elected_leader(state: &DataDir) -> Outcome<()> {
     if is_migrated || DaemonProcess::find(&leader)?.is_some() { Ok(()) } else { migrate(state, None) }
 }
 
-/// Removes the old member list and keys after a standalone node has become a cluster member. A member keeps
-/// these files next to its metadata replica instead.
+/// Deletes the member list and the keys that a node used before it was converted into a cluster member. These
+/// copies are obsolete, because a member keeps the files next to its metadata replica.
 ///
 /// This runs at every start, because the machine may have crashed between the conversion and this cleanup.
 pub(super) fn remove_standalone_files(data_dir: &DataDir) -> Outcome<()> {
@@ -90,8 +91,8 @@ impl LocalMembership {
             everywhere: listen.ip().is_unspecified(),
             ..Self::default()
         };
-        // Give the additional local nodes (started with `--nodes`) this machine's external address, so that a
-        // leader on another machine can reach them.
+        // Switch the additional nodes on this machine (from `--nodes`) to the machine's external IP address.
+        // Another machine may become the leader, and must then be able to reach them.
         for member in &mut cluster.members {
             let Some(dir) = &member.state else { continue };
             member.addr.set_ip(ip);

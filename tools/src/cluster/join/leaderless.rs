@@ -1,5 +1,5 @@
-//! Diagnoses why the cluster has no leader. The local node's status lists the metadata replicas, and each of
-//! their machines is probed over TCP.
+//! Finds out why the cluster has no leader. It reads the list of metadata replicas from the local node's
+//! status. It then tries a TCP connection to each replica's machine.
 
 use crate::node::data_dir::DataDir;
 use crate::node::flush;

@@ -53,10 +53,11 @@ impl LocalMembership {
         answer.map_err(|error| Failure::io("access", &self.mount, &error))
     }
 
-    /// Like [`Self::mount_responds`], but also unmounts the filesystem if the probe returns an error.
+    /// Returns whether the mount responds, like [`Self::mount_responds`]. If the mount answers with an error,
+    /// it is considered dead and is unmounted.
     ///
-    /// Call this only while the leader is reachable. Only then does an error prove that the mount process is
-    /// dead or incompatible with the leader.
+    /// Call this only while the leader is reachable. An error then means that the mount process has died or
+    /// is incompatible with the leader. Without a leader, even a healthy mount can return errors.
     pub(super) fn probe_and_remove_dead(&self) -> Outcome<Option<bool>> {
         let answer = self.probe_mount()?;
         if !matches!(answer, Some(ProbeOutcome::Error(_))) {
@@ -134,7 +135,8 @@ impl LocalMembership {
             other => return other.map_err(|errno| Failure::io("unmount", &self.mount, &errno.into())),
         }
         if serves {
-            // Let the mount process unmount, because it also flushes the dirty pages of memory mappings.
+            // Ask the mount process to do the unmount. Unlike a forced unmount from here, it first flushes
+            // the dirty pages of memory mappings.
             servers
                 .iter()
                 .try_for_each(MountServer::terminate)
@@ -176,9 +178,9 @@ impl LocalMembership {
         }
         let mut command = Command::new(mount_program()?);
         command.args(mode).args([
-            // The mount source must not end in a slash, because it is also used as the name of a block
-            // device. kosfs mounts with a dummy block device, because Linux forwards sync(2) only to FUSE
-            // mounts that have one.
+            // Pass the mount source without a trailing slash, because the source also serves as the file name
+            // of a dummy block device. kosfs needs that device because Linux forwards sync(2) only to FUSE
+            // mounts that have a block device.
             OsString::from(&self.host),
             self.mount.clone().into(),
             "-o".into(),
@@ -187,7 +189,8 @@ impl LocalMembership {
         Ok(command)
     }
 
-    /// Replaces this process with `mount.kosfs`, which takes over the mount that the supervisor holds open.
+    /// Replaces this process with `mount.kosfs`. That program takes over the existing mount, which the
+    /// supervisor process has kept open.
     pub(crate) fn take_over(&self, data_dir: &DataDir) -> Outcome {
         let mut command = self.mount_command(data_dir, Some(TAKE_OVER))?;
         let error = command.arg0("mount.kosfs").exec();

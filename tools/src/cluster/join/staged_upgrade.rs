@@ -57,8 +57,9 @@ impl LocalMembership {
             if !self.is_mounted()? {
                 return Ok(false);
             }
-            // Start the node in case it has exited. The old daemon tries to restart itself when the cluster
-            // switches to Raft, and that fails if its binary has been replaced.
+            // Start the storage node in case it has exited. When the cluster switches to Raft, a node of the
+            // old version tries to restart itself. That restart fails if the node's binary has been replaced
+            // on disk.
             self.start_node(state)?;
         }
         Ok(true)

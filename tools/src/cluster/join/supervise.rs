@@ -1,5 +1,5 @@
-//! `kos up` on a cluster member. Under systemd, the command keeps running as the service's main process, and
-//! restarts the node, the mount or an agent if it exits.
+//! `kos up` on a cluster member. Under systemd, the command keeps running as the service's main process. It
+//! watches the storage node, the mount process and the job agents, and restarts any of them that exits.
 
 use super::LocalMembership;
 use crate::cli::{self, Exit, Failure, Outcome};
@@ -20,7 +20,8 @@ use std::time::{Duration, Instant};
 const CLUSTER_BOOT_TIMEOUT: Duration = Duration::from_secs(300);
 const PAUSE: Duration = Duration::from_secs(5);
 const MOUNTS: &str = "/proc/self/mountinfo";
-/// The extra time requested from systemd for each start attempt, far more than an attempt needs.
+/// For each start attempt, `kos up` asks systemd to extend the startup timeout by this much. It is far more
+/// than an attempt needs.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(300);
 
 fn notify_systemd(message: &str) {
@@ -93,7 +94,9 @@ impl LocalMembership {
         if self.is_fully_running(data_dir)? {
             return Ok(());
         }
-        // Wait for a concurrent `kos upgrade` or `kos down`, which holds the lock, and then check again.
+        // Take the data directory's lock, and then check again whether a restart is needed. A concurrent `kos
+        // upgrade` or `kos down` may have stopped the processes on purpose. Those commands hold the lock
+        // while they run.
         let _lock = data_dir.lock()?;
         if !self.is_mounted()? || self.is_fully_running(data_dir)? {
             return Ok(());

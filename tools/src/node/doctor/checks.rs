@@ -9,7 +9,8 @@ use std::ops::RangeInclusive;
 
 /// The name under which findings about the whole cluster are listed.
 pub(super) const CLUSTER: &str = "(cluster)";
-/// The oldest Linux version with FUSE passthrough, which lets the kernel read cached sealed files directly.
+/// The oldest Linux version with FUSE passthrough. With that feature, the kernel reads sealed (immutable)
+/// files directly from the local cache.
 const PASSTHROUGH_KERNEL: (u32, u32) = (6, 9);
 const OLDEST_KERNEL: (u32, u32) = (6, 1);
 const CLOCK_SKEW_SECS_MAX: u64 = 2;
@@ -64,11 +65,13 @@ pub(super) fn fuse(machine: &str, opened: io::Result<()>) -> Finding {
     Finding::new(level, "fuse", machine, format!("cannot open /dev/fuse: {error}; {advice}"))
 }
 
-/// Checks that a machine's clock agrees with the leader's, using one event that both clocks have timed.
+/// Checks that a machine's clock agrees with the leader's. Both clocks have timed the same event:
 ///
-/// `time` is when the event happened according to one clock. `window` gives the earliest and latest possible
-/// time according to the other clock. If `time` is outside the window, the clocks differ by at least its
-/// distance from the window.
+/// - `time`: the event's timestamp on one clock.
+/// - `window`: the event's earliest and latest possible time on the other clock.
+///
+/// If the clocks agree, the timestamp lies inside the window. Otherwise its distance from the window is a
+/// lower bound on the clock skew.
 pub(super) fn clock(machine: &str, time: Option<u64>, window: Option<RangeInclusive<u64>>) -> Finding {
     let skew = time
         .zip(window)
@@ -121,8 +124,9 @@ pub(super) fn accounts(probes: &[Probe]) -> Vec<Finding> {
                     (Some((other_id, other_host)), _) => {
                         (Level::Problem, format!("ID {other_id} on {other_host}"))
                     }
-                    // One ID with two names is only a warning, because both names may belong to the same
-                    // person. An example is the default user of two different cloud images.
+                    // The same ID has different names on two machines. This is only a warning, because both
+                    // names may belong to the same person. For example, cloud images give their default user
+                    // different names.
                     (None, Some((other_name, other_host))) => {
                         (Level::Warning, format!("that ID is {other_name} on {other_host}"))
                     }
@@ -164,7 +168,8 @@ pub(super) fn gpus(probe: &Probe) -> Finding {
     Finding::new(level, "gpus", probe.host(), message)
 }
 
-/// Checks a node's `disks` file, which has a paragraph for each directory of shards.
+/// Checks the health of a node's disks. The input is the text of the node's `disks` control file, which has
+/// one paragraph for each shard directory.
 pub(super) fn disks(machine: &str, text: &str) -> Vec<Finding> {
     let finding = |paragraph: &str| {
         let field = |key| facts(paragraph, key).next();

@@ -49,7 +49,8 @@ pub(crate) fn run(args: &Doctor) -> Outcome {
     let arguments = probes::arguments(nodes);
     let mut probes = vec![probes::run_locally(&arguments)?];
     let host = probes[0].host().to_owned();
-    // A mount proves that FUSE works, even if this user may not open the device.
+    // Try opening /dev/fuse only if kosfs is not mounted. An existing mount proves that FUSE works, even if
+    // this user is not allowed to open the device.
     let open_device = || File::options().read(true).write(true).open("/dev/fuse").map(drop);
     let mut findings = vec![checks::fuse(&host, if mount.is_ok() { Ok(()) } else { open_device() })];
     match &cluster {
@@ -156,8 +157,9 @@ fn probe_workers(
     probes
 }
 
-/// Returns a scheduler label that makes a job run on this worker's machine. This is normally the worker's
-/// `node` label. Workers that share a machine may lack that label, and then the `host` label is used.
+/// Returns a scheduler label that restricts a job to this worker's machine. It is the worker's `node=` label
+/// if it has one, and otherwise its `host=` label. The `node=` label can be missing when several workers
+/// share a machine.
 fn label(mount: &Path, worker: &str) -> Outcome<String> {
     let path = mount.join("nodes").join(worker).join("status");
     let status = read_within(&path, READ_TIMEOUT).map_err(|error| Failure::io("read", &path, &error))?;
@@ -172,7 +174,8 @@ fn check_disks(mount: &Path, node: &Value) -> Vec<Finding> {
     let name = node_name(node);
     let host = node["host"].as_str().filter(|host| !host.is_empty()).unwrap_or(&name);
     let read = |dir: &str| read_within(&mount.join("nodes").join(dir).join("disks"), READ_TIMEOUT);
-    // Try `nodes/node-N` first, and then `nodes/HOST`, which is the only name that a standalone node has.
+    // Look for the node under `nodes/node-N` first, and then under `nodes/HOST`. A standalone node appears
+    // only under its host name.
     match read(&name).and_then(|bytes| if bytes.is_some() { Ok(bytes) } else { read(host) }) {
         Ok(bytes) => checks::disks(host, &String::from_utf8_lossy(&bytes.unwrap_or_default())),
         Err(error) => {

@@ -41,13 +41,13 @@ pub(super) fn run_locally(arguments: &[String]) -> Outcome<Probe> {
 /// A run of `probe.sh` that has been submitted as a job.
 pub(super) struct Submitted {
     job: JobHandle,
-    /// The period during which the job was submitted, according to this machine's clock.
+    /// The times just before and just after the job was submitted, by this machine's clock.
     submission: RangeInclusive<u64>,
 }
 
 pub(super) struct Finished {
     pub(super) probe: Probe,
-    /// The period during which the job was submitted, according to this machine's clock.
+    /// The times just before and just after the job was submitted, by this machine's clock.
     pub(super) submission: RangeInclusive<u64>,
     /// When the job was submitted, by the leader's clock.
     pub(super) submitted: Option<u64>,
@@ -73,7 +73,8 @@ impl Submitted {
         Ok(Self { job, submission: before..=now() })
     }
 
-    /// Waits for the job and removes it, which also cancels an unfinished job.
+    /// Waits until the job ends or the deadline passes, and then removes the job. Removing a job cancels it
+    /// if it has not finished.
     pub(super) fn finish(self, deadline: Instant, mut on_poll: impl FnMut()) -> Outcome<Finished> {
         let Self { job, submission } = self;
         let mut status = job.status();

@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value};
 
-/// The smallest number of metadata replicas with which a cluster elects its leader by majority vote. Smaller
-/// clusters get no warning about losing the quorum.
+/// A cluster elects its leader by majority vote only if it has at least this many metadata replicas. Smaller
+/// clusters therefore get no warning about losing the quorum.
 const VOTERS_MIN: usize = 3;
 
 /// Returns the warnings about stopping the machine `host`, based on the cluster's status.

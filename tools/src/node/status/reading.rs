@@ -1,5 +1,5 @@
-//! Reads a file of a mount that may hang. A child process does the reading, because a process cannot exit while one of its threads
-//! waits for a FUSE reply.
+//! Reads a file from a mount that may hang. The read runs in a child process, which can be abandoned on a
+//! timeout. A thread would not work: this process could not exit while the thread waits for a FUSE reply.
 
 use std::io::{self, Read as _};
 use std::path::Path;
