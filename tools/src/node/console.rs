@@ -143,8 +143,8 @@ fn program() -> Outcome<PathBuf> {
     Ok(up::daemon_binary()?.with_file_name(PROGRAM))
 }
 
-/// Builds the command that runs the web console, `kos-serve`, for a mount. `node` is the data directory of
-/// the node behind that mount, if there is one to pass.
+/// Builds the command that runs the web console, `kos-serve`, for a mount. The optional second argument is
+/// the data directory of the node that serves the mount.
 pub(crate) fn command(mount: &Path, node: Option<&DataDir>) -> Outcome<Command> {
     let mount = mounts::resolve(mount).map_err(|error| Failure::io("find", mount, &error))?;
     let mut command = Command::new(program()?);
