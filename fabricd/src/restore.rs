@@ -1,11 +1,14 @@
-//! Restores the metadata from a backup, offline, when no newer intact metadata exists.
+//! Restores the metadata from a backup while the node is stopped. A restore is allowed only if no newer
+//! intact metadata exists, which `RestoreTarget::inspect` checks.
 //!
-//! `RestoreTarget::inspect` checks that a restore is needed. `RestoreTarget::restore` unpacks the backup,
-//! advances the ID counters past any IDs issued after the backup, rebuilds the shard index from the disks,
-//! and renames the result into place.
+//! `RestoreTarget::restore` then takes these steps:
+//! - It unpacks the backup into a temporary directory.
+//! - It advances the ID counters past any IDs issued after the backup.
+//! - It rebuilds the shard index from the disks.
+//! - It renames the temporary directory into place.
 //!
-//! No data is deleted. The old metadata directory is renamed, and `newer_shards` keeps the shards that the
-//! backup does not reference for `kos rescue`.
+//! No data is deleted. The old metadata directory is kept under another name. If the backup does not
+//! reference a shard, `newer_shards` saves that shard so that `kos rescue` can still read it.
 
 mod newer_shards;
 
@@ -52,7 +55,8 @@ const INDEX_BATCH: usize = 8192;
 /// A machine that has lost its metadata, and the backups from which it can be restored.
 #[derive(Debug)]
 pub struct RestoreTarget {
-    /// The machine's disks. `None` on a cluster member, whose shard index is separate from the metadata.
+    /// The disks to scan when rebuilding the shard index. `None` on a cluster member. A member stores its
+    /// shard index separately from the metadata, so a restore does not affect the index.
     disks: Option<Disks>,
     /// The directories that may contain metadata. The backup is restored into the first.
     dirs: Vec<PathBuf>,
@@ -109,8 +113,8 @@ impl RestoreTarget {
         &self.backups[0]
     }
 
-    /// Restores the newest intact backup, which the node uses at its next start. The node must not be
-    /// running.
+    /// Restores the newest intact backup. The node must not be running. It uses the restored metadata when it
+    /// next starts.
     ///
     /// # Errors
     /// `Io`. The restore can then be run again from the start.
@@ -172,9 +176,13 @@ fn skip_numbers(tables: &OfflineMetadata, age: u64) -> Result<Changes> {
     id_counters::on_startup(tables, MetadataLoss::Any, secs / SECS_PER_START)
 }
 
-/// Rebuilds the shard index by scanning the segment files on `disks`. The backup's own index is unsafe to
-/// use: shards may have moved since then, and startup deletes every shard that the index does not list.
-/// Shards that the backup does not reference are kept under `state` for `kos rescue`.
+/// Rebuilds the shard index by scanning the segment files on `disks`.
+///
+/// The index in the backup is unsafe to use, because shards may have moved since the backup was taken.
+/// Startup would delete every shard that the index does not list.
+///
+/// The scan may find shards that the backup does not reference. They are saved in the data directory
+/// (`state`), where `kos rescue` can read them.
 fn rebuild_shard_index(
     tables: &OfflineMetadata,
     disks: Option<&Disks>,

@@ -41,9 +41,11 @@ pub struct ClusterStatus {
     pub leader_pid: u32,
     /// The number of stripes that are known to have missing or damaged shards.
     pub under_replicated_stripes: u64,
-    /// The number of under-replicated stripes that currently have too few shards to be read.
+    /// The number of stripes that cannot be read now, because too few of their shards are available. They are
+    /// also counted in `under_replicated_stripes`.
     pub lost_stripes: u64,
-    /// The number of stripes with more shards on one disk or machine than an even spread would put there.
+    /// The number of stripes whose shards are spread unevenly. Such a stripe has more shards than necessary
+    /// on one disk or machine.
     pub under_spread_stripes: u64,
     /// The pool's capacity and usage. Absent if they cannot be determined.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -134,7 +136,7 @@ pub struct NodeStatus {
     pub pid: u32,
     /// `up`, `suspect`, `down` or `draining`.
     pub state: &'static str,
-    /// True if no data would be lost without this node.
+    /// True if this node could fail without causing data loss.
     pub spare: bool,
     /// The state of the node's metadata replica: `in sync` or `behind`. Absent if it has no replica.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -14,15 +14,16 @@ use kos_types::{Ino, Result, lock};
 use super::lookups::InFlightLookups;
 use super::record_cache::Change;
 
-/// The maximum number of cached extents per file. Larger files are always searched in RocksDB.
+/// The maximum number of cached extents per file. If a file has more extents, they are always looked up in
+/// RocksDB.
 pub(super) const EXTENTS_MAX: usize = 4096;
-/// The cache's memory limit, which is more than any one file can use. The whole cache is cleared when it is
-/// full.
+/// The cache's memory limit. The whole cache is cleared when it reaches this size. The limit is large enough
+/// that a single file cannot fill the cache.
 const BYTES_MAX: usize = 32 << 20;
 /// The estimated memory overhead per cached extent, in addition to its key and value.
 const OVERHEAD: usize = 64;
-/// If a file has too many extents to be cached, this many lookups bypass the cache. After that, the file's
-/// extents are counted again.
+/// The number of lookups that bypass the cache after a file turns out to have too many extents. The next
+/// lookup then checks again whether the file can be cached.
 const BYPASS_COUNT: u32 = 256;
 
 /// The encoded extent records of one file, ordered by key.
@@ -33,7 +34,7 @@ pub(super) struct ExtentRecords {
 }
 
 impl ExtentRecords {
-    /// At most `max` pairs with `from <= key < to`, in order.
+    /// Returns up to `max` key-value pairs with `from <= key < to`, in key order.
     pub(super) fn scan(&self, from: &[u8], to: &[u8], max: usize) -> Vec<Pair> {
         let range = (Bound::Included(from), Bound::Excluded(to));
         self.records.range::<[u8], _>(range).take(max).map(owned).collect()
@@ -116,8 +117,8 @@ impl OverwriteCacheState {
     }
 }
 
-/// Entries that are taken out of the cache while a write to the database is in progress. They already include
-/// that write's changes.
+/// Holds the cached extents of the files that a database write is changing. The extents are kept here,
+/// outside the cache, until the write finishes. They already include the write's changes.
 pub(super) struct PendingExtents(HashMap<Ino, CachedExtents>);
 
 #[derive(Default)]
@@ -230,7 +231,8 @@ mod tests {
         let (mut known, mut learnt, mut large) = (0, 0, 0);
         for round in 0..10_000 {
             let ino = Ino(1 + rng.below(3));
-            // One file gets too many extents now and then.
+            // Use a wider range of offsets for inode 3, so that it sometimes has too many extents to be
+            // cached.
             let off = rng.below(if ino == Ino(3) { 20_000 } else { 700 });
             let (from, to) = (keys::extent(ino, off), keys::extent(ino, off + rng.below(2000)));
             let expected =

@@ -11,9 +11,11 @@ use kos_types::{
 
 /// The number of cache partitions, each with its own lock.
 const PARTITIONS: usize = 16;
-/// The number of inodes in one generation of a cache partition. Each partition has two generations, a newer
-/// and an older one. The whole cache takes about 6 MiB, and has room for all files with buffered writes on a
-/// busy mount.
+/// The number of inodes in one cache generation. Each partition of the cache keeps its entries in two sets,
+/// called the newer and the older generation.
+///
+/// With this value, the whole cache takes about 6 MiB. That is enough for all files that have buffered writes
+/// on a busy mount.
 const GENERATION: usize = 4096;
 
 /// One independently locked partition of the policy cache.
@@ -73,9 +75,11 @@ impl PolicyCache {
     }
 
     fn effective<T: MetadataRead>(&self, tables: &T, ino: Ino) -> Result<PolicySettings> {
-        // Walk up to the first cached ancestor, collecting the policy attributes of each inode on the way.
-        // Before each read, note the cache partition's invalidation count, so that a concurrent change can be
-        // detected below.
+        // Walk up the directory tree until an inode is found in the cache. Collect the policy attributes of
+        // each inode on the way.
+        //
+        // Before reading an inode, remember how often its cache partition has been invalidated. The second
+        // loop uses that count to detect concurrent changes.
         let mut path: Vec<(Ino, u64, PolicySettings)> = Vec::new();
         let (mut at, mut above, mut uncached) = (ino, PolicySettings::default(), PolicySettings::default());
         while path.len() < policy::DEPTH_MAX {
@@ -119,8 +123,8 @@ impl PolicyCache {
         Ok(uncached.or(above))
     }
 
-    /// Updates or invalidates the entries that a committed command affects. Must be called before the next
-    /// change is written.
+    /// Updates the cache after a metadata command has been committed. Each affected entry is either updated
+    /// or invalidated. Call this before writing the next metadata change.
     pub(crate) fn applied(&self, change: PolicyChange, reply: &Reply) {
         let forget = |ino| self.partition(ino).invalidate(ino);
         match (change, reply) {
@@ -141,10 +145,10 @@ impl PolicyCache {
         }
     }
 
-    /// Invalidates the whole cache, for when any policy may have changed.
+    /// Invalidates the whole cache. Use this after a change that could affect the policy of any inode.
     pub(crate) fn invalidate_all(&self) {
-        // Lock all partitions together, so that no thread derives a new entry from a stale entry in a
-        // partition that is not cleared yet.
+        // Lock all partitions before clearing any of them. Otherwise another thread could read a stale policy
+        // from one partition, and use it to fill a partition that was already cleared.
         self.partitions.each_ref().map(lock).iter_mut().for_each(|part| part.invalidate_all());
     }
 }

@@ -9,13 +9,13 @@ use std::sync::{Mutex, MutexGuard};
 
 use kos_types::{GenerationalCache, Result, lock};
 
-/// The number of separately locked partitions, which limits contention because every command and lookup uses
-/// this cache.
+/// The number of cache partitions, each with its own lock. Every command and lookup uses this cache, so a
+/// single lock would be contended.
 const PARTITIONS: usize = 16;
-/// The number of records in one generation of a cache partition. Each partition has two generations, a newer
-/// and an older one. The whole cache needs about 8 MiB.
+/// The number of records in one cache generation. Each partition of the cache keeps its records in two sets,
+/// called the newer and the older generation. With this value, the whole cache needs about 8 MiB.
 const GENERATION: usize = 1024;
-/// The largest value that is cached. Larger values are inline file data.
+/// The maximum size of a cached value, in bytes. The records that exceed it are those that hold file data.
 const VALUE_MAX: usize = 512;
 
 /// A record's value, or `None` if the key does not exist.
@@ -71,7 +71,8 @@ impl RecordCache {
         Ok(value)
     }
 
-    /// Calls `write`, which stores `changes`, and updates the cache. Calls must not overlap.
+    /// Applies `changes` to both the database and the cache. The `write` callback performs the database
+    /// write. This method must not be called concurrently.
     ///
     /// # Errors
     /// The errors of `write`.
@@ -134,7 +135,8 @@ mod tests {
     fn read_concurrent_with_a_write_is_not_cached() {
         let recent = RecordCache::default();
         let get = |value: u8| recent.get(b"key", || Ok(Some(vec![value]))).expect("asks");
-        // Neither a read that spans a write nor a read during a write may be cached.
+        // A read that overlaps a write must not be cached. Test both cases: the outer read starts before the
+        // write and ends after it, and the inner read runs during the write.
         let write = || recent.change(vec![(b"other".to_vec(), None)], || Ok(get(2)));
         let overtaken = recent.get(b"key", || write().map(|_| Some(vec![1])));
         assert_eq!(overtaken, Ok(Some(vec![1])));

@@ -1,8 +1,8 @@
 //! The checks that a cluster member runs before it starts replication. They detect a cloned machine, a disk
 //! that was rolled back to an older state, and a damaged replica.
 //!
-//! This module also carries out `kos recover`, which restarts the cluster under a new ID from the newest
-//! reachable replica, with this machine as the only voter.
+//! This module also carries out `kos recover`. That command restarts the cluster from the newest reachable
+//! metadata replica. The restarted cluster has a new ID, and this machine is its only Raft voter.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
@@ -24,11 +24,12 @@ use serde_json::{Value, json};
 use super::cluster::new_cluster_id;
 use super::options::replica_options;
 
-/// The timeout for probing whether a clone with this machine's identity runs at another address.
+/// The timeout for detecting a clone of this machine. At startup, the node contacts its other known addresses
+/// to see whether a machine with the same identity answers there.
 const CLONE_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A replication transport that uses the peer addresses in the stored cluster state, before replication has
-/// started.
+/// Lets this machine contact its peers before replication has started. The peers' addresses come from the
+/// cluster state that is saved on disk.
 struct StoredPeers {
     cluster_state: ClusterState,
     identity: Identity,
@@ -50,8 +51,9 @@ fn failed(e: io::Error) -> Error {
     Error::io("recover", &e)
 }
 
-/// Calls `act` with the machine's offline replica and its stored cluster state. Returns `None` if there is no
-/// cluster state.
+/// Gives the `act` callback access to this machine's metadata replica while replication is not running. The
+/// callback also receives the cluster state that is saved on disk. Returns `None` if no cluster state is
+/// saved.
 fn with_replica<T>(
     state: &Path,
     identity: &Identity,
@@ -120,9 +122,11 @@ pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Re
             );
             return Err(Error::new(Kind::Stale, why));
         }
-        // Take this replica out of use if its history conflicts with the cluster's. That happens if the
-        // cluster was rolled back and then reused the election term of this replica's last change. The leader
-        // would not notice the conflict, because it compares changes only by term and sequence number.
+        // Stop using this replica if its history conflicts with the cluster's history.
+        //
+        // A cluster that was rolled back can use an election term number for a second time. If this replica's
+        // last change is from that term, a different change in the cluster may have the same term and
+        // sequence number. The leader compares only those two numbers, so it would not notice the conflict.
         if peers.iter().any(ReplicaSummary::is_in_sync) {
             let own = replica.summary(cluster_state.clone())?;
             let conflicts = |peer: &ReplicaSummary| {
@@ -147,7 +151,8 @@ pub(super) fn is_damaged(state: &Path, identity: &Identity) -> Result<bool> {
     Ok(with_replica(state, identity, |replica, _| Ok(replica.is_damaged()))? == Some(true))
 }
 
-/// Fails if a process at one of these addresses proves that it is node `own`.
+/// Fails if a clone of this machine is running at one of the given addresses. A clone is a machine that
+/// authenticates with this machine's node ID (`own`).
 fn refuse_clone(own: NodeId, addresses: &BTreeSet<SocketAddr>, identity: &Identity) -> Result<()> {
     for &addr in addresses {
         if ShardClient::new(own, addr, identity)?.status(CLONE_PROBE_TIMEOUT).is_ok() {
@@ -162,8 +167,9 @@ fn refuse_clone(own: NodeId, addresses: &BTreeSet<SocketAddr>, identity: &Identi
     Ok(())
 }
 
-/// Whether the `kos recover` command that wrote the request file in `dir` is still running. The command holds
-/// a lock on that file, which the kernel releases even if the command is killed.
+/// Whether `kos recover` is still waiting for its request to be carried out. The command writes a request
+/// file in `dir`, and keeps that file locked while it runs. The kernel releases the lock even if the command
+/// is killed.
 fn is_request_awaited(dir: &Path) -> Result<bool> {
     match File::open(dir.join(FORCE_TAKEOVER_MARKER)).map(|request| request.try_lock_shared()) {
         Ok(Ok(())) => Ok(false),
@@ -234,17 +240,19 @@ fn fetch(replica: &OfflineReplica<'_>, own: &ReplicaSummary, source: &ReplicaSum
     replica.adopt(source.node, own)
 }
 
-/// Writes the initial state with which the cluster restarts under a new ID, from the replica of `source`.
-/// This machine becomes the only voter.
+/// Prepares the restart of the cluster by writing a new initial cluster state. The cluster gets a new ID, and
+/// this machine becomes its only Raft voter. `source` describes the replica that supplies the metadata.
 fn commit(
     replica: &OfflineReplica<'_>,
     own: &ReplicaSummary,
     source: &ReplicaSummary,
     peers: &[ReplicaSummary],
 ) -> Result<()> {
-    // Base the new cluster state on the state of whichever machine has seen the latest `kos recover`. That
-    // machine is not necessarily `source`. Each recovery changes the cluster ID, and the state lists all
-    // earlier IDs. The list must be complete, because a peer joins only if it finds its own cluster ID there.
+    // Choose the cluster state that has the complete list of earlier cluster IDs. Each `kos recover` gives
+    // the cluster a new ID, and a peer rejoins only if the ID that it knows is in that list.
+    //
+    // The complete list is on the machine that has seen the most recent recovery. That machine is not
+    // necessarily `source`.
     let latest = peers.iter().chain([source]).max_by_key(|one| one.cluster_state.term(0)).unwrap_or(source);
     let mut cluster_state = latest.cluster_state.clone();
     let terms = peers

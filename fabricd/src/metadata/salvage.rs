@@ -14,8 +14,11 @@ use super::options::options;
 
 /// The size of the write batches in which records are copied.
 const BATCH_BYTES: usize = 4 << 20;
-/// To skip a damaged block, the salvage seeks to trial keys until it finds where the block ends. This is the
-/// minimum length of a trial key. It is enough for a key's table prefix, two numbers and the start of a name.
+/// The minimum length of a probe key. To find where a damaged database block ends, the salvage code generates
+/// probe keys and tries to seek to each one.
+///
+/// This length covers the leading fields of a metadata key: the table prefix, two numbers and the start of a
+/// name.
 const KEY_BYTES_MIN: usize = 24;
 
 /// Repairs the database in `dir` if it has unreadable records, by replacing it with a copy of the readable
@@ -112,8 +115,8 @@ fn copy_readable(tables: &DB, new: &Path) -> Result<u64> {
     Ok(damaged)
 }
 
-/// Returns the smallest key that is greater than `from` and satisfies `is_past`. Only keys that are exactly
-/// `len` bytes long are considered.
+/// Finds the first key after a damaged block. The `is_past` callback tests whether a key is beyond the block.
+/// The search considers only keys that are greater than `from` and exactly `len` bytes long.
 fn first_key_past(from: &[u8], len: usize, is_past: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
     let qualifies = |key: &[u8]| key > from && is_past(key);
     // Binary search: start from the highest key, and clear each bit in turn if the result still qualifies.

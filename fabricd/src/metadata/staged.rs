@@ -10,19 +10,19 @@ use std::sync::{Mutex, MutexGuard};
 use kos_types::limits::INLINE_BYTES_MAX;
 use kos_types::{Ino, Op, Reply, lock};
 
-/// The maximum amount of file data that may wait inline in the metadata to be moved into stripes. RocksDB
-/// handles this much in a few seconds.
+/// The limit on staged data. Small writes are staged (stored temporarily) in the metadata database, and moved
+/// into stripes later. RocksDB can process this amount in a few seconds.
 const BYTES_MAX: u64 = 64 << 20;
 /// The estimated overhead of an extent record, in addition to its inline data.
 const RECORD_BYTES: u64 = 64;
 
-/// A byte range of a file that is temporarily stored inline in the metadata. Its inode and offset are its key
-/// in `StagedState::ranges`.
+/// A byte range of a file whose data is temporarily stored inline in the metadata. The inode and the offset
+/// are not stored here, because they form the key in `StagedState::ranges`.
 #[derive(Debug, Clone, Copy)]
 struct StagedRange {
     len: u64,
-    /// The value of `StagedState::round` when the range was last written. That counter advances with each
-    /// pass that moves inline data into stripes.
+    /// The round in which this range was last written. A new round begins each time the background task
+    /// starts moving inline data into stripes. `StagedState::round` is the current round.
     round: u64,
 }
 
@@ -38,8 +38,8 @@ struct StagedState {
     ranges: BTreeMap<(Ino, u64), StagedRange>,
     bytes: u64,
     round: u64,
-    /// True while the storage pool is too full to move inline data into stripes. No more writes are stored
-    /// inline during that time.
+    /// True if new writes must not be stored inline in the metadata. This is set while the storage pool is
+    /// full, because the data could not be moved into stripes later.
     is_closed: bool,
 }
 
@@ -90,8 +90,9 @@ impl StagedState {
     }
 }
 
-/// The inline data that one pass moves from the metadata into stripes. `ranges` is a sorted list of (inode,
-/// offset, length). `bytes` is the amount that these ranges count towards `BYTES_MAX`.
+/// A batch of file data to move out of the metadata database and into stripes.
+/// - `ranges` lists the data as (inode, offset, length), in sorted order.
+/// - `bytes` is how much of the limit on inline data (`BYTES_MAX`) the batch uses.
 #[derive(Debug, Default)]
 pub(crate) struct DestageBatch {
     pub(crate) ranges: Vec<(Ino, u64, u64)>,
@@ -118,8 +119,8 @@ impl StagedBytes {
         self.state().bytes > BYTES_MAX / 2
     }
 
-    /// Allows or forbids storing more writes inline. `has_space` says whether the storage pool has room for
-    /// the stripes into which that data must later move.
+    /// Sets whether new writes may be stored inline in the metadata. Inline data must later move into
+    /// stripes. The caller therefore passes false if the storage pool has no room for more stripes.
     pub(crate) fn set_enabled(&self, has_space: bool) {
         self.state().is_closed = !has_space;
     }
@@ -162,8 +163,9 @@ impl StagedBytes {
         batch
     }
 
-    /// Stops counting `batch` against the limit on inline data. The caller must have moved each of its ranges
-    /// into a stripe, or passed the range to `record` again.
+    /// Finishes a pass that [`Self::begin_destage`] started. The batch no longer counts against the limit on
+    /// inline data. If the caller could not move a range into a stripe, it must first register that range
+    /// again with `record`.
     pub(crate) fn end_destage(&self, batch: &DestageBatch) {
         self.state().bytes -= batch.bytes;
     }

@@ -7,14 +7,15 @@ use std::time::{Duration, Instant};
 
 use kos_types::{Result, lock};
 
-/// A value that took less than this to compute is recomputed for every reader.
+/// The threshold below which a computation counts as cheap. A cheap statistic is recomputed on every read
+/// instead of being served from the cache.
 const QUICK: Duration = Duration::from_millis(10);
-/// Limits the time spent on background refreshes. The next refresh is due after the last computation's
-/// duration multiplied by this factor.
+/// Limits the time spent on background refreshes. If computing a value took time `t`, the next refresh is due
+/// after `t * REFRESH_DIVISOR`.
 const REFRESH_DIVISOR: u32 = 20;
-/// How overdue a cached value's refresh may be before the value is no longer used. The next reader then waits
-/// for a new computation. Values become overdue when nobody reads them, because unread values are not
-/// refreshed.
+/// Limits how stale a cached value may be. The background thread does not refresh values that nobody reads.
+/// If a refresh is overdue by more than this time, the next reader ignores the cached value and computes a
+/// new one.
 const STALE_MAX: Duration = Duration::from_mins(1);
 
 struct CachedValue<T> {

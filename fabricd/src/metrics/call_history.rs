@@ -1,5 +1,5 @@
-//! Statistics of the filesystem calls on all mounts: running totals, and the last hour in ten-second
-//! intervals. Callers supply the time.
+//! Statistics of the filesystem calls on all mounts. They consist of running totals, and a history of the
+//! last hour in ten-second intervals. This module reads no clock: callers pass in the current time.
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -17,7 +17,7 @@ pub(super) const STEP: Duration = Duration::from_secs(10);
 const STEPS: usize = 360;
 /// The age in seconds at which an interval's statistics are discarded.
 const AGE_SECS_MAX: i64 = 3600;
-/// The maximum number of characters stored of a host name.
+/// Host names are truncated to this many characters.
 const HOST_MAX: usize = 64;
 
 /// A slow call, the Unix time at which it was reported, and the reporting host.
@@ -62,7 +62,8 @@ pub(super) struct CallHistory {
     /// The calls reported during the current interval.
     current: CallMetrics,
     slow: Vec<SlowCallReport>,
-    /// The scheduler's counters of CPU core usage at the end of the previous interval.
+    /// The CPU usage counters, as the scheduler reported them when the previous interval ended. They are the
+    /// baseline for measuring the current interval.
     cores: CoreUsage,
     steps: VecDeque<HistoryInterval>,
 }
@@ -76,7 +77,8 @@ impl CallHistory {
         keep_slowest(&mut self.slow, |(call, ..)| call.took);
     }
 
-    /// Ends the current interval, which lasted `span`, and appends it to the history.
+    /// Ends the current interval, and appends its statistics to the history. `span` is the length of the
+    /// interval.
     pub(super) fn end_interval(&mut self, now: i64, span: Duration, cores: CoreUsage) {
         let (calls, before) = (std::mem::take(&mut self.current), std::mem::replace(&mut self.cores, cores));
         let span_ms = (span.as_millis() as u64).max(1);

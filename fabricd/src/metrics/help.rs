@@ -65,8 +65,10 @@ pub fn metric_header(name: &str, kind: &str) -> String {
 mod tests {
     use super::*;
 
-    /// Checks that every metric in the manual has an entry in `DESCRIPTIONS`. The web console's tests check a
-    /// real node's output, but that output lacks the metrics that appear only with a GPU or during a rebuild.
+    /// Checks that every metric in the manual has an entry in `DESCRIPTIONS`.
+    ///
+    /// The web console's tests run a similar check on the metrics of a real node. They cannot cover every
+    /// metric, because some appear only with a GPU or during a rebuild.
     #[test]
     fn every_metric_in_the_manual_has_a_help_line() {
         let manual = include_str!("../../../docs/reference/metrics.md");

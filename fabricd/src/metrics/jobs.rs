@@ -1,5 +1,5 @@
-//! An in-memory index for filtering and counting jobs, which needs about 100 bytes per job. It is loaded from
-//! the metadata store once, and then updated incrementally.
+//! An in-memory index for filtering and counting jobs. It is loaded from the metadata store once, and then
+//! updated incrementally. It uses about 100 bytes per job.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -16,7 +16,8 @@ use crate::jobs::changes::ChangedJobs;
 const SCAN: usize = 256;
 const DAY_SECS: i64 = 86_400;
 
-/// The reason why each ready job is waiting, as a category and a message, sorted by job ID.
+/// Explains why jobs that are ready to run have not started. Each entry is (job ID, category of the reason,
+/// message). The list is sorted by job ID.
 pub(super) type WaitReasons = Vec<(JobId, &'static str, String)>;
 
 struct IndexedJob {
@@ -60,7 +61,8 @@ pub(super) struct JobIndex {
     jobs: BTreeMap<JobId, IndexedJob>,
     /// True once all jobs have been loaded from the metadata store.
     is_loaded: bool,
-    /// The last job that `recheck_private` examined. Its next call continues after this job ID.
+    /// The ID of the last job that `recheck_private` examined. The next call to that function starts after
+    /// this job.
     recheck_cursor: u64,
 }
 
@@ -124,8 +126,8 @@ impl JobIndex {
         }
     }
 
-    /// Returns the jobs that match `filter` and are visible to all users, each with its reason for waiting,
-    /// if any.
+    /// Returns the jobs that match `filter`. Only jobs that all users may see are included. A waiting job is
+    /// paired with its reason for waiting.
     pub(super) fn find<T: MetadataRead>(
         &mut self,
         tables: &T,
@@ -160,8 +162,8 @@ impl JobIndex {
         Ok(found)
     }
 
-    /// Renders job counts as TOML: all jobs by state, and the waiting jobs by the kind of reason for which
-    /// they wait.
+    /// Renders job counts as TOML. The output gives the number of jobs in each state. It also groups the
+    /// waiting jobs by why they are waiting.
     pub(super) fn counts(&self, reasons: &WaitReasons, now: i64) -> String {
         let (mut states, mut kinds) = ([0; JobState::ALL.len()], BTreeMap::<_, u64>::new());
         let (mut done, mut failed) = (0, 0);

@@ -1,5 +1,5 @@
-//! Computes `sys/memory`, which shows the usage of each *share*, a named part of the memory tier's capacity.
-//! The usage is split into used, pinned, dirty, cached and spilled bytes.
+//! Computes the control file `sys/memory`. The memory tier's capacity can be divided into named parts, called
+//! *shares*. The file shows the used, pinned, dirty, cached and spilled bytes of each share.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +14,9 @@ use crate::storage::location::TierId;
 use crate::storage::reservations::coded;
 use crate::storage::shards;
 
-/// Byte counts for one share, which is a named part of the memory tier's capacity. The field `shared` is the
-/// size of the cached copies of sealed files. The other fields are sizes of shards.
+/// The bytes used by one share (a named part of the memory tier's capacity).
+///
+/// All fields count shards, except `shared`. That field counts the cached copies of sealed (immutable) files.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ShareBytes {
     stored: u64,
@@ -69,9 +70,9 @@ pub(super) fn table(node: &NodeState, stored: &BytesByShare) -> Result<String> {
         (tiers.shares.all(), node.reservations.for_memory(), tiers.nodes.is_standalone());
     let mut table =
         TsvTable::new(["type", "total", "free", "used", "pinned", "dirty", "shared", "spilled", "stored"]);
-    // Report the per-share total, used and spilled bytes only on a standalone node. In a cluster, only the
-    // node that stores a shard knows whether it is in memory, and that node does not know which share the
-    // shard belongs to.
+    // In a cluster, leave the `total`, `used` and `spilled` columns of each share empty, because no node can
+    // compute them. Only the node that stores a shard knows whether the shard is in memory. But that node
+    // does not know which share the shard counts towards.
     let if_standalone = |bytes| Some(bytes).filter(|_| is_standalone);
     let mut row = |name: &str, total: Option<u64>, used: Option<u64>, includes: &dyn Fn(Share) -> bool| {
         let sum = |of: fn(&ShareBytes) -> u64| -> u64 {

@@ -41,7 +41,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// The metrics that a metadata server has collected since it started.
 pub(crate) struct ServerMetrics {
     call_history: Mutex<CallHistory>,
-    /// A function that returns and resets the call statistics of the embedded mount.
+    /// Collects the filesystem call statistics of the mount that runs inside this process. Calling the
+    /// function also resets that mount's counters.
     pub(crate) embedded_calls: OnceLock<fn() -> CallMetrics>,
     index: Mutex<JobIndex>,
     reasons: CachedStatistic<NodeState, WaitReasons>,
@@ -77,16 +78,17 @@ impl ServerMetrics {
             self.running.refresh(node);
             self.stored.refresh(node);
             self.snapshot_usage.refresh(node);
-            // Delay loading the job index, because a starting node has more urgent work. An error is ignored
-            // here, because the next reader retries and reports it.
+            // Update the job index, but not right after startup, when the node has more urgent work. Errors
+            // can be ignored here. The next request that uses the index retries the update and reports any
+            // error.
             if began.elapsed() >= call_history::STEP {
                 drop(lock(&self.index).catch_up(&*node.db, &node.changed_jobs_for_index, || !stop.is_set()));
             }
         }
     }
 
-    /// Adds the embedded mount's latest filesystem calls to the call statistics, and returns the locked
-    /// statistics.
+    /// Locks and returns the filesystem call statistics. First brings them up to date with the latest calls
+    /// on the embedded mount, which runs inside this process.
     fn call_history(&self) -> std::sync::MutexGuard<'_, CallHistory> {
         let mut history = lock(&self.call_history);
         if let Some(take) = self.embedded_calls.get() {

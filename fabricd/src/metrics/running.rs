@@ -1,4 +1,5 @@
-//! Renders `sched/running`, which compares the resources that running jobs requested with their actual usage.
+//! Renders the control file `sched/running`. For each running job, it shows the resources requested and the
+//! resources actually used.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,8 @@ use super::jobs::find;
 use super::table::{OptionalCell, TextCell, TsvTable, thousandths};
 use crate::jobs::schedule::RunningTasks;
 
-/// Renders one row for each pair of job and worker. Jobs that are not visible to all users are omitted.
+/// Renders the table of running jobs. A job has one row for each worker on which it runs. Only jobs that all
+/// users may see are included.
 pub(super) fn table<T: MetadataRead>(
     tables: &T,
     running: &[RunningTasks],

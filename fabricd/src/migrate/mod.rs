@@ -1,13 +1,13 @@
-//! Prepares metadata that was written without Raft to become the initial state of a Raft cluster. The
-//! metadata has one of two sources:
+//! Migrates existing metadata to Raft. The metadata becomes the initial state of a new Raft cluster. This is
+//! needed in two cases:
 //!
-//! - A standalone node that another machine has just joined.
-//! - A *legacy* cluster. Release 0.1.0 and earlier builds used their own replication protocol instead of
-//!   Raft.
+//! - A standalone node becomes a cluster, because another machine has joined it.
+//! - A *legacy* cluster is upgraded. Release 0.1.0 and earlier builds used their own replication protocol
+//!   instead of Raft.
 //!
-//! A legacy cluster has several replicas. A single replica starts the Raft cluster and overwrites the others,
-//! so it must be the newest. To check that, `peers` asks the other machines how recent their replicas are,
-//! and `verdict` compares the answers.
+//! A legacy cluster has several metadata replicas. Only one is migrated, and it overwrites the others. The
+//! migration must therefore check that this replica is the newest. `peers` asks the other machines how recent
+//! their replicas are, and `verdict` compares the answers.
 //!
 //! Nothing changes on disk before that check, and every step can be repeated after a crash. On a standalone
 //! node, the migration becomes final when `kos` writes `joined.toml`.
@@ -39,15 +39,19 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(200);
 
-/// Whether this machine joined a pre-Raft cluster and was its leader when it last ran. The result is valid
-/// only if the machine is not a Raft member yet.
+/// Whether this machine was the leader of its pre-Raft cluster when it last ran. This covers only machines
+/// that joined the cluster, and not the machine that created it. The result is meaningless once the machine
+/// has migrated to Raft.
 #[must_use]
 pub fn was_leader(state: &Path) -> bool {
     state.join(cluster_files::REPLICA_DIR).join(LEADER_MARKER).exists()
 }
 
-/// Prepares the metadata in these data directories to start a Raft cluster. If another machine has already
-/// become the leader, only records that this machine is no longer the leader.
+/// Prepares this machine's metadata to become the initial state of a Raft cluster. `dirs` lists the machine's
+/// data directories.
+///
+/// If another machine has already become the leader, the metadata is not migrated. The function then only
+/// records that this machine is no longer the leader.
 ///
 /// # Errors
 /// `Busy` if too few machines answer; `Stale` if another machine has newer metadata; `Io`.
@@ -61,8 +65,9 @@ pub fn prepare(dirs: &[PathBuf], proof: Proof, report: &dyn Fn(&str)) -> Result<
         return atomic_file::write(state, cluster_files::REPLACED, b"").map_err(failed);
     }
     ignore_not_found(fs::remove_file(state.join(cluster_files::REPLACED))).map_err(failed)?;
-    // Make sure that the primary data directory has an up-to-date mirror. A cluster member uses only the
-    // metadata in that directory, but the newest mirror may be in another.
+    // Make sure that the first data directory has the newest metadata. Until now, the metadata was mirrored
+    // across the data directories, and any of the mirrors could be the newest. After the migration, only the
+    // first directory's metadata is used.
     let accepts_loss = proof == Proof::None;
     own_replica(dirs, accepts_loss)?;
     let (db, primary) = (metadata::open(dirs, accepts_loss, report)?, state.join(METADATA_DIR));
@@ -78,8 +83,8 @@ fn failed(e: io::Error) -> Error {
     Error::io("cannot migrate the metadata", &e)
 }
 
-/// Prepares the replica of a machine that joined a pre-Raft cluster. The machine's daemon then starts the
-/// Raft cluster.
+/// Implements [`prepare`] for a machine that joined its pre-Raft cluster rather than creating it. This only
+/// prepares the metadata replica. The daemon starts the Raft cluster afterwards.
 fn prepare_joined(state: &Path, proof: Proof) -> Result<()> {
     let (dir, was_leader) = (state.join(cluster_files::REPLICA_DIR), was_leader(state));
     // Read the member list. A leader stores it as a separate file, whereas a follower has it in the archive
@@ -127,8 +132,8 @@ fn own_node(state: &Path) -> Result<NodeId> {
 fn own_replica(dirs: &[PathBuf], accepts_loss: bool) -> Result<LegacyReplica> {
     let missing = "this machine has no metadata; run `kos recover` on another machine that stores data";
     let mirror = metadata::newest_mirror(dirs, accepts_loss)?.ok_or_else(|| Error::new(Kind::Io, missing))?;
-    // A damaged database has no known position, so use 0. Such a database is chosen only if the user has
-    // accepted data loss.
+    // The position says how recent a database is. It is unknown if the database is damaged, so use 0 in that
+    // case. A damaged database gets this far only if the user has accepted data loss.
     Ok(LegacyReplica { epochs: mirror.epochs, position: mirror.position.unwrap_or(0), promise: 0 })
 }
 

@@ -69,8 +69,8 @@ pub(super) fn survey(state: &Path, members: &[MemberEntry]) -> Result<Vec<(NodeI
     })
 }
 
-/// Returns a node on another machine that has a complete pre-Raft metadata replica. Recovering from that
-/// replica is better than restoring a backup.
+/// Looks for another machine that has a complete metadata replica in the pre-Raft format, and returns its
+/// node ID. If there is such a replica, recovering from it is better than restoring a backup.
 pub(crate) fn node_with_replica(state: &Path, members: &[MemberEntry]) -> Result<Option<NodeId>> {
     if members.iter().all(|member| member.state.is_some()) {
         return Ok(None);
@@ -80,7 +80,8 @@ pub(crate) fn node_with_replica(state: &Path, members: &[MemberEntry]) -> Result
     Ok(survey(state, members)?.into_iter().find(|(_, report)| is_complete(report)).map(|(node, _)| node))
 }
 
-/// Reads the members from the archive of cluster files in a replica's directory.
+/// Reads the cluster's member list on a follower. A follower receives the list from the leader as part of an
+/// archive file, which it stores in the replica directory `dir`.
 pub(super) fn archived_cluster(dir: &Path) -> Result<MemberList> {
     cluster_files::member_list(
         &fs::read(dir.join(cluster_files::CLUSTER_FILES))

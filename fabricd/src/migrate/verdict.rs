@@ -1,8 +1,9 @@
-//! Decides, without I/O, whether a replica from a pre-Raft cluster is the newest of that cluster.
+//! Decides whether this machine has the newest metadata replica of a pre-Raft cluster. This module does no
+//! I/O.
 //!
-//! A pre-Raft leader needed the votes of more than half of the voters. It is therefore enough to ask half of
-//! them. If another leader was elected after this replica was written, at least one of those asked voted in
-//! that election.
+//! The replica is outdated if another leader was elected after it was written. Asking half of the voters is
+//! enough to find that out. A leader needed votes from more than half of them, so at least one voter in any
+//! half knows about the election.
 
 use kos_types::NodeId;
 
@@ -11,19 +12,22 @@ use crate::metadata::epochs::Epochs;
 /// How much evidence the migration needs that this machine's metadata is the newest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Proof {
-    /// At least half of the voters must answer, and no machine that answers may have newer metadata.
+    /// Requires answers from at least half of the voters. The check fails if any answer reports newer
+    /// metadata.
     Quorum,
-    /// No machine that answers may have newer metadata, but no quorum is needed. `kos recover` uses this.
+    /// Requires no minimum number of answers. The check still fails if any answer reports newer metadata.
+    /// `kos recover` uses this.
     Reachable,
-    /// No evidence is needed, because the user accepts the loss of newer changes. This machine still gives
-    /// way if another machine has already become the leader.
+    /// No evidence is needed, because the user accepts the loss of newer changes. Even so, this machine does
+    /// not start the Raft cluster if another machine has already become the leader.
     None,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LegacyReplica {
     pub(super) epochs: Epochs,
-    /// The position of the replica's last change, comparable across replicas.
+    /// How far the replica has advanced in the history of metadata changes. Positions of different replicas
+    /// can be compared to find the newer one.
     pub(super) position: u64,
     /// The highest term that the node has voted for.
     pub(super) promise: u64,
@@ -42,8 +46,8 @@ pub(super) enum Verdict {
     Newest,
     /// Another machine has become the leader since this replica was written.
     Replaced,
-    /// The given peer's replica is from the same election term, but has more changes. This can happen if the
-    /// local machine lost power.
+    /// The given peer has changes that the local replica lacks, although both replicas are from the same
+    /// election term. This can happen if the local machine lost power.
     Behind(NodeId),
     NoQuorum,
 }
@@ -86,8 +90,9 @@ pub(super) fn decide(
     }
     let answers = |id: u16| id == node.0 || replicas.iter().any(|(peer, _)| peer.0 == id);
     let has_half = |voters: &[u16]| 2 * voters.iter().filter(|id| answers(**id)).count() >= voters.len();
-    // If a peer has voted in a later election, also require an answer from that election's candidate. A
-    // candidate that does not answer may have won.
+    // Check for elections that were held after the local replica's term. If a peer voted in such an election,
+    // the candidate may have won and become the leader. Only an answer from the candidate itself can rule
+    // that out.
     let is_settled =
         replicas.iter().all(|(_, replica)| replica.promise <= term || answers(candidate(replica.promise)));
     let has_quorum = has_half(&own.epochs.voters) && has_half(&own.epochs.before) && is_settled;

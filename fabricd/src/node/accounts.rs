@@ -19,7 +19,8 @@ pub struct AccountUsage {
 }
 
 impl MetadataServer {
-    /// Returns the usage of up to [`ACCOUNTS_MAX`] users, and of as many directory trees with a quota.
+    /// Returns the storage usage of each user, and of each directory tree that has a quota. The result has at
+    /// most [`ACCOUNTS_MAX`] entries of each kind.
     ///
     /// # Errors
     /// `Io`.

@@ -7,8 +7,8 @@ use crate::maintenance::disks;
 use crate::status::DiskStatus;
 
 impl MetadataServer {
-    /// Whether a change to the disks is still being processed. True after a disk is added or set to drain,
-    /// until the scan for shards to move has finished.
+    /// Whether a change to the disks is still being processed. Adding or draining a disk triggers a scan that
+    /// looks for shards to move. This returns true until that scan has finished.
     #[must_use]
     pub fn has_disk_changes(&self) -> bool {
         self.state.stripes.tiers().disks_changed.load(Ordering::SeqCst)

@@ -21,8 +21,8 @@ impl MetadataServer {
         Ok(())
     }
 
-    /// Marks the nodes whose metadata replicas are not in sync as lagging. A lagging replica may indicate a
-    /// hung disk, so shard writes wait only briefly for these nodes.
+    /// Marks a node as lagging if its metadata replica has fallen behind. Such a node may have a hung disk,
+    /// so shard writes wait only briefly for it.
     pub fn note_lagging_replicas(&self) {
         let Some(cluster_state) = self.state.db.cluster_state() else { return };
         for node in self.nodes().all() {
@@ -31,7 +31,7 @@ impl MetadataServer {
         }
     }
 
-    /// Returns the draining nodes, each with whether it can be removed yet.
+    /// Returns the nodes that are set to drain. The flag is true if the node is ready to be removed.
     #[must_use]
     pub fn drained(&self) -> Vec<(NodeId, bool)> {
         let others = self.nodes().all().iter().filter(|node| node.is_drained());

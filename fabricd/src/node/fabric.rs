@@ -16,7 +16,8 @@ use super::MetadataServer;
 use crate::metadata::db::MetadataStore;
 use crate::storage::reservations::coded;
 
-/// The maximum number of users whose usage is summed to compute the used space.
+/// The filesystem's used space is computed by adding up the usage of its users. At most this many users are
+/// included.
 const USERS_MAX: usize = 100_000;
 
 impl MetadataServer {
@@ -39,8 +40,9 @@ impl MetadataServer {
         let tops = [(ROOT, "/mem"), (JOBS, "/jobs"), (HOMES, "/home"), (KERNELS, "/kernels")];
         let (dir, top) = tops.into_iter().find(|(dir, _)| read::is_below(db, ino, *dir) == Ok(true))?;
         let path = read::path(db, ino).ok()?;
-        // Top-level directories other than `/mem` have no name in the metadata, and `read::path` writes `/?`
-        // for them. Replace that placeholder with the real name.
+        // Prefix the path with the name of its top-level directory. The metadata does not store these names.
+        // `read::path` returns no prefix for files in `/mem`. For the other directories it returns the
+        // placeholder `/?`, which must be removed first.
         let path = if dir == ROOT { &path } else { path.strip_prefix(b"/?")? };
         Some(format!("{top}{}", String::from_utf8_lossy(path)))
     }

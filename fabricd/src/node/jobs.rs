@@ -21,11 +21,11 @@ const ACCOUNTS_MAX: usize = 10_000;
 const NEW_MAX: usize = 1000;
 
 impl MetadataServer {
-    /// Creates the registry of workers, the agents that run jobs.
-    /// - `state` is the directory that holds the list of drained workers and the agents' lock files.
-    /// - `expected` names the agents that this daemon starts on its own machine.
-    /// - `resumes` is true if this daemon took over the previous daemon's mount, in which case running tasks
-    ///   can continue.
+    /// Creates the registry of workers. A worker, also called an agent, runs jobs.
+    /// - `state` is the directory that holds the list of drained workers and the workers' lock files.
+    /// - `expected` names the workers that this daemon starts on its own machine.
+    /// - `resumes` is true if the filesystem stayed mounted while the daemon restarted. Running tasks can
+    ///   then continue.
     ///
     /// # Errors
     /// `Io` if the list of drained workers cannot be read.
@@ -83,8 +83,8 @@ impl MetadataServer {
         kos_core::settings::check_quotas(start, |text| sched::with_numeric_ids(text, resolve_id))
     }
 
-    /// Replaces the quotas on the resources that users, groups and job types may hold at a time. User and
-    /// group names are converted to numeric IDs.
+    /// Replaces the job quotas. A quota limits the resources that a user, a group or a job type may use at
+    /// the same time. User and group names are converted to numeric IDs.
     ///
     /// # Errors
     /// `Invalid`, naming the line and the problem.
@@ -121,7 +121,8 @@ impl MetadataServer {
         known.into_iter().map(row).chain([new]).collect()
     }
 
-    /// Returns the newest jobs that are visible to all users, each with its reason for waiting, if any.
+    /// Returns the newest jobs. Only jobs that all users may see are included. A waiting job is paired with
+    /// its reason for waiting.
     ///
     /// # Errors
     /// `Io`.
@@ -141,8 +142,8 @@ impl MetadataServer {
         Ok(jobs.into_iter().map(with_why).collect())
     }
 
-    /// Renders `sched/usage`: the resource hours of finished tasks per month, user and group, newest month
-    /// first.
+    /// Renders `sched/usage`, which shows the core, GPU and memory hours that finished tasks have used. There
+    /// is one row for each combination of month, user and group. The newest month comes first.
     ///
     /// # Errors
     /// `Io`.

@@ -19,7 +19,8 @@ impl MetadataServer {
         self.metrics.add(calls);
     }
 
-    /// Registers the function that collects the embedded mount's call statistics on demand.
+    /// Registers a callback that returns the filesystem call statistics of the mount inside this process. The
+    /// server calls it whenever it needs current numbers.
     pub fn set_embedded_call_source(&self, take: fn() -> CallMetrics) {
         self.metrics.embedded_calls.get_or_init(|| take);
     }
@@ -69,7 +70,8 @@ impl MetadataServer {
         or_error_comment(metrics::sealed_cache_table(&self.state))
     }
 
-    /// Renders the requested and the actually used resources of running jobs.
+    /// Renders a table of the running jobs. It shows the resources that each job requested, and how much the
+    /// job actually uses.
     #[must_use]
     pub fn running_jobs(&self, workers: &Workers) -> String {
         or_error_comment(self.metrics.running(&self.state, workers))

@@ -51,14 +51,16 @@ use crate::sync::thread::Worker;
 #[derive(Debug, Clone)]
 pub struct NodeOptions {
     /// The data directories. Each holds the complete metadata. If there are several, shard placement treats
-    /// each as one disk. The node may have further data directories, which are listed in a file in the first
-    /// directory.
+    /// each as one disk.
+    ///
+    /// This list may be incomplete. A file in the first directory can name additional data directories.
     pub data_dirs: Vec<PathBuf>,
     /// The size of the memory tier in bytes. If it is 0, files of the classes `memory` and `scratch` are
     /// stored on disk.
     pub ram_bytes: u64,
-    /// True if this daemon took over a live mount from the previous daemon. Startup then keeps unlinked
-    /// files, because programs may still have them open. The mount reports when they are closed.
+    /// True if the filesystem stayed mounted while the daemon restarted. Startup must then keep unlinked
+    /// files, because programs may still have them open. The mount tells the server when such a file is
+    /// closed.
     pub resumes: bool,
     /// Permits the server to start even though damage to the metadata has destroyed some changes.
     pub accepts_loss: bool,
@@ -93,8 +95,8 @@ pub struct StorageNodeInfo {
     pub is_drained: bool,
     /// Whether the drain is complete, so that the node can be removed.
     pub is_removable: bool,
-    /// Whether the leader has stopped waiting for this node after a long outage, and has rebuilt its shards
-    /// on other nodes where possible.
+    /// True if the node has been down for so long that the leader no longer waits for it. The node's shards
+    /// have been rebuilt on other nodes where possible.
     pub is_out: bool,
     /// The status from the node's last response.
     pub status: ShardStatus,
@@ -118,8 +120,8 @@ pub struct MetadataServer {
     state: Arc<NodeState>,
     metrics: Arc<ServerMetrics>,
     workers: Vec<Worker>,
-    /// The unlinked files that startup found but did not delete, because client mounts may still have them
-    /// open.
+    /// The unlinked files that existed when the server started. They were kept because client mounts may
+    /// still have them open.
     pub(crate) unnamed: Vec<Ino>,
     node_id: Option<NodeId>,
 }
@@ -137,20 +139,22 @@ impl MetadataServer {
         &self.state.counters
     }
 
-    /// Returns, for each tier, the name of its metric and the shard bytes read since the start.
+    /// Returns the bytes read from each storage tier since the server started. Each item is (metric name,
+    /// shard bytes read).
     pub fn bytes_read_by_tier(&self) -> impl Iterator<Item = (&'static str, u64)> {
         self.state.stripes.tiers().bytes_read()
     }
 
-    /// Returns the event log, which includes events from before this start.
+    /// Returns the event log. It also contains events from earlier runs of the server.
     #[must_use]
     pub fn events(&self) -> &Arc<EventLog> {
         &self.state.events
     }
 
-    /// Frees all unreferenced stripes now, including the stripes of deleted snapshots. Unlike the background
-    /// collector, it also frees stripes whose deletion time is in the future because the system clock was set
-    /// back.
+    /// Frees all unreferenced stripes now, including the stripes of deleted snapshots.
+    ///
+    /// If the system clock was set back, a stripe's deletion time can be in the future. The background
+    /// garbage collector skips such stripes, but this method frees them too.
     ///
     /// # Errors
     /// `Io`. The background garbage collector then retries.
@@ -219,8 +223,8 @@ impl MetadataServer {
         statuses.iter().filter(|status| status.stalled_since.is_some()).count()
     }
 
-    /// Whether the check for missing shards is still pending after a disk stall. False as long as any disk is
-    /// still stalled.
+    /// Whether a disk has recovered from a stall, but has not been checked for missing shards yet. Always
+    /// returns false while any disk is still stalled.
     #[must_use]
     pub fn has_unchecked_disk(&self) -> bool {
         let statuses = self.state.stripes.tiers().statuses();
@@ -254,7 +258,7 @@ impl MetadataServer {
         self.state.stripes.tiers().nodes.all().iter().map(other).collect()
     }
 
-    /// Whether `ino` is the directory `dir` or one of its descendants.
+    /// Whether `ino` is in the directory tree rooted at `dir`. Also true for `dir` itself.
     pub(crate) fn is_below(&self, ino: Ino, dir: Ino) -> Result<bool> {
         read::is_below(&*self.state.db, ino, dir)
     }
@@ -295,7 +299,7 @@ impl MetadataServer {
         self.state.db.has_lease()
     }
 
-    /// Whether this server is the elected leader of a cluster, so that its clients must be prepared for a
+    /// Whether this server is the elected leader of a cluster. If so, its clients must be prepared for a
     /// failover.
     #[must_use]
     pub fn is_elected(&self) -> bool {
@@ -310,7 +314,8 @@ impl MetadataServer {
         self.has_lease() && self.state.db.await_visible(clock).is_ok()
     }
 
-    /// Whether this node was still the leader at `clock`, the time at which a client sent its message.
+    /// Whether this node was still the leader when a client sent a message. `clock` gives the time of
+    /// sending.
     #[must_use]
     pub fn was_leader_at(&self, clock: ClientClock) -> bool {
         self.state.db.confirm_leadership_at(clock).is_ok()
@@ -352,8 +357,8 @@ impl MetadataServer {
         };
         let whole = spare(all);
         let old = stripes.defects.nodes_spare().map_or(whole, |spare| whole.min(spare.into()));
-        // `old` is the number of node failures that the stripes can survive, assuming that the shards on
-        // unreachable nodes are still available. They are not, so subtract the number of unreachable nodes.
+        // Subtract the unreachable nodes from `old`, because they have already failed. `old` is the number of
+        // node failures that the existing stripes could survive if all nodes were up.
         Some(old.checked_sub(all.saturating_sub(live.remote_nodes))?.min(spare(live.remote_nodes)))
     }
 
@@ -371,7 +376,7 @@ impl MetadataServer {
         self.state.stripes.tiers().ram_usage()
     }
 
-    /// Bytes used and total bytes of the memory tiers of all nodes that answer.
+    /// Returns the used and the total bytes of the memory tier, summed over all reachable nodes.
     ///
     /// # Errors
     /// `Io`.
@@ -403,7 +408,8 @@ impl MetadataServer {
         Ok(())
     }
 
-    /// Drops the cached copy of a sealed file, and calls `propose` to commit the command that unseals it.
+    /// Unseals a file, which makes it writable again. First drops the file's cached copy. Then calls
+    /// `propose`, which must commit the change to the metadata.
     ///
     /// # Errors
     /// As [`Self::propose_as`], or `InUse` while a program reads the cached copy directly.
@@ -419,8 +425,7 @@ impl MetadataServer {
         self.state.commit(origin, op)
     }
 
-    /// Returns a number that identifies this start of the server, and is higher than that of any earlier
-    /// start.
+    /// Returns a number that identifies this run of the server. The number increases with every start.
     #[must_use]
     pub fn term(&self) -> u64 {
         self.state.term
@@ -436,8 +441,8 @@ impl MetadataServer {
         read::sessions(&*self.state.db)
     }
 
-    /// Looks up whether request `seq` of a fenced session was applied, and returns its reply if so. See
-    /// [`kos_core::outcome_of_fenced`].
+    /// Returns the reply to an earlier request of a fenced (revoked) session, or `None` if the request was
+    /// not applied. `seq` is the request's sequence number. See [`kos_core::outcome_of_fenced`].
     pub(crate) fn outcome_of_fenced(&self, session: (SessionId, u64), seq: u64) -> Result<Option<Reply>> {
         kos_core::outcome_of_fenced(&*self.state.db, session, seq)
     }

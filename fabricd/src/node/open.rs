@@ -45,18 +45,18 @@ use crate::sync::timed_lock::TimedLock;
 /// are stored on one machine's disks, so it is meaningless on any other machine.
 const INDEX_OWNER_KEY: &[u8] = b"l";
 
-/// The circumstances under which a machine starts a term as the leader.
+/// The information that a newly elected leader needs to start its metadata server.
 #[derive(Debug, Clone, Copy)]
 pub struct TermStart {
     /// This machine's node ID.
     pub node_id: NodeId,
     /// The term in which this machine leads.
     pub term: u64,
-    /// The difference between `term` and the election term in which the metadata was last changed.
+    /// The number of election terms that have passed since the metadata was last changed.
     pub terms_elapsed: u64,
-    /// True if acknowledged changes that were not synced to disk may have been lost.
+    /// True if some acknowledged changes may have been lost, because they had not been synced to disk.
     pub is_lossy: bool,
-    /// A machine that was just found to be unreachable, so that startup need not wait for it again.
+    /// A machine that is already known to be unreachable. Startup does not wait for it to respond.
     pub unreachable: Option<NodeId>,
 }
 
@@ -98,8 +98,9 @@ impl MetadataServer {
                 health,
             };
             match Self::start(options, data_dir, &events, monitor, None) {
-                // The primary metadata database is damaged. Close its mirrors in the other data directories,
-                // so that the next iteration can open a mirror as the primary.
+                // The primary metadata database is damaged, so retry with one of its mirrors in the other
+                // data directories. Close the mirrors first, so that the next loop iteration can open one as
+                // the primary.
                 Err(_) if metadata::abandon_damaged_primary(&db) => db.close_mirrors(),
                 Ok(node) => return Ok(node),
                 Err(e) => return Err(metadata::explain(&db, e)),
@@ -200,8 +201,8 @@ impl MetadataServer {
             ids: StripeIdAllocator::new(0),
             term: 0,
             stalls_checked: AtomicU64::new(0),
-            // Start by deleting old metadata versions that no snapshot needs, because the last shutdown may
-            // have interrupted that work.
+            // Request a cleanup of the old metadata versions that no snapshot needs any more. The last
+            // shutdown may have interrupted such a cleanup.
             prune: AtomicBool::new(true),
             partly_deleted: Mutex::default(),
             rebuilding: Mutex::default(),
@@ -222,8 +223,9 @@ impl MetadataServer {
                 }
             }
         }
-        // Tell the job system whether any mounts have survived this restart or failover. Such mounts may
-        // still be writing job files, and `resumes` keeps those unfinished submissions valid.
+        // Tell the job system whether any mounts have survived this restart or failover. A user on such a
+        // mount may be in the middle of submitting a job. If `resumes` is true, the job system keeps those
+        // unfinished submissions valid.
         let has_mounts =
             elected.is_some() && read::sessions(&*state.db)?.iter().any(|(.., has_ended)| !has_ended);
         state.propose(Op::Job(JobOp::Open { resumes: options.resumes || has_mounts }))?;
@@ -259,9 +261,13 @@ impl MetadataServer {
         starts.into_iter().map(|start| start(Arc::clone(state))).collect()
     }
 
-    /// Prepares the metadata for this start of the server. If recent changes may have been lost, advances the
-    /// ID counters past any IDs that those changes could have allocated. Returns the entries of `index` that
-    /// describe this machine's shards.
+    /// Prepares existing metadata for use when the server starts.
+    ///
+    /// If recent metadata changes may have been lost, this skips any IDs that they could have allocated, so
+    /// that no ID is issued twice.
+    ///
+    /// Returns the shard index to use. That is `index`, or an empty list if `index` describes another
+    /// machine's disks.
     fn resume(
         db: &MetadataStore,
         options: &NodeOptions,

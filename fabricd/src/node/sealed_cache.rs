@@ -1,5 +1,5 @@
-//! The metadata server's control of the sealed caches, which keep sealed files in the memory of the machines
-//! that read them.
+//! The metadata server's methods for managing the sealed caches. A sealed file is immutable, so each machine
+//! that reads it can cache a copy in memory.
 
 use kos_core::read;
 use kos_types::{Error, Ino, Kind, NodeId, Result};
@@ -13,8 +13,8 @@ impl MetadataServer {
         self.state.remote_sealed_caches.is_enabled && !self.nodes().is_standalone()
     }
 
-    /// Records that a program has opened the sealed (immutable) file `ino`. `at` lists the nodes on whose
-    /// machines the file is now open.
+    /// Records that a program has opened the sealed (immutable) file `ino`. The `at` argument lists the node
+    /// IDs of all machines that now have the file open.
     pub(crate) fn opened_sealed(&self, ino: Ino, at: &[NodeId]) {
         log_cache_error(self.state.remote_sealed_caches.opened(&*self.state.db, ino, at));
     }
@@ -50,8 +50,8 @@ impl MetadataServer {
         }
     }
 
-    /// Returns the value of `user.kos.copies`: the nodes that cache a sealed file, each with its cached
-    /// bytes.
+    /// Returns the value of the extended attribute `user.kos.copies`. It lists the nodes that cache this
+    /// sealed file, and how many bytes each node has cached.
     pub(super) fn cache_xattr(&self, ino: Ino) -> Result<Vec<u8>> {
         let attr = read::inode(&*self.state.db, ino)?.attr;
         if !attr.sealed {

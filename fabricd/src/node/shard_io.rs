@@ -1,5 +1,5 @@
-//! The metadata server's support for remote mounts, which encode stripes themselves and exchange the shards
-//! directly with the nodes.
+//! Lets remote mounts read and write shards directly on the storage nodes. These mounts do the erasure coding
+//! themselves. The metadata server tells them which node to use for each shard.
 
 use std::net::SocketAddr;
 
@@ -20,17 +20,17 @@ impl MetadataServer {
     /// # Errors
     /// `Unsupported` if no other node stores shards, `Busy` or `Io`.
     pub fn assign_stripe(&self, policy: Policy) -> Result<StripeLocations> {
-        // Before choosing nodes, mark those whose metadata replica is lagging, which may indicate a hung
-        // disk. Such a node may just have delayed the mount's commit. It should not also delay the mount's
-        // shard writes.
+        // Before choosing nodes, mark the nodes whose metadata replica has fallen behind. Such a node may
+        // have a hung disk, and may already have delayed the mount's last metadata commit. The mark keeps it
+        // from delaying the mount's shard writes too.
         self.note_lagging_replicas();
         let (stripe, nodes) = self.state.assign_stripe(policy)?;
         let nodes = nodes.into_iter().map(|node| self.with_address(node)).collect();
         Ok(StripeLocations { stripe, geometry: policy.geometry, len: 0, nodes })
     }
 
-    /// Confirms that a mount has stored all shards of a stripe that it obtained from [`Self::assign_stripe`].
-    /// The stripe holds `len` bytes of file data.
+    /// Confirms that a mount has stored all shards of a stripe. The stripe must have been allocated with
+    /// [`Self::assign_stripe`]. `len` is the number of bytes of file data in the stripe.
     ///
     /// # Errors
     /// `Stale` if the stripe was dropped, or `Invalid` if a shard is missing.

@@ -12,8 +12,8 @@ use crate::maintenance::snapshots;
 use crate::storage::reservations::coded;
 use crate::storage::snapshots::FlushMounts;
 
-/// How long a write waits for free space after snapshots were deleted to make room for it. The space becomes
-/// usable only when the other nodes have reported it as free.
+/// How long a write waits for freed space to become usable. When a write does not fit, the leader deletes
+/// automatic snapshots. It can use their space only after the other nodes have reported that space as free.
 const SPACE_REPORT_WAIT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(100);
 
@@ -46,12 +46,12 @@ impl MetadataServer {
 
     /// Registers the callback that commits the mounts' buffered writes before each automatic snapshot.
     pub(crate) fn flush_before_snapshots(&self, flush: FlushMounts) {
-        // `set` fails only if a callback is already registered. That cannot happen, because only `Sessions`
-        // registers one, and each server has one `Sessions`.
+        // Ignore the result. `set` fails only on a second call, and this function is called only once per
+        // server, by `Sessions`.
         drop(self.state.snapshots.flush.set(flush));
     }
 
-    /// Returns the bytes of user data that only automatic snapshots retain.
+    /// Returns how many bytes of user data would be freed by deleting all automatic snapshots.
     pub(super) fn automatic_snapshot_bytes(&self) -> u64 {
         self.state.stripes.user_bytes(self.state.snapshots.reclaimable_bytes.load(Ordering::Relaxed))
     }

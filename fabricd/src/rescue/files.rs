@@ -24,7 +24,8 @@ use super::names::ReservedNames;
 use super::offline_metadata::OfflineMetadata;
 use super::shards::ScannedShards;
 
-/// The report in the destination directory, which lists each file as whole, damaged or lost.
+/// The name of the report that the rescue writes in the destination directory. The report lists each file as
+/// whole, damaged or lost.
 const REPORT_FILE: &str = "rescue.txt";
 /// Files of at least this size are synced before they get their final name. Smaller files skip the sync: if a
 /// power failure truncates such a file, the next rescue sees the wrong length and copies it again.
@@ -53,7 +54,8 @@ pub(super) struct RescueCopier<'a> {
     to: &'a Path,
     log: &'a dyn Fn(&str),
     report: BufWriter<File>,
-    /// The path of the first complete copy of each inode that has several hard links.
+    /// For each inode with several hard links, the path to which it was first copied in full. The inode's
+    /// other names are created as links to that path.
     links: HashMap<Ino, PathBuf>,
     counts: RescueCounts,
     last_progress: Cell<Instant>,
@@ -68,8 +70,8 @@ struct EntryPaths {
 }
 
 impl EntryPaths {
-    /// Removes the `.damaged` version of this file, if any. An earlier rescue may have left one because it
-    /// was given fewer data directories.
+    /// Removes the `.damaged` version of this file, if it exists. An earlier rescue run may have had fewer
+    /// data directories to read from, and so recovered only part of the file.
     fn remove_damaged(&self) -> Result<()> {
         ignore_not_found(fs::remove_file(&self.damaged)).map_err(path_error(&self.damaged))
     }
@@ -159,8 +161,9 @@ impl<'a> RescueCopier<'a> {
             };
         }
         if attr.kind == FileKind::File {
-            // Do not use a damaged file as a target for hard links. Each of its names gets a separate copy,
-            // so that every name is marked as damaged and reported.
+            // If the copy is damaged, return without remembering it as a target for hard links. The file's
+            // other names are then copied separately. That way, every name is marked as damaged and appears
+            // in the report.
             if !self.copy_file(tables, attr, paths)? {
                 return Ok(());
             }
@@ -249,7 +252,8 @@ impl<'a> RescueCopier<'a> {
         paths.remove_damaged().map(|()| true)
     }
 
-    /// Writes a file's contents to the path `part`. Returns the numbers of lost and of recovered bytes.
+    /// Copies a file's contents to a temporary file, whose path is `part`. Returns (bytes lost, bytes
+    /// recovered).
     fn bytes(
         &self,
         tables: &SnapshotView<'_, OfflineMetadata>,

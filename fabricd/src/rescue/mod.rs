@@ -80,11 +80,13 @@ impl DataDirScan {
     }
 }
 
-/// Copies all recoverable files from the data directories `states` to `to`, and reports progress through the
-/// callback. Creates `to`, or resumes an earlier rescue into it.
+/// Copies all recoverable files out of a set of data directories, and reports progress through the callback.
+/// - `states` lists the data directories to read.
+/// - `to` is the destination directory. It is created if necessary. If it holds an earlier rescue, that
+///   rescue is resumed.
 ///
 /// # Errors
-/// `NotFound` if there is no metadata or no such snapshot; `Io` if `to` is not writable.
+/// `NotFound` if there is no metadata or no such snapshot; `Io` if the destination is not writable.
 pub fn rescue(
     states: &[PathBuf],
     to: &Path,
@@ -116,9 +118,9 @@ fn copy(
     let newest = |dirs: &[PathBuf]| {
         if options.from_backup { Ok(None) } else { offline_metadata::newest(dirs, to, log) }
     };
-    // Use a set-aside replica, which the cluster has discarded, only if there is no other metadata. Simply
-    // choosing the highest sequence number would be wrong, because the discarded commits could make that
-    // replica look newest.
+    // Use the replicas in `set_aside` only if there is no other metadata. The cluster has discarded these
+    // replicas. They may contain abandoned commits, so they could look newest if they were compared with the
+    // others by sequence number.
     let tables = match offline_metadata::or_backup(newest(&found.databases)?, found.backups, to, log)? {
         None => newest(&set_aside)?,
         current => current,

@@ -14,7 +14,8 @@ const TEMP_FILE: &str = ".kos-rescue-part";
 /// The suffix for the name of a file whose contents are partly lost.
 const DAMAGED_SUFFIX: &str = ".damaged";
 
-/// The names in one source directory that a generated name could collide with.
+/// File names that the rescue must not use for its temporary or `.damaged` files. The user already has files
+/// with these names in the directory being copied.
 #[derive(Default)]
 pub(super) struct ReservedNames(HashSet<Vec<u8>>);
 
@@ -27,12 +28,13 @@ impl ReservedNames {
         }
     }
 
-    /// Returns the name under which the file `ino` is written until it is complete.
+    /// Returns the temporary name that a file has while it is being copied.
     pub(super) fn temporary(&self, ino: Ino) -> OsString {
         self.unused(b"", TEMP_FILE, ino)
     }
 
-    /// Returns the name for a partly lost copy of the file `name`.
+    /// Returns the name to give a file that could be recovered only in part. `name` is the file's original
+    /// name.
     pub(super) fn damaged(&self, name: &[u8], ino: Ino) -> OsString {
         self.unused(name, DAMAGED_SUFFIX, ino)
     }

@@ -59,7 +59,8 @@ impl OfflineMetadata {
         self.0.flush().map_err(failed)
     }
 
-    /// Returns the filesystem's state record, or `None` if this database is only a node's shard index.
+    /// Returns the record that holds the filesystem's global state. Returns `None` if this database is a
+    /// shard index, which contains no filesystem metadata.
     fn state(&self) -> Result<Option<StateRecord>> {
         self.get(keys::STATE)?.map(|bytes| StateRecord::decode(&bytes)).transpose()
     }

@@ -62,9 +62,10 @@ impl ScannedShards {
         Self { files, entries, stripes: Cache::new(CACHED), read_error }
     }
 
-    /// Fails if a read error occurred during the scan or a later lookup, because a shard may then have been
-    /// overlooked. A shard index must not be built from such results: the store deletes every shard that its
-    /// index does not list.
+    /// Fails if any read of a segment file has failed so far. A shard may then have been overlooked.
+    ///
+    /// Call this before using the results as a shard index. The store deletes every shard that its index does
+    /// not list, so an overlooked shard would be destroyed.
     pub(crate) fn ensure_complete(&self) -> Result<()> {
         let advice = "if the error persists, replace this file with a copy of its readable parts \
                       (see ddrescue), or move it out of its directory to continue without its shards";
@@ -81,7 +82,7 @@ impl ScannedShards {
         made
     }
 
-    /// Returns the stripes of which at least one shard was found.
+    /// Returns the ID of every stripe for which the scan found at least one shard.
     pub(crate) fn stripes(&self) -> impl Iterator<Item = StripeId> {
         self.entries
             .chunk_by(|one, other| one.stripe == other.stripe)
@@ -95,8 +96,9 @@ impl ScannedShards {
         self.choose(id, index, |header, entry| header_matches(header, entry, record))
     }
 
-    /// Returns the location of one copy of every shard that the scan found. Unlike [`Self::locate`], this
-    /// does not check the shard headers against the stripes' metadata records.
+    /// Returns the location of every shard that the scan found. If a shard has several copies, only one is
+    /// returned. Unlike [`Self::locate`], this does not check the shard headers against the stripes' metadata
+    /// records.
     pub(crate) fn locations(&self) -> impl Iterator<Item = ((StripeId, u8), SegmentRange<'_>)> {
         self.stripes().flat_map(move |id| {
             let indexes: BTreeSet<u8> = self.entries_of(id).map(|entry| entry.index).collect();

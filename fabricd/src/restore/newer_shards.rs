@@ -1,5 +1,5 @@
-//! Keeps a copy, for `kos rescue`, of the shards that a restored backup does not reference. The node deletes
-//! the originals from their segment files when it next starts.
+//! Saves the shards that a restored backup does not reference. The node deletes these shards from its segment
+//! files when it next starts. The saved copies let `kos rescue` still read them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -68,9 +68,9 @@ fn copy(segment: &Path, ranges: &[(u64, u64)], to: &Path) -> io::Result<()> {
     let mut end = 0;
     for &(offset, len) in ranges {
         from.seek(SeekFrom::Start(offset))?;
-        // Seek to the offset at which this shard belongs in the output file. If the previous shard was
-        // truncated, fewer bytes were copied than its header states. A later scan relies on the stated length
-        // to find this shard.
+        // Seek to where this shard must start in the output file. A scan of that file finds each shard by
+        // skipping the length given in the previous shard's header. If the previous shard was truncated, the
+        // current file position would be too early.
         to.seek(SeekFrom::Start(end))?;
         io::copy(&mut (&from).take(len), &mut to)?;
         end += len;

@@ -1,8 +1,8 @@
-//! Tracks which mounts are using the node's cached copies of sealed files. The node *lends* a copy by passing
-//! a file descriptor for it to a mount.
+//! Tracks which mounts are using the node's cached copies of sealed (immutable) files. To give a mount access
+//! to a copy, the node sends the mount a file descriptor. This is called a *loan*.
 //!
-//! The node can normally ask the kernel whether a copy is still open. That does not work for copies that an
-//! earlier daemon process lent, so the loans are also counted here.
+//! The node can normally ask the kernel whether a copy is still open. That does not work for loans made
+//! before the daemon restarted, so this module also counts the loans.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,5 +1,5 @@
-//! The interface through which the RPC server passes a mount's requests to its session. It covers metadata
-//! changes with sequence numbers, lease messages and direct access to stripes.
+//! Implements `ClientSession`, which the RPC server calls to handle a mount's requests. The requests are
+//! metadata changes (each with a sequence number), lease messages, and direct stripe access.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -15,9 +15,9 @@ use kos_types::{
 
 use super::Session;
 
-/// The minimum interval, in microseconds, at which a session tells the lease server that its mount is alive.
-/// Doing so for every request would cause contention on the lease server's mutex, and would delay lease
-/// renewals.
+/// Limits how often a session tells the lease server that the mount is still alive. The value is the minimum
+/// interval in microseconds. A report on every request would cause contention on the lease server's mutex,
+/// and would delay lease renewals.
 const ACTIVITY_INTERVAL: u64 = 100_000;
 
 impl ClientSession for Session {
@@ -31,8 +31,8 @@ impl ClientSession for Session {
         if !self.leaving.swap(true, Ordering::Relaxed) {
             self.sessions.leaving.fetch_add(1, Ordering::SeqCst);
         }
-        // Drop the reference that keeps a remote mount's session alive between connections. The session then
-        // ends when its last connection closes, like the session of a mount on this machine.
+        // Let the session end when its last connection closes, as a local mount's session does. Until now,
+        // the reference in the `remote` map has kept the session alive even without a connection.
         let own = lock(&self.sessions.remote).remove(&self.origin.session);
         drop(own);
     }
@@ -125,7 +125,8 @@ impl ClientSession for Session {
 
     fn prepare(&self, op: &Op, keep_waiting: &dyn Fn() -> bool) -> Result<Vec<ChangeGuard>> {
         if self.is_guest() {
-            // Authorize first, so that a guest cannot trigger lease recalls with a forbidden operation.
+            // Check access rights before recalling leases. Otherwise a guest (a restricted mount) could
+            // trigger recalls by sending an operation that it may not perform.
             self.authorize(op.clone())?;
         }
         self.recall_read_leases(std::slice::from_ref(op), keep_waiting)
@@ -147,7 +148,8 @@ impl Session {
             return Err(Error::new(Kind::NotPermitted, "only the node itself may make this change"));
         }
         if matches!(op, Op::TakeSnapshot { .. }) {
-            // A snapshot must include the writes that mounts have only buffered so far.
+            // Flush all mounts first, because the snapshot must include the writes that are still in their
+            // buffers.
             self.sessions.flush_all()?;
             self.sessions.node.destage();
         }

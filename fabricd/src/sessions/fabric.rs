@@ -1,6 +1,8 @@
-//! Implements `Fabric`, the interface through which a mount accesses the filesystem, for one session. Calls
-//! are forwarded to the metadata server. This layer checks the access rights of guests, and tracks the
-//! mount's open files, locks and space reservations.
+//! Implements `Fabric` for `Session`. `Fabric` is the interface through which a mount accesses the
+//! filesystem.
+//!
+//! The session forwards calls to the metadata server. It also tracks the mount's open files, locks and space
+//! reservations. If the mount is a guest (a restricted mount), the session checks its access rights.
 
 use std::fs::File;
 use std::sync::atomic::Ordering;
@@ -134,8 +136,8 @@ impl fabric::Files for Session {
         if name != COPIES {
             return Ok(value);
         }
-        // Put the name of the caller's node in front of the value, so that the caller can recognize its own
-        // machine in the list of cached copies.
+        // The value lists the nodes that cache the file. Prefix it with the name of the caller's own node, so
+        // that the caller can find its machine in that list.
         let own = self.node().map_or_else(|| "-".to_owned(), NodeId::name);
         Ok([format!("at={own} ").as_bytes(), &value].concat())
     }
@@ -174,9 +176,9 @@ impl fabric::Files for Session {
             let mut table = lock(&self.sessions.table);
             *table.opens.entry(ino).or_default().entry(self.number).or_default().of(access) += 1;
         }
-        // Register the open first, and read the attributes afterwards. Once the open is registered, the inode
-        // cannot be freed, and a file that is open for writing cannot be sealed. Neither can therefore happen
-        // between this check and the reply.
+        // Check the file's attributes only now, after the open has been registered. The registration prevents
+        // the inode from being freed. If the open is for writing, it also prevents the file from being sealed
+        // (made immutable). The check is therefore still valid when the mount gets the reply.
         self.untrack_tmpfile(ino);
         let attr = self.sessions.node.attr(ino).and_then(|attr| attr.check_open(access));
         // Report a file that is being unsealed as not sealed, so that the mount does not cache it.

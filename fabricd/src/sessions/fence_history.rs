@@ -1,5 +1,6 @@
-//! Records when remote mounts were fenced. A fenced mount may have lost its buffered writes, so a job that
-//! was running on the mount's machine at that time may have incomplete output.
+//! Records when remote mounts were fenced, which means that the leader revoked their sessions. A fenced mount
+//! may have lost its buffered writes. Jobs that were running on its machine at that time may therefore have
+//! incomplete output.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -10,12 +11,13 @@ use super::RETAINED_SESSIONS_MAX;
 
 #[derive(Default)]
 pub(super) struct FenceHistory {
-    /// When a mount on each node was last fenced.
+    /// For each node, the last time that a mount on its machine was fenced.
     by_node: BTreeMap<NodeId, Instant>,
-    /// The last time that a mount on an unknown node was fenced. A mount's node is unknown if the mount never
-    /// connected to this leader.
+    /// The time of the last fence that could not be attributed to a node. If a fenced mount never connected
+    /// to this leader, the leader does not know where the mount runs.
     last_unknown: Option<Instant>,
-    /// The fenced sessions whose node is unknown. The node becomes known if the mount returns.
+    /// Fenced sessions for which the leader does not know where the mount runs. A session is removed when its
+    /// mount reconnects and so reveals its node.
     unknown: BTreeSet<SessionId>,
 }
 
@@ -34,8 +36,8 @@ impl FenceHistory {
         }
     }
 
-    /// Records that a session's mount has reconnected, which reveals the node that it runs on. If the session
-    /// was fenced while its node was unknown, that fence is now attributed to the node.
+    /// Records that the mount of `session` has reconnected from `node`. The leader may have fenced the
+    /// session earlier without knowing where the mount ran. If so, it now records a fence for this node.
     pub(super) fn returned(&mut self, session: SessionId, node: Option<NodeId>, now: Instant) {
         if self.unknown.remove(&session) {
             self.add(node, now);

@@ -10,7 +10,7 @@ use kos_types::{Ino, SessionId};
 
 use super::{MountDescription, SESSION_RETENTION};
 
-/// How long a fenced mount has to reopen its files after it returns.
+/// The time allowed for a fenced mount to reopen its files. It counts from when the mount reconnects.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -21,9 +21,11 @@ struct FencedSession {
     since: Instant,
     /// When the mount reconnected, or when a new mount took its place.
     returned: Option<Instant>,
-    /// The last time at which any machine in the cluster was unreachable. It is used if the leader does not
-    /// know where the fenced mount runs. The mount may be on the unreachable machine, so it is not expected
-    /// to have reconnected before this time.
+    /// The last time at which any machine in the cluster was unreachable.
+    ///
+    /// This matters only if the leader does not know where the fenced mount runs. Any outage could then be
+    /// keeping the mount from reconnecting. The leader therefore measures its wait for the mount from the end
+    /// of the last outage.
     last_outage: Instant,
 }
 
@@ -35,7 +37,8 @@ impl FencedSession {
     }
 }
 
-/// The open files of at most [`MOUNTS_MAX`] fenced sessions.
+/// Remembers which files each session had open when it was fenced. At most [`MOUNTS_MAX`] sessions are
+/// tracked.
 #[derive(Debug, Default)]
 pub(super) struct FencedOpens {
     sessions: BTreeMap<SessionId, FencedSession>,
@@ -85,8 +88,10 @@ impl FencedOpens {
         is_open
     }
 
-    /// Forgets the fenced sessions whose time to reopen their files has run out. If there were any, returns
-    /// all files whose deletion was deferred. The caller must check again whether each file can be deleted.
+    /// Forgets the fenced sessions that have run out of time to reopen their files.
+    ///
+    /// If any session expired, returns all files whose deletion was deferred. Some of these files may still
+    /// be needed, so the caller must check each one again before deleting it.
     pub(super) fn expire(&mut self, now: Instant, is_any_machine_down: bool) -> HashSet<Ino> {
         let before = self.sessions.len();
         self.sessions.retain(|_, fenced| {

@@ -10,16 +10,19 @@ use kos_types::{Error, FileLock, Ino, Kind, LockKind, LockOutcome, Result, Sessi
 
 use crate::sync::change_counter::ChangeCounter;
 
-/// The file locks of all mounts. A mount is identified by its in-memory `Session::lock_holder`, not by its
-/// persistent session id.
+/// The file locks of all mounts. The lock table identifies each mount by the number in
+/// `Session::lock_holder`. That number exists only in memory, and differs from the session id that is stored
+/// in the metadata.
 #[derive(Debug)]
 pub(crate) struct FileLockManager {
     table: Mutex<LockTable>,
-    /// The persistent session id of each mount that has requested a file lock. If both mutexes are needed,
-    /// lock `table` before this one.
+    /// Maps a mount's ID in the lock table to its persistent session id. It has an entry for each mount that
+    /// has requested a file lock. If both mutexes are needed, lock `table` before `holders`.
     holders: Mutex<HashMap<u64, SessionId>>,
-    /// The record of recent lock grants, which decides whether a fenced mount may reclaim its locks. Lock
-    /// this mutex after `table`, so that grants and releases are recorded in the order in which they
+    /// The history of recently granted file locks. When a fenced mount reconnects, this history determines
+    /// whether the mount can get its locks back.
+    ///
+    /// Lock this mutex after `table`, so that grants and releases are recorded in the order in which they
     /// happened.
     reclaims: Mutex<Reclaims>,
     /// The instant from which the times in `reclaims` are measured.
@@ -49,7 +52,8 @@ const fn to_file_lock(held: &RangeLock) -> FileLock {
     }
 }
 
-/// Identifies a mount that holds locks, by its `Session::lock_holder` and its persistent session id.
+/// Identifies a mount that holds file locks. The first field is the mount's ID in the lock table
+/// (`Session::lock_holder`). The second is its persistent session id.
 pub(crate) type LockingMount = (u64, SessionId);
 
 impl FileLockManager {
@@ -82,8 +86,9 @@ impl FileLockManager {
         if !self.reclaims().is_fenced(fenced) {
             return Ok(false);
         }
-        // First release any locks that the fenced session still holds. A mount on this machine keeps its
-        // locks after a fence, until the last of its old connections closes.
+        // First release any locks that the fenced session still holds. This can happen if the mount runs on
+        // the leader's machine. Such a mount's locks are released only when its last old connection closes,
+        // and not when it is fenced.
         let earlier: Vec<u64> =
             lock(&self.holders).iter().filter(|of| *of.1 == fenced).map(|of| *of.0).collect();
         earlier.into_iter().for_each(|earlier| self.release_all(&mut table, earlier));
@@ -146,9 +151,11 @@ impl FileLockManager {
         }
         kos_types::lock(&self.holders).insert(mount, session);
         let (answer, woken) = table.set(ino, wanted, waiter);
-        // Add this grant to the lock history (`reclaims`). The call above may also have granted locks to
-        // waiting requests (`woken`), but those are recorded later. Each waiting mount repeats its request
-        // before its program continues, and so reaches this line itself.
+        // Record the caller's new lock in the lock history (`reclaims`).
+        //
+        // The call above may also have granted locks to waiting requests (`woken`). Those locks need not be
+        // recorded yet. A waiting mount sends its request again before it lets the application continue, and
+        // the lock is recorded then.
         if answer == LockOutcome::Granted {
             self.reclaims().granted(ino, *lock);
         }

@@ -1,8 +1,9 @@
-//! Access control for guests: mounts that are restricted to one directory, or whose machine's root user is
-//! not trusted.
+//! Access control for guests. A guest is a mount with restricted rights. It may be confined to one directory,
+//! and the root user of its machine may be untrusted.
 //!
-//! The leader checks every request of a guest's session here, and does not rely on checks by the guest's
-//! machine. In the ancestors of its directory, a guest sees only the entries that lead to that directory.
+//! The leader checks every request from a guest here. It does not rely on checks made by the guest's machine.
+//! A confined guest can see the path down to its directory, but no other entries of the directories on that
+//! path.
 
 use kos_core::rights::{RequiredAccess, non_root_may, non_root_may_remove};
 use kos_rpc::GuestRights;
@@ -20,7 +21,8 @@ use crate::node::MetadataServer;
 const STRIPES_MAX: usize = 32 << 10;
 /// The uid and gid that replace 0 when an untrusted root creates a file (root squash).
 const NOBODY: u32 = 65534;
-/// Prefix of the extended attributes, such as quotas, that no guest may change.
+/// The name prefix of administrative extended attributes, such as quotas. Guests may not change these
+/// attributes.
 const RESERVED_XATTR_PREFIX: &[u8] = b"trusted.kos.";
 
 /// The part of the filesystem that a guest may access.
@@ -29,7 +31,8 @@ pub(super) struct GuestScope {
     trusts_root: bool,
     /// Stripes of files that the guest may read.
     readable: Cache<StripeId, ()>,
-    /// Stripes that the guest has written. It may commit only these into files.
+    /// The stripes that the guest has written. When the guest commits data to a file, it may refer only to
+    /// these stripes.
     written: Cache<StripeId, ()>,
 }
 
@@ -110,9 +113,11 @@ impl GuestScope {
         {
             return Err(refused());
         }
-        // Write access is enough for `user.*` attributes, and for removing `security.*` attributes. The
-        // latter must be allowed because every write to a file removes the file's capabilities, which are
-        // stored there.
+        // Require only write access to change `user.*` attributes or to remove `security.*` attributes. Other
+        // attributes require ownership.
+        //
+        // A file's capabilities are stored in a `security.*` attribute, and every write to the file removes
+        // them. Anyone who may write the file must therefore be allowed to remove that attribute.
         let is_any = name.starts_with(b"user.") || name.starts_with(b"security.");
         Ok(if is_any { RequiredAccess::Write } else { RequiredAccess::Own })
     }
@@ -179,7 +184,8 @@ impl GuestScope {
     }
 }
 
-/// Access checks for guests. For any other session they succeed immediately.
+/// Access checks for guests (mounts with restricted rights). These checks always succeed if the session is
+/// not a guest's.
 impl Session {
     /// If the session belongs to a guest, checks that the guest has the required kind of access to `ino`.
     pub(super) fn check_access(&self, ino: Ino, need: RequiredAccess) -> Result<()> {
@@ -236,8 +242,9 @@ impl Session {
         }
     }
 
-    /// A guest may read only stripes that it wrote or received in an extent map. Other stripes fail with
-    /// `NotFound`, which makes the mount fetch the extents again.
+    /// Checks that the session may read `stripe`. A guest may read a stripe only if it wrote the stripe, or
+    /// if the leader sent it an extent map that refers to the stripe. Otherwise the check fails with
+    /// `NotFound`, which makes the mount fetch the file's extents again.
     pub(super) fn check_stripe_read(&self, stripe: StripeId) -> Result<()> {
         let is_known =
             |scope: &GuestScope| scope.readable.get(stripe).is_some() || scope.written.get(stripe).is_some();

@@ -1,6 +1,9 @@
-//! Determines which inodes an operation changes, and recalls the read leases on those inodes before the
-//! operation is applied. The leader starts these recalls itself. Other mounts' caches therefore stay coherent
-//! even if the mount that makes the change runs an older version or holds no lease.
+//! Keeps the mounts' metadata caches coherent. A mount may cache an inode while it holds a read lease on it.
+//! Before applying an operation, the leader works out which inodes will change, and recalls their read
+//! leases.
+//!
+//! The leader needs no help from the mount that sent the operation. This therefore works even if that mount
+//! runs an older version or holds no lease.
 
 use kos_lease::ChangeGuard;
 use kos_rpc::ClientSession as _;
@@ -11,9 +14,9 @@ use kos_types::{Attr, Error, Fabric as _, FileKind, Ino, JobId, JobOp, Kind, Op,
 
 use super::{RECALL_TIMEOUT, Session, Sessions};
 
-/// The maximum number of rounds of read lease recalls for one operation. While the leader waits for a recall,
-/// a file name in the operation can come to refer to another inode. The leases on that inode then need
-/// another round.
+/// Limits how often the leader recalls read leases for one operation. One attempt is not always enough. While
+/// the leader waits for a recall, a file that the operation names may be replaced by another file. The leader
+/// must then recall the new file's leases too.
 const TRIES: usize = 4;
 
 /// Converts lookup errors such as `NotFound` into `None`. They can be ignored here, because the operation
@@ -28,7 +31,8 @@ fn found<T>(result: Result<T>) -> Result<Option<T>> {
 }
 
 impl Sessions {
-    /// Returns the inodes whose cached metadata `ops` invalidate.
+    /// Returns the inodes that the given operations will change. Any cached metadata of these inodes becomes
+    /// stale.
     fn invalidated_by(&self, ops: &[Op]) -> Result<Vec<Ino>> {
         let mut inodes = Vec::new();
         for op in ops {
@@ -97,9 +101,9 @@ impl Session {
             let change = self.sessions.leases.begin_change(inodes.clone(), RECALL_TIMEOUT, keep_waiting)?;
             let has_waited = change.has_waited();
             changes.push(change);
-            // Resolve the names again after a wait, because they may refer to other inodes now. The
-            // requesting mount may have timed out and released its lease on the directory, which lets other
-            // mounts change the names.
+            // If the recall had to wait, look up the operation's file names again, because they may now refer
+            // to other inodes. During the wait, the requesting mount may have timed out and released its
+            // lease on the directory. Other mounts could then have changed the directory's entries.
             let now = if has_waited { self.sessions.invalidated_by(ops)? } else { break };
             if now == inodes {
                 break;

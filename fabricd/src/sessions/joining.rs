@@ -14,20 +14,24 @@ use super::guest_scope::GuestScope;
 use super::unnamed_files::RECONNECT_GRACE;
 use super::{MountDescription, PersistedSession, RETAINED_SESSIONS_MAX, Session, Sessions};
 
-/// The session id of read-only clients that are not mounts, such as a node that fills its cache. This session
-/// is not stored in the metadata. The leader therefore rejects changes from these clients, and a new leader
-/// does not wait for them to reconnect.
+/// The session id shared by read-only clients that are not mounts. An example is a node that reads a file in
+/// order to cache it.
+///
+/// This session is not stored in the metadata. The leader therefore rejects changes from these clients, and a
+/// new leader does not wait for them to reconnect.
 const READER: SessionId = SessionId(u64::MAX);
 
 impl Sessions {
-    /// Registers a mount that has connected. Waits until the embedded mount, which runs inside this process,
-    /// has switched to using leases.
+    /// Registers a mount that has connected. First waits until the embedded mount (the mount inside this
+    /// process) has started using leases, so that the two mounts' caches stay coherent.
     ///
-    /// - `claim` is the mount's previous session. The mount resumes it if it is still valid, and otherwise
-    ///   gets a new session.
-    /// - `lent` lists the sealed files whose cached copies the mount has open.
-    /// - `locks` lists the mount's file locks. Both lists may date from an earlier daemon process.
+    /// - `claim` is the new mount's previous session. That session is resumed if it is still valid. Otherwise
+    ///   the mount gets a new session.
+    /// - `lent` lists sealed files. The mount has the node's cached copy of each of them open.
+    /// - `locks` lists the mount's file locks.
     /// - `rights` is set if the mount is a guest.
+    ///
+    /// The mount may have obtained its cached copies and locks before the daemon restarted.
     ///
     /// # Errors
     /// `Busy` if there are too many mounts; any error from flushing the embedded mount.
@@ -80,9 +84,9 @@ impl Sessions {
         persisted.orphans.clear();
         let was_resumed = std::mem::take(&mut persisted.awaited) && !persisted.ended;
         if is_rejoining {
-            // Pause the freeing of unlinked files, to give the reconnected mount time to reopen them. The
-            // mount's previous `Session` object closes all its files when it ends. If that happened before
-            // the reopen, unlinked files would be freed while still in use.
+            // Stop freeing unlinked files for a while, so that the reconnected mount has time to reopen them.
+            // The `Session` object from the mount's old connection may end first, which closes all its files.
+            // Without this pause, that would free unlinked files that applications are still using.
             table.retain_orphans_for(RECONNECT_GRACE);
         }
         drop(table);
@@ -121,16 +125,17 @@ impl Sessions {
             && let Some(local) = local
             && let Err(e) = (local.write_back)()
         {
-            // The write-back failed, so return to working without leases. This is safe because no other mount
-            // has joined. Anything that the embedded mount has cached under a lease therefore stays valid.
+            // The write-back failed, so switch the embedded mount back to caching without leases. It may
+            // already have cached some data under a lease. That data stays valid, because no other mount has
+            // joined that could change it.
             self.shared.store(false, Ordering::SeqCst);
             return Err(e);
         }
         Ok(())
     }
 
-    /// Ends and deletes the sessions whose mounts have left, or have been disconnected for [`SESSION_RETENTION`] as of
-    /// `now`.
+    /// Ends and deletes the sessions that are no longer needed. A session expires when its mount has left, or
+    /// has been disconnected for [`SESSION_RETENTION`].
     ///
     /// # Errors
     /// `Io`; the next call continues the work.

@@ -19,8 +19,8 @@ const UNLINKED_GRACE: Duration = Duration::from_secs(60);
 /// The epoch of a session that has been fenced once. A session starts at epoch 1, and each fence adds 1.
 const FIRST_FENCE: u64 = 2;
 
-/// Records fenced and closed sessions in the metadata for the lease server, so that they survive a restart or
-/// failover.
+/// The lease server's persistent storage. When the lease server fences or closes a session, this type records
+/// the decision in the metadata. The decision then survives a restart or failover.
 pub(super) struct LeaseLog {
     pub(super) node: Arc<MetadataServer>,
     pub(super) table: Arc<Mutex<SessionTable>>,
@@ -29,8 +29,8 @@ pub(super) struct LeaseLog {
 }
 
 impl LeaseLog {
-    /// Records that the remote mount `number` was fenced. Returns its mount point and address, formatted for
-    /// the event message.
+    /// Records that a remote mount was fenced. `number` is the mount's session number. Returns the mount
+    /// point and the network address as text for the event log.
     fn record_fenced(&self, number: u64) -> String {
         let mut table = lock(&self.table);
         let Some((mount, addr)) =
@@ -49,9 +49,9 @@ impl SessionStore for LeaseLog {
     fn fence(&self, session: SessionId) -> Result<Epoch> {
         match self.node.propose(Op::FenceSession { session }).and_then(Reply::into_session) {
             Ok((_, epoch)) => {
-                // Allow the session to reclaim its locks only if this is its first fence. If an earlier
-                // leader has already fenced the session, this leader cannot know which locks were granted
-                // since that fence.
+                // Let the mount get its file locks back later, but only if the session has never been fenced
+                // before. If an earlier leader fenced it, other mounts may have taken those locks since then.
+                // This leader would have no record of that.
                 if epoch == FIRST_FENCE {
                     self.locks.reclaims().fenced(self.locks.micros(Instant::now()), session);
                 }
@@ -60,9 +60,11 @@ impl SessionStore for LeaseLog {
                 let is_awaited =
                     lock(&self.table).persisted.get(&session).is_some_and(|persisted| persisted.awaited);
                 let mut description = String::new();
-                // Delay freeing unlinked files, because the fenced mount may return and reopen them. Use the
-                // longer delay if the mount may be on another machine. In a Raft cluster, that is possible
-                // even for a mount that never connected to this leader.
+                // Delay freeing unlinked files, because the fenced mount may reconnect and reopen them. Use
+                // the longer delay, `UNLINKED_GRACE`, in two cases:
+                // - The mount is known to be on another machine.
+                // - This is a Raft cluster. A mount that never connected to this leader may then also be on
+                //   another machine.
                 if fenced.is_some() || self.node.is_elected() {
                     lock(&self.table).retain_orphans_for(UNLINKED_GRACE);
                 } else if is_awaited {
@@ -72,8 +74,8 @@ impl SessionStore for LeaseLog {
                     description = self.record_fenced(fenced.number);
                     fenced.end_fenced();
                 } else {
-                    // This leader does not know the mount's open files, so assume that they include every
-                    // file that was already unlinked when this leader started.
+                    // This leader does not know which files the mount has open. To be safe, assume that the
+                    // mount is using every unlinked file that existed when this leader started.
                     let unnamed = self.node.unnamed.iter().copied().filter(|_| self.node.is_elected());
                     lock(&self.table).fenced_opens.add(session, None, unnamed.collect(), Instant::now());
                     lock(&self.table).fence_history.add_unknown(session, Instant::now());

@@ -59,15 +59,17 @@ use crate::node::MetadataServer;
 
 /// Polling interval while waiting for unmounting clients to disconnect.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Timeout for all mounts to flush their buffered writes. It exceeds the time that any mount has to respond
-/// to a lease recall.
+/// How long to wait for all mounts to flush their buffered writes. The flush works by recalling their leases,
+/// so this is longer than any mount's deadline for answering a recall.
 const RECALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for flushing all mounts before the daemon is replaced. It is long enough for an unresponsive mount
 /// to be fenced, and shorter than the supervisor's timeout.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long the leader keeps the session of a disconnected mount. The time counts from the disconnect, or
-/// from the daemon's start for a session of an earlier daemon. It is longer than any mount keeps retrying a
-/// request, even with the largest value of the mount option `timeout=`.
+/// How long the leader keeps the session of a disconnected mount. The time counts from the disconnect. If the
+/// daemon has restarted since then, it counts from the restart.
+///
+/// The session must outlast the mount's retries of a request. This value ensures that even with the largest
+/// value of the mount option `timeout=`.
 pub const SESSION_RETENTION: Duration = Duration::from_secs(3660);
 /// Maximum number of sessions that are retained for disconnected clients. Beyond it, the sessions that have
 /// been disconnected longest end early.
@@ -90,8 +92,9 @@ pub struct MountDescription {
 
 /// Callbacks into the embedded mount, which runs inside this process.
 pub struct EmbeddedMountHooks {
-    /// Flushes buffered writes and invalidates the data that was cached without leases. Called when another
-    /// mount joins, after [`Fabric::shared`] has become true.
+    /// Flushes the embedded mount's buffered writes, and invalidates its cached data. A mount needs no leases
+    /// while it is alone, so no lease protects that data. Called when another mount joins, after
+    /// [`Fabric::shared`] has become true.
     pub write_back: Box<dyn Fn() -> Result<()> + Send + Sync>,
     /// Flushes buffered writes without invalidating any cache.
     pub flush: Box<dyn Fn() -> Result<()> + Send + Sync>,
@@ -110,12 +113,12 @@ struct SessionTable {
     client_mounts: BTreeMap<u64, MountDescription>,
     /// The newest protocol version that each mount supports, if the mount has reported it.
     versions: BTreeMap<u64, u32>,
-    /// The open counts of each inode, by session number.
+    /// For each inode, how many times each session has it open. The inner map's key is the session number.
     opens: HashMap<Ino, BTreeMap<u64, OpenCounts>>,
     /// Unlinked inodes that are still open. They are freed at the last close.
     orphans: HashSet<Ino>,
-    /// Unlinked inodes that are not freed yet, because a mount may still reopen them after a restart or a
-    /// fence.
+    /// Unlinked inodes that are waiting to be freed. They are kept for now because a mount may reopen them
+    /// when it reconnects after a restart or a fence.
     deferred_orphans: Vec<Ino>,
     /// Until this time no unlinked inode is freed, because a fenced or rejoining mount may reopen it.
     retain_orphans_until: Option<Instant>,
@@ -152,8 +155,8 @@ struct PersistedSession {
     /// zero).
     expires_at: Instant,
     ended: bool,
-    /// The session was fenced. It is retained even after it has ended, because its mount may return and ask
-    /// for the outcome of its last commands.
+    /// True if the session was fenced (revoked by the leader). A fenced session is kept even after it has
+    /// ended. Its mount may reconnect and ask whether its last commands were applied.
     is_fenced: bool,
     /// True while this daemon waits for the session's mount to reconnect after a restart or failover. Until
     /// then, the daemon does not know which file locks and cached copies the mount holds.
@@ -168,7 +171,7 @@ impl SessionTable {
         self.retain_orphans_until = self.retain_orphans_until.max(Some(Instant::now() + time));
     }
 
-    /// Whether any mount of an earlier daemon is still expected to reconnect.
+    /// Whether the leader is still waiting for any mount to reconnect after a restart or failover.
     fn awaits_reconnects(&self) -> bool {
         self.persisted.values().any(|persisted| persisted.awaited && !persisted.ended)
     }
@@ -211,8 +214,8 @@ pub struct Sessions {
     embedded: Mutex<Option<Arc<EmbeddedMountHooks>>>,
     locks: Arc<FileLockManager>,
     remote: RemoteSessions,
-    /// True while this machine's mount is recovering from a restart of its process. During that time it
-    /// restores the buffered writes and file locks of the previous process.
+    /// True while this machine's mount is recovering after its process was restarted. During recovery, the
+    /// new process restores the old process's buffered writes and file locks.
     resumes: AtomicBool,
 }
 
@@ -231,18 +234,18 @@ pub struct Session {
     lock_holder: u64,
     /// When the lease server was last told that this mount is alive, in units of `ACTIVITY_INTERVAL`.
     last_active_interval: AtomicU64,
-    /// The session id and epoch that are attached to this mount's metadata changes. The embedded mount uses
-    /// the default value, which attributes its changes to the server itself.
+    /// Identifies this mount as the author of its metadata changes. It holds the session id and the session's
+    /// epoch. The mount inside this process uses the default value, so its changes count as the server's own.
     origin: Origin,
     /// The mount is on another machine.
     is_remote_mount: bool,
     leaving: AtomicBool,
-    /// True if the mount has resumed this session after a restart or failover. The mount's cached copies of
-    /// sealed files are then still valid. No file can have been unsealed meanwhile, because the leader
-    /// refuses that while it waits for a mount to reconnect.
+    /// True if the mount has resumed this session after a restart or failover. The mount can then keep using
+    /// its cached copies of sealed (immutable) files. Those files cannot have changed, because the leader
+    /// refuses to unseal any file while it waits for a mount to reconnect.
     was_resumed: bool,
-    /// The bytes reserved for a client mount's buffered writes, by inode. They are released when the session
-    /// ends.
+    /// The storage space reserved for a client mount's buffered writes, in bytes per inode. The space is
+    /// released when the session ends.
     reserved: Mutex<HashMap<Ino, u64>>,
     /// Unnamed (`O_TMPFILE`) files that a client mount has created but not yet opened.
     unopened_tmpfiles: Mutex<HashSet<Ino>>,
@@ -259,8 +262,8 @@ impl fmt::Debug for Session {
 }
 
 impl Sessions {
-    /// Starts the lease server and loads the persisted sessions, which then wait for their mounts to
-    /// reconnect.
+    /// Starts the lease server, and loads the sessions that are recorded in the metadata. These sessions are
+    /// kept so that their mounts can reconnect.
     ///
     /// # Errors
     /// `Io`.
@@ -270,8 +273,8 @@ impl Sessions {
         let living = persisted.iter().filter(|(.., ended)| !ended);
         let living: Vec<_> = living.map(|&(id, epoch, _)| (id, Epoch(epoch))).collect();
         let had_mounts = !living.is_empty();
-        // This leader does not know the open files of mounts that an earlier leader fenced. Assume that each
-        // such mount has every unlinked file open.
+        // An earlier leader may have fenced some mounts. This leader does not know which files they had open.
+        // To be safe, assume that each of these mounts has every unlinked file open.
         let mut fenced_opens = FencedOpens::default();
         for &(id, ..) in persisted.iter().filter(|&&(_, epoch, ended)| ended && epoch > 1) {
             fenced_opens.add(id, None, node.unnamed.iter().copied().collect(), Instant::now());
@@ -317,8 +320,8 @@ impl Sessions {
         Ok(sessions)
     }
 
-    /// Returns the colocated sessions. Their mounts run on the leader's machine, and their leases end when
-    /// this machine stops being the leader.
+    /// Returns the sessions of the mounts that run on the leader's own machine. The leases of these mounts
+    /// end when the machine stops being the leader.
     #[must_use]
     pub fn colocated(&self) -> Vec<SessionId> {
         self.leases.colocated_sessions()
@@ -330,20 +333,22 @@ impl Sessions {
         self.leases.mark_unreachable(sessions);
     }
 
-    /// Starts the countdown within which the mounts of an earlier daemon must reconnect. Call this once the
-    /// daemon accepts connections.
+    /// Starts the reconnect timeout for the mounts that were connected before the restart or failover. Call
+    /// this once the daemon accepts connections.
     pub fn listening(&self) {
         self.leases.listening();
     }
 
-    /// Sets whether this machine's mount is still restoring the buffered writes and locks of its previous
-    /// process. Until it has finished, other mounts get no leases or locks.
+    /// Sets whether this machine's mount is recovering after its process was restarted. During recovery, the
+    /// mount restores its buffered writes and file locks. Other mounts get no leases or locks until it has
+    /// finished.
     pub fn resumes(&self, resumes: bool) {
         self.resumes.store(resumes, Ordering::SeqCst);
         self.leases.set_resuming(resumes);
     }
 
-    /// Whether this machine's mount is still restoring the buffered writes and locks of its previous process.
+    /// Whether this machine's mount is still recovering its buffered writes and file locks after a process
+    /// restart.
     #[must_use]
     pub fn is_resuming(&self) -> bool {
         self.resumes.load(Ordering::SeqCst)
@@ -380,7 +385,8 @@ impl Sessions {
         kos_lease::start_in_process_client(&self.leases, self.node.term(), cache)
     }
 
-    /// Makes all mounts that use leases commit their buffered writes.
+    /// Makes mounts commit their buffered writes, by recalling their leases. Does nothing if leases are not
+    /// in use.
     ///
     /// # Errors
     /// `TimedOut`.
@@ -400,8 +406,9 @@ impl Sessions {
         all.and(own)
     }
 
-    /// Prepares for replacing the daemon: flushes the client mounts and stops granting them leases. Their
-    /// later writes wait for the next daemon, and fail if that daemon rejects the mount.
+    /// Prepares for replacing this daemon with a new one. Flushes the client mounts, and stops granting them
+    /// leases. Any further write on such a mount blocks until the new daemon is running. The write fails if
+    /// the new daemon rejects the mount.
     ///
     /// # Errors
     /// `TimedOut`.
@@ -421,7 +428,8 @@ impl Sessions {
         self.leases.recall_all(true, RECALL_TIMEOUT)
     }
 
-    /// Stops waiting for lease recalls, because another machine has become the leader.
+    /// Stops waiting for mounts to return recalled leases. Call this when another machine has become the
+    /// leader.
     pub fn abandon_recalls(&self) {
         self.leases.mark_superseded();
     }
@@ -474,7 +482,7 @@ impl Sessions {
         table.last_number
     }
 
-    /// Frees an unlinked inode, or defers that until no mount has it open.
+    /// Frees an unlinked inode. If a mount still has the inode open, it is freed later instead.
     fn reap(&self, ino: Ino, now: Instant) -> Result<Reply> {
         // Hold the lock until the inode is freed, so that a concurrent open cannot succeed in between.
         let mut table = lock(&self.table);
@@ -539,7 +547,8 @@ impl Session {
         if *ended { Err(Error::new(Kind::Fenced, "the mount's session has ended")) } else { Ok(ended) }
     }
 
-    /// Releases the mount's open files, locks, reservations and borrowed cached copies.
+    /// Ends the session. Releases the mount's open files, locks and space reservations. Also records that the
+    /// mount no longer uses any cached copies of sealed files.
     fn end(&self) {
         if std::mem::replace(&mut *self.ended.write().unwrap_or_else(PoisonError::into_inner), true) {
             return;
@@ -590,7 +599,7 @@ impl Session {
         lock(&self.sessions.table).opens.get(&ino).is_some_and(|opens| opens.contains_key(&self.number))
     }
 
-    /// The node of the machine that the mount is on.
+    /// Returns the ID of the node that runs on the same machine as this mount.
     fn node(&self) -> Option<NodeId> {
         if self.is_remote_mount {
             return lock(&self.sessions.table).client_mounts.get(&self.number)?.node;

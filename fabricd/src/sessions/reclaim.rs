@@ -6,11 +6,13 @@ use kos_types::{FileLock, Ino, Result, SessionId, lock};
 
 use super::{Session, Sessions};
 
-/// Maximum length, in the event log, of the reason that a mount gives for discarding writes.
+/// When a mount discards buffered writes, it reports a reason. The event log keeps at most this many bytes of
+/// that text.
 const REASON_BYTES_MAX: usize = 200;
 
 impl Sessions {
-    /// Returns the newest cluster version that this daemon and all connected mounts support.
+    /// Returns the highest cluster version that this daemon and every connected mount support. The one with
+    /// the oldest software determines the result.
     #[must_use]
     pub fn oldest_mount_version(&self) -> u32 {
         let table = lock(&self.table);

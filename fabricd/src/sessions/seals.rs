@@ -1,5 +1,5 @@
-//! Coordinates sealing with the mounts. A file cannot be sealed while it is open for writing, or unsealed
-//! while a mount may be caching it.
+//! Coordinates the sealing of files with the mounts. Sealing makes a file immutable, and is refused while the
+//! file is open for writing. Unsealing is refused while a mount may be caching the file.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;

@@ -11,8 +11,8 @@ use kos_types::{Fabric as _, Ino, Op, Reply, Result, SessionId, lock};
 
 use super::{Session, SessionTable, Sessions};
 
-/// How long unlinked files are retained after their mount disconnects. A mount that is still running
-/// reconnects and reopens them much sooner.
+/// How long the leader keeps a mount's unlinked files after the mount disconnects. If the mount is still
+/// running, it needs much less time than this to reconnect and reopen them.
 pub(super) const RECONNECT_GRACE: Duration = Duration::from_secs(10);
 
 /// The unlinked files that one mount had open when it disconnected, each with the time of the disconnect.
@@ -87,7 +87,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Frees the unlinked files of all mounts that have been disconnected for [`RECONNECT_GRACE`] as of `now`.
+    /// Frees the unlinked files that disconnected mounts have left behind. A mount must have been
+    /// disconnected for at least [`RECONNECT_GRACE`].
     pub(super) fn reap_all_orphans(&self, now: Instant) -> Result<()> {
         let Some(before) = now.checked_sub(RECONNECT_GRACE) else { return Ok(()) };
         let sessions: Vec<SessionId> = {
@@ -98,8 +99,10 @@ impl Sessions {
         sessions.into_iter().try_for_each(|session| self.reap_orphans_of(session, before, now))
     }
 
-    /// Frees the unlinked files that a session had open when it disconnected. `before` is a cutoff time:
-    /// files from a later disconnect are kept. After an error, the next call frees the remaining files.
+    /// Frees the unlinked files that a session had open when it disconnected.
+    ///
+    /// A session can disconnect more than once, so each file has its own disconnect time. A file is kept if
+    /// that time is later than the cutoff, `before`. After an error, the next call frees the remaining files.
     pub(super) fn reap_orphans_of(&self, session: SessionId, before: Instant, now: Instant) -> Result<()> {
         let next = || {
             let table = lock(&self.table);
@@ -159,8 +162,8 @@ impl Session {
         let unnamed = |ino: &Ino| self.sessions.node.attr(*ino).is_ok_and(|attr| attr.nlink == 0);
         let left: Vec<Ino> = held.iter().copied().chain(created).filter(unnamed).collect();
         let mut table = lock(&self.sessions.table);
-        // Queue nothing if another `Session` uses this session id, because the mount has then already
-        // reconnected.
+        // Queue the files only if the mount is still disconnected. If `users` is above zero, the mount has
+        // already reconnected through a new `Session` object.
         if let Some(persisted) = table.persisted.get_mut(&self.origin.session)
             && persisted.users == 0
         {

@@ -1,5 +1,6 @@
-//! Tracks remote mounts that were fenced for being unreachable. They are reported to an administrator who
-//! stops or upgrades the daemon, because their latest writes may be lost.
+//! Tracks remote mounts that the leader has fenced because it could not reach them. The latest writes on
+//! these mounts may be lost. The administrator is therefore told about them when stopping or upgrading the
+//! daemon.
 
 use std::time::Instant;
 
@@ -22,8 +23,8 @@ impl UnreachableMounts {
         }
     }
 
-    /// Removes the entry with the same IP address and mount point, because that mount has returned or was
-    /// replaced.
+    /// Removes a mount from the list when it connects again. Entries are matched by IP address and mount
+    /// point, so a new mount in the same place also clears the entry.
     pub(super) fn returned(&mut self, mount: &MountDescription) {
         let key_of = |mount: &MountDescription| (mount.addr.map(|addr| addr.ip()), mount.dir.clone());
         let key = key_of(mount);

@@ -18,15 +18,15 @@ use crate::storage::shards;
 use crate::storage::tiers::Tiers;
 use crate::sync::thread::Stop;
 
-/// Limits on the index entries scanned and the bytes moved in one step. Shard writes and frees are blocked
-/// during a step.
+/// Shards are moved between disks in batches. These constants limit how many index entries a batch scans and
+/// how many bytes it moves. Requests to write or free shards must wait while a batch runs.
 const SHARDS_MAX: usize = 1024;
 const BYTES_MAX: u64 = 16 << 20;
-/// How long shards are moved before the disk list is checked again.
+/// The worker moves shards for this long at a time. It then checks whether the list of disks has changed.
 const ROUND: Duration = Duration::from_secs(2);
 /// Interval between checks for unbalanced disks, and between retries of a drain that is stuck.
 const PERIOD: Duration = Duration::from_secs(10);
-/// The shards of a disk that is stalled for longer than this are reported as lost.
+/// How long a disk may be stalled before the node reports the disk's shards as lost.
 const GRACE: Duration = Duration::from_mins(1);
 
 /// The progress of draining or rebalancing the node's disks.
@@ -40,8 +40,8 @@ pub(super) struct MigrationState {
     balance_checked_at: Option<Instant>,
     /// The shard directories whose loss has been signalled to the leader.
     lost: Vec<PathBuf>,
-    /// Set if the last pass could not empty a draining disk because some shards were unreadable. Holds the
-    /// time at which that pass ended.
+    /// When the last attempt to drain a disk ended, if that attempt left unreadable shards behind. Otherwise
+    /// `None`.
     stuck_at: Option<Instant>,
 }
 
@@ -72,7 +72,8 @@ impl DiskOwner for ShardNodeState {
     }
 }
 
-/// The source shard directories of a move, and its destinations (`None` allows any).
+/// The shard directories between which shards are moved, as (sources, destinations). If the destinations are
+/// `None`, any directory may receive shards.
 type MigrationRoute = (Vec<usize>, Option<Vec<usize>>);
 
 impl ShardNodeState {
@@ -141,8 +142,9 @@ impl ShardNodeState {
             }
         }
         if is_list_changed {
-            // The set of unreadable shards has changed. Incrementing `generation` makes the leader list this
-            // node's shards again, and rebuild those that are missing from the list.
+            // Tell the leader that the set of unreadable shards has changed. When the leader sees a new
+            // `generation`, it asks this node for a list of its shards. That list omits unreadable shards, so
+            // the leader rebuilds them.
             self.generation.fetch_add(1, Ordering::Relaxed);
         }
         let left = self.shards.move_to_disks(&batch, is_moved, allowed)?;

@@ -25,15 +25,15 @@ use crate::storage::tiers::ShardDirUsage;
 use crate::sync::thread::Worker;
 
 const FILE: &str = "generation";
-/// The first byte of the keys under which the shard index stores generation numbers. The rest of the key is
-/// the number of the shard directory.
+/// The key prefix for generation numbers in the shard index database. Each shard directory has one record,
+/// whose key is this byte followed by the directory's number.
 const TABLE: u8 = b'g';
-/// Interval at which a shard directory's generation number is incremented, if the directory has changed. An
-/// outdated shard index may go undetected if it is behind by less than this interval.
+/// How often the generation numbers of modified shard directories are incremented. Startup uses these numbers
+/// to detect a shard index that was rolled back. A rollback by less than this interval may go unnoticed.
 const PERIOD: Duration = Duration::from_secs(10);
 /// Timeout for reading the generations at startup. It is long enough for a sleeping disk to spin up.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long each round waits for the new generations to be written to the disks.
+/// How long an update waits for the disks to write the new generation numbers.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
 const POLL: Duration = Duration::from_millis(1);
 
@@ -71,8 +71,8 @@ impl DiskGenerations {
         Ok(Self(finished.filter_map(|(place, read)| Some((place, read.join().ok()?.ok()?.len()))).collect()))
     }
 
-    /// Whether any directory has a higher generation number than the shard index records for it, which means
-    /// that the index was rolled back.
+    /// Whether the shard index was rolled back to an older state. That is the case if a directory's
+    /// generation number is higher on disk than in the index.
     pub(super) fn is_ahead_of(&self, db: &MetadataStore) -> Result<bool> {
         self.0.iter().try_fold(false, |found, (&place, &on_disk)| Ok(found || on_disk > in_index(db, place)?))
     }
@@ -91,8 +91,9 @@ fn write(dir: &Path, generation: u64) -> io::Result<()> {
 
 /// Increments the generations of the shard directories while the node runs.
 pub(super) struct GenerationUpdater {
-    /// For each shard directory, its write count and its total shard bytes when its generation was last
-    /// incremented. If either value differs now, the directory has been modified.
+    /// The baseline for detecting that a shard directory has been modified. It maps each directory to its
+    /// (write count, total shard bytes). The values are saved whenever the directory's generation number is
+    /// incremented.
     appended: BTreeMap<usize, (u64, u64)>,
     /// The threads that are still writing a generation file, at most one per directory.
     writes: BTreeMap<usize, JoinHandle<()>>,
@@ -139,8 +140,10 @@ impl GenerationUpdater {
     }
 }
 
-/// Starts a worker that calls `raise` periodically and at shutdown. `places` holds each shard directory's
-/// usage counters from before the first write. They are the baseline for detecting changes.
+/// Starts the worker that updates the generation numbers. It calls `raise` periodically and at shutdown.
+///
+/// `places` gives the initial usage counters of each shard directory. The worker detects changes by comparing
+/// against them, so they must be read before any shard is written.
 pub(super) fn start(
     places: &[ShardDirUsage],
     raise: impl Fn(&mut GenerationUpdater) -> Result<()> + Send + 'static,

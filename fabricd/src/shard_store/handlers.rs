@@ -88,8 +88,9 @@ impl ShardIo for ShardNodeState {
         let old = {
             let _index_guard = lock(&self.index_lock);
             let old = self.shards.locate(name.0, name.1)?;
-            // If this write fails, the index may point to either the old or the new copy of the shard.
-            // Neither is freed then; the next startup frees the unreferenced copy.
+            // If this index write fails, return without freeing either copy of the shard. The index could
+            // then point to the old copy or to the new one. The next startup frees whichever copy is
+            // unreferenced.
             self.db.write_by(WriteThread::Caller, [(shards::key(name.0, name.1), record)])?;
             old
         };
@@ -249,9 +250,9 @@ impl ShardStore for ShardNodeState {
 
     fn exchange_peers(&self, peer: &PeerAnnouncement) -> Result<PeerAnnouncement> {
         self.replica_and_peers().map(|(_, peers)| peers.exchange_announcement(peer)).inspect_err(|_| {
-            // The exchange failed because this machine has no Raft replica yet. If the announcement names a
-            // cluster ID, remember that the cluster now uses Raft. An announcement without an ID is only a
-            // probe for whether this release supports Raft.
+            // The exchange failed because this machine has no Raft replica yet. The peer's announcement is
+            // still useful: if it contains a cluster ID, the cluster has switched to Raft, so record that.
+            // Without an ID, the peer was only testing whether this node supports Raft.
             self.is_met.fetch_or(!peer.clusters.is_empty(), Ordering::Relaxed);
         })
     }

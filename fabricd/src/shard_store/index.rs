@@ -1,8 +1,8 @@
-//! Opens a node's shard index, and rebuilds a damaged, missing or outdated one from the headers in the
-//! segment files.
+//! Opens a node's shard index. If the index is damaged, missing or outdated, it is rebuilt from the shard
+//! headers in the segment files.
 //!
-//! The store deletes every shard that the index does not list, so starting with an empty index could destroy
-//! the last good shards.
+//! Starting with an empty index instead would be unsafe. The store deletes every shard that the index does
+//! not list, which could destroy the last good shards.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -76,7 +76,8 @@ fn path_error(path: &Path) -> impl Fn(io::Error) -> Error {
     move |e| Error::io(&path.display().to_string(), &e)
 }
 
-/// Replaces the index and returns the number of shards in it. Changes no segment file.
+/// Builds a new shard index from the segment files, and replaces the old index with it. Returns the number of
+/// shards in the new index. The segment files are only read.
 fn rebuild(
     options: &NodeOptions,
     first: &Path,
@@ -147,7 +148,8 @@ fn shard_dirs(options: &NodeOptions, first: &Path) -> Result<Vec<(TierId, usize,
     Ok(on_disk.map(|(place, dir)| (TierId::Disk, place, dir)).chain(in_memory).collect())
 }
 
-/// Checks that the database is a shard index in the supported format. Marks a new, empty database as one.
+/// Checks that the database is a shard index in the supported format. If the database is new and empty,
+/// writes the marker that identifies it as a shard index.
 fn check_mark(db: &MetadataStore, options: &NodeOptions) -> Result<()> {
     let refused = |what: &str| Err(Error::new(Kind::Invalid, format!("open: {what}")));
     match db.get(MARK)? {

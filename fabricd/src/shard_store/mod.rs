@@ -62,26 +62,27 @@ struct ShardNodeState {
     sync: GroupSync,
     events: Arc<EventLog>,
     migration: Mutex<disks::MigrationState>,
-    /// For each shard directory, the highest segment number that holds shards from before this process
-    /// started.
+    /// Identifies the segment files that were written before this process started. It maps each shard
+    /// directory to the highest segment number that held shards at startup.
     inherited_segments: HashMap<usize, u64>,
-    /// Requests that write or free shards take this lock shared. Background moves (spill, drain, rebalance)
-    /// take it exclusively.
+    /// Keeps background moves of shards (spill, drain, rebalance) from overlapping with requests that write
+    /// or free shards. Requests take the read lock, and moves take the write lock.
     move_lock: RwLock<()>,
     /// Held while an index entry is read and then changed, to make the two steps atomic. Without it, a
     /// request and its retry could both free the same location. The second free could destroy other shards.
     index_lock: Mutex<()>,
     owed: InFlightWrites,
     unreadable: UnreadableShards,
-    /// The stripes that have unpinned shards in memory, which may be spilled to disk.
+    /// The stripes that can be spilled from memory to disk, in order of last use. A stripe is listed if it
+    /// has unpinned shards in memory.
     lru: Lru,
     /// A counter that changes whenever this node may have lost shards, such as after a restart or a disk
     /// failure. When the leader sees a new value, it compares the node's shards with the metadata.
     generation: AtomicU64,
     /// This machine's metadata replica and its peer connections, once replication has started.
     member: RwLock<Option<(Arc<Replica>, Arc<PeerConnections>)>>,
-    /// True if another machine has reported that the cluster uses Raft, while this machine had no Raft
-    /// replica yet.
+    /// True if this machine has learned from a peer that the cluster has switched to Raft. It is set only
+    /// while this machine has no Raft replica of its own.
     is_met: AtomicBool,
     /// The first data directory.
     state: PathBuf,
@@ -94,7 +95,8 @@ pub struct ShardNode {
     inner: Arc<ShardNodeState>,
     workers: Vec<Worker>,
     server: Option<ShardServer>,
-    /// Forwards incoming connections that are meant for the leader, if the leader runs in this process.
+    /// Lets the leader share this node's network listener when both run in the same process. It passes the
+    /// leader's incoming connections on to the leader.
     listener_dispatch: Arc<ListenerDispatch>,
 }
 
@@ -204,8 +206,8 @@ impl ShardNode {
         Ok(())
     }
 
-    /// Starts this machine's metadata replica, and returns it with a channel of its role changes. Other
-    /// machines reach it at `addr` once the node is serving.
+    /// Starts this machine's metadata replica. Returns the replica, and a channel that reports when its Raft
+    /// role changes. Other machines can reach the replica at `addr` once [`Self::serve`] has been called.
     ///
     /// # Errors
     /// `Invalid` if `identity` does not belong to a node; `Io`.
@@ -226,20 +228,21 @@ impl ShardNode {
         maintenance::disks::status(&self.inner.shards.tiers, &self.inner.db)
     }
 
-    /// Returns the dispatcher from which a leader in this process receives its incoming connections.
+    /// Returns the dispatcher for this node's network listener. If this process becomes the leader, it uses
+    /// the dispatcher to receive the connections that are meant for the leader.
     #[must_use]
     pub fn listener_dispatch(&self) -> Arc<ListenerDispatch> {
         Arc::clone(&self.listener_dispatch)
     }
 
-    /// Whether another machine has reported that the cluster uses Raft, while this machine has no replica
-    /// yet.
+    /// Whether this machine has learned from a peer that the cluster has switched to Raft. This is recorded
+    /// only while the machine has no Raft replica of its own.
     #[must_use]
     pub fn is_met(&self) -> bool {
         self.inner.is_met.load(Ordering::Relaxed)
     }
 
-    /// Whether the cluster has continued without this machine, which must therefore rejoin it.
+    /// Whether this machine must rejoin the cluster, because the other machines have continued without it.
     #[must_use]
     pub fn must_rejoin(&self) -> bool {
         self.inner.peer_connections().is_some_and(|peers| peers.is_excluded())

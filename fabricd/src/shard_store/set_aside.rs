@@ -14,9 +14,11 @@ use crate::maintenance::set_aside::{expire_in, space};
 use crate::sync::thread::Worker;
 
 impl ShardNodeState {
-    /// Copies shards into a separate segment file for `kos rescue`, and frees the originals once the copy is
-    /// durable. An unreadable shard stays in place; its error is returned after the other shards have been
-    /// moved.
+    /// Takes shards out of use, but keeps them for `kos rescue`. The shards are copied into a separate
+    /// segment file, and the originals are freed once that file is durable.
+    ///
+    /// If a shard cannot be read, it stays in place. The other shards are still moved, and the read error is
+    /// returned at the end.
     pub(super) fn move_aside(&self, shards: &[ShardName]) -> Result<()> {
         let failed = |e: io::Error| Error::io("set shards aside", &e);
         if space(&self.state).map_err(failed)? != SpaceLevel::Enough {

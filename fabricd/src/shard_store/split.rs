@@ -40,9 +40,9 @@ pub(super) fn run(options: &NodeOptions, mark: Change) -> Result<()> {
             .and_then(|()| sync(state))
             .map_err(failed)?;
     }
-    // Delete the epoch records. A standalone node uses them to track which of its metadata mirrors are up to
-    // date. They are no longer needed, because this database is complete and the cluster state tracks the
-    // replicas from now on.
+    // Delete the epoch records, which a standalone node uses to track which of its metadata mirrors are up to
+    // date. This database is already known to be complete. From now on, the cluster state tracks which
+    // replicas are up to date.
     metadata::forget_epochs(&moved).map_err(failed)?;
     if own.exists() {
         return Ok(());

@@ -225,7 +225,8 @@ fn read_error_stops_an_index_rebuild() {
     put(&store, 0..2);
     store.close().expect("closes");
     std::fs::remove_dir_all(dir.path().join("meta")).expect("removes");
-    // A directory stands in for a segment that can be opened but not read.
+    // Simulate a read error by replacing the segment file with a directory. Opening it succeeds, but reading
+    // it fails.
     let (segment, away) = (options.shard_dirs()[0].join("seg-0000000000000000.kos"), dir.path().join("away"));
     std::fs::rename(&segment, &away).and_then(|()| std::fs::create_dir(&segment)).expect("moves");
     let is_short = |_: &usize| segment.metadata().expect("its size").len() < shard::HEADER_BYTES as u64;

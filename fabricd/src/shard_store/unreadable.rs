@@ -1,5 +1,6 @@
-//! Tracks the shards that a disk drain failed to read. Such a shard stays in the index until the leader
-//! replaces or frees it. It may be the last copy, and the disk may still recover.
+//! Tracks the shards that could not be read while their disk was being drained. The node does not delete such
+//! a shard by itself, because it may be the last copy and the disk may still recover. The shard stays in the
+//! index until the leader replaces or frees it.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;

@@ -22,41 +22,51 @@ use super::reconcile::ReconcileOutcome;
 use super::stripes::Stripes;
 use crate::metadata::db::MetadataStore;
 
-/// The key of the record that describes the latest `kos recover`. The value has three fields:
-/// - the last batch (range of stripe IDs) that the metadata may have used before it was rolled back;
-/// - the time of the recovery;
-/// - the ID of the recovered cluster.
+/// The database key under which the latest `kos recover` is recorded. A recovery can roll the metadata back
+/// to an older state. The value has three fields:
+/// - The highest batch that may have been used before the recovery. A batch is a numbered range of stripe
+///   IDs.
+/// - The time of the recovery.
+/// - The ID of the recovered cluster.
 const LAST_BATCH: &[u8] = b"r";
-/// The key of the record that describes the latest possible rollback of the metadata. A rollback is possible
-/// whenever a leader starts without proof that it has every acknowledged change. That leader then skips some
-/// batches (ranges of stripe IDs).
+/// The database key under which the latest possible rollback of the metadata is recorded.
+///
+/// A leader sometimes starts without proof that it has every acknowledged change. The missing changes may
+/// have allocated stripe IDs, so the leader skips ahead. Stripe IDs are allocated in numbered ranges, called
+/// batches.
 ///
 /// The value has four fields:
-/// - the last batch that the leader knew to be in use;
-/// - the last batch that it skipped;
-/// - the time of the skip;
-/// - the ID of the [`kos_replication::Lineage`] that identifies this event.
+/// - The last batch that the leader knew to be in use.
+/// - The last batch that it skipped.
+/// - The time of the skip.
+/// - An ID for the branch of metadata history that this leader began (see [`kos_replication::Lineage`]).
 const LINEAGE: &[u8] = b"v";
 /// The number of batches (ranges of stripe IDs) that are skipped after `kos recover`, so that no ID is used
 /// twice. For scale: a leader uses one batch when it starts, and one more per million stripes.
 const BATCHES_SKIPPED: u64 = 4096;
-/// How long misplaced shards are protected after `kos recover`, in seconds. A shard is misplaced if the
-/// restored metadata expects it on a different node. A rebuild may have moved it after the backup was taken.
-/// During this period, such a shard is kept for `kos rescue` instead of being freed.
+/// How long the leader keeps shards that it finds on an unexpected node after `kos recover`, in seconds.
+///
+/// The restored metadata may have an outdated location for a shard, because a rebuild may have moved the
+/// shard after the backup was taken. During this period, such a shard is saved for `kos rescue` instead of
+/// being freed.
 const PLACEMENT_DOUBT_SECS: u64 = 7 * 24 * 3600;
-/// For this many seconds after a possible rollback of the metadata, compaction avoids rewriting older
-/// stripes. A machine or disk that is still offline may hold newer metadata that references them.
+/// How long to wait for newer metadata to turn up after a possible rollback, in seconds. A machine or disk
+/// that is still offline may hold such metadata. During this time, compaction avoids rewriting stripes from
+/// before the rollback, because that metadata may reference them.
 const RETURN_SECS: u64 = 7 * 24 * 3600;
-/// Maximum number of shards that one request asks a node to keep for `kos rescue`. The limit is low because
-/// the node has to copy each shard.
+/// The maximum number of shards in one request to set shards aside. The receiving node copies each shard to
+/// keep it for `kos rescue`. Copying takes time, so the limit is low.
 const SHARDS_MAX: usize = 32;
 
 fn fields<const N: usize>(tables: &impl MetadataRead, key: &[u8]) -> Result<Option<[u64; N]>> {
     Ok(tables.get(key)?.map(|value| std::array::from_fn(|nth| keys::field(&value, 8 * nth))))
 }
 
-/// Returns two metadata changes. One advances the counter of used batches (ranges of stripe IDs) to `batch`.
-/// The other writes a record with the key `key` and the value `note`.
+/// Returns the metadata changes that skip ahead in the stripe IDs. The IDs are allocated in numbered ranges,
+/// called batches.
+///
+/// One change marks all batches up to the given one as used. The other records the skip, by storing the
+/// fields in `note` under the given key.
 fn skip_to(state: StateRecord, batch: u64, key: &[u8], note: &[u64]) -> Changes {
     let note = note.iter().flat_map(|field| field.to_be_bytes()).collect();
     Changes::from([
@@ -81,9 +91,11 @@ pub(crate) fn record_recovery(db: &MetadataStore) -> Result<bool> {
     let Some(record) = db.leadership().and_then(kos_replication::LeaderHandle::cluster_state) else {
         return Ok(false);
     };
-    // Ignore a recovery by release 0.1.0, because that release has already deleted the shards that would need
-    // protection. Such a recovery is recognized by a term below `RECOVERY_TERMS`: later releases skip that
-    // many terms when they recover.
+    // Check whether the cluster has been recovered with `kos recover`. A recovery made by release 0.1.0 does
+    // not count, because that release has already deleted the shards that need protection.
+    //
+    // The election term tells the two cases apart. Later releases advance the term by `RECOVERY_TERMS` when
+    // they recover, so a lower term means release 0.1.0.
     let is_recovered = !record.before.is_empty() && record.term(0) >= RECOVERY_TERMS;
     if !is_recovered || fields(db, LAST_BATCH)?.is_some_and(|[_, _, cluster]| cluster == record.id) {
         return Ok(false);
@@ -92,13 +104,17 @@ pub(crate) fn record_recovery(db: &MetadataStore) -> Result<bool> {
     Ok(true)
 }
 
-/// Skips ahead in the stripe IDs after a possible rollback of the metadata. Otherwise, new stripes could
-/// reuse the IDs of existing shards. A rollback is possible when a leader starts without proof that its
-/// metadata is the newest. Such a start creates a new [`kos_replication::Lineage`].
+/// Skips ahead in the stripe IDs if the metadata may have been rolled back. Otherwise, new stripes could
+/// reuse the IDs of existing shards.
 ///
-/// The skip is one batch (range of stripe IDs) for each second since the previous skip, modulo
-/// `BATCHES_SKIPPED`. Two starts from the same disk image happen at different times, so they use different
-/// batches. A node that restarts in a loop skips at most one batch per second.
+/// A rollback is possible when a leader starts without proof that its metadata is the newest. Such a start
+/// begins a new branch of the metadata history, called a [`kos_replication::Lineage`]. The IDs are skipped
+/// once for each new branch.
+///
+/// Stripe IDs are allocated in ranges, called batches. The number of batches to skip is the number of seconds
+/// since the previous skip, modulo `BATCHES_SKIPPED`. Using the clock has two benefits:
+/// - Two starts from the same disk image happen at different times, so they get different batches.
+/// - A node that keeps restarting skips at most one batch per second.
 pub(crate) fn record_lineage(db: &MetadataStore) -> Result<()> {
     let Some(lead) = db.leadership() else { return Ok(()) };
     let (id, [_, _, time, noted]) =
@@ -111,8 +127,11 @@ pub(crate) fn record_lineage(db: &MetadataStore) -> Result<()> {
     db.write(skip_to(state, batch, LINEAGE, &[opened, batch, now(), id]))
 }
 
-/// Whether some machine may hold metadata changes that this leader lacks. `divergence` is what the members
-/// have reported, and `age` is the number of seconds since the possible rollback.
+/// Whether another machine may hold metadata changes that this leader lacks. That can happen if the leader's
+/// metadata was rolled back.
+///
+/// `divergence` says whether any member has reported such changes. If that is still unknown, they are assumed
+/// to exist for `RETURN_SECS`. `age` is the time since the possible rollback, in seconds.
 const fn may_have_diverged(divergence: Divergence, age: u64) -> bool {
     match divergence {
         Divergence::None => false,
@@ -122,9 +141,11 @@ const fn may_have_diverged(divergence: Divergence, age: u64) -> bool {
 }
 
 impl Stripes {
-    /// Returns the last batch (range of stripe IDs) that `kos rescue` may need after a metadata rollback. The
-    /// discarded metadata may reference stripes up to and including this batch. Returns `None` if no
-    /// discarded metadata is expected to exist.
+    /// Determines which stripes `kos rescue` may need after a metadata rollback. The rollback discarded newer
+    /// metadata, which may still reference existing stripes.
+    ///
+    /// Stripe IDs are allocated in numbered ranges, called batches. Returns the highest batch that may
+    /// contain such a stripe. Returns `None` if no discarded metadata is expected to exist.
     pub(crate) fn last_shared_batch(&self) -> Result<Option<u64>> {
         let db = &*self.db;
         let recovery =
@@ -137,11 +158,13 @@ impl Stripes {
         Ok(recovery.max(may_have_diverged(divergence, now().saturating_sub(time)).then_some(opened)))
     }
 
-    /// Removes unreferenced shards from a node. They are normally freed. After a metadata rollback, however,
-    /// the discarded metadata may still reference a shard. The node keeps such a shard for `kos rescue`.
-    ///
-    /// For some shards, the choice cannot be made until every machine has responded. These shards stay in
-    /// place, and are added to `outcome.undecided`.
+    /// Removes shards from a node because the metadata does not reference them. Each shard has one of three
+    /// outcomes:
+    /// - Normally, it is freed.
+    /// - After a metadata rollback, the discarded metadata may still reference it. The node then keeps it for
+    ///   `kos rescue`.
+    /// - Sometimes the leader cannot tell which case applies until every machine has responded. The shard
+    ///   then stays in place, and is added to `outcome.undecided`.
     pub(super) fn release(
         &self,
         node: &RemoteNode,
@@ -182,8 +205,9 @@ impl Stripes {
         let mut failure = None;
         for shards in abandoned.chunks(SHARDS_MAX) {
             match node.client.set_aside(shards, limit) {
-                // Remember this error but continue. Aborting would stop the check of the node's shards, so
-                // its missing shards would never be rebuilt. The next check retries this request.
+                // Remember this error but continue. The caller is comparing the node's shards with the
+                // metadata. If that comparison were aborted, the node's missing shards would never be found
+                // and rebuilt. The next comparison retries the failed request.
                 Err(e) if !matches!(e.kind(), Kind::TimedOut | Kind::Stale) => failure = Some(e),
                 Err(e) => return Err(e),
                 Ok(()) => outcome.freed += shards.len() as u64,

@@ -1,5 +1,6 @@
-//! The leader's side of direct writes, in which a remote mount encodes a stripe and sends the shards to the
-//! nodes itself. The leader assigns a node to each shard, and stores the shards that are assigned to itself.
+//! The leader's side of direct writes. In a direct write, a remote mount encodes a stripe and sends the
+//! shards straight to the storage nodes. The leader chooses the node for each shard. If it chooses itself, it
+//! also receives and stores that shard.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -21,7 +22,7 @@ use super::writing::{PendingStripe, placement_rotation};
 /// be written through the leader.
 const ASSIGNED_MAX: usize = 16 << 10;
 
-/// A stripe whose shards a mount is sending to the nodes.
+/// A stripe that a mount is currently writing directly to the storage nodes.
 struct AssignedStripe {
     since: Instant,
     policy: Policy,
@@ -29,7 +30,7 @@ struct AssignedStripe {
     locations: Vec<Option<ShardLocation>>,
 }
 
-/// The stripes whose shards mounts are currently sending to the nodes.
+/// All stripes that mounts are currently writing directly to the storage nodes.
 #[derive(Default)]
 pub(crate) struct AssignedStripes(Mutex<HashMap<StripeId, AssignedStripe>>);
 
@@ -48,8 +49,8 @@ impl Stripes {
         self.require_cluster()?;
         let nodes = &self.tiers().nodes;
         let order = nodes.placement_order((id, 0), &[]);
-        // Refuse the direct write if the stripe would not survive a node failure because too few nodes
-        // currently accept shards. The mount then writes through the leader, which can switch to the 2+2
+        // Refuse the direct write if too few nodes currently accept shards. The stripe would then not survive
+        // a node failure. The mount falls back to writing through the leader, which can switch to the 2+2
         // erasure code.
         if tolerates_a_loss(policy.geometry, nodes.members())
             && !tolerates_a_loss(policy.geometry, order.len())
@@ -108,8 +109,8 @@ impl Stripes {
         Ok(())
     }
 
-    /// Completes a direct write of `len` user bytes after the mount has delivered all shards. A commit may
-    /// then reference the stripe.
+    /// Completes a direct write after the mount has delivered all shards to the nodes. The stripe can then be
+    /// committed to a file. `len` is the number of bytes of file data in the stripe.
     pub(crate) fn complete_assigned(&self, id: StripeId, len: u64) -> Result<()> {
         let mut pending = self.uncommitted.pending();
         let Some(entry) = lock(&self.uncommitted.assigned.0).remove(&id) else {
@@ -163,7 +164,8 @@ impl Stripes {
         self.uncommitted.end(&self.tiers().nodes, id);
     }
 
-    /// Returns a stripe's record for a mount that reads the shards directly from the nodes.
+    /// Returns a stripe's metadata record. A mount needs it in order to read the shards directly from the
+    /// nodes.
     pub(crate) fn find(&self, id: StripeId) -> Result<record::Stripe> {
         self.require_cluster()?;
         let record = self.record(id)?;

@@ -1,5 +1,5 @@
-//! Rebalances disks by moving shards from the fullest disk to the emptiest, as long as each stripe stays
-//! evenly spread.
+//! Rebalances disks by moving shards from the fullest disk to the emptiest. A shard is moved only if its
+//! stripe stays evenly spread across the disks.
 
 use kos_core::read;
 use kos_rpc::ShardName;
@@ -71,8 +71,8 @@ impl Stripes {
     ) -> Result<()> {
         let Some(record) = read::stripe(&*self.db, id)? else { return Ok(()) };
         let geometry = record.policy.geometry;
-        // Skip the stripe if its shard count is a multiple of the disk count. Every disk must then hold the
-        // same number of its shards, so any move would make the spread uneven.
+        // Skip the stripe if its shards divide evenly among the disks, such as six shards on three disks.
+        // Every disk must then hold the same number of them, so any move would make the spread uneven.
         if geometry.n().is_multiple_of(live.disk) {
             return Ok(());
         }

@@ -1,5 +1,6 @@
-//! The leader's coordination of the sealed-file caches on other nodes: which files each node should cache,
-//! how much it has fetched, and which files are being unsealed.
+//! Lets the leader manage the other nodes' caches of sealed (immutable) files. The leader decides which files
+//! each node should cache, and tracks each node's progress in fetching them. It also has the cached copies
+//! evicted when a file is unsealed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
@@ -19,11 +20,11 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an unseal waits for all nodes to evict their copies of the file.
 const EVICT_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(5);
-/// Limits on the prefetching that follows a change of `user.kos.near`, the attribute that selects which nodes
-/// cache a file. In order, they are:
-/// - the maximum number of queued inodes;
-/// - the maximum number of entries scanned below one directory;
-/// - the page size of that scan.
+/// Limits on prefetching. The attribute `user.kos.near` selects which nodes should cache a file. When it
+/// changes on a file or directory, that inode is queued for prefetching.
+/// - `PREFETCH_QUEUE_MAX` limits the number of queued inodes.
+/// - `PREFETCH_SCAN_MAX` limits the number of entries scanned below one queued directory.
+/// - `LIST_PAGE` is the number of directory entries read at a time.
 const PREFETCH_QUEUE_MAX: usize = 1024;
 const PREFETCH_SCAN_MAX: usize = 1 << 20;
 const LIST_PAGE: usize = 256;
@@ -37,8 +38,8 @@ struct CacheCoordinatorState {
     acknowledged: BTreeMap<NodeId, u64>,
     /// Files that are being unsealed, and must not be cached.
     unsealing: BTreeSet<Ino>,
-    /// Files and directories whose `user.kos.near` attribute has yet to be applied. That attribute selects
-    /// the nodes that should cache the sealed files.
+    /// The files and directories that are waiting to be prefetched. Their `user.kos.near` attribute says
+    /// which nodes should cache them.
     prefetch_queue: BTreeSet<Ino>,
 }
 
@@ -76,8 +77,8 @@ impl CacheCoordinator {
         lock(&self.state)
     }
 
-    /// Returns the identity and size of the file's current sealed version, or `None` if the file is not
-    /// sealed or is too small to cache.
+    /// Returns the information needed to cache a file: its size, and an ID for its current sealed contents.
+    /// Returns `None` if the file is not sealed or is too small to cache.
     fn cacheable_file<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Option<CacheableFile>> {
         let attr = read::inode(tables, ino)?.attr;
         if attr.size < BYTES_MIN {
@@ -90,7 +91,8 @@ impl CacheCoordinator {
         }))
     }
 
-    /// Records an open of a sealed file. `at` lists the nodes on whose machines the file is now open.
+    /// Records that a program has opened a sealed file. The `at` argument lists the node IDs of all machines
+    /// that now have the file open.
     pub(crate) fn opened<T: MetadataRead>(&self, tables: &T, ino: Ino, at: &[NodeId]) -> Result<()> {
         let Some(file) = Self::cacheable_file(tables, ino)? else { return Ok(()) };
         let mut state = self.state();
@@ -100,7 +102,8 @@ impl CacheCoordinator {
         Ok(())
     }
 
-    /// Assigns the sealed files among `files` to the cache of `node`, as far as they fit.
+    /// Adds the given files to the list of files that `node` should cache. A file is skipped if it is not
+    /// sealed or does not fit in the node's cache.
     pub(crate) fn assign<T: MetadataRead>(
         &self,
         tables: &T,
@@ -131,12 +134,13 @@ impl CacheCoordinator {
         }
     }
 
-    /// Dequeues the next inode whose `user.kos.near` attribute must be applied.
+    /// Takes the next file or directory from the prefetch queue.
     pub(crate) fn next_prefetch(&self) -> Option<Ino> {
         self.state().prefetch_queue.pop_first()
     }
 
-    /// Assigns each sealed file at or below `top` to the nodes that its `user.kos.near` attribute selects.
+    /// Schedules the caching of all sealed files in a directory tree. `top` is the root of the tree, or a
+    /// single file. Each file's `user.kos.near` attribute says which nodes should cache it.
     pub(crate) fn prefetch_tree<T: MetadataRead>(
         &self,
         tables: &T,
@@ -202,16 +206,18 @@ impl CacheCoordinator {
         self.state().table.free_bytes(node)
     }
 
-    /// Whether the node should be polled now, because the assignments have changed since they were sent or an
-    /// unseal is in progress.
+    /// Whether the leader should poll a node's cache now. This is true in two cases:
+    /// - The cache assignments have changed since they were last sent to the node.
+    /// - A file is being unsealed.
     pub(crate) fn needs_poll(&self, sent: &SentAssignments) -> bool {
         let state = self.state();
-        // An unseal waits for the nodes' reports, so poll without delay while one is in progress.
+        // Poll immediately while a file is being unsealed. Unsealing cannot finish until the nodes report
+        // that they have evicted the file.
         sent.version != Some(state.version) || !state.unsealing.is_empty()
     }
 
-    /// Polls a node: sends its list of files to cache if that has changed, and records the status that it
-    /// returns.
+    /// Asks a node for the status of its cache, and records the answer. If the list of files that the node
+    /// should cache has changed, the request includes the new list.
     pub(crate) fn poll_node<T: MetadataRead>(
         &self,
         tables: &T,
@@ -257,8 +263,8 @@ impl CacheCoordinator {
         Ok(())
     }
 
-    /// Adds an existing cache entry on `node` to this leader's plan. Called when the node reports an entry
-    /// that an earlier leader assigned.
+    /// Adds a file that `node` already caches to this leader's cache assignments. This is needed when the
+    /// node cached the file under an earlier leader.
     fn adopt<T: MetadataRead>(&self, tables: &T, seal: Seal, node: NodeId) -> Result<()> {
         // Ignore the cache entry of a deleted file.
         let found = match Self::cacheable_file(tables, seal.ino) {
@@ -290,8 +296,9 @@ impl CacheCoordinator {
         self.state().table.set_leader_entries(has);
     }
 
-    /// Moves each slow node to the end of its fetch chain. In a chain, each node copies a file from the
-    /// previous node, so a slow node delays all nodes after it. Called every few seconds.
+    /// Keeps slow nodes from delaying the caching of a file. Nodes fetch a file in a chain, in which each
+    /// node copies from the previous one. A slow node delays all nodes after it, so this moves it to the end
+    /// of the chain. Called every few seconds.
     pub(crate) fn check_slow_nodes(&self) {
         let mut state = self.state();
         if state.table.demote_slow_nodes() {
@@ -299,7 +306,8 @@ impl CacheCoordinator {
         }
     }
 
-    /// Halves the usage counts of the cached files, so that old opens lose weight. Called once an hour.
+    /// Halves each cached file's count of opens, so that recent opens count for more than old ones. Called
+    /// once an hour.
     pub(crate) fn decay_usage(&self) {
         self.state().table.decay_opens();
     }

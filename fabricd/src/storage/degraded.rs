@@ -1,10 +1,12 @@
 //! Keeps new stripes fault-tolerant while a node cannot accept shards. The node's disk may be full or hung,
 //! or the node may have failed without being noticed yet.
 //!
-//! A 4+2 stripe that ends up on only two nodes would be lost if either failed. The leader therefore writes
-//! the data again as a 2+2 stripe. The new stripe gets a new ID, so that shards of the two erasure codes are
-//! never confused. The writer is not told that the code has changed. Its commit still says 4+2, and the
-//! leader corrects that.
+//! A 4+2 stripe that ends up on only two nodes would be lost if either node failed. The leader therefore
+//! writes the data again as a 2+2 stripe. The new stripe gets a new ID, so that shards of the two erasure
+//! codes are never confused.
+//!
+//! The writer is not told that the erasure code has changed, so its commit request still specifies 4+2. The
+//! leader changes the request to 2+2 before applying it.
 
 use kos_types::{Error, Geometry, Kind, Op, Policy, Result, StripeId};
 
@@ -17,9 +19,11 @@ const fn degraded(policy: Policy) -> Policy {
 }
 
 impl Stripes {
-    /// Rewrites the uncommitted stripe `id` with the 2+2 erasure code if it would not survive the loss of a
-    /// node. Returns the ID to commit: that of the new stripe, or `id` if the rewrite was unnecessary or
-    /// failed.
+    /// Tries to make an uncommitted stripe survive the loss of one node. If the stripe would not survive
+    /// that, its data is written again as a new stripe with the 2+2 erasure code.
+    ///
+    /// Returns the ID of the stripe to commit. This is the new stripe after a successful rewrite, and the
+    /// original stripe otherwise.
     pub(crate) fn protect(
         &self,
         id: StripeId,
@@ -51,7 +55,8 @@ impl Stripes {
         }
     }
 
-    /// Returns the policy of an uncommitted stripe if the stripe must be rewritten as 2+2.
+    /// Checks whether an uncommitted stripe must be rewritten with the 2+2 erasure code in order to survive a
+    /// node failure. If so, returns the stripe's storage policy.
     fn exposed_policy(&self, id: StripeId) -> Option<Policy> {
         if self.tiers().nodes.is_standalone() {
             return None;
@@ -75,8 +80,9 @@ impl Stripes {
                 .is_some_and(|written| written.policy == degraded(requested))
     }
 
-    /// Updates the policies in `op` for stripes that were written as 2+2 instead of the requested erasure
-    /// code.
+    /// Corrects the erasure codes that `op` specifies for its stripes. The leader may have written a stripe
+    /// as 2+2 without telling the writer. The writer's operation then still names the code that it originally
+    /// requested.
     pub(crate) fn correct_codes(&self, op: &mut Op) {
         let stripes = match op {
             Op::Commit { stripes, .. } => stripes.as_mut_slice(),

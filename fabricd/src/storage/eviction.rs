@@ -22,10 +22,12 @@ use super::writing::placement_rotation;
 pub(crate) const HIGH_WATERMARK: u64 = 90;
 /// The low watermark, in percent. Eviction stops when usage has fallen to this level.
 pub(crate) const LOW_WATERMARK: u64 = 80;
-/// Limits on the bytes and the stripes that are moved between two syncs.
+/// Stripes are moved between tiers in batches, with one sync per batch. These constants limit the bytes and
+/// the number of stripes in a batch.
 pub(crate) const BYTES_MAX: u64 = 32 << 20;
 const STRIPES_MAX: usize = 256;
-/// Pause before retrying when other threads are moving or repairing every stripe that could be spilled.
+/// How long to wait before trying again to spill stripes to disk. A retry is needed if all candidate stripes
+/// are busy, because other threads are moving or repairing them.
 const CONTENTION_PAUSE: Duration = Duration::from_millis(5);
 /// Maximum time that a write waits for space in the memory tier.
 const WAIT_MAX: Duration = Duration::from_secs(10);
@@ -108,7 +110,8 @@ impl Stripes {
         }
         drop(repairing);
         put?;
-        // After an error, the last stripe is the one that failed. It stays in the LRU list for a retry.
+        // If copying failed, exclude the last stripe in `locked`, because that is where the error occurred.
+        // That stripe stays in the LRU list, so that it is retried.
         let done = if gathered.is_ok() { &locked[..] } else { &locked[..locked.len() - 1] };
         if to == TargetTier::Disk {
             for &id in done {
@@ -132,9 +135,11 @@ impl Stripes {
         if record.policy.class == Class::Disk || (to == TargetTier::Disk && pin == Pin::Ram) {
             return Ok(());
         }
-        // Leave an unpinned stripe on disk if moving it would take its memory share (a named portion of the
-        // memory tier) above the low watermark. A pinned stripe needs no check here, because the share's
-        // limit was checked when the stripe was written.
+        // Before moving an unpinned stripe into memory, check that its share (its portion of the memory tier)
+        // has room. Leave the stripe on disk if the share's usage would exceed the low watermark.
+        //
+        // A pinned stripe needs no check here, because the share's limit was checked when the stripe was
+        // written.
         let (used, max) = self.tiers().shares.usage(share);
         if to == TargetTier::Pinned
             && pin == Pin::None
@@ -143,7 +148,8 @@ impl Stripes {
             return Ok(());
         }
         if share != Share::NONE {
-            // Refresh the share's memory accounting, which an earlier failed move may have left stale.
+            // Recompute how much memory this stripe uses. The recorded amount may be stale if an earlier move
+            // failed.
             self.reassess(id, |damaged| damaged)?;
         }
         let good = self.intact_locations(id, geometry, self.defects.damaged(id))?;

@@ -11,12 +11,14 @@ use kos_store::Disk;
 const REBALANCE_START: u64 = 100;
 const REBALANCE_STOP: u64 = 30;
 
-/// The failure domains and the draining shard directories of a node, derived from its disk list.
+/// Describes which of a node's shard directories can fail together, and which are being drained. It is
+/// derived from the node's list of disks.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct DiskTopology {
-    /// Maps each shard directory to its failure domain, which is the data directory that contains it. A
-    /// domain is identified by the number of its first shard directory. The map is empty if only one data
-    /// directory is in use.
+    /// Maps each shard directory to its failure domain. All shard directories in one data directory form a
+    /// domain. The domain's ID is the number of its first shard directory.
+    ///
+    /// The map is empty if only one data directory is in use. Each shard directory is then its own domain.
     failure_domains: BTreeMap<usize, usize>,
     /// The shard directories that are being drained.
     draining: BTreeSet<usize>,
@@ -39,8 +41,8 @@ impl DiskTopology {
         Self { failure_domains, draining, dirs }
     }
 
-    /// Returns the failure domain of a shard directory, identified by the first shard directory in that
-    /// domain.
+    /// Returns the ID of the failure domain that contains a shard directory. `place` is the directory's
+    /// number. A domain's ID is the number of its first shard directory.
     pub(crate) fn failure_domain(&self, place: usize) -> usize {
         self.failure_domains.get(&place).copied().unwrap_or(place)
     }

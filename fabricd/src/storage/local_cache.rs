@@ -14,7 +14,8 @@ use super::mapped_file;
 
 /// Maximum number of cache entries. Each entry in use holds an open file in the kernel.
 const ENTRIES_MAX: usize = 4096;
-/// Limits on the queue of files to cache, and on the list of files that have been opened once.
+/// `QUEUE_MAX` limits the number of files that are waiting to be cached. `SEEN_MAX` limits how many first
+/// opens are remembered. They are tracked because a file is queued on its second open.
 const QUEUE_MAX: usize = 4096;
 const SEEN_MAX: usize = 4096;
 
@@ -44,7 +45,8 @@ struct LocalCacheState {
     seen: VecDeque<Ino>,
     /// The file that is being copied into the cache. Clearing this field cancels the copy.
     filling: Option<Ino>,
-    /// Deleted files whose entries could not be evicted yet, because the kernel still had them open.
+    /// Deleted files that are still in the cache. Their cached copies were open at the time of deletion, so
+    /// the eviction must be retried.
     deleted: BTreeSet<Ino>,
     /// Files that are being unsealed. They must not be cached, and no mount may open a cached copy of them.
     unsealing: BTreeSet<Ino>,
@@ -58,12 +60,13 @@ pub(crate) struct LocalSealedCache {
 }
 
 impl LocalSealedCache {
-    /// Opens the cache. Entries left by an earlier process are deleted, unless the callback `keeps` asks to
-    /// keep them. Programs that have a deleted entry open can continue to read it.
+    /// Opens the cache, and cleans up the cached copies that an earlier process left behind.
     ///
-    /// The callback receives each entry's inode and size. It returns `Some(memory usage)` to keep the entry,
-    /// or `None` to delete it. An entry must be kept if the kernel is still reading it for a mount that
-    /// survived the restart.
+    /// The `keeps` callback receives the inode and the size of each copy. It returns `Some(memory usage)` to
+    /// keep the copy, or `None` to delete it. A program that has a deleted copy open can continue to read it.
+    ///
+    /// If a mount has survived the restart, the kernel may still be serving that mount's reads from a copy.
+    /// The callback must keep such copies.
     pub(crate) fn open(dir: Option<PathBuf>, keeps: impl Fn(Ino, u64) -> Option<u64>) -> Result<Self> {
         let mut state = LocalCacheState::default();
         if let Some(dir) = &dir {
@@ -90,13 +93,15 @@ impl LocalSealedCache {
         self.dir.as_ref().map(|dir| dir.join(ino.0.to_string()))
     }
 
-    /// Returns the temporary path at which the next entry is filled.
+    /// Returns the temporary path to which a file is written while it is being copied into the cache.
     pub(crate) fn temp_path(&self) -> Option<PathBuf> {
         self.dir.as_ref().map(|dir| dir.join("new"))
     }
 
-    /// Opens a file's cached copy for direct reading. On a miss, records the open so that the file may be
-    /// cached later. The kernel tracks how long the returned file stays in use.
+    /// Opens a file's cached copy for direct reading. The caller need not report when it is done, because the
+    /// cache asks the kernel whether a copy is still open.
+    ///
+    /// Returns `None` if the file is not cached. The miss is recorded, so that the file may be cached later.
     pub(crate) fn lend(&self, ino: Ino) -> Option<File> {
         let path = self.path(ino)?;
         let mut state = self.state();
@@ -122,11 +127,12 @@ impl LocalSealedCache {
         }
     }
 
-    /// Evicts a file's cached copy, then calls `change` to unseal the file. Until `change` returns, the file
-    /// is not cached again and no mount can open a cached copy of it.
+    /// Unseals a file, which makes it writable again. First evicts the file's cached copy. Then runs the
+    /// `change` callback, which must commit the unsealing. While the callback runs, the file cannot be cached
+    /// again, and no mount can open a cached copy of it.
     ///
     /// # Errors
-    /// `InUse` if the cached copy is open; any error of `change`.
+    /// `InUse` if the cached copy is open; any error from the callback.
     pub(crate) fn unseal(&self, ino: Ino, change: impl FnOnce() -> Result<Reply>) -> Result<Reply> {
         {
             let mut state = self.state();
@@ -140,7 +146,7 @@ impl LocalSealedCache {
         reply
     }
 
-    /// Evicts the entry of a deleted file. If the kernel has not closed it yet, the eviction is retried
+    /// Evicts the cached copy of a deleted file. If the cached copy is still open, the eviction is retried
     /// later.
     pub(crate) fn forget(&self, ino: Ino) {
         let mut state = self.state();
@@ -162,8 +168,9 @@ impl LocalSealedCache {
     fn evict_if_idle(&self, state: &mut LocalCacheState, ino: Ino) -> bool {
         let Some(path) = self.path(ino) else { return true };
         if state.entries.contains_key(&ino) {
-            // Ask the kernel whether the cached copy is in use, because the mounts cannot know. A mapping can
-            // outlive its file descriptor, and both can outlive the mount.
+            // Ask the kernel whether the cached copy is in use. The mounts cannot answer this reliably. A
+            // program can keep the copy memory-mapped after closing it, and can keep it open or mapped after
+            // the mount is gone.
             if mapped_file::is_open_elsewhere(&path) {
                 return false;
             }
@@ -180,8 +187,8 @@ impl LocalSealedCache {
         true
     }
 
-    /// Evicts entries that are not open, least recently used first, until `bytes` have been freed. Returns
-    /// the bytes freed.
+    /// Evicts cached copies until the given number of bytes has been freed. The least recently used copies go
+    /// first, and open copies are skipped. Returns the bytes actually freed.
     pub(crate) fn shrink(&self, bytes: u64) -> u64 {
         let mut state = self.state();
         let mut all: Vec<_> = state.entries.iter().map(|(&ino, copy)| (copy.used, ino)).collect();
@@ -233,10 +240,11 @@ impl LocalSealedCache {
         self.state().filling == Some(ino)
     }
 
-    /// Publishes the completed file at [`Self::temp_path`] as the cache entry for `ino`.
+    /// Finishes caching `ino`. Moves the completed copy from [`Self::temp_path`] into the cache, where
+    /// readers can find it.
     ///
     /// # Errors
-    /// `Stale` if the copy was cancelled; `Io`.
+    /// `Stale` if caching was cancelled; `Io`.
     pub(crate) fn finish(&self, ino: Ino, bytes: u64) -> Result<()> {
         let mut state = self.state();
         let (Some(from), Some(to)) = (self.temp_path(), self.path(ino)) else { return Ok(()) };

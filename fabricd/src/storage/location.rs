@@ -12,8 +12,10 @@ use super::layout::DiskTopology;
 /// five bits of that byte hold the shard directory number.
 const MEMORY_BIT: u8 = 0x80;
 
-/// Marks a shard as pinned in memory. This bit is in the first byte of an encoded location. Only shard nodes
-/// need it: unlike the leader, they cannot look up the stripe's policy in the metadata.
+/// Marks a shard as pinned in memory. This bit is in the first byte of an encoded location.
+///
+/// The leader does not need the bit, because it can read the stripe's policy from the metadata. Nodes that
+/// only store shards cannot do that.
 const PINNED_BIT: u8 = 0x40;
 const SHARD_DIR_BITS: u8 = 0x1f;
 
@@ -30,7 +32,8 @@ pub(crate) enum TierId {
 }
 
 impl TierId {
-    /// All tiers in discriminant order, each with the name of its metric for bytes read.
+    /// All tiers, in the order of the enum's variants. Each is paired with the name of the metric that counts
+    /// the bytes read from that tier.
     pub(crate) const ALL: [(Self, &str); 3] = [
         (Self::Disk, "kos_disk_bytes_read_total"),
         (Self::Memory, "kos_ram_bytes_read_total"),
@@ -83,8 +86,9 @@ impl From<Policy> for TargetTier {
 pub(crate) struct ShardLocation {
     pub(crate) tier: TierId,
     pub(crate) shard_dir: usize,
-    /// The shard's range in a segment file. For a remote shard, `segment` holds the stripe id and `offset`
-    /// the shard index instead.
+    /// The shard's byte range in a segment file. For a shard on another node, the fields are reused to name
+    /// the shard. `segment` then holds the stripe id, and `offset` holds the shard's number within the
+    /// stripe.
     pub(crate) location: Location,
 }
 
@@ -179,8 +183,9 @@ impl PlacementView {
         shard.as_remote().is_some_and(|(node, _)| self.unreachable.contains(&node))
     }
 
-    /// Returns how many shards of one stripe the destination's failure domain may hold. The limit enforces an
-    /// even spread, so that one failure loses as few shards as possible.
+    /// Returns the maximum number of shards that one stripe may have in a failure domain. The domain is the
+    /// disk or node that contains the given destination. The limit enforces an even spread, so that one
+    /// failure loses as few shards as possible.
     pub(crate) fn limit(&self, geometry: Geometry, (tier, place): Destination) -> usize {
         let places = match tier {
             TierId::Disk | TierId::Memory if self.remote_only => return 0,
@@ -190,7 +195,8 @@ impl PlacementView {
             TierId::Nodes if self.drained.iter().any(|node| usize::from(node.0) == place) => return 0,
             TierId::Nodes => return self.limit_of_node(geometry),
         };
-        // If no directory accepts shards, return no limit, because excess shards would have nowhere to go.
+        // Divide the shards evenly, rounding up. If no directory accepts shards, return `usize::MAX`
+        // (unlimited), because excess shards could not be moved anywhere.
         geometry.n().checked_div(places).map_or(usize::MAX, |_| geometry.n().div_ceil(places))
     }
 

@@ -6,8 +6,8 @@ use std::sync::{Mutex, MutexGuard};
 
 use kos_types::{StripeId, lock};
 
-/// Maximum number of stripes that are queued to move back into memory after being read from disk. While the
-/// queue is full, reads add no more stripes.
+/// The maximum length of the queue of stripes to move back into memory. A stripe joins this queue when it is
+/// read from disk. If the queue is full, the stripe is not added.
 const HOT_MAX: usize = 4096;
 
 #[derive(Default)]
@@ -67,7 +67,8 @@ impl Lru {
         }
     }
 
-    /// Queues a pinned stripe that has shards on disk for promotion to memory.
+    /// Queues a stripe to be moved into memory. Use this when a stripe is pinned to memory, but some of its
+    /// shards are on disk.
     pub(crate) fn queue_pinned(&self, id: StripeId) {
         self.state().pinned.insert(id);
     }
@@ -80,8 +81,8 @@ impl Lru {
         state.hot.remove(&id);
     }
 
-    /// Returns up to `max` stripes, least recently used first. The optional list restricts the result to the
-    /// stripes in that list.
+    /// Returns up to `max` stripes, least recently used first. If a list of stripes is passed, only those
+    /// stripes are considered.
     pub(crate) fn oldest(&self, max: usize, of: Option<&[StripeId]>) -> Vec<StripeId> {
         let state = self.state();
         let mut all: Vec<(u64, StripeId)> = match of {

@@ -1,5 +1,7 @@
-//! Accounts for the usage and the limit of each share, a named portion of the memory tier. The write path and
-//! the spiller enforce the limits.
+//! Tracks memory usage per share. A share is a named portion of the memory tier with its own size limit.
+//!
+//! This module only does the accounting. The limits are enforced when data is written and when it is spilled
+//! to disk.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard};
@@ -20,13 +22,15 @@ pub struct ShareUsage {
 struct ShareAccount {
     /// The bytes that each of the share's stripes occupies in memory. An entry costs about 40 bytes.
     stripes: HashMap<StripeId, u64>,
-    /// The total bytes of `stripes`, plus the reservations for pinned files.
+    /// The share's total memory usage in bytes. It includes the stripes in memory, and the space reserved for
+    /// files that are pinned in memory.
     used: u64,
     /// The share's name and its limit in bytes, or `None` if the share is not configured.
     limit: Option<(String, u64)>,
 }
 
-/// The memory accounts of all shares that have been configured or used.
+/// Tracks the usage and the limit of each share (a named portion of the memory tier). A share has an entry
+/// once it has been configured or used.
 #[derive(Default)]
 pub(crate) struct MemoryShares(Mutex<BTreeMap<Share, ShareAccount>>);
 

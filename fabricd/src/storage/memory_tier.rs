@@ -5,18 +5,21 @@ use std::path::{Path, PathBuf};
 use kos_types::{Error, Kind, Result};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
-/// The number of shard directories in the memory tier: one per shard of the default geometry, as on disk.
+/// The number of shard directories in the memory tier. A default stripe has six shards (4+2), so each shard
+/// gets its own directory. The disk tier uses the same layout.
 const RAM_SHARD_DIRS: usize = 6;
 /// The source name of the memory tier's tmpfs in the mount table. `kos down --wipe` finds the mount by this
 /// name.
 const RAM_SOURCE: &str = "kosfs-ram";
 
-/// The mount option that uses a huge page only where an append fills the whole page. Such a page needs no
-/// zeroing, and is released whole when its shard is freed. With `huge=always`, each append would also have to
-/// zero the rest of its page (docs/design/storage.md).
+/// The tmpfs mount option for huge pages. With `within_size`, the kernel uses a huge page only if an append
+/// fills that page completely. Such a page needs no zeroing, and is released in one piece when its shard is
+/// freed.
+///
+/// With `huge=always`, each append would also have to zero the rest of its page. See docs/design/storage.md.
 const HUGE: &str = ",huge=within_size";
-/// Mount options that not every kernel supports, in order of preference. `noswap` keeps the tier's data in
-/// RAM.
+/// Sets of tmpfs mount options to try, best first. Several sets are needed because not every kernel supports
+/// every option. `noswap` keeps the tier's data in RAM.
 const OPTIONAL_MOUNT_OPTIONS: [&str; 3] = [",huge=within_size,noswap", HUGE, ",noswap"];
 
 /// The tmpfs that holds the memory tier. It survives a crash of the process. A clean shutdown unmounts it
@@ -30,8 +33,10 @@ pub(crate) struct RamDir {
 }
 
 impl RamDir {
-    /// Mounts a tmpfs of `budget` bytes at `dir`. If one is already mounted there, it is reused. A new mount
-    /// requires root and a nonzero budget; otherwise this returns `None`.
+    /// Mounts a tmpfs at `dir`, or reuses the tmpfs that is already mounted there. `budget` is the size in
+    /// bytes.
+    ///
+    /// Returns `None` if a new mount is needed, but the process is not root or the size is 0.
     pub(crate) fn attach(dir: &Path, budget: u64) -> Result<Option<Self>> {
         std::fs::create_dir_all(dir).map_err(|e| Error::io("memory tier", &e))?;
         let mounted = is_mounted(dir)?;

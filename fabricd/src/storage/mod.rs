@@ -60,7 +60,8 @@ pub(crate) trait StorageLog: Sync {
     /// newer leader's metadata could reference them.
     fn confirm_leadership(&self) -> Result<()>;
 
-    /// Records in the metadata that each of `shards` has moved to the given node. The same commit applies
-    /// `index` to the local shard index.
+    /// Records in the metadata that shards have moved to other nodes. Each entry of `shards` is (stripe,
+    /// shard number, new node). `index` holds the matching changes to the local shard index, which are
+    /// written in the same commit.
     fn move_shards(&self, shards: Vec<(StripeId, u8, NodeId)>, index: IndexChanges) -> Result<()>;
 }

@@ -1,8 +1,9 @@
-//! The leader's view of the other nodes that store shards: their health, the placement of shards on them, and
-//! the requests sent to them.
+//! The leader's view of the other nodes that store shards. This module tracks their health, chooses nodes for
+//! new shards, and sends requests to them.
 //!
-//! Reads and writes bypass an unreachable node immediately. Its shards still count as present until the
-//! rebuild delay has passed and the node is marked *out*.
+//! Reads and writes bypass an unreachable node immediately. The node's shards are not rebuilt at once,
+//! however, because it may come back. After a waiting period (the *rebuild delay*), the node is marked *out*,
+//! and its shards count as missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -24,11 +25,12 @@ use super::rebuild_delay;
 use super::stragglers::{SYNC_TIMEOUT, Stragglers};
 use crate::status::NodeOutage;
 
-/// Timeout for storing a shard on a node. The budget for a whole write is 5 s, so this leaves 1 s to wait for
-/// the node's metadata replica.
+/// The timeout for storing a shard on a node. A whole write should take at most 5 s. The remaining second is
+/// allowed for replicating the write's metadata to that node.
 const PUT_TIMEOUT: Duration = Duration::from_secs(4);
-/// A shorter timeout for storing a shard, used when the node's metadata replica is lagging. The lag suggests
-/// a stalled disk. It has already delayed applications, and a full timeout would add to that delay.
+/// A shorter timeout for storing a shard. It is used if the node's metadata replica has fallen behind, which
+/// suggests a stalled disk. Applications have already had to wait for that replica, so they should not also
+/// wait for the full `PUT_TIMEOUT`.
 const LAGGING_PUT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node counts as stalled once one of its shard writes has been running for this long. A stalled node gets
 /// no new shards.
@@ -36,10 +38,11 @@ const LAGGING_PUT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Mounts also write to nodes directly. This value is low enough for the leader to detect the stall before
 /// such a write times out.
 const STALL_THRESHOLD: Duration = Duration::from_secs(3);
-/// A stalled node has recovered once none of its shard writes in progress is older than this.
+/// The threshold for deciding that a node's stalled disk has recovered. The disk counts as recovered when no
+/// pending shard write has been running for this long.
 const STALL_CLEAR_THRESHOLD: Duration = Duration::from_millis(500);
-/// How long a node counts as slow after a sync has given up on it. During this time, syncs do not wait for
-/// the node if the other nodes hold enough shards.
+/// How long a node is treated as slow after it fails to answer a sync request in time. During this period,
+/// syncs do not wait for the node if the other nodes hold enough shards.
 const STRAGGLER_PERIOD: Duration = Duration::from_secs(10);
 /// Timeout for small requests, such as status polls.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,7 +50,7 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 const FIRST_POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the first status poll of a node that is already known to be unreachable.
 const UNREACHABLE_POLL_TIMEOUT: Duration = Duration::from_millis(10);
-/// While a response is pending, the interval between checks of whether the node is still reachable.
+/// How often to check that a node is still reachable while waiting for its response.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for reading from a node, as a multiple of that node's average read latency. The result is
 /// clamped to `SLOW_MIN..=SLOW_MAX`. After the timeout, the read uses other shards instead.
@@ -62,8 +65,8 @@ const SCRATCH_GRACE: Duration = Duration::from_secs(12);
 /// The connection to another node that stores shards, and the leader's view of its health.
 pub(crate) struct RemoteNode {
     pub(crate) client: ShardClient,
-    /// The device number of the node's data directory, if the node is on this machine. It prevents counting a
-    /// shared disk twice.
+    /// The device number of the filesystem that holds the node's data directory. It is set only if the node
+    /// runs on this machine. The leader uses it to avoid counting a disk twice when nodes share that disk.
     pub(crate) device: Option<u64>,
     /// Whether the node runs on the leader's machine.
     pub(crate) is_local: bool,
@@ -71,8 +74,8 @@ pub(crate) struct RemoteNode {
     /// True if the node has come back from an outage and has not been checked yet. The check compares its
     /// shards with the metadata, and then reassesses the redundancy of the stripes.
     is_unreconciled: AtomicBool,
-    /// Requests a comparison of the node's shards with the metadata, because the node may store shards that
-    /// should have been freed.
+    /// True if the leader should compare this node's shards with the metadata. It is set when the node may be
+    /// storing shards that should have been freed.
     reconcile_requested: AtomicBool,
     /// When a sync last gave up waiting for the node.
     straggled_at: Mutex<Option<Instant>>,
@@ -82,16 +85,20 @@ pub(crate) struct RemoteNode {
     is_disk_stalled: AtomicBool,
     /// The node has been unreachable for longer than the rebuild delay, so its shards count as missing.
     is_out: AtomicBool,
-    /// True once the leader has given up on this unreachable node: `is_out` is set, and every stripe has been
-    /// rechecked with the node's shards counted as missing. Nothing waits for the node any more.
+    /// True once the leader has given up on this unreachable node, so that nothing waits for it any more.
+    ///
+    /// This is the step after `is_out`, which makes the node's shards count as missing. The leader then
+    /// rechecks the redundancy of every stripe, and finally sets this flag.
     pub(crate) is_written_off: AtomicBool,
     /// The node is being drained: its shards move to other nodes, and it gets no new ones.
     is_drained: AtomicBool,
     /// The draining node has reported that it stores no shards.
     is_empty: AtomicBool,
-    /// True if no stripe record places a shard on this node. Set only while the node accepts no new shards.
+    /// True if the metadata no longer references any shard on this node. The flag is set only while the node
+    /// accepts no new shards.
     is_unreferenced: AtomicBool,
-    /// When the node last responded to a status poll, or when this leader started.
+    /// When the node last responded to a status poll. Until its first response, this is the time at which the
+    /// leader started.
     last_response: Mutex<Instant>,
     /// The node's shards are rebuilt elsewhere after it has been unreachable for this long.
     rebuild_delay: Duration,
@@ -110,11 +117,11 @@ pub(crate) struct RemoteNode {
 /// The name of a node's rack, if one is configured.
 type Rack = Option<Arc<str>>;
 
-/// Sorts candidate nodes for a stripe's next shards, best first. `have` lists the node of each existing shard
-/// of the stripe.
+/// Ranks the nodes that could store a stripe's next shards, best first. The second argument says where the
+/// stripe's existing shards are, with one node ID per shard.
 ///
-/// Nodes with the fewest of those shards come first. Among equal nodes, the order alternates between racks,
-/// so that a rack failure loses as few shards as possible.
+/// Nodes that hold the fewest shards of the stripe come first. Tied nodes are ordered so that their racks
+/// alternate. A rack failure then loses as few shards as possible.
 fn rank_nodes(nodes: Vec<(Option<NodeId>, Rack)>, have: &[Option<NodeId>]) -> Vec<Option<NodeId>> {
     let on = |node| have.iter().filter(|other| **other == node).count();
     let mut in_rack: BTreeMap<Arc<str>, usize> = BTreeMap::new();
@@ -180,7 +187,8 @@ impl RemoteNode {
         self.is_reachable.load(Ordering::Relaxed)
     }
 
-    /// Returns and clears the flag that requests a reconciliation of the node's shards.
+    /// Returns whether a comparison of this node's shards with the metadata has been requested, and clears
+    /// the request.
     pub(crate) fn take_reconcile_request(&self) -> bool {
         self.reconcile_requested.swap(false, Ordering::Relaxed)
     }
@@ -210,7 +218,7 @@ impl RemoteNode {
         self.is_empty.load(Ordering::Relaxed) || self.is_written_off.load(Ordering::Relaxed)
     }
 
-    /// Records that no stripe's placement references the node.
+    /// Records that the metadata no longer references any shard on this node.
     pub(crate) fn set_unreferenced(&self) {
         self.is_unreferenced.store(true, Ordering::Relaxed);
     }
@@ -219,8 +227,8 @@ impl RemoteNode {
     pub(crate) fn check_empty(&self) -> Result<()> {
         let is_empty = self.client.list(None, 1, SHORT_TIMEOUT)?.is_empty();
         self.is_empty.store(is_empty, Ordering::Relaxed);
-        // Clear `is_unreferenced` if the node still has shards, because the leader may put those shards back
-        // into use.
+        // If the node still stores shards, stop assuming that the metadata references none of them. The
+        // leader may put those shards back into use.
         self.is_unreferenced.fetch_and(is_empty, Ordering::Relaxed);
         Ok(())
     }
@@ -273,13 +281,15 @@ impl RemoteNode {
     fn poll_disk(&self) -> NodeHealthEvent {
         let hung = self.is_disk_stalled();
         let limit = if hung { STALL_CLEAR_THRESHOLD } else { STALL_THRESHOLD };
-        // If this request fails, treat the disk as not stalled, so that the node gets shards again. Older
-        // releases do not support the request.
+        // Mark the disk as stalled if the node's oldest pending write has been running for too long.
+        //
+        // Older releases do not support this query. If it fails, treat the disk as healthy, so that the node
+        // gets shards again.
         if self.client.oldest_write_age(SHORT_TIMEOUT).is_ok_and(|oldest_write| oldest_write >= limit) {
             self.is_disk_stalled.store(true, Ordering::SeqCst);
         } else if hung {
-            // Set this flag first, so that a thread that sees the node as recovered also sees that it is not
-            // yet reconciled.
+            // Set `is_unreconciled` before clearing `is_disk_stalled`. A thread that sees the disk as
+            // recovered then also sees that the node's shards still need checking.
             self.is_unreconciled.store(true, Ordering::SeqCst);
             self.is_disk_stalled.store(false, Ordering::SeqCst);
             return NodeHealthEvent::Returned;
@@ -300,7 +310,8 @@ impl RemoteNode {
                 if self.is_reachable() && !was_lost && before.incarnation == status.incarnation {
                     return NodeHealthEvent::None;
                 }
-                // Older versions do not report their host name or rack.
+                // Ignore errors here, because nodes that run older versions cannot report their host name or
+                // rack.
                 if let Ok(host) = self.client.hostname(SHORT_TIMEOUT) {
                     *lock(&self.host) = host;
                 }
@@ -308,8 +319,8 @@ impl RemoteNode {
                     *lock(&self.rack) = Some(rack).filter(|rack| is_valid_rack(rack)).map(Arc::from);
                 }
                 self.is_unreferenced.store(false, Ordering::Relaxed);
-                // Set this flag first, so that a thread that sees the node as reachable also sees that it is
-                // not yet reconciled.
+                // Set `is_unreconciled` before `is_reachable`. A thread that sees the node as reachable then
+                // also sees that the node's shards still need checking.
                 self.is_unreconciled.store(true, Ordering::SeqCst);
                 self.is_reachable.store(true, Ordering::SeqCst);
                 NodeHealthEvent::Returned
@@ -344,19 +355,21 @@ impl RemoteNode {
         lock(&self.outage).clone()
     }
 
-    /// Records that the node's shards have been reconciled since it returned.
+    /// Records that the leader has finished comparing the node's shards with the metadata. This comparison is
+    /// needed each time the node comes back from an outage.
     pub(crate) fn mark_reconciled(&self) {
         self.is_unreconciled.store(false, Ordering::SeqCst);
     }
 
-    /// Records that the redundancy of all stripes has been rechecked since the node's state changed. If the
-    /// node has been unreachable for longer than the rebuild delay, the leader now stops waiting for it.
+    /// Call this when the redundancy of all stripes has been rechecked after a change in this node's health.
+    /// If the node's shards count as missing after a long outage (`is_out`), the leader now stops waiting for
+    /// the node.
     pub(crate) fn mark_reassessed(&self) {
         self.is_written_off.store(self.is_out.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 
-    /// Waits for a response to start arriving. Fails with `TimedOut` if the node becomes unreachable or
-    /// `limit` passes.
+    /// Waits until the node's response starts to arrive. The `limit` callback returns the current timeout.
+    /// Fails with `TimedOut` if that timeout expires or the node becomes unreachable.
     fn await_response(&self, request: &PendingShardResponse<'_>, limit: impl Fn() -> Duration) -> Result<()> {
         let begun = Instant::now();
         while !request.wait(CHECK_INTERVAL.min(limit())) {
@@ -411,12 +424,12 @@ impl PendingShardWrite<'_> {
 #[derive(Default)]
 pub(crate) struct RemoteNodes {
     all: Vec<RemoteNode>,
-    /// True if the leader shares its storage with one of these nodes: the leader's directory is inside that
-    /// node's data directory. The leader then stores no shards itself, because one failure would lose the
+    /// True if the leader's directory is inside the data directory of one of these nodes. The leader then
+    /// stores no shards itself. It shares its storage with that node, so a single failure would lose the
     /// shards of both.
     is_colocated: bool,
-    /// Whether one of these nodes has the ID `NodeId::FIRST`. If none does, a stripe record that names this
-    /// ID refers to the leader's own disks and memory.
+    /// Determines what `NodeId::FIRST` means in a stripe record. If true, it is the ID of one of these remote
+    /// nodes. If false, it stands for the leader's own disks and memory.
     first_id_is_remote: bool,
     /// The rack of this machine.
     rack: Rack,
@@ -446,8 +459,9 @@ impl RemoteNodes {
                     } else {
                         FIRST_POLL_TIMEOUT
                     });
-                    // The poll has flagged the node as returning from an outage, which calls for a recheck of
-                    // the stripes. Clear that flag, because startup checks all stripes anyway.
+                    // Clear the flag that requests a check of the node's shards. The first successful poll
+                    // sets this flag, as if the node had come back from an outage. No extra check is needed,
+                    // because startup checks all stripes anyway.
                     node.mark_reconciled();
                 });
             }
@@ -465,8 +479,8 @@ impl RemoteNodes {
         self.all.iter().filter(|node| !node.is_reachable()).map(|node| node.client.node()).collect()
     }
 
-    /// Marks the given nodes as gone without waiting for the rebuild delay. They must hold no shards. An
-    /// example is a node that was drained and then switched off.
+    /// Gives up on the given nodes immediately, instead of waiting for them to come back. The caller must
+    /// know that they hold no shards. An example is a node that was drained and then switched off.
     pub(crate) fn write_off(&self, empty: &BTreeSet<NodeId>) {
         for node in self.all.iter().filter(|node| empty.contains(&node.client.node())) {
             node.is_out.store(true, Ordering::Relaxed);
@@ -504,8 +518,8 @@ impl RemoteNodes {
         self.find_reachable(node)?.client.drain_gpu(minor, drains, SHORT_TIMEOUT)
     }
 
-    /// Whether any node has come back from an outage and its shards have not yet been compared with the
-    /// metadata.
+    /// Whether any node is waiting to have its shards compared with the metadata. This check is needed after
+    /// a node comes back from an outage.
     pub(crate) fn has_unreconciled(&self) -> bool {
         self.all.iter().any(|node| node.is_unreconciled.load(Ordering::SeqCst))
     }
@@ -549,9 +563,11 @@ impl RemoteNodes {
         }
     }
 
-    /// Whether a read should wait for `node`. This is true if the node is reachable. An unreachable node may
-    /// be restarting, so reads wait for it until the rebuild delay ends. Reads of `scratch` data wait for at
-    /// most `SCRATCH_GRACE`.
+    /// Whether a read should wait for `node`. This is always true for a reachable node.
+    ///
+    /// An unreachable node may only be restarting. Reads therefore wait for it until the leader declares its
+    /// shards missing, after the rebuild delay. For data of the `scratch` storage class, they wait at most
+    /// `SCRATCH_GRACE`.
     pub(crate) fn is_awaited(&self, node: NodeId, class: Class) -> bool {
         self.find(node).is_ok_and(|node| {
             let may_return = class != Class::Scratch || lock(&node.last_response).elapsed() < SCRATCH_GRACE;
@@ -574,9 +590,11 @@ impl RemoteNodes {
         self.all.iter().filter(|node| node.is_drained()).map(|node| node.client.node()).collect()
     }
 
-    /// Returns the candidate nodes for a shard, best first; `None` stands for the local node. Prefers the
-    /// nodes, and then the racks, with the fewest shards of the stripe. Ties rotate with the stripe id and
-    /// the shard index.
+    /// Returns the nodes that could store a shard, best first. `None` stands for the local node.
+    ///
+    /// Nodes that hold the fewest shards of the same stripe come first. The next criterion is the number of
+    /// those shards in the node's rack. Remaining ties are broken round-robin, starting at a position derived
+    /// from the stripe id and the shard number.
     pub(crate) fn placement_order(
         &self,
         (stripe, index): ShardName,
@@ -623,7 +641,7 @@ impl RemoteNodes {
         node.is_some_and(|node| !node.is_out.load(Ordering::Relaxed))
     }
 
-    /// Fills `out` from offset `at` of a remote shard.
+    /// Reads part of a shard from another node into `out`. `at` is the offset within the shard.
     pub(crate) fn read(&self, location: &ShardLocation, at: u64, out: &mut [u8]) -> Result<()> {
         let Some((node, name)) = location.as_remote() else {
             return Err(Error::new(Kind::Invalid, "read: the shard is local, not on another node"));
@@ -640,8 +658,9 @@ impl RemoteNodes {
         read
     }
 
-    /// Frees the remote shards among the given locations. An unreachable node frees its shards when it
-    /// returns and is reconciled.
+    /// Frees the given shards on other nodes, and ignores any local shards in the list. If a node is
+    /// unreachable, its shards are freed after it comes back, when the leader compares them with the
+    /// metadata.
     pub(crate) fn free(&self, locations: &[ShardLocation]) {
         let mut shards: BTreeMap<NodeId, Vec<ShardName>> = BTreeMap::new();
         for (node, name) in locations.iter().filter_map(ShardLocation::as_remote) {
@@ -657,11 +676,11 @@ impl RemoteNodes {
         }
     }
 
-    /// Protects these shards from old removal requests that are still in transit. After this call, the
-    /// shards' nodes reject such requests.
+    /// Protects these shards from delayed removal requests. After this call, the nodes that store the shards
+    /// reject any removal request that was sent earlier.
     ///
-    /// An old request may have run before the call. The caller must therefore sync the shards afterward,
-    /// which confirms that they still exist.
+    /// Such a request may already have removed a shard before this call. The caller must therefore sync the
+    /// shards afterward, which confirms that they still exist.
     pub(super) fn fence(&self, locations: &[ShardLocation]) -> Result<()> {
         let nodes: BTreeSet<_> =
             locations.iter().filter_map(|location| Some(location.as_remote()?.0)).collect();

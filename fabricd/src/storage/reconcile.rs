@@ -27,8 +27,8 @@ const VERIFY_LIMIT: Duration = Duration::from_secs(1);
 pub(crate) struct ReconcileOutcome {
     /// The number of unreferenced shards that were freed, or taken out of use and kept for `kos rescue`.
     pub(crate) freed: u64,
-    /// Unreferenced shards that cannot be freed yet: a commit or repair in progress may reference them, or
-    /// their stripe may need them for redundancy.
+    /// Shards that the metadata does not reference, but that cannot be freed yet. A commit or repair in
+    /// progress may be about to reference such a shard. Its stripe may also need it for redundancy.
     pub(crate) undecided: Vec<ShardName>,
     /// The number of shards that the node should store but does not.
     pub(crate) missing: u64,
@@ -45,8 +45,8 @@ impl Stripes {
         should_continue: impl Fn() -> bool,
     ) -> Result<ReconcileOutcome> {
         let mut outcome = ReconcileOutcome::default();
-        // Shards of stripes that are still being written do not count as missing. Their commit checks that
-        // they arrived.
+        // Get the stripes that are still being written. Their shards may not have reached the node yet, so
+        // they must not count as missing. Those shards are checked when the stripe is committed.
         let in_flight = self.uncommitted.in_flight();
         let mut after: Option<ShardName> = None;
         while should_continue() {
@@ -79,7 +79,8 @@ impl Stripes {
         Ok(outcome)
     }
 
-    /// Reconsiders the shards that an earlier reconciliation left undecided.
+    /// Tries again to free unreferenced shards on a node. An earlier check kept these shards, because it
+    /// could not yet tell whether they were needed.
     pub(crate) fn reconcile_undecided(
         &self,
         node: &RemoteNode,
@@ -91,7 +92,8 @@ impl Stripes {
         Ok(outcome)
     }
 
-    /// Returns the shards that the metadata places on `node`, for the stripe ids `from..=last`.
+    /// Returns the shards that `node` should be storing according to the metadata. Only stripes with ids in
+    /// `from..=last` are included.
     fn expected_shards(
         &self,
         node: &RemoteNode,
@@ -116,8 +118,8 @@ impl Stripes {
         }
     }
 
-    /// Frees the shards in `extra`, which `node` stores although the metadata does not place them there. A
-    /// shard is kept if its stripe still exists and may need the extra copy.
+    /// Frees a node's surplus shards, which are listed in `extra`. A shard is surplus if the metadata does
+    /// not expect it on that node. It is kept, however, if its stripe still exists and may need this copy.
     fn free_extra(
         &self,
         node: &RemoteNode,
@@ -180,7 +182,8 @@ impl Stripes {
                     SurplusDecision::Keep => outcome.undecided.push(name),
                 },
             }
-            // If nothing changes for this shard, unlock its stripe now so that a rebuild is not delayed.
+            // If this shard will be neither freed nor put back into use, unlock its stripe now. Holding the
+            // lock any longer could delay a rebuild.
             if was_unlocked && free.len() + adopted.len() == changes {
                 locked.remove(&id);
                 self.repairing().remove(&id);
@@ -189,17 +192,17 @@ impl Stripes {
         self.adopt(adopted, log)?;
         if !free.is_empty() {
             // Two steps make it safe to free these shards:
-            // 1. Sync the metadata, so that a power failure cannot bring back references to them.
-            // 2. Confirm that this node is still the leader. If so, no newer leader existed when the shards
-            //    were listed, so they cannot belong to one.
+            // - Sync the metadata, so that a power failure cannot bring back references to the shards.
+            // - Confirm that this node is still the leader. Otherwise a newer leader could have written the
+            //   shards, and they would only appear to be unreferenced.
             log.sync().and_then(|()| log.confirm_leadership())?;
             self.release(node, &free, LIST_TIMEOUT, outcome)?;
         }
         Ok(())
     }
 
-    /// Reassesses the redundancy of the stripes that `is_affected` selects, after a node or disk has changed
-    /// state. Stops early if the second callback returns false.
+    /// Rechecks the redundancy of stripes after a node or disk has changed state. Only stripes for which
+    /// `is_affected` returns true are checked. Stops early if `should_continue` returns false.
     pub(crate) fn reassess_where(
         &self,
         is_affected: impl Fn(&record::Stripe) -> bool,

@@ -1,5 +1,5 @@
-//! Assesses the health of stripes, which may be missing shards or have too many in one failure domain, and
-//! maintains the repair queue. This module does no I/O.
+//! Assesses the health of stripes, and maintains the repair queue. A stripe is unhealthy if it lacks shards,
+//! or if too many of its shards are in one failure domain. This module does no I/O.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,10 +16,11 @@ use super::safety;
 pub(crate) struct Defect {
     /// The number of shards that are missing or damaged.
     pub(crate) missing: u8,
-    /// The number of shards on unreachable nodes, which `missing` does not include. They are rebuilt only
-    /// after their node has been unreachable for longer than the rebuild delay.
+    /// The number of shards on nodes that are temporarily unreachable. These shards are not counted in
+    /// `missing`. They are rebuilt only if their node stays unreachable for longer than the rebuild delay.
     pub(crate) unreachable: u8,
-    /// True if rebuilding the missing shards is postponed, because it would add no fault tolerance.
+    /// True if the missing shards should not be rebuilt yet. Their nodes may still come back, and rebuilding
+    /// on the remaining nodes would not let the stripe survive any more node failures.
     pub(crate) is_postponed: bool,
     /// How many more shards the stripe can lose. A negative value means that the stripe is lost.
     pub(crate) spare: i8,
@@ -27,7 +28,8 @@ pub(crate) struct Defect {
     pub(crate) nodes_spare: u8,
     /// A disk or node holds more of the stripe's shards than an even spread allows.
     pub(crate) crowded: bool,
-    /// The failure of a single data directory or node would lose more shards than the parity covers.
+    /// True if the stripe would be lost if one particular data directory or node failed. That directory or
+    /// node holds more shards than the parity can replace.
     pub(crate) exposed: bool,
     /// A bit mask of the shards that reads have found to be damaged.
     pub(crate) damaged: u32,
@@ -68,8 +70,10 @@ pub(crate) fn assess(
     })
 }
 
-/// Assesses a committed stripe like [`assess`]. Also decides whether to postpone its rebuild, based on the
-/// nodes that hold the missing shards.
+/// Assesses a committed stripe like [`assess`], and also decides whether to postpone its rebuild. The rebuild
+/// is postponed if both of these hold:
+/// - The missing shards are on unreachable nodes that may come back.
+/// - Rebuilding them on other nodes would add no fault tolerance.
 pub(crate) fn assess_committed(
     geometry: Geometry,
     placement: &Placement,
@@ -98,7 +102,8 @@ fn nodes_spare(good: &[Option<ShardLocation>], spare: i8) -> u8 {
     u8::MAX
 }
 
-/// Whether a single data directory or node holds more shards than the parity covers.
+/// Whether the failure of a single data directory or node could destroy the stripe. That is the case if it
+/// holds more shards than the parity can replace.
 fn is_exposed(geometry: Geometry, good: &[Option<ShardLocation>], live: &PlacementView) -> bool {
     let can_fail = |shard: &ShardLocation| match shard.tier {
         TierId::Disk => live.has_multiple_disks,
@@ -149,7 +154,7 @@ fn local_shard_count(good: &[Option<ShardLocation>]) -> usize {
 /// The numbers of stripes with each kind of redundancy problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Redundancy {
-    /// Stripes that have fewer intact shards on reachable nodes than their erasure code calls for.
+    /// The number of stripes with at least one shard that is missing, damaged or on an unreachable node.
     pub under_replicated: u64,
     /// The under-replicated stripes that have too few intact shards to be read.
     pub lost: u64,
@@ -188,8 +193,8 @@ struct DefectTable {
     counts: Redundancy,
     /// Element `n` counts the under-replicated stripes that can lose exactly `n` more shards.
     by_spare: Vec<u64>,
-    /// Lost stripes that only automatic snapshots reference. They are excluded from `counts`, because no
-    /// current file needs them.
+    /// Lost stripes that are left out of `counts`, because no current file needs them. Only automatic
+    /// snapshots still reference these stripes.
     uncounted: BTreeSet<StripeId>,
 }
 
@@ -247,8 +252,8 @@ impl Defects {
         (by_spare, state.queue.len() as u64)
     }
 
-    /// Returns how many remote nodes can fail without losing the weakest stripe, or `None` if all stripes are
-    /// healthy. Stripes that are already lost are ignored.
+    /// Returns how many more remote nodes can fail before one of the unhealthy stripes is lost. Stripes that
+    /// are already lost are ignored. Returns `None` if all stripes are healthy.
     pub(crate) fn nodes_spare(&self) -> Option<u8> {
         let state = self.state();
         // Ignore stripes whose only problem is an unreachable node, because the caller accounts for such
@@ -258,9 +263,9 @@ impl Defects {
         state.defects.values().filter(counts).map(|defect| defect.nodes_spare).min()
     }
 
-    /// Replaces a stripe's state with the result of the callback, which receives the bit mask of known
-    /// damaged shards. The callback runs under the lock, so that an older assessment cannot overwrite a newer
-    /// one.
+    /// Updates the recorded health of a stripe. The callback receives a bit mask of the shards that are known
+    /// to be damaged, and returns the new assessment. It runs under the lock, so that an older assessment
+    /// cannot overwrite a newer one.
     pub(crate) fn update<E>(
         &self,
         id: StripeId,
@@ -279,8 +284,8 @@ impl Defects {
         state.counts.lost > 0 || !state.uncounted.is_empty()
     }
 
-    /// Excludes the lost stripes among `ids` from the reported counts. This replaces the previous set of
-    /// excluded stripes.
+    /// Sets which lost stripes to leave out of the reported counts. The list replaces any earlier list.
+    /// Stripes in `ids` that are not lost are still counted.
     pub(crate) fn set_uncounted(&self, ids: impl Iterator<Item = StripeId>) {
         let mut state = self.state();
         let new: BTreeSet<_> =

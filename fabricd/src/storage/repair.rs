@@ -16,7 +16,8 @@ use super::shards::{self, ShardIndexEntry};
 use super::stripes::Stripes;
 use super::{IndexChanges, StorageLog};
 
-/// Bytes of shards that one [`Stripes::repair_batch`] reads and writes before it syncs.
+/// Limits the size of one repair batch. [`Stripes::repair_batch`] syncs once it has read and written this
+/// many bytes of shards.
 pub(super) const REPAIR_BATCH_BYTES: u64 = 64 << 20;
 
 /// A shard move that is not committed yet. The new copy has been written, but the shard index does not point
@@ -97,8 +98,10 @@ fn damaged(shards: &[(u8, Error)]) -> u32 {
     known.fold(0, |bits, (index, _)| bits | 1 << index)
 }
 
-/// A `StorageLog` that does nothing, for repairs made during a read. Such a repair needs no commit, because
-/// the shard stays on this node. It needs no metadata sync either, because the old copy was already damaged.
+/// A `StorageLog` that does nothing. It is used when a read finds a damaged shard and repairs it immediately.
+///
+/// Such a repair needs no metadata commit, because the shard stays on this node. It needs no metadata sync
+/// either. At worst, a crash makes the index point to the old copy again, which was damaged anyway.
 struct NoLog;
 
 impl StorageLog for NoLog {
@@ -125,7 +128,8 @@ impl Stripes {
             let id = StripeId(keys::field(key, 1));
             let record::Stripe { policy, placement, .. } = record::Stripe::decode(value)?;
             let geometry = policy.geometry;
-            // Skip the index entries of dead stripes that have not been collected yet.
+            // Skip index entries that have no stripe record. They belong to deleted stripes that are still
+            // waiting for garbage collection.
             rest = &rest[rest.partition_point(|shard| shard.0 < id)..];
             let mut good = vec![None; geometry.n()];
             for &(_, index, location) in rest.iter().take_while(|shard| shard.0 == id) {
@@ -185,8 +189,8 @@ impl Stripes {
         );
     }
 
-    /// Returns the location of each shard by index, or `None` for a shard that is missing or is in the bit
-    /// mask `damaged`.
+    /// Returns the locations of a stripe's intact shards. Element `i` is the location of shard `i`. It is
+    /// `None` if that shard is missing, or if bit `i` is set in `damaged`.
     pub(crate) fn intact_locations(
         &self,
         id: StripeId,
@@ -213,7 +217,8 @@ impl Stripes {
         }
         self.counters.scrub_shards.fetch_add(checked + bad.len() as u64, Ordering::Relaxed);
         self.counters.scrub_bytes.fetch_add(bytes, Ordering::Relaxed);
-        // If the stripe was deleted during the scrub, missing shards are not damage.
+        // There is nothing to repair if no shard is bad. The same is true if the stripe was deleted during
+        // the scrub, because its shards are then expected to be missing.
         if bad.is_empty() || read::stripe(&*self.db, id)?.is_none() {
             return Ok(bytes);
         }
@@ -334,8 +339,8 @@ impl Stripes {
         self.reassess(id, |known| known | damaged(bad))?;
         let mut moves = Vec::new();
         let written = self.rewrite(id, record, bad, decoded, &mut moves);
-        // The index needs no sync: a power failure could only bring back entries for shards that were already
-        // damaged.
+        // Update the shard index without syncing it. If a power failure undoes the update, the index points
+        // to the old shards again. That loses nothing, because those shards were already damaged.
         self.commit_moves(moves, &NoLog)?;
         written
     }
@@ -356,7 +361,8 @@ impl Stripes {
                 continue;
             };
             let old = self.shards.locate(id, index)?;
-            // Ignore the pin: if memory is full, a shard on disk is better than a missing shard.
+            // Allow the new shard to go to disk even if the stripe is pinned to memory. If memory is full, a
+            // shard on disk is better than a missing shard.
             let policy = Policy { pin: Pin::None, ..record.policy };
             let new = self.append((id, index), policy, &decoded.layout, &siblings, payload)?;
             siblings.push(new);
@@ -365,8 +371,9 @@ impl Stripes {
         Ok(())
     }
 
-    /// Commits shard moves in a crash-safe order: syncs the new shards, updates and syncs the index, and only
-    /// then frees the old shards. New shards of stripes that were deleted in the meantime are freed.
+    /// Commits shard moves in a crash-safe order. First syncs the new copies, then updates and syncs the
+    /// index, and only then frees the old copies. If a stripe was deleted during the move, its new copies are
+    /// freed.
     pub(crate) fn commit_moves(&self, moves: Vec<ShardMove>, log: &dyn StorageLog) -> Result<()> {
         let new: Vec<ShardLocation> = moves.iter().map(|m| m.new).collect();
         if let Err(e) = self.tiers().nodes.fence(&new).and_then(|()| self.sync_all(&new)) {
@@ -376,7 +383,8 @@ impl Stripes {
         // If this fails, keep both the old and the new shards. The index update may or may not have been
         // stored, and that is not known until a restart.
         let dead = self.update_index(&moves, log)?;
-        // If the sync fails, the old shards stay until the next start finds them unreferenced.
+        // If the sync fails, return without freeing the old shards. The next startup frees them if they are
+        // unreferenced.
         log.sync()?;
         let mut replaced = Vec::new();
         for ShardMove { id, index, old, new, is_repair: repairs } in moves {
@@ -439,9 +447,10 @@ impl Stripes {
         let mut orphans = Vec::new();
         for (id, index, node) in shards {
             self.invalidate(id);
-            // If the stripe was deleted before the move committed, free the new remote shard here, because
-            // garbage collection knows only the old node. A new local shard needs no such care: garbage
-            // collection finds it through the shard index.
+            // Free the shard's new copy if it is on another node and the stripe was deleted during the move.
+            // Garbage collection would miss that copy, because the stripe's record still named the old node.
+            // A new copy on this node is not a problem, because garbage collection finds it in the local
+            // shard index.
             if self.tiers().nodes.remote_id(node).is_some() && read::stripe(&*self.db, id)?.is_none() {
                 orphans.push(ShardLocation::remote(node, (id, index)));
             }
@@ -450,8 +459,10 @@ impl Stripes {
         Ok(())
     }
 
-    /// Rebuilds the missing shards of each stripe, or moves one shard if the stripe is only unevenly spread.
-    /// A stripe that cannot be improved now leaves the repair queue until the next retry.
+    /// Repairs the given stripes. Missing shards are rebuilt. If a stripe has all its shards but is unevenly
+    /// spread, one shard is moved instead.
+    ///
+    /// If a stripe cannot be improved now, it is taken off the repair queue and retried later.
     pub(crate) fn repair_batch(&self, ids: &[StripeId], log: &dyn StorageLog) -> RepairOutcome {
         let mut outcome = RepairOutcome::default();
         let mut moves = Vec::new();
@@ -529,7 +540,8 @@ impl Stripes {
         Ok(bad)
     }
 
-    /// Copies one shard from an overloaded disk or node to one that can take it, and adds it to `moves`.
+    /// Spreads a stripe more evenly. Picks a disk or node that holds too many of the stripe's shards, and
+    /// copies one of them elsewhere. The copy is added to `moves`, for the caller to commit.
     fn spread(
         &self,
         id: StripeId,
@@ -545,8 +557,8 @@ impl Stripes {
         self.move_shard((id, index), &good, |at| can_place(geometry, &others, live, at), moves, bytes)
     }
 
-    /// Copies a shard to a destination that `allowed` accepts, and adds it to `moves`. `good` holds the
-    /// locations of the stripe's intact shards.
+    /// Copies a shard to a new location, and adds the copy to `moves`. The `allowed` callback says which
+    /// destinations may be used. `good` holds the locations of the stripe's intact shards.
     pub(super) fn move_shard(
         &self,
         (id, index): ShardName,

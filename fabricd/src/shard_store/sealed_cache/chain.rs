@@ -15,15 +15,17 @@ use super::partial_entry::PartialCacheEntry;
 use super::table::TRANSFER_BLOCK_BYTES;
 use crate::sync::thread::Stop;
 
-/// Maximum number of block requests in flight. Blocks arrive in order, so each node of a chain is only one or
-/// two blocks behind its source.
+/// The maximum number of block requests in flight to the source node.
+///
+/// The source may still be fetching the file from a third node. Blocks arrive in order, so each node in such
+/// a chain lags only one or two blocks behind its source.
 const IN_FLIGHT_MAX: usize = 8;
 /// Timeout for any response from the source node.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to keep retrying while the source node responds but does not have the next block yet. The source
 /// may itself be waiting for the block to pass through a long chain of other nodes.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay before requesting a block again that the source node did not have yet.
+/// How long to wait before retrying when the source node does not have the requested block yet.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// How many bytes of a cache file are memory-mapped at a time while it is filled. The value is a multiple of
 /// the huge page size. It is limited because mapped pages count towards the process's memory use.
@@ -54,11 +56,11 @@ impl MappedWindow<'_> {
     }
 }
 
-/// Fetches the rest of a cache entry from the node `from`.
+/// Fetches the missing part of a cache entry from another node's cache. `from` identifies that source node.
 ///
 /// # Errors
-/// `Interrupted` if the fetch was cancelled; `NoSpace` if memory is full. Any other error is attributed to
-/// the source node.
+/// `Interrupted` if the fetch was cancelled; `NoSpace` if memory is full. Any other error counts as a failure
+/// of the source node.
 pub(super) fn fetch(
     cache: &NodeSealedCache,
     partial: &PartialCacheEntry,

@@ -18,8 +18,8 @@ use crate::sync::thread::{Stop, Worker};
 /// Interval at which the idle worker checks whether entries can be evicted or memory has become available.
 const PERIOD: Duration = Duration::from_millis(200);
 
-/// The worker's connections: one to the node whose cached copy it is fetching, and one to the leader. They
-/// stay open only while there are files to fetch.
+/// The connections that the worker uses to fill the cache. One goes to the leader. The other goes to the node
+/// from which a file is being copied. Both stay open only while there are files to fetch.
 struct FetchSources<'a> {
     store: &'a ShardNodeState,
     node: Option<ShardClient>,
@@ -76,8 +76,8 @@ impl<'a> FetchSources<'a> {
         from_shards::fetch(cache, partial, self.fabric()?, stop)
     }
 
-    /// Returns a reader that gets file data from this node's own shards where possible. It covers the part of
-    /// the file after the first `filled` bytes.
+    /// Returns a reader that gets file data from this node's own shards where possible. `filled` is the
+    /// number of bytes that are already cached. The reader covers only the rest of the file.
     fn local_reader(&mut self, partial: &PartialCacheEntry, filled: u64) -> LocalShardReader<'a> {
         let file = partial.file;
         let map = self.fabric().and_then(|fabric| fabric.extents(file.seal.ino, filled, file.size - filled));

@@ -86,8 +86,8 @@ impl ShardFetch<'_> {
     /// Claims the next range of the file for the calling thread to fetch. Returns `None` at the end of the
     /// file.
     ///
-    /// A range normally has at most `PART` bytes. A longer range is always a hole, so it has no data to
-    /// fetch.
+    /// A range that contains data has at most `PART` bytes. A hole can be returned as one longer range,
+    /// because it needs no fetching.
     fn claim_range(&self) -> Result<Option<Range<u64>>> {
         let size = self.partial.file.size;
         let mut next = lock(&self.next);
@@ -152,8 +152,8 @@ impl ShardFetch<'_> {
             populate(to, off / BLOCK_BYTES * BLOCK_BYTES..range.end)?;
         }
         match &extent.source {
-            // Zero the range explicitly: an earlier attempt may have left a corrupted block from another node
-            // here.
+            // Write zeros for a hole, because the buffer may not be clean. An earlier attempt to copy the
+            // file from another node may have left a corrupted block in it.
             Source::Hole => to[range].fill(0),
             Source::Inline(bytes) => to[range].copy_from_slice(bytes),
             &Source::Stripe(id, from) => self.client.read_stripe(id, from, &mut to[range])?,

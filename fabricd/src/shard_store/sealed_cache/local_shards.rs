@@ -6,7 +6,8 @@ use kos_types::{Extent, Source, StripeId};
 use crate::shard_store::ShardNodeState;
 use crate::storage::shards;
 
-/// Reads the range of a file that `extents` covers, using only local shards.
+/// Reads file data from the shards that are stored on this node. It can read only the part of the file that
+/// is described by `extents`.
 pub(super) struct LocalShardReader<'a> {
     store: &'a ShardNodeState,
     /// The file's extents, sorted by offset and without gaps.

@@ -104,7 +104,8 @@ impl NodeSealedCache {
         Ok(SealedCacheStatus { files: table.progress(), capacity: table.capacity(usage) })
     }
 
-    /// Evicts the entries that the leader no longer lists and that no application has open.
+    /// Evicts the files that the leader no longer wants this node to cache. A file is kept while an
+    /// application has it open.
     fn evict_surplus(&self, table: &mut NodeCacheTable) {
         for seal in table.surplus() {
             self.evict_if_idle(table, seal);
@@ -145,7 +146,8 @@ impl NodeSealedCache {
         copy.memory_bytes
     }
 
-    /// Evicts entries that no application has open, lowest priority first, until `bytes` have been freed.
+    /// Evicts cache entries until the given number of bytes has been freed. Entries with the lowest priority
+    /// go first. Entries that an application has open are skipped.
     pub(super) fn shrink(&self, bytes: u64) {
         let mut table = lock(&self.table);
         let mut freed = 0;
@@ -165,8 +167,8 @@ impl NodeSealedCache {
         }
     }
 
-    /// Reads the block at offset `at` of a cache entry into `out`, for another node. Returns the block's
-    /// checksum.
+    /// Reads one block of a cached file into `out`, to answer another node's request. `at` is the block's
+    /// offset in the file. Returns the block's checksum.
     pub(super) fn read_block(&self, seal: Seal, at: u64, out: &mut [u8]) -> Result<u32> {
         let not_cached = || Error::new(Kind::NotFound, "cache: the block is not cached on this node");
         if !at.is_multiple_of(TRANSFER_BLOCK_BYTES as u64)
@@ -242,8 +244,8 @@ impl NodeSealedCache {
         }
     }
 
-    /// Records that the range `bytes` has been fetched, with the checksums of its blocks, and publishes the
-    /// progress to readers.
+    /// Records that a byte range of the file has been fetched, and tells readers about the progress. `sums`
+    /// holds the checksum of each block in the range.
     fn record_fetched(&self, partial: &PartialCacheEntry, bytes: Range<u64>, sums: &[u32]) -> Result<()> {
         let mut table = lock(&self.table);
         let copy = table.fetching_entry(partial.file.seal)?;

@@ -30,8 +30,9 @@ pub(super) struct PartialCacheEntry {
 }
 
 impl PartialCacheEntry {
-    /// Creates the entry's data and progress files, or reopens them to resume the fetch if some bytes are
-    /// already filled.
+    /// Opens the two files of an incomplete cache entry: the data file, and the file that reports progress.
+    /// `filled` is the number of bytes fetched so far. If it is 0, the files are created. Otherwise the
+    /// existing files are reopened to resume the fetch.
     pub(super) fn open(dir: &Path, file: SealedCacheAssignment, filled: u64) -> Result<Self> {
         let open = |path: &Path, len: u64| {
             let mut options = File::options();
@@ -59,16 +60,18 @@ impl PartialCacheEntry {
         Ok(map)
     }
 
-    /// Publishes the length of the valid prefix to concurrent readers. Returns the bytes of memory that the
-    /// entry uses.
+    /// Tells concurrent readers how many bytes at the start of the file are now valid. Returns the bytes of
+    /// memory that the cache entry uses.
     pub(super) fn publish_progress(&self, filled: u64) -> Result<u64> {
         self.progress.set_len(filled).map_err(|e| failed(&e))?;
         self.bytes.metadata().map(|metadata| metadata.blocks() * 512).map_err(|e| failed(&e))
     }
 }
 
-/// Allocates the memory for a range that starts at a page boundary. If memory is exhausted, this returns an
-/// error, whereas writing to the mapping would raise SIGBUS.
+/// Allocates the memory behind a range of the mapping. The range must start at a page boundary.
+///
+/// Call this before writing to the range. It returns an error if memory is exhausted, whereas the write
+/// itself would raise SIGBUS.
 pub(super) fn populate(map: &MmapMut, range: Range<usize>) -> Result<()> {
     let taken = map.advise_range(Advice::PopulateWrite, range.start, range.end - range.start);
     taken.map_err(|e| Error::new(Kind::NoSpace, format!("cache: cannot allocate memory: {e}")))

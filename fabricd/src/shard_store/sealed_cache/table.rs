@@ -24,9 +24,10 @@ pub(super) const fn is_dense(size: u64, bytes: u64) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct NodeCacheEntry {
     pub(super) size: u64,
-    /// The length of the contiguous prefix that has been fetched.
+    /// How many bytes have been fetched from the start of the file, up to the first gap.
     pub(super) filled: u64,
-    /// Ranges beyond the contiguous prefix that arrived out of order, as a map from start to end.
+    /// Byte ranges that arrived out of order, while an earlier part of the file is still missing. Maps each
+    /// range's start offset to its end offset.
     ahead: BTreeMap<u64, u64>,
     /// The bytes of memory that the entry occupies.
     pub(super) memory_bytes: u64,
@@ -37,8 +38,8 @@ pub(super) struct NodeCacheEntry {
 
 impl NodeCacheEntry {
     fn new(size: u64, bytes: u64) -> Self {
-        // Keep block checksums only for a dense file. A dense file fits in memory, which bounds its block
-        // count, whereas a sparse file can be arbitrarily large.
+        // Keep block checksums only for a dense file (a file with few holes). A dense file must fit in
+        // memory, so its list of checksums is small. A sparse file can have arbitrarily many blocks.
         let pieces =
             if is_dense(size, bytes) { size.div_ceil(TRANSFER_BLOCK_BYTES as u64) as usize } else { 0 };
         Self { size, checksums: vec![0; pieces], ..Self::default() }
@@ -59,11 +60,11 @@ pub(super) struct NodeCacheTable {
     /// The files that the leader wants cached, highest priority first. `None` until the first list arrives.
     list: Option<Vec<SealedCacheAssignment>>,
     pub(super) entries: BTreeMap<Seal, NodeCacheEntry>,
-    /// The entries to evict. An entry is added here once it has been missing from the leader's list in two
-    /// consecutive polls.
+    /// The cache entries to evict. The leader polls this node regularly, and tells it which files to cache.
+    /// An entry is added here when its file has been absent from that list for two polls in a row.
     ///
-    /// One poll is not enough, because a new leader sends its first list before it knows what this node has
-    /// cached. It learns that from the response.
+    /// One poll is not enough. A new leader learns what this node has cached only from the response to its
+    /// first poll, so its first list may be incomplete.
     surplus: BTreeSet<Seal>,
     /// The list of files has changed since the fetch worker last checked it.
     pub(super) list_changed: bool,
@@ -106,7 +107,8 @@ impl NodeCacheTable {
         self.surplus = self.unlisted().into_iter().filter(|seal| before.contains(seal)).collect();
     }
 
-    /// Returns the entries to evict as soon as no application has them open.
+    /// Returns the cache entries that the leader no longer wants. Each should be evicted once no application
+    /// has it open.
     pub(super) fn surplus(&self) -> Vec<Seal> {
         self.surplus.iter().copied().collect()
     }
@@ -140,9 +142,11 @@ impl NodeCacheTable {
         self.entries.iter().filter(|(seal, _)| which(**seal)).map(|(_, entry)| entry.memory_bytes).sum()
     }
 
-    /// Returns the next file to fetch: the first incomplete file on the leader's list. Files that are waiting
-    /// for a retry are skipped. So are files that do not fit in the cache, where files earlier in the list
-    /// get their space first.
+    /// Returns the next file to fetch. This is the first file on the leader's list that is not fully cached
+    /// yet.
+    ///
+    /// A file is skipped if it is waiting for a retry, or if it does not fit in the cache. Cache space is
+    /// assigned to the files in list order.
     pub(super) fn next(&self, usage: (u64, u64), now: Instant) -> Option<SealedCacheAssignment> {
         let unlisted: BTreeSet<Seal> = self.unlisted().into_iter().collect();
         let mut left =
@@ -168,7 +172,8 @@ impl NodeCacheTable {
         self.entries.keys().filter(|seal| !listed.contains(seal)).copied().collect()
     }
 
-    /// Returns all entries in eviction order: unlisted entries first, then by rising priority.
+    /// Returns all cache entries in the order in which to evict them. Files that are not on the leader's list
+    /// come first. The listed files follow, starting with the lowest priority.
     pub(super) fn eviction_order(&self) -> Vec<Seal> {
         let listed: Vec<Seal> = self.listed().rev().map(|file| file.seal).collect();
         let known: BTreeSet<Seal> = listed.iter().copied().collect();
@@ -212,8 +217,8 @@ impl NodeCacheTable {
         self.entries.remove(&seal)
     }
 
-    /// Returns a block's checksum (0 if unknown) and whether its entry is complete, or `None` if the block
-    /// has not been fetched yet.
+    /// Looks up one block of a cached file. Returns `None` if the block has not been fetched yet. Otherwise
+    /// returns the block's checksum (0 if unknown), and a flag that is true if the whole file is cached.
     ///
     /// # Errors
     /// `Invalid` if the range is not a block of the file; `NotFound` for a sparse file, which is not served
@@ -228,8 +233,8 @@ impl NodeCacheTable {
         Ok((at + len as u64 <= entry.filled).then_some((sum, entry.is_complete)))
     }
 
-    /// Records a block's checksum when it is first read. Entries inherited from an earlier process start
-    /// without checksums.
+    /// Stores the checksum of a block. Files that were cached before this process started have no checksums
+    /// at first. Each checksum is filled in when its block is first read.
     pub(super) fn set_checksum(&mut self, seal: Seal, at: u64, sum: u32) {
         let entry = self.entries.get_mut(&seal);
         if let Some(known) =
