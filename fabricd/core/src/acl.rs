@@ -7,12 +7,13 @@ use kos_types::{Error, Kind, Result};
 
 /// The extended attribute that holds the ACL used for permission checks.
 pub(crate) const ACCESS: &[u8] = b"system.posix_acl_access";
-/// The extended attribute that holds the ACL which new entries of a directory inherit.
+/// The extended attribute that stores a directory's default ACL. New files and subdirectories inherit that
+/// ACL.
 pub(crate) const DEFAULT: &[u8] = b"system.posix_acl_default";
 
 const VERSION: u32 = 2;
 const ENTRY_BYTES: usize = 8;
-/// The ID in ACL entries that do not name a user or a group.
+/// A placeholder for the ID field of an ACL entry. It is used if the entry names no specific user or group.
 const NO_ID: u32 = u32::MAX;
 
 const USER_OBJ: u16 = 0x01;
@@ -121,8 +122,10 @@ impl Acl {
         }
     }
 
-    /// Turns a directory's default ACL into a new inode's access ACL by restricting it to the requested
-    /// `mode`, like Linux's `posix_acl_create_masq`. Returns the new inode's permission bits.
+    /// Turns a directory's default ACL into the access ACL of a new inode. Permissions that the requested
+    /// `mode` does not include are removed. Returns the new inode's permission bits.
+    ///
+    /// This corresponds to Linux's `posix_acl_create_masq`.
     pub(crate) fn create(&mut self, mode: u32) -> u32 {
         for (shift, perm) in self.mode_entries() {
             if let Some(perm) = perm {

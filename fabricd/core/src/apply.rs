@@ -128,8 +128,8 @@ pub fn initialise(now: Time) -> Changes {
     initialise_for(now, Cred { uid: 0, gid: 0 })
 }
 
-/// Like `initialise`, for a node that runs as `owner`. If `owner` is not root, only `owner` may write to the
-/// root directory.
+/// Returns the records of a new filesystem, as `initialise` does. `owner` is the user that the daemon runs
+/// as. If that user is not the superuser, only that user may write to the root directory.
 #[must_use]
 pub fn initialise_for(now: Time, owner: Cred) -> Changes {
     let mode = if owner.uid == 0 { 0o1777 } else { 0o755 };

@@ -7,7 +7,8 @@ use kos_types::{Class, Compress, Consistency, Error, FileKind, Geometry, Kind, N
 
 use crate::policy::CachePlacement;
 
-/// The value of [`SEAL`] on a directory whose files are sealed when they are closed.
+/// A value for a directory's [`SEAL`] attribute. With this value, each file in the directory is sealed (made
+/// immutable) when it is closed.
 pub(crate) const ON_CLOSE: &[u8] = b"on-close";
 
 pub(crate) fn class(value: &[u8]) -> Result<Class> {
@@ -23,7 +24,8 @@ pub(crate) fn geometry(value: &[u8]) -> Result<Geometry> {
     let bad = || Error::new(Kind::Invalid, "user.kos.ec: expected k+m, such as 4+2");
     let text = core::str::from_utf8(value).map_err(|_| bad())?;
     let (k, m) = text.split_once('+').ok_or_else(bad)?;
-    // Reject `4++2`: `parse` would accept the second `+` as the sign of `m`.
+    // Reject a value with two plus signs, such as `4++2`. Without this check, `+2` would parse as a valid
+    // number.
     if m.starts_with('+') {
         return Err(bad());
     }
@@ -81,7 +83,7 @@ pub(crate) fn on_gpu(value: &[u8]) -> Result<bool> {
     }
 }
 
-/// Parses `user.kos.near`, which selects the nodes that cache sealed files.
+/// Parses the attribute `user.kos.near`. The attribute selects which nodes cache sealed (immutable) files.
 pub(crate) fn cache_placement(value: &[u8]) -> Result<CachePlacement> {
     let wrong = || {
         Error::new(

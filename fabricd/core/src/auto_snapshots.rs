@@ -18,13 +18,14 @@ use crate::{MetadataRead, history, keys, read};
 const DEFAULT_SCHEDULE: &str = "daily 2\n";
 const DAY: i64 = 86_400;
 const PERIODS: [(&str, i64); 3] = [("hourly", 3600), ("daily", DAY), ("weekly", 7 * DAY)];
-/// The maximum number of snapshots that all rules together may retain. This leaves about half of the snapshot
-/// IDs for manual snapshots.
+/// The maximum number of automatic snapshots that a schedule may retain in total. There is only a fixed
+/// number of snapshot IDs. This limit leaves about half of them for manual snapshots.
 const RETAINED_MAX: usize = 500;
-/// Under the default schedule, a filesystem gets its first automatic snapshot at this age.
+/// The time from a filesystem's creation to its first automatic snapshot. This applies only to the default
+/// schedule.
 const FIRST_SNAPSHOT_AGE_SECS: i64 = 3600;
-/// The number of records fetched per scan of the history table, which holds the old records that snapshots
-/// need.
+/// The number of records to fetch at a time from the history table. That table keeps old versions of metadata
+/// records for snapshots.
 const SCAN_BATCH: usize = 1024;
 /// The maximum number of stripes tracked while measuring the space that snapshots use. Further stripes are
 /// left out of the result.
@@ -39,7 +40,8 @@ struct RetentionRule {
 }
 
 impl RetentionRule {
-    /// Returns the index of the hour, day or week that contains `at`.
+    /// Returns the number of the period that contains the given time. A period is an hour, a day or a week,
+    /// depending on this rule's interval.
     const fn period(self, at: Time) -> i64 {
         // The Unix epoch was a Thursday. Shift by three days so that weeks start on Monday.
         (at.secs + 3 * DAY).div_euclid(self.secs)
@@ -93,9 +95,10 @@ pub(crate) fn set_rules<T: MetadataRead>(txn: &mut Txn<'_, T>, text: &str) -> Re
 /// Returns all snapshots as `[automatic, manual]`, each list oldest first.
 pub(crate) fn all<T: MetadataRead>(tables: &T) -> Result<[Vec<SnapshotRecord>; 2]> {
     let marks = tables.get(keys::AUTO_SNAPSHOTS)?.unwrap_or_default();
-    // `marks` holds the sequence numbers of the automatic snapshots. It can contain stale entries, because
-    // older kosfs versions delete snapshots without updating it. Stale entries are harmless, because sequence
-    // numbers are never reused. Snapshot IDs are reused, so they would not be safe here.
+    // `marks` lists the sequence numbers of the automatic snapshots. The list can include deleted snapshots,
+    // because older kosfs versions do not update it. That is harmless: sequence numbers are never reused, so
+    // a stale entry cannot match a new snapshot. A list of snapshot IDs would be unsafe, because those IDs
+    // are reused.
     let marks: BTreeSet<u64> = marks.as_chunks::<8>().0.iter().map(|seq| u64::from_le_bytes(*seq)).collect();
     let mut found: Vec<_> = history::records(tables)?.into_iter().map(|(_, record)| record).collect();
     found.sort_unstable_by_key(|record| record.seq);
@@ -121,11 +124,12 @@ pub fn names<T: MetadataRead>(tables: &T) -> Result<Vec<Vec<u8>>> {
     Ok(automatic.into_iter().map(|record| record.name).collect())
 }
 
-/// Returns true if an automatic snapshot is due. The shortest interval in the schedule decides. For example,
+/// Returns true if an automatic snapshot is due. Only the schedule's shortest interval matters. For example,
 /// with a daily interval, a snapshot is due if none has been taken today.
 ///
-/// `since` is the time since the last snapshot on the monotonic clock, if known. It must be at least half the
-/// interval. This keeps changes to the wall clock from causing a burst of snapshots.
+/// `since` is the time elapsed since the last snapshot, measured on the monotonic clock. If it is less than
+/// half the interval, no snapshot is due. Changes to the wall clock therefore cannot cause a burst of
+/// snapshots. Pass `None` if the elapsed time is unknown.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
@@ -182,8 +186,10 @@ pub(crate) fn take_due<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<Reply> {
     Ok(Reply::Snapshot(taken))
 }
 
-/// The data that deleting automatic snapshots would free. Each entry in the two lists starts with a count N.
-/// The entry's data is freed once the N oldest automatic snapshots are deleted.
+/// The data that would be freed by deleting automatic snapshots.
+///
+/// Both fields are lists of tuples. A tuple's first value says how many automatic snapshots must be deleted,
+/// oldest first. The rest of the tuple describes the data that this frees.
 #[derive(Debug, Default)]
 pub struct ReclaimableSpace {
     /// The stripes that would be freed.
@@ -192,8 +198,8 @@ pub struct ReclaimableSpace {
     pub inline: Vec<(usize, u64)>,
 }
 
-/// Finds the data that only automatic snapshots reference, by scanning the old extent records that are kept
-/// for snapshots.
+/// Finds the data that would be freed by deleting automatic snapshots. This is data that nothing else
+/// references. The function scans the old extent records that are kept for snapshots.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.

@@ -24,8 +24,8 @@ fn writable_file<T: MetadataRead>(txn: &Txn<'_, T>, ino: Ino) -> Result<Inode> {
     Ok(inode)
 }
 
-/// Rejects changes to the contents of a sealed file. Compaction skips this check, because it only relocates
-/// data.
+/// Fails if the file is sealed (immutable). Call this before changing a file's contents. Compaction skips the
+/// check, because it only relocates data.
 pub(crate) fn check_seal(inode: &Inode) -> Result<()> {
     if inode.attr.sealed {
         return Err(Error::new(Kind::NotPermitted, "the file is sealed"));
@@ -41,10 +41,10 @@ fn check_kind(inode: &Inode) -> Result<()> {
     }
 }
 
-/// Returns true if a commit may add new stripes whose IDs come from the given batch.
+/// Returns true if stripe IDs from the given batch may still be committed.
 ///
-/// Stripe IDs are allocated in numbered ranges called batches. Only the current batch and the previous batch
-/// are accepted. The previous batch is included because writes with its IDs may still be in flight.
+/// A batch is a numbered range of stripe IDs. New stripes must have IDs from the current batch or the
+/// previous one. The previous batch is allowed because writes that use its IDs may still be in flight.
 const fn is_batch_open<T>(txn: &Txn<'_, T>, batch: u64) -> bool {
     batch <= txn.state.batch && batch + 1 >= txn.state.batch
 }
@@ -98,8 +98,8 @@ pub(crate) fn commit<T: MetadataRead>(
         put_inline(txn, &mut inode, *off, bytes)?;
     }
     for &(id, ..) in stripes {
-        // Every new stripe must be referenced by an extent at the end of the commit. An extent does not count
-        // if a later extent of the same commit has overwritten it.
+        // Reject the commit if it leaves a new stripe that no extent references. This also happens if the
+        // commit adds an extent for the stripe and then overwrites that extent.
         if read::stripe(&txn.tables, id)?.is_some_and(|s| s.refs == 0) {
             return Err(Error::new(Kind::Invalid, "commit: stripe without an extent"));
         }
@@ -108,9 +108,9 @@ pub(crate) fn commit<T: MetadataRead>(
     if let Some(written) = mtime {
         let attr = &mut inode.attr;
         attr.mtime = attr.mtime.after_write(written, txn.now);
-        // Normally ctime becomes the time of the write. But another mount may already have committed a newer
-        // write. This commit still changes the contents, so ctime must advance: use the current time in that
-        // case.
+        // Set ctime to the time of the write. If another mount has already committed a newer write, use the
+        // current time instead. The older timestamp would not advance ctime, although this commit changes the
+        // contents.
         let changed = if attr.mtime == written { written } else { txn.now };
         attr.ctime = attr.ctime.max(changed);
     }
@@ -125,7 +125,8 @@ fn insert_extent<T: MetadataRead>(
     record: &ExtentRecord,
 ) -> Result<()> {
     let (ino, end) = (inode.attr.ino, off + record.len);
-    // Add the new reference first. Otherwise removing the old extents could free the same stripe.
+    // Add the new extent's stripe reference before removing the old extents. They may use the same stripe,
+    // which would be freed if its reference count reached zero.
     add_ref(txn, record)?;
     inode.attr.bytes -= unmap_range(txn, ino, off, end)?;
     txn.tables.put(keys::extent(ino, off), record.encode());
@@ -146,8 +147,9 @@ fn put_inline<T: MetadataRead>(
     }
     let (ino, end) = (inode.attr.ino, end_of(off, bytes.len() as u64)?);
     inode.attr.bytes -= unmap_range(txn, ino, off, end)?;
-    // Look for an inline extent that ends where this write starts, so that the two can be merged. Skip the
-    // lookup if this write already has the maximum inline size, because any merge would exceed that size.
+    // Try to merge this write with the inline extent directly before it. Inline extents store their data in
+    // the metadata, and have a size limit. If this write alone reaches that limit, no merge is possible, so
+    // skip the lookup.
     let may_join = bytes.len() < INLINE_BYTES_MAX;
     let before = if may_join { inline_before(&txn.tables, ino, off)? } else { None };
     let mut put = |off: u64, bytes: Vec<u8>| {
@@ -250,9 +252,9 @@ pub(crate) fn compact<T: MetadataRead>(
     Ok(())
 }
 
-/// Replaces inline extents, whose data is stored in the metadata, with references to `stripe`. The caller has
-/// already copied the data into that stripe. Extents that have changed since the caller read them are
-/// skipped.
+/// Moves inline extents to a stripe. An inline extent stores its data directly in the metadata. The caller
+/// has already copied that data into the stripe, so this function only replaces the extent records. It skips
+/// extents that have changed since the caller read them.
 pub(crate) fn destage<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     stripe: (StripeId, Policy, u64),
@@ -333,7 +335,8 @@ pub(crate) fn clone<T: MetadataRead>(
         return Err(Error::new(Kind::Invalid, "clone: ranges overlap"));
     }
     if len == 0 {
-        // Like a zero-length write, this changes neither the size nor the timestamps.
+        // Cloning zero bytes changes neither the file's size nor its timestamps, just like writing zero
+        // bytes.
         return Ok(inode.attr);
     }
     inode.attr.bytes -= unmap_range(txn, to, to_off, to_end)?;
@@ -385,9 +388,11 @@ pub(crate) fn unmap_range<T: MetadataRead>(
                 let right = record.slice(txn.seq(), end - start, stop - end);
                 txn.tables.put(keys::extent(ino, end), right.encode());
             }
-            // Adjust the stripe's reference count. The old extent held one reference. Now each remaining part
-            // (left, right) needs one. If a snapshot contains the old extent, the record kept for that
-            // snapshot needs one too.
+            // Adjust the stripe's reference count. The old extent held one reference. One reference is now
+            // needed for each of these, if it exists:
+            // - the part of the extent before the unmapped range;
+            // - the part after the unmapped range;
+            // - the copy of the old extent that is kept for snapshots.
             let parts = u8::from(keeps_left) + u8::from(keeps_right);
             match (parts, txn.is_in_snapshot(record.birth)) {
                 (2, false) | (1, true) => add_ref(txn, &record)?,
@@ -448,7 +453,7 @@ pub(crate) fn drop_ref<T: MetadataRead>(txn: &mut Txn<'_, T>, extent: &ExtentRec
         return Ok(());
     }
     txn.tables.delete(keys::stripe(id));
-    // A clock before 1970 counts as 1970.
+    // If the clock shows a time before 1970, store 0.
     let since = u64::try_from(txn.now.secs).unwrap_or(0);
     txn.tables.put(keys::garbage(since, id), record.encode());
     if is_batch_open(txn, id.batch()) {
@@ -475,11 +480,11 @@ pub(crate) fn move_shards<T: MetadataRead>(
     Ok(())
 }
 
-/// Deletes the garbage records of stripes whose shards have been freed.
+/// Removes stripes from the garbage collection queue, after their shards have been freed.
 ///
-/// Also deletes a bounded number of obsolete tombstones. A tombstone keeps a freed stripe's ID from being
-/// committed again. Stripe IDs are allocated in ranges called batches, and commits accept only the two newest
-/// batches. Tombstones for older batches are therefore no longer needed.
+/// Also deletes a limited number of obsolete tombstones. A tombstone is a record that keeps a freed stripe's
+/// ID from being committed again. It becomes obsolete once the ID is so old that a commit would reject it
+/// anyway (see `is_batch_open`).
 pub(crate) fn forget_collected<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     stripes: &[(u64, StripeId)],

@@ -1,16 +1,16 @@
 //! Records which files have changed since a mount was fenced.
 //!
-//! The leader fences an unresponsive mount by rejecting the writes of that mount's session. The mount may
-//! return later with writes still in its buffer. Any leader can then use these records to decide whether
-//! those writes may be committed.
+//! When a mount stops responding, the leader *fences* it, which means that it rejects the mount's writes. The
+//! mount may return later with writes still in its buffer. Any leader can then use these records to decide
+//! whether those writes may be committed.
 //!
-//! A fence starts a *tracking period* of [`RECLAIM_SECS`], or extends the current one. During that period,
-//! each command that changes a file's bytes or size stores the command's sequence number. This number is the
-//! file's *content version*. Outside the period, commands store nothing extra.
+//! Changes are recorded only during a *tracking period*, which lasts for [`RECLAIM_SECS`] after the latest
+//! fence. In that period, a command that changes a file's bytes or size also stores its own sequence number.
+//! This number is the file's *content version*.
 //!
-//! The period is stored in the `StateRecord`. A leader that runs release 0.1.0 stores no content versions.
-//! This is safe, because such a leader also drops the period when it rewrites the record. Later leaders then
-//! see that changes were not tracked.
+//! A leader that runs release 0.1.0 stores no content versions. That is safe, because later leaders notice
+//! the gap. The tracking period is a field of `StateRecord`, and release 0.1.0 drops that field when it
+//! rewrites the record.
 
 use kos_types::{Ino, Op, Result, Seq, SessionId};
 
@@ -18,15 +18,16 @@ use crate::record::{RecordReader, TrackingPeriod};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys, read};
 
-/// Seconds for which a fenced session can reclaim its buffered writes and locks.
+/// How long a mount can still recover its buffered writes and its locks after the leader has fenced it (cut
+/// it off), in seconds.
 pub const RECLAIM_SECS: u32 = 3600;
-/// Each time a fence record is added, up to this many expired fence records are deleted. Any value above one
-/// keeps the table bounded, because records can then be deleted faster than they are added.
+/// The maximum number of expired fence records to delete each time a new one is added. Any value above one
+/// deletes records faster than they are added, so the table cannot grow forever.
 const REMOVED_MAX: usize = 16;
 
-/// Returns the file whose bytes or size `op` changes, if any. Compaction does not count, because it only
-/// moves bytes. Changes to other attributes do not count either, because they cannot conflict with buffered
-/// writes.
+/// If the operation changes a file's contents or size, returns that file. Compaction does not count, because
+/// it only relocates data. Changes to attributes other than the size do not count either, because they cannot
+/// conflict with buffered writes.
 const fn contents_changed_by(op: &Op) -> Option<Ino> {
     match op {
         Op::Commit { ino, .. } | Op::Punch { ino, .. } | Op::Clone { to: ino, .. } => Some(*ino),
@@ -35,8 +36,8 @@ const fn contents_changed_by(op: &Op) -> Option<Ino> {
     }
 }
 
-/// Records that a session is fenced for the first time. Also starts or extends the tracking period, during
-/// which commands record which files they change.
+/// Records that the leader has fenced (cut off) a mount's session. Call this only the first time that the
+/// session is fenced. For the next `RECLAIM_SECS`, commands then record which files they change.
 pub(crate) fn record_fence<T: MetadataRead>(txn: &mut Txn<'_, T>, session: SessionId) -> Result<()> {
     let (first, end) = (keys::fence(SessionId(0)), keys::fence(SessionId(u64::MAX)));
     for (key, value) in txn.tables.scan(&first, &end, REMOVED_MAX)? {
@@ -51,9 +52,11 @@ pub(crate) fn record_fence<T: MetadataRead>(txn: &mut Txn<'_, T>, session: Sessi
     Ok(())
 }
 
-/// If `op` changed a file's contents, stores this command's sequence number as the file's content version.
-/// Changes are tracked only for a limited period after a mount was fenced. Once that period has expired, this
-/// function turns tracking off and stores no version.
+/// Records that the operation changed a file's contents, if it did. The record holds the current command's
+/// sequence number.
+///
+/// Changes are tracked only for a limited period after a mount was fenced (cut off). If that period is over,
+/// this function turns tracking off and records nothing.
 pub(crate) fn record_change<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) {
     let now = txn.now.secs;
     txn.state.tracking.take_if(|period| period.until <= now);
@@ -73,8 +76,8 @@ pub fn is_unchanged_since<T: MetadataRead>(tables: &T, fenced: SessionId, ino: I
     let fenced_at = TrackingPeriod::read(&mut RecordReader(&fence))?.since;
     let version = tables.get(&keys::content_version(ino))?;
     let version = version.map_or(Ok(0), |bytes| RecordReader(&bytes).u64()).map(Seq)?;
-    // `version` is reliable only if changes were tracked from the fence until it was read. Tracking can end
-    // at any time, so this check must come after that read.
+    // Check that file changes have been tracked without a gap since the session was fenced. Otherwise
+    // `version` could be outdated. Tracking can end at any moment, so do this check after reading `version`.
     let is_tracked = read::state(tables)?.tracking.is_some_and(|period| period.since <= fenced_at);
     Ok(is_tracked && version < fenced_at)
 }

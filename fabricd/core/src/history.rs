@@ -58,8 +58,9 @@ pub(crate) fn take<T: MetadataRead>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result
     if all.iter().any(|(_, record)| record.name == name) {
         return Err(Error::new(Kind::Exists, "snapshot"));
     }
-    // Allocate the snapshot's ID (`view`) round-robin, to delay the reuse of IDs. The ID is part of the
-    // snapshot's inode numbers, and the Linux kernel may still cache inodes of a deleted snapshot.
+    // Choose an ID (`view`) for the snapshot. IDs are assigned round-robin, so that a deleted snapshot's ID
+    // is not reused soon. Reusing an ID also reuses inode numbers, and the Linux kernel may still cache the
+    // deleted snapshot's inodes.
     let free = |view: &u64| all.iter().all(|(taken, _)| taken != view);
     let after = txn.state.view;
     let view = (1..VIEWS).map(|i| (after + i - 1) % (VIEWS - 1) + 1).find(free);

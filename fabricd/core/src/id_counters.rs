@@ -11,7 +11,7 @@ use kos_types::Result;
 use crate::record::StateRecord;
 use crate::{Changes, MetadataRead, job, keys, read};
 
-/// The approximate limit on the number of records written between two syncs.
+/// The approximate maximum number of metadata records that are written between two disk syncs.
 pub const UNSYNCED_MAX: u64 = 1 << 18;
 /// How far the counters for sequence numbers and session IDs jump ahead after an unclean shutdown. Each jump
 /// also uses up inode numbers, because they are derived from sequence numbers. The inode number space is
@@ -20,11 +20,12 @@ const SKIPPED: u64 = 4 * UNSYNCED_MAX;
 /// How far the counter for snapshot IDs (view IDs) jumps ahead after an unclean shutdown. The counter wraps
 /// around, so the skipped IDs become available again in its next cycle.
 const VIEWS_SKIPPED: u64 = 64;
-/// How far the job ID counter jumps ahead if metadata changes may have been lost.
+/// How far the job ID counter jumps ahead if metadata changes may have been lost. The jump keeps the IDs of
+/// lost jobs from being reused.
 ///
 /// A crash loses at most about `UNSYNCED_MAX` records. Each job writes more than thirty records, so fewer
-/// than 10,000 jobs can be lost. The jump can be too small only for large array jobs, which use many IDs
-/// each.
+/// than 10,000 jobs can be lost. Large array jobs use many IDs each, so the jump may not cover all of their
+/// IDs.
 const JOBS_SKIPPED: u64 = 10_000;
 
 /// How much metadata may have been lost in an unclean shutdown.
@@ -38,12 +39,12 @@ pub enum MetadataLoss {
     Any,
 }
 
-/// Returns the changes that advance the ID counters past any IDs whose allocation was lost. A starting leader
-/// must write and sync these changes before it allocates any ID. `times` is the number of earlier leaders
-/// whose allocations may be missing.
+/// Returns the metadata changes that make the ID counters jump ahead after a crash. Earlier leaders may have
+/// handed out IDs that the metadata does not record, and the jump avoids reusing them. `times` is the number
+/// of such leaders. A new leader must write and sync the returned changes before it allocates any ID.
 ///
-/// Job IDs should stay short, because users have to type them. They are therefore skipped only if `lost` says
-/// that changes may have been lost.
+/// The job ID counter jumps only if metadata may really have been lost, according to the argument `lost`.
+/// Users have to type job IDs, so they should stay short.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
@@ -55,12 +56,13 @@ pub fn on_startup<T: MetadataRead>(tables: &T, lost: MetadataLoss, times: u64) -
         state.session += SKIPPED * times;
         state.view += VIEWS_SKIPPED * times;
     }
-    // If the metadata was damaged, stop relying on the records of which files changed after a mount was
-    // fenced (see `fences`). Some of those records may be lost, so a changed file could appear unchanged.
+    // If the metadata was damaged, turn off the change tracking in `fences`. That tracking tells whether a
+    // file has changed since a mount was cut off. With records missing, it could report a changed file as
+    // unchanged.
     state.tracking.take_if(|_| lost == MetadataLoss::Any);
-    // Skip job IDs if the metadata was damaged, or if an unclean shutdown may have lost recent changes. Older
-    // kosfs versions do not record how they shut down (`is_clean` is `None`). That does not count as unclean
-    // here.
+    // Make the job ID counter jump ahead in two cases: the metadata was damaged, or an unclean shutdown may
+    // have lost recent changes. `is_clean` is `None` after an older kosfs version has run, because those
+    // versions do not record it. Treat such a shutdown as clean here.
     if state.is_clean == Some(false) && lost == MetadataLoss::Tail || lost == MetadataLoss::Any {
         changes
             .extend(job::skip_job_ids(tables, JOBS_SKIPPED)?.map(|jobs| (keys::JOBS.to_vec(), Some(jobs))));

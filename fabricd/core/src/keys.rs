@@ -59,7 +59,8 @@ pub fn listings(dir: Ino) -> Vec<u8> {
     key(b'L', &[dir.0], &[])
 }
 
-/// `P|ino|parent|name`: the key of a back link from an inode to a directory entry that names it.
+/// `P|ino|parent|name`: the key of a back link. A back link leads from an inode to one of its directory
+/// entries.
 #[must_use]
 pub fn back_link(ino: Ino, parent: Ino, name: &[u8]) -> Vec<u8> {
     key(b'P', &[ino.0, parent.0], name)
@@ -77,7 +78,8 @@ pub fn extent(ino: Ino, off: u64) -> Vec<u8> {
     key(b'E', &[ino.0, off], &[])
 }
 
-/// Returns the inode number in an inode or extent key, and `None` for all other keys.
+/// Extracts the inode number from the key of an inode record or an extent record. Returns `None` for all
+/// other keys.
 #[must_use]
 pub fn file_of(key: &[u8]) -> Option<Ino> {
     matches!(key.first(), Some(b'I' | b'E')).then(|| Ino(field(key, 1)))
@@ -101,19 +103,23 @@ pub fn stripe(id: StripeId) -> Vec<u8> {
     key(b'S', &[id.0], &[])
 }
 
-/// `T|stripe`: the key of a tombstone, which keeps the ID of a freed stripe from being committed again.
+/// `T|stripe`: the key of a tombstone. A tombstone keeps the ID of a freed stripe from being committed again.
 ///
-/// Tombstones are temporary. Stripe IDs are allocated in ranges called batches, and commits accept new
-/// stripes only from the two newest batches. An older ID is rejected anyway, so its tombstone can be deleted.
+/// A tombstone is needed only while its ID is recent. Stripe IDs are allocated in ranges called batches, and
+/// a commit rejects new stripes from all but the two newest batches. Tombstones for older batches can
+/// therefore be deleted.
 #[must_use]
 pub fn tombstone(id: StripeId) -> Vec<u8> {
     key(b'T', &[id.0], &[])
 }
 
-/// `O|ino`: marks an orphan, which is an inode that has no name but may still be open.
+/// `O|ino`: the key that marks an inode as an orphan. An orphan has no name, but may still be open.
 ///
-/// For an unlinked inode, the value is empty. For an inode that was created without a name, the value
-/// identifies the directory in which it was created. It is that directory's inode number, big-endian.
+/// The record's value depends on how the inode became an orphan:
+///
+/// - If it was unlinked, the value is empty.
+/// - If it was created without a name, the value is the inode number of the directory in which it was
+///   created, in big-endian order.
 #[must_use]
 pub fn orphan(ino: Ino) -> Vec<u8> {
     key(b'O', &[ino.0], &[])
@@ -152,12 +158,12 @@ pub fn is_extent(key: &[u8]) -> bool {
     key.first() == Some(&b'E')
 }
 
-/// `H|key|death`: the key of an old record version that is kept for snapshots. `of` is the record's original
-/// key. `death` is the sequence number of the command that replaced this version.
+/// `H|key|death`: the key of an old record version that is kept for snapshots. The argument `of` is the
+/// record's original key. `death` is the sequence number of the command that replaced this version.
 ///
-/// These keys sort by original key, and then by `death`. That holds even for keys that end in file names such
-/// as `a` and `ab`. `death` starts with a zero byte, which names never contain, so all versions of `a` sort
-/// before `ab`.
+/// All versions of one record sort next to each other, ordered by `death`. This is true even if one original
+/// key is a prefix of another, as with the file names `a` and `ab`. The first byte of `death` is zero, which
+/// sorts before any byte of a name. All versions of `a` therefore come before `ab`.
 #[must_use]
 pub fn history(of: &[u8], death: Seq) -> Vec<u8> {
     let mut out = Vec::with_capacity(1 + of.len() + 8);
@@ -186,7 +192,8 @@ pub fn session(id: SessionId) -> Vec<u8> {
     key(b'C', &[id.0], &[])
 }
 
-/// `K|session|seq`: the key of the stored reply to a session's command, which makes retries idempotent.
+/// `K|session|seq`: the key of the stored reply to one command of a session. If the client retries the
+/// command, it gets this reply, and the command does not run again.
 #[must_use]
 pub fn reply(id: SessionId, seq: u64) -> Vec<u8> {
     key(b'K', &[id.0, seq], &[])
@@ -213,8 +220,11 @@ pub fn content_version(ino: Ino) -> Vec<u8> {
     key(b'F', &[ino.0], &[])
 }
 
-/// `F|0|session`: records that the leader has fenced a session, and so rejects its writes. The value has the
-/// sequence number of the command that first fenced the session, and the record's expiry time.
+/// `F|0|session`: records that the leader has fenced a session, which means that it rejects the session's
+/// writes. The value has two fields:
+///
+/// - the sequence number of the command that first fenced the session;
+/// - the time at which this record expires.
 #[must_use]
 pub fn fence(session: SessionId) -> Vec<u8> {
     key(b'F', &[0, session.0], &[])
@@ -247,7 +257,8 @@ pub fn job_task(id: JobId, task: u32) -> Vec<u8> {
     key(b'J', &[id.0], &[&b"n"[..], &task.to_be_bytes()].concat())
 }
 
-/// `J|job|w|other`: records that job `other` depends on job `id`.
+/// `J|job|w|other`: records a dependency between two jobs. `other` is the waiting job, and `id` is the job
+/// that it waits for.
 #[must_use]
 pub fn job_waiter(id: JobId, other: JobId) -> Vec<u8> {
     key(b'J', &[id.0], &[&b"w"[..], &other.0.to_be_bytes()].concat())
@@ -265,15 +276,16 @@ pub const POLICY: &[u8] = b"Y";
 /// The key of the job quotas, which limit concurrent resource use.
 pub const QUOTAS: &[u8] = b"Yq";
 
-/// The key of the list of memory share names. A memory share is a named portion of the RAM that stores file
-/// data. A share's numeric ID comes from its position in this list, so the list keeps every name that was
-/// ever defined.
+/// The key of the record that lists the names of all memory shares. A memory share is a named portion of the
+/// RAM used for file data. Names are never removed from the list, because a share's numeric ID comes from its
+/// position there.
 pub const SHARES: &[u8] = b"Ys";
 
 /// The key prefix of all job accounting records.
 pub const JOB_USAGE: &[u8] = b"Yu";
 
-/// `Yu|month|user|group`: the key of a user's job resource usage in a month, such as `2026-12`.
+/// `Yu|month|user|group`: the key of an accounting record. The record totals the resources that a user's jobs
+/// used in one month. The month is written like `2026-12`.
 #[must_use]
 pub fn job_usage(month: &str, uid: u32, gid: u32) -> Vec<u8> {
     [JOB_USAGE, month.as_bytes(), &uid.to_be_bytes(), &gid.to_be_bytes()].concat()
@@ -297,8 +309,8 @@ pub fn job_port(id: JobId) -> Vec<u8> {
 /// The key of the schedule and retention rules for automatic snapshots.
 pub const SNAPSHOT_RULES: &[u8] = b"Yv";
 
-/// The key of the list of automatic snapshots, stored as their sequence numbers in eight little-endian bytes
-/// each.
+/// The key of the record that lists the automatic snapshots. Each snapshot is stored as its sequence number,
+/// a little-endian `u64`.
 pub const AUTO_SNAPSHOTS: &[u8] = b"Yw";
 
 /// `Z|is_group|id|job`: an entry in the index of queued jobs. Each job is indexed under both its user and its

@@ -20,7 +20,8 @@ pub enum ClusterEntry {
     /// Records that a node has become the leader in the given term. This is the first entry that a new leader
     /// proposes. Once it is applied, all entries of earlier leaders have been applied too.
     Leads { term: u64, node: NodeId },
-    /// Sets the in-sync replicas. Rejected unless `term` is the current leader's term.
+    /// Sets which metadata replicas are in sync, meaning that they have every acknowledged change. The entry
+    /// is rejected unless `term` is the current leader's term.
     InSync { term: u64, nodes: BTreeSet<NodeId> },
     /// Sets the machines that should hold metadata replicas. Rejected unless `term` is the current leader's
     /// term.
@@ -30,15 +31,16 @@ pub enum ClusterEntry {
     /// Admits a machine to the cluster if its join token is valid. `hash` is the hash of the token. `key` is
     /// the key of the machine's TLS certificate.
     Join { hash: String, key: String, about: MachineDetails, now: u64 },
-    /// Adds a machine that the leader has admitted, or replaces its details, such as its addresses.
+    /// Adds a machine that the leader has admitted to the cluster. If the machine is already known, replaces
+    /// its record, which includes its addresses.
     Machine { node: NodeId, machine: ClusterMachine },
-    /// Updates the details of a machine that has started, because its addresses or its version may have
-    /// changed.
+    /// Updates a machine's details when the machine starts. Its addresses or its kosfs version may have
+    /// changed since the previous start.
     Starts { node: NodeId, about: MachineDetails, now: u64 },
     /// Changes a machine's membership state, for example to drain or remove it.
     State { node: NodeId, state: MachineRole, now: u64 },
-    /// Revokes the access of a guest, which is a machine that is confined to one directory. `key` is the key
-    /// of the guest's TLS certificate.
+    /// Revokes a guest machine's access to the cluster. A guest is a machine that may use only one directory.
+    /// `key` identifies the guest by the key of its TLS certificate.
     Forget { key: String },
     /// Raises the cluster version, which is the protocol version that all machines use.
     Raise { version: u32 },
@@ -48,7 +50,7 @@ impl ClusterEntry {
     /// Encodes the entry as TOML.
     ///
     /// # Errors
-    /// `Invalid` if serialization fails, which no known entry causes.
+    /// `Invalid` if serialization fails. This is not expected to happen.
     pub fn to_text(&self) -> Result<String> {
         toml::to_string(self)
             .map_err(|e| Error::new(Kind::Invalid, alloc::format!("invalid cluster state: {e}")))

@@ -4,8 +4,8 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-/// The number of recent leader terms that a `TermHistory` remembers. A replica whose last change is from an
-/// older term must be resynced (replaced with a complete copy).
+/// The number of recent leader terms that a `TermHistory` remembers. If a replica falls further behind than
+/// this, its database must be replaced with a complete copy (a resync).
 const TERMS_MAX: usize = 1024;
 
 /// The position of a metadata change in the replicated log: a leader's term and a sequence number. The number
@@ -19,8 +19,9 @@ pub struct LogPosition {
     pub number: u64,
 }
 
-/// A summary of which changes a metadata replica has: the position of its last change in each leader term,
-/// oldest first. The leader uses this summary to detect replicas that have diverged.
+/// A summary of which changes a metadata replica has. The list has one entry per leader term, oldest first.
+/// Each entry is the position of the last change made during that term. The leader uses the summary to detect
+/// replicas that have diverged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TermHistory(Vec<LogPosition>);
 
@@ -58,9 +59,9 @@ impl TermHistory {
         })
     }
 
-    /// Returns how far the log continues from the given position within a single term. The term in question
-    /// is that of the next change, and the result is the last position in that term. If no change follows,
-    /// returns the given position.
+    /// Finds the first change after the given position, and returns the end of that change's leader term. The
+    /// end of a term is the position of its last change. If there are no later changes, returns the given
+    /// position.
     #[must_use]
     pub fn term_end_after(&self, after: LogPosition) -> LogPosition {
         self.0.iter().find(|end| end.number > after.number).copied().unwrap_or(after)
@@ -74,8 +75,8 @@ impl TermHistory {
         self
     }
 
-    /// Records that the replica now has all changes up to `last`. All added changes must belong to the term
-    /// of `last`.
+    /// Records that the replica now has all changes up to the position `last`. All of the added changes must
+    /// have been made during the leader term `last.term`.
     pub(super) fn extend_to(&mut self, last: LogPosition) {
         match self.0.last_mut() {
             Some(end) if end.term == last.term => *end = last,

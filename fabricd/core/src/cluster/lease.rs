@@ -1,17 +1,21 @@
-//! The leader's lease: a short period after a quorum has acknowledged a heartbeat, during which no other
-//! leader can be elected. During this period, the leader can serve clients without contacting the voters.
+//! The leader's lease. After a quorum has acknowledged a heartbeat, no other leader can be elected for a
+//! short period. That period is the lease. During it, the leader can serve clients without contacting the
+//! Raft voters.
 //!
-//! A virtual machine's clock can stop while the machine is paused, which makes an expired lease look valid.
-//! To detect this, each request includes a reading of its sender's clock. If that clock has advanced further
-//! than the leader's, the leader confirms its lease with a quorum before it responds. The check cannot detect
-//! the pause for requests from the leader's own machine, because they use the same clock.
+//! If the leader runs in a virtual machine, its clock can stop while the machine is paused. An expired lease
+//! then looks valid. To detect this, each request includes a reading of the client's clock. If the client's
+//! clock has advanced further than the leader's, the leader confirms its lease with a quorum before it
+//! responds.
+//!
+//! Requests from the leader's own machine cannot reveal a pause, because they use the same clock.
 
 use alloc::collections::BTreeMap;
 
 use super::{LEASE, MS, PAUSE_THRESHOLD};
 
-/// How long a clock sample stays usable. Clocks drift by at most 0.1 ms per second, so the drift over this
-/// time stays well below [`PAUSE_THRESHOLD`].
+/// How long a sample of a client's clock stays usable. The leader compares such samples with its own clock to
+/// detect that its machine was paused. Clocks drift by at most 0.1 ms per second. Over this period, the drift
+/// is too small to be mistaken for a pause ([`PAUSE_THRESHOLD`]).
 const CLOCK_SAMPLE_TTL: u64 = 60_000 * MS;
 
 /// Tracks for how long the leader can be sure that no other leader exists.
@@ -35,14 +39,16 @@ impl LeaderLease {
         self.quorum_acked = self.quorum_acked.max(Some(sent));
     }
 
-    /// Returns how recently a quorum must have confirmed this leader before it may answer a request. The
-    /// result is a time on the leader's clock. A quorum must have acknowledged a heartbeat sent at or after
-    /// that time.
+    /// Uses a request's timestamp to check whether the leader's machine may have been paused. `machine`
+    /// identifies the client. `sent` is the timestamp, taken from the client's clock.
     ///
-    /// `machine` identifies the client, and `sent` is the request's timestamp on the client's clock. If that
-    /// clock has advanced further than the leader's, the leader may have been paused. The result is then
-    /// `now`, which forces a new heartbeat. The same applies if there is no recent sample of the client's
-    /// clock.
+    /// Returns a time on the leader's clock. Before the leader answers the request, a quorum must have
+    /// acknowledged a heartbeat sent at or after that time.
+    ///
+    /// The result is `now`, which forces a new heartbeat, in two cases:
+    ///
+    /// - The client's clock has advanced further than the leader's clock, which suggests a pause.
+    /// - There is no recent sample of the client's clock to compare with.
     pub(super) fn compare_clocks(&mut self, now: u64, machine: u64, sent: u64) -> u64 {
         let is_consistent = |sample: &&ClockSample| {
             now - sample.local < CLOCK_SAMPLE_TTL

@@ -44,11 +44,12 @@ pub const HEARTBEAT: u64 = 100 * MS;
 /// also waits this long after its process starts, because it may have acknowledged a heartbeat just before
 /// the restart.
 pub const ELECTION_HOLDOFF: u64 = 1000 * MS;
-/// The length of the leader's lease. When a quorum acknowledges a heartbeat, the leader may serve for this
-/// long from the time that the heartbeat was sent.
+/// The length of the leader's lease, during which it may serve clients. Each heartbeat that a quorum
+/// acknowledges renews the lease. The lease is counted from the time when the heartbeat was sent.
 ///
-/// The lease must end before voters can elect another leader (`ELECTION_HOLDOFF`). The difference between the
-/// two allows for clock drift, and for an undetected pause of up to [`PAUSE_THRESHOLD`].
+/// The lease must end before another leader can be elected, so it is shorter than `ELECTION_HOLDOFF`. The
+/// safety margin covers clock drift. It also covers a pause of the leader's machine that is too short to
+/// detect ([`PAUSE_THRESHOLD`]).
 pub const LEASE: u64 = 800 * MS;
 /// The leader assumes that its own machine was paused if its clock falls behind another machine's clock by
 /// more than this.
@@ -58,13 +59,15 @@ const OVERDUE_AFTER: u64 = 250 * MS;
 /// A replica leaves the in-sync set once its responses have been overdue for this long in total. With this
 /// value, a dead machine delays clients by at most three seconds, and a slow machine by at most five.
 const REPLICA_DELAY_MAX: u64 = 2000 * MS;
-/// How long a new leader normally waits for all in-sync replicas to respond, in case one of them has newer
-/// changes. This timeout applies once any replica has confirmed that it has every acknowledged change. Until
-/// then, `LOSSY_TAKEOVER_WAIT` applies.
+/// How long a new leader normally waits for all in-sync replicas to respond. It waits because one of them may
+/// have newer changes.
+///
+/// This short timeout is used only after some replica has confirmed that it has every acknowledged change.
+/// Without that confirmation, the leader uses the longer `LOSSY_TAKEOVER_WAIT`.
 const TAKEOVER_WAIT: u64 = 300 * MS;
-/// How long a new leader waits for all in-sync replicas to respond when acknowledged changes are at risk.
-/// That is the case until some replica confirms that it has lost none of them. The timeout is long enough for
-/// a machine to boot.
+/// How long a new leader waits for all in-sync replicas to respond, if taking over without them could lose
+/// data. This timeout is used until some replica confirms that it has every acknowledged change. It is long
+/// enough for a machine to boot.
 const LOSSY_TAKEOVER_WAIT: u64 = 40_000 * MS;
 /// The interval between background syncs of each replica. It bounds the loss in a power failure, and reveals
 /// stalled disks.
@@ -73,9 +76,9 @@ const REPLICA_SYNC_INTERVAL: u64 = 500 * MS;
 const REPLICA_PROBE_INTERVAL: u64 = 500 * MS;
 /// How long the target of a leadership transfer has to take over before the leader tries another machine.
 const LEADER_TRANSFER_TIMEOUT: u64 = 1000 * MS;
-/// If the leader cannot reach a machine for this long, it looks for a better-connected machine to transfer
-/// the leadership to.
+/// How long a machine may be unreachable before the leader considers stepping down. The leader then looks for
+/// a successor that can reach more machines.
 pub const CONNECTIVITY_CHECK_AFTER: u64 = 2000 * MS;
-/// If a machine is unreachable for this long, its replica moves to another machine, so that the cluster can
-/// survive a further failure ([`placement::replicas`]).
+/// How long a machine may be unreachable before its metadata replica is moved to another machine. The move
+/// lets the cluster survive a further failure. See [`placement::replicas`].
 pub const REPLACE_REPLICA_AFTER: u64 = 60_000 * MS;

@@ -56,7 +56,8 @@ pub fn replicas(cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) -> BTree
         chosen.push(candidates.swap_remove(next));
     }
     let mut next: BTreeSet<NodeId> = chosen.into_iter().map(|(node, _)| node).collect();
-    // A drained leader keeps its replica until it has transferred the leadership (see `successor`).
+    // If the leader's machine is being drained, let it keep its replica for now. It must first transfer the
+    // leadership (see `successor`).
     if !next.is_empty() {
         next.extend(cluster.leader.map(|(_, leader)| leader).filter(|leader| is_drained(cluster, *leader)));
     }
@@ -75,15 +76,17 @@ pub fn replicas(cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) -> BTree
 /// Returns the machines that should be Raft voters. `current` is the present set of voters. `answering` is
 /// the set of machines that respond, and must include the leader.
 ///
-/// A candidate must have a metadata replica, because only such a machine can lead. It must also either
-/// respond or be a voter already. Normally all candidates become voters. The exceptions are:
+/// A machine is eligible to vote if it meets two conditions. First, it has a metadata replica, without which
+/// it could not lead. Second, it responds or is already a voter.
 ///
-/// - With fewer than three candidates, only the leader votes. Two machines cannot tell a dead peer from a
-///   network partition.
-/// - With only one replica in sync, only the leader votes. No other machine could take over anyway, and a
-///   sole voter keeps working if the others fail.
-/// - If no majority of the candidates responds, the voters stay unchanged. Raft could neither commit nor undo
-///   the change.
+/// Normally all eligible machines become voters. There are three exceptions:
+///
+/// - If fewer than three machines are eligible, only the leader votes. Two machines cannot tell a dead peer
+///   from a network partition.
+/// - If only one replica is in sync, only the leader votes. No other machine could take over anyway. As the
+///   sole voter, the leader keeps working if the other machines fail.
+/// - If half or more of the eligible machines do not respond, the voters stay unchanged. Without a majority,
+///   Raft could neither commit nor undo a change of voters.
 #[must_use]
 pub fn voters(
     cluster: &ClusterState,
@@ -115,11 +118,11 @@ pub fn is_drained(cluster: &ClusterState, node: NodeId) -> bool {
     cluster.machines.get(&node).is_some_and(|machine| machine.state == MachineRole::Drained)
 }
 
-/// Returns the nodes that may hold a metadata replica, at most one per machine. Nodes on the same machine
-/// (`kos up --nodes`) would fail together.
+/// Returns the nodes that may hold a metadata replica. A machine can run several nodes (`kos up --nodes`).
+/// Only one of them is returned, because they would all fail together.
 ///
-/// Machines are told apart by IP address. A loopback address does not identify a machine, so all nodes with
-/// such an address are returned.
+/// Nodes with the same IP address count as one machine. Loopback addresses are an exception, because they do
+/// not identify a machine. Every node with a loopback address is returned.
 fn one_node_per_machine<'a>(
     cluster: &'a ClusterState,
     unreachable: &BTreeSet<NodeId>,

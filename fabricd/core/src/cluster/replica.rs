@@ -11,8 +11,8 @@ use super::{LogPosition, TermHistory};
 /// A request from the leader to a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicationRequest {
-    /// Appends the changes in the range `(after, last]`. They all belong to one term. If the range is empty,
-    /// the request only asks for the replica's status.
+    /// Appends the changes in the range `(after, last]` to the replica's log. All of them were made during
+    /// the same leader term. If the range is empty, the request only asks for the replica's progress.
     Append {
         /// The replica applies the append only if its last change is at this position.
         after: LogPosition,
@@ -42,8 +42,9 @@ pub enum ReplicaTask {
     InstallResync,
     /// Sync all changes up to this position to disk.
     Sync(LogPosition),
-    /// Store the machine's current boot ID next to the replica. This marks the replica as up to date. A
-    /// reboot can lose unsynced changes, but it also changes the boot ID and so invalidates the mark.
+    /// Mark the replica as up to date, by storing the machine's current boot ID next to the database. The
+    /// mark is valid only while the boot ID matches. A reboot therefore invalidates it, which is necessary
+    /// because a reboot can lose unsynced changes.
     RecordBootId,
 }
 
@@ -61,7 +62,8 @@ pub struct ReplicaProgress {
     pub is_stopping: bool,
 }
 
-/// The error for a request from a deposed leader. It holds the newer term that the replica knows.
+/// The error that a replica returns to a leader that has been replaced. The value is the newest leader term
+/// that the replica knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StaleTerm(pub u64);
 
@@ -79,23 +81,27 @@ pub struct ReplicaStateMachine {
 }
 
 impl ReplicaStateMachine {
-    /// Creates the state machine for an existing replica. `history` summarizes which changes the replica has,
-    /// and `term` is the highest term that this machine's Raft knows.
+    /// Creates the state machine for an existing replica. `history` summarizes which changes the replica has.
+    /// `term` is the highest leader term that Raft has seen on this machine.
     ///
-    /// Set `is_up_to_date` only if the replica was shut down cleanly, or if its stored boot ID shows that the
-    /// machine has not rebooted. Otherwise a power failure may have lost its unsynced changes.
+    /// `is_up_to_date` states that no power failure can have lost the replica's unsynced changes. Pass true
+    /// only in these cases:
+    ///
+    /// - The replica was shut down cleanly.
+    /// - The replica's stored boot ID shows that the machine has not rebooted.
     #[must_use]
     pub const fn new(history: TermHistory, term: u64, is_up_to_date: bool) -> Self {
         Self { term, history, log_start: 0, synced: 0, is_up_to_date, is_stopping: false }
     }
 
-    /// Records that the log was trimmed and now starts at change number `first`.
+    /// Records that old changes were trimmed from the log. `first` is the sequence number of the oldest
+    /// remaining change.
     pub const fn set_log_start(&mut self, first: u64) {
         self.log_start = first;
     }
 
-    /// Announces that this replica's process is shutting down, so that the leader removes it from the in-sync
-    /// set or transfers the leadership.
+    /// Announces that this replica's process is shutting down. The leader then removes the replica from the
+    /// in-sync set. If this is the leader's own replica, the leader transfers the leadership.
     pub const fn begin_shutdown(&mut self) {
         self.is_stopping = true;
     }
@@ -124,9 +130,11 @@ impl ReplicaStateMachine {
         self.history.contains(after) && after.number + 1 >= self.log_start
     }
 
-    /// Returns the next request for catching up another replica, whose last change is at `after`. The request
-    /// is an append if possible, or else a resync. `acknowledged` is the number of the last change that may
-    /// have been acknowledged to a client.
+    /// Returns the next request for bringing another replica up to date. If possible, the request appends
+    /// missing changes. Otherwise it replaces that replica's whole database (a resync).
+    ///
+    /// `after` is the position of the other replica's last change. `acknowledged` is the number of the last
+    /// change that may have been acknowledged to a client.
     #[must_use]
     pub fn catch_up_request(&self, after: LogPosition, acknowledged: u64) -> ReplicationRequest {
         if self.can_catch_up_from(after) {
@@ -148,8 +156,8 @@ impl ReplicaStateMachine {
         request: &ReplicationRequest,
         done: Option<ReplicaTask>,
     ) -> Result<Option<ReplicaTask>, StaleTerm> {
-        // Record the completed task before checking the term: the disk has changed even if the leader was
-        // deposed.
+        // Record the completed disk task first, and only then check whether the request's leader has been
+        // replaced. The task has changed the disk either way.
         match (request, done) {
             (ReplicationRequest::Append { last, .. }, Some(ReplicaTask::Write)) => {
                 self.history.extend_to(*last)
@@ -176,8 +184,8 @@ impl ReplicaStateMachine {
             {
                 Some(ReplicaTask::Write)
             }
-            // The replica has regained every acknowledged change that a power failure could have lost, so it
-            // is up to date again.
+            // Mark the replica as up to date again. It may have lost changes in a power failure, but it now
+            // has every acknowledged change.
             (ReplicationRequest::Append { last, acknowledged, .. }, None | Some(ReplicaTask::Write))
                 if *last == local && local.number >= *acknowledged && !self.is_up_to_date =>
             {

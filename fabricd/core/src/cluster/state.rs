@@ -1,5 +1,5 @@
-//! The cluster state that Raft replicates. Every machine stores it on disk as TOML, and later versions only
-//! add fields.
+//! The cluster state that Raft replicates. Every machine stores it on disk as TOML. Later kosfs versions may
+//! change the format only by adding fields.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::ClusterEntry;
 
-/// The newest cluster version that this binary supports. It also supports the version before.
+/// The newest cluster protocol version that this binary supports. The binary also supports the previous
+/// version.
 pub const VERSION: u32 = 2;
 /// The maximum number of machines in a cluster.
 const MACHINES_MAX: usize = 64;
@@ -23,9 +24,8 @@ const TOKENS_MAX: usize = 256;
 /// cluster a new ID. A machine that was down during the recovery still has an old ID. The list lets that
 /// machine learn that its cluster was replaced.
 const PREDECESSORS_MAX: usize = 16;
-/// The delay before the cluster version (the protocol version in use) is raised automatically, in seconds.
-/// The delay starts once all machines support the next version. Machines can be downgraded until the version
-/// is raised.
+/// How long the cluster waits before it automatically switches to the next protocol version, in seconds. The
+/// wait starts once all machines support that version. Until the switch, machines can still be downgraded.
 const AUTO_RAISE_SECS: u64 = 7 * 24 * 3600;
 
 /// The replicated cluster state: membership, the leader, the replica sets, join tokens and guests.
@@ -41,7 +41,8 @@ pub struct ClusterState {
     pub before: Vec<u64>,
     /// The cluster version: the protocol version that all machines use.
     pub version: u32,
-    /// The Unix time since which all machines have supported a later cluster version.
+    /// The Unix time at which the cluster became ready for a newer protocol version. It is ready once all
+    /// machines support that version. `None` if some machine does not.
     #[serde(default)]
     later_since: Option<u64>,
     /// An offset that is added to Raft's term, so that leader terms never repeat. When `kos recover` rebuilds
@@ -58,7 +59,8 @@ pub struct ClusterState {
     pub in_sync: BTreeSet<NodeId>,
     /// The join tokens, keyed by their hashes.
     pub tokens: BTreeMap<String, JoinTokenRecord>,
-    /// The access rights of each guest machine, keyed by its certificate key.
+    /// The access rights of each guest, which is a machine that may use only one directory. A guest is
+    /// identified by the key of its TLS certificate.
     pub guests: BTreeMap<String, GuestGrant>,
 }
 
@@ -100,7 +102,8 @@ pub struct MachineDetails {
     /// The directories in which the machine stores shards.
     #[serde(default)]
     pub stores: Vec<String>,
-    /// The newest cluster version that the machine's binary supports. It also supports the version before.
+    /// The newest cluster protocol version that the machine's kosfs binary supports. The binary also supports
+    /// the previous version.
     pub speaks: u32,
 }
 
@@ -157,9 +160,11 @@ impl ClusterState {
         }
     }
 
-    /// Returns the cluster state for recovering from the loss of the other Raft voters. In that state, only
-    /// this machine holds a metadata replica. `id` becomes the new cluster ID. The lost machines still have
-    /// the old ID, so they are rejected and cannot vote if they return.
+    /// Returns a new cluster state in which only this machine holds a metadata replica. This is used to
+    /// recover after the other Raft voters were lost.
+    ///
+    /// `id` becomes the new cluster ID. If the lost machines return, they still have the old ID. They are
+    /// therefore rejected and cannot vote.
     #[must_use]
     pub fn successor_cluster(&self, id: u64, local_node: NodeId) -> Self {
         let alone = BTreeSet::from([local_node]);
@@ -186,7 +191,7 @@ impl ClusterState {
     /// Encodes the state as TOML, its on-disk format.
     ///
     /// # Errors
-    /// `Invalid` if serialization fails, which no known state causes.
+    /// `Invalid` if serialization fails. This is not expected to happen.
     pub fn to_text(&self) -> Result<String> {
         toml::to_string(self).or_else(|e| refuse(Kind::Invalid, format!("invalid cluster state: {e}")))
     }
@@ -241,8 +246,8 @@ impl ClusterState {
         )
     }
 
-    /// Checks that `term` is the current leader's term, and that `nodes` is a non-empty set of this cluster's
-    /// machines.
+    /// Validates a proposal to change a set of replicas. The proposal must carry the current leader's term.
+    /// It must list at least one machine, and only machines of this cluster.
     fn check_replica_proposal(&self, term: u64, nodes: &BTreeSet<NodeId>) -> Result<()> {
         if self.leader.is_none_or(|(leads, _)| leads != term) {
             return refuse(Kind::Stale, "another machine has become the leader");
@@ -369,8 +374,8 @@ impl ClusterState {
         Ok(Some(NodeId(next)))
     }
 
-    /// Starts the timer for raising the cluster version if all machines support a later version, and clears
-    /// it otherwise.
+    /// Updates the timer that automatically raises the cluster's protocol version. The timer starts once all
+    /// machines support a newer version. It is cleared if any machine does not.
     fn update_raise_timer(&mut self, now: u64) {
         let could = self.current_machines().all(|(_, machine)| machine.about.speaks > self.version);
         self.later_since = could.then(|| self.later_since.unwrap_or(now));
@@ -383,7 +388,8 @@ impl ClusterState {
         self.later_since.map(|since| AUTO_RAISE_SECS.saturating_sub(now.saturating_sub(since)))
     }
 
-    /// Returns the entry that raises the cluster version, once the automatic raise is due.
+    /// Returns a Raft entry that raises the cluster's protocol version. Returns `None` if the automatic raise
+    /// is not due yet.
     #[must_use]
     pub fn due_version_raise(&self, now: u64) -> Option<ClusterEntry> {
         let is_due = self.seconds_until_raise(now) == Some(0);

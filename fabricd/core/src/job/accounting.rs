@@ -19,7 +19,8 @@ const MONTH_LEN: usize = 7;
 pub struct UsageTotals {
     /// The number of attempts.
     pub attempts: u64,
-    /// Core-milliseconds. A task that requests no cores counts as one core.
+    /// The number of cores multiplied by the run time in milliseconds. A task that requests no cores is
+    /// charged for one core.
     pub core_ms: u64,
     /// GPU-milliseconds.
     pub gpu_ms: u64,
@@ -38,8 +39,8 @@ pub struct UsageAccount {
     pub gid: u32,
 }
 
-/// Stores the cores, GPUs and memory of each of a job's tasks, so that accounting does not have to parse the
-/// job file after every attempt.
+/// Stores how many cores and GPUs, and how much memory, each task of a job requests. Accounting needs these
+/// values whenever a task's run ends. Storing them avoids parsing the job file each time.
 pub(super) fn store_task_resources<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, spec: &Spec) {
     txn.tables.put(keys::job_need(id), encode(need(spec)));
 }
@@ -48,7 +49,8 @@ fn need(spec: &Spec) -> [u64; 3] {
     [spec.cores().unwrap_or(1).into(), spec.gpus.into(), spec.mem_bytes.unwrap_or(0)]
 }
 
-/// Charges the job's owner for an attempt that ran from `began` until now.
+/// Adds one run (attempt) of a task to the usage totals of the job's owner. `began` is the time at which the
+/// run started. The run ends now.
 pub(super) fn charge_attempt<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     job: &Job,
@@ -77,7 +79,8 @@ fn encode<const N: usize>(numbers: [u64; N]) -> Vec<u8> {
     numbers.iter().flat_map(|number| number.to_le_bytes()).collect()
 }
 
-/// Decodes the first `N` numbers of a record, ignoring any that later versions append.
+/// Decodes the first `N` numbers of a record. Further numbers are ignored, so that later kosfs versions can
+/// append fields.
 fn decode<const N: usize>(record: &[u8]) -> Result<[u64; N]> {
     let (mut reader, mut numbers) = (RecordReader(record), [0; N]);
     for number in &mut numbers {
@@ -86,7 +89,8 @@ fn decode<const N: usize>(record: &[u8]) -> Result<[u64; N]> {
     Ok(numbers)
 }
 
-/// Returns the usage of up to `max` accounts, newest month first.
+/// Returns usage totals, newest month first. There is one entry for each combination of month, user and
+/// group. `max` limits the number of entries.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.

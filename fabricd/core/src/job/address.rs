@@ -45,7 +45,8 @@ fn is_active<T: MetadataRead>(tables: &T, id: JobId) -> Result<bool> {
     Ok(tables.get(&keys::job_active(id))?.is_some())
 }
 
-/// Assigns a port to a service: the port of its previous version, or else a free one.
+/// Assigns a port to a service job. If the job replaces an active version of the service, it gets that
+/// version's port. Otherwise it gets a free port.
 pub(super) fn assign_port<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job) -> Result<u16> {
     let (mut taken, mut inherited) = (Vec::new(), None);
     for (id, port) in all(&txn.tables)? {
@@ -75,7 +76,8 @@ pub(super) fn assign_port<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job) -> R
     Ok(port)
 }
 
-/// Returns the newest active job that replaces service `id`, if there is one.
+/// Returns the job that replaces the given service job, if there is one. If several newer versions are
+/// active, returns the newest.
 pub(super) fn successor<T: MetadataRead>(tables: &T, id: JobId) -> Result<Option<JobId>> {
     let Some(own) = port(tables, id)? else { return Ok(None) };
     for (other, port) in all(tables)?.into_iter().rev() {

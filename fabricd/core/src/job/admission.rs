@@ -15,8 +15,8 @@ const fn is_queued(state: JobState) -> bool {
     matches!(state, JobState::New | JobState::Ready | JobState::Waiting | JobState::Suspended)
 }
 
-/// Updates the per-user and per-group index of queued jobs after a state change. The new state is `None` for
-/// a removed job.
+/// Adds a job to the index of queued jobs, or removes it, after the job's state has changed. The index lists
+/// each job under its user and under its group. `new` is `None` if the job was removed.
 pub(super) fn update_queued_index<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     job: &Job,

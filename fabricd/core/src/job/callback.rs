@@ -27,7 +27,8 @@ pub(super) fn submit_callback<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job) 
     // the job.
     let Some(url) = spec::parse(&text).ok().and_then(|spec| spec.callback) else { return Ok(()) };
     let name = format!("callback-{}", job.id.0);
-    // Bypass quotas, because finishing a job must not fail.
+    // Let the callback job exceed storage quotas. The same command also finishes the original job, and that
+    // must not fail.
     txn.ignores_quotas = true;
     let mut callback_job =
         submit(txn, name.as_bytes(), &job.submitter, 0o600, callback_spec(&url, job).as_bytes())?;

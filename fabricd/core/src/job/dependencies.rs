@@ -13,8 +13,8 @@ use super::{read, state};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys};
 
-/// The maximum number of jobs to search, newest first, when resolving a dependency by name. The search looks
-/// for a job that the same user submitted under that file name.
+/// The maximum number of recent jobs to search when a dependency is given as the name of a job file. The
+/// search looks for the same user's newest job with that file name.
 const SEARCHED_MAX: u64 = 10_000;
 /// The maximum number of jobs that one job can wait for with Slurm's `--dependency=singleton`. That option
 /// makes a job wait for its owner's earlier jobs of the same name.
@@ -104,11 +104,14 @@ pub(super) fn unregister<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &mut Job) {
 /// Resolves one dependency of a job to a job ID. `word` is the dependency as the user wrote it: a job ID or
 /// the name of a job file.
 ///
-/// A name refers to the submitter's newest job with that file name. If the submitter has none, it refers to
-/// the newest such job of any user. A job's own file name gives `None`, because that name refers to a
-/// different job each time the file is written.
+/// A name refers to the submitter's newest job with that file name. If the submitter has no such job, the
+/// jobs of other users are considered too.
 ///
-/// `own` is a cache of the submitter's jobs, so that a submission searches for them at most once.
+/// Returns `None` if the job lists its own file name as a dependency. That name would mean a different job
+/// each time the file is written.
+///
+/// `own` caches the list of the submitter's jobs between calls, so that the list is built at most once per
+/// submission.
 fn find<T: MetadataRead>(
     txn: &Txn<'_, T>,
     job: &Job,
@@ -138,8 +141,9 @@ fn find<T: MetadataRead>(
     link.and_then(|link| read::id_of(link.target.strip_prefix(b"../")?)).map_or(Ok(None), if_stored)
 }
 
-/// Unblocks or cancels the jobs that depend on job `id`, which has finished or is being removed.
-/// Cancellations cascade.
+/// Updates the jobs that depend on the given job, after it has finished or while it is being removed. A
+/// dependent job stops waiting for it if the outcome is the required one. Otherwise the dependent job is
+/// cancelled, and its own dependents are updated in turn.
 pub(super) fn resolve_dependents<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     id: JobId,

@@ -1,5 +1,6 @@
-//! Stores the submitter's environment for a Slurm job, filtered by `--export`. The environment may contain
-//! passwords, so it has a separate record that is never sent to mounts.
+//! Stores the environment variables that a Slurm job inherits from its submitter. The job's `--export` option
+//! selects the variables. They may contain passwords, so they are kept in a separate record that is never
+//! sent to mounts.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -24,14 +25,14 @@ const EXCLUDED_PREFIXES: [&str; 5] = ["KOS_", "SLURM", "SBATCH_", "SSH_", "XDG_S
 /// Environment variables as `(name, value)` pairs.
 pub type Variables = Vec<(String, String)>;
 
-/// Stores the variables that the job exports. `env` is the submitter's environment as NUL-terminated
-/// `NAME=VALUE` entries, or empty if it is unknown.
+/// Stores the environment variables that the job's `--export` option selects. `env` is the submitter's
+/// environment, as NUL-terminated `NAME=VALUE` entries. It is empty if the environment is unknown.
 pub(super) fn store<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, spec: &Spec, env: &[u8]) -> Result<()> {
     let export = spec.slurm.as_ref().map_or(&Export::Nothing, |slurm| &slurm.export);
     let invalid = |why: String| Err(Error::new(Kind::Invalid, why));
-    // If `env` is empty, keep any environment that is already stored. This matters when a new process takes
-    // over a mount. The new process can submit an open job file again, but has never seen the submitter's
-    // environment.
+    // If `env` is empty, keep any environment that is already stored. This case arises when a new process
+    // takes over a mount while a job file is open. That process may submit the file again, without knowing
+    // the submitter's environment.
     let is_stored = txn.tables.get(&keys::job_env(id))?.is_some();
     match export {
         Export::Nothing if is_stored => txn.tables.delete(keys::job_env(id)),
@@ -77,8 +78,8 @@ fn variables(env: &[u8]) -> Variables {
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-/// Returns the variables that a job inherits from its submitter, or `None` if the job asks for them but the
-/// environment is unknown.
+/// Returns the environment variables that a job inherits from its submitter. Returns `None` if the job should
+/// inherit variables, but the submitter's environment was not recorded.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.

@@ -18,9 +18,12 @@ pub const NOT_YET_SCHEDULED: &str = "it has just come in and has not been schedu
 /// The categories of reasons why a job waits, as used in job filters.
 pub const WHY_KINDS: [&str; 9] =
     ["never", "quota", "room", "turn", "data", "retry", "after", "suspended", "open"];
-/// Classifies the messages that explain why a job waits, as `(message prefix, category)`. Two kinds of
-/// message are classified without this table: a position in the queue, and "no node can run this job"
-/// ([`sched::is_unschedulable`]).
+/// Maps each message about why a job waits to a category. The entries are `(message prefix, category)`.
+///
+/// Two kinds of message are recognized separately, and are not listed here:
+///
+/// - Messages that give the job's position in the queue.
+/// - Messages that say that no node can run the job ([`sched::is_unschedulable`]).
 const KIND_BY_PREFIX: [(&str, &str); 8] = [
     ("sched/quotas: ", "quota"),
     ("it waits for ", "data"),
@@ -32,8 +35,8 @@ const KIND_BY_PREFIX: [(&str, &str); 8] = [
     ("it has just come", "turn"),
 ];
 
-/// Classifies an explanation as one of [`WHY_KINDS`]. Returns `None` if it describes a running or finished
-/// job.
+/// Returns the category of a message that explains why a job waits. The categories are listed in
+/// [`WHY_KINDS`]. Returns `None` if the message describes a running or finished job.
 #[must_use]
 pub fn why_kind(line: &str) -> Option<&'static str> {
     let (first, rest) = line.split_once("; ").unwrap_or((line, ""));
@@ -96,8 +99,12 @@ pub fn why(job: &Job) -> Option<String> {
     })
 }
 
-/// Returns a warning line for each part of the specification that has no effect: ignored Slurm options, an
-/// unknown environment, or a missing image.
+/// Returns warnings about settings in a job file that have no effect, one per line. The warnings cover these
+/// cases:
+///
+/// - A Slurm option is ignored.
+/// - The job should inherit the submitter's environment, but that environment is unknown.
+/// - The job's container image is missing.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.

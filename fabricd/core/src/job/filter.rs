@@ -1,4 +1,4 @@
-//! Filters for job listings. A filter is written as a file name, such as
+//! Filters for job listings. To list jobs, a user reads a virtual file whose name is the filter, such as
 //! `state=failed+lost,name=sum,after=900`.
 
 use alloc::format;
@@ -27,7 +27,8 @@ pub struct JobListFilter {
     pub uid: Option<u64>,
     /// Matches only the job with this ID.
     pub id: Option<JobId>,
-    /// Matches jobs whose name contains this lowercase string, ignoring case.
+    /// Matches jobs whose name contains this string. The match ignores case, and the string is stored in
+    /// lowercase.
     pub name: String,
     /// The pagination cursor: the listing continues after this job.
     pub after: Option<JobId>,

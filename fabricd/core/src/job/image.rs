@@ -25,7 +25,8 @@ pub fn find_image<T: MetadataRead>(tables: &T, spec: &Spec, user: &Submitter) ->
     Ok(InputFinder { tables, mount: "/kos", user }.exists(&path)?.then_some(path))
 }
 
-/// If the image of a Kubernetes Job is missing, returns a message with the commands that add it.
+/// Returns a hint for the user if a Kubernetes Job's container image is missing. The hint shows the commands
+/// for adding the image to the filesystem.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
@@ -45,7 +46,8 @@ pub fn missing_image_hint<T: MetadataRead>(
     )))
 }
 
-/// Rejects a job whose image is missing, unless the job has its own command and can run without the image.
+/// Rejects a job that cannot run because its container image is missing. A job that specifies its own command
+/// is accepted, because it can run without the image.
 pub(super) fn check<T: MetadataRead>(tables: &T, spec: &Spec, user: &Submitter) -> Result<()> {
     let has_program = spec.command.as_ref().is_none_or(|command| !command.is_empty());
     match missing_image_hint(tables, spec, user)?.filter(|_| !has_program) {

@@ -20,7 +20,8 @@ const KOS: &str = "/kos";
 const TOP_LEVEL_DIRS: [(&str, Ino); 3] = [("mem", ROOT), ("home", HOMES), ("jobs", JOBS)];
 /// The maximum number of symbolic links followed in one path, as in Linux.
 const LINKS_MAX: usize = 40;
-/// Programs whose first argument is the script that they run.
+/// Known script interpreters. In a command such as `python train.py`, the word after the interpreter is the
+/// script.
 const INTERPRETERS: [&str; 8] = ["python", "bash", "sh", "perl", "Rscript", "julia", "node", "ruby"];
 
 /// Resolves paths in the metadata with the permissions of a job's submitter.
@@ -30,12 +31,13 @@ pub struct InputFinder<'a, T> {
     pub tables: &'a T,
     /// The filesystem's mount point. Paths may start with either this or `/kos`.
     pub mount: &'a str,
-    /// The user whose permissions apply. ACLs are ignored here, because the result only guides placement;
-    /// they are enforced when the job opens the files.
+    /// The user whose permissions apply. Only mode bits are checked, not ACLs. That is enough, because the
+    /// result only influences which node runs the job. ACLs are still enforced when the job opens the files.
     pub user: &'a Submitter,
 }
 
-/// Returns the program that a command runs, or the script if the program is an interpreter.
+/// Returns the program that a command runs. For an interpreter command such as `python train.py`, returns the
+/// script instead.
 fn program(words: &[String]) -> Option<&str> {
     let (program, args) = words.split_first()?;
     // Strip a version suffix, as in `python3.11`.
@@ -66,16 +68,16 @@ impl<T: MetadataRead> InputFinder<'_, T> {
     pub fn inputs(&self, spec: &Spec, dropped: &[u8]) -> Result<Vec<String>> {
         let kernel_files = spec.args.iter().filter(|word| spec.kernel.is_some() && word.starts_with('/'));
         let named: Vec<_> = spec.reads.iter().chain(&spec.writes).cloned().collect();
-        // A job that declares `reads` or `writes` cannot open other paths, so its program's directory is
-        // irrelevant.
+        // Include the program's directory only if the job file sets neither `reads` nor `writes`. A job that
+        // sets them can open only the paths listed there.
         let program = if named.is_empty() { self.program_dir(spec, dropped)? } else { None };
         Ok(named.into_iter().chain(kernel_files.cloned()).chain(program).collect())
     }
 
-    /// Returns the directory that contains the job's program.
+    /// Returns the directory that contains the job's program. `dropped` is the name of the job file.
     ///
-    /// If the job file is itself the script, looks for a file of the same name in the submitter's working
-    /// directory. Returns that directory if the file exists. `dropped` is the name of the job file.
+    /// The job file can itself be the program (a script). In that case, returns the submitter's working
+    /// directory, provided that it contains a file of the same name.
     fn program_dir(&self, spec: &Spec, dropped: &[u8]) -> Result<Option<String>> {
         let path = match &spec.command {
             _ if spec.kernel.is_some() => None,
@@ -100,7 +102,8 @@ impl<T: MetadataRead> InputFinder<'_, T> {
         names.filter(|name| !name.is_empty()).count() > 2
     }
 
-    /// Returns the readable sealed files at or below `path`, examining at most [`NAMES_MAX`] entries.
+    /// Finds the sealed (immutable) files at or below `path` that the user can read. The search stops after
+    /// [`NAMES_MAX`] directory entries.
     ///
     /// # Errors
     /// `Io` if the metadata cannot be read.
@@ -180,7 +183,8 @@ impl<T: MetadataRead> InputFinder<'_, T> {
         [self.mount, KOS].into_iter().filter_map(below).find(|rest| rest.is_empty() || rest.starts_with(b"/"))
     }
 
-    /// Returns true if the inode's mode grants the user all the `rwx` permission `bits`.
+    /// Returns true if the inode's mode gives the user all of the requested permissions. `bits` holds those
+    /// permissions as an `rwx` mask.
     fn has_permission(&self, attr: &Attr, bits: u32) -> bool {
         let Submitter { uid, gid, groups, .. } = self.user;
         let shift = match () {

@@ -1,4 +1,5 @@
-//! The lifecycle of a job, from the last close of its job file until the job finishes.
+//! The lifecycle of a job. It begins when the last writer closes the job file, and ends when the job
+//! finishes.
 //!
 //! Tasks start in index order. A task has a metadata record only if it is running, is waiting for a retry,
 //! has failed or was cancelled. Other tasks, including successful tasks, have no record.
@@ -15,17 +16,18 @@ use super::{accounting, address, dependencies, job_limits, read, record, spec};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys};
 
-/// The exit status of a job whose file was never closed. It is the status that SIGKILL produces.
+/// The exit status of a job that was lost because the daemon stopped while the job file was still open. The
+/// value is the status of a process killed by SIGKILL.
 const EXIT_LOST: i32 = 128 + 9;
 
-/// A long-running job (a service or an actor) is restarted after each failure, with a growing delay. The
-/// delay is reset if the job ran for more than this many seconds before it failed.
+/// The run time, in seconds, after which a job's restart delay is reset. This applies to services and actors,
+/// which restart after every failure. Their restart delay otherwise grows with each failure.
 const BACKOFF_RESET_SECS: i64 = 600;
 /// The maximum restart backoff of a service instance. It is short because clients are waiting for the
 /// service.
 const SERVICE_BACKOFF_SECS_MAX: u64 = 60;
 
-/// The outcome of an attempt, as reported by its worker.
+/// The outcome of one run (attempt) of a task, as reported by the worker that ran it.
 pub(super) struct AttemptEnd<'a> {
     pub(super) exit: i32,
     pub(super) reason: &'a str,
@@ -151,8 +153,8 @@ pub(super) fn end<T: MetadataRead>(
     };
     job.tasks.running -= 1;
     job.usage = job.usage.combine(end.usage);
-    // Charge the job's owner for this attempt, unless the attempt was lost. A lost attempt has no known end
-    // time and produced no result.
+    // Charge the job's owner for this run of the task. Charge nothing if the worker was lost, because the run
+    // then has no known end time and produced no result.
     if end.cause != EndCause::Lost {
         accounting::charge_attempt(txn, &job, task.started, end.usage)?;
     }
@@ -165,8 +167,8 @@ pub(super) fn end<T: MetadataRead>(
     let is_done = end.exit == 0 && end.reason.is_empty() && cause == EndCause::Exited;
     let is_cancelled = job.cancel || task.cancel;
     let may_be_rank = (2..=spec::RANKS_MAX).contains(&job.tasks.total);
-    // Parse the job file only if it is needed. Parsing can fail if a different kosfs version accepted the
-    // job. The task is then not retried.
+    // Parse the job file only if the code below needs the job's settings. Parsing can fail if a different
+    // kosfs version accepted the job. If it fails, the task is not retried.
     let needs_spec = !is_done || job.cancel || may_be_rank;
     let spec = if needs_spec { read::spec(&txn.tables, &job).ok() } else { None };
     let is_rank = may_be_rank && spec.as_ref().is_some_and(|spec| spec.ranks.is_some());
@@ -178,7 +180,8 @@ pub(super) fn end<T: MetadataRead>(
         (exit, reason) = (0, "");
         (true, EndCause::Exited)
     } else if is_rank && job.tasks.requeued > 0 && !is_cancelled {
-        // Other ranks are already waiting to restart, so this rank restarts with them.
+        // This task belongs to a distributed job, and other tasks of that job are already waiting to restart.
+        // Treat this task as preempted, so that it restarts with them.
         (false, EndCause::Preempted)
     } else {
         (is_done, cause)
@@ -189,7 +192,8 @@ pub(super) fn end<T: MetadataRead>(
     let retry_at =
         spec.as_ref().filter(|_| may_retry).and_then(|spec| schedule_retry(spec, &mut task, cause, txn.now));
     if let Some(spec) = spec.filter(|_| is_rank && may_retry && retry_at.is_none()) {
-        // This rank will not be retried, and the other ranks are useless without it, so fail the whole job.
+        // Fail the whole distributed job. This task (rank) will not be retried, and the other tasks are
+        // useless without it.
         job.failures = spec.retries + 1;
         exceeded = job_limits::exceeded_limit(&spec, &job, txn.now);
     }
@@ -228,8 +232,8 @@ pub(super) fn end<T: MetadataRead>(
     store_and_propagate(txn, job)
 }
 
-/// Requeues the tasks (ranks) of a distributed job that have already succeeded. When such a job restarts, all
-/// of its ranks must run again.
+/// Prepares the restart of a distributed job by requeuing its successful tasks. All tasks (ranks) of such a
+/// job must run again, even those that had already succeeded.
 fn restart_finished_ranks<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &mut Job, attempt: u32) -> Result<()> {
     for index in 0..job.tasks.started {
         if read::task(&txn.tables, job.id, index)?.is_none() {
@@ -240,8 +244,8 @@ fn restart_finished_ranks<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &mut Job, 
     Ok(())
 }
 
-/// Records that the job exceeded a job-wide limit. Once its last task has stopped, the job ends as failed
-/// rather than cancelled.
+/// Marks a job as failing because it exceeded a job-wide limit, such as its deadline. Its tasks are stopped
+/// as for a cancellation, but its final state is failed.
 fn fail(job: &mut Job, why: &str) {
     why.clone_into(&mut job.reason);
     if job.state == JobState::Cancelled {
@@ -250,8 +254,8 @@ fn fail(job: &mut Job, why: &str) {
     }
 }
 
-/// Counts a failed attempt, and returns the earliest time for the retry, or `None` if the task is not
-/// retried.
+/// Records a failed run of a task, and decides whether to retry the task. Returns the earliest time for the
+/// retry, or `None` if there will be no retry.
 fn schedule_retry(spec: &spec::Spec, task: &mut JobTask, cause: EndCause, now: Time) -> Option<Time> {
     let is_long_running = spec.is_long_running();
     match cause {
@@ -306,8 +310,8 @@ pub(super) fn cancel<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId) -> Result
     store_and_propagate(txn, job)
 }
 
-/// Cancels one task, so that it is neither started nor retried. Cancels the whole job instead if this is its
-/// only task, or if it is a distributed job (`ranks`).
+/// Cancels one task, so that it is neither started nor retried. The whole job is cancelled instead in two
+/// cases: the job has only this task, or the job is one distributed program (`ranks`).
 pub(super) fn cancel_task<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, index: u32) -> Result<Job> {
     let mut job = read::job(&txn.tables, id)?;
     if index >= job.tasks.total {
@@ -362,7 +366,7 @@ fn is_requeued(task: &JobTask) -> bool {
     task.cancel && task.reason == REQUEUED
 }
 
-/// Restarts the running task `index`, or all running tasks if `index` is `None`.
+/// Restarts a job's running tasks. `index` selects a single task, and `None` selects all of them.
 pub(super) fn requeue<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, index: Option<u32>) -> Result<Job> {
     let job = read::job(&txn.tables, id)?;
     if job.tasks.running == 0 {
@@ -381,10 +385,13 @@ pub(super) fn requeue<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, index: O
     Ok(job)
 }
 
-/// After a node restart, handles a job whose job file was still open. `resumes` is true if the mount survived
-/// the restart. In that case, the job is queued once the file is closed. Otherwise the job is marked as lost.
+/// Recovers a job whose job file was still open when the daemon restarted. `resumes` is true if the mount
+/// survived the restart.
 ///
-/// Running tasks need no handling here, because their workers report them to the restarted daemon.
+/// - If the mount survived, the job is queued once the file is closed.
+/// - If the mount did not survive, the job is marked as lost.
+///
+/// Running tasks need no recovery here, because their workers report them to the restarted daemon.
 pub(super) fn recover<T: MetadataRead>(txn: &mut Txn<'_, T>, mut job: Job, resumes: bool) -> Result<()> {
     if job.state != JobState::New {
         return Ok(());
@@ -394,8 +401,8 @@ pub(super) fn recover<T: MetadataRead>(txn: &mut Txn<'_, T>, mut job: Job, resum
         mark_ended(&mut job, JobState::Lost, EXIT_LOST, why, txn.now);
         return store_and_propagate(txn, job).map(drop);
     }
-    // A job file disappears from `jobs/` after its last close. If the file is gone, it has therefore been
-    // closed, and the job can be queued.
+    // Queue the job if its job file has already been closed. The last close removes the file from `jobs/`, so
+    // a missing file means that it was closed.
     match crate::read::dentry(&txn.tables, JOBS, &job.file_name)? {
         Some(_) => Ok(()),
         None => ready(txn, job.id).map(drop),

@@ -97,7 +97,8 @@ pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &JobOp) -> Result<R
     Ok(Reply::Job(job))
 }
 
-/// Creates any missing job directories, and recovers the active jobs after the node has started.
+/// Runs when the daemon starts. Creates any missing built-in directories for jobs, and recovers the
+/// unfinished jobs.
 fn open<T: MetadataRead>(txn: &mut Txn<'_, T>, resumes: bool) -> Result<()> {
     tree::make_tree(txn)?;
     let mut after = JobId(0);

@@ -1,5 +1,6 @@
-//! Decides when to pause, checkpoint or stop a running attempt, for example because it timed out, was
-//! preempted, or its job was cancelled. Starting tasks is the scheduler's responsibility.
+//! Decides when to pause, checkpoint or stop an *attempt*, which is one run of a task. For example, an
+//! attempt is stopped if it times out, if it is preempted, or if its job is cancelled. Starting tasks is the
+//! scheduler's responsibility.
 
 use kos_types::{Job, JobId};
 
@@ -20,9 +21,10 @@ pub struct ActiveAttempt {
     pub checkpoint_ms: Option<u64>,
     /// The attempt's total run time at its last checkpoint.
     pub last_checkpoint_ms: u64,
-    /// The run time accumulated before the attempt was last started or resumed.
+    /// The run time so far, not counting the time since the latest start or resume.
     pub ran_ms: u64,
-    /// The time at which the attempt was last started or resumed, or `None` while it is frozen.
+    /// The time at which this run of the task last started or resumed. `None` while the task is frozen
+    /// (suspended).
     pub since_ms: Option<u64>,
     /// True if the attempt is frozen because its job is paused.
     pub paused: bool,
@@ -39,7 +41,7 @@ pub struct ActiveAttempt {
 pub enum AttemptAction {
     /// Freeze the attempt, because its job is paused.
     Pause,
-    /// The job is no longer paused, so the scheduler may thaw the attempt.
+    /// Allow the scheduler to resume the suspended task, because its job is no longer paused.
     Resume,
     /// Signal the attempt to write a checkpoint.
     Checkpoint,
@@ -62,7 +64,7 @@ impl ActiveAttempt {
         self.limit_ms.is_some_and(|limit| limit <= self.ran_by(now_ms))
     }
 
-    /// Records that the attempt was frozen or thawed, which stops or restarts its run-time clock.
+    /// Records that the task was frozen (suspended) or resumed. Time spent frozen does not count as run time.
     pub fn set_frozen(&mut self, is_frozen: bool, now_ms: u64) {
         self.ran_ms = self.ran_by(now_ms);
         self.since_ms = (!is_frozen).then_some(now_ms);
@@ -81,8 +83,8 @@ impl ActiveAttempt {
     pub fn next_action(&self, now_ms: u64, job: Option<&Job>) -> Option<AttemptAction> {
         match (job, self.terminate_sent_ms) {
             _ if self.is_killed => None,
-            // Kill the attempt without a grace period. The job's directory was removed, so there is no output
-            // to wait for.
+            // The job was removed, so kill the task at once. A grace period would be pointless, because the
+            // directory for the task's output no longer exists.
             (None, _) => Some(AttemptAction::Kill),
             (_, Some(asked)) => (asked.saturating_add(GRACE_MS) <= now_ms).then_some(AttemptAction::Kill),
             (Some(job), None) if job.cancel || self.is_preempted || self.is_timed_out(now_ms) => {

@@ -23,8 +23,8 @@ pub fn job<T: MetadataRead>(tables: &T, id: JobId) -> Result<Job> {
     record::decode(id, &bytes)
 }
 
-/// Each task of a Slurm array has a job ID of its own. Given such an ID, returns the ID of the array job that
-/// contains the task.
+/// Returns the Slurm array job that contains a task. `id` is the task's own ID: in a Slurm array, each task
+/// gets a separate job ID.
 pub(super) fn of_task<T: MetadataRead>(tables: &T, id: JobId) -> Result<Option<JobId>> {
     // An array's tasks use the consecutive IDs after the array job's ID. The only candidate is therefore the
     // nearest job at or below `id`.
@@ -91,7 +91,8 @@ pub fn all<T: MetadataRead>(tables: &T, after: JobId, max: usize) -> Result<Vec<
     let mut out = Vec::new();
     let mut from = keys::job(JobId(after.0.saturating_add(1)));
     while out.len() < max {
-        // A job's main record sorts before its other records, so read one key and then seek to the next job.
+        // Read one key at a time, and then seek to the next job. Each job has several records, and only its
+        // first record is needed here.
         let Some((key, value)) = tables.scan(&from, &keys::prefix_end(b"J"), 1)?.pop() else { break };
         let id = JobId(keys::field(&key, 1));
         out.push(record::decode(id, &value)?);
@@ -116,7 +117,7 @@ pub fn newest_public<T: MetadataRead>(tables: &T, max: u64) -> Result<Vec<Job>> 
     newest_matching(tables, max, |job| is_public(tables, job.dir))
 }
 
-/// Among the newest `max` jobs, returns those that match, oldest first.
+/// Returns the recent jobs that match a filter, oldest first. `max` is the number of recent jobs to examine.
 pub(super) fn newest_matching<T: MetadataRead>(
     tables: &T,
     max: u64,
@@ -159,7 +160,8 @@ pub fn active<T: MetadataRead>(tables: &T, after: JobId, max: usize) -> Result<V
     Ok(out)
 }
 
-/// Returns the job that owns directory `dir`. A job's directory is named after the job's ID.
+/// Returns the ID of the job that the given directory belongs to. A job's directory is named after the job's
+/// ID.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
@@ -182,8 +184,8 @@ pub(super) fn counters<T: MetadataRead>(tables: &T) -> Result<JobCounters> {
     tables.get(keys::JOBS)?.map_or_else(|| Ok(JobCounters::default()), |bytes| JobCounters::decode(&bytes))
 }
 
-/// Returns an updated record of the job counters, for the caller to store. In that record, the job ID counter
-/// is advanced by the amount `numbers`. Returns `None` if no job was ever submitted.
+/// Skips job IDs, so that they are never allocated. `numbers` is how many IDs to skip. Returns the updated
+/// counter record, which the caller must store. Returns `None` if no job was ever submitted.
 pub(crate) fn skip_job_ids<T: MetadataRead>(tables: &T, numbers: u64) -> Result<Option<Vec<u8>>> {
     let JobCounters { last, stored } = counters(tables)?;
     Ok((last > 0).then(|| JobCounters { last: last + numbers, stored }.encode()))

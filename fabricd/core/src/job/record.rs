@@ -156,8 +156,8 @@ pub(crate) fn decode(id: JobId, record: &[u8]) -> Result<Job> {
     Ok(job)
 }
 
-/// Fills in the task counts of a job record that was stored in an older format without tasks. The job gets a
-/// single task. If the job was running, it is queued again.
+/// Upgrades a job record from an older format, which had no task counts. The job gets a single task. If the
+/// job was running, it is queued again.
 fn upgrade_taskless_record(job: &mut Job) {
     let has_ended = u32::from(job.state.is_ended());
     job.tasks = TaskCounts { total: 1, started: has_ended, requeued: 0, running: 0, done: has_ended };

@@ -1,5 +1,5 @@
-//! Removes jobs, either when a job file is withdrawn before it is queued or when a job's directory is
-//! deleted.
+//! Removes jobs. A job is removed when its directory is deleted. It is also removed if its job file is
+//! rejected or deleted before the job is queued.
 
 use alloc::string::ToString;
 
@@ -13,7 +13,8 @@ use super::{admission, dependencies};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys, namespace};
 
-/// Removes a job whose job file was rejected or deleted before its last close.
+/// Removes a job that has not been queued yet. This happens if the job file is rejected or deleted while it
+/// is still open.
 pub(super) fn withdraw<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId) -> Result<Job> {
     let job = job(&txn.tables, id)?;
     if job.state != JobState::New {

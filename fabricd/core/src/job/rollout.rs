@@ -59,8 +59,11 @@ impl RolloutVersion {
     }
 }
 
-/// Returns the next actions for each version of a service. `versions` must be ordered oldest first. `evicted`
-/// is the minimum number of old instances that must stay stopped, because new instances need their resources.
+/// Plans the next step of a service's rolling update. Returns the actions for each version of the service.
+/// `versions` must be ordered oldest first.
+///
+/// Old instances may have to stop to free resources for new instances. `evicted` is the number of old
+/// instances that must stay stopped for that reason.
 #[must_use]
 pub fn plan_rollout(versions: &[RolloutVersion], evicted: usize) -> Vec<RolloutStep> {
     let mut steps = vec![RolloutStep::default(); versions.len()];
@@ -79,9 +82,9 @@ pub fn plan_rollout(versions: &[RolloutVersion], evicted: usize) -> Vec<RolloutS
     let had = old.iter().map(|version| version.wanted).max().unwrap_or(0);
     let mut old_budget = if is_complete { 0 } else { had.saturating_sub(healthy.max(evicted)) };
     for (at, version) in old.iter().enumerate().rev() {
-        // Decide how many instances this old version may have. The oldest version may restart stopped
-        // instances, because it is the only version that was fully rolled out. The versions after it may only
-        // keep instances that are already healthy.
+        // Decide how many instances this old version may have. There can be several old versions if an
+        // earlier update did not finish. Only the oldest one was fully rolled out, so only it may restart
+        // stopped instances. The other old versions may just keep their healthy instances.
         let allowed =
             old_budget.min(if at == 0 { version.wanted } else { version.count(RolloutHealth::Healthy) });
         old_budget -= allowed;

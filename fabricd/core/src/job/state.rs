@@ -28,8 +28,8 @@ pub(super) fn mark_ended(job: &mut Job, state: JobState, exit: i32, reason: &str
     job.ended = Some(now);
 }
 
-/// Finishes the job if no task is running or left to run, and otherwise recomputes its state. `last` is the
-/// state of the task that just ended.
+/// Updates a job after one of its tasks has ended. `last` is that task's final state. If no task is running
+/// or left to run, the job finishes. Otherwise the job's state is recomputed.
 pub(super) fn finish_if_complete(job: &mut Job, last: JobState, now: Time) {
     let tasks = job.tasks;
     let is_over = tasks.running == 0 && (job.cancel || tasks.started == tasks.total && tasks.requeued == 0);

@@ -17,11 +17,12 @@ use crate::extents::{self, CommitParts};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys, namespace};
 
-/// The file in an actor's job directory that receives its messages.
+/// The name of the file through which an actor job receives messages. The file is in the job's directory.
 pub(super) const INBOX: &[u8] = b"inbox";
-/// The file in a distributed job's directory that lists where each rank runs.
+/// The name of the file that lists where each task (rank) of a distributed job runs. The file is in the job's
+/// directory.
 pub(super) const HOSTS: &[u8] = b"hosts";
-/// The file in a service's job directory that holds the service's address.
+/// The name of the file that holds a service's address. The file is in the job's directory.
 pub(super) const ADDRESS: &[u8] = b"address";
 
 /// Stores a job's record. If the job's state has changed, also does the following:
@@ -94,11 +95,13 @@ pub(super) fn submit<T: MetadataRead>(
         failures: 0,
         reserved_ids: numbers,
     };
-    // Resolve dependencies before updating the symbolic link in `jobs/by-name`. At this point the link still
-    // points to the previous job with this file name.
+    // This call resolves the job's dependencies, and looks up job names in `jobs/by-name`. It must run before
+    // the new job's symbolic link is added there. That link replaces the link to the previous job with the
+    // same file name.
     apply_spec(txn, &mut job, &spec, (text, &submitter.env))?;
 
-    // Users who can read the job file can also read the job's files. Only the owner can write to them.
+    // Copy the read permissions of the submitted job file to the files in the job's directory. Only the owner
+    // can write to those files.
     let file_mode = 0o600 | mode & 0o044;
     let dir_mode = file_mode | 0o100 | (mode & 0o044) >> 2;
     let cred = Cred { uid: submitter.uid, gid: submitter.gid };
@@ -139,19 +142,21 @@ fn apply_spec<T: MetadataRead>(
     image::check(&txn.tables, spec, &job.submitter)?;
     environment::store(txn, job.id, spec, env)?;
     accounting::store_task_resources(txn, job.id, spec);
-    // Store the normalized text, because scripts are executed from this record.
+    // Store the job file as UTF-8 with Unix line endings. If the file is a script, this stored copy is the
+    // one that runs.
     txn.tables.put(keys::job_text(job.id), spec::normalize(text)?.into_owned());
     job.tasks = TaskCounts { total: spec.array.batches(), ..TaskCounts::default() };
     Ok(())
 }
 
-/// Replaces the control characters in a file name, which would add lines or escape sequences to job listings.
+/// Replaces each control character in a file name with `?`. Otherwise a name could inject line breaks or
+/// escape sequences into job listings.
 fn printable(file_name: &[u8]) -> Vec<u8> {
     String::from_utf8_lossy(file_name).replace(char::is_control, "?").into_bytes()
 }
 
-/// Creates the extra file that some jobs have: `inbox` for an actor, `hosts` for ranks, or `address` for a
-/// service.
+/// Creates the extra file that some kinds of job have in their directory. An actor gets `inbox`, a
+/// distributed job gets `hosts`, and a service gets `address`.
 fn create_special_file<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job, spec: &spec::Spec) -> Result<()> {
     let name = match (&spec.actor, &spec.ranks) {
         (Some(_), _) => INBOX,
@@ -175,9 +180,9 @@ fn create_special_file<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job, spec: &
 
 /// Replaces a job's specification. This happens when the job file is rewritten while it is still open.
 ///
-/// Returns `None` if the new specification needs job IDs that are no longer free. The caller must then submit
-/// the file as a new job. This can happen when a Slurm array grows, because its tasks use the IDs directly
-/// after the job's own ID.
+/// The tasks of a Slurm array use the job IDs directly after the job's own ID. If the array has grown, other
+/// jobs may already have taken the IDs that it now needs. The function then returns `None`, and the caller
+/// must submit the file as a new job.
 pub(super) fn resubmit<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     id: JobId,
@@ -195,7 +200,8 @@ pub(super) fn resubmit<T: MetadataRead>(
             let last = id.0 + u64::from(spec.task_id_count());
             txn.tables.put(keys::JOBS.to_vec(), JobCounters { last, ..counters }.encode());
         }
-        // If the job now needs fewer task IDs, the surplus IDs are not given back. Job IDs are never reused.
+        // Record how many job IDs the job's tasks now use. If that number has shrunk, the surplus IDs stay
+        // unused, because job IDs are never reused.
         job.reserved_ids = spec.task_id_count();
         apply_spec(txn, &mut job, &spec, (text, env))?;
         create_special_file(txn, &job, &spec)?;

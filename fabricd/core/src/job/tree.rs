@@ -1,4 +1,5 @@
-//! The jobs' directory tree. `queued`, `running`, `done` and `failed` have a symbolic link to each job in that state.
+//! The directory tree under `jobs/`. The subdirectories `queued`, `running`, `done` and `failed` list the
+//! jobs by state, with one symbolic link per job.
 
 use alloc::format;
 use alloc::string::ToString;
@@ -16,14 +17,16 @@ use crate::{MetadataRead, keys, namespace};
 /// The mode of the directories in which users submit jobs and add compute kernels. As in `/tmp`, all users
 /// may create files, but may remove only their own files.
 const SHARED_MODE: u32 = 0o1777;
-/// The mode of directories that only their owner may write to. It is used in two cases:
+/// The mode of directories that only their owner may write to. Two kinds of directory use it:
 ///
-/// - In place of `SHARED_MODE`, if the node does not run as root. Such a node cannot run other users' jobs.
-/// - For the directories that hold symbolic links to jobs. In a world-writable sticky directory, Linux would
-///   refuse to follow another user's link (`fs.protected_symlinks`).
+/// - The directories for submitting jobs and compute kernels, if the daemon does not run as root. Such a
+///   daemon cannot run other users' jobs.
+/// - The directories that hold symbolic links to jobs. If they were world-writable and sticky, Linux would
+///   refuse to follow other users' links (`fs.protected_symlinks`).
 const OWNER_ONLY_MODE: u32 = 0o755;
 
-/// Returns the directory that lists jobs in `state`. A job whose file is still open is not listed.
+/// Returns the directory that lists the jobs in the given state. Returns `None` for a new job whose job file
+/// is still open.
 const fn state_dir(state: JobState) -> Option<Ino> {
     let [(_, queued), (_, running), (_, done), (_, failed)] = JOBS_VIEWS;
     match state {
@@ -99,9 +102,9 @@ fn make_dir<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, mode: u32, root: &A
     Ok(true)
 }
 
-/// Advances the sequence number, and then creates an inode. This lets a single command create several inodes.
-/// Each inode needs its own sequence number, because its inode number and readdir position are derived from
-/// that number.
+/// Creates an inode, as part of a command that may create several. An inode's number and readdir position are
+/// derived from the current sequence number. This function therefore advances the sequence number first, so
+/// that each inode gets distinct values.
 pub(super) fn create_inode<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     parent: Ino,
@@ -121,8 +124,8 @@ pub(super) fn unlink_and_reap<T: MetadataRead>(txn: &mut Txn<'_, T>, parent: Ino
     }
 }
 
-/// Removes a symbolic link from `jobs/by-name`. `dropped` is the link's name, which is the name of a job
-/// file. If the argument `only` names a job, a link to any other job is left in place.
+/// Removes a job's symbolic link from `jobs/by-name`. Each link is named after a job file, and `dropped` is
+/// that name. If the argument `only` is set, the link is removed only if it points to that job.
 pub(super) fn drop_link<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     dropped: &[u8],

@@ -1,6 +1,8 @@
-//! The mount's side of the lease protocol. It tracks the leases that the mount holds, *parks* (queues)
-//! requests until their leases arrive, and renews the session. `recall` handles recalls, and `loss` handles
-//! fencing.
+//! The mount's side of the lease protocol. This module tracks the mount's leases and renews its session. It
+//! also queues (*parks*) filesystem requests until their leases arrive.
+//!
+//! The `recall` module returns leases when the leader asks for them. The `loss` module cleans up after the
+//! mount has lost its session.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -20,8 +22,8 @@ pub enum LeaseInput {
     /// The leader has opened a session for this mount.
     Opened {
         session: SessionId,
-        /// The session's epoch, a number that every commit carries. The leader fences the session by raising
-        /// the epoch and rejecting commits with the old number.
+        /// The session's epoch. The mount sends this number with every commit. To cut the session off (fence
+        /// it), the leader raises the epoch. Commits with the old number are then rejected.
         epoch: Epoch,
         /// The election term of the leader that opened the session.
         term: u64,
@@ -39,11 +41,12 @@ pub enum LeaseInput {
     Replaced,
     /// A message has arrived from the leader.
     Message {
-        /// The session epoch to which the message is addressed.
+        /// The session's epoch (generation number), as given in the message.
         epoch: Epoch,
         message: ToClient,
     },
-    /// A filesystem request needs all of the listed leases at once. It may run after [`LeaseOutput::Ready`].
+    /// A filesystem request has arrived, and needs all of the listed leases at once. The mount may run the
+    /// request once the state machine returns [`LeaseOutput::Ready`].
     Begin {
         /// A unique ID for the request. `u64::MAX` is reserved.
         request: RequestId,
@@ -51,16 +54,17 @@ pub enum LeaseInput {
         wants: Vec<LeaseSpec>,
         /// The time at which the request fails if it is still waiting.
         deadline: u64,
-        /// The page-cache pages that the Linux kernel keeps locked until the request completes. If the leader
-        /// recalls the lease on these pages, the mount cannot invalidate them until then.
+        /// The page-cache pages that the Linux kernel has locked for this request. The mount cannot
+        /// invalidate these pages until the request completes, even if the leader recalls their lease.
         holds: HeldPages,
     },
-    /// A running request has completed. Its changes are buffered or committed, and the kernel has received
-    /// the reply. Between getting its leases and reporting this event, a request must never wait for another
-    /// lease.
+    /// A filesystem request has completed. Its changes are buffered or committed, and the Linux kernel has
+    /// received the reply.
+    ///
+    /// Once a request has its leases, it must reach this event without waiting for any further lease.
     End { request: RequestId },
-    /// Makes a request that is waiting for leases time out immediately, because the calling process was
-    /// killed.
+    /// The process that made a filesystem request was killed. If the request is still waiting for leases, it
+    /// times out immediately.
     Interrupt { request: RequestId },
     /// A [`LeaseOutput::Flush`] has completed, with one of three outcomes:
     ///
@@ -83,38 +87,41 @@ pub enum LeaseInput {
     },
     /// A [`LeaseOutput::Abandon`] has completed.
     Abandoned,
-    /// Breaks a deadlock between lease recalls and filesystem requests. To finish a recall, the mount must
-    /// drop pages from the page cache. The kernel has locked those pages for a request. That request is
-    /// waiting for a lease, which it cannot get until the recall has finished.
+    /// Breaks a deadlock between a lease recall and filesystem requests. The deadlock arises like this:
     ///
-    /// Each waiting request is handled as follows:
+    /// 1. To finish the recall, the mount must drop pages from the page cache.
+    /// 2. The Linux kernel keeps those pages locked until a request completes.
+    /// 3. That request is waiting for a lease, which it cannot get until the recall has finished.
     ///
-    /// - A request with locked pages runs now, if the mount has not yet given back the leases that the
-    ///   request needs. This is safe, because the blocked recalls will afterwards invalidate whatever the
-    ///   request caches. The request may not use a lease under any other recall, because that recall may
-    ///   already have invalidated the cache.
-    /// - A request whose pages span several leases ([`HeldPages::AcrossLeases`]) fails if any of them is
-    ///   missing.
+    /// If the mount's session is valid, the waiting requests are handled as follows:
+    ///
+    /// - A request with locked pages runs now, if the mount still holds the leases that it needs. It may use
+    ///   leases under the blocked recalls, which will afterwards invalidate whatever it caches. It may not
+    ///   use leases under other recalls, which may have finished invalidating already.
+    /// - A request whose pages need several leases ([`HeldPages::AcrossLeases`]) fails if any of those leases
+    ///   is missing.
     /// - A request without locked pages keeps waiting. Otherwise a stream of new requests could delay the
     ///   recalls forever.
-    /// - If the session is lost, every request with locked pages fails.
-    /// - If it is not known yet whether the session has expired, the requests keep waiting. An error would
-    ///   kill programs that have mapped the file. Only the mount inside the leader's process fails them in
-    ///   this case.
+    ///
+    /// If the session is lost, every request with locked pages fails.
+    ///
+    /// If the session's fate is not known yet, the requests keep waiting. An error would kill programs that
+    /// have mapped the file. The exception is the mount inside the leader's process, which fails the
+    /// requests.
     Admit {
-        /// The recalls that are waiting for the locked pages. The list is empty if the mount needs to drop
-        /// the pages because its session has expired.
+        /// The lease recalls that are blocked by the locked pages. The list is empty if no recall is
+        /// involved, and the mount is dropping the pages because its session has expired.
         recalls: Vec<GrantId>,
         /// The file to which the locked pages belong.
         ino: Ino,
         /// The byte range that is being invalidated.
         span: Span,
     },
-    /// The mount has found that no leader was running at the given time. This counts as a session renewal at
-    /// that time, so the mount keeps its leases.
+    /// The mount has found that no leader was running at the given time. The mount treats this as a renewal
+    /// of its session at that time, and keeps its leases.
     ///
-    /// No other mount can get a conflicting lease before the renewed session expires. A newly started leader
-    /// waits for one full session lifetime before it grants any lease.
+    /// This is safe because a newly started leader grants no lease for one full session lifetime. No other
+    /// mount can therefore get a conflicting lease before this renewal runs out.
     Leaderless {
         /// The local time at which the leader was found to be absent.
         at: u64,
@@ -134,7 +141,8 @@ pub enum LeaseOutput {
     },
     /// The request has its leases. Run it, and then report `LeaseInput::End`.
     Ready { request: RequestId },
-    /// Run the request although its leases are being recalled, and then report `LeaseInput::End`.
+    /// Run the request now, even though the leader is recalling its leases. The recall is blocked until the
+    /// request completes. Afterwards, report `LeaseInput::End`.
     Admitted {
         request: RequestId,
         /// The file whose lease is being recalled. The recall cannot finish until this request completes.
@@ -142,12 +150,13 @@ pub enum LeaseOutput {
     },
     /// Fail the request, because it did not get its leases in time.
     TimedOut { request: RequestId },
-    /// Fail the request, because too many requests are waiting or because it blocks a recall.
+    /// Fail the request. Either too many requests are already waiting for leases, or this request keeps the
+    /// mount from returning a recalled lease.
     Busy { request: RequestId },
     /// The session was lost while the request ran, so reply with `EIO`.
     Lost { request: RequestId },
-    /// Commit the buffered writes in a recalled range. No new writes are buffered there until the recall is
-    /// complete.
+    /// Commit the buffered writes in a byte range, because the leader is recalling the lease on that range.
+    /// No new writes are buffered in the range until the recall is complete.
     Flush {
         /// The recall to name in `LeaseInput::Flushed`.
         recall: GrantId,
@@ -164,8 +173,9 @@ pub enum LeaseOutput {
         /// The ID of the leader's flush request.
         id: GrantId,
     },
-    /// Drop a recalled range from all caches. Invalidation can block until filesystem requests complete. To
-    /// avoid deadlock, never run it on a thread that those requests may need.
+    /// Drop a byte range from all caches, because the leader is recalling its lease. This can block until
+    /// pending filesystem requests complete. Never do it on a thread that is needed to serve those requests,
+    /// or it could deadlock.
     Invalidate {
         /// The recall to name in `LeaseInput::Invalidated`.
         recall: GrantId,
@@ -181,9 +191,9 @@ pub enum LeaseOutput {
     /// The session was not renewed in time and may have expired. Empty all caches, but keep the buffered
     /// writes. No request runs until the leader responds.
     Freeze,
-    /// The session is lost, so empty all caches. The buffered writes are no longer covered by a lease. The
-    /// mount must discard them, unless the leader later confirms that they can be committed in a new session
-    /// (see [`Reclaims`](super::Reclaims)).
+    /// Empty all caches, because the session is lost. The mount's buffered writes no longer have a lease. The
+    /// leader may later confirm that they can be committed in a new session (see
+    /// [`Reclaims`](super::Reclaims)). Without that confirmation, the mount must discard them.
     Abandon,
     /// Ask the leader to end the previous session, if any, and to open a new one.
     Open,
@@ -212,8 +222,9 @@ pub(super) struct ParkedRequest {
     wants: Vec<LeaseSpec>,
     deadline: u64,
     holds: HeldPages,
-    /// The deadline that applies instead of `deadline` while the leader is unreachable. When the mount
-    /// reconnects, `deadline` is extended by the time spent disconnected.
+    /// The request's deadline while the leader is unreachable. During an outage, it replaces the normal
+    /// deadline. When the mount reconnects, the normal deadline applies again, extended by the time spent
+    /// disconnected.
     outage_deadline: Option<u64>,
 }
 
@@ -233,20 +244,21 @@ pub(super) enum SessionPhase {
     /// leader may have fenced (revoked) the session. Or the leader may just be down, in which case the
     /// session remains valid.
     Frozen,
-    /// The mount has lost its session and is emptying its caches. `again` is true if filesystem requests were
-    /// still running when the mount began to do so. Those requests may cache more data, so the caches must
-    /// later be emptied a second time.
+    /// The mount has lost its session and is emptying its caches. `again` is true if the caches must later be
+    /// emptied a second time. That is necessary if filesystem requests were still running at the start,
+    /// because they may cache more data.
     Abandoning {
         again: bool,
     },
-    /// The mount has emptied its caches once. Running requests may still cache or buffer data, so the mount
-    /// is waiting for them to finish before it empties the caches again.
+    /// The mount has lost its session, and is waiting for its running filesystem requests to finish. It has
+    /// already emptied its caches once. It will empty them again afterwards, because those requests may cache
+    /// or buffer more data.
     Draining,
     Opening,
 }
 
-/// The request ID that is reserved for requesting a lease on the whole filesystem. A mount requests that
-/// lease when no other mount exists.
+/// A reserved request ID, which the mount uses to ask for a lease on the whole filesystem. A mount asks for
+/// that lease when it is the only mount.
 const TREE_REQUEST: RequestId = RequestId(u64::MAX);
 
 /// The state machine for one mount's session and leases.
@@ -268,7 +280,7 @@ pub struct MountLeaseState {
 }
 
 impl MountLeaseState {
-    /// Creates the state for a mount without a session. The first `step` requests one.
+    /// Creates the state for a mount that has no session yet. The first call to `step` requests a session.
     #[must_use]
     pub const fn new(limits: LeaseLimits) -> Self {
         Self {
@@ -289,9 +301,9 @@ impl MountLeaseState {
 
     /// Creates the state for the embedded mount, which runs inside the leader's process.
     ///
-    /// This mount behaves differently when its session was not renewed in time. It fails requests that hold
-    /// locked pages, whereas other mounts let them wait. A waiting request could block a shutdown, because
-    /// the daemon cannot exit while the kernel waits for a reply.
+    /// This mount differs from other mounts in one case: its session was not renewed in time, and a waiting
+    /// request has locked pages in the page cache. Other mounts let the request wait, but this mount fails
+    /// it. The daemon cannot exit while the Linux kernel awaits a reply, so waiting could block a shutdown.
     #[must_use]
     pub const fn in_process(limits: LeaseLimits) -> Self {
         let mut client = Self::new(limits);
@@ -307,8 +319,8 @@ impl MountLeaseState {
         Self { phase, out: Vec::from([LeaseOutput::Abandon]), ..Self::new(limits) }
     }
 
-    /// Restores the session and leases of a mount that has moved to a new process. The mount starts
-    /// disconnected.
+    /// Restores a mount's session and leases in a new process that has taken over the mount. The new process
+    /// is not connected to the leader yet.
     #[must_use]
     pub fn resume(
         limits: LeaseLimits,
@@ -322,8 +334,8 @@ impl MountLeaseState {
         client
     }
 
-    /// Returns the session and leases to hand to the process that takes over this mount. Returns `None` if
-    /// the mount is disconnected or its session may have expired.
+    /// Returns the mount's session and leases, so that a new process can take over the mount. Returns `None`
+    /// if the mount is disconnected from the leader, or if its session may have expired.
     #[must_use]
     pub fn holdings(&self) -> Option<LeaseHandoff> {
         let is_valid = self.phase == SessionPhase::Live && self.connected;
@@ -393,8 +405,8 @@ impl MountLeaseState {
         matches!(self.phase, SessionPhase::Live | SessionPhase::Frozen)
     }
 
-    /// Returns true if the session was not renewed in time, and the mount does not know yet whether it was
-    /// fenced.
+    /// Returns true if the session's validity is unknown. The session was not renewed in time, and the mount
+    /// has not yet learned whether the leader revoked it.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
         self.phase == SessionPhase::Frozen
@@ -424,8 +436,8 @@ impl MountLeaseState {
         self.valid_until().is_some_and(|until| now < until) && self.covers(want)
     }
 
-    /// Returns true if the mount holds the given lease, even if the leader is recalling it. In this sense,
-    /// the mount always holds a lease on every range for which it has buffered writes.
+    /// Returns true if the mount holds the given lease. A lease that the leader is recalling still counts.
+    /// The result is therefore true for every range in which the mount has buffered writes.
     #[must_use]
     pub fn holds(&self, want: &LeaseSpec) -> bool {
         self.has(want, |_| true)
@@ -512,12 +524,14 @@ impl MountLeaseState {
             ToClient::Renewed { sent, alone } => {
                 if let Some(session) = &mut self.session {
                     session.renewed = sent;
-                    // Base the time of the next renewal on the session's remaining lifetime, because the
-                    // leader gives some sessions a shorter lifetime than `ttl`.
+                    // Schedule the next renewal from the time that the session has left. A fixed interval
+                    // would not do, because the leader renews some sessions for less than the normal lifetime
+                    // (`ttl`).
                     let left = (sent + self.limits.ttl).saturating_sub(now);
                     self.renew_at = self.renew_at.min(now + self.limits.renewal_delay(left));
                     if self.phase == SessionPhase::Frozen && session.renewed + self.limits.ttl > now {
-                        // The session was never fenced, so all of its leases have remained valid.
+                        // The late renewal succeeded, so the leader never revoked the session. All of its
+                        // leases are still valid, and requests can run again.
                         self.phase = SessionPhase::Live;
                         self.run_ready(None);
                         self.request_all_leases();
@@ -555,11 +569,11 @@ impl MountLeaseState {
         }
     }
 
-    /// Runs each waiting request for which the mount now holds all leases.
+    /// Runs each waiting request whose leases the mount now holds.
     ///
-    /// `granted` identifies the request whose leases the leader has just granted. The same leases may also
-    /// satisfy other requests. The leader still has those requests in its queue, so the mount cancels them
-    /// there.
+    /// `granted` is the request that the leader has just answered. Its new leases may also let other waiting
+    /// requests run. Those requests have asked the leader for leases too, so the mount tells the leader to
+    /// cancel them.
     fn run_ready(&mut self, granted: Option<RequestId>) {
         let ready = self.parked.iter().filter(|(_, parked)| parked.wants.iter().all(|w| self.covers(w)));
         for ready in ready.map(|(&id, _)| id).collect::<Vec<_>>() {
@@ -624,7 +638,8 @@ impl MountLeaseState {
         }
     }
 
-    /// Returns the ranges of a file whose pages stay locked and unreadable until pending requests complete.
+    /// Returns the byte ranges of a file whose pages the Linux kernel has locked for pending requests. Those
+    /// pages cannot be read until the requests complete.
     #[must_use]
     pub fn locked_pages(&self, ino: Ino) -> Vec<Span> {
         let parked = self.parked.values().map(|parked| (&parked.wants, parked.holds));

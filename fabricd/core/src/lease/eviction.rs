@@ -1,4 +1,5 @@
-//! Bounds the leader's memory by recalling leases when one session, or all sessions together, hold too many.
+//! Limits the memory that the leader uses for leases. The leader recalls leases if one session holds too
+//! many, or if the total is too high.
 
 use alloc::vec::Vec;
 use core::ops::Bound::{Excluded, Unbounded};
@@ -7,8 +8,8 @@ use kos_types::SessionId;
 
 use super::table::LeaseTable;
 
-/// The maximum number of leases evicted in one step. Each eviction sends a recall, so the limit is far below
-/// the capacity of a session's send queue.
+/// The maximum number of leases to evict in one step. Each eviction sends a recall message to the mount. The
+/// limit keeps those messages far below the capacity of the session's send queue.
 const EVICTION_BATCH_MAX: usize = 1024;
 
 impl LeaseTable {
@@ -45,12 +46,14 @@ impl LeaseTable {
         self.readers.len() + self.inodes.len()
     }
 
-    /// Recalls a batch of a session's leases. The batch size is an eighth of those leases, capped at
-    /// `EVICTION_BATCH_MAX`. The argument `least` sets a minimum size. Recalling a batch avoids searching for
-    /// a victim on every grant.
+    /// Recalls a batch of a session's leases to make room for new ones. Working in batches avoids searching
+    /// for a lease to evict on every grant.
+    ///
+    /// A batch is an eighth of the session's leases, up to `EVICTION_BATCH_MAX`. The argument `least` is the
+    /// minimum batch size.
     ///
     /// Shared leases on whole files and directories are chosen first, in round-robin order. If there are too
-    /// few of them, the oldest byte-range leases are recalled too.
+    /// few of them, byte-range leases fill the batch: shared before exclusive, and oldest first.
     fn recall_some(&mut self, now: u64, session: SessionId, least: usize) {
         let Some(state) = self.sessions.get_mut(&session) else { return };
         let (bit, count) = (state.bit, least.max((state.leases / 8).min(EVICTION_BATCH_MAX)));

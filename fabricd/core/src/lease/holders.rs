@@ -37,7 +37,8 @@ impl SessionBit {
     }
 }
 
-/// Allocates bit indexes, and maps each back to its session.
+/// Assigns each session its bit position in the bitmaps of lease holders. Also maps a position back to its
+/// session.
 #[derive(Debug, Default)]
 pub(super) struct SessionBits(Vec<Option<SessionId>>);
 
@@ -87,19 +88,20 @@ impl<K: Ord + Copy> HolderBitmaps<K> {
         self.0.keys().next().copied()
     }
 
-    /// Returns the bit indexes of the sessions that hold `key`.
+    /// Returns the sessions that hold a lease on the given object. Each session is given as its bit position.
     pub(super) fn of(&self, key: K) -> Vec<SessionBit> {
         let words = self.0.get(&key).map_or(&[][..], Vec::as_slice);
         (0..words.len() * 64).map(SessionBit).filter(|bit| bit.is_in(words)).collect()
     }
 
-    /// Returns the keys on which a session holds a lease. `bit` identifies the session, and `keys` is the
-    /// range to search.
+    /// Returns the objects on which a session holds a lease. `bit` identifies the session. Only objects in
+    /// the range `keys` are searched.
     pub(super) fn held_by(&self, bit: SessionBit, keys: impl RangeBounds<K>) -> impl Iterator<Item = K> {
         self.0.range(keys).filter(move |(_, words)| bit.is_in(words)).map(|(&key, _)| key)
     }
 
-    /// Adds a session to the holders of `key`. Returns true if it was not a holder before.
+    /// Records that a session holds a lease on the given object. Returns true if the session did not hold one
+    /// before.
     pub(super) fn insert(&mut self, key: K, bit: SessionBit) -> bool {
         let words = self.0.entry(key).or_default();
         let (is_new, len) = (!bit.is_in(words), words.len().max(bit.word() + 1));
@@ -109,7 +111,7 @@ impl<K: Ord + Copy> HolderBitmaps<K> {
         is_new
     }
 
-    /// Removes a session from the holders of `key`. Returns true if it was a holder.
+    /// Removes a session's lease on the given object. Returns true if the session held one.
     pub(super) fn remove(&mut self, key: K, bit: SessionBit) -> bool {
         let Entry::Occupied(mut words) = self.0.entry(key) else { return false };
         let was_set = bit.clear_in(words.get_mut());

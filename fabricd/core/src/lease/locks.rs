@@ -83,14 +83,14 @@ impl LockTable {
         self.of(ino).filter(|held| held.conflicts(lock)).min_by_key(|held| held.span).copied()
     }
 
-    /// Takes a lock, replacing the owner's locks in that range. On a conflict, queues the request if `wait`
-    /// is set.
+    /// Takes a lock. The new lock replaces any locks that the same owner has in that range. If another
+    /// owner's lock conflicts and `wait` is set, the request is queued.
     ///
-    /// Replacing a write lock with a read lock can unblock waiting requests. The second return value lists
-    /// the requests that were granted as a result.
+    /// Returns the answer, and any waiting requests that were granted as a side effect. That can happen when
+    /// a read lock replaces a write lock.
     pub fn set(&mut self, ino: Ino, lock: RangeLock, wait: Option<LockWaiter>) -> (Answer, Vec<LockWaiter>) {
-        // Require room for two more locks. In the worst case, the new lock is in the middle of an existing
-        // lock, so one entry becomes three.
+        // Check that the session has room for two more locks. That is the worst case: a new lock in the
+        // middle of an existing lock turns one entry into three.
         let full = self.counts.get(&lock.owner.session).is_some_and(|held| held + 2 > SESSION_LOCKS_MAX);
         if self.test(ino, &lock).is_none() {
             if full {
@@ -178,7 +178,8 @@ impl LockTable {
             let wait = self.waiting.remove(at);
             self.put(wait.ino, wait.lock);
             woken.push(wait.waiter);
-            // Restart the scan: this grant may have downgraded a write lock that blocked an earlier waiter.
+            // Scan the queue again from the start. The lock just granted may have turned its owner's write
+            // lock into a read lock. An earlier waiter may then no longer be blocked.
             at = 0;
         }
         woken

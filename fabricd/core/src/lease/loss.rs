@@ -1,5 +1,5 @@
-//! Cleans up a mount after its session was fenced. The mount opens a new session only after it has stopped
-//! flushing the old session's writes and emptied its caches.
+//! Cleans up a mount after the leader has fenced (revoked) its session. The mount stops flushing the old
+//! session's writes, and empties its caches. Only then does it open a new session.
 
 use super::client::{LeaseOutput, MountLeaseState, SessionPhase};
 
@@ -14,8 +14,8 @@ impl MountLeaseState {
     }
 
     fn abandon(&mut self) {
-        // A running request may still buffer data or fill the page cache, so the cleanup must be repeated
-        // after it finishes.
+        // Empty the caches now. If requests are still running, plan to do so again after they finish. They
+        // may still buffer writes or fill the page cache.
         self.phase = SessionPhase::Abandoning { again: !self.running.is_empty() };
         self.out.push(LeaseOutput::Abandon);
     }
@@ -34,8 +34,8 @@ impl MountLeaseState {
         }
     }
 
-    /// Empties the caches a second time once all requests of the lost session have finished, because those
-    /// requests may have cached more data.
+    /// Continues the cleanup after a lost session, once all running requests have finished. Those requests
+    /// may have cached more data, so the caches are emptied a second time.
     pub(super) fn drained(&mut self) {
         if self.phase == SessionPhase::Draining && self.running.is_empty() {
             self.abandon();

@@ -37,12 +37,13 @@ pub use table::{LeaseAction, LeaseEvent, LeaseTable, Locality};
 /// The timeouts and size limits of the lease protocol. Times are in microseconds.
 #[derive(Debug, Clone, Copy)]
 pub struct LeaseLimits {
-    /// How long a session stays valid after its last renewal. The value is a compromise: a session should
-    /// survive a long pause on a busy machine, but other mounts must wait this long for the leases of a dead
-    /// mount.
+    /// How long a session stays valid after its last renewal. The value is a compromise. A longer time lets a
+    /// session survive pauses on a busy machine. A shorter time lets other mounts get a dead mount's leases
+    /// sooner.
     pub ttl: u64,
-    /// The session lifetime for mounts that are not on the leader's machine. It is shorter than `ttl`. If a
-    /// remote machine loses power, other mounts therefore wait less than 3 s for its leases.
+    /// How long a session stays valid after a renewal, if its mount is not on the leader's machine. This is
+    /// shorter than the normal lifetime (`ttl`). If the mount's machine loses power, other mounts can get its
+    /// leases in less than 3 s.
     pub ttl_remote: u64,
     /// The extra time that the leader waits before it expires a session. It covers clock drift and the time
     /// that the mount needs to empty its caches.
@@ -50,8 +51,8 @@ pub struct LeaseLimits {
     /// The interval between session renewals. It is short enough for a session to survive two lost renewals
     /// in a row.
     pub renew: u64,
-    /// The minimum time before an exclusive lease can be recalled, so that its holder makes progress even
-    /// under contention.
+    /// How long a mount may keep a new exclusive lease before the leader can recall it. This lets the mount
+    /// make progress even when other mounts want the same lease.
     pub min_hold: u64,
     /// The time allowed for acknowledging a recall. It is enough to flush a full write buffer to a slow disk.
     pub recall: u64,
@@ -71,14 +72,14 @@ pub struct LeaseLimits {
     /// The maximum number of requests per session that wait for leases. The leader and the mount each apply
     /// this limit to their own queue.
     pub session_requests: usize,
-    /// The maximum number of leases in one request. A directory listing can therefore lease the attributes of
-    /// at most this many files at once.
+    /// The maximum number of leases that one request may ask for. For a directory listing, this limits the
+    /// number of files whose attributes can be leased at once.
     pub request_wants: usize,
     /// The maximum number of read leases per session. A read lease lets a mount cache the leader's responses
     /// about an inode. Requests beyond the limit are refused.
     pub session_read_leases: usize,
-    /// The maximum number of inodes with read leases. Each costs at most 200 bytes, regardless of its number
-    /// of holders. Requests for further inodes are refused.
+    /// The maximum number of inodes that have read leases. At the limit, read leases on further inodes are
+    /// refused. Each inode takes at most 200 bytes of the leader's memory, however many mounts lease it.
     pub read_leased_inodes: usize,
 }
 
@@ -101,11 +102,11 @@ impl LeaseLimits {
         read_leased_inodes: 1 << 19,
     };
 
-    /// Returns the limits that the leader uses with the given failure timeout. A longer timeout makes the
-    /// leader wait longer before it fences an unresponsive session.
+    /// Returns the leader's limits, adjusted for the given failure timeout. With a longer timeout, the leader
+    /// waits longer before it revokes an unresponsive session.
     ///
-    /// The extra time is added to `margin`, the leader's grace period. The session lifetime `ttl` stays the
-    /// same, because each mount computes its session's expiry from its own copy of that value.
+    /// The extra time is added to the leader's grace period (`margin`). It cannot be added to the session
+    /// lifetime (`ttl`). Each mount has its own copy of `ttl`, from which it computes its session's expiry.
     #[must_use]
     pub const fn for_leader(timeout: FailureTimeout) -> Self {
         let Self { ttl, margin, recall, .. } = Self::DEFAULT;
@@ -114,8 +115,8 @@ impl LeaseLimits {
 
     /// Returns how long to wait before renewing a session. `left` is the time until the session expires.
     ///
-    /// A session with a short lifetime is renewed more often. The aim is to keep the same time in reserve as
-    /// a normal session has, so that both survive equally long pauses.
+    /// The aim is to renew every session equally long before its expiry, whatever its lifetime. All sessions
+    /// then survive equally long pauses. As a result, short-lived sessions are renewed more often.
     fn renewal_delay(&self, left: u64) -> u64 {
         let spare = left.saturating_sub(self.ttl.saturating_sub(self.renew));
         spare.max(self.renew / 4).min(left / 3)

@@ -18,7 +18,7 @@ pub(super) struct QueuedLeaseRequest {
     pub(super) wants: Vec<LeaseSpec>,
 }
 
-/// A held lease that conflicts with a request, with its inode.
+/// An existing lease that conflicts with a request, as `(inode, lease)`.
 type Blocker = (Ino, LeaseRange);
 
 impl LeaseTable {
@@ -65,7 +65,8 @@ impl LeaseTable {
         Some(request)
     }
 
-    /// Tries to grant each request in `to_recheck`, and recalls the leases that conflict with it.
+    /// Processes the queued requests that may have become grantable (`to_recheck`). Each request is granted
+    /// if possible. Otherwise the leases that block it are recalled.
     pub(super) fn process_queue(&mut self, now: u64) {
         while let Some(arrival) = self.to_recheck.pop_first() {
             if !self.has_unreported_leases() {
@@ -91,8 +92,8 @@ impl LeaseTable {
         let mut is_free = true;
         for want in &wants {
             self.expand_conflicting(want);
-            // Recompute the conflicts for each wanted lease, because the previous iteration may have split a
-            // range.
+            // Look up the conflicting leases again in each iteration. A recall in the previous iteration may
+            // have split a leased range, so an earlier result could be outdated.
             for (ino, range) in self.blockers(session, want).collect::<Vec<_>>() {
                 is_free = false;
                 self.recall_unless_new(now, ino, &range, want.span);
@@ -104,7 +105,8 @@ impl LeaseTable {
         }
     }
 
-    /// Returns true if an earlier queued request of another session conflicts with `want`.
+    /// Returns true if the wanted lease must wait for an earlier request in the queue. That is the case if
+    /// another session has asked for a conflicting lease.
     fn has_earlier_conflict(&self, arrival: u64, session: SessionId, want: &LeaseSpec) -> bool {
         let inodes = [want.ino, TREE].into_iter().filter_map(|ino| self.inodes.get(&ino));
         let before = inodes.flat_map(|inode| inode.waiting.range(..arrival));
@@ -115,8 +117,8 @@ impl LeaseTable {
 
     /// Returns the leases of other sessions that conflict with the wanted lease.
     ///
-    /// This searches only `LeaseRange` records, but most shared leases are stored in bitmaps. Call
-    /// `expand_conflicting` first to convert those leases to records.
+    /// Call `expand_conflicting` first. Most shared leases are stored as bits in a bitmap, where this
+    /// function does not look. That call converts them to `LeaseRange` records.
     pub(super) fn blockers(&self, session: SessionId, want: &LeaseSpec) -> impl Iterator<Item = Blocker> {
         let own = self.inodes.get(&want.ino).into_iter();
         let own = own.flat_map(move |inode| inode.ranges.blocking(session, want).map(|p| (want.ino, *p)));
@@ -124,12 +126,13 @@ impl LeaseTable {
         own.chain(tree.filter(move |p| p.owner != session).map(|p| (TREE, *p)))
     }
 
-    /// Recalls the part of a lease that overlaps `span`. An exclusive lease is protected from recalls for the
-    /// time `min_hold` after it was granted. For such a lease, this function only sets a timer to try again.
+    /// Recalls the part of a lease that overlaps the byte range `span`. An exclusive lease cannot be recalled
+    /// until it has been held for a minimum time (`min_hold`). If the lease is too new, this function only
+    /// sets a timer to try again.
     ///
-    /// The recall is limited to the bytes that the lease covers, because a wider recall could deadlock. The
-    /// mount's kernel cannot invalidate a range until all reads of that range have finished. A read of
-    /// unleased bytes may itself be waiting for a lease.
+    /// The recall never includes bytes outside the lease, because that could deadlock. To complete a recall,
+    /// the mount must wait for all reads of the recalled bytes. A read of bytes outside the lease may itself
+    /// be waiting for a lease.
     fn recall_unless_new(&mut self, now: u64, ino: Ino, range: &LeaseRange, span: Span) {
         let until = range.since + self.limits.min_hold;
         if range.recall.is_some() || !self.is_live(range.owner) {
@@ -150,8 +153,8 @@ impl LeaseTable {
             self.recall_read_leases(now);
             self.expand_all();
         }
-        // Ask each mount to flush its buffered writes, and let it keep its leases. That is enough unless the
-        // leader is shutting down. Recalling every lease could time out, because a mount can hold very many.
+        // Unless the leader is shutting down, only ask the mounts to flush their buffered writes. They keep
+        // their leases. A mount can hold very many leases, so recalling all of them could time out.
         let flushes = |(&id, state): (&SessionId, &LeaseSession)| {
             (state.supports_flush && self.is_live(id)).then_some(id)
         };

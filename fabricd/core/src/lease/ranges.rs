@@ -13,7 +13,8 @@ pub(super) struct LeaseRange {
     pub(super) lane: Lane,
     pub(super) span: Span,
     pub(super) mode: Mode,
-    /// The time at which the newest part of this range was granted.
+    /// The time at which this lease was granted. If several leases were merged into this range, it is the
+    /// time of the newest grant.
     pub(super) since: u64,
     /// The outstanding recall of this range, if any.
     pub(super) recall: Option<GrantId>,
@@ -28,10 +29,11 @@ impl LeaseRange {
         self.lane == lane && self.span.overlaps(span)
     }
 
-    /// Returns true if the range `next` starts where this range ends and the two can be merged.
+    /// Returns true if this leased range can be merged with the range `next`, which must start where this one
+    /// ends.
     ///
-    /// `hold` is the time for which a newly granted lease is protected from recalls. A range is not merged
-    /// during that time, because it must keep its own grant time.
+    /// Both leases must have reached the minimum age `hold`. A younger lease is still protected from recalls.
+    /// Merging would lose the separate grant times on which that protection depends.
     fn can_merge(&self, next: &Self, now: u64, hold: u64) -> bool {
         let is_same_kind = self.owner == next.owner && self.lane == next.lane && self.mode == next.mode;
         let free = self.recall.is_none() && next.recall.is_none();
@@ -60,15 +62,16 @@ impl LeaseRanges {
         self.0.iter().filter(|range| range.owner == owner).count()
     }
 
-    /// Adds ranges without merging them. The session that owns a new range must not already have a range in
-    /// the same lane (lease category).
+    /// Adds leased ranges without merging them. For each new range, its session must not yet have a lease in
+    /// the same lane. A lane is the aspect of the inode that a lease covers: data, attributes or directory
+    /// entries.
     pub(super) fn extend(&mut self, new: impl Iterator<Item = LeaseRange>) {
         self.0.extend(new);
     }
 
-    /// Adds a lease. If the same session already has a lease on some of the bytes, the stronger lease applies
-    /// to those bytes. Exclusive is stronger than shared. A session's ranges therefore never overlap, unless
-    /// one of them is being recalled.
+    /// Adds a lease. The session may already have a lease on some of the same bytes. For those bytes, only
+    /// the stronger lease is kept: exclusive wins over shared. Leases that are being recalled are left alone,
+    /// so they are the only ones that can overlap the new lease.
     ///
     /// Also merges the session's adjacent ranges. `hold` is the minimum age that a range must have to be
     /// merged.
@@ -82,7 +85,8 @@ impl LeaseRanges {
         self.0.extend(spans.iter().map(|&span| LeaseRange { span, ..new }));
         self.0.sort_by_key(|p| (p.owner, p.lane, p.mode, p.recall, p.span));
         self.0.dedup_by(|next, range| {
-            // Merge only this owner's ranges, because the caller updates only this owner's lease count.
+            // Merge only the ranges of the session that got the new lease. Merging changes a session's number
+            // of leases, and the caller updates that number only for this session.
             let joins = range.owner == new.owner && range.can_merge(next, new.since, hold);
             if joins {
                 range.span.end = next.span.end;
@@ -92,11 +96,11 @@ impl LeaseRanges {
         });
     }
 
-    /// Marks a session's leases within `span` as recalled. A range that crosses either end of `span` is
-    /// split. Returns true if any lease was marked.
+    /// Marks a session's leases in the byte range `span` as recalled. A lease that extends beyond that range
+    /// is split. Returns true if any lease was marked.
     ///
-    /// A recall can be resent on a new connection. It then also marks leases that were granted after the
-    /// original recall. Those leases may have been merged with older leases, so they cannot be told apart.
+    /// The leader may resend a recall after a reconnect. The resent recall also marks leases granted since it
+    /// was first sent. Such leases cannot be excluded, because they may have been merged with older leases.
     pub(super) fn mark_recalled(
         &mut self,
         owner: SessionId,

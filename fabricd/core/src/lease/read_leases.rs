@@ -17,22 +17,25 @@ use super::{Lane, LeaseSpec, Mode, RequestId, Span, TREE, ToClient};
 #[derive(Debug, Default)]
 pub(super) struct ReadLeaseTable {
     held: HolderBitmaps<Ino>,
-    /// The read leases for which a recall is outstanding.
+    /// The read leases that the leader has recalled, but that their mounts have not released yet.
     recalled: BTreeSet<(SessionId, Ino)>,
     /// The number of changes in progress for each inode.
     changing: BTreeMap<Ino, usize>,
-    /// True once this leader accepts connections. Until then, the previous leader's mounts cannot reconnect.
+    /// True once this leader accepts connections. Until then, mounts that were connected to the previous
+    /// leader cannot reconnect.
     pub(super) is_listening: bool,
 }
 
 impl LeaseTable {
-    /// Returns true if the leader may now change `inodes`, because no mount can still be caching them. The
-    /// change must first be announced with [`LeaseEvent::BeginChange`](super::LeaseEvent::BeginChange).
+    /// Returns true if the leader may now change the given inodes. A change is allowed once no mount can
+    /// still be caching them. The change must first be announced with
+    /// [`LeaseEvent::BeginChange`](super::LeaseEvent::BeginChange).
     ///
     /// Two conditions must be met:
+    ///
     /// - No mount has a read lease on any of the inodes.
-    /// - Every session of the previous leader has reconnected or expired. This condition is skipped during
-    ///   startup, because mounts cannot reconnect until startup is complete.
+    /// - Every session that was open under the previous leader has reconnected or expired. This is not
+    ///   required while the leader is starting up, because mounts cannot reconnect yet.
     #[must_use]
     pub fn may_change(&self, inodes: &[Ino]) -> bool {
         let is_leased = |&ino: &Ino| self.read_leases.held.is_held(ino);
@@ -93,9 +96,9 @@ impl LeaseTable {
         }
     }
 
-    /// Recalls all read leases at the start of a shutdown. Later in the shutdown, the leader stops receiving
-    /// messages and then makes its final metadata changes. A recall could not complete at that point, because
-    /// the leader would not receive the acknowledgement.
+    /// Recalls all read leases when the leader begins to shut down. The shutdown ends with some final
+    /// metadata changes, and read leases must be recalled before any change. A recall at that point would
+    /// never complete, because the leader no longer receives messages by then.
     pub(super) fn recall_read_leases(&mut self, now: u64) {
         let holders = self.sessions.iter().filter(|(_, state)| state.read_leases > 0);
         for session in holders.map(|(&session, _)| session).collect::<Vec<_>>() {
@@ -103,8 +106,8 @@ impl LeaseTable {
         }
     }
 
-    /// Asks a session to release a read lease and acknowledge the recall. A fenced session is not asked; its
-    /// lease lasts until the session expires.
+    /// Asks a mount to release a read lease and to confirm that it has done so. Does nothing if the mount's
+    /// session is fenced (cut off). In that case, the lease ends when the session expires.
     fn recall_read_lease(&mut self, now: u64, session: SessionId, ino: Ino) {
         if !self.is_live(session) {
             return;

@@ -1,9 +1,10 @@
 //! Stores the most common leases compactly, as one bit per session.
 //!
-//! An inode's leases are divided into categories, called *lanes*. Most leases are shared, cover a whole lane,
-//! and are never recalled. One bit is enough to record such a lease. The bit is converted to a full
-//! `LeaseRange` record when the lease has to be recalled. For one lane of an inode, a session has either a
-//! bit or `LeaseRange` records, never both.
+//! A lease covers one aspect of an inode, called a *lane*: its data, its attributes or its directory entries.
+//! Most leases are shared, cover a whole lane, and are never recalled. One bit is enough to record such a
+//! lease. If the lease does have to be recalled, the bit is converted to a full `LeaseRange` record.
+//!
+//! A session never has both a bit and `LeaseRange` records for the same lane of an inode.
 
 use alloc::vec::Vec;
 
@@ -14,12 +15,13 @@ use super::ranges::LeaseRange;
 use super::table::LeaseTable;
 use super::{Lane, LeaseSpec, Mode, Span};
 
-/// The key of a bitmap of shared leases: an inode and a lease category.
+/// Identifies what a shared lease covers: an inode, and one aspect of it (data, attributes or directory
+/// entries). There is one bitmap of lease holders per key.
 pub(super) type LaneKey = (Ino, Lane);
 
 impl LeaseTable {
-    /// Records that `session` holds the lease `want`. If possible, the lease is stored compactly, as one bit
-    /// in `self.readers`. The caller must have checked for conflicts.
+    /// Records that a session now holds the given lease. If possible, the lease is stored compactly, as one
+    /// bit in `self.readers`. The caller must have checked for conflicts.
     pub(super) fn record_lease(&mut self, now: u64, session: SessionId, want: &LeaseSpec) {
         let (key, hold) = ((want.ino, want.lane), self.limits.min_hold);
         let own = |p: &LeaseRange| p.owner == session && p.lane == want.lane;
@@ -37,9 +39,9 @@ impl LeaseTable {
         }
     }
 
-    /// Prepares for recalling the shared leases that could conflict with the requested lease `want`. Shared
-    /// leases are normally stored as one bit per session. A recall needs a full `LeaseRange` record, so this
-    /// converts the bits to records.
+    /// Finds the shared leases that could conflict with the requested lease, and converts them to
+    /// `LeaseRange` records. Shared leases are normally stored as one bit per session. They need a full
+    /// record before they can be recalled.
     pub(super) fn expand_conflicting(&mut self, want: &LeaseSpec) {
         if want.mode == Mode::Exclusive {
             let key = (want.ino, want.lane);

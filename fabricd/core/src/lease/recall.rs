@@ -1,5 +1,12 @@
-//! How a mount returns a recalled lease: it blocks new requests, waits for running ones, flushes, invalidates
-//! its caches, and acknowledges. No step waits for a lease, so two recalls cannot deadlock.
+//! How a mount returns a lease that the leader has recalled. The mount takes these steps:
+//!
+//! 1. Block new requests that need the lease.
+//! 2. Wait for the running requests that use it.
+//! 3. Flush the buffered writes.
+//! 4. Invalidate the caches.
+//! 5. Acknowledge the recall.
+//!
+//! No step waits for a lease, so two recalls cannot deadlock.
 
 use kos_types::Ino;
 
@@ -35,7 +42,8 @@ impl MountLeaseState {
     pub(super) fn recall(&mut self, id: GrantId, ino: Ino, lane: Lane, span: Span) {
         let Some(owner) = self.session.as_ref().map(|s| s.id) else { return };
         if self.recalls.contains_key(&id) {
-            // Ignore the duplicate. The leader resends unacknowledged recalls on each new connection.
+            // This recall is already in progress, so ignore the duplicate. The leader resends unacknowledged
+            // recalls on each new connection.
             return;
         }
         if let Some(ranges) = self.held.get_mut(&ino) {
@@ -55,8 +63,10 @@ impl MountLeaseState {
         }
     }
 
-    /// Starts the flush or invalidation for a recall. Does nothing yet if a running request uses the recalled
-    /// range, or if an earlier recall of part of the range is unfinished.
+    /// Starts flushing or invalidating a recalled range. This is postponed in two cases:
+    ///
+    /// - A running filesystem request still uses the range.
+    /// - An earlier recall of an overlapping range has not finished.
     fn advance(&mut self, id: GrantId) {
         let draining = |recall: &&mut RecallInProgress| recall.stage == RecallStage::Draining;
         let Some(recall) = self.recalls.get_mut(&id).filter(draining) else { return };

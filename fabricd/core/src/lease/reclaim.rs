@@ -1,13 +1,16 @@
-//! Decides which locks a fenced mount may reclaim when it reconnects.
+//! Decides which file locks a fenced mount may take back (reclaim) when it reconnects.
 //!
-//! When the leader fences a session, it releases the session's locks at once, so that other mounts never wait
-//! long for an unresponsive mount. The fenced mount remembers its locks, and may take them again if no other
-//! mount has held a conflicting lock in between. To check this, the leader records recent lock grants in
-//! [`Reclaims`]. [`crate::fences`] makes the corresponding check for buffered writes.
+//! The leader fences (cuts off) a mount that stops responding. It releases that mount's locks at once, so
+//! that other mounts do not wait long. The fenced mount remembers its locks. It may reclaim a lock if no
+//! other mount has held a conflicting lock in between. To check this, the leader records recent lock grants
+//! in [`Reclaims`]. [`crate::fences`] makes the corresponding check for buffered writes.
 //!
-//! The records are limited in size and exist only in memory. The leader refuses a reclaim whenever they are
-//! incomplete: after a failover, after [`STALE_MAX`], or after a size limit has forced it to drop a relevant
-//! record.
+//! The records are limited in size and exist only in memory. The leader refuses a reclaim if they may be
+//! incomplete. That happens in three cases:
+//!
+//! - There has been a failover.
+//! - The mount was fenced more than [`STALE_MAX`] ago.
+//! - A relevant record was dropped because of the size limit.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -18,38 +21,38 @@ use kos_types::{FileLock, Ino, LockKind, SessionId};
 const STALE_MAX: u64 = crate::fences::RECLAIM_SECS as u64 * 1_000_000;
 /// The maximum number of files whose recent lock grants are remembered.
 const LOCKED_MAX: usize = 1 << 16;
-/// The maximum number of distinct locks remembered per file. A forgotten lock is assumed to conflict with
-/// everything.
+/// The maximum number of distinct lock grants that are remembered per file. Beyond the limit, old grants are
+/// dropped. To be safe, the leader assumes that a dropped grant conflicted with every lock.
 const GRANTS_MAX: usize = 16;
 /// The maximum number of sessions in each of `Reclaims::fenced` and `Reclaims::released`.
 const SESSIONS_MAX: usize = 4096;
 
-/// A logical timestamp that orders the events which this leader has recorded.
+/// A logical timestamp. It is a counter that gives the order of the events recorded by this leader.
 type Tick = u64;
 
 /// The locks that were granted on one file.
 #[derive(Debug, Default)]
 struct Grants {
     latest: Tick,
-    /// The logical time up to which `locks` may be incomplete, because old grants were dropped. The bound is
-    /// inclusive.
+    /// Marks how far old grants have been dropped from `locks`. Grants made at or before this logical time
+    /// may be missing.
     forgotten: Tick,
     locks: Vec<(Tick, FileLock)>,
 }
 
-/// The leader's record of recent lock grants, from which it decides whether a fenced session may reclaim its
-/// locks.
+/// The leader's record of recently granted file locks. A mount loses its locks when it is fenced (cut off).
+/// If the mount returns, the leader uses this record to decide whether it may have them back.
 #[derive(Debug, Default)]
 pub struct Reclaims {
     tick: Tick,
     /// Each fenced session's deadline for reclaiming its locks, in microseconds on the caller's clock.
     fenced: BTreeMap<SessionId, u64>,
-    /// The logical time at which the leader released each session's locks. A session without an entry is
-    /// assumed to have lost its locks before this leader granted any lock.
+    /// The logical time at which the leader released each session's locks. For a session without an entry,
+    /// time 0 is assumed. Every lock that this leader has granted then counts as a possible conflict.
     released: BTreeMap<SessionId, Tick>,
     locked: BTreeMap<Ino, Grants>,
-    /// The logical time up to which the map `locked` may be incomplete, because old grants were dropped. The
-    /// bound is inclusive.
+    /// Marks how far old grants have been dropped from the map `locked`. Grants made at or before this
+    /// logical time may be missing.
     grants_forgotten: Tick,
 }
 
@@ -82,14 +85,14 @@ impl Reclaims {
         }
     }
 
-    /// Whether this leader has fenced the session, and the session's time for reclaiming locks has not run
-    /// out.
+    /// Returns true if this leader has fenced (cut off) the session, and the deadline for reclaiming its
+    /// locks has not passed.
     #[must_use]
     pub fn is_fenced(&self, session: SessionId) -> bool {
         self.fenced.contains_key(&session)
     }
 
-    /// Forgets sessions that have been fenced for too long.
+    /// Forgets the fenced sessions whose deadline for reclaiming locks has passed.
     pub fn expire(&mut self, now: u64) {
         self.fenced.retain(|_, expires| now < *expires);
     }
@@ -110,12 +113,12 @@ impl Reclaims {
         }
     }
 
-    /// Records that the leader has forcibly released all locks of a session, without the owning programs
-    /// unlocking them.
+    /// Records that the leader has taken away all locks of a session. The programs that held the locks did
+    /// not unlock them.
     pub fn released(&mut self, session: SessionId) {
-        // If a fenced session already has a release time, do not overwrite it. When the session reclaims a
-        // lock, the leader looks for conflicting grants since that time. With a later time, the leader could
-        // miss such a grant.
+        // Keep the time at which this fenced session first lost its locks. Before the session gets a lock
+        // back, the leader checks for conflicting grants since that time. Overwriting it with a later time
+        // could hide such a grant.
         if self.is_fenced(session) && self.released.contains_key(&session) {
             return;
         }
@@ -126,16 +129,19 @@ impl Reclaims {
         }
     }
 
-    /// Checks whether a conflicting lock was granted after the fenced session lost `lock`. Returns true if
-    /// there was certainly none.
+    /// Returns true if no conflicting lock has been granted since the session lost the given lock. Returns
+    /// false if one was granted, or if the records are too incomplete to tell.
     #[must_use]
     pub fn is_uncontended(&self, session: SessionId, ino: Ino, lock: &FileLock) -> bool {
         let since = self.released.get(&session).copied().unwrap_or(0);
         self.is_fenced(session) && self.is_uncontended_since(since, ino, lock)
     }
 
-    /// Returns true if the session may have lost `lock` to another owner. This means that this leader
-    /// released the session's locks, and may have granted a conflicting lock afterwards.
+    /// Returns true if another owner may have taken the given lock from the session. Two things must both be
+    /// true:
+    ///
+    /// - This leader released the session's locks.
+    /// - A conflicting lock may have been granted since then.
     #[must_use]
     pub fn was_taken(&self, session: SessionId, ino: Ino, lock: &FileLock) -> bool {
         self.released.get(&session).is_some_and(|&since| !self.is_uncontended_since(since, ino, lock))

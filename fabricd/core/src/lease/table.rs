@@ -1,7 +1,9 @@
-//! The leader's lease table, which tracks sessions and their leases, and decides when to fence a session.
+//! The leader's lease table. It tracks the sessions of all mounts and their leases. It also decides when to
+//! *fence* a session, which means rejecting its writes from then on.
 //!
-//! The table exists only in memory, so a new leader learns the leases from the mounts when they reconnect.
-//! The metadata stores only each session's *epoch*, a number that the leader raises to fence the session.
+//! The table exists only in memory. A new leader learns the leases from the mounts when they reconnect. The
+//! metadata stores only each session's *epoch*, which is a generation number. The leader fences a session by
+//! raising its epoch.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -14,13 +16,15 @@ use super::ranges::LeaseRanges;
 use super::read_leases::ReadLeaseTable;
 use super::{Epoch, GrantId, Lane, LeaseLimits, LeaseSpec, RequestId, TREE, ToClient, ToLeader};
 
-/// Where a session's mount runs relative to the leader, which determines the session's lifetime.
+/// Where a mount runs, relative to the leader. The location determines how long the mount's session stays
+/// valid after each renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Locality {
     /// The mount is on the leader's machine, and no failover is possible.
     Standalone,
-    /// The mount is on the same machine as an elected leader, so the two may fail together. The mount's
-    /// session is kept short enough to expire before another leader can be elected.
+    /// The mount is on the leader's machine, in a cluster that can elect another leader. If the machine
+    /// fails, the mount and the leader fail together. The mount's session is renewed only for short periods,
+    /// so that it expires before another leader can be elected.
     Colocated,
     /// The mount is on another machine. Its session lasts for [`LeaseLimits::ttl_remote`].
     Remote,
@@ -29,20 +33,22 @@ pub enum Locality {
 /// An input to the leader's lease table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaseEvent {
-    /// A session was opened, or reopened with a higher epoch, in the metadata.
+    /// The metadata now records this session as open. The session is either new, or was reopened with a
+    /// higher epoch (generation number).
     Opened {
         session: SessionId,
         /// The session's current epoch.
         epoch: Epoch,
     },
-    /// Registers the session of the embedded mount. This session never expires, because the mount runs in the
-    /// leader's process and cannot outlive the leader.
+    /// Registers the session of the mount that runs inside the leader's process. This session never expires,
+    /// because that mount cannot outlive the leader.
     OpenedInProcess {
         /// The session's ID, which is not stored in the metadata.
         session: SessionId,
         epoch: Epoch,
     },
-    /// A session's epoch was raised in the metadata, so commands with older epochs are now rejected.
+    /// A session has been fenced: its epoch (generation number) was raised in the metadata. Commands that
+    /// carry an older epoch are now rejected.
     Fenced {
         session: SessionId,
         /// The session's new epoch.
@@ -63,11 +69,13 @@ pub enum LeaseEvent {
         /// granted no more.
         retire: bool,
     },
-    /// Stops granting leases to client mounts, because a new leader is about to take over. Their existing
-    /// leases stay valid. After this event, `RecallAll` no longer affects the embedded mount, which runs in
-    /// the leader's process.
+    /// Stops granting leases to client mounts, because a new leader is about to take over. Leases that were
+    /// already granted stay valid.
+    ///
+    /// This also changes later `RecallAll` events. They skip the mount that runs inside the leader's process.
     StopGranting,
-    /// The leader has started accepting connections, so the previous leader's sessions can reconnect.
+    /// The leader has started accepting connections. Mounts that were connected to the previous leader can
+    /// now reconnect.
     Listening,
     /// A session has a new connection.
     Connected {
@@ -80,9 +88,9 @@ pub enum LeaseEvent {
     /// The previous leader's machine is down, and these sessions belonged to mounts on that machine. Each
     /// session expires immediately, unless its mount has contacted this leader.
     MachineDown(Vec<SessionId>),
-    /// Reports whether a restarted mount on the leader's machine still has buffered writes from before its
-    /// restart. No lease protects those writes, so other mounts are granted no leases while the value is
-    /// true.
+    /// Pauses (true) or resumes (false) the granting of leases while a mount on the leader's machine recovers
+    /// from a restart. That mount still has buffered writes from before the restart, and no lease protects
+    /// them. Other mounts must therefore wait until those writes are committed.
     Resuming(bool),
     /// The leader is about to change these inodes. Their read leases are recalled, and no new ones are
     /// granted. See [`LeaseTable::may_change`].
@@ -96,23 +104,24 @@ pub enum LeaseEvent {
 /// An action that the leader must carry out. Actions must be handled in the order in which they are returned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaseAction {
-    /// Send a message to a session. First confirm that this node was still the leader when the table produced
-    /// the message. Do not resend the message if the connection breaks.
+    /// Send a message to a session's mount. Before sending, confirm that this node had not yet lost the
+    /// leadership when this action was produced. Do not resend the message if the connection breaks.
     Send {
         session: SessionId,
-        /// The session epoch to which the message is addressed.
+        /// The epoch (generation number) of the session that the message is meant for.
         epoch: Epoch,
         message: ToClient,
     },
-    /// Raise the session's epoch in the metadata, and then report [`LeaseEvent::Fenced`]. Until then, the
-    /// session's leases are not granted to other mounts.
+    /// Fence the session, so that its writes are rejected. To do so, raise its epoch (generation number) in
+    /// the metadata, and then report [`LeaseEvent::Fenced`]. The session's leases are not granted to other
+    /// mounts before that report.
     Fence {
         session: SessionId,
         /// The epoch to invalidate.
         epoch: Epoch,
     },
-    /// Close a fenced session in the metadata, so that future leaders do not wait for it to reconnect. This
-    /// is safe because the session has expired, so its mount has stopped using cached data.
+    /// Mark a fenced session as closed in the metadata. Future leaders then do not wait for it to reconnect.
+    /// The session has already expired, so its mount no longer uses cached data, and closing it is safe.
     Close {
         session: SessionId,
         /// The session's epoch after the fence.
@@ -125,10 +134,11 @@ pub(super) const NEVER: u64 = u64::MAX;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SessionStatus {
-    /// The session dates from a previous leader, and has not reported its leases yet.
+    /// The session was opened under a previous leader. Its mount has not yet told this leader which leases it
+    /// holds.
     Unclaimed,
     Live,
-    /// The session is being fenced, but its new epoch is not stored in the metadata yet.
+    /// The leader has decided to fence (cut off) the session, but the metadata does not record that yet.
     Fencing,
     /// The session can no longer write. Its mount may still serve cached data until it learns of the fence or
     /// the session expires.
@@ -139,18 +149,19 @@ enum SessionStatus {
 pub(super) struct LeaseSession {
     epoch: Epoch,
     state: SessionStatus,
-    /// True until the session has told this leader which leases it holds from a previous leader. False if the
-    /// session cannot hold such leases.
+    /// True if the session may hold leases that this leader does not know about. Such leases were granted by
+    /// a previous leader. This becomes false once the mount has reported its leases.
     has_unreported_leases: bool,
     /// The time at which the session expires, or `NEVER` for the embedded mount.
     expires: u64,
-    /// The upper limit for postponing `expires`. Each request from the mount postpones the expiry, up to this
-    /// time (see `LeaseTable::postpone_expiry`). Renewing the session clears the limit, and the next request
-    /// sets a new limit.
+    /// The latest time to which requests from the mount can postpone the session's expiry (see
+    /// `LeaseTable::postpone_expiry`). The first request after a session renewal sets this limit. The next
+    /// renewal clears it.
     postponement_limit: Option<u64>,
-    /// If the mount is on the leader's machine, the time at which it first connected to this leader.
+    /// The time at which the mount first connected to this leader. It is set only for mounts on the leader's
+    /// machine.
     pub(super) colocated_since: Option<u64>,
-    /// The maximum lifetime that a renewal gives this session.
+    /// The longest time for which this session stays valid after a renewal.
     ttl: u64,
     pub(super) bit: SessionBit,
     /// The number of leases that the session holds. It includes the shared leases that are stored compactly
@@ -191,22 +202,25 @@ pub struct LeaseTable {
     pub(super) sessions: BTreeMap<SessionId, LeaseSession>,
     pub(super) session_bits: SessionBits,
     pub(super) inodes: BTreeMap<Ino, InodeLeases>,
-    /// Shared leases that cover a whole file or directory and are not being recalled, stored as one bit per
-    /// session.
+    /// Compact storage for the most common leases, with one bit per session. A lease is stored here if it is
+    /// shared, covers a whole file or directory, and is not being recalled.
     pub(super) readers: HolderBitmaps<(Ino, Lane)>,
     pub(super) requests: BTreeMap<u64, QueuedLeaseRequest>,
     pub(super) arrival_by_id: BTreeMap<(SessionId, RequestId), u64>,
     pub(super) recalls: BTreeMap<GrantId, OutstandingRecall>,
     pub(super) read_leases: ReadLeaseTable,
-    /// The queued requests that may have become grantable and must be checked again, as keys of `requests`.
+    /// The queued requests to check again, because it may now be possible to grant them. Each entry is a key
+    /// of the map `requests`.
     pub(super) to_recheck: BTreeSet<u64>,
-    /// True if the leader is stepping down. It then grants leases only to the embedded mount.
+    /// True if the leader is stepping down. It then grants leases only to the mount that runs inside its own
+    /// process.
     pub(super) retired: bool,
-    /// True while a restarted mount on the leader's machine commits the writes that it buffered before its
-    /// restart. Meanwhile, only embedded mounts and mounts with `Locality::Colocated` are granted leases.
+    /// True while a mount on the leader's machine recovers from a restart, by committing the writes that it
+    /// had buffered. During that time, only two kinds of mount are granted leases: mounts inside the leader's
+    /// process, and mounts with `Locality::Colocated`.
     pub(super) is_resuming: bool,
-    /// Timers for deferred recalls. A mount may keep a new lease for a minimum time before the lease is
-    /// recalled. Each entry holds the end of that time and the lease's inode.
+    /// Timers for recalls that were postponed because the lease was too new. A mount may keep a new lease for
+    /// a minimum time. Each entry is `(time at which the recall is allowed, inode)`.
     pub(super) hold_timers: BTreeSet<(u64, Ino)>,
     /// The remaining time during which no other leader can be elected.
     leader_lease_left: u64,
@@ -216,9 +230,9 @@ pub struct LeaseTable {
 impl LeaseTable {
     /// Creates the lease table of a new leader.
     ///
-    /// Pass the sessions that are stored in the metadata as `logged`. Include fenced sessions, unless they
-    /// were closed or reopened. The table grants no lease until each of these sessions has reported its
-    /// leases or expired.
+    /// `logged` must list the sessions that are stored in the metadata. This includes fenced sessions, unless
+    /// they were later closed or reopened. Any of these sessions may still hold leases from a previous
+    /// leader. The table therefore grants no lease until each of them has reported its leases or expired.
     #[must_use]
     pub fn new(
         now: u64,
@@ -331,12 +345,13 @@ impl LeaseTable {
         core::mem::take(&mut self.out)
     }
 
-    /// Postpones the time at which the leader fences a session. Call this when a request shows that the
-    /// session's mount is alive. Unlike a renewal, this does not let the mount use its leases for longer.
+    /// Gives a session more time before the leader fences it (cuts it off). Call this when a request shows
+    /// that the session's mount is alive. Only the leader's deadline moves. The mount must still renew the
+    /// session to keep using its leases.
     ///
-    /// Between two renewals, the total postponement is at most [`LeaseLimits::recall`]. The limit matters if
-    /// a mount still sends requests, but its connection for lease messages is stuck. Such a mount could
-    /// otherwise block other mounts forever.
+    /// The extra time is limited to [`LeaseLimits::recall`] between two renewals. A mount can keep sending
+    /// requests while its connection for lease messages is stuck. Without the limit, such a mount could block
+    /// other mounts forever.
     pub fn postpone_expiry(&mut self, now: u64, session: SessionId, epoch: Epoch) {
         if let Some(entry) = self.sessions.get_mut(&session).filter(|entry| entry.epoch == epoch)
             && matches!(entry.state, SessionStatus::Unclaimed | SessionStatus::Live)
@@ -356,15 +371,14 @@ impl LeaseTable {
         sessions.chain(recall).chain(self.hold_timers.first().map(|hold| hold.0)).min()
     }
 
-    /// Sets the remaining time during which no other leader can be elected. The sessions of mounts on the
-    /// leader's machine are renewed for at most this long.
+    /// Sets how much longer this node is guaranteed to be the only leader. For mounts on the leader's
+    /// machine, a session renewal never lasts beyond that time.
     pub const fn set_leader_lease(&mut self, time: u64) {
         self.leader_lease_left = time;
     }
 
-    /// Returns sessions of mounts on this machine. A session is included only if it is certain to expire
-    /// before another leader can be elected. After a failover, the new leader may therefore end these
-    /// sessions as soon as it knows that this machine is down.
+    /// Returns the sessions that a future leader may end as soon as it knows that this machine is down. They
+    /// belong to mounts on this machine, and are certain to expire before another leader can be elected.
     #[must_use]
     pub fn colocated_sessions(&self, now: u64) -> Vec<SessionId> {
         let time = self.limits.ttl + self.limits.margin;
@@ -372,17 +386,18 @@ impl LeaseTable {
         self.sessions.iter().filter(|(_, entry)| since(entry)).map(|(&id, _)| id).collect()
     }
 
-    /// Returns true if any client mount has a session, even if that mount has not reconnected yet.
+    /// Returns true if any mount outside the leader's process has a session. A session counts even if its
+    /// mount has not connected to this leader yet.
     #[must_use]
     pub fn has_others(&self) -> bool {
         self.sessions.values().any(|session| session.expires != NEVER)
     }
 
-    /// Checks whether a set of recalls has been acknowledged. Returns `(all acknowledged, last ID of the
-    /// set)`.
+    /// Checks whether the mounts have acknowledged all recalls up to a given recall ID. Returns the answer
+    /// and that ID.
     ///
-    /// On the first call, pass `None` to select all recalls sent so far. On later calls, pass the returned
-    /// ID, so that newer recalls are ignored.
+    /// On the first call, pass `None` to use the ID of the newest recall. On later calls, pass the returned
+    /// ID, so that recalls sent in the meantime are ignored.
     #[must_use]
     pub fn poll_recalls(&self, since: Option<GrantId>) -> (bool, GrantId) {
         let last = since.unwrap_or(self.last);
@@ -404,15 +419,15 @@ impl LeaseTable {
         }
     }
 
-    /// Returns true while the leader may not know about all buffered writes, as after a restart or failover.
-    /// During that time, a mount can have buffered writes without a matching lease in this table.
+    /// Returns true while this table may be incomplete, as after a restart or failover. During that time, a
+    /// mount can have buffered writes for which the table shows no lease.
     #[must_use]
     pub fn is_recovering(&self) -> bool {
         self.is_resuming || self.has_unreported_leases()
     }
 
-    /// Returns true if any session has not yet reported the leases that it holds from a previous leader.
-    /// While this is true, no queued request is granted.
+    /// Returns true if some mount has not yet told this leader which leases it got from a previous leader. No
+    /// queued request is granted until all mounts have done so.
     pub(super) fn has_unreported_leases(&self) -> bool {
         self.sessions.values().any(|s| s.has_unreported_leases)
     }
@@ -510,15 +525,16 @@ impl LeaseTable {
             entry.expires = entry.expires.max(now + entry.ttl + self.limits.margin);
             entry.postponement_limit = None;
             let term = entry.colocated_since.map_or(entry.ttl, |_| entry.ttl.min(self.leader_lease_left));
-            // Mounts of every version compute their session's expiry as the response's timestamp plus
-            // `limits.ttl`. To grant a shorter lifetime, move that timestamp back by the difference.
+            // Tell the mount how long the renewal lasts. The mount always computes its expiry as the
+            // timestamp in this response plus `limits.ttl`, whatever its kosfs version. To give it a shorter
+            // lifetime, send a correspondingly earlier timestamp.
             let less = self.limits.ttl - term;
             self.send(session, ToClient::Renewed { sent: sent.saturating_sub(less), alone });
         }
     }
 
-    /// Restores the leases that a session holds from the previous leader. Returns false if they conflict with
-    /// another session's.
+    /// Adds the leases that a reconnecting mount got from the previous leader to this table. Returns false if
+    /// any of them conflicts with a lease of another session.
     fn claim(&mut self, now: u64, session: SessionId, held: &[LeaseSpec]) -> bool {
         for want in held {
             self.expand_conflicting(want);
@@ -570,8 +586,9 @@ impl LeaseTable {
         self.to_recheck.extend(self.requests.keys());
     }
 
-    /// Modifies a session's leases on an inode, updates its lease count, and marks the affected requests for
-    /// re-evaluation.
+    /// Changes a session's leases on an inode by calling the closure `how`. Then updates the session's lease
+    /// count. Also marks the queued requests that the change may have unblocked, so that they are checked
+    /// again.
     pub(super) fn update_ranges<R>(
         &mut self,
         session: SessionId,

@@ -18,7 +18,8 @@ pub enum LeaderEvent {
         replicas: BTreeSet<NodeId>,
         /// The machines whose replicas have every acknowledged change.
         in_sync: BTreeSet<NodeId>,
-        /// True if this leader's last proposal has been either applied or rejected.
+        /// True if Raft has finished with this leader's last proposal to change the in-sync set. The proposal
+        /// was either applied or rejected.
         is_decided: bool,
     },
     /// A replica, possibly the local one, has completed a request and reports its progress.
@@ -31,8 +32,8 @@ pub enum LeaderEvent {
     AwaitReplication(PendingResponse),
     /// Cancels the pending response with this ID, because its client has disconnected or is retrying.
     Cancel(u64),
-    /// The given machine should become the leader, because it can reach more machines than the current leader
-    /// can.
+    /// Reports that the given machine can reach more of the cluster than the current leader can. That machine
+    /// should become the leader.
     BetterConnected(NodeId),
     /// A quorum has acknowledged a heartbeat. The value is the time at which the heartbeat was sent.
     ///
@@ -44,21 +45,22 @@ pub enum LeaderEvent {
 /// A category of requests to a replica. Each replica has at most one request of each category in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplicationChannel {
-    /// Requests that append changes to the replica, or replace it with a complete copy (resync).
+    /// Requests that bring the replica's contents up to date. They either append changes, or replace the
+    /// whole database with a copy (a resync).
     Changes,
     /// Requests to sync the replica to disk. They have their own channel because they take longer.
     Syncs,
 }
 
-/// A response that the leader has computed but not yet sent to the client. The response may depend on
-/// metadata changes that are not replicated yet, so it is held back until they are. This applies to responses
-/// to changes, reads and syncs.
+/// A response that the leader has computed but not yet sent to the client. The response may reflect metadata
+/// changes that are not replicated yet. The leader holds it back until those changes are replicated. Reads
+/// and syncs are held back in the same way as requests that change metadata.
 #[derive(Debug, Clone, Copy)]
 pub struct PendingResponse {
     /// An ID chosen by the caller, and returned in `LeaderEffect::Respond`.
     pub id: u64,
-    /// The response waits until all changes up to this sequence number are replicated. This was the leader's
-    /// newest change when the response was computed.
+    /// The sequence number of the leader's newest change at the time when the response was computed. The
+    /// response waits until all changes up to this one are replicated.
     pub depends_on: u64,
     /// True if the response must also wait until the changes up to `depends_on` are synced to disk.
     pub on_disk: bool,
@@ -71,8 +73,8 @@ pub struct PendingResponse {
 /// An action that the caller of `LeaderStateMachine::step` must carry out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaderEffect {
-    /// Send a request to a replica, possibly the local one. The caller may shorten an append to fewer
-    /// changes.
+    /// Send a request to a replica, which may be the leader's own. For an append request, the caller may send
+    /// fewer changes than the request specifies.
     Send(NodeId, ReplicationRequest),
     /// Catch up the local replica from the replica on the given machine:
     ///
@@ -87,19 +89,22 @@ pub enum LeaderEffect {
     Propose(ClusterEntry),
     /// Start serving clients.
     StartServing {
-        /// The number of leader terms that have begun since the last metadata change. The ID counters for
-        /// inodes, stripes and sessions must skip ahead once for each of these terms. The leader of such a
-        /// term may have issued IDs without replicating that fact, and clients may still use those IDs.
+        /// The number of leader terms that have begun since the last metadata change.
+        ///
+        /// The leader of each such term may have handed out inode, stripe and session IDs that no replica
+        /// recorded. Clients may still use those IDs. To avoid reusing them, the ID counters must jump ahead
+        /// once per term.
         terms: u64,
-        /// True if no replica was known to be up to date, so changes that were not synced may have been lost.
+        /// True if changes that were not synced to disk may have been lost. This is the case if no replica
+        /// could confirm that it still has every acknowledged change.
         is_lossy: bool,
     },
     /// Send a heartbeat now, to confirm that a quorum still accepts this machine as the leader.
     ConfirmLeadership,
-    /// Transfer the leadership to the given machine, making it a Raft voter if necessary. If the target is
-    /// the local machine, start a new term.
+    /// Transfer the leadership to the given machine. If that machine is not a Raft voter, make it one. If it
+    /// is the local machine, start a new term instead.
     ///
-    /// After this effect, the state machine never serves clients again. Its leader lease no longer protects
-    /// it, because the voters elect the target without waiting for that lease to expire.
+    /// After this effect, this state machine never serves clients again. Normally no other leader can be
+    /// elected until the current leader's lease expires. In a transfer, the voters do not wait for that.
     TransferLeadership(NodeId),
 }

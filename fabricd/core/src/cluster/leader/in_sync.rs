@@ -1,4 +1,5 @@
-//! Maintains the set of in-sync replicas, and decides which replicas a response must wait for.
+//! Maintains the in-sync set: the replicas that have every acknowledged change. Also decides which replicas
+//! must have a change before the leader responds to the client.
 
 use alloc::collections::BTreeSet;
 
@@ -19,24 +20,28 @@ impl LeaderStateMachine {
         self.in_sync.iter().chain(self.proposed_in_sync.iter().flatten()).chain(joining).copied().collect()
     }
 
-    /// Updates `replicated_up_to`. A change counts as replicated once every replica in `awaited()` has it, so
-    /// the slowest of those replicas sets the value.
+    /// Recomputes how far the changes have been replicated, and stores the result in `replicated_up_to`. A
+    /// change counts as replicated once all required replicas have it (see `awaited`). The slowest of those
+    /// replicas therefore determines the result.
     pub(super) fn advance_replicated(&mut self, local: &ReplicaStateMachine) {
         let awaited = self.awaited();
         let reached = |node| self.peers.get(node).map_or([0, 0], |peer| peer.reached(local));
         let least = awaited.iter().map(reached).reduce(|a, b| [a[0].min(b[0]), a[1].min(b[1])]);
         let [changes, synced] = least.unwrap_or_default();
-        // Never move backwards: these changes were acknowledged, even if a replica has since lost them.
+        // Never lower these numbers, even if a replica has lost changes. The changes were already
+        // acknowledged to clients.
         self.replicated_up_to = [self.replicated_up_to[0].max(changes), self.replicated_up_to[1].max(synced)];
     }
 
-    /// Returns the highest change numbers that may have been acknowledged to a client, as `[replicated,
-    /// durable]`.
+    /// Returns two sequence numbers that bound what clients may have been told. The first is the last change
+    /// that may have been acknowledged as replicated. The second is the last change that may have been
+    /// acknowledged as durable on disk.
     pub(super) fn acknowledged(&self) -> [u64; 2] {
         self.replicated_up_to.map(|number| number.max(self.base))
     }
 
-    /// Proposes a new in-sync set if a replica should join or leave, and no proposal is pending.
+    /// Proposes a new set of in-sync replicas if a replica should join or leave the set. Does nothing while
+    /// an earlier proposal is pending.
     pub(super) fn propose_in_sync(&mut self, local: &ReplicaStateMachine) -> Option<LeaderEffect> {
         if self.proposed_in_sync.is_some() {
             return None;
@@ -65,9 +70,9 @@ impl LeaderStateMachine {
             return peer.is_joining && reached[0] >= changes && reached[1] >= synced;
         }
         let leaves = progress.is_stopping || !self.replicas.contains(&node);
-        // A replica that wants to leave the in-sync set may do so at once, unless it is the leader's own. The
-        // leader's replica stays until the other in-sync replicas have all of its changes. Otherwise it would
-        // diverge from them and need a resync.
+        // Keep the replica in the in-sync set unless it wants to leave. A follower may leave at once. The
+        // leader's own replica must stay until the other in-sync replicas have all of its changes. If it left
+        // earlier, it would diverge from them, and would later need a full copy of the database.
         let end = Some(local.progress().last);
         let last = |node| self.peers.get(node).and_then(|peer| peer.progress).map(|progress| progress.last);
         !leaves || node == self.local_node && self.in_sync.iter().any(|other| last(other) != end)

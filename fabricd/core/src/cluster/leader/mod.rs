@@ -1,15 +1,17 @@
 //! The leader's side of metadata replication.
 //!
-//! `LeaderStateMachine` is a state machine that turns events into effects. It sends changes to the replicas, releases a
-//! response once all in-sync replicas have the changes that it reflects, and proposes changes to the in-sync
-//! set.
+//! `LeaderStateMachine` takes events and returns actions (effects). It has three duties:
 //!
-//! The invariant is that every in-sync replica has every acknowledged change, so any of them can take over in
-//! a failover. A lagging replica must therefore be removed from the set through Raft before a change is
-//! acknowledged without it.
+//! - It sends metadata changes to the replicas.
+//! - It holds back each response to a client until the changes behind that response are replicated.
+//! - It proposes which replicas belong to the *in-sync set*.
 //!
-//! `event` defines the inputs and outputs, `takeover` handles takeover and leadership transfer, `in_sync`
-//! maintains the set, and `peer` tracks each replica.
+//! Every replica in that set must have every acknowledged change, so that any of them can take over in a
+//! failover. The leader therefore waits for all of them. To stop waiting for a slow replica, it must first
+//! remove that replica from the set through Raft.
+//!
+//! `event` defines the inputs and outputs. `takeover` handles changes of leader. `in_sync` maintains the set,
+//! and `peer` tracks each replica.
 
 mod event;
 mod in_sync;
@@ -26,9 +28,9 @@ use peer::ReplicaTracker;
 
 use super::{LeaderLease, LogPosition, OVERDUE_AFTER, ReplicaStateMachine, ReplicationRequest};
 
-/// An upper limit on the elapsed time that one timer tick counts. At each tick, the leader adds the elapsed
-/// time to the delay of every overdue replica. A very long gap may mean that the leader's own machine was
-/// paused, which must not count against the replicas.
+/// The maximum elapsed time that is counted between two timer ticks. The leader uses the ticks to measure how
+/// late each replica's responses are. A very long gap between ticks may mean that the leader's own machine
+/// was paused. The cap keeps such a pause from making the replicas look slow.
 const TICK_MAX: u64 = 2 * OVERDUE_AFTER;
 
 /// The leader's replication state machine for one term.
@@ -37,11 +39,13 @@ pub struct LeaderStateMachine {
     local_node: NodeId,
     term: u64,
     elected_at: u64,
-    /// True once the takeover is complete, and the local replica has caught up with the others.
+    /// True once this leader has finished taking over after its election. Its own replica has then caught up
+    /// with the other replicas.
     is_serving: bool,
     replicas: BTreeSet<NodeId>,
     in_sync: BTreeSet<NodeId>,
-    /// The in-sync set of the pending proposal, which Raft may already have committed.
+    /// The set of in-sync replicas that this leader has proposed through Raft, while the outcome is unknown.
+    /// Raft may already have committed the proposal.
     proposed_in_sync: Option<BTreeSet<NodeId>>,
     peers: BTreeMap<NodeId, ReplicaTracker>,
     /// The number of the newest change when this leader started serving. Earlier leaders may have
@@ -50,14 +54,15 @@ pub struct LeaderStateMachine {
     /// The sequence number of the last fully replicated change, as `[in memory, on disk]`. A change is fully
     /// replicated once every replica in `awaited()` has it.
     replicated_up_to: [u64; 2],
-    /// The responses to clients that are being held back, as `[awaiting replication, awaiting disk sync]`.
-    /// Their number is bounded by the number of calls in flight.
+    /// The responses to clients that are being held back. The first map has the responses that wait for
+    /// replication. The second has those that wait for a disk sync. There is at most one entry per call in
+    /// flight.
     ///
-    /// Each map has entries of the form `(change number, response ID) -> time`. A response is sent once both
-    /// conditions hold:
+    /// Each entry has the form `(change number, response ID) -> time`. The response is sent once both of
+    /// these are true:
     ///
-    /// - That change has been replicated or synced.
-    /// - A quorum has acknowledged a heartbeat that was sent at or after that time.
+    /// - The change with that number has been replicated (first map) or synced (second map).
+    /// - A quorum has confirmed this leader, by acknowledging a heartbeat sent at or after the entry's time.
     pending_responses: [BTreeMap<(u64, u64), u64>; 2],
     lease: LeaderLease,
     last_tick: u64,
@@ -83,9 +88,9 @@ impl LeaderStateMachine {
             in_sync: BTreeSet::new(),
             proposed_in_sync: None,
             peers: BTreeMap::new(),
-            // The number of the last acknowledged change is unknown until the takeover is complete. Assume
-            // the maximum until then, so that no replica wrongly concludes that it has all acknowledged
-            // changes.
+            // `base` is the last change that earlier leaders may have acknowledged. It is unknown until this
+            // leader has finished taking over, so start with the maximum. With a lower value, a replica could
+            // wrongly conclude that it has all acknowledged changes.
             base: u64::MAX,
             replicated_up_to: [0; 2],
             pending_responses: Default::default(),
@@ -96,7 +101,7 @@ impl LeaderStateMachine {
         }
     }
 
-    /// Sets the failure timeout, which scales how long the leader waits for slow replicas.
+    /// Sets the failure timeout. With a longer timeout, the leader waits longer for slow replicas.
     #[must_use]
     pub const fn with_failure_timeout(mut self, timeout: FailureTimeout) -> Self {
         self.failure_timeout = timeout;
@@ -109,7 +114,8 @@ impl LeaderStateMachine {
         self.term
     }
 
-    /// Returns true once the takeover is complete and the local replica may be read.
+    /// Returns true once this leader has finished taking over after its election. From then on, the local
+    /// replica may be read.
     #[must_use]
     pub const fn is_serving(&self) -> bool {
         self.is_serving
@@ -122,8 +128,8 @@ impl LeaderStateMachine {
         if self.is_serving && self.may_respond() { self.lease.remaining(now) } else { 0 }
     }
 
-    /// Returns the request that appends `count` new changes to the local replica, or `None` if this leader
-    /// may not make changes now.
+    /// Returns a request that appends new changes to the leader's own replica. `count` is the number of
+    /// changes. Returns `None` if this leader may not make changes now.
     pub fn begin_append(
         &mut self,
         now: u64,
@@ -217,17 +223,19 @@ impl LeaderStateMachine {
         }
     }
 
-    /// Sends each replica the probes, changes and syncs that are due.
+    /// Sends each replica the requests that are due. A request can ask for the replica's progress, deliver
+    /// changes, or ask for a disk sync.
     fn replicate(&mut self, now: u64, local: &ReplicaStateMachine, effects: &mut Vec<LeaderEffect>) {
         let (is_sync_awaited, acknowledged) =
             (!self.pending_responses[ReplicationChannel::Syncs as usize].is_empty(), self.acknowledged()[0]);
         let awaited = self.awaited();
         for (&node, peer) in &mut self.peers {
             // Decide whether to contact this replica:
-            // - A replica whose progress is unknown is always contacted.
-            // - Other remote replicas are contacted once this leader is serving.
-            // - The local replica gets its changes through `begin_append`. A serving leader contacts it here
-            //   only if it is not yet marked as up to date. The request lets it set that mark.
+            // - If the replica's progress is unknown, always contact it.
+            // - Otherwise, wait until this leader is serving clients.
+            // - Normally skip the leader's own replica, which gets its changes through `begin_append`.
+            //   Contact it only if it has not marked itself as up to date yet. It needs a request in order to
+            //   set that mark.
             let needs_request = match peer.progress {
                 None => true,
                 Some(progress) => self.is_serving && (node != self.local_node || !progress.is_up_to_date),
@@ -245,8 +253,8 @@ impl LeaderStateMachine {
         }
     }
 
-    /// Lets the caller send the held-back client responses whose changes are now replicated. Does nothing
-    /// unless the leader's lease is valid.
+    /// Releases client responses that were waiting for changes to be replicated. The caller then sends them.
+    /// Does nothing if the leader's lease has expired, because another leader could exist.
     fn release_responses(&mut self, now: u64, effects: &mut Vec<LeaderEffect>) {
         if !self.is_serving || !self.lease.is_valid(now) {
             return;

@@ -8,9 +8,9 @@ use crate::cluster::{
     ReplicaStateMachine, ReplicationRequest,
 };
 
-/// An out-of-sync replica can begin to join the in-sync set once it lags by at most this many changes. From
-/// then on, the leader also waits for this replica before it responds to clients. This lets the replica close
-/// the remaining gap.
+/// The maximum number of changes by which a replica may lag when it begins to join the in-sync set. While a
+/// replica is joining, the leader waits for it before responding to clients. This lets the replica close the
+/// remaining gap.
 const JOIN_LAG_MAX: u64 = 1000;
 
 /// The leader's state for one replica, which may be the local one.
@@ -28,9 +28,9 @@ pub(super) struct ReplicaTracker {
     /// True if the replica is about to join the in-sync set. The leader already waits for such a replica
     /// before it acknowledges a change to a client.
     pub(super) is_joining: bool,
-    /// A count for choosing the target of a leadership transfer: the replica with the lowest count is
-    /// preferred. The count rises when this replica is offered the leadership. It also rises when another
-    /// machine is found to be better connected.
+    /// A penalty score for choosing the next leader. A leadership transfer prefers the replica with the
+    /// lowest score. The score rises each time this replica is offered the leadership. It also rises when
+    /// another machine is found to reach more of the cluster.
     pub(super) transfer_offers: u32,
 }
 
@@ -39,7 +39,8 @@ pub(super) struct ReplicaTracker {
 struct ChannelState {
     /// The time at which the oldest unanswered request was sent.
     since: Option<u64>,
-    /// True while a request is in flight, or has failed and will be retried at the next tick.
+    /// True while a request is in flight. After a request fails, this stays true until the next timer tick
+    /// allows a retry.
     is_busy: bool,
     has_failed: bool,
 }
@@ -112,17 +113,18 @@ impl ReplicaTracker {
             })
     }
 
-    /// Returns the change numbers that the replica has reached, as `[in memory, on disk]`. Both are 0 if it
-    /// has diverged or not responded.
+    /// Returns the sequence number of the replica's last change, as `[in memory, on disk]`. Returns `[0, 0]`
+    /// if the replica has not responded, or if its log has diverged from the leader's log.
     pub(super) fn reached(&self, local: &ReplicaStateMachine) -> [u64; 2] {
         let progress = self.progress.filter(|progress| local.history().contains(progress.last));
         progress.map_or([0, 0], |progress| [progress.last.number, progress.synced.min(progress.last.number)])
     }
 
-    /// Returns the next append, resync or status probe for the replica, if one is due.
+    /// Returns the next request for the replica, if one is due. The request appends changes, asks for the
+    /// replica's progress, or replaces the whole database (a resync).
     ///
-    /// `is_awaited` is true if the leader waits for this replica before it responds to clients. In that case
-    /// no resync is returned: the replica must leave the in-sync set first.
+    /// `is_awaited` is true if responses to clients wait for this replica. Such a replica is never sent a
+    /// resync. It must leave the in-sync set first.
     pub(super) fn next_request(
         &self,
         now: u64,
@@ -146,9 +148,12 @@ impl ReplicaTracker {
         (has_work || needs_probe && matches!(next, ReplicationRequest::Append { .. })).then_some(next)
     }
 
-    /// Returns true if the replica should sync to disk now, and records the time in that case. A sync is due
-    /// if a client is waiting for one, if the replica is about to join the in-sync set, or if the sync
-    /// interval has passed.
+    /// Returns true if the replica should be asked to sync to disk now. If so, also records the time of the
+    /// request. A sync is due in any of these cases:
+    ///
+    /// - A client is waiting for a sync.
+    /// - The replica is about to join the in-sync set.
+    /// - The interval between background syncs has passed.
     pub(super) fn start_sync_if_due(&mut self, now: u64, is_sync_awaited: bool) -> bool {
         let is_due =
             is_sync_awaited || self.is_joining || now >= self.last_sync_request + REPLICA_SYNC_INTERVAL;

@@ -16,13 +16,12 @@ impl LeaderStateMachine {
         self.in_sync.iter().filter_map(|node| Some((*node, self.peers.get(node)?.progress?)))
     }
 
-    /// Advances the takeover by a newly elected leader, which has three steps:
+    /// Runs the next step of a newly elected leader's takeover. The steps are:
     ///
-    /// 1. Wait for all in-sync replicas to report their progress. The timeout is long at first. It becomes
-    ///    short once any replica reports that it is up to date, because that replica has all acknowledged
-    ///    changes.
-    /// 2. Fetch any missing changes from the most advanced in-sync replica. The local replica can lack
-    ///    changes after a rollback or a power failure.
+    /// 1. Wait for all in-sync replicas to report their progress. If one of them confirms that it has all
+    ///    acknowledged changes, wait only briefly for the rest. Otherwise use a long timeout.
+    /// 2. Fetch any missing changes from the in-sync replica that is furthest ahead. The local replica can
+    ///    lack changes after a rollback or a power failure.
     /// 3. Start serving clients.
     pub(super) fn take_over(&mut self, now: u64, local: &ReplicaStateMachine) -> Option<LeaderEffect> {
         let is_up_to_date = self.responding_replicas().any(|(_, progress)| progress.is_up_to_date);
@@ -39,8 +38,8 @@ impl LeaderStateMachine {
                 peer.on_request(now, ReplicationChannel::Changes);
                 return Some(LeaderEffect::Fetch(best, after));
             }
-            // If the fetch is slow, transfer the leadership: the local disk may be stalled, or the local
-            // replica far behind.
+            // If fetching the missing changes takes too long, let another machine lead. The local disk may be
+            // stalled, or the local replica may be far behind.
             let is_slow = peer.pending_for(now, ReplicationChannel::Changes)
                 > self.failure_timeout.scale(REPLICA_DELAY_MAX);
             return if is_slow { self.transfer_leadership(now) } else { None };
@@ -53,8 +52,8 @@ impl LeaderStateMachine {
         Some(LeaderEffect::StartServing { terms: self.term - after.term, is_lossy: !is_up_to_date })
     }
 
-    /// Transfers the leadership to an in-sync replica that has responded. If the local replica is now the
-    /// most advanced, this machine can choose itself. It then starts a new term.
+    /// Transfers the leadership to a machine whose replica is in sync and has responded. This machine is
+    /// itself a candidate if no other candidate has newer changes. A transfer to itself starts a new term.
     pub(super) fn transfer_leadership(&mut self, now: u64) -> Option<LeaderEffect> {
         if self.transfer_started.is_some_and(|transfer_started| {
             now < transfer_started + self.failure_timeout.scale(LEADER_TRANSFER_TIMEOUT)

@@ -46,7 +46,8 @@ fn add(to: &mut QuotaVector, more: QuotaVector) {
 }
 
 impl QuotaAccount {
-    /// Returns the index of the first resource that would exceed its limit if `need` were added to `taken`.
+    /// Checks whether a request would exceed this quota. `need` is the requested amount, and `taken` is the
+    /// amount already used. Returns the index of the first resource that would be over its limit.
     fn exceeded_resource(&self, taken: QuotaVector, need: QuotaVector) -> Option<usize> {
         (0..need.len()).find(|&at| need[at] > 0 && taken[at].saturating_add(need[at]) > self.limit[at])
     }
@@ -59,7 +60,8 @@ impl QuotaAccount {
 }
 
 impl<'a> QuotaAccounts<'a> {
-    /// Builds the accounts, and charges them for all tasks that are already on nodes.
+    /// Creates the usage counters for all quotas. The counters start with the resources of the tasks that are
+    /// already on nodes.
     pub(super) fn new(quotas: &Quotas, items: &[SchedTask<'a>], nodes: &'a [NodeView]) -> Self {
         let mut accounts = Self::default();
         if quotas.is_unlimited() {
@@ -114,10 +116,10 @@ impl<'a> QuotaAccounts<'a> {
         self.charge(request, [i64::from(request.need.cpus) * sign, 0, 0, 0]);
     }
 
-    /// Returns true if the core quotas allow a started task to resume or keep running.
+    /// Returns true if the quotas on CPU cores allow a started task to resume or keep running.
     ///
-    /// A quota with no cores in use always allows one task, even if that task exceeds the limit. Otherwise a
-    /// started task could never finish after the limit was lowered.
+    /// A quota may have been lowered below what the task needs. The task must still be able to finish. It may
+    /// therefore exceed the quota, provided that no other task is using cores from that quota.
     pub(super) fn allows_resume(&self, request: &SchedRequest) -> bool {
         let cpus = [i64::from(request.need.cpus), 0, 0, 0];
         let lets = |account: &QuotaAccount| {
@@ -126,8 +128,8 @@ impl<'a> QuotaAccounts<'a> {
         owners(request).iter().filter_map(|owner| self.0.get(owner)).all(lets)
     }
 
-    /// Returns true if the given number of the job's tasks would fit within the quotas if nothing else were
-    /// running.
+    /// Returns true if the quotas are large enough to run the given number of the job's tasks at once.
+    /// Current usage is ignored.
     pub(super) fn could_ever_allow(&self, request: &SchedRequest, tasks: usize) -> bool {
         let need = need_of(request, tasks);
         let mut own = owners(request).into_iter().filter_map(|owner| self.0.get(&owner));
@@ -137,9 +139,9 @@ impl<'a> QuotaAccounts<'a> {
     /// Returns true if the quotas allow the given number of the job's tasks to start now. Otherwise reserves
     /// quota for these tasks, so that smaller tasks cannot starve them.
     ///
-    /// Three quotas are checked, in the order user, group, job type. The reservation is made in the first
-    /// quota that has too little left, and in the quotas before it. A user who is at their own limit
-    /// therefore does not tie up the quota of the whole group.
+    /// The user's quota is checked first, then the group's, then the job type's. Checking stops at the first
+    /// quota that has too little left. The reservation is made only in the quotas checked so far. For
+    /// example, a user who is at their own limit reserves nothing in the group's quota.
     pub(super) fn admit_or_reserve(&mut self, request: &'a SchedRequest, tasks: usize) -> bool {
         if self.0.is_empty() {
             return true;

@@ -1,6 +1,6 @@
-//! Backfill scheduling with the EASY algorithm. The first task in the queue that does not fit gets a
-//! reservation on the nodes. A later task may use those nodes only if it will finish before the first task
-//! could start.
+//! Backfill scheduling with the EASY algorithm. When the scheduler first reaches a queued task that does not
+//! fit, it reserves nodes for that task. A later task may use those nodes only if it will finish before the
+//! waiting task could start.
 
 use alloc::vec::Vec;
 use core::cmp::Reverse;
@@ -25,8 +25,9 @@ impl SchedulingPass<'_> {
         let eligible: Vec<bool> = self.nodes.iter().enumerate().map(eligible).collect();
         let could = self.nodes.iter().zip(&eligible).filter(|(_, eligible)| **eligible);
         let could = could.map(|(view, _)| need.times_in(&view.capacity.amount()));
-        // Reserve nothing for a job that can never fit. Also reserve nothing for a gang (tasks that must
-        // start together) whose reservation has timed out.
+        // Reserve nothing in two cases:
+        // - The job would not fit even on idle nodes.
+        // - The job's tasks must start together, and the job has already kept nodes reserved for too long.
         if could.sum::<usize>() < tasks
             || tasks > 1 && !gang::reservation_phase(self.policy, item, self.now_ms).0
         {

@@ -19,10 +19,11 @@ use super::resources::ResourceVector;
 use super::view::{NodeView, SchedState, SchedTask};
 use super::{gang, order};
 
-/// An explanation that starts with one of these prefixes means that no current node can run the task.
+/// The prefixes that identify messages about unschedulable tasks. A task is unschedulable if none of the
+/// current nodes can run it.
 const UNSCHEDULABLE_PREFIXES: [&str; 3] = ["there is no node", "it needs a GPU, and no node", "no node "];
-/// An explanation ends with this text if a job's tasks must all start together, but the cluster is too small
-/// for that.
+/// The ending of the message for a job that is too large for the cluster. The message is used if all of the
+/// job's tasks must start together.
 const TOO_SMALL: &str = ", and the nodes are too small for that";
 
 /// Returns true if an explanation from [`why`] means that no current node can run the task.
@@ -105,8 +106,8 @@ pub fn reasons(
     reasons
 }
 
-/// Formats the explanation for a task that some node could run: its queue position, missing resources and
-/// time estimates.
+/// Explains why a task is still queued, although some node is able to run it. The message gives the task's
+/// queue position, the resources that it lacks, and time estimates.
 fn explain_queued(
     ahead: usize,
     item: &SchedTask<'_>,
@@ -169,7 +170,8 @@ fn explain_unschedulable(item: &SchedTask<'_>, nodes: &[NodeView]) -> String {
     }
 }
 
-/// Describes the first resource for which `need` exceeds `free`.
+/// Describes a resource shortage: which resource is short, how much is needed, and how much is free. If
+/// several resources are short, describes only the first.
 fn describe_shortage(need: ResourceVector, free: ResourceVector) -> Option<String> {
     let at = (0..3).find(|&at| need.0[at] > free.0[at].max(0))?;
     let (need, free) = (need.0[at], free.0[at].max(0));
@@ -179,7 +181,8 @@ fn describe_shortage(need: ResourceVector, free: ResourceVector) -> Option<Strin
     })
 }
 
-/// Returns the expected completion time, node and resources of each running task that has an estimate.
+/// Predicts when the running tasks will finish. Each entry is `(end time, node, resources released)`. Tasks
+/// without a run-time estimate are left out.
 fn expected_completions(
     memory: &SchedulerMemory,
     now_ms: u64,

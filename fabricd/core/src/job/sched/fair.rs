@@ -16,7 +16,7 @@ use alloc::vec::Vec;
 use super::resources::ResourceVector;
 use super::view::{NodeView, SchedRequest, SchedState, SchedTask};
 
-/// The fixed-point usage value that represents the whole cluster.
+/// The usage value that means 100% of the cluster. Usage is a fixed-point fraction of this value.
 const FULL_CLUSTER: i64 = 1 << 32;
 /// Usage decays in this many steps per half-life. Each step multiplies it by `DECAY_FACTOR` / 65536, which is
 /// 2^(-1/16).
@@ -26,8 +26,8 @@ const DECAY_FACTOR: u128 = 62_757;
 /// The settings of the fair-share policy.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct FairShare {
-    /// The half-life of past usage. With 0, only running tasks count, which is plain Dominant Resource
-    /// Fairness.
+    /// The time after which a user's past usage counts only half. If this is 0, past usage is ignored and
+    /// only running tasks count. The policy is then plain Dominant Resource Fairness.
     pub half_life_ms: u64,
     /// The weights, keyed by `UID`, `GROUP`, or `GROUP/UID` for a user within a group. The default weight is
     /// 1.
@@ -35,8 +35,8 @@ pub struct FairShare {
 }
 
 impl FairShare {
-    /// Returns the two keys under which a user's weights are found in `shares`. For a member of a group, they
-    /// are `["GROUP/UID", "GROUP"]`. For a user without a group, both keys are the user ID.
+    /// Returns the keys for looking up a user's weight and their group's weight in `shares`. The keys are
+    /// `["GROUP/UID", "GROUP"]`. For a user without a group, both keys are the user ID.
     fn keys(&self, uid: u32) -> [String; 2] {
         let uid = uid.to_string();
         let member = |key: &&String| key.split_once('/').is_some_and(|(_, member)| member == uid);
@@ -51,13 +51,14 @@ impl FairShare {
     }
 }
 
-/// Each user's decayed past usage, measured as a fraction of the cluster multiplied by milliseconds.
+/// Each user's past usage of the cluster. Usage is the fraction of the cluster that the user occupied,
+/// multiplied by the duration in milliseconds. It decays over time.
 #[derive(Debug, Clone, Default)]
 pub(super) struct FairShareUsage {
     users: BTreeMap<u32, u128>,
-    /// The fraction of the cluster that each user's tasks occupied at the end of the last scheduling round.
-    /// The next round charges users for it. The value must be stored, because that round will not see tasks
-    /// that have finished in the meantime.
+    /// The fraction of the cluster that each user's tasks occupied after the last scheduling round. The next
+    /// round uses this to charge users for the time between the rounds. It cannot recompute the value,
+    /// because some of the tasks may have finished by then.
     running: BTreeMap<u32, u128>,
     aged_ms: u64,
 }
@@ -80,7 +81,8 @@ impl FairShareUsage {
         }
     }
 
-    /// Records the tasks that run from this round on, so that the next round can charge their users.
+    /// Records how much of the cluster each user occupies after this scheduling round. The next round charges
+    /// the users for that usage.
     pub(super) fn set_running<'a>(
         &mut self,
         running: impl Iterator<Item = &'a SchedTask<'a>>,
@@ -102,10 +104,10 @@ impl FairShareUsage {
         (used * 693 / 1000).checked_div(config.half_life_ms.into()).unwrap_or(0)
     }
 
-    /// Sorts the task indexes in `order` by fair share. On entry, they must be in submission order.
+    /// Sorts tasks by fair share. `order` holds the task indexes, and must initially be in submission order.
     ///
-    /// Each task is ranked as if its owner's earlier tasks had already started. Users therefore take turns,
-    /// even within one round.
+    /// When a task is ranked, its owner's usage includes that owner's earlier queued tasks. Each further task
+    /// of a user therefore ranks lower. As a result, users take turns even within one scheduling round.
     pub(super) fn sort(
         &self,
         config: &FairShare,
@@ -145,7 +147,8 @@ fn total_capacity(nodes: &[NodeView]) -> ResourceVector {
     nodes.iter().fold(ResourceVector::default(), |sum, node| sum + node.capacity.amount())
 }
 
-/// Returns the task's dominant share: its largest fraction of any of the cluster's resources.
+/// Returns the task's dominant share. The task needs some fraction of the cluster's cores, of its memory and
+/// of its GPUs. The dominant share is the largest of these fractions.
 fn dominant_share(request: &SchedRequest, total: ResourceVector) -> u128 {
     let parts: Vec<_> = request.need.amount().fractions_of(total, FULL_CLUSTER).into();
     parts.into_iter().max().and_then(|part| u128::try_from(part).ok()).unwrap_or(0)

@@ -9,8 +9,10 @@ use super::accounts::QuotaAccounts;
 use super::policy::{QueueOrder, SchedulingPolicy};
 use super::view::{NodeView, SchedRequest, SchedState, SchedTask};
 
-/// The gangs, which are jobs whose tasks must start together. Each value has the indexes of the job's queued
-/// tasks, and a flag. The flag is true if any task of the job is already on a node.
+/// The state of each gang, which is a job whose tasks must start together. The value is a pair:
+///
+/// - the indexes of the job's queued tasks;
+/// - whether any task of the job is already on a node.
 pub(super) type Gangs = BTreeMap<JobId, (Vec<usize>, bool)>;
 
 pub(super) fn is_gang(policy: &SchedulingPolicy, item: &SchedTask<'_>) -> bool {
@@ -31,9 +33,9 @@ pub(super) fn gangs(
             SchedState::Running { .. } | SchedState::Frozen { .. } => *begun = true,
         }
     }
-    // Under the `gang` policy, all tasks of a job start together. A job that exceeds the cluster's capacity
-    // or its owner's quota could then never start. Start the tasks of such a job individually, unless its job
-    // file explicitly requires them to start together.
+    // Decide which jobs remain gangs, whose tasks all start together. The `gang` policy makes every job a
+    // gang. But a gang that exceeds the cluster's capacity or a quota could never start. Let such a job start
+    // its tasks one by one, unless the job file itself asks for a gang.
     let stays = |waiting: &[usize]| match waiting {
         [] | [_] => true,
         [first, ..] => {
@@ -52,9 +54,10 @@ pub(super) fn fits(request: &SchedRequest, tasks: usize, nodes: &[NodeView]) -> 
     nodes.iter().map(|node| need.times_in(&node.capacity.amount())).sum::<usize>() >= tasks
 }
 
-/// Returns the smallest number of nodes across which a job must be split in order to fit. Returns `None` if
-/// one node is enough, or if no split fits. The callback `of` takes a number of nodes, and returns what the
-/// job would need on each of them.
+/// Finds how many nodes a job needs if it is too large for one node. Returns the smallest number that fits.
+/// Returns `None` if one node is enough, or if no number fits.
+///
+/// The callback `of` takes a number of nodes, and returns what the job would need on each node.
 pub fn min_node_count(of: impl Fn(u32) -> Option<SchedRequest>, nodes: &[NodeView]) -> Option<u32> {
     (1..)
         .zip(nodes)
@@ -70,11 +73,11 @@ pub fn min_node_count(of: impl Fn(u32) -> Option<SchedRequest>, nodes: &[NodeVie
         .filter(|&count| count > 1)
 }
 
-/// Returns whether a waiting gang (tasks that must start together) may currently reserve nodes, and the time
-/// at which the answer changes.
+/// Returns whether a waiting gang may reserve nodes now, and the time at which that answer changes. A gang is
+/// a job whose tasks must start together.
 ///
-/// A gang reserves nodes for `gang_timeout_ms`, then leaves them to other tasks for the same time, and so on.
-/// This keeps a gang from blocking the cluster forever.
+/// A waiting gang alternates between two phases, each `gang_timeout_ms` long. In the first, it reserves
+/// nodes. In the second, it leaves them to other tasks. A gang therefore cannot block the cluster forever.
 pub(super) fn reservation_phase(policy: &SchedulingPolicy, item: &SchedTask<'_>, now_ms: u64) -> (bool, u64) {
     let timeout_ms = policy.gang_timeout_ms.max(1);
     let turns = now_ms.saturating_sub(item.request.submitted_ms) / timeout_ms;

@@ -6,12 +6,14 @@ use alloc::vec::Vec;
 
 use super::view::NodeView;
 
-/// The prefixes of the labels that hold a node's name and its machine's host name.
+/// Prefixes of node labels. `node=` is followed by the node's name. `host=` is followed by the host name of
+/// the node's machine.
 const NODE: &str = "node=";
 const HOST: &str = "host=";
 
-/// Lets jobs select a node by host name, by giving each node the extra label `node=HOST`. Skips a label that
-/// would be ambiguous: several nodes have that host name, or some node already has the label.
+/// Gives each node the extra label `node=HOST`, so that jobs can select the node by its host name. The label
+/// is left out if it would be ambiguous. That is the case if several nodes share the host name, or if some
+/// node already has that label.
 pub fn add_host_aliases(nodes: &mut [NodeView]) {
     let hosts: Vec<Option<String>> = nodes.iter().map(|node| host(node).map(String::from)).collect();
     for (at, host) in hosts.iter().enumerate() {
@@ -28,8 +30,8 @@ fn host(node: &NodeView) -> Option<&str> {
     node.labels.iter().find_map(|label| label.strip_prefix(HOST))
 }
 
-/// Returns the nodes whose host name matches a `node=HOST` label. Used to explain that the label is
-/// ambiguous.
+/// Given a label `node=HOST`, returns the names of all nodes on that host. If there are several, the caller
+/// uses them to tell the user that the label is ambiguous.
 pub(super) fn nodes_on_host<'a>(label: &str, nodes: &'a [NodeView]) -> Vec<&'a str> {
     let Some(name) = label.strip_prefix(NODE) else { return Vec::new() };
     nodes.iter().filter(|node| host(node) == Some(name)).map(|node| node.name.as_str()).collect()

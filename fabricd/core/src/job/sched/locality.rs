@@ -29,14 +29,16 @@ const DEFAULT_TRANSFER_RATE: u64 = 100_000;
 /// The minimum amount of cached input that influences the choice of a node. Fetching a smaller amount takes
 /// less time than starting a task.
 const BYTES_MIN: u64 = 1_000_000;
-/// The maximum number of tasks that may be waiting for a node that has cached their input. The limit exists
-/// because every scheduling round examines each of these tasks again.
+/// The maximum number of tasks that may be delayed for data locality at once. Such a task waits for a busy
+/// node that has cached its input. The number is limited because every scheduling round examines each of
+/// these tasks again.
 const WAITING_MAX: usize = 256;
 
 /// How a job's cached input is distributed across the nodes.
 #[derive(Clone)]
 pub(super) struct InputLocations {
-    /// The cached input on each node, or empty if no node has enough to influence placement.
+    /// How much of the job's input each node has cached, indexed by node. The list is empty if the amounts
+    /// are too small to influence the choice of a node.
     pub(super) cached: Rc<[CachedInput]>,
     /// The largest number of bytes cached on any one node.
     max_cached: u64,
@@ -49,7 +51,8 @@ impl InputLocations {
         Self { cached: if is_significant { cached.into() } else { Rc::default() }, max_cached }
     }
 
-    /// Returns true if `node` has cached a significant amount of the input, and no node has more.
+    /// Returns true if the given node has cached the most of the job's input. Ties count too. Amounts below
+    /// `BYTES_MIN` are ignored.
     pub(super) fn is_best_node(&self, node: usize) -> bool {
         self.max_cached >= BYTES_MIN && self.cached[node].cached == self.max_cached
     }
@@ -59,10 +62,11 @@ impl InputLocations {
 pub(super) struct LocalityState<'a> {
     lookup: &'a LocalityLookup<'a>,
     pub(super) memory: &'a SchedulerMemory,
-    /// The input locations of the jobs that were already looked up in this round.
+    /// Where each job's input is cached. An entry is added the first time that this scheduling round looks up
+    /// the job.
     locations: BTreeMap<JobId, InputLocations>,
-    /// For each node, a forecast of its free resources that includes the tasks already waiting for it. Built
-    /// on first use.
+    /// A forecast of each node's free resources over time. It accounts for the tasks that are already waiting
+    /// for that node. The forecasts are built on first use.
     forecasts: Vec<Forecast>,
     pub(super) waits: Vec<(JobId, LocalityWait)>,
 }
@@ -88,9 +92,9 @@ impl<'a> LocalityState<'a> {
 }
 
 impl SchedulingPass<'_> {
-    /// Decides whether a task should wait for a busy node that has cached more of its input. If so, records
-    /// the wait and returns true. `at` is the task's index, and `free` is the node on which it could start
-    /// now.
+    /// Decides whether to delay a task that could start now, because a busy node has cached more of the
+    /// task's input. If so, records the delay and returns true. `at` is the task's index. `free` is the node
+    /// on which the task could start now.
     pub(super) fn waits_for_data(&mut self, at: usize, free: usize) -> bool {
         let (request, now_ms) = (self.items[at].request, self.now_ms);
         let cached = self.locality.locations(request).cached;
@@ -120,8 +124,9 @@ impl SchedulingPass<'_> {
         found.is_some()
     }
 
-    /// Returns true if a busy node is expected to have room for the task `items[at]` by the time `until_ms`.
-    /// If so, also adds the task to the node's forecast, so that later tasks queue behind it.
+    /// Returns true if a busy node is expected to have room for a task in time. `at` is the task's index, and
+    /// `until_ms` is the deadline. If so, also adds the task to the node's forecast, so that later tasks
+    /// queue behind it.
     fn has_capacity_by(&mut self, at: usize, node: usize, until_ms: u64) -> bool {
         if self.locality.forecasts.is_empty() {
             self.locality.forecasts = self.forecasts();
@@ -160,14 +165,16 @@ impl SchedulingPass<'_> {
 }
 
 impl SchedulerMemory {
-    /// Updates the moving average of the transfer rate, after a node has fetched `bytes` in `took_ms`.
+    /// Adds one measured transfer to the moving average of the transfer rate between nodes. `bytes` is the
+    /// transfer's size, and `took_ms` is its duration.
     pub fn record_transfer(&mut self, bytes: u64, took_ms: u64) {
         let new = (bytes / took_ms.max(1)).max(1);
         self.transfer_rate = Some(self.transfer_rate.map_or(new, |known| (known * 3 + new) / 4));
     }
 
-    /// Records which jobs are waiting for a node that has cached their input. An entry is kept until the job
-    /// has no queued tasks left. It therefore survives rounds in which no node is free.
+    /// Records which jobs are waiting for a node that has cached their input. A job's entry is removed only
+    /// when the job has no queued tasks left. The wait is therefore remembered even through scheduling rounds
+    /// in which no node is free.
     pub(super) fn record_waits(
         &mut self,
         now_ms: u64,

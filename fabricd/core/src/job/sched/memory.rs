@@ -27,8 +27,12 @@ pub(super) struct LocalityWait {
 /// jobs). A cluster normally has far fewer workloads.
 const LEARNED_MAX: usize = 4096;
 
-/// The scheduler's state between rounds: queue levels, fair-share usage, run-time estimates and locality
-/// waits.
+/// The state that the scheduler keeps between rounds:
+///
+/// - each task's level in the multi-level feedback queue;
+/// - each user's past usage, for fair-share scheduling;
+/// - the average run times of tasks;
+/// - the jobs that are waiting for a node that has cached their input.
 #[derive(Debug, Clone, Default)]
 pub struct SchedulerMemory {
     /// The time of the last round.
@@ -57,7 +61,8 @@ impl SchedulerMemory {
         self.learned.insert(workload.to_owned(), ran_ms);
     }
 
-    /// Returns the average run time of a workload's tasks, if any has finished.
+    /// Returns the average task run time for a workload, which is a group of similar jobs. Returns `None` if
+    /// no task of that workload has finished yet.
     #[must_use]
     pub fn learned_ms(&self, workload: &str) -> Option<u64> {
         self.learned.get(workload).copied()

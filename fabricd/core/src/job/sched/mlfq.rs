@@ -34,7 +34,7 @@ pub(super) struct TaskHistory {
     used_ms: u64,
     /// The time at which the task joined this level's queue.
     joined_ms: u64,
-    /// True if the task's quantum has just expired, so it must yield to waiting tasks.
+    /// True if the task has just used up its time slice. It must then give way to waiting tasks.
     spent: bool,
     /// How often the task has been preempted and requeued.
     pub(super) requeued: u32,
@@ -77,7 +77,8 @@ impl SchedulerMemory {
         (u64::from(history.level), if runs { 0 } else { 1 + history.joined_ms })
     }
 
-    /// Returns the time at which a task's quantum expires if the task runs from `now_ms` on.
+    /// Returns the time at which a task will have used up its time slice. Assumes that the task runs
+    /// continuously from now on.
     pub(super) fn quantum_ends(&self, config: &Mlfq, now_ms: u64, item: &SchedTask<'_>) -> u64 {
         let history = self.task_history.get(&item.id()).copied().unwrap_or_default();
         now_ms.saturating_add(config.quantum_at(history.level).saturating_sub(history.used_ms).max(1))

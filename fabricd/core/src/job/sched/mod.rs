@@ -68,7 +68,8 @@ pub fn round(
     round_with_locality(policy, memory, now_ms, items, nodes, &|_| Vec::new())
 }
 
-/// Like `round`, but prefers the nodes that have cached a job's input, as reported by `data`.
+/// Runs one scheduling round with data locality: tasks prefer the nodes that have cached their input. The
+/// callback `data` reports what each node has cached. See also `round`.
 pub fn round_with_locality(
     policy: &SchedulingPolicy,
     memory: &mut SchedulerMemory,

@@ -8,7 +8,8 @@ use super::memory::SchedulerMemory;
 use super::policy::{QueueOrder, SchedulingPolicy};
 use super::view::{NodeView, Preempt, SchedState, SchedTask};
 
-/// A task that has been requeued this often is no longer preempted, so that it can eventually finish.
+/// The maximum number of times that preemption may terminate and requeue a task. After that, the task is no
+/// longer preempted, so that it can finish.
 const REQUEUES_MAX: u32 = 3;
 
 /// Returns the indexes of all waiting and preemptible tasks, in the order in which they get resources.
@@ -51,8 +52,8 @@ fn is_preemptible(policy: &SchedulingPolicy, memory: &SchedulerMemory, item: &Sc
             config.preemptive && memory.requeued(item) < REQUEUES_MAX
         }
         (QueueOrder::Mlfq(_), Preempt::Freeze) => true,
-        // The feedback-queue policy preempts tasks after every time slice. Exempt tasks that are preempted by
-        // termination (`Requeue`), because they would lose their progress each time.
+        // Do not preempt this task. With `Requeue`, preemption terminates the task, which loses its progress.
+        // Under the feedback-queue policy, that would happen after every time slice.
         (QueueOrder::Mlfq(_), Preempt::Requeue) => false,
     };
     // Never preempt a task of a gang, which is a job whose tasks must run together. The other tasks would be
@@ -60,8 +61,8 @@ fn is_preemptible(policy: &SchedulingPolicy, memory: &SchedulerMemory, item: &Sc
     policy_allows && !item.request.gang
 }
 
-/// Returns the next time at which a timer, such as an expiring quantum, could change the decisions. `runs[i]`
-/// is true if item `i` runs after this round.
+/// Returns the time at which the scheduler must run again even if no event occurs. For example, a task's time
+/// slice may end then. `runs[i]` is true if task `i` runs after this round.
 pub(super) fn next_round_ms(
     policy: &SchedulingPolicy,
     memory: &SchedulerMemory,

@@ -21,18 +21,21 @@ use super::view::{
     Decision, NodeView, PlacementConstraints, Preempt, SchedAction, SchedRequest, SchedState, SchedTask,
 };
 
-/// The properties that determine whether a task fits on a node:
+/// A task's *shape*: the properties that determine whether the task fits on a node. They are:
 ///
-/// - its resources and its time limit;
-/// - its user, if the policy reserves cores for some users;
-/// - its job, if the job has placement constraints or its tasks must start together.
+/// - the resources that it needs;
+/// - its time limit;
+/// - its user, but only if the policy reserves cores for some users;
+/// - its job, but only if the job has placement constraints or its tasks must start together.
 ///
-/// Data locality does not affect whether a task fits. Once a task does not fit, the scheduler skips later
-/// tasks of the same shape. This saves work, because even a long queue has few distinct shapes.
+/// Data locality is not included, because it does not affect whether a task fits.
+///
+/// If a task does not fit, the scheduler skips later tasks of the same shape. This saves work, because even a
+/// long queue has few distinct shapes.
 type Shape = (ResourceVector, Option<u64>, Option<u32>, Option<JobId>);
 
-/// Once a node has this many frozen (suspended) tasks, the scheduler stops freezing tasks there to start new
-/// tasks. The limit exists because each frozen task keeps its processes and memory.
+/// The limit on frozen (suspended) tasks per node. At the limit, the scheduler no longer makes room for new
+/// tasks by freezing running ones. The limit exists because each frozen task keeps its processes and memory.
 const FROZEN_MAX: usize = 512;
 
 pub(super) struct SchedulingPass<'a> {
@@ -44,10 +47,10 @@ pub(super) struct SchedulingPass<'a> {
     pub(super) accounts: QuotaAccounts<'a>,
     pub(super) locality: LocalityState<'a>,
     pub(super) gangs: Gangs,
-    /// Each running task's position in the scheduling order, indexed by item.
+    /// Each running task's position in the scheduling order. This list has the same indexes as `items`.
     positions: Vec<usize>,
-    /// For each node, the running tasks that the task being scheduled may preempt. These are the tasks that
-    /// come after it in the scheduling order. Victims are taken from the back of the list.
+    /// For each node, the running tasks that can still be preempted, in scheduling order. A task may preempt
+    /// only tasks that come after it in that order. The last task in the list is preempted first.
     preemptible: Vec<VecDeque<usize>>,
     /// For each node, the resources that preempting all tasks in `preemptible` would release.
     reclaimable: Vec<ResourceVector>,
@@ -115,7 +118,8 @@ pub(super) fn run_pass<'a>(
             SchedState::Queued => pass.visit_queued(at),
         }
     }
-    // Put freezes first, so that cores are released before they are reused.
+    // Move the decisions that freeze (suspend) tasks to the front. Their cores are then released before other
+    // tasks get them.
     pass.decisions.sort_by_key(|decision| decision.action != SchedAction::Freeze);
     (pass.decisions, pass.locality.waits)
 }
@@ -138,8 +142,8 @@ impl SchedulingPass<'_> {
         self.decisions.push(Decision { item, action: act });
     }
 
-    /// Returns true if the job's tasks must run together (a gang), but some are on nodes while others are
-    /// queued. All of the tasks must then be requeued, so that they restart together.
+    /// Returns true if a gang is only partly running. A gang is a job whose tasks must run together. If some
+    /// of its tasks are on nodes while others are queued, all of them must be requeued to restart together.
     fn is_broken(&self, request: &SchedRequest) -> bool {
         let gang = self.gangs.get(&request.job).filter(|_| request.gang);
         gang.is_some_and(|(waiting, begun)| *begun && !waiting.is_empty())
@@ -187,9 +191,9 @@ impl SchedulingPass<'_> {
             self.decide(at, SchedAction::Thaw);
             return;
         }
-        // The task cannot resume yet, so reserve its cores. The reservation keeps new tasks from starting,
-        // but lets other frozen tasks resume. Those tasks hold memory until they finish, and a waiting task
-        // may need that memory.
+        // This frozen task cannot resume yet, so reserve cores for it. The reservation blocks only new tasks.
+        // Other frozen tasks may still resume, because they release their memory only by finishing. A waiting
+        // task may need that memory.
         self.accounts.reserve_cpus(request);
         if is_within_quota {
             self.reserved_until[node].get_or_insert(0);
@@ -201,8 +205,9 @@ impl SchedulingPass<'_> {
         if self.is_broken(request) {
             return;
         }
-        // If the job's tasks must start together (a gang), take all of them now. The list is then empty when
-        // the pass reaches the job's other tasks.
+        // Collect the tasks to start. Normally that is just this task. If the job's tasks must start
+        // together, take the whole list of its queued tasks. This empties the list, so the job's other tasks
+        // are not handled a second time.
         let tasks =
             self.gangs.get_mut(&request.job).map_or_else(|| vec![at], |gang| core::mem::take(&mut gang.0));
         let alone = tasks.len() == 1 && request.constraints == PlacementConstraints::default();
@@ -223,10 +228,11 @@ impl SchedulingPass<'_> {
         }
     }
 
-    /// Tries to start the task `items[at]`. Returns false only if the task fits on no node.
+    /// Tries to start the task `items[at]`. Returns false if the task fits on no node. Returns true if the
+    /// task was started, or was deliberately delayed to wait for a node that has cached its input.
     ///
-    /// `is_alone` is true if the task need not start together with other tasks. Such a task may be left
-    /// waiting for a node that has cached its input. The result is true in that case too.
+    /// A task is delayed only if `is_alone` is true, which means that it need not start together with other
+    /// tasks.
     fn start(&mut self, at: usize, is_alone: bool) -> bool {
         let request = self.items[at].request;
         let mut free = self.free_node(request);
@@ -255,15 +261,17 @@ impl SchedulingPass<'_> {
         self.decide(at, SchedAction::Start { node });
     }
 
-    /// Returns true if the task can use the node without delaying a waiting task that has reserved it. Either
-    /// the node is not reserved, or this task's time limit ends before the node is needed.
+    /// Returns true if the node's reservation, if any, allows this task to start there. A node can be
+    /// reserved for a waiting task. This task may then use the node only if its time limit ends before the
+    /// waiting task needs the node.
     pub(super) fn reservation_allows(&self, request: &SchedRequest, node: usize) -> bool {
         let ends_ms = request.limit_ms.map(|limit| self.now_ms.saturating_add(limit));
         self.reserved_until[node].is_none_or(|until| ends_ms.is_some_and(|ends| ends <= until))
     }
 
-    /// Returns the best node on which the task fits without preemption. Data locality is looked up only if
-    /// such a node exists.
+    /// Returns the best node on which the task fits without preempting other tasks. To save work, the
+    /// function first checks that any node has room. Only then does it look up where the task's input is
+    /// cached.
     pub(super) fn free_node(&mut self, request: &SchedRequest) -> Option<usize> {
         let any = self.allocator.best_node(request, &[], |node| self.reservation_allows(request, node))?;
         let cached = self.locality.locations(request).cached;
@@ -273,8 +281,9 @@ impl SchedulingPass<'_> {
         self.allocator.best_node(request, &cached, |node| self.reservation_allows(request, node))
     }
 
-    /// Chooses a node on which preempting other tasks would make this task fit. If several nodes qualify,
-    /// compares the first victim on each. The node whose victim is last in the scheduling order wins.
+    /// Chooses a node on which preempting other tasks would make room for this task. If several nodes
+    /// qualify, chooses the one that runs the least important preemptible task. That is the task that comes
+    /// last in the scheduling order.
     fn preemption_node(&self, request: &SchedRequest) -> Option<usize> {
         let would_fit = |&node: &usize| {
             let free = self.allocator.free[node] + self.reclaimable[node];
@@ -293,7 +302,8 @@ impl SchedulingPass<'_> {
         self.preemptible[node].back().is_some_and(|&at| self.items[at].request.preempt == Preempt::Freeze)
     }
 
-    /// Preempts tasks on `node` until `need` fits. The caller has checked that enough can be released.
+    /// Preempts tasks on the node until enough resources are free. `need` is the required amount. The caller
+    /// must have checked that preemption can release that much.
     fn preempt(&mut self, node: usize, need: ResourceVector) {
         while !need.fits(&self.allocator.free[node]) {
             let Some(at) = self.preemptible[node].pop_back() else { return };

@@ -23,10 +23,12 @@ pub enum PlacementStrategy {
     BestFit,
 }
 
-/// The fixed-point scale of the resource fractions that are summed into a node's score.
+/// The fixed-point value that represents 1.0 when nodes are scored. A node's score is a sum of fractions, one
+/// per resource.
 const SCALE: i64 = 1 << 20;
 
-/// The free resources and affinity counts of all nodes, updated as a round places tasks.
+/// Tracks each node's free resources while a scheduling round places tasks. Also counts the tasks on each
+/// node, for checking affinity rules.
 #[derive(Debug)]
 pub(super) struct NodeAllocator<'a> {
     placement: PlacementStrategy,
@@ -40,11 +42,12 @@ pub(super) struct NodeAllocator<'a> {
     /// The number of tasks for each job name and node. Maintained only if some job has affinity or
     /// anti-affinity rules.
     tasks_by_name: BTreeMap<(&'a str, usize), i32>,
-    /// Maps `(job name, node)` to the number of tasks on that node that have an anti-affinity rule against
-    /// the named job.
+    /// Maps `(job name, node)` to the number of tasks that keep the named job off that node. These are tasks
+    /// on the node whose anti-affinity rules list that job name.
     anti_affinity: BTreeMap<(&'a str, usize), i32>,
     has_affinity_rules: bool,
-    /// The number of tasks for each job and node, for jobs that set `spread` or `scatter`.
+    /// The number of tasks that each job has on each node. Only jobs that want their tasks on different nodes
+    /// (`spread` or `scatter`) are counted.
     spread: BTreeMap<(JobId, usize), i32>,
 }
 
@@ -168,8 +171,8 @@ impl<'a> NodeAllocator<'a> {
         (data.get(node).map_or(0, |cached| cached.score()), colocated.sum())
     }
 
-    /// Returns the resources that must be free on `node` for the task to start: its own, plus the cores
-    /// reserved for other users.
+    /// Returns the resources that must be free on the node before the task can start. This is what the task
+    /// needs, plus any cores that are reserved for other users.
     pub(super) fn needs(&self, request: &SchedRequest, node: usize) -> ResourceVector {
         let reserved = self
             .reservations
@@ -179,7 +182,8 @@ impl<'a> NodeAllocator<'a> {
         request.need.amount() + ResourceVector([reserved, 0, 0])
     }
 
-    /// Returns true if the task fits into `free`, and `node` satisfies its placement constraints.
+    /// Returns true if the task can run on the node, given the free resources `free`. The task must fit, and
+    /// the node must satisfy the task's placement constraints.
     pub(super) fn admits(&self, request: &SchedRequest, node: usize, free: ResourceVector) -> bool {
         let (constraints, labels) = (&request.constraints, &self.nodes[node].labels);
         let none =

@@ -1,5 +1,5 @@
-//! The scheduling policy and its TOML format. The valid keys depend on the chosen ordering. A printed policy
-//! can be parsed again.
+//! The scheduling policy and its TOML format. Which keys are valid depends on the chosen scheduling
+//! algorithm. Printing a policy produces TOML that the parser accepts.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -71,7 +71,7 @@ const KEYS: &str = "policy, placement, backfill, gang_timeout, reservation; for 
      quantum, boost, aging; for priority preemptive, aging; for fair half_life, shares";
 
 impl QueueOrder {
-    /// Returns the ordering called `name`, with its default settings.
+    /// Returns the scheduling algorithm with the given name, with its default settings.
     fn named(name: &str) -> ParseResult<Self> {
         Ok(match name {
             "fifo" => Self::Fifo,
@@ -140,8 +140,8 @@ fn set(policy: &mut SchedulingPolicy, key: &str, value: &DeValue<'_>) -> ParseRe
             let tables = tables.iter().map(|value| CpuReservation::parse(value.get_ref()));
             policy.reservations = tables.collect::<ParseResult<_>>()?;
         }
-        // Require a time slice of at least 10 ms. Switching tasks is costly, because every process of both
-        // tasks must be signalled.
+        // Require a time slice of at least 10 ms. Switching from one task to another is costly, because it
+        // sends a signal to every process of both tasks.
         ("quantum", QueueOrder::Mlfq(config)) => config.quantum_ms = millis(key, value, 10)?,
         ("levels", QueueOrder::Mlfq(config)) if config.levels > 1 => {
             config.levels = number(key, value, 2..=16)?

@@ -11,8 +11,8 @@ use toml::de::DeValue;
 use super::view::{NodeView, SchedRequest};
 use crate::quotas::value::{ParseResult, UtcTimestamp, number, string, timestamp};
 
-/// The error messages for a reservation that lacks required keys. The `settings` module matches on them to
-/// recognize a policy file that further lines could still make valid.
+/// The error messages for a reservation that lacks required keys. The `settings` module ignores these errors
+/// while a policy file is only partly written, because later lines may still supply the keys.
 pub(crate) const NEEDS_RESOURCES: &str = "set `node`, `cpus` or both";
 pub(crate) const NEEDS_END: &str = "`until` is required and must be later than `from`";
 
@@ -89,7 +89,8 @@ impl fmt::Display for CpuReservation {
 #[derive(Debug)]
 pub(super) struct PlacedReservation<'a> {
     reservation: &'a CpuReservation,
-    /// For each node: the reserved cores, and the cores that the reservation's users already occupy.
+    /// Two core counts for each node. The first is the number of reserved cores. The second is the number of
+    /// cores in use by the users whom the reservation is for.
     cpus: Vec<(i64, i64)>,
 }
 
@@ -109,15 +110,16 @@ impl<'a> PlacedReservation<'a> {
         self.reservation.uids.contains(&request.uid)
     }
 
-    /// Records that a task takes `cpus` cores on `node`, or releases them if negative.
+    /// Counts a task's cores as used, if this reservation is for the task's user. `cpus` is the number of
+    /// cores that the task takes on the node. It is negative if the task releases cores.
     pub(super) fn charge(&mut self, request: &SchedRequest, node: usize, cpus: i64) {
         if self.is_for(request) {
             self.cpus[node].1 += cpus;
         }
     }
 
-    /// Returns how many of the node's cores a task may not use because of this reservation, if the task
-    /// starts now.
+    /// Returns the number of cores on the node that this reservation makes unavailable to a task. Assumes
+    /// that the task starts now and runs until its time limit.
     pub(super) fn withheld_from(&self, request: &SchedRequest, node: usize, now_ms: u64) -> i64 {
         let ends = request.limit_ms.map_or(u64::MAX, |limit| now_ms.saturating_add(limit));
         let overlaps = now_ms < self.reservation.until_ms && self.reservation.from_ms < ends;

@@ -30,8 +30,8 @@ impl ResourceVector {
         Self([self.0[0], 0, 0])
     }
 
-    /// Returns true if this amount fits into the available one. Resources that are not needed are ignored,
-    /// even if they are overcommitted.
+    /// Returns true if enough of each resource is available to cover this amount. A resource is not checked
+    /// if none of it is needed. This matters because the available amount can be negative.
     pub(super) fn fits(&self, available: &Self) -> bool {
         self.0.iter().zip(&available.0).all(|(need, available)| *need <= 0 || need <= available)
     }

@@ -9,8 +9,8 @@ use super::resources::Resources;
 use super::round;
 use super::view::{NodeView, Round, SchedAction, SchedRequest, SchedState, SchedTask};
 
-/// The number of idle rounds after which the simulation concludes that the queued tasks will never start. A
-/// round is idle if no task is running and no more jobs will arrive.
+/// The simulation gives up after this many idle rounds, and concludes that the queued tasks will never start.
+/// A round is idle if no task is running and no more jobs will arrive.
 const IDLE_MAX: u32 = 1000;
 
 /// A job in the simulated workload.
@@ -33,7 +33,7 @@ pub struct SimTask {
     pub index: u32,
     /// Whether the task is queued, running or frozen.
     pub state: SchedState,
-    /// The run time accumulated before the task was last started or thawed.
+    /// The task's run time so far, not counting the time since its latest start or resume.
     pub ran_ms: u64,
     /// The time at which the task first started.
     pub began_ms: Option<u64>,
@@ -133,8 +133,8 @@ impl<'a> Sim<'a> {
         }
     }
 
-    /// Advances to the next event, runs a round with `decide`, and applies the decisions. Returns false if no
-    /// event is due by `until_ms`.
+    /// Advances the clock to the next event, runs one scheduling round, and applies its decisions. The
+    /// callback `decide` is the scheduler. Returns false if no event is due by the time `until_ms`.
     pub fn step(
         &mut self,
         until_ms: u64,
@@ -187,14 +187,15 @@ impl<'a> Sim<'a> {
                 self.stop(task, SchedState::Queued);
                 self.tasks[task].ran_ms = 0;
                 self.switches += 1;
-                // The exit of a requeued task triggers another round.
+                // Run another scheduling round at once. Requeuing a task terminates it, and a task's exit
+                // always triggers a round.
                 self.next_round_ms = Some(now_ms);
             }
             (act, state) => unreachable!("{act:?} of a task that is {state:?}"),
         }
     }
 
-    /// Moves a task to the non-running `state`, and records the interval for which it ran.
+    /// Stops a task, and records the interval for which it ran. `state` is the task's new state.
     fn stop(&mut self, task: usize, state: SchedState) {
         if let SchedState::Running { node, since_ms } = self.tasks[task].state {
             self.tasks[task].ran_ms += self.now_ms - since_ms;
@@ -218,7 +219,7 @@ impl<'a> Sim<'a> {
         self.next_round_ms = Some(self.now_ms);
     }
 
-    /// Simulates a node joining or returning with `capacity`.
+    /// Simulates a node that joins the cluster or returns after a failure. The node gets the given capacity.
     pub fn add_node(&mut self, node: usize, capacity: Resources) {
         self.nodes[node].capacity = capacity;
         self.next_round_ms = Some(self.now_ms);

@@ -1,15 +1,18 @@
-//! Swaps equivalent tasks that are adjacent in the queue, to improve data locality. If the next task's input
-//! is not cached on the free node, a later task whose input is cached there starts instead. No core stays
-//! idle, and unrelated tasks are not delayed.
+//! Improves data locality by swapping equivalent tasks that are adjacent in the queue.
+//!
+//! Suppose that a node is free, but has not cached the next task's input. If it has cached the input of a
+//! later, equivalent task, that task starts there instead. A swap leaves no core idle, and does not delay
+//! unrelated tasks.
 
 use super::memory::LocalityWait;
 use super::pass::SchedulingPass;
 use super::view::{SchedRequest, SchedState};
 
-/// The number of following tasks that are considered for a swap.
+/// How many tasks further back in the queue to examine, when looking for a task whose input the free node has
+/// cached.
 const LOOKAHEAD_MAX: usize = 64;
-/// Limits how long later tasks may keep overtaking a task. The limit is this factor times the task's expected
-/// run time. After that, the task starts on any free node.
+/// Limits how long a task can be passed over in favor of tasks with better data locality. The limit is the
+/// task's expected run time multiplied by this factor. After that, the task starts on any free node.
 const DELAY_FACTOR_MAX: u64 = 2;
 
 /// Returns true if two jobs look identical to the scheduler, apart from their input data.
@@ -32,12 +35,16 @@ impl SchedulingPass<'_> {
         true
     }
 
-    /// Finds a later, equivalent task that should get a free node instead of the current task. `at` is the
-    /// current task's index, and `free` is the node's index.
+    /// Looks for a queued task to swap with the current task, so that both can run where their input is
+    /// cached. `at` is the current task's index. `free` is the index of a free node.
     ///
-    /// The free node must have cached the later task's input. Another node must have cached the current
-    /// task's input. Returns the later task's index, and a record of the current task's wait for that other
-    /// node.
+    /// A swap has three conditions:
+    ///
+    /// - The two tasks are equivalent, apart from their input.
+    /// - The free node has cached the other task's input.
+    /// - A different node has cached the current task's input.
+    ///
+    /// Returns the other task's index, and a record of which node the current task now waits for.
     fn find_swap(&mut self, at: usize, free: usize) -> Option<(usize, LocalityWait)> {
         let (request, items, now_ms) = (self.items[at].request, self.items, self.now_ms);
         let locations = self.locality.locations(request);

@@ -20,7 +20,7 @@ pub struct SchedRequest {
     pub uid: u32,
     /// The submitter's primary group.
     pub gid: u32,
-    /// The job's type, which selects a quota.
+    /// The job's type. Each type can have its own quota.
     pub job_type: String,
     /// The resources that each task needs.
     pub need: Resources,
@@ -63,7 +63,8 @@ pub struct PlacementConstraints {
     pub apart: Vec<String>,
     /// True if each of the job's tasks must run on a different node.
     pub spread: bool,
-    /// True if each task should go to the node that runs the fewest of the job's tasks.
+    /// True to spread the job's tasks evenly. Each new task then goes to the node with the fewest tasks of
+    /// this job.
     pub scatter: bool,
 }
 
@@ -76,12 +77,12 @@ pub struct SchedTask<'a> {
     pub index: u32,
     /// Whether the task is queued, running or frozen.
     pub state: SchedState,
-    /// How long this attempt ran before it was last started or thawed.
+    /// The run time of the task's current attempt, not counting the time since its latest start or resume.
     pub ran_ms: u64,
 }
 
-/// A task's scheduling state. Nodes are identified by their index in the round's node list. A task whose node
-/// has failed is queued.
+/// A task's scheduling state. A node is identified by its index in the list of nodes passed to the scheduler.
+/// If a task's node fails, the task's state becomes `Queued` again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SchedState {
     /// The task is waiting for a node.
@@ -117,13 +118,15 @@ pub struct NodeView {
 pub struct CachedInput {
     /// The bytes that the node has cached or is currently fetching.
     pub cached: u64,
-    /// The input bytes that the node has not cached yet, but has room to cache when a task reads them.
+    /// The number of further input bytes that would fit into the node's cache. They would be cached when a
+    /// task reads them.
     pub cacheable: u64,
 }
 
 impl CachedInput {
-    /// Returns the node's locality score. Bytes that are already cached count fully. Bytes that the node has
-    /// room to cache count half: this task must still fetch them, so only later tasks benefit.
+    /// Returns the node's locality score: the bytes already cached, plus half of the bytes that it has room
+    /// to cache. The second kind counts less because the first task must still fetch those bytes. Only later
+    /// tasks benefit from them.
     pub(super) const fn score(self) -> u64 {
         self.cached.saturating_add(self.cacheable / 2)
     }
@@ -168,7 +171,8 @@ impl SchedTask<'_> {
         (self.request.job, self.index)
     }
 
-    /// Returns the resources that the task needs to start or, if it is frozen, to resume.
+    /// Returns the resources that the task still needs in order to run. A frozen (suspended) task needs only
+    /// cores, because it has kept its memory and GPUs.
     pub(super) fn missing(&self) -> ResourceVector {
         let need = self.request.need.amount();
         if matches!(self.state, SchedState::Frozen { .. }) { need.cpus() } else { need }

@@ -21,8 +21,8 @@ pub struct Array {
     pub count: u32,
     /// How many processes may run at once.
     pub at_once: u32,
-    /// The number of array elements that one process handles in sequence. The scheduler and the job's records
-    /// treat each batch as a single task.
+    /// The batch size. A batch is a group of array elements that one process handles in sequence. The
+    /// scheduler and the job's records treat each batch as a single task.
     pub batch: u32,
     /// The explicit task numbers, if they were given as a list instead of a single range.
     pub listed: Option<Arc<[u32]>>,
@@ -32,7 +32,8 @@ impl Array {
     /// The value for a job that is not an array: a single task.
     pub const ONE: Self = Self { first: 0, step: 1, count: 1, at_once: 1, batch: 1, listed: None };
 
-    /// Returns the number of batches, which is the number of tasks that the scheduler sees.
+    /// Returns the number of batches. A batch is a group of array elements that one process handles. The
+    /// scheduler sees each batch as one task.
     #[must_use]
     pub const fn batches(&self) -> u32 {
         self.count.div_ceil(self.batch)
@@ -87,8 +88,8 @@ pub(super) fn parse(value: &str) -> Result<Array, String> {
     Ok(Array { first, step, count: beyond_first + 1, at_once, ..Array::ONE })
 }
 
-/// Parses Slurm's array syntax: comma-separated numbers and ranges. A single number is a task number, not a
-/// count.
+/// Parses Slurm's array syntax: comma-separated numbers and ranges. In this syntax, `5` means the one task
+/// numbered 5, not five tasks.
 pub(super) fn parse_list(value: &str) -> Result<Array, String> {
     let (ranges, at_once) = value.split_once('%').map_or((value, None), |(ranges, n)| (ranges, Some(n)));
     let range = |one: &str| {

@@ -18,9 +18,11 @@ use crate::job::sched::Preempt;
 pub struct Spec {
     /// The job's name. It defaults to the name of the job file.
     pub name: Option<String>,
-    /// The program to run, followed by any arguments. `args` is appended to this list. If this is `None`, the
-    /// job file itself is executed, as for a script. If the list is empty, the container image's default
-    /// command runs.
+    /// The program to run and its arguments. The field `args` can add further arguments. Two values are
+    /// special:
+    ///
+    /// - `None` runs the job file itself, for example as a script.
+    /// - An empty list runs the container image's default command.
     pub command: Option<Vec<String>>,
     /// A directory or archive that replaces the machine's root filesystem for the job.
     pub image: Option<String>,
@@ -36,7 +38,8 @@ pub struct Spec {
     pub env: Vec<(String, String)>,
     /// The limit on each task's run time.
     pub time_secs: Option<u64>,
-    /// The core limit of each task. If unset, a task is scheduled as one core and may also use idle cores.
+    /// The maximum number of CPU cores for each task. If unset, the scheduler allocates one core to each
+    /// task, but the task may also use idle cores.
     pub cpus: Option<u32>,
     /// The memory limit of each task.
     pub mem_bytes: Option<u64>,
@@ -44,7 +47,7 @@ pub struct Spec {
     pub gpus: u32,
     /// The priority, from 1 (lowest) to 10 (highest). It defaults to the priority of the job's type.
     pub priority: Option<u8>,
-    /// The job's type, which selects a quota.
+    /// The job's type. Each type can have its own quota.
     pub job_type: Option<String>,
     /// The number and numbering of the job's tasks.
     pub array: Array,
@@ -65,7 +68,8 @@ pub struct Spec {
     pub network: bool,
     /// How strongly the job is isolated from the host.
     pub sandbox: Sandbox,
-    /// The job's dependencies: the required outcome, and the ID or name of the other job.
+    /// The jobs that this job waits for. Each entry gives the outcome that the other job must have, and that
+    /// job's ID or name.
     pub after: Vec<(DependencyKind, String)>,
     /// The maximum number of retries of a failed task.
     pub retries: u32,
@@ -73,11 +77,13 @@ pub struct Spec {
     pub backoff_secs: u64,
     /// True if a task restarts after its node or worker fails.
     pub restart: bool,
-    /// The path of the state file, if the job is an actor. An actor is a job that keeps running and handles
-    /// the messages in its `inbox` file. It restarts whenever it fails or its worker is lost.
+    /// Set if the job is an actor. The value is the path of the file that holds the actor's state.
+    ///
+    /// An actor is a job that keeps running and handles the messages in its `inbox` file. It restarts
+    /// whenever it fails or its worker is lost.
     pub actor: Option<String>,
-    /// An additional file for each task's output, named with Slurm's `%` patterns. It also receives stderr
-    /// unless `error` is set.
+    /// The name of a file that receives a copy of each task's stdout. The name may contain Slurm's `%`
+    /// patterns. The file also receives stderr, unless the field `error` is set.
     pub output: Option<String>,
     /// An additional file for each task's stderr.
     pub error: Option<String>,
@@ -106,14 +112,15 @@ impl Spec {
         program.is_some_and(|program| program.contains('/') && program.ends_with(".wasm"))
     }
 
-    /// Returns true for services and actors, which restart whenever they fail or are lost.
+    /// Returns true if the job is a service or an actor. Such a job restarts whenever it fails or its worker
+    /// is lost.
     #[must_use]
     pub const fn is_long_running(&self) -> bool {
         self.actor.is_some() || self.service.is_some()
     }
 
-    /// Returns the number of extra job IDs that the job needs. Each task of a Slurm array gets its own ID,
-    /// because scripts use it in file names.
+    /// Returns the number of job IDs to reserve for the job's tasks. In a Slurm array, each task gets its own
+    /// job ID, because Slurm scripts use that ID in file names.
     #[must_use]
     pub fn task_id_count(&self) -> u32 {
         let is_array = self.array != Array::ONE && self.ranks.is_none();
@@ -128,7 +135,8 @@ impl Spec {
     }
 }
 
-/// A schedule for signalling a task to save its state in `work/`, where the next attempt can find it.
+/// When and how to signal a task to write a checkpoint. The task saves its state in the job's `work/`
+/// directory. If the task is restarted, it finds the state there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Checkpoint {
     /// The signal to send to the task's program.
@@ -139,7 +147,7 @@ pub struct Checkpoint {
     pub is_once: bool,
 }
 
-/// The outcome that a job requires of a job it depends on.
+/// The condition of a dependency: how the other job must end before the dependent job may start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DependencyKind {
     /// The other job has finished, with any outcome.

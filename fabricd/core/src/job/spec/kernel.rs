@@ -21,7 +21,7 @@ const BLOCK_MAX: u64 = 1024;
 /// The launch configuration of a compute kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Kernel {
-    /// The name of a directory in `/kos/kernels`, or of a built-in kernel.
+    /// The compute kernel's name. It names either a built-in kernel or a directory in `/kos/kernels`.
     pub name: String,
     /// The number of blocks in each dimension. Built-in kernels do not need a grid.
     pub grid: Option<[u32; 3]>,
@@ -29,15 +29,17 @@ pub struct Kernel {
     pub block: [u32; 3],
     /// The kind of device that the kernel may run on.
     pub device: Device,
-    /// The number of tasks across which the blocks are split. `None` means as many as fit when the job
-    /// starts.
+    /// The number of tasks that share the work. Each task runs some of the kernel's thread blocks. With
+    /// `None`, the job gets as many tasks as fit when it starts.
     pub parts: Option<u32>,
 }
 
 impl Kernel {
     /// Chooses whether a task runs the compute kernel on the CPU or a GPU. `gpus` is the number of GPUs that
-    /// the task has. With `Device::Auto`, a GPU is used if there is one, unless earlier runs on both devices
-    /// show that the CPU is faster.
+    /// the task has.
+    ///
+    /// `Device::Auto` normally chooses a GPU if the task has one. It chooses the CPU if the kernel has run on
+    /// both devices before, and the CPU was faster.
     #[must_use]
     pub fn choose(&self, gpus: u32, learned_ms: impl Fn(&str) -> Option<u64>) -> Device {
         let learned_ms = |device| learned_ms(&self.workload(device));
@@ -51,9 +53,9 @@ impl Kernel {
         }
     }
 
-    /// Returns the key under which the scheduler stores this compute kernel's average run time on the given
-    /// device. The key includes the thread count, rounded down to a power of two. Launches of similar size
-    /// take similar time, so they share one average.
+    /// Returns the key for looking up this compute kernel's average run time on the given device. The key
+    /// includes the thread count, rounded down to a power of two. Launches of similar size therefore share
+    /// one average, since they take similar time.
     #[must_use]
     pub fn workload(&self, device: Device) -> String {
         let extents = self.grid.iter().flatten().chain(&self.block).map(|&extent| u64::from(extent));

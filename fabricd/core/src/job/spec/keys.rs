@@ -108,7 +108,8 @@ pub(super) fn check_batch(spec: &Spec, line: usize) -> Result<(), SpecError> {
     Err(spec_error(line, "`batch` applies only to array jobs: add array = COUNT"))
 }
 
-/// Applies one key to `spec`. Repeating `args`, `env` or a list key appends to its value.
+/// Parses one key of a job file, and stores its value in `spec`. Some keys accumulate their values when they
+/// are repeated: `args`, `env`, and the keys that take lists.
 pub(super) fn set(spec: &mut Spec, key: &str, item: &SpecItem) -> Result<(), SpecError> {
     let invalid_value = |why: String| item.error(format!("{key}={why}"));
     match key {

@@ -1,5 +1,5 @@
-//! Parses a Kubernetes Job (`batch/v1`). Images are never pulled: if the image is not stored on the mount,
-//! the command runs on the node's own root filesystem.
+//! Parses a Kubernetes Job (`batch/v1`). kosfs never pulls container images. If the Job's image is not
+//! already stored in kosfs, the command runs on the machine's own root filesystem.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -84,7 +84,8 @@ pub(super) fn set(spec: &mut Spec, job: &Table) -> Result<(), SpecError> {
                     item.error("the only supported Kubernetes object is a Job with apiVersion batch/v1")
                 );
             }
-            // Only the name is used. The other metadata and the status matter only to Kubernetes.
+            // Read only the `name` field of `metadata`. The rest of `metadata`, and the `status` section,
+            // matter only to Kubernetes.
             "metadata" => {
                 let name = item.as_table()?.iter().find(|(key, _)| key == "name");
                 name.map_or(Ok(()), |(_, name)| keys::set(spec, "name", name))?;
@@ -131,8 +132,8 @@ fn job_spec(spec: &mut Spec, table: &Table) -> Result<(), SpecError> {
     }
     spec.array.at_once = at_once.unwrap_or(1);
     let is_indexed = find("completionMode").is_some_and(|mode| mode.as_text() == Ok("Indexed"));
-    // Apply the pod's `subdomain` field only if `completionMode` is `Indexed`. Each pod's host name in the
-    // subdomain is built from the pod's index, and other modes have no index.
+    // Use the pod's `subdomain` field only if `completionMode` is `Indexed`. A subdomain gives each pod a
+    // host name that contains the pod's index. In other modes, pods have no index.
     let template = find("template").and_then(|item| item.as_table().ok()).unwrap_or_default();
     let pod = template.iter().find(|(key, _)| key == "spec").and_then(|(_, item)| item.as_table().ok());
     let subdomain = pod.unwrap_or_default().iter().find(|(key, _)| key == "subdomain").filter(|_| is_indexed);

@@ -149,8 +149,8 @@ fn document(spec: &mut Spec, text: &[u8]) -> core::result::Result<(), SpecError>
     }
 }
 
-/// Distinguishes YAML and JSON from TOML by the first significant line: YAML starts with `key:` or `---`, and
-/// JSON with a brace.
+/// Returns true if the text looks like YAML or JSON rather than TOML. Only the first line is examined, after
+/// skipping blank lines and comments. YAML starts with `key:` or `---`, and JSON starts with a brace.
 fn is_yaml(text: &str) -> bool {
     let begins = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
     begins.is_some_and(|line| {

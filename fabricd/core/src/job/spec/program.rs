@@ -1,4 +1,5 @@
-//! Job files that are binaries and so have no options: WebAssembly modules and Linux executables.
+//! Handles binaries that are submitted directly as job files: WebAssembly modules and Linux executables. Such
+//! a file cannot contain job options.
 
 use alloc::format;
 use alloc::vec;
@@ -11,7 +12,8 @@ use super::Spec;
 const WASM_MAGIC: &[u8] = b"\0asm";
 /// The first bytes of a 64-bit little-endian ELF file, the only kind of executable that jobs can run.
 const ELF64_MAGIC: &[u8] = b"\x7fELF\x02\x01";
-/// The supported ELF machine types, each with the matching value of the node label `arch`.
+/// The supported CPU architectures, as `(ELF machine type, name)`. Nodes use the same name in their `arch`
+/// label.
 const ARCHITECTURES: [(u16, &str); 2] = [(62, "x86_64"), (183, "aarch64")];
 
 /// Returns true if the file is a WebAssembly or ELF binary, which must not be normalized as text.
@@ -35,8 +37,8 @@ pub(super) fn parse(file: &[u8]) -> Result<Spec> {
             "the program was built for an unsupported platform: build it for x86_64 or aarch64 Linux",
         );
     };
-    // Accept the ELF types `ET_EXEC` (2) and `ET_DYN` (3). Libraries are also `ET_DYN`, but have no entry
-    // point.
+    // Accept only executables. Their ELF type is `ET_EXEC` (2) or `ET_DYN` (3). Shared libraries are `ET_DYN`
+    // too, so also require an entry point, which libraries lack.
     let has_entry_point = file.get(24..32).is_some_and(|entry| entry != [0; 8]);
     if !(matches!(word(16), Some(2 | 3)) && has_entry_point) {
         return refused("the file is a library or an object file: submit a linked executable instead");

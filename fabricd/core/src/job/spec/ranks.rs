@@ -10,7 +10,8 @@ use super::array::Array;
 use super::fields::Spec;
 use super::slurm::Slurm;
 
-/// The maximum number of ranks in a job. It is limited because each rank receives a list of all the others.
+/// The maximum number of ranks (tasks) in a distributed job. The number is limited because each rank receives
+/// a list of all the other ranks.
 pub const RANKS_MAX: u32 = 1024;
 
 /// The options of a distributed job.
@@ -18,15 +19,17 @@ pub const RANKS_MAX: u32 = 1024;
 pub struct Ranks {
     /// The number of ranks.
     pub count: u32,
-    /// True for a multi-node Slurm job, which has one rank (task) per machine. Rank 0 runs the script. The
-    /// other ranks launch the job steps, which are the commands that the script starts with `srun`.
+    /// True for a multi-node Slurm job. Such a job has one task (rank) per machine. Rank 0 runs the batch
+    /// script. The other ranks run the commands that the script starts with `srun`. Slurm calls those
+    /// commands job steps.
     pub has_steps: bool,
-    /// For a Kubernetes Job, the DNS subdomain in which each rank has a host name.
+    /// The DNS subdomain for the host names of the job's tasks. Only Kubernetes Jobs set this.
     pub subdomain: Option<String>,
 }
 
-/// Validates a distributed job, which is a job that sets `ranks` or asks for several Slurm nodes. Gives the
-/// job network access and one task per rank, and makes all its tasks start together.
+/// Validates and completes the specification of a distributed job. A job is distributed if it sets `ranks` or
+/// asks for several Slurm nodes. Such a job gets network access and one task per rank. All of its tasks start
+/// together.
 pub(super) fn finalize(spec: &mut Spec) -> Result<()> {
     let nodes = spec.slurm.as_ref().map_or(1, Slurm::nodes);
     if spec.ranks.is_none() && nodes > 1 {
@@ -52,8 +55,8 @@ pub(super) fn finalize(spec: &mut Spec) -> Result<()> {
     Ok(())
 }
 
-/// Splits a Slurm job that is too large for one machine across `count` machines. Returns `None` if the job
-/// cannot be split that way.
+/// Splits a Slurm job across several machines, for use when the job is too large for one. `count` is the
+/// number of machines. Returns `None` if the job cannot be split that way.
 #[must_use]
 pub fn split_across_machines(spec: &Spec, count: u32) -> Option<Spec> {
     let slurm = spec.slurm.as_ref().filter(|_| spec.ranks.is_none() && spec.array == Array::ONE)?;

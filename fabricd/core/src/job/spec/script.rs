@@ -43,8 +43,8 @@ pub(super) fn parse(spec: &mut Spec, text: &[u8]) -> Result<(), SpecError> {
         } else {
             set_kos_options(spec, number, &words)?;
         }
-        // Remember the line that sets `--batch`, and validate the option after the loop. It requires
-        // `--array`, which may be on a later line.
+        // Remember which line sets `--batch`, for error messages. The option is validated only after all
+        // lines are read, because it requires `--array`, which may come later.
         batch = words.iter().any(|word| word.starts_with("--batch=")).then_some(number).or(batch);
         service_line = service_line.or_else(|| spec.service.as_ref().map(|_| number));
     }

@@ -13,7 +13,8 @@ use crate::job::sched::Preempt;
 
 /// The keys that make a job a service.
 pub(super) const KEYS: [&str; 3] = ["port", "health", "copies"];
-/// The maximum number of instances of a service. It is limited because every machine receives the full list.
+/// The maximum number of instances of a service. The number is limited because every machine receives the
+/// list of all instances.
 pub const INSTANCES_MAX: u32 = 64;
 const PATH_BYTES_MAX: usize = 1024;
 
@@ -49,8 +50,9 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &SpecItem) -> Result<(), Spe
     Ok(())
 }
 
-/// Validates a service against the rest of the specification, and gives it one task per instance. Errors
-/// refer to `line`, the line of the first service key.
+/// Checks that a service's options are compatible with the job's other settings. Also gives the job one task
+/// per service instance. `line` is the line number to report in errors. It is the line of the first service
+/// option.
 pub(super) fn finalize(spec: &mut Spec, line: usize) -> Result<(), SpecError> {
     let Some(Service { port, instances, .. }) = spec.service else { return Ok(()) };
     let is_program = spec.kernel.is_none() && !spec.names_wasm() && spec.actor.is_none();

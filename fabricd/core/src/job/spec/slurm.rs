@@ -15,8 +15,9 @@ use super::tree::SpecItem;
 use super::{array, keys};
 use crate::units::{self, digits};
 
-/// The `#SBATCH` options that are accepted but ignored. An option in `IGNORED_OPTIONS` always has a value. An
-/// option in `IGNORED_FLAGS` has a value only if it is written as `--option=value`.
+/// The `#SBATCH` options that are accepted but ignored. There are two lists. The options in `IGNORED_OPTIONS`
+/// always take a value. The options in `IGNORED_FLAGS` take an optional value, which must be written as
+/// `--option=value`.
 const IGNORED_OPTIONS: &str = " partition p account A qos q mail-type mail-user comment wckey reservation clusters M priority tmp hint \
      distribution m threads-per-core cores-per-socket sockets-per-node ntasks-per-core ntasks-per-socket mincpus mem-bind \
      cpu-freq acctg-freq profile power switches time-min deadline delay-boot propagate prefer kill-on-invalid-dep \
@@ -41,7 +42,8 @@ pub struct Slurm {
     /// The number of GPUs for each process. In contrast, `gpus` is the total across all machines.
     gpus_per_task: u32,
     gpus: Option<u32>,
-    /// `--chdir`: the job's working directory. A relative path is resolved against the default one.
+    /// `--chdir`: the job's working directory. A relative path is resolved against the job's default working
+    /// directory.
     pub chdir: Option<String>,
     /// True if output files are appended to instead of truncated. This applies to the batch script and to the
     /// commands that it starts with `srun`.
@@ -228,8 +230,9 @@ impl Slurm {
     /// Computes the cores, memory and GPUs needed on each machine, and stores them in `spec`.
     fn set_node_resources(&self, spec: &mut Spec) {
         let cpus = self.tasks_per_node().saturating_mul(self.cpus_per_task);
-        // Update the core limit only if the job has one. A script that sets neither a task count nor a core
-        // count stays unlimited, so that it can use idle cores.
+        // For a job on several machines, set the core limit to the cores needed per machine. Skip this if the
+        // job has no core limit, so that it can still use idle cores. A job has no limit if its script sets
+        // neither a task count nor a core count.
         if self.nodes() > 1 && spec.cpus.is_some() {
             spec.cpus = Some(cpus);
         }
@@ -289,8 +292,8 @@ impl Slurm {
     }
 }
 
-/// Checks the limit on the cores per machine. Call this after all lines are parsed, because a later option can
-/// spread the tasks over more machines.
+/// Checks that the job does not ask for too many cores per machine. Call this after all lines are parsed,
+/// because a later option can spread the tasks over more machines.
 pub(super) fn check_cores(spec: &Spec) -> Result<(), SpecError> {
     match spec.slurm.as_ref().and_then(|slurm| slurm.cores_line).zip(spec.cpus) {
         Some((line, cpus)) if cpus > CPUS_MAX => Err(spec_error(
@@ -301,14 +304,15 @@ pub(super) fn check_cores(spec: &Spec) -> Result<(), SpecError> {
     }
 }
 
-/// Splits a list of names at `,` and `&`. Returns `None` if it uses any other of Slurm's operators.
+/// Splits a list of names at `,` and `&`. Slurm allows further operators in such lists, such as `|`. Returns
+/// `None` if the list uses any of those.
 fn plain_names(list: &str) -> Option<impl Iterator<Item = &str>> {
     let is_plain = list.chars().all(|c| c.is_alphanumeric() || "-_.=,&".contains(c));
     is_plain.then(|| list.split([',', '&']).filter(|name| !name.is_empty()))
 }
 
-/// Parses `--signal=[B:]SIGNAL[@SECONDS]`. `B:` targets the batch script, and the default is 60 seconds
-/// before the time limit.
+/// Parses `--signal=[B:]SIGNAL[@SECONDS]`. With `B:`, the signal goes to the batch script. `SECONDS` is how
+/// long before the time limit the signal is sent, and defaults to 60.
 fn warning(item: &SpecItem, value: &str) -> Result<TimeLimitSignal, SpecError> {
     let (to_script, signal) = value.strip_prefix("B:").map_or((false, value), |signal| (true, signal));
     let (signal, before) = signal.split_once('@').unwrap_or((signal, "60"));
@@ -318,8 +322,9 @@ fn warning(item: &SpecItem, value: &str) -> Result<TimeLimitSignal, SpecError> {
     Ok(TimeLimitSignal { signal: keys::signal(item, signal)?, before_secs: before, to_script })
 }
 
-/// Implements `--signal`, which warns a job shortly before its time limit. The warning is stored as a
-/// checkpoint signal that is sent only once. Call this after all lines are parsed.
+/// Schedules the signal that `--signal` asks for, which warns a job shortly before its time limit. This
+/// reuses the mechanism for periodic checkpoint signals, but sends the signal only once. Call this after all
+/// lines are parsed.
 pub(super) fn schedule_signal(spec: &mut Spec) {
     let Some(warning) = spec.slurm.as_ref().and_then(|slurm| slurm.signal) else { return };
     let after = spec.time_secs.map(|time| time.saturating_sub(warning.before_secs).max(1));

@@ -59,7 +59,8 @@ impl SpecItem {
         }
     }
 
-    /// Returns a string or a number as text, so that numbers need no quotes.
+    /// Returns the value as text. Both strings and numbers are accepted, so that users need not quote
+    /// numbers.
     pub(super) fn as_word(&self) -> Result<&str, SpecError> {
         match &self.value {
             SpecValue::Number(text) => Ok(text),

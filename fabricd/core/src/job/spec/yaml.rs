@@ -13,13 +13,13 @@ use super::tree::{SpecItem, SpecValue};
 
 /// The maximum nesting depth of lists and tables, far above what any job needs.
 const DEPTH_MAX: usize = 32;
-/// The total bytes that expanding YAML anchors and aliases may copy. The limit is needed because nested
-/// aliases can grow exponentially.
+/// The maximum number of bytes that may be copied while YAML anchors and aliases are expanded. Without a
+/// limit, nested aliases could make the document grow exponentially.
 const COPIED_BYTES_MAX: usize = 1 << 20;
 
 struct Events<'a> {
     parser: Parser<'a, StrInput<'a>>,
-    /// The anchored values, by the parser's anchor ID.
+    /// The values that have a YAML anchor (`&name`). The map's key is the ID that the parser gave the anchor.
     anchors: BTreeMap<usize, SpecValue>,
     copied_bytes: usize,
 }
@@ -104,8 +104,8 @@ impl<'a> Events<'a> {
             }
             let value = self.next()?;
             let item = self.item(value, depth + 1)?;
-            // Give the value the line number of its key, for error messages. A nested list or table starts on
-            // a later line, but users look for the key.
+            // Report errors in this value at the line of its key, which is where users look. The value itself
+            // starts on a later line if it is a nested list or table.
             table.push((key, SpecItem { line, ..item }));
         }
     }
@@ -138,8 +138,8 @@ fn scalar(text: &str, style: ScalarStyle) -> SpecValue {
     }
 }
 
-/// Replaces JSON's escaped UTF-16 surrogate pairs with the characters that they encode, because YAML does not
-/// accept such pairs.
+/// Decodes escaped UTF-16 surrogate pairs, such as `\ud83d\ude00`, in JSON text. JSON job files are read by
+/// the YAML parser, which does not accept such pairs.
 fn decode_surrogate_pairs(text: &str) -> Cow<'_, str> {
     if !text.trim_start().starts_with('{') || !text.contains("\\u") {
         return Cow::Borrowed(text);
