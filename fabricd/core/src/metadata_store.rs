@@ -1,5 +1,5 @@
-//! The interface to the ordered key-value store that holds the metadata, and the overlay that collects a
-//! command's changes.
+//! Defines the interface to the metadata store, which is an ordered key-value store. Also defines `Overlay`,
+//! which collects a command's changes in memory until they are written.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -78,7 +78,8 @@ impl MetadataRead for InMemoryMetadata {
 pub struct Overlay<'a, T> {
     base: &'a T,
     changes: Changes,
-    /// A cache of reads from `base`, because a command reads some keys several times.
+    /// The values that were already read from the underlying store. They are cached because a command reads
+    /// some keys several times.
     read_cache: RefCell<BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
 }
 
@@ -111,7 +112,8 @@ impl<'a, T: MetadataRead> Overlay<'a, T> {
         self.changes.iter()
     }
 
-    /// Merges in the changes of a command that ran on top of this overlay.
+    /// Adds a command's changes to this overlay. Later commands that read through the overlay then see those
+    /// changes.
     pub fn merge(&mut self, changes: Changes) {
         self.changes.extend(changes);
     }
@@ -143,8 +145,8 @@ impl<T: MetadataRead> MetadataRead for Overlay<'_, T> {
     fn scan(&self, from: &[u8], to: &[u8], max: usize) -> Result<Vec<Pair>> {
         let range = (Bound::Included(from), Bound::Excluded(to));
         let changed: Vec<_> = self.changes.range::<[u8], _>(range).collect();
-        // Read one extra record from the underlying store for each change in the overlay, because each change
-        // may delete one of the records.
+        // Read more than `max` records from the underlying store: one extra record for each change in the
+        // overlay. Each change may delete one of the records, and the extra records make up for that.
         let base = self.base.scan(from, to, max.saturating_add(changed.len()))?;
         let mut merged: BTreeMap<Vec<u8>, Vec<u8>> = base.into_iter().collect();
         for (key, value) in changed {
@@ -166,7 +168,8 @@ impl<T: MetadataRead> MetadataRead for Overlay<'_, T> {
         let mut upto = last.to_vec();
         let below = loop {
             match self.base.last(from, &upto)? {
-                // The overlay deletes or overwrites this key, so continue with the next lower one.
+                // Skip this key of the underlying store, because the overlay has deleted or overwritten it.
+                // Continue the search at the next lower key.
                 Some((key, _)) if self.changes.contains_key(&key) => match predecessor(&key) {
                     Some(next) if next.as_slice() >= from => upto = next,
                     _ => break None,

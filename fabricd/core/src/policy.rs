@@ -1,5 +1,5 @@
-//! Resolves an inode's storage and sharing policy from its `user.kos.*` extended attributes and those of its
-//! ancestors.
+//! Determines how a file is stored, and how it is shared between mounts. The settings come from the
+//! `user.kos.*` extended attributes on the file and on its ancestor directories.
 
 use alloc::vec::Vec;
 
@@ -14,7 +14,8 @@ use crate::{MetadataRead, read};
 
 pub use kos_types::xattr::{COMPRESS, CONSISTENCY, DURABILITY, EC, NEAR, PIN, SEAL, SEALED, TIER, TYPE};
 
-/// The maximum number of ancestors searched. A path of `PATH_MAX` bytes cannot have more.
+/// The maximum number of ancestor directories that are searched for an inherited setting. No path that fits
+/// in `PATH_MAX` bytes is deeper than this.
 pub const DEPTH_MAX: usize = 4096;
 
 /// Looks up a memory type by name, and returns its settings. A memory type is a named set of storage
@@ -63,8 +64,8 @@ impl PolicySettings {
             compress: setting(COMPRESS)?.map(|v| compress(&v)).transpose()?,
             pin: setting(PIN)?.map(|v| pin(&v)).transpose()?.or(preset.pin),
             share: preset.share.map(|name| quotas::share_number(tables, &name)).transpose()?,
-            // Any value other than `on-close`, such as 0, turns sealing on close off, even if an ancestor
-            // turns it on.
+            // The file is sealed on close only if the attribute's value is `on-close`. Any other value, such
+            // as 0, disables this behaviour and overrides the setting of an ancestor directory.
             seal_on_close: setting(SEAL)?.map(|v| v == ON_CLOSE),
             on_gpu: setting(TIER)?.map(|v| on_gpu(&v)).transpose()?,
             consistency: setting(CONSISTENCY)?.map(|v| consistency(&v)).transpose()?,
@@ -127,8 +128,8 @@ impl PolicySettings {
     pub fn sharing(self) -> Sharing {
         let on_gpu = self.on_gpu.unwrap_or_default();
         Sharing {
-            // Files in the GPU tier are sealed on close by default, because only sealed files can be cached
-            // in GPU memory.
+            // By default, a file that is meant for GPU memory is sealed (made immutable) when it is closed.
+            // The reason is that only sealed files can be cached in GPU memory.
             seal_on_close: self.seal_on_close.unwrap_or(on_gpu),
             on_gpu,
             consistency: self.consistency.unwrap_or_default(),
@@ -163,8 +164,8 @@ fn inherits_from<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Option<Ino>> {
     }
 }
 
-/// Returns the storage policy for new stripes of `ino`. If no attribute sets an erasure code, uses
-/// `Geometry::DEFAULT`, which is the default for a node with one data directory.
+/// Returns the storage policy for new stripes of `ino`. If no attribute sets an erasure code, the policy uses
+/// `Geometry::DEFAULT`. That is the default erasure code of a node with one data directory.
 ///
 /// # Errors
 /// As for [`effective_settings`].
@@ -185,8 +186,8 @@ pub enum CachePlacement {
 }
 
 impl CachePlacement {
-    /// Returns true if `node` should cache the file even when no program on that node's machine reads the
-    /// file.
+    /// Returns true if this setting explicitly asks `node` to cache the file. The node should then cache the
+    /// file even if no local program reads it.
     #[must_use]
     pub fn includes(&self, node: NodeId) -> bool {
         match self {
@@ -197,7 +198,8 @@ impl CachePlacement {
     }
 }
 
-/// Returns the [`NEAR`] setting of `ino`, or of its nearest ancestor that has one.
+/// Returns which nodes should cache the file `ino`, according to the attribute [`NEAR`]. If the file lacks
+/// this attribute, the value comes from the nearest ancestor directory that has it.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.

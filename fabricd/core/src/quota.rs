@@ -1,6 +1,7 @@
-//! Storage quotas for users and directory trees. Usage is exact, because each command updates it in the same
-//! atomic write as the inodes that it changes. A *quota tree* is a directory that has a quota, with
-//! everything below it.
+//! Storage quotas for users and directory trees. A *quota tree* is a directory that has a quota, together
+//! with everything below it.
+//!
+//! The usage counters are always exact. Each command updates the inodes and the counters in one atomic write.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -87,7 +88,8 @@ pub(crate) fn set<T: MetadataRead>(
         return Ok(false);
     }
     let (bytes_max, inodes_max) = limit(value)?;
-    // A quota may be set below the current usage.
+    // Do not enforce quotas for this command. It is allowed to set a limit that the current usage already
+    // exceeds.
     txn.ignores_quotas = true;
     let dir = read::dir(&txn.tables, ino)?;
     if dir.tree != ino {
@@ -114,9 +116,10 @@ fn put<T: MetadataRead>(txn: &mut Txn<'_, T>, account: Account, usage: &QuotaUsa
     }
 }
 
-/// Moves the subtree rooted at `top` from one directory quota to another. `from` and `to` are the directories
-/// on which the old and the new quota are set. A subdirectory with its own quota keeps it, and that quota
-/// becomes nested in the new quota.
+/// Makes the inode `top` and everything below it count against a different directory quota. `from` is the
+/// directory that has the old quota, and `to` is the directory that has the new quota.
+///
+/// A subdirectory that has its own quota keeps that quota. Its usage also counts against the new quota.
 fn retag<T: MetadataRead>(txn: &mut Txn<'_, T>, top: Ino, from: Ino, to: Ino) -> Result<()> {
     let mut left = WALK_MAX;
     let mut found = vec![top];
@@ -166,9 +169,11 @@ fn retag<T: MetadataRead>(txn: &mut Txn<'_, T>, top: Ino, from: Ino, to: Ino) ->
     Ok(())
 }
 
-/// Moves the quota of directory `dir` under a different enclosing quota. `to` is the directory on which the
-/// new enclosing quota is set. The usage of `dir` is subtracted from all old enclosing quotas, and added to
-/// all new ones.
+/// Updates nested quotas when the directory `dir` gets a different enclosing quota. `dir` has a quota of its
+/// own. `to` is the directory that has the new enclosing quota.
+///
+/// The usage of `dir` is subtracted from all quotas that enclosed it before. It is added to all quotas that
+/// enclose it now.
 fn reparent<T: MetadataRead>(txn: &mut Txn<'_, T>, dir: Ino, to: Ino) -> Result<()> {
     let mut moved = usage(&txn.tables, Account::Tree(dir))?.unwrap_or_default();
     let (mut out, mut into) = (Vec::new(), Vec::new());
@@ -208,7 +213,7 @@ pub(crate) fn move_into<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, parent:
         return reparent(txn, ino, to);
     }
     retag(txn, ino, from, to).map_err(|e| match e.kind() {
-        // Report `EXDEV`, as between filesystems, so that mv(1) falls back to copying.
+        // Report `EXDEV`, the error for a rename across filesystems. mv(1) then falls back to copying.
         Kind::Busy => {
             Error::new(Kind::CrossDevice, "rename: the directory is too large to move to another quota")
         }
@@ -216,8 +221,8 @@ pub(crate) fn move_into<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, parent:
     })
 }
 
-/// Charges the command's inode changes to the inodes' owners and to the enclosing directory quotas. Fails if
-/// that exceeds a quota.
+/// Updates the quota usage for every inode that the command has changed. An inode counts against its owner's
+/// quota and against the quotas of its ancestor directories. Fails if the command would exceed a quota.
 pub(crate) fn charge_changes<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<()> {
     let mut charges: BTreeMap<Account, Charge> = core::mem::take(&mut txn.moved);
     let changed: Vec<(Ino, Option<Inode>)> = txn
@@ -272,7 +277,8 @@ fn charge_one<T: MetadataRead>(txn: &mut Txn<'_, T>, account: Account, charge: C
         return Err(Error::new(Kind::QuotaExceeded, format!("the quota of {account:?} is exceeded")));
     }
     if record.inodes == 0 && matches!(account, Account::Tree(_)) {
-        // The quota's directory and all of its contents were deleted.
+        // Delete the quota's record. Its inode count is zero, which means that the directory itself has been
+        // deleted.
         txn.tables.delete(account.key());
     } else {
         put(txn, account, &record);

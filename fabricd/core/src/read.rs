@@ -11,9 +11,10 @@ use kos_types::{
 use crate::record::{Dentry, ExtentLocation, ExtentRecord, Inode, SessionRecord, StateRecord, Stripe, birth};
 use crate::{MetadataRead, keys};
 
-/// The number of records fetched per scan by the queries that return a whole table.
+/// The number of records fetched per scan when a query reads a whole table.
 const SCAN_BATCH: usize = 1024;
-/// The maximum number of path components followed, so that a directory cycle cannot cause an endless loop.
+/// The maximum number of parent directories to follow from an inode towards the root. The limit prevents an
+/// endless loop if the directories form a cycle.
 const PATH_NAMES_MAX: usize = 4096;
 
 /// Returns the state machine's global counters.
@@ -95,8 +96,9 @@ pub fn tmpfile_dir<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Option<Ino>>
     Ok(dir.map(|dir| Ino(keys::field(&dir, 0))))
 }
 
-/// Returns true if `ino` is `dir`, or is below `dir` through any of its links. An unnamed file counts as
-/// being in the directory in which it was created.
+/// Returns true if the inode `ino` is the directory `dir` or is somewhere below it. For a file with several
+/// hard links, one link below the directory is enough. An `O_TMPFILE` file counts as being in the directory
+/// in which it was created.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
@@ -148,7 +150,8 @@ pub fn path<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Vec<u8>> {
     Ok(out)
 }
 
-/// Returns a directory that links to `ino`. The root and orphans are their own parents.
+/// Returns a directory that has an entry for `ino`. If the inode is the root or has no name, returns `ino`
+/// itself.
 ///
 /// # Errors
 /// `Stale` if the inode no longer exists.
@@ -170,7 +173,8 @@ pub fn list<T: MetadataRead>(tables: &T, ino: Ino, after: u64, max: usize) -> Re
     let mut out = Vec::new();
     for (key, value) in tables.scan(&keys::listing(ino, from), &to, max)? {
         let (target, name) = decode_listing(&value)?;
-        // Reads run concurrently with commits, so the inode may have been deleted since the scan.
+        // Skip the entry if its inode no longer exists. A concurrent command may have deleted the inode since
+        // the directory was scanned.
         if let Some(bytes) = tables.get(&keys::inode(target))? {
             let attr = Inode::decode(target, &bytes)?.attr;
             out.push(Dirent { cookie: keys::field(&key, 9), name: name.to_vec(), attr });
@@ -207,8 +211,8 @@ pub fn readlink<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Vec<u8>> {
     Ok(inode.target)
 }
 
-/// Returns a record's value without its first eight bytes, which hold the sequence number of the command that
-/// wrote the record.
+/// Returns a record's value without its eight-byte header. The header holds the sequence number of the
+/// command that wrote the record.
 fn payload(value: &[u8]) -> Result<&[u8]> {
     value.get(8..).ok_or_else(|| Error::new(Kind::Io, "a metadata record has no creation version"))
 }
@@ -282,7 +286,8 @@ pub fn overlapping<T: MetadataRead>(
     if off >= end || max == 0 {
         return Ok(Vec::new());
     }
-    // Usually at most one extent overlaps. Handle that case without a scan, which would double the cost.
+    // Usually at most one extent overlaps the range. Handle that case with single-key lookups, because a
+    // range scan would double the cost.
     let covers = |(start, record): &(u64, ExtentRecord)| *start <= off && off < start + record.len;
     let first = || Ok(last_extent(tables, ino, off, off)?.filter(covers).map(|(start, _)| start));
     let mut from = if let Some(value) = tables.get(&keys::extent(ino, off))? {
@@ -299,9 +304,9 @@ pub fn overlapping<T: MetadataRead>(
     };
     loop {
         let found = starting(tables, ino, from.unwrap_or(off), end, max)?;
-        // If an extent covered `off` before the scan, the scan's first result must still cover `off`.
-        // Otherwise, retry: a concurrent commit has shortened that extent or merged it into an earlier
-        // extent.
+        // Check for a race with a concurrent commit. `from` is set if the earlier lookup found an extent that
+        // covers `off`. The scan must then start with such an extent too. If it does not, a commit has
+        // shortened the extent or merged it into an earlier extent, so try again.
         if from.is_none() || found.first().is_some_and(covers) {
             return Ok(found);
         }
@@ -309,9 +314,10 @@ pub fn overlapping<T: MetadataRead>(
     }
 }
 
-/// Returns the last extent that starts at or before offset `upto`, together with its file offset. The search
-/// goes back only one maximum stripe length from `off`, because an extent that starts earlier cannot reach
-/// `off`.
+/// Returns the last extent that starts at or before offset `upto`, together with its file offset.
+///
+/// `off` is the start of the range that the caller wants to read. The search ignores extents that start more
+/// than `STRIPE_BYTES_MAX` before `off`. No extent is long enough to reach the range from there.
 fn last_extent<T: MetadataRead>(
     tables: &T,
     ino: Ino,
@@ -342,8 +348,9 @@ pub fn starting<T: MetadataRead>(
     found.iter().map(|(key, value)| Ok((keys::field(key, 9), ExtentRecord::decode(value)?))).collect()
 }
 
-/// Maps the file range `off..off + len` to stripes, inline data and holes. The map covers only a prefix of
-/// the range if it would otherwise be too large.
+/// Returns a map that shows where the bytes `off..off + len` of a file are stored. Each part of the range is
+/// in a stripe, is inline in the metadata, or is a hole. The map has a size limit, so it may cover only the
+/// beginning of the range.
 ///
 /// # Errors
 /// `Stale` if the inode no longer exists.
@@ -352,7 +359,8 @@ pub fn extents<T: MetadataRead>(tables: &T, ino: Ino, off: u64, len: u64) -> Res
     let end = off.saturating_add(len).min(size);
     let mut map = ExtentMap { size, extents: Vec::new() };
     let mut at = off;
-    // Halve the limit, because each extent may need an additional entry for a hole before it.
+    // Read only half as many extents as the map can hold. Each extent may be preceded by a hole, which needs
+    // its own entry in the map.
     let max = limits::EXTENTS_MAX / 2;
     let found = overlapping(tables, ino, off, end, max)?;
     let mut complete = found.len() < max;

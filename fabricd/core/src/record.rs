@@ -12,7 +12,8 @@ use kos_types::{
 /// Reads fields off the front of a record.
 pub(crate) struct RecordReader<'a>(pub(crate) &'a [u8]);
 
-/// Returns the sequence number of the command that wrote a versioned record.
+/// Returns the sequence number of the command that wrote a record. Use this only for the kinds of record that
+/// snapshots preserve, which start with that number.
 pub(crate) fn birth(value: &[u8]) -> Result<Seq> {
     match value.first_chunk() {
         Some(bytes) => Ok(Seq(u64::from_le_bytes(*bytes))),
@@ -85,8 +86,9 @@ pub(crate) fn put_time(out: &mut Vec<u8>, time: Time) {
 /// The metadata format marker: the bytes "kos" and a version, which increases with each incompatible layout
 /// change.
 const FORMAT: u64 = 0x6b6f_7300_0000_0005;
-/// The format marker of a cluster's metadata. It replaces `FORMAT` once any shard is stored on a node other
-/// than `NodeId::FIRST`. Versions of kosfs without cluster support reject this marker.
+/// The format marker for the metadata of a multi-node cluster. It replaces `FORMAT` as soon as a shard is
+/// stored on a node other than the original node (`NodeId::FIRST`). Versions of kosfs without cluster support
+/// reject this marker.
 const CLUSTER_FORMAT: u64 = FORMAT + 1;
 
 /// The state machine's global counters, which every command updates.
@@ -94,8 +96,8 @@ const CLUSTER_FORMAT: u64 = FORMAT + 1;
 pub struct StateRecord {
     /// Sequence number of the last commit.
     pub seq: Seq,
-    /// The number of the newest batch of stripe IDs. Stripe IDs are made available for allocation in numbered
-    /// ranges, called batches.
+    /// The number of the newest batch of stripe IDs. A batch is a range of IDs that are made available for
+    /// allocation together.
     pub batch: u64,
     /// The number of existing inodes.
     pub inodes: u64,
@@ -108,16 +110,17 @@ pub struct StateRecord {
     pub session: u64,
     /// True if shards have ever been stored on a node other than `NodeId::FIRST`.
     pub is_cluster: bool,
-    /// True after a clean shutdown. The counters in this record are then up to date, so no higher ID has been
-    /// handed out. `None` if an older kosfs version wrote the record.
+    /// True if the daemon shut down cleanly. The ID counters in this record can then be trusted: they account
+    /// for every ID that was handed out. `None` if an older kosfs version wrote the record.
     pub is_clean: Option<bool>,
     /// The current period of change tracking, if any. For a while after a mount is fenced, commands record
     /// which files they change (see [`crate::fences`]). This field is encoded only if `is_clean` is `Some`.
     pub tracking: Option<TrackingPeriod>,
 }
 
-/// A period during which commands record which files they change. The leader uses those records to decide
-/// whether a fenced mount may still commit its buffered writes.
+/// A period during which commands record which files they change. It starts when a mount is fenced, that is,
+/// cut off for being unresponsive. The leader later uses the records to decide whether that mount may still
+/// commit its buffered writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TrackingPeriod {
     /// The first command of the period.
@@ -185,7 +188,8 @@ pub struct Inode {
     pub birth: Seq,
     /// The attributes that stat(2) reports.
     pub attr: Attr,
-    /// The nearest directory with a quota at or above this inode, or 0 if there is none.
+    /// The directory whose quota applies to this inode, or 0 if there is none. If the inode has a quota of
+    /// its own, this is the inode itself. Otherwise it is the nearest ancestor that has a quota.
     pub tree: Ino,
     /// Target of a symbolic link.
     pub target: Vec<u8>,
@@ -201,7 +205,7 @@ const KINDS: [FileKind; 7] = [
     FileKind::BlockDev,
 ];
 
-/// The flag in an inode's kind byte that marks a sealed file.
+/// The bit that marks a file as sealed. It is stored in the same byte as the file type.
 const SEALED: u8 = 0x80;
 
 /// Encodes all attributes except the inode number.
@@ -273,7 +277,7 @@ impl Dentry {
 /// Where an extent's data is stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExtentLocation {
-    /// In a stripe, starting at this offset within the stripe's file data.
+    /// The data is in a stripe. The second field is the offset within the stripe's file data.
     Stripe(StripeId, u64),
     /// In the extent record itself.
     Inline(Vec<u8>),
@@ -343,7 +347,8 @@ impl ExtentRecord {
     }
 }
 
-/// The flag in a stripe's class byte that marks it as pinned to memory.
+/// The bit that marks a stripe as pinned to memory. It is stored in the same byte as the stripe's durability
+/// class.
 const PINNED: u8 = 0x80;
 
 /// The stored record of a stripe.
@@ -418,11 +423,12 @@ impl Stripe {
             2 => Compress::None,
             _ => return Err(Error::new(Kind::Io, "stripe record: unknown compression")),
         };
-        // The next byte says which share of the memory tier the stripe is charged to. The byte may be absent
-        // if the stripe has no share, or if an older kosfs version wrote the record.
+        // Read the number of the share that the stripe counts against. A share is a named portion of the
+        // memory tier. This byte may be absent if the stripe has no share, or if an older kosfs version wrote
+        // the record.
         let share = r.0.split_off_first().map_or(Share::NONE, |&number| Share(number));
         let mut placement = Placement::FIRST;
-        // The placement is omitted if all shards are on `NodeId::FIRST`.
+        // Read which node stores each shard. The record omits this list if all shards are on `NodeId::FIRST`.
         if !r.0.is_empty() {
             for shard in (0..).take(geometry.n()) {
                 placement.set(shard, NodeId(u16::from_le_bytes(r.array()?)));
@@ -464,7 +470,8 @@ impl SnapshotRecord {
 /// The stored record of a mount's session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SessionRecord {
-    /// The fencing epoch. Fencing raises it, and commands with another epoch are rejected.
+    /// The session's epoch, which increases each time the session is fenced. A command is rejected unless it
+    /// carries the current epoch.
     pub epoch: u64,
     /// The client has received the replies to all its commands up to and including this command number.
     pub answered: u64,
@@ -492,7 +499,8 @@ impl SessionRecord {
 /// The storage usage and quota of a user or a directory tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QuotaUsage {
-    /// For a directory tree, the nearest enclosing directory with a quota, or 0 if there is none.
+    /// The nearest ancestor directory that also has a quota, or 0 if there is none. This field is used only
+    /// for directory quotas.
     pub parent: Ino,
     /// The bytes of file data. Data that cloned files share is counted once for each file.
     pub bytes: u64,

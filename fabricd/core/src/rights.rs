@@ -1,5 +1,7 @@
-//! Permission checks for a mount on a machine where root is not trusted. Root on that machine can impersonate
-//! any other user. An operation is therefore allowed if at least one non-root user could perform it.
+//! Permission checks for a mount on a machine whose root user is not trusted.
+//!
+//! That root user can impersonate any other user, so the user ID in a request proves nothing. These checks
+//! therefore allow an operation if at least one non-root user could perform it.
 
 use kos_types::Attr;
 
@@ -17,8 +19,8 @@ pub enum RequiredAccess {
     Own,
 }
 
-/// Returns true if at least one non-root user has the required access. A non-root owner always counts,
-/// because an owner can change the inode's mode.
+/// Returns true if at least one non-root user has the required access. This is always true if a non-root user
+/// owns the inode, because the owner can change the inode's mode.
 #[must_use]
 pub const fn non_root_may(attr: &Attr, need: RequiredAccess) -> bool {
     let of_group = if attr.gid == 0 { 0 } else { attr.mode >> 3 };

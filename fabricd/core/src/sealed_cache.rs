@@ -13,7 +13,8 @@ use alloc::vec::Vec;
 
 use kos_types::{Ino, NodeId, Seal};
 
-/// The maximum number of tracked files. At the limit, the least opened file is forgotten.
+/// The maximum number of files that the planner tracks. When the limit is reached, the planner forgets the
+/// file with the fewest opens.
 pub const FILES_MAX: usize = 8192;
 /// The maximum number of cache entries on one node.
 pub const ENTRIES_MAX: usize = 1024;
@@ -46,8 +47,8 @@ pub struct CacheAssignment {
 pub enum CacheReason {
     /// The file was opened repeatedly.
     Opened,
-    /// Caching was requested explicitly. Such an entry is never evicted to make room for a file that was
-    /// merely opened.
+    /// Caching was requested explicitly. Such a file is never evicted in favour of a file that is cached for
+    /// the reason `Opened`.
     Requested,
 }
 
@@ -58,11 +59,12 @@ pub enum CacheReason {
 struct CachePriority(CacheReason, u64);
 
 impl CachePriority {
-    /// Returns true if an entry with this priority should be evicted to make room for an entry with priority
-    /// `new`.
+    /// Returns true if an entry with this priority should be evicted to make room for a new entry. `new` is
+    /// the new entry's priority.
     ///
-    /// If both have the same `CacheReason`, the new priority must be higher by a margin. Files that are read
-    /// in a cycle have nearly equal open counts, and without the margin they would keep evicting each other.
+    /// If both entries have the same `CacheReason`, the new priority must be higher by a margin. The margin
+    /// matters when a set of files is read over and over in turn. Those files have nearly equal open counts,
+    /// and would otherwise keep evicting each other.
     const fn yields_to(self, new: Self) -> bool {
         match (self.0, new.0) {
             (CacheReason::Opened, CacheReason::Requested) => true,
@@ -78,7 +80,8 @@ struct TrackedFile {
     /// The number of times the file was opened, halved every hour.
     opens: u32,
     entries: BTreeMap<NodeId, PlannedEntry>,
-    /// True if the leader, which manages its own cache separately, also has a copy.
+    /// True if the leader also has a cached copy of the file. This planner does not manage the leader's own
+    /// cache.
     is_on_leader: bool,
 }
 
@@ -119,7 +122,7 @@ pub struct SealedCachePlanner {
 }
 
 impl NodeCache {
-    /// Accounts for the removal of an entry of size `bytes`.
+    /// Updates the node's totals after a cache entry was removed. `bytes` is the size of that entry.
     const fn remove_entry(&mut self, bytes: u64) {
         (self.entries, self.bytes) = (self.entries - 1, self.bytes - bytes);
     }
@@ -127,7 +130,8 @@ impl NodeCache {
 
 impl TrackedFile {
     /// Returns the priority of one cached copy of this file. `others` is the number of other nodes that cache
-    /// the file. Each further copy lowers the priority, so that the nodes together cache more distinct files.
+    /// the file. The more copies exist, the lower the priority. This encourages the nodes to cache different
+    /// files.
     fn priority(&self, reason: CacheReason, others: usize) -> CachePriority {
         CachePriority(
             reason,
@@ -147,7 +151,8 @@ impl SealedCachePlanner {
         self.nodes.get(&node).and_then(|node| node.cached.get(&seal)).copied().unwrap_or(0)
     }
 
-    /// Returns the state of `file`, creating it if the file is new or was sealed again.
+    /// Returns the planner's record of `file`, creating the record if necessary. If the file has been
+    /// unsealed and sealed again, a fresh record replaces the old record.
     fn track(&mut self, file: CacheableFile) -> &mut TrackedFile {
         if self.files.len() >= FILES_MAX && !self.files.contains_key(&file.seal.ino) {
             let least =
@@ -163,8 +168,9 @@ impl SealedCachePlanner {
         self.files.entry(file.seal.ino).or_insert_with(new)
     }
 
-    /// Counts an open of `file`. `at` lists the nodes whose machines now have the file open. Once the file
-    /// has been opened often enough, it is assigned to their caches. Returns true if any assignment is new.
+    /// Records that `file` was opened. `at` lists the nodes on whose machines the file is now open. Once the
+    /// file has been opened often enough, the planner tries to assign it to the caches of those nodes.
+    /// Returns true if any assignment is new.
     pub fn opened(&mut self, file: CacheableFile, at: &[NodeId]) -> bool {
         let tracked = self.track(file);
         tracked.opens = tracked.opens.saturating_add(1);
@@ -207,7 +213,8 @@ impl SealedCachePlanner {
             let others = others.get_or_insert_with(|| self.entries_by_priority(node));
             let mut left = others.len();
             while short > 0 || (is_full && left == others.len()) {
-                // The candidates are sorted with the least valuable last.
+                // Take the next eviction candidate from the end of the list, where the least valuable entries
+                // are.
                 let least = left.checked_sub(1).map(|last| others[last]);
                 let Some((_, least)) = least.filter(|(priority, _)| priority.yields_to(own)) else {
                     return false;
@@ -253,9 +260,11 @@ impl SealedCachePlanner {
         own
     }
 
-    /// Records a node's report of its cache capacity and contents, and evicts entries that no longer fit.
-    /// Returns the reported files that the leader is not tracking, for example after a failover. Each `Seal`
-    /// identifies one version of a sealed file.
+    /// Handles a node's report of its cache capacity and contents. Evicts the entries that no longer fit in
+    /// that capacity.
+    ///
+    /// Returns the files that the node has cached but that the planner does not know, for example after a
+    /// failover. Each file is identified by a `Seal`, which names one version of a sealed file.
     pub fn on_report(&mut self, node: NodeId, capacity: u64, cached: &[(Seal, u64)]) -> Vec<Seal> {
         let cached: BTreeMap<Seal, u64> = cached.iter().copied().collect();
         // Detect a node that returns after being unreachable. The node still has its cached files, but the
@@ -310,7 +319,7 @@ impl SealedCachePlanner {
         self.files.retain(|_, tracked| tracked.opens > 0 || !tracked.entries.is_empty());
     }
 
-    /// Returns the files that are assigned to at least one node.
+    /// Returns the files that at least one node has been told to cache.
     #[must_use]
     pub fn files(&self) -> Vec<Ino> {
         let copied = self.files.iter().filter(|(_, tracked)| !tracked.entries.is_empty());
@@ -336,7 +345,7 @@ impl SealedCachePlanner {
         self.nodes.get(&node).map_or(0, |node| node.capacity.saturating_sub(node.bytes))
     }
 
-    /// Returns the nodes to which a file is assigned, each with the bytes that it has fetched so far.
+    /// Returns the nodes that have been told to cache a file. Each item is `(node, bytes fetched so far)`.
     pub fn entries(&self, ino: Ino) -> impl Iterator<Item = (NodeId, u64)> {
         let tracked = self.files.get(&ino).into_iter();
         tracked.flat_map(|tracked| {
@@ -344,8 +353,9 @@ impl SealedCachePlanner {
         })
     }
 
-    /// Returns each node that reports having cached data of this file, with the number of bytes cached. This
-    /// includes nodes to which the file is no longer assigned.
+    /// Returns the nodes that actually have data of this file in their caches, according to their reports.
+    /// Each item is `(node, bytes cached)`. The list includes nodes that are no longer supposed to cache the
+    /// file.
     #[must_use]
     pub fn holders(&self, ino: Ino) -> Vec<(NodeId, u64)> {
         let of = |node: &NodeCache| {

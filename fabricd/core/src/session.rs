@@ -1,5 +1,6 @@
-//! Sessions in the metadata: rejects the commands of fenced sessions, and stores replies so that a retried
-//! command is applied only once.
+//! Stores the sessions of mounts in the metadata. This serves two purposes:
+//! - Commands are rejected if their session has been fenced.
+//! - The reply to each command is stored, so that a retried command is applied only once.
 
 use alloc::vec::Vec;
 
@@ -46,7 +47,8 @@ pub(crate) fn admit<T: MetadataRead>(txn: &mut Txn<'_, T>, origin: &Origin) -> R
     Ok(None)
 }
 
-/// Stores the reply of an applied command, and deletes the replies that the client has confirmed receiving.
+/// Stores the reply to a command, in case the client retries the command. Also deletes earlier replies if the
+/// client has confirmed that it received them.
 pub(crate) fn store_reply<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     origin: &Origin,
@@ -62,8 +64,8 @@ pub(crate) fn store_reply<T: MetadataRead>(
     txn.tables.put(keys::reply(origin.session, origin.seq), encode_reply(reply));
     let Some(mut session) = get(txn, origin.session)? else { return Ok(()) };
     if origin.answered > session.answered {
-        // Start after the replies that were already deleted, so that the scan does not have to skip their
-        // tombstones.
+        // Start the scan after the replies that were already deleted. Each deleted key leaves a tombstone in
+        // the store, and a scan from the beginning would have to skip all of those.
         let from = session.answered.saturating_add(1);
         session.answered = delete_replies(txn, origin.session, from, origin.answered, DELETE_BATCH)?;
         txn.tables.put(keys::session(origin.session), session.encode());
@@ -132,8 +134,8 @@ pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Repl
             txn.tables.put(keys::session(id), session.encode());
             Ok(Reply::Done)
         }
-        // The default session ID stands for the daemon's embedded mount. That mount has been unmounted, so
-        // delete its stored replies.
+        // Delete the stored replies of the embedded mount, which has been unmounted. The embedded mount is
+        // the mount that runs inside the daemon. It uses the default session ID.
         Op::ForgetSession { session: id } if id == SessionId::default() => {
             delete_replies(txn, id, 0, u64::MAX, usize::MAX)?;
             Ok(Reply::Done)
@@ -150,9 +152,9 @@ pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Repl
         }
         Op::FenceSession { session: id } => {
             let mut session = known(txn, id)?;
-            // Record only the session's first fence. The record is used to find the files that other clients
-            // have changed since the fence. Overwriting it at a later fence would hide the changes in
-            // between.
+            // Record the fence only if this is the first time that the session is fenced. The record is used
+            // to find the files that other clients have changed since then. If a second fence overwrote the
+            // record, the changes between the two fences would be missed.
             if session.epoch == 1 {
                 fences::record_fence(txn, id)?;
             }
@@ -170,8 +172,9 @@ pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Repl
     }
 }
 
-/// Deletes up to `max` of a session's stored replies, with command numbers in `from..=upto`. Returns the
-/// command number that the deletion has reached, which is `upto` if the whole range is done.
+/// Deletes a session's stored replies to the commands numbered `from..=upto`. One call deletes at most `max`
+/// replies. Returns the command number up to which all replies are now deleted. That number is `upto` if the
+/// whole range is done.
 fn delete_replies<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     id: SessionId,

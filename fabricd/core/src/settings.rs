@@ -8,8 +8,8 @@ use toml::de::DeTable;
 use crate::job::sched::{NEEDS_END, NEEDS_RESOURCES, Quotas, SchedulingPolicy};
 use crate::{MetadataRead, auto_snapshots, keys};
 
-/// Substrings of the error messages to ignore in a partly written file. These errors report something
-/// missing, which a later line could still supply.
+/// The parse errors to ignore while a file is only partly written. Each error is recognised by a substring of
+/// its message. These errors report that something is missing, and a later line could still supply it.
 const INCOMPLETE: [&str; 3] = [NEEDS_RESOURCES, NEEDS_END, "in [shares]"];
 
 /// Returns the scheduling policy as it was written, without defaults filled in.

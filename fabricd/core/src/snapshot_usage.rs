@@ -21,7 +21,7 @@ pub struct SnapshotUsage {
     pub is_automatic: bool,
     /// The bytes of data that are in this snapshot but not in any live file.
     pub bytes: u64,
-    /// The part of `bytes` that no other snapshot references.
+    /// The bytes of data that exist only in this snapshot. They are included in `bytes`.
     pub exclusive_bytes: u64,
 }
 

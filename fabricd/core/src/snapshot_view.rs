@@ -51,8 +51,8 @@ impl<'a, T: MetadataRead + ?Sized> SnapshotView<'a, T> {
         self.seq.0 == u64::MAX
     }
 
-    /// Searches the history table, which holds overwritten and deleted records, for the value that `key` had
-    /// when the snapshot was taken.
+    /// Returns the value that `key` had when the snapshot was taken. Searches only the history table, which
+    /// holds overwritten and deleted records.
     fn get_from_history(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let from = keys::history(key, Seq(self.seq.0 + 1));
         let found = self.tables.scan(&from, &keys::history(key, Seq(limits::SEQ_MAX)), 1)?;
@@ -62,8 +62,10 @@ impl<'a, T: MetadataRead + ?Sized> SnapshotView<'a, T> {
         }
     }
 
-    /// Returns the snapshot's record with the highest key in `from..=last`. If `old` is true, searches the
-    /// history table, which holds overwritten and deleted records. Otherwise searches the live records.
+    /// Finds the highest key in `from..=last` that existed in the snapshot, and returns its record.
+    ///
+    /// The flag `old` selects where to search. If it is true, the search covers the history table, which
+    /// holds overwritten and deleted records. Otherwise the search covers the current records.
     fn last_visible(&self, from: &[u8], last: &[u8], old: bool) -> Result<Option<Pair>> {
         let (low, mut high) = if old {
             (keys::history(from, Seq(0)), keys::history(last, Seq(limits::SEQ_MAX)))
@@ -105,8 +107,9 @@ impl<T: MetadataRead + ?Sized> MetadataRead for SnapshotView<'_, T> {
         let mut from = from.to_vec();
         while out.len() < max && from.as_slice() < to {
             let page = self.tables.scan(&from, to, SCAN_BATCH)?;
-            // The page of live records lacks the records that were overwritten or deleted after the snapshot.
-            // Read those from the history table, for the same key range as the page.
+            // Also scan the history table, for the key range that `page` covers. `page` holds only current
+            // records. The history table holds the records that were overwritten or deleted after the
+            // snapshot.
             let mut next = to.to_vec();
             if page.len() == SCAN_BATCH
                 && let Some((key, _)) = page.last()

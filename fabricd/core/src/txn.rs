@@ -12,20 +12,23 @@ use crate::{MetadataRead, Overlay, keys, read};
 /// A side effect that the daemon carries out after a command's changes are written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommandEffect {
-    /// The stripe has lost its last reference. Free its shards after the grace period.
+    /// No extent refers to the stripe any longer. The daemon should free the stripe's shards after a grace
+    /// period.
     Free(StripeId),
 }
 
-/// A command in progress: an overlay with its changes so far, and its context.
+/// The transaction of a running command. It holds the command's context, and the changes that the command has
+/// made so far.
 pub(crate) struct Txn<'a, T> {
     pub(crate) tables: Overlay<'a, T>,
     pub(crate) state: StateRecord,
     pub(crate) now: Time,
-    /// The shard placement of each new stripe in the command.
+    /// For each stripe that the command adds, the nodes that store its shards.
     pub(crate) placed: &'a [(StripeId, Placement)],
     pub(crate) effects: Vec<CommandEffect>,
-    /// Usage changes that are not charged yet. They arise when a directory that has a quota moves from one
-    /// enclosing quota to another.
+    /// Adjustments to quota usage that have not been applied yet. They arise when a directory with its own
+    /// quota gets a different enclosing quota. The directory's usage must then move from the old enclosing
+    /// quota to the new one.
     pub(crate) moved: BTreeMap<Account, Charge>,
     /// True if this command may exceed quotas. Its usage is still counted.
     pub(crate) ignores_quotas: bool,

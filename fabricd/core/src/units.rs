@@ -3,7 +3,7 @@
 use alloc::format;
 use alloc::string::{String, ToString};
 
-/// The longest accepted duration: one year, which exceeds any expected node uptime.
+/// The longest accepted duration, which is one year. No node is expected to stay up for longer.
 const TIME_SECS_MAX: u64 = 366 * 86_400;
 
 /// Parses a duration into seconds: a plain number, a number with a unit, or `HH:MM:SS`.
@@ -41,8 +41,8 @@ pub(crate) fn bytes(value: &str) -> Result<u64, String> {
     bytes.ok_or_else(|| format!("{value}: expected bytes or a size such as 512M or 2G"))
 }
 
-/// Splits off a unit suffix, and returns the rest with the unit's factor. The factor is 1 if there is no
-/// suffix.
+/// Splits a value into its number and its unit suffix. Returns the number as text, and the multiplier that
+/// the suffix stands for. The multiplier is 1 if there is no suffix.
 pub(crate) fn with_unit<'a>(value: &'a str, units: &[(&str, u64)]) -> (&'a str, u64) {
     let found = units.iter().find_map(|&(unit, factor)| Some((value.strip_suffix(unit)?, factor)));
     found.unwrap_or((value, 1))

@@ -12,7 +12,7 @@ use crate::{MetadataRead, keys, read};
 /// The maximum nesting depth of directories that have a quota.
 pub(crate) const NESTED_MAX: usize = 16;
 
-/// An account to which an inode's storage is charged.
+/// A user or a directory tree whose storage usage is counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Account {
     /// The inodes that this user owns.
@@ -48,11 +48,11 @@ pub fn accounts<T: MetadataRead>(tables: &T, inode: &Inode) -> Result<Vec<Accoun
     Ok(out)
 }
 
-/// Returns the tightest directory quotas that apply to `ino`, as `[(bytes used, byte limit), (inodes used,
-/// inode limit)]`. Each pair comes from the quota with the least of that resource left. Returns `None` if no
-/// directory quota applies.
+/// Finds the directory quotas that leave the least room for `ino`. Returns `[(bytes used, byte limit),
+/// (inodes used, inode limit)]`, or `None` if no directory quota applies. The first pair is from the quota
+/// with the fewest bytes left. The second pair is from the quota with the fewest inodes left.
 ///
-/// The callback `growth` must return an account's uncommitted bytes. They count as used.
+/// Uncommitted bytes count as used. The callback `growth` must return the number of such bytes for a quota.
 ///
 /// # Errors
 /// `Io`, or `Stale` if the inode no longer exists.
@@ -77,8 +77,8 @@ pub fn tightest<T: MetadataRead>(
     Ok(bytes.zip(inodes).map(|(bytes, inodes)| [bytes, inodes]))
 }
 
-/// Appends to `out` the account of a directory quota, followed by the accounts of all enclosing quotas.
-/// `tree` is the directory on which the innermost quota is set.
+/// Lists a chain of nested directory quotas, from the innermost to the outermost. `tree` is the directory
+/// that has the innermost quota. The results are appended to `out`.
 pub(crate) fn trees<T: MetadataRead>(tables: &T, mut tree: Ino, out: &mut Vec<Account>) -> Result<()> {
     for _ in 0..NESTED_MAX {
         if tree == Ino(0) {

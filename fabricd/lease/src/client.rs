@@ -49,19 +49,20 @@ pub trait LeaseClientTransport: Send + Sync + 'static {
     /// If the leader is unreachable. The caller retries.
     fn open(&self) -> Result<OpenedSession>;
 
-    /// Publishes the session's expiry time to the connection's metadata cache; see [`LeasedCache::valid_until`].
-    /// For a new session, this is called after the `Hello` message is sent.
+    /// Tells the connection's metadata cache when the session expires; see [`LeasedCache::valid_until`]. For
+    /// a new session, this is called after the `Hello` message has been sent.
     fn valid_until(&self, _micros: u64) {}
 }
 
-/// A flush or invalidation that is queued for the recall threads.
+/// A queued step in handling a lease recall: flushing buffered writes, or invalidating cached data. Dedicated
+/// threads run these steps.
 enum RecallTask {
     Flush(GrantId, Ino, Lane, Span),
     Invalidate(GrantId, Ino, Lane, Span, Mode),
     FlushAll(GrantId),
 }
 
-/// A session state change that is queued for the session thread.
+/// Queued work that results from a change in the session's state. One dedicated thread runs these tasks.
 enum SessionTask {
     Freeze,
     Abandon,
@@ -92,7 +93,7 @@ struct LeaseClientState {
     session_tasks: VecDeque<SessionTask>,
     /// When the timer thread wakes next.
     timer_at: u64,
-    /// The session expiry time that was last published to the cache.
+    /// The session's expiry time, as last reported to the mount's cache.
     valid_until: u64,
     stopping: bool,
 }
@@ -108,7 +109,8 @@ struct LeaseClientShared {
     link: Arc<dyn LeaseClientTransport>,
 }
 
-/// Acquires and returns the leases of one mount, and keeps the mount's session alive.
+/// Manages the leases of one mount. It requests leases from the leader, and gives them back when they are
+/// recalled. It also keeps the mount's session alive.
 pub struct LeaseClient {
     shared: Arc<LeaseClientShared>,
     threads: Vec<JoinHandle<()>>,
@@ -196,8 +198,11 @@ impl Leases for LeaseClient {
 }
 
 impl LeaseClient {
-    /// Starts the threads that drive the state machine `client`. The threads open a session over `link`. When
-    /// the leader recalls a lease, they flush and invalidate `cache`.
+    /// Starts a lease client and its background threads.
+    ///
+    /// - `client` is the state machine that the threads drive.
+    /// - `cache` is the mount's cache. It is flushed and invalidated when the leader recalls a lease.
+    /// - `link` is the connection to the leader, over which the threads open a session.
     ///
     /// # Errors
     /// `Io` if a thread cannot be started.
@@ -208,8 +213,9 @@ impl LeaseClient {
     ) -> Result<Self> {
         let state = LeaseClientState {
             client,
-            // Start the request IDs at the current time in microseconds. A mount makes fewer than one request
-            // per microsecond, so an earlier process of this mount cannot have used the same IDs.
+            // Start the request IDs at the current time in microseconds. This avoids reusing IDs from before
+            // a restart of the mount. A mount makes fewer than one request per microsecond, so all earlier
+            // IDs are lower.
             requests: now(),
             parked: HashMap::new(),
             ready: VecDeque::new(),
@@ -235,8 +241,8 @@ impl LeaseClient {
         client.spawn(1, "lease-killed", LeaseClientShared::end_killed_requests)?;
         client.spawn(REQUEST_THREADS, "lease-run", LeaseClientShared::run_ready)?;
         client.spawn(RECALL_THREADS, "lease-return", LeaseClientShared::run_recall_tasks)?;
-        // Open and clean up sessions on a dedicated thread, because all other threads may be blocked in
-        // requests that are waiting for a session.
+        // Use a dedicated thread to open sessions and to clean up after them. The other threads cannot do
+        // this, because they may all be blocked in requests that are waiting for a session.
         client.spawn(1, "lease-session", LeaseClientShared::run_session_tasks)?;
         Ok(client)
     }
@@ -255,9 +261,9 @@ impl LeaseClient {
         if let ToClient::Recall { ino, lane: Lane::Data, span, .. } = &mut message
             && self.shared.cache.needs_whole_file_lease(*ino)
         {
-            // Widen the recall to the whole file. The mount then gives up more ranges than the leader asked
-            // for, and the leader still lists those ranges as leased. This is safe: if the leader recalls
-            // them later, the mount acknowledges immediately.
+            // Treat the recall as if it covered the whole file. The mount then gives up more ranges than the
+            // leader asked for. The leader still believes that the mount holds those extra ranges. That is
+            // safe: if the leader recalls them later, the mount acknowledges immediately.
             *span = Span::ALL;
         }
         self.shared.step(LeaseInput::Message { epoch, message });
@@ -278,16 +284,19 @@ impl LeaseClient {
         self.shared.step(LeaseInput::Disconnected);
     }
 
-    /// Passes the session and its leases to the callback `act`, which can hand them to another process. The
-    /// leases cannot change while the callback runs. If the session may have expired, skips the callback and
-    /// returns `None`.
+    /// Lets the caller hand the session and its leases over to another process. They are passed to the
+    /// callback `act`, and cannot change while it runs. If the session may have expired, this skips the
+    /// callback and returns `None`.
     pub fn with_handoff<R>(&self, act: impl FnOnce(LeaseHandoff) -> R) -> Option<R> {
         let state = lock(&self.shared.state);
         state.client.holdings().map(act)
     }
 
-    /// Reports that no leader is running, which keeps the mount's leases valid. This is safe because a new
-    /// leader waits up to one session lifetime for existing mounts before it grants any lease.
+    /// Tells the lease client that no leader is running. The client then keeps its leases valid, although it
+    /// cannot renew its session.
+    ///
+    /// This is safe, because a new leader does not grant leases immediately. It first waits for the existing
+    /// mounts, for up to one session timeout.
     pub fn leaderless(&self) {
         let at = now();
         self.shared.step(LeaseInput::Leaderless { at });
@@ -348,8 +357,8 @@ impl LeaseClientShared {
                     continue;
                 }
             };
-            // Only requests that had to wait are in `parked`. Any other request runs directly on the thread
-            // that started it.
+            // If the request had to wait for its leases, queue it for a background thread. A request that did
+            // not wait is not in `parked`. Such a request runs directly on the thread that started it.
             if let Some(parked) = state.parked.remove(&request) {
                 state.ready.push_back((parked, outcome));
                 self.ready.notify_one();
@@ -388,7 +397,8 @@ impl LeaseClientShared {
         }
     }
 
-    /// While the leader is unreachable, fails each waiting request whose program has been killed.
+    /// Fails a waiting request if the program that made it has been killed. This check runs only while the
+    /// leader is unreachable.
     fn end_killed_requests(self: &Arc<Self>) {
         let mut state = lock(&self.state);
         while !state.stopping {
@@ -419,7 +429,8 @@ impl LeaseClientShared {
         }
     }
 
-    /// Blocks until `take` yields a work item. Returns `None` when the client is stopping.
+    /// Waits until the callback `take` finds a work item, and returns that item. Returns `None` when the
+    /// client is stopping.
     fn next<T>(&self, wake: &Condvar, take: impl Fn(&mut LeaseClientState) -> Option<T>) -> Option<T> {
         let mut state = lock(&self.state);
         while !state.stopping {

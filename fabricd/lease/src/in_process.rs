@@ -1,7 +1,8 @@
-//! Leases for the embedded mount, which runs inside the leader's process.
+//! Leases for the embedded mount, which runs inside the leader's process. Lease messages pass through an
+//! in-memory queue.
 //!
-//! Lease messages pass through an in-memory queue. The mount's session is valid only while no other machine
-//! can become the leader, because another leader could change files without recalling this mount's leases.
+//! The mount's session is valid only while this machine is certain to be the leader. A leader on another
+//! machine could change files without recalling this mount's leases.
 
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, Weak};
@@ -17,8 +18,8 @@ use crate::{LeaseClient, LeaseClientTransport, LeaseServer, OpenedSession, now};
 /// The session ID of the embedded mount. This session is not recorded in the metadata.
 const IN_PROCESS_SESSION: SessionId = SessionId(0);
 const EPOCH: Epoch = Epoch(1);
-/// Limits with a renewal interval so long that the lease client never sends a renewal. The function `deliver`
-/// renews the session instead.
+/// The lease limits for the mount that runs inside the daemon. The renewal interval is so long that the lease
+/// client never renews its own session. The function `deliver` renews the session instead.
 const LIMITS: LeaseLimits = LeaseLimits { renew: u64::MAX / 2, ..LeaseLimits::DEFAULT };
 /// The interval between session renewals.
 const RENEW_INTERVAL: Duration = Duration::from_millis(500);
@@ -27,8 +28,8 @@ const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 struct InProcessTransport {
     server: Arc<LeaseServer>,
     term: u64,
-    /// The queue of messages from the lease server to the mount. The server sends while it holds its mutex,
-    /// so the mount has to handle the messages later, on another thread.
+    /// The queue of messages from the lease server to the mount. Another thread delivers them. The mount
+    /// cannot handle them directly, because the server holds its own mutex while it sends.
     inbox: Mutex<Sender<(Epoch, ToClient)>>,
 }
 
@@ -40,8 +41,9 @@ impl LeaseClientTransport for InProcessTransport {
     fn open(&self) -> Result<OpenedSession> {
         let inbox = lock(&self.inbox).clone();
         self.server.register_in_process(IN_PROCESS_SESSION, EPOCH);
-        // The queue needs no size limit, because the number of requested and held leases bounds its length.
-        // Send errors are ignored, because they occur only after the lease client has stopped.
+        // Make the server put its messages into the queue. The queue needs no size limit, because its length
+        // is bounded by the number of leases that the mount holds or has requested. Ignore send errors,
+        // because they occur only after the lease client has stopped.
         self.server.connected(
             IN_PROCESS_SESSION,
             Box::new(move |epoch, message| drop(inbox.send((epoch, message)))),
@@ -71,8 +73,9 @@ pub fn start_in_process_client(
     Ok(client)
 }
 
-/// Forwards the lease server's messages to the client. Also renews the client's session for as long as this
-/// machine is certain to be the leader. After that, the client behaves as if it were disconnected.
+/// Forwards the lease server's messages to the lease client. Also keeps renewing the client's session while
+/// this machine is certain to be the leader. Whenever the leadership is in doubt, the client is told that it
+/// is disconnected.
 fn deliver(
     client: &Weak<LeaseClient>,
     server: &LeaseServer,
@@ -100,8 +103,9 @@ fn deliver(
             _ => {}
         }
         was_leader = is_leader;
-        // Renew the session by faking the leader's response. Choose the timestamp so that the session expires
-        // as soon as another machine could become the leader (the time `until`).
+        // Renew the session by faking the leader's response. The session must expire at `until`, the earliest
+        // time at which another machine could become the leader. The client adds `ttl` to the timestamp, so
+        // subtract `ttl` here.
         client.receive(EPOCH, ToClient::Renewed { sent: until.saturating_sub(LIMITS.ttl), alone: false });
     }
 }

@@ -1,5 +1,5 @@
-//! The leader's lease server. It guards the lease table with a mutex, sends messages to sessions, and runs a
-//! thread that handles deadlines and fences expired sessions.
+//! The leader's lease server. It keeps the table of leases under a mutex, and sends lease messages to mounts.
+//! A background thread handles deadlines. That thread also fences sessions that have expired.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -19,7 +19,8 @@ const STORE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often `recall_all` checks whether its recalls have completed.
 const RECALL_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// While a metadata change waits for recalls, it checks at this interval whether to give up.
+/// The polling interval of a metadata change that is waiting for mounts to return their read leases. At each
+/// poll, the waiting thread checks whether it should give up.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A callback that sends a message to one session. It must preserve message order and must not block.
@@ -27,7 +28,8 @@ pub type SessionOutbox = Box<dyn FnMut(Epoch, ToClient) + Send>;
 
 /// The durable store of sessions, which survives a failover.
 pub trait SessionStore: Send + Sync + 'static {
-    /// Increments a session's epoch, and returns the new epoch.
+    /// Fences a session by incrementing its epoch, so that writes with the old epoch are rejected. Returns
+    /// the new epoch.
     ///
     /// # Errors
     /// If the outcome is unknown. The caller retries.
@@ -39,21 +41,23 @@ pub trait SessionStore: Send + Sync + 'static {
     /// As [`Self::fence`].
     fn close(&self, session: SessionId) -> Result<()>;
 
-    /// Returns how much longer this machine is certain to be the leader. While the result is zero, sessions
-    /// do not age, because the mounts may have no leader with which to renew them.
+    /// Returns how much longer this machine is certain to be the leader.
+    ///
+    /// While the result is zero, the expiry timers of all sessions are paused. There may be no leader then,
+    /// so mounts may be unable to renew their sessions.
     fn leads_for(&self) -> Duration {
         Duration::MAX
     }
 
-    /// Returns the factor by which sessions age more slowly than real time. The factor exceeds 1 while the
-    /// leader is overloaded. An overloaded leader may read a renewal late even though the mount sent it on
-    /// time.
+    /// Returns the factor by which session timeouts are stretched. The factor exceeds 1 while the leader is
+    /// overloaded. An overloaded leader may read a renewal late even though the mount sent it on time.
     fn slowdown(&self) -> u32 {
         1
     }
 }
 
-/// A microsecond clock that advances only while this process is running and is certain to be the leader.
+/// The clock that measures session timeouts, in microseconds. It stops while this process is paused. It also
+/// stops while this machine is not certain to be the leader.
 struct LeaseClock {
     time: u64,
     /// The system clock at the last update.
@@ -82,7 +86,7 @@ impl LeaseClock {
 struct LeaseServerState {
     table: LeaseTable,
     outboxes: BTreeMap<SessionId, SessionOutbox>,
-    /// Fence and close actions that still have to be written to the session store.
+    /// The decisions to fence or close a session that have not been written to the durable session store yet.
     pending_writes: VecDeque<LeaseAction>,
     /// When the background thread wakes next.
     timer_at: u64,
@@ -95,7 +99,8 @@ struct LeaseServerState {
 struct LeaseServerShared {
     state: Mutex<LeaseServerState>,
     wake: Condvar,
-    /// Wakes the waiting metadata changes after each update of the lease table.
+    /// Signalled after each update of the lease table. It wakes the threads that are waiting for read leases
+    /// to be returned before they change metadata.
     stepped: Condvar,
     log: Arc<dyn SessionStore>,
     clock: Mutex<LeaseClock>,
@@ -143,8 +148,10 @@ impl Drop for ChangeGuard {
 }
 
 impl LeaseServer {
-    /// Starts the lease server for the election term `term`, which must differ from the terms of all earlier
-    /// leaders. `logged` lists the sessions in the session store; see [`LeaseTable::new`].
+    /// Starts the lease server.
+    ///
+    /// `term` is this leader's election term. It must differ from the terms of all earlier leaders. `logged`
+    /// lists the sessions that already exist in the session store; see [`LeaseTable::new`].
     ///
     /// # Errors
     /// `Io` if the thread cannot be started.
@@ -180,13 +187,15 @@ impl LeaseServer {
         Ok(Self { shared, thread: Some(thread) })
     }
 
-    /// Reports that the leader now accepts connections, so that the previous leader's sessions can reconnect.
+    /// Tells the lease server that this leader now accepts connections. From now on, mounts that were
+    /// connected to the previous leader can reconnect.
     pub fn listening(&self) {
         self.shared.step(&mut lock(&self.shared.state), LeaseEvent::Listening);
     }
 
-    /// Reports whether a restarted mount on this machine still has buffered writes from before its restart.
-    /// Other mounts are granted no leases until those writes are committed.
+    /// Tells the lease server whether a mount on this machine is resuming after a restart. A mount is
+    /// resuming until it has committed the writes that it buffered before the restart. Until then, other
+    /// mounts are granted no leases.
     pub fn set_resuming(&self, resumes: bool) {
         self.shared.step(&mut lock(&self.shared.state), LeaseEvent::Resuming(resumes));
     }
@@ -196,7 +205,8 @@ impl LeaseServer {
         self.shared.step(&mut lock(&self.shared.state), LeaseEvent::Opened { session, epoch });
     }
 
-    /// Registers the session of the embedded mount. The session lasts until this process exits.
+    /// Registers the session of the embedded mount, which runs inside this process. The session lasts until
+    /// the process exits.
     pub fn register_in_process(&self, session: SessionId, epoch: Epoch) {
         self.shared.step(&mut lock(&self.shared.state), LeaseEvent::OpenedInProcess { session, epoch });
     }
@@ -208,7 +218,8 @@ impl LeaseServer {
         now().saturating_add(micros)
     }
 
-    /// Whether any client mount has a session, including disconnected mounts that may reconnect.
+    /// Returns true if any mount outside this process has a session. A disconnected mount also counts, as
+    /// long as it may still reconnect.
     #[must_use]
     pub fn has_other_sessions(&self) -> bool {
         lock(&self.shared.state).table.has_others()
@@ -224,18 +235,22 @@ impl LeaseServer {
         lock(&self.shared.state).table.is_recovering()
     }
 
-    /// Reports that a request has arrived from a session; see [`LeaseTable::postpone_expiry`].
+    /// Postpones the time at which the leader fences a session. Call this when a request arrives from the
+    /// session's mount, which shows that the mount is alive. See [`LeaseTable::postpone_expiry`].
     pub fn postpone_expiry(&self, session: SessionId, epoch: Epoch) {
         lock(&self.shared.state).table.postpone_expiry(self.shared.now(), session, epoch);
     }
 
-    /// Makes all mounts commit their buffered writes, including mounts that have not yet reported their
-    /// leases to this leader. If `retire` is set, the leader is shutting down: client mounts also return all
-    /// their leases and are granted no more.
+    /// Makes all mounts commit their buffered writes. After a failover, this includes mounts that have not
+    /// yet told the new leader which leases they hold.
+    ///
+    /// Set `retire` if the leader is shutting down. Mounts outside this process must then also give back all
+    /// their leases, and are granted no new ones.
     ///
     /// # Errors
-    /// `TimedOut` if a session has neither responded nor been fenced by the deadline, or if another leader
-    /// has taken over.
+    /// `TimedOut` in two cases:
+    /// - By the deadline, some session has neither responded nor been fenced.
+    /// - Another leader has taken over.
     pub fn recall_all(&self, retire: bool, timeout: Duration) -> Result<()> {
         let until = Instant::now() + timeout;
         let mut since = None;
@@ -245,9 +260,9 @@ impl LeaseServer {
                 if state.is_replaced {
                     return Err(Error::new(Kind::TimedOut, "leases: another machine leads"));
                 }
-                // Normally, start the recall only after the previous leader's mounts have reconnected. During
-                // a shutdown (`retire`), start at once. Disconnected mounts then keep their buffered writes,
-                // and send them to the next leader.
+                // Start recalling the leases. Normally this waits until the previous leader's mounts have
+                // reconnected. If this leader is shutting down (`retire`), it does not wait. Mounts that are
+                // still disconnected then keep their buffered writes, and send them to the next leader.
                 if since.is_none() && (retire || !state.table.is_recovering()) {
                     self.shared.step(&mut state, LeaseEvent::RecallAll { retire });
                     since = Some(state.table.poll_recalls(None).1);
@@ -271,7 +286,8 @@ impl LeaseServer {
         lock(&self.shared.state).is_replaced = true;
     }
 
-    /// Recalls all read leases on `inodes`, and waits until they are returned or their sessions have expired.
+    /// Prepares for a change to `inodes` by recalling all read leases on them. Waits until each holder has
+    /// given back its lease or has lost its session through expiry.
     ///
     /// # Errors
     /// `TimedOut` after `timeout`, or as soon as `should_continue` returns false.
@@ -329,14 +345,17 @@ impl LeaseServer {
         self.shared.step(&mut lock(&self.shared.state), LeaseEvent::SupportsFlush(session));
     }
 
-    /// Returns sessions of mounts on the leader's machine. Each returned session will expire before another
-    /// machine can become the leader.
+    /// Returns the sessions that a new leader may end as soon as it knows that this machine is down. A
+    /// session is included if both of these are true:
+    /// - Its mount runs on this machine.
+    /// - It is certain to expire before another machine can become the leader.
     #[must_use]
     pub fn colocated_sessions(&self) -> Vec<SessionId> {
         lock(&self.shared.state).table.colocated_sessions(self.shared.now())
     }
 
-    /// Reports that these sessions were on the previous leader's machine, and that the machine is down.
+    /// Tells the lease server that the previous leader's machine is down. `sessions` lists the sessions of
+    /// the mounts that ran on that machine.
     pub fn mark_unreachable(&self, sessions: Vec<SessionId>) {
         self.shared.step(&mut lock(&self.shared.state), LeaseEvent::MachineDown(sessions));
     }
@@ -346,7 +365,8 @@ impl LeaseServer {
         self.shared.step(&mut lock(&self.shared.state), LeaseEvent::Message { session, epoch, message });
     }
 
-    /// Removes a session that has returned its leases and was ended in the session store.
+    /// Forgets a session. Call this after the mount has given back its leases, and the session has been ended
+    /// in the session store.
     pub fn closed(&self, session: SessionId) {
         let mut state = lock(&self.shared.state);
         state.outboxes.remove(&session);
@@ -359,8 +379,9 @@ impl LeaseServerShared {
         self.now_and_leadership_left().0
     }
 
-    /// Returns the lease clock's current time, and how much longer this machine is certain to be the leader.
-    /// Both are in microseconds.
+    /// Returns two values, both in microseconds:
+    /// - The current time on the clock that measures session timeouts.
+    /// - How much longer this machine is certain to be the leader.
     fn now_and_leadership_left(&self) -> (u64, u64) {
         let (leads_for, slowdown) = (self.log.leads_for(), self.log.slowdown());
         let time = lock(&self.clock).advance(now(), !leads_for.is_zero(), slowdown);

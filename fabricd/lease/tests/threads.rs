@@ -68,7 +68,8 @@ struct Mount {
     up: Mutex<Sender<(SessionId, Epoch, ToLeader)>>,
     session: Mutex<Option<SessionId>>,
     discarded: AtomicU64,
-    /// Makes invalidations block, as the kernel does for a page that is being read.
+    /// While this is true, cache invalidations block. This imitates the kernel, which cannot invalidate a
+    /// page while it is being read.
     stuck: AtomicBool,
     /// The recall that caused the latest invalidation.
     recall: Mutex<Option<GrantId>>,
@@ -109,8 +110,8 @@ impl Mount {
 
     fn client(&self) -> Arc<LeaseClient> {
         loop {
-            // Wait until `Mount::start` has stored the lease client. The client's own thread can get here
-            // earlier, when it opens its first session.
+            // Wait until `Mount::start` has stored the lease client in `self.client`. The client's background
+            // thread can call this function before then, when it opens its first session.
             match self.client.get() {
                 Some(client) => return Arc::clone(client),
                 None => thread::sleep(Duration::from_millis(1)),
@@ -198,7 +199,8 @@ impl Mount {
             for (epoch, message) in arrives {
                 let Some(mount) = own.upgrade().filter(|mount| !mount.is_partitioned.load(Ordering::SeqCst))
                 else {
-                    // Like a TCP connection, deliver nothing after a lost message.
+                    // Drop this message and all later messages. A TCP connection likewise delivers nothing
+                    // after a lost message.
                     return;
                 };
                 mount.client().receive(epoch, message);
@@ -286,8 +288,8 @@ fn cluster(mounts: usize, limits: LeaseLimits) -> (Arc<FakeBackend>, Vec<Arc<Mou
     (fabric, mounts)
 }
 
-/// Forces all increments to be committed by reading every counter on every mount. Returns the sum of the
-/// counters.
+/// Returns the sum of the committed counters. It first reads every counter on every mount, which forces the
+/// mounts to commit their buffered increments.
 fn committed_sum(fabric: &FakeBackend, mounts: &[Arc<Mount>]) -> u64 {
     for mount in mounts {
         for ino in (1..=COUNTERS).map(Ino) {
@@ -335,8 +337,8 @@ fn partitioned_mount_is_fenced_and_recovers() {
     let mut added = 0;
     let mut add = |mount: &Arc<Mount>, times: u64| {
         for _ in 0..times {
-            // On a busy machine a session may expire even without a partition. The increment is then
-            // discarded.
+            // Ignore the result, because the increment may be discarded. That happens if the session expires,
+            // which is possible on a busy machine even without a partition.
             mount.with_lease(Ino(1), Mode::Exclusive, |mount| mount.add(Ino(1)));
             added += 1;
         }
@@ -450,7 +452,8 @@ fn recall_all_on_superseded_leader_fails_without_waiting() {
     });
 }
 
-/// A partitioned leader must not expire sessions, because their mounts may be unable to reach it.
+/// A leader that is cut off from the network must not let sessions expire. The mounts may be healthy, and
+/// merely unable to reach the leader.
 #[test]
 fn partitioned_leader_fences_no_sessions() {
     let fabric = Arc::new(FakeBackend::default());

@@ -1,15 +1,18 @@
-//! Timeouts that grow while a slow disk or an overloaded machine keeps Raft from making progress. Times are in microseconds.
+//! Adaptive timeouts for Raft. They grow when Raft makes no progress because a disk is slow or a machine is
+//! overloaded. Times are in microseconds.
 
 use std::time::Duration;
 
-/// The initial delay between casting a vote and starting an election. The delay doubles after each failed
-/// election. It starts below the shortest election timeout, so it does not slow down a failover on fast
-/// disks.
+/// How long this machine waits after casting a vote before it may start another election. This is the initial
+/// delay, which doubles after each failed election. It is shorter than any Raft election timeout, so it does
+/// not slow down a failover on fast disks.
 const INITIAL_ELECTION_DELAY: u64 = 500_000;
 /// The maximum number of times that the election delay doubles, which caps it at 8 s.
 const ELECTION_DOUBLINGS: u32 = 4;
-/// How long after the end of the election delay a term must last for its election to count as successful. If
-/// this machine votes in a newer term before then, the election counts as failed.
+/// The period that decides whether an election counts as failed, in microseconds.
+///
+/// After each vote, this machine waits for a backoff delay. This period starts when that delay ends. If the
+/// machine votes in a newer term before the period is over, the earlier election counts as failed.
 const STABLE: u64 = 3_000_000;
 /// How long an overloaded machine waits for a message from the leader before it may start an election. The
 /// wait is this value times `overload_factor - 1`.
@@ -26,8 +29,9 @@ pub(crate) struct ElectionBackoff {
 }
 
 impl ElectionBackoff {
-    /// Records that a vote in `term` has reached the disk. The election delay starts only now, because the
-    /// other machines need about as long to store their votes.
+    /// Records that this machine's vote in `term` has reached the disk, and starts the delay before its next
+    /// election. The time spent writing the vote does not count towards the delay. The other machines need
+    /// about as long to write their own votes.
     pub(crate) fn voted(&mut self, now: u64, term: u64) {
         if self.term.replace(term).is_some_and(|before| before != term) {
             let has_failed = now < self.until + STABLE;
@@ -40,8 +44,10 @@ impl ElectionBackoff {
         self.leader_contact = now;
     }
 
-    /// Returns true if this machine may start an election now. An overloaded machine waits longer, because it
-    /// may have received heartbeats from the leader without having had the CPU time to process them.
+    /// Returns true if this machine may start an election now.
+    ///
+    /// An overloaded machine waits longer before it assumes that the leader has failed. The leader's
+    /// heartbeats may have arrived, and may only be waiting for CPU time.
     pub(crate) const fn allows_election(&self, now: u64, overload_factor: u32) -> bool {
         now >= self.until && now >= self.leader_contact + (overload_factor as u64 - 1) * OVERLOAD_DELAY
     }

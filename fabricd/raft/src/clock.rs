@@ -1,5 +1,7 @@
-//! A clock for Raft that keeps counting while the machine is suspended (`CLOCK_BOOTTIME`). Tokio's clock
-//! stops during a suspend. With that clock, a resumed leader would treat its expired lease as still valid.
+//! A clock for Raft that keeps counting while the machine is suspended (`CLOCK_BOOTTIME`).
+//!
+//! Tokio's clock is unsuitable, because it stops during a suspend. After resuming, a leader would then not
+//! notice that its lease has expired.
 
 use std::future::Future;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
@@ -97,9 +99,10 @@ impl AsyncRuntime for BootClockRuntime {
         TokioRuntime::sleep(moment - BootInstant::now())
     }
 
-    /// Runs `future` with a timeout of at least `DISK_TIMEOUT`. openraft uses this function for calls to
-    /// peers, but asks for timeouts that are too short for slow machines. The timeouts that really limit
-    /// those calls are set in [`crate::network`].
+    /// Runs `future` with a timeout. A timeout shorter than `DISK_TIMEOUT` is raised to that value.
+    ///
+    /// openraft uses this function for calls to peers, and the timeouts that it asks for are too short for
+    /// slow machines. [`crate::network`] applies its own timeouts to those calls.
     fn timeout<R, F: Future<Output = R> + OptionalSend>(time: Duration, future: F) -> Self::Timeout<R, F> {
         TokioRuntime::timeout(time.max(DISK_TIMEOUT), future)
     }

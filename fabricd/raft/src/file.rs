@@ -1,11 +1,11 @@
-//! Stores `raft.json` with the latency of one fsync.
+//! Reads and writes `raft.json`. A durable write takes only as long as one fsync.
 //!
-//! A write goes to a temporary file, the *draft*. The draft and its directory are synced in parallel, and the
-//! draft is then renamed to `raft.json`. The rename is not synced, so a power cut can undo it. Readers
-//! therefore prefer a complete draft, which is at least as new as `raft.json`.
+//! A write goes to a temporary file, called the *draft*. The draft and its directory are synced in parallel.
+//! The draft is then renamed to `raft.json`. The rename is not synced, so a power cut can undo it. If readers
+//! find a complete draft, they therefore use it instead of `raft.json`. Such a draft is at least as new.
 //!
-//! The exception is a `raft.json` without a checksum. Such a file was written by release 0.1.0, which does
-//! not know about drafts. Any draft next to it is outdated and is ignored.
+//! There is one exception: readers ignore the draft if `raft.json` has no checksum. In that case `raft.json`
+//! was written by release 0.1.0, which does not know about drafts. Any draft is then outdated.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -38,8 +38,9 @@ struct StoredFiles {
 
 impl StoredFiles {
     fn in_dir(dir: &Path) -> io::Result<Self> {
-        // Read the draft (the temporary file) first. A writer may rename it to `raft.json` between the two
-        // reads, and the opposite order would then miss the new contents.
+        // Read the temporary file (`DRAFT`) before `raft.json`. A writer may rename the temporary file to
+        // `raft.json` between the two reads. In the opposite order, both reads would then miss the new
+        // contents.
         let (draft, current) =
             (read_if_exists(&dir.join(DRAFT))?, read_if_exists(&dir.join(RAFT_STATE_FILE))?);
         let draft = draft.filter(|draft| is_verified(draft) && current.as_deref().is_some_and(is_verified));
@@ -69,7 +70,7 @@ impl StateFileWriter {
         Self { dir: dir.to_owned(), is_clean: false }
     }
 
-    /// Stores a JSON object. It survives a power cut when this returns.
+    /// Writes a JSON object to `raft.json`. Once this function returns, the new contents survive a power cut.
     pub(crate) fn write(&mut self, object: Vec<u8>) -> io::Result<()> {
         let dir = File::open(&self.dir)?;
         let is_draft_read = std::mem::take(&mut self.is_clean) || self.resolve_draft(&dir)?;

@@ -46,7 +46,8 @@ pub trait RaftTransport: Send + Sync + 'static {
 /// An event that the Raft node reports to its owner, in order of occurrence.
 #[derive(Debug, Clone)]
 pub enum RaftEvent {
-    /// A committed entry was applied or rejected. The fields are the entry and the resulting cluster state.
+    /// This machine has processed a committed log entry. The first field is the entry, and the second field
+    /// is the resulting cluster state. If the entry was rejected as invalid, the state is unchanged.
     ///
     /// This event is also sent when the whole state is loaded from a Raft snapshot, and when the cluster is
     /// created. The entry is then `None`.

@@ -29,14 +29,15 @@ pub(crate) struct PersistentState {
     vote: Option<Vote>,
     #[serde(default)]
     committed: Option<LogId>,
-    /// This machine starts no election until its log has reached this term. That keeps a machine that is
-    /// still catching up from electing itself with an old state (see [`crate::replay`]).
+    /// The term that the last log entry must reach before this machine may start an election. Until then, the
+    /// machine is still catching up, and could elect itself with an outdated state. See [`crate::replay`].
     #[serde(skip)]
     awaited_term: u64,
     /// The last entry that was purged from the log.
     purged: Option<LogId>,
     pub(crate) entries: BTreeMap<u64, LogEntry>,
-    /// The latest snapshot: its log position and membership, and the cluster state as text.
+    /// The latest Raft snapshot. The first item holds the snapshot's log position and Raft membership. The
+    /// second item is the cluster state as text.
     pub(crate) record: Option<(SnapshotMeta, String)>,
 }
 
@@ -52,10 +53,12 @@ pub(crate) struct RaftLog {
     state: Arc<Mutex<PersistentState>>,
     /// Counts modifications of `state`. Incremented only while `state` is locked.
     changes: Arc<AtomicU64>,
-    /// The file writer, and the value that the counter `changes` had at the last write. The writer is `None`
-    /// once the log is closed. Lock this mutex before `state`.
+    /// The writer of `raft.json`, which is `None` once the log is closed. The number says which modifications
+    /// are already in the file: it is the value of the counter `changes` at the last write.
+    ///
+    /// Lock this mutex before `state`.
     writer: Arc<Mutex<(Option<StateFileWriter>, u64)>>,
-    /// The vote and the last entry on disk.
+    /// The latest vote and the last log entry that are known to be on disk.
     durable: Arc<Mutex<(Option<Vote>, Option<LogId>)>>,
     pub(crate) backoff: Arc<Mutex<ElectionBackoff>>,
 }
@@ -67,8 +70,8 @@ fn parse(bytes: &[u8]) -> Result<PersistentState, String> {
     serde_json::from_slice(bytes).map_err(|e| e.to_string())
 }
 
-/// Builds the error for a damaged `raft.json`. Starting with an empty state instead would be unsafe, because
-/// a machine that forgets its vote could vote twice in one term.
+/// Builds the error that stops the machine from starting with a damaged `raft.json`. Falling back to an empty
+/// state would be unsafe. The machine would forget its vote, and could vote twice in one term.
 fn damaged(dir: &Path, why: &str) -> io::Error {
     let path = dir.join(RAFT_STATE_FILE);
     let advice = "remove this machine with `kos forget` on another machine, then join it again";
@@ -87,8 +90,9 @@ impl RaftLog {
             state: Arc::new(Mutex::new(state)),
             changes: Arc::new(AtomicU64::new(1)),
             writer: Arc::new(Mutex::new((Some(StateFileWriter::new(dir)), 0))),
-            // Treat no vote or entry as durable until the first write. The state may have been read from a
-            // temporary file whose writer was killed before it could sync.
+            // Assume that nothing is durable until this process has written the state once. The state may
+            // have been loaded from a file that was never synced. That happens if the previous process was
+            // killed between writing and syncing its temporary file.
             durable: Arc::default(),
             backoff: Arc::default(),
         }
@@ -125,7 +129,7 @@ impl RaftLog {
         written
     }
 
-    /// Whether this vote, and the log up to this entry, are on disk.
+    /// Returns true if `vote` is on disk, and so are all log entries up to `entry`.
     pub(crate) fn is_durable(&self, vote: Vote, entry: Option<LogId>) -> bool {
         let (durable_vote, durable_entry) = *lock(&self.durable);
         let state = lock(&self.state);
@@ -139,11 +143,11 @@ impl RaftLog {
         spawn_blocking(move || log.write()).await.map_err(io::Error::other)?
     }
 
-    /// Checks whether the log is recent enough for this machine to start an election, and passes the answer
-    /// to the callback `act`. The log cannot change while the callback runs.
+    /// Checks whether the log is recent enough for this machine to start an election. The answer is passed to
+    /// the callback `act`. The log cannot change while the callback runs.
     ///
-    /// The log is recent enough once it has reached `awaited_term`. This call first raises `awaited_term` to
-    /// `term`, if `term` is higher.
+    /// The log is recent enough if its last entry is from `term` or from a later term. If an earlier call
+    /// passed a higher term, that higher term is still required.
     pub(crate) fn check_term(&self, term: u64, act: impl FnOnce(bool)) {
         let mut state = lock(&self.state);
         state.awaited_term = state.awaited_term.max(term);
@@ -164,8 +168,8 @@ impl RaftLog {
     }
 }
 
-/// Whether `dir` contains a Raft state file. The empty state of a machine that is waiting for a leader also
-/// counts.
+/// Returns true if `dir` contains a Raft state file. The stored state may be empty, as it is on a machine
+/// that is waiting for a leader to contact it.
 #[must_use]
 pub fn has_raft_state(dir: &Path) -> bool {
     dir.join(RAFT_STATE_FILE).exists()

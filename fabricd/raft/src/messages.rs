@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::BootClockRuntime;
 
-/// The payload of a Raft log entry. Raft treats the content as opaque text, so an older kosfs version can
-/// store entries that it does not understand. It fails only when it has to apply such an entry.
+/// The payload of a Raft log entry. Raft treats the content as opaque text. A machine with an older kosfs
+/// version can therefore store entries that it does not understand. That machine fails only when it has to
+/// apply such an entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum RaftCommand {
@@ -84,7 +85,8 @@ pub(crate) enum RaftMessage {
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum ProposalResponse {
     Done(ApplyOutcome),
-    /// The receiver is not the leader or did not commit in time, so the caller should retry.
+    /// The caller should retry the proposal. Either the receiver is not the leader, or it could not commit
+    /// the proposal in time.
     Elsewhere,
 }
 

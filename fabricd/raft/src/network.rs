@@ -92,8 +92,9 @@ impl RaftNetworkV2<Types> for PeerClient {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        // Postpone this machine's election by not sending the pre-vote request. This works because every
-        // election that a timeout triggers starts with a pre-vote.
+        // If this machine must not start an election yet, fail instead of sending the pre-vote request. That
+        // is enough to postpone the election. After an election timeout, Raft always holds a pre-vote before
+        // the real vote.
         if !lock(&self.network.backoff).allows_election(now(), kos_types::overload_factor()) {
             return Err(RPCError::Unreachable(Unreachable::from_string(
                 "this machine is postponing its election",

@@ -16,7 +16,8 @@ pub struct RaftPosition {
     pub last: u64,
     /// The index of the last entry that is known to be committed.
     pub applied: u64,
-    /// The voters of the newest membership. During a change, both the old and the new voters.
+    /// The voters according to the newest membership in the log. While the membership is changing, this set
+    /// holds both the old and the new voters.
     pub voters: BTreeSet<NodeId>,
 }
 

@@ -56,9 +56,10 @@ pub struct Raft {
     cluster_state: SharedClusterState,
     network: Network,
     events: Sender<RaftEvent>,
-    /// After a restart, the node refuses to vote until this time (in microseconds, see [`now`]). By
-    /// acknowledging a heartbeat, a node promises not to elect another leader for a while. The node may have
-    /// made that promise just before it restarted.
+    /// After a restart, this node refuses to vote until this time. The time is in microseconds; see [`now`].
+    ///
+    /// Whenever a node acknowledges a heartbeat, it promises not to vote for another leader for a while. This
+    /// node may have made such a promise just before it restarted, and must still keep it.
     no_vote_until: u64,
     /// True while a membership change is in progress.
     is_changing_membership: Arc<AtomicBool>,
@@ -163,11 +164,12 @@ impl Raft {
         self.propose_to_leader(change, REQUEST_TIMEOUT).map(drop)
     }
 
-    /// Proposes `entry` through the current leader and waits for the commit. If the entry admits a machine,
-    /// returns that machine's node ID.
+    /// Proposes `entry` through the current leader, and waits until it is committed. If the entry adds a
+    /// machine to the cluster, returns that machine's node ID.
     ///
     /// # Errors
-    /// The reason why the entry was rejected, or `TimedOut`, in which case the entry may still be committed.
+    /// The reason why the entry was rejected, or `TimedOut`. After a timeout, the entry may still be
+    /// committed.
     pub fn propose(&self, entry: &ClusterEntry, limit: Duration) -> Result<Option<NodeId>> {
         self.propose_to_leader(RaftCommand::entry(entry)?, limit)
     }
@@ -220,8 +222,9 @@ impl Raft {
         }
     }
 
-    /// Proposes `entry` in the background if this machine is the leader. The entry is never forwarded, and
-    /// its result arrives as an ordinary event.
+    /// Proposes `entry` without waiting for the result. This works only on the leader, because the entry is
+    /// never forwarded to another machine. If the entry is committed, it is reported as a `RaftEvent`, like
+    /// any other entry.
     ///
     /// # Errors
     /// If the entry cannot be serialized, which is not expected to happen.
@@ -229,9 +232,11 @@ impl Raft {
         let (core, change) = (self.core(), RaftCommand::entry(entry)?);
         let term = self.leader_term();
         self.runtime().spawn(async move {
-            // Retry while this machine is the leader of the same term, because a new leader rejects proposals
-            // until a quorum has acknowledged it. If the leadership is lost, stop without an error. The
-            // caller learns of the loss through a `RaftEvent`.
+            // Retry the proposal if openraft rejects it. On a new leader, openraft rejects all proposals
+            // until a quorum has acknowledged the leader.
+            //
+            // Stop without an error if this machine's term as leader ends. The caller learns of that through
+            // a `RaftEvent`.
             while term.is_some() && leader_term(&core.metrics().borrow_watched()) == term {
                 match core.client_write(change.clone()).await {
                     Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
@@ -276,14 +281,15 @@ impl Raft {
         });
     }
 
-    /// Returns the voters known to this machine. During a membership change these are the old voters, because
-    /// their quorum is still required.
+    /// Returns the Raft voters, as far as this machine knows. While the membership is changing, returns the
+    /// old voters. A majority of them is still required until the change is complete.
     #[must_use]
     pub fn voters(&self) -> BTreeSet<NodeId> {
         voter_sets(&self.core()).into_iter().take(1).flatten().map(|node| NodeId(node as u16)).collect()
     }
 
-    /// Returns true if the machine votes in the current or in the last committed membership.
+    /// Returns true if `node` is a Raft voter. It counts as a voter if it is listed either in the newest
+    /// membership or in the last committed membership.
     #[must_use]
     pub fn is_voter(&self, node: NodeId) -> bool {
         let metrics = self.core().metrics().borrow_watched().clone();
@@ -305,14 +311,14 @@ impl Raft {
         self.core().metrics().borrow_watched().current_term
     }
 
-    /// Returns the current Raft term if this machine is its leader.
+    /// Returns the current Raft term if this machine is the leader, and `None` otherwise.
     #[must_use]
     pub fn leader_term(&self) -> Option<u64> {
         leader_term(&self.core().metrics().borrow_watched())
     }
 
-    /// On the leader, returns the time of each machine's last acknowledged heartbeat, on the clock of
-    /// [`now`].
+    /// Returns, for each machine, the time of the last heartbeat that it acknowledged. Only the leader has
+    /// this information. The times use the same clock as [`now`].
     #[must_use]
     pub fn last_heartbeats(&self) -> BTreeMap<NodeId, u64> {
         let metrics = self.core().metrics().borrow_watched().clone();
@@ -329,8 +335,8 @@ impl Raft {
         });
     }
 
-    /// Restarts openraft to end the current term. This machine then leads a new term, unless another machine
-    /// is elected first.
+    /// Forces a new election by restarting openraft. This machine becomes the leader again in a new term,
+    /// unless another machine is elected first.
     fn restart(&self) {
         let (node_id, network, events) = (self.node_id, self.network.clone(), self.events.clone());
         let (storage, core) = ((self.log.clone(), Arc::clone(&self.cluster_state)), Arc::clone(&self.core));
@@ -359,7 +365,8 @@ impl Raft {
             }
             let next = BTreeSet::from([node]);
             let move_vote = async {
-                // Retry, because another membership change may be in progress.
+                // Make the target machine the only voter. Retry until that succeeds, because the request
+                // fails while another membership change is in progress.
                 while members(&core).0 != next {
                     _ = core.change_membership(next.clone(), true).await;
                     tokio::time::sleep(RETRY_DELAY).await;
@@ -446,10 +453,11 @@ async fn append(core: &Core, log: &RaftLog, request: AppendEntriesRequest<Types>
         if let Ok(response) = timeout(SHORT_WAIT, &mut response).await {
             return encode_response(response);
         }
-        // Check whether openraft has accepted the heartbeat, by comparing openraft's current vote with the
-        // vote in the heartbeat. Equal votes prove acceptance, because openraft rejects a heartbeat only if
-        // its own vote is higher. openraft handles requests in order, so it has seen the heartbeat before
-        // this query.
+        // Find out whether openraft has accepted the heartbeat, although it has not responded yet.
+        //
+        // openraft handles requests in order, so it sees the heartbeat before this query. It rejects a
+        // heartbeat only if its own vote (term and leader) is newer than the heartbeat's vote. So if the two
+        // votes are equal, it has accepted the heartbeat.
         if core.with_raft_state(move |state| *state.vote_ref() == vote).await.map_err(failed)? {
             return encode(&AppendEntriesResponse::<Types>::Success);
         }
@@ -457,7 +465,8 @@ async fn append(core: &Core, log: &RaftLog, request: AppendEntriesRequest<Types>
     encode_response(response.await)
 }
 
-/// Starts openraft from the persistent state, along with the tasks that report events and enable elections.
+/// Starts openraft from the stored state. Also starts two background tasks: one reports Raft events, and the
+/// other enables elections.
 async fn open(
     node_id: NodeId,
     network: Network,
@@ -478,26 +487,27 @@ fn leader_term(metrics: &RaftMetrics<Types>) -> Option<u64> {
     (metrics.state.is_leader() && metrics.vote.is_committed()).then_some(metrics.current_term)
 }
 
-/// Returns the voters, and all members including learners.
+/// Returns `(voters, all members)`. The second set includes the learners, which do not vote.
 fn members(core: &Core) -> (BTreeSet<u64>, BTreeSet<u64>) {
     let membership = core.metrics().borrow_watched().membership_config.clone();
     (membership.voter_ids().collect(), membership.nodes().map(|(node, _)| *node).collect())
 }
 
-/// Returns the set of voters or, during joint consensus, the old and the new set. A quorum needs a majority
-/// of each set.
+/// Returns the sets of Raft voters. Normally there is one set. While the membership is changing, there are
+/// two: the old voters and the new voters. A quorum then needs a majority of each set.
 fn voter_sets(core: &Core) -> Vec<BTreeSet<u64>> {
     core.metrics().borrow_watched().membership_config.membership().get_joint_config().clone()
 }
 
-/// Enables elections after a startup delay. A sole voter skips the delay and elects itself immediately.
+/// Allows this node to start elections, after a delay at startup. If this node is the only voter, it skips
+/// the delay and elects itself immediately.
 ///
-/// Just before it restarted, this node may have extended the leader's lease by acknowledging a heartbeat. The
-/// delay lets that lease expire.
+/// The delay protects the current leader's lease. This node may have extended that lease by acknowledging a
+/// heartbeat just before restarting. No other leader may be elected until the lease has expired.
 async fn enable_elections(core: Core, node_id: NodeId, log: RaftLog) {
     if is_sole_voter(&core, node_id) {
-        // Start an election. If this node has just stopped being the only voter, the other voters refuse the
-        // election, which is harmless.
+        // Start an election at once. Other voters may have been added since the check above. That is
+        // harmless, because they would refuse to elect this node.
         _ = core.trigger().elect(false).await;
     } else {
         tokio::time::sleep(Duration::from_micros(ELECTION_HOLDOFF)).await;
@@ -534,9 +544,10 @@ async fn report_events(core: Core, events: Sender<RaftEvent>) {
         }
         if metrics.changed().await.is_err() {
             let how = metrics.borrow_watched().running_state.clone();
-            // openraft has exited. Only `Fatal::Stopped` means a normal exit. Even `Ok` is a failure, because
-            // a panic leaves `running_state` at `Ok`. Ignore a failed send, because the receiver may already
-            // be gone during shutdown.
+            // Report that openraft has exited. A normal exit leaves the state `Err(Fatal::Stopped)`. Every
+            // other state is a failure. That includes `Ok`, because a panic does not update the state.
+            //
+            // Ignore a failed send, because the receiver may already be gone during shutdown.
             _ = events.send(match how {
                 Err(Fatal::Stopped) => RaftEvent::Deposed,
                 other => RaftEvent::Failed(format!("{other:?}")),

@@ -40,8 +40,8 @@ pub(crate) fn guard(core: &Core, log: &RaftLog, own: NodeId, message: &RaftMessa
     }
 }
 
-/// Keeps elections enabled, except while [`guard`] has suspended them to let the log catch up with the
-/// leader's term. Returns when Raft stops.
+/// Turns elections back on after [`guard`] has suspended them. It does so once the local log has caught up
+/// with the leader's term. This task runs until Raft stops.
 pub(crate) async fn allow_elections(core: &Core, log: &RaftLog) {
     let mut metrics = core.metrics();
     loop {

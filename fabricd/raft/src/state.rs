@@ -78,7 +78,8 @@ impl ClusterStateMachine {
 
     fn load_snapshot(&mut self, meta: &SnapshotMeta, text: &str) -> Result<()> {
         (self.applied, self.membership) = (meta.last_log_id, meta.last_membership.clone());
-        // A snapshot from before the cluster's first entry has no cluster state.
+        // Skip an empty snapshot. It was taken before the log entry that creates the cluster, so it has no
+        // cluster state.
         if !text.is_empty() {
             self.publish(None, ClusterState::from_text(text)?);
         }
@@ -93,8 +94,9 @@ impl ClusterStateMachine {
         _ = self.events.send(RaftEvent::Applied(entry, cluster_state));
     }
 
-    /// Applies one committed entry. A rejected entry is a normal `ApplyOutcome`. An error means that this machine
-    /// cannot read the entry, and must stop rather than skip it.
+    /// Applies one committed entry to the cluster state. If the cluster state rejects the entry, that is
+    /// reported inside the `ApplyOutcome`. The outer `Err` means that this machine cannot decode the entry.
+    /// The machine must then stop, and must not skip the entry.
     fn apply_command(&self, change: &RaftCommand) -> Result<ApplyOutcome> {
         let entry = match change {
             RaftCommand::Begin(text) => {

@@ -51,7 +51,8 @@ fn flipped_bit_is_detected_or_harmless() {
         RaftLog::open(dir.path()).map(|mut log| runtime.block_on(log.read_vote()).expect("reads"))
     };
     assert_eq!(read(&intact).expect("intact"), Some(vote));
-    // Release 0.1.0 parses the file in this way, and writes it without a checksum.
+    // Imitate release 0.1.0: parse the file while ignoring its checksum, and write it back without a
+    // checksum.
     let older: PersistentState = serde_json::from_slice(&intact).expect("the checksum is ignored");
     assert_eq!(read(&serde_json::to_vec(&older).expect("encodes")).expect("no checksum"), Some(vote));
     for bit in 0..8 * intact.len() {

@@ -97,14 +97,16 @@ fn about() -> MachineDetails {
     MachineDetails { speaks: 1, ..MachineDetails::default() }
 }
 
-/// Waits for a leader other than the machine at index `not`, and returns its index.
+/// Waits until a leader is elected, and returns its index. The argument `not` optionally gives the index of a
+/// machine to ignore.
 fn leader(machines: &mut [TestMachine], not: Option<usize>) -> usize {
     let mut found = None;
     wait("a leader", || {
         machines.iter_mut().for_each(TestMachine::poll_events);
         let leading =
             (0..machines.len()).filter(|nth| Some(*nth) != not && machines[*nth].leader_term.is_some());
-        // A partitioned leader may not know that it was replaced, so choose the highest term.
+        // If several machines claim to be the leader, choose the machine with the highest term. A partitioned
+        // leader may not know that it was replaced.
         found = leading.max_by_key(|nth| machines[*nth].leader_term);
         found.is_some()
     });
@@ -191,8 +193,8 @@ fn committed_state_survives_restart_of_all_nodes() {
         assert!(machine.raft().cluster_state().is_some(), "it is read before anybody answers");
     }
     leader(&mut machines, None);
-    // A restarted machine reapplies its newest log entries only after a leader reports them as committed, so
-    // wait for that.
+    // Wait until all machines have the same cluster state as before the restart. This takes a moment. A
+    // restarted machine reapplies its newest log entries only after a leader reports them as committed.
     wait("the same record", || machines.iter().all(|machine| machine.raft().cluster_state() == before));
 }
 
@@ -215,7 +217,8 @@ fn leadership_transfer_elects_the_named_node() {
         let began = Instant::now();
         let mut asked = None::<Instant>;
         wait("it to lead", || {
-            // The transfer may fail or a third machine may win, so ask the current leader again.
+            // Keep asking the current leader to transfer its leadership to `next`. One request may not be
+            // enough, because the transfer can fail or a third machine can win the election.
             let leading = leader(&mut machines, None);
             if leading != next && asked.is_none_or(|asked| asked.elapsed() > RETRY_AFTER) {
                 machines[leading].raft().transfer_leadership(machines[next].node);
@@ -258,8 +261,9 @@ fn interrupted_membership_change_is_completed() {
         !machines[first].raft().is_sole_voter()
     });
     assert_eq!(machines[first].raft().voters(), own, "it is still needed");
-    // Give the membership entry time to reach the disk: propose another entry, and wait for that proposal to
-    // time out. Entries are written in order, so the membership entry goes first.
+    // Give the membership change time to reach the disk. To do so, propose a dummy entry and wait for that
+    // proposal to time out. Log entries are written in order, so the membership change is written before the
+    // dummy entry.
     let token = JoinTokenRecord { ends: 1, joins: 1, mounts: false, guest: None };
     let entry = ClusterEntry::Token { hash: "behind".to_owned(), token };
     assert!(machines[first].raft().propose(&entry, RETRY_AFTER).is_err());

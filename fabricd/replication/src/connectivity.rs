@@ -37,8 +37,11 @@ impl ReplicaInner {
         })
     }
 
-    /// Starts a background search for an in-sync replica that reaches more machines than this leader, and
-    /// transfers the leadership to it. `unreachable` lists the machines that the leader cannot reach.
+    /// Looks in the background for a machine that would make a better leader. That machine must have an
+    /// in-sync replica, and must reach more machines than this leader does. If there is such a machine, the
+    /// leadership is transferred to it.
+    ///
+    /// `unreachable` lists the machines that this leader cannot reach.
     pub(crate) fn search_better_leader(
         &self,
         all: &BTreeSet<NodeId>,
@@ -74,12 +77,14 @@ impl ReplicaInner {
         spawned.map(drop).map_err(|e| Error::io("metadata: thread", &e))
     }
 
-    /// Decides whether to act on the result of a search for a better-connected leader. Returns the candidate
-    /// that the search found (`better`), unless the previous search found none. After an unsuccessful search,
-    /// a transfer thus needs two successful searches in a row.
+    /// Decides whether to transfer the leadership to a better-connected machine. `better` is the candidate
+    /// that the latest search found. Returns that candidate to start the transfer, or `None` to wait.
     ///
-    /// This avoids needless transfers. A machine that returns from an outage becomes reachable for its peers
-    /// at slightly different times, so a peer can briefly appear better connected than the leader.
+    /// If the previous search found no candidate, the new result is not trusted yet. The next search must
+    /// find a candidate too.
+    ///
+    /// This avoids needless transfers. When a machine returns from an outage, its peers regain contact at
+    /// slightly different times. A peer can then briefly appear better connected than the leader.
     fn confirmed(&self, better: Option<NodeId>) -> Option<NodeId> {
         let may_be_returning = self.found_no_better.swap(better.is_none(), Ordering::SeqCst);
         better.filter(|_| !may_be_returning)
@@ -108,7 +113,9 @@ impl ReplicaInner {
             let (found, missed): (Vec<_>, Vec<_>) =
                 all.iter().copied().partition(|node| reachable.contains(node));
             let is_found: Vec<_> = found.into_iter().filter(|node| unreachable.contains(node)).collect();
-            // Probe the unreachable machines again from here, because they may just have come back.
+            // The candidate is better if it reaches all machines that this leader reaches, and some more.
+            // Probe those extra machines once more from this leader, because they may just have come back
+            // online.
             !is_found.is_empty()
                 && missed.iter().all(|node| unreachable.contains(node))
                 && self.probe_peers(&is_found).is_empty()

@@ -21,9 +21,10 @@ const SCRUB_INTERVAL: Duration = Duration::from_hours(6);
 /// The number of records that a scrub reads between two pauses.
 const RECORDS: usize = 4096;
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long a leader with a damaged replica waits for another replica to catch up. The wait needs a limit,
-/// because the other replica may never catch up: it may need a full resync, which the damaged leader cannot
-/// provide.
+/// How long a leader with a damaged replica waits for another replica to catch up and take over.
+///
+/// The wait is limited, because the other replica may never catch up. It may need a full copy of the
+/// metadata, and the leader cannot provide that from a damaged replica.
 const CATCH_UP: Duration = Duration::from_secs(60);
 const IDLE: Duration = Duration::from_secs(1);
 
@@ -43,11 +44,11 @@ impl ReplicaInner {
         self.replica_db().is_ok_and(|tables| tables.is_damaged()) && has_source()
     }
 
-    /// Returns true if the local replica is damaged, and another machine is expected to take over.
-    ///
-    /// Normally that machine's replica must be in sync. For the period `CATCH_UP` after the damage was found,
-    /// any reachable replica is enough. This gives replicas time to get in sync, for example after a restart
-    /// of the whole cluster.
+    /// Returns true if the local replica is damaged, and another machine is expected to take over as the
+    /// leader. A takeover is expected in two cases:
+    /// - Another machine has an in-sync replica.
+    /// - Another machine with a replica is reachable, and the damage was found less than `CATCH_UP` ago. This
+    ///   gives that replica time to get in sync, for example after a restart of the whole cluster.
     pub(crate) fn awaits_intact_replica(&self) -> bool {
         let Some(found) = self.replica_db().ok().and_then(|tables| tables.damaged_since()) else {
             return false;

@@ -20,11 +20,12 @@ use crate::replica::{POLL_INTERVAL, RELEASE_TIMEOUT, ReplicaInner};
 use crate::summary::WireSummary;
 use crate::{Lineage, ReplicaDb, SyncMarker, offline, resync, set_aside};
 
-/// The file that stores the kernel's boot ID from when the replica was last known to be up to date. A
-/// different current boot ID means that the machine has rebooted, so unsynced changes may have been lost.
+/// The name of the file that is used to detect a reboot. The kernel's boot ID is written to this file when
+/// the replica is known to be up to date. If the boot ID later differs, the machine has rebooted, and the
+/// replica may have lost unsynced changes.
 const BOOT_ID_FILE: &str = "sure-since";
-/// Written instead of the boot ID at a clean shutdown. All changes are then on disk, so a reboot loses
-/// nothing.
+/// The text that replaces the boot ID in `BOOT_ID_FILE` at a clean shutdown. It shows that all changes are on
+/// disk, so a reboot cannot have lost any.
 const CLEAN_SHUTDOWN: &[u8] = b"ended\n";
 
 fn boot_id() -> Result<Vec<u8>> {
@@ -36,11 +37,12 @@ fn write(dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
 }
 
 impl ReplicaInner {
-    /// Loads the replica's term history (which changes it has from each term) at startup, and determines
-    /// whether the replica is up to date.
+    /// Loads the replica's state at startup, and determines whether the replica is up to date. The state
+    /// includes the *term history*, which records the election term in which each change was written.
     ///
-    /// A database that has never been replicated has no term history. If `bootstraps` is set, such a database
-    /// becomes the cluster's first replica. Otherwise it is moved away and replaced by an empty replica.
+    /// A database that has never been replicated has no term history. If this machine is creating the cluster
+    /// (`bootstraps`), such a database becomes the first replica. Otherwise it is moved away and replaced by
+    /// an empty replica.
     pub(crate) fn load_replica(&self, raft: &Raft, bootstraps: bool) -> Result<()> {
         let tables = self.replica_db()?;
         let since = fs::read(self.dir.join(BOOT_ID_FILE)).unwrap_or_default();
@@ -59,8 +61,9 @@ impl ReplicaInner {
         } else if history.last().number > 0 {
             resync::remove_old(&self.dir)?;
         }
-        // An empty replica normally counts as up to date, because it had nothing to lose. But if the cluster
-        // state lists the replica as in sync, it once held data, and that data has disappeared.
+        // Find out whether an empty replica is new or has lost its data. A new replica had nothing to lose,
+        // so it counts as up to date. But if the cluster state lists the replica as in sync, the replica once
+        // held data, and that data has disappeared.
         let was_in_sync =
             raft.cluster_state().is_some_and(|cluster_state| cluster_state.in_sync.contains(&self.node_id));
         let is_up_to_date =
@@ -105,10 +108,11 @@ impl ReplicaInner {
                 ReplicationResponse::Raft(self.raft().handle_message(&message)?)
             }
             ReplicationMessage::Replicate { term, request } => {
-                // `settled` is the number of the last change that the leader may have acknowledged to a
-                // client. If this replica has that change after the request, it is up to date, and the time
-                // is recorded in `followed_at`. A leader that is not serving yet sends `u64::MAX`, so that no
-                // time is recorded.
+                // Execute the request. If this replica is then up to date, record the time in `followed_at`.
+                //
+                // The replica is up to date if it has every change that the leader may have acknowledged to a
+                // client. `settled` is the sequence number of the last such change. A leader that is not
+                // serving yet sends `u64::MAX`, which no replica can reach.
                 let settled = if let ReplicationRequest::Append { acknowledged: settled, .. } = request {
                     settled
                 } else {
@@ -168,19 +172,21 @@ impl ReplicaInner {
         Ok((response, Vec::new()))
     }
 
-    /// Builds a summary of this replica for a peer that is starting or running `kos recover`.
+    /// Builds a summary of this replica for another machine. A machine asks for the summary when it starts
+    /// up, and when it runs `kos recover`.
     pub(crate) fn summary(&self) -> Result<(ReplicationResponse, Vec<u8>)> {
         let cluster_state = self.cluster_state().ok_or_else(|| {
             Error::new(Kind::NotFound, "this machine has not received the cluster state yet")
         })?;
         let (tables, last) = (self.replica_db()?, lock(&self.state).replica.progress().last);
-        // A damaged replica must still produce a summary, even if its lineage is unreadable.
+        // Read the lineage, a marker that is used to detect a rolled-back leader. If the read fails because
+        // the replica is damaged, use the default value. A damaged replica must still produce a summary.
         let lineage = tables
             .lineage()
             .or_else(|e| if tables.is_damaged() { Ok(Lineage::default()) } else { Err(e) })?;
-        // List the old replicas that are kept for rescue. This must come after reading the current replica,
-        // because a concurrent resync may move the current replica to this list. In the opposite order, the
-        // summary could miss that replica in both places.
+        // List the old replicas that are kept for `kos rescue`. Do this only after reading the current
+        // replica. A concurrent resync may turn the current replica into such an old replica. In the opposite
+        // order, both steps could then miss it.
         let items = set_aside::list(&self.dir).map_err(|e| Error::io("list set-aside data", &e))?;
         let report = WireSummary {
             lineage,
@@ -202,8 +208,9 @@ impl ReplicaInner {
         Ok((ReplicationResponse::Summary(report), cluster_files))
     }
 
-    /// Records that the write-ahead log no longer contains change number `after + 1`. A replica that needs
-    /// this change cannot catch up from the log, and needs a resync.
+    /// Records that the write-ahead log no longer contains the change with sequence number `after + 1`.
+    /// Another replica that lacks this change can no longer catch up from the log. It needs a full copy (a
+    /// resync) instead.
     pub(crate) fn mark_log_truncated(&self, after: u64) {
         lock(&self.state).replica.set_log_start(after + 2);
     }
@@ -253,16 +260,18 @@ impl ReplicaInner {
         }
     }
 
-    /// Downloads a copy of the replica on machine `source` into a directory next to the local replica.
-    /// Returns the copy's term history, which lists the changes that it has from each term.
+    /// Downloads a copy of another machine's replica. `source` is that machine. The copy is stored in a
+    /// directory next to the local replica.
+    ///
+    /// Returns the copy's term history, which records the election term in which each change was written.
     fn download_from(&self, source: NodeId) -> Result<TermHistory> {
         offline::download(&self.dir, &self.options, |message| {
             self.call(source, message, &[], RELEASE_TIMEOUT)
         })
     }
 
-    /// Closes the local replica and replaces it with the downloaded replica. The argument is the downloaded
-    /// replica's term history, which lists the changes that it has from each term.
+    /// Closes the local replica and replaces it with the downloaded replica. `new` is the downloaded
+    /// replica's term history, which records the election term in which each change was written.
     fn swap_in_download(&self, new: &TermHistory) -> Result<()> {
         let last = lock(&self.state).replica.progress().last;
         let (_, lineage) = ReplicaDb::last_change_in(&resync::download_dir(&self.dir), &self.options)?;
@@ -271,8 +280,8 @@ impl ReplicaInner {
         let old = self.replica_db.write().unwrap_or_else(PoisonError::into_inner).take();
         let until = Instant::now() + RELEASE_TIMEOUT;
         let mut old = old.ok_or_else(|| Error::new(Kind::Busy, "metadata: the replica is being resynced"))?;
-        // If this machine was the leader, its metadata server may still hold the database. Wait for it to
-        // drop its references.
+        // Wait until no other thread has a reference to the old database. If this machine was the leader
+        // until recently, its metadata server may still be using the database.
         loop {
             match Arc::try_unwrap(old) {
                 Ok(tables) => {
@@ -291,7 +300,8 @@ impl ReplicaInner {
             thread::sleep(POLL_INTERVAL);
         }
         let exchanged = resync::swap_in_download(&self.dir, reason);
-        // Reopen even if the swap failed, because either the old or the new database is then still complete.
+        // Reopen the database even if replacing it failed. A failure still leaves one complete database on
+        // disk, either the old one or the new one.
         let tables = ReplicaDb::open(&resync::recover_db_dir(&self.dir)?, &self.options)?;
         *self.replica_db.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(tables));
         exchanged

@@ -1,5 +1,5 @@
-//! The leader side of replication: writes changes to the local replica, feeds events to the
-//! `LeaderStateMachine` of `kos_core`, and carries out the resulting effects.
+//! The leader's side of replication. This module writes changes to the local replica. It also passes events
+//! to the `LeaderStateMachine` of `kos_core`, and performs the actions that the state machine asks for.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -58,8 +58,8 @@ impl LeaderHandle {
         })
     }
 
-    /// Proposes to mark `node` as drained or, if `is_drained` is false, as a regular member again. A drained
-    /// machine loses its replica and its vote.
+    /// Asks Raft to mark `node` as drained. A drained machine gives up its metadata replica and its Raft
+    /// vote. If `is_drained` is false, asks to make the machine a regular member again.
     ///
     /// This does not wait for the proposal to commit, so the caller must repeat the call until it takes
     /// effect. The call does nothing once the machine has the requested role.
@@ -78,7 +78,8 @@ impl LeaderHandle {
     pub fn resign(&self) {
         let in_sync =
             self.cluster_state().map(|cluster_state| cluster_state.in_sync.clone()).unwrap_or_default();
-        // Choose the next node ID in cyclic order, so that repeated resignations try every machine.
+        // Choose the machine with the next higher node ID, wrapping around at the end. If each new leader
+        // resigns too, every machine thus gets a turn.
         let mut others =
             in_sync.range(self.0.node_id..).chain(&in_sync).filter(|node| **node != self.0.node_id);
         let mut state = lock(&self.0.state);
@@ -87,7 +88,7 @@ impl LeaderHandle {
         }
     }
 
-    /// Returns true while the machine has a replica or a vote.
+    /// Returns true if `node` still holds a metadata replica or is still a Raft voter.
     #[must_use]
     pub fn depends_on(&self, node: NodeId) -> bool {
         let has_replica = |cluster_state: Arc<ClusterState>| {
@@ -106,12 +107,14 @@ impl LeaderHandle {
     }
 
     /// Waits until all in-sync replicas have every change written so far. The changes then survive a
-    /// failover. If `on_disk` is true, also waits until the replicas have synced the changes. The changes
-    /// then survive even a power cut on all machines.
+    /// failover.
+    ///
+    /// If `on_disk` is true, also waits until the replicas have synced the changes. The changes then survive
+    /// even a power cut on all machines.
     ///
     /// # Errors
-    /// `Io` if this machine may no longer be the leader, or `TimedOut`. The caller must then not show its
-    /// results to the client.
+    /// `Io` if this machine may no longer be the leader, or `TimedOut`. After an error, the caller must not
+    /// send the operation's result to the client.
     pub fn await_replication(&self, on_disk: bool, limit: Duration) -> Result<()> {
         self.0.await_replication(
             self.1,
@@ -124,8 +127,9 @@ impl LeaderHandle {
     /// Waits until all in-sync replicas have every change written so far, though not necessarily on disk.
     /// Call this before replying to a client.
     ///
-    /// `clock` is the timestamp of the client's request. The leader uses it to detect that its own clock was
-    /// paused. During such a pause, the leader's lease may have expired unnoticed.
+    /// `clock` is the time at which the client sent its request, on the client's clock. The leader uses this
+    /// time to detect that its own clock was paused. During such a pause, the leader's lease may have expired
+    /// unnoticed.
     ///
     /// # Errors
     /// As [`Self::await_replication`].
@@ -133,8 +137,8 @@ impl LeaderHandle {
         self.0.await_replication(self.1, ReplyCondition::Replicated, clock, limit)
     }
 
-    /// Waits for proof that this machine was still the leader when a client sent the message stamped with
-    /// `clock`. Does not wait for replication.
+    /// Waits for proof that this machine was still the leader when a client sent a message. `clock` is that
+    /// message's timestamp. This does not wait for replication.
     ///
     /// # Errors
     /// As [`Self::await_replication`].
@@ -157,7 +161,8 @@ impl LeaderHandle {
     }
 }
 
-/// The condition that must hold, in addition to a valid leader lease, before a reply is sent.
+/// What the leader must wait for before it replies to a client. In every case, the leader's lease must also
+/// be valid.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReplyCondition {
     Leadership,
@@ -221,12 +226,14 @@ impl ReplicaInner {
         }
     }
 
-    /// Starts serving as the leader: writes the term's first change and announces the new role. That first
-    /// change records where each earlier term ended.
+    /// Starts serving as the leader of `term`. It writes the first change of the new term, and then announces
+    /// that this machine is the leader. That first change stores the last sequence number of each earlier
+    /// term.
     pub(crate) fn start_term(&self, term: u64, terms: u64, is_lossy: bool) {
         let history = lock(&self.state).replica.history().clone();
-        // Refuse to lead with a replica that has lost its data. Starting a term would give this empty replica
-        // the newest term of all replicas. The intact replicas would then be overwritten with the empty one.
+        // Refuse to become the leader if the local replica has lost all its data. Writing a change in a new
+        // term would make this empty replica look newer than all others. The intact replicas would then be
+        // overwritten with the empty one.
         if history.last().number == 0 && !lock(&self.state).replica.progress().is_up_to_date {
             let why = "this machine's replica is empty, and no machine with a replica answers; start those machines, or run `kos recover`";
             return self.announce_role(ReplicaRole::Failed(why.to_owned()));
@@ -253,17 +260,19 @@ impl ReplicaInner {
         }
     }
 
-    /// Prepares a write: takes the write lock and reserves `count` sequence numbers. Returns the lock guard,
-    /// the request for the replicas, and the last sequence number before the reserved range.
+    /// Prepares a write by taking the write lock and reserving `count` sequence numbers. Returns:
+    /// - The guard of the write lock.
+    /// - The request that tells a replica to append the change.
+    /// - The last sequence number before the reserved range.
     ///
-    /// Waits if the leader is not accepting changes, for example during a leadership transfer. Fails if the
-    /// term ends.
+    /// Waits while the leader is not accepting changes, for example during a leadership transfer. Fails if
+    /// this machine stops being the leader of `term`.
     fn begin_change(&self, term: u64, count: u64) -> Result<(MutexGuard<'_, ()>, ReplicationRequest, u64)> {
         let until = Instant::now() + RELEASE_TIMEOUT;
         loop {
-            // Check that this machine still leads before taking `write_lock`, to avoid a deadlock. On a
-            // deposed leader, a resync may hold that lock while it waits for this thread to drop its
-            // reference to the old database.
+            // Check that this machine is still the leader before taking `write_lock`. This avoids a deadlock.
+            // A former leader may be replacing its database in a resync. The resync holds `write_lock`, and
+            // waits for this thread to drop its reference to the old database.
             lock(&self.state).leader_of(term).ok_or_else(not_leader_error)?;
             let write_guard = lock(&self.write_lock);
             {
@@ -302,8 +311,8 @@ impl ReplicaInner {
         let mut state = lock(&self.state);
         if written.is_ok() && last == after + count {
             tables.cache_batch(after, bytes);
-            // The change is recorded even if a later term has started meanwhile, so that the new leader
-            // learns that this replica has it.
+            // Record that the local replica now has the change. Do this even if another leader has been
+            // elected in the meantime. That leader needs to know which changes this replica has.
             _ = state.replica.next_task(term, &request, Some(ReplicaTask::Write));
             let progress = state.replica.progress();
             self.step_leader_locked(
@@ -319,8 +328,8 @@ impl ReplicaInner {
             );
             return written;
         }
-        // The sequence number is unexpected, so the replica's contents are unknown. Withdraw from
-        // replication.
+        // The write ended at an unexpected sequence number, so it may have been applied only in part. The
+        // replica's contents are now unknown. Stop taking part in replication.
         state.replica.begin_shutdown();
         self.step_leader_locked(&mut state, LeaderEvent::Tick);
         drop(state);
@@ -346,8 +355,8 @@ impl ReplicaInner {
             let (id, on_disk) = (state.last_wait_id, awaited == ReplyCondition::Synced);
             let shows =
                 if awaited == ReplyCondition::Leadership { 0 } else { state.replica.progress().last.number };
-            // Internal callers and clients of release 0.1.0 supply no client clock, so the leader uses its
-            // own.
+            // Use the leader's own clock if the request has no timestamp from a client. Internal callers
+            // supply none, and neither do clients of release 0.1.0.
             let (machine, sent) = clock.map_or_else(|| (0, now()), |clock| (clock.client, clock.sent));
             state.waiters.insert(id, sender);
             self.step_leader_locked(
@@ -427,9 +436,9 @@ impl ReplicaInner {
         let (replicas, in_sync) = (cluster_state.copies.clone(), cluster_state.in_sync.clone());
         self.step_leader_locked(&mut state, LeaderEvent::ReplicaSets { replicas, in_sync, is_decided });
         drop(state);
-        // Handle an election that this machine won before it had a cluster state, as can happen in a new
-        // cluster. The election could not be handled earlier, because computing the term requires the cluster
-        // state.
+        // Check whether this machine won an election before it had any cluster state. That can happen in a
+        // new cluster. If so, handle the election now. It could not be handled earlier, because the leader's
+        // term number is computed from the cluster state.
         if entry.is_none()
             && let Some(raft) = self.raft().leader_term()
         {
@@ -437,8 +446,10 @@ impl ReplicaInner {
         }
     }
 
-    /// The leader's periodic membership check: updates the sets of replicas and voters, considers a
-    /// leadership transfer, and polls the machines' versions.
+    /// Runs the leader's periodic maintenance:
+    /// - Updates which machines hold replicas, and which machines are Raft voters.
+    /// - Considers transferring the leadership to another machine.
+    /// - Asks the machines which cluster version they support.
     pub(crate) fn maintain_membership(&self) {
         let Some(cluster_state) = self.cluster_state() else { return };
         let (term, since) = {
@@ -468,8 +479,8 @@ impl ReplicaInner {
             if let Err(e) = self.search_better_leader(&all, &unreachable_for(missed)) {
                 kos_types::log!("kos-replication: {e}");
             }
-            // Transfer the leadership only if no membership change is pending, because the method of transfer
-            // depends on the set of voters.
+            // Transfer the leadership only if no change to the replicas or voters is pending. A transfer
+            // works differently with one voter than with several, so the set of voters must be stable.
             let is_settled = replicas == cluster_state.copies && voters == current;
             let can_lead = |node: &NodeId| {
                 self.queues.has_cluster_files(*node) && (current.len() == 1 || current.contains(node))

@@ -21,39 +21,41 @@ use serde::{Deserialize, Serialize};
 use crate::LeaderHandle;
 use crate::messages::{ReplicationMessage, ReplicationResponse};
 
-/// The database key under which the lineage is stored. Release 0.1.0 replicates this key but does not read
-/// it.
+/// The database key that stores the [`Lineage`], a marker for detecting a rolled-back leader. Release 0.1.0
+/// replicates this key but does not read it.
 pub(crate) const KEY: &[u8] = b"u";
-/// The text that tells the user why a replaced replica was kept for rescue. It is used if the replica may
-/// hold acknowledged changes that the cluster lacks.
+/// The explanation that the user sees for an old replica that is kept for `kos rescue`. This text is used if
+/// the replica may hold acknowledged changes that the cluster lacks.
 pub(crate) const ABANDONED: &str = "a metadata replica with changes that the cluster does not have";
-/// How recently a new leader must have been an up-to-date follower, in microseconds. Within this period, it
-/// is trusted to have every acknowledged change.
+/// A new leader is trusted to have every acknowledged change if it was an up-to-date follower at most this
+/// long ago. The value is in microseconds.
 ///
-/// The period is long enough for a normal failover. It is too short for a rollback, in which the other
-/// machines accept more changes, stop, and are restored from older disk images.
+/// A normal failover takes less time than this. A rollback takes longer: the other machines would have to
+/// accept more changes, stop, and be restored from older disk images.
 const FOLLOWED_WITHIN: u64 = 30_000_000;
 /// The timeout for requesting a peer's replica summary.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A marker for detecting that a leader was rolled back to older metadata. A new leader keeps the current
-/// value if it can prove that it has every acknowledged change. Otherwise it creates a new value. The default
-/// value means that no leader has created one yet.
+/// A marker for detecting that a leader was rolled back to older metadata. The marker is replicated with the
+/// metadata.
+///
+/// A new leader keeps the existing marker if it can prove that it has every acknowledged change. Otherwise it
+/// writes a new marker. The default value means that no leader has written a marker yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Lineage {
     /// The term that started the lineage.
     pub term: u64,
-    /// The start time in nanoseconds since 1970. It distinguishes lineages when a rolled-back cluster uses
-    /// the same term twice.
+    /// The time at which this marker was created, in nanoseconds since 1970. It tells apart two markers that
+    /// have the same term. After a rollback, a cluster can use the same term number again.
     pub id: u64,
 }
 
 impl Lineage {
-    /// Decides whether the new leader of `term` must start a new lineage, and returns that lineage if so.
-    /// Returns `None` if the leader was recently an up-to-date follower, and can therefore continue the
-    /// current lineage.
+    /// Returns a new `Lineage` marker if the new leader of `term` cannot prove that it has every acknowledged
+    /// change. Returns `None` if the leader can keep the existing marker.
     ///
-    /// `followed_at` is the last time at which it was such a follower. Times are in microseconds.
+    /// The required proof is that the leader was an up-to-date follower a short while ago. `followed_at` is
+    /// the last time at which it was such a follower. Times are in microseconds.
     pub(crate) fn for_leader(term: u64, followed_at: Option<u64>, now: u64) -> Option<Self> {
         let is_verified = followed_at.is_some_and(|at| now <= at + FOLLOWED_WITHIN);
         let id = UNIX_EPOCH.elapsed().map_or(1, |since| since.as_nanos() as u64);
@@ -71,25 +73,33 @@ impl Lineage {
 
     /// Returns true if two different leaders have used the same term number, as can happen after a rollback.
     ///
-    /// The arguments describe another replica: `last` is its last change, and `other` is its lineage. All
-    /// changes from the term that started `self` should have the lineage `self`. If the other replica's last
-    /// change has that term but a different lineage, another leader wrote it.
+    /// The arguments describe another replica. `last` is that replica's last change, and `other` is its
+    /// `Lineage` marker.
+    ///
+    /// A leader wrote the marker `self` as its first change in the term `self.term`. A replica whose last
+    /// change came from that leader must therefore have the same marker. If the term matches but the marker
+    /// differs, the change came from a different leader.
     #[must_use]
     pub fn reuses_term_of(self, last: LogPosition, other: Self) -> bool {
         self != Self::default() && self != other && self.term == last.term
     }
 }
 
-/// Returns true if the first replica may hold acknowledged changes that the second replica lacks. The first
-/// argument gives the first replica's last change and lineage. The second argument gives the second replica's
-/// history of changes and lineage.
+/// Returns true if replacing an old replica with a new replica could lose acknowledged changes.
+///
+/// `old` is the old replica's last change. `new` describes all changes in the new replica. Each is paired
+/// with that replica's `Lineage`, the marker for detecting a rolled-back leader.
 pub(crate) fn was_abandoned(
     (old, old_lineage): (LogPosition, Lineage),
     (new, lineage): (&TermHistory, Lineage),
 ) -> bool {
-    // Suspect that the leader was rolled back if the lineages differ, or if the new replica has fewer than
-    // half as many changes as the old replica. The second test is for release 0.1.0, which records no
-    // lineages. It is the only way to notice that a leader of that release has lost its replica.
+    // Look for two signs that the leader was rolled back to older metadata:
+    // - The replicas have different lineage markers. A leader writes a new marker when it cannot prove that
+    //   it has every acknowledged change.
+    // - The new replica has fewer than half as many changes as the old replica.
+    //
+    // The second sign is needed for a leader of release 0.1.0, which writes no markers. It is the only way to
+    // notice that such a leader has lost its replica.
     let is_unproven = old_lineage != lineage || new.last().number < old.number / 2;
     old.number > 0 && (!new.contains(old) && is_unproven || lineage.reuses_term_of(old, old_lineage))
 }
@@ -101,8 +111,8 @@ pub enum Divergence {
     None,
     /// A machine has not answered.
     Unknown,
-    /// A machine may hold acknowledged changes that the leader lacks, either in its current replica or in an
-    /// old replica that it keeps for rescue.
+    /// Some machine may hold acknowledged changes that the leader lacks. The changes are either in its
+    /// current replica, or in an old replica that it keeps for `kos rescue`.
     Found,
 }
 
@@ -123,24 +133,25 @@ impl LeaderHandle {
             };
             match answer {
                 Ok((ReplicationResponse::Summary(report), _)) => {
-                    // Read the leader's history after the response, so that it includes every change that the
-                    // peer has received from this leader.
+                    // Read the list of the leader's own changes only now, after the peer has responded. An
+                    // earlier list could lack changes that this leader has since sent to the peer. The peer
+                    // would then wrongly appear to have diverged.
                     let history = lock(&inner.state).replica.history().clone();
                     let is_abandoned = was_abandoned((report.last, report.lineage), (&history, lineage));
                     if is_abandoned || report.has_abandoned { Divergence::Found } else { Divergence::None }
                 }
-                // The machine rejected the request, so it runs release 0.1.0. That release does not keep
-                // diverged replicas.
+                // The machine does not understand the request, which means that it runs release 0.1.0. Report
+                // no divergence, because that release does not keep diverged replicas.
                 Err(e) if e.kind() == Kind::Invalid => Divergence::None,
-                // After any other failure, the machine may or may not hold diverged changes. For example, it
-                // cannot answer while it has no cluster state, yet it may just have set a diverged replica
-                // aside for rescue.
+                // After any other failure, it is unknown whether the machine holds changes that the leader
+                // lacks. For example, a machine cannot answer while it has no cluster state. Such a machine
+                // may just have moved a diverged replica away for `kos rescue`.
                 _ => Divergence::Unknown,
             }
         };
-        // Check all members, and also the drained machines that are reachable. A drained machine may still
-        // keep an old replica for rescue. An unreachable drained machine is skipped, because it may be
-        // switched off permanently.
+        // Choose the machines to ask: all regular members, and all drained machines that are reachable. A
+        // drained machine has no active replica, but may still keep an old replica for `kos rescue`. An
+        // unreachable drained machine is skipped, because it may be switched off permanently.
         let members = record.current_machines().filter(|(node, machine)| {
             machine.state == MachineRole::Member
                 || machine.state == MachineRole::Drained && !is_unreachable(*node)

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::summary::WireSummary;
 
-/// The maximum payload size of one message. A change is never split, so a single larger change exceeds this
-/// limit.
+/// The maximum payload size of one message. There is one exception: a single change that is larger than this
+/// is sent whole, because changes are never split.
 pub(crate) const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 
 /// A message together with the identity of its sender.
@@ -38,8 +38,8 @@ pub(crate) enum ReplicationMessage {
         name: String,
         at: u64,
     },
-    /// Asks the receiver to store the payload: the cluster files (keys and member list) that it would need as
-    /// the leader.
+    /// Asks the receiver to store the cluster's keys and member list, which are in the payload. The receiver
+    /// needs these files if it later becomes the leader.
     StoreClusterFiles,
     /// Asks which of these machines the receiver can reach.
     ProbePeers(Vec<NodeId>),
@@ -54,11 +54,12 @@ pub(crate) enum ReplicationMessage {
 pub(crate) enum ReplicationResponse {
     Raft(Vec<u8>),
     Has(ReplicaProgress),
-    /// The request was rejected, because the receiver knows a leader of this later term.
+    /// The request was rejected, because a newer leader has replaced the sender. The field is the newer
+    /// leader's term.
     Replaced(u64),
-    /// The response to `ReplicationMessage::Fetch`. The caller catches up by executing the first field on its
-    /// own replica, with the changes from the payload. The second field is the progress of the responder's
-    /// replica.
+    /// The response to `ReplicationMessage::Fetch`. The payload holds the fetched changes. The first field is
+    /// a request that the caller must execute on its own replica in order to catch up. The second field is
+    /// the progress of the responder's replica.
     Next(ReplicationRequest, ReplicaProgress),
     Files(Vec<(String, u64)>),
     Done,

@@ -1,4 +1,5 @@
-//! Access to a machine's replica, and to those of its peers, while the machine takes no part in replication.
+//! Operations for a machine on which replication is not running. They inspect or replace the local metadata
+//! replica, and query the replicas of other machines.
 
 use std::fs;
 use std::path::Path;
@@ -52,12 +53,14 @@ impl OfflineReplica<'_> {
         Ok((decode(&answer)?, data))
     }
 
-    /// Asks all other machines in `cluster_state` for summaries of their replicas. The result covers the
-    /// machines of this cluster, and of any cluster that `kos recover` has created from it. Machines that do
+    /// Asks all other machines in `cluster_state` for summaries of their replicas.
+    ///
+    /// A machine is included in the result if it still belongs to this cluster. It is also included if it
+    /// belongs to a successor cluster, which `kos recover` has created from this cluster. Machines that do
     /// not answer or that run release 0.1.0 are left out.
     ///
     /// # Errors
-    /// `Exists` if `kos recover` was run separately for this machine and for a peer, which would result in
+    /// `Exists` if `kos recover` was run separately on this machine and on a peer. Continuing would result in
     /// two leaders.
     pub fn survey(&self, cluster_state: &ClusterState) -> Result<Vec<ReplicaSummary>> {
         let ask = |node: NodeId| {
@@ -134,9 +137,11 @@ impl OfflineReplica<'_> {
     /// # Errors
     /// `Io`.
     pub fn replace_if_damaged(&self, cluster_state: &ClusterState, peers: &[ReplicaSummary]) -> Result<()> {
-        // Normally only a replica that is marked as damaged is examined. But always examine the replica
-        // before joining a cluster that `kos recover` created. Joining resets the local cluster state, and
-        // the machine then cannot ask its peers for a replacement.
+        // Decide whether to examine the replica for damage. Normally this is needed only if the replica is
+        // already marked as damaged.
+        //
+        // It is also needed if this machine is about to join a cluster that `kos recover` created. This is
+        // the last chance to ask the peers for a replacement, because joining resets the local cluster state.
         let joins_successor = peers.iter().any(|peer| peer.cluster_state.id != cluster_state.id);
         if !self.is_damaged() && !joins_successor {
             return Ok(());
@@ -158,8 +163,8 @@ impl OfflineReplica<'_> {
         moved.map(drop).map_err(|e| Error::io("set the metadata replica aside", &e))
     }
 
-    /// Takes the machine's replica out of use, because the cluster has continued from an older state. The
-    /// replica is kept for `kos rescue`.
+    /// Takes the local replica out of use, and keeps it for `kos rescue`. Call this if the cluster was rolled
+    /// back to older metadata and has continued from there.
     ///
     /// # Errors
     /// `Io`.
@@ -177,10 +182,11 @@ impl OfflineReplica<'_> {
         let history =
             download(self.dir, self.options, |message| self.call(source, message, RELEASE_TIMEOUT))?;
         let (_, lineage) = ReplicaDb::last_change_in(&resync::download_dir(self.dir), self.options)?;
-        // Check that the download has all local changes, by looking for the last local change in it. Do not
-        // trust a match in two cases:
-        // - The local replica is damaged, so it may have later changes that cannot be read.
-        // - Two leaders have used the same term number, so the match may be a different change.
+        // Check whether the downloaded replica has all changes of the local replica. Normally it is enough
+        // that the download contains the last local change. That proves nothing in two cases:
+        // - The local replica is damaged. It may then have later changes that cannot be read.
+        // - Two leaders have used the same term number. Two different changes can then have the same
+        //   position.
         let is_contained =
             own.is_usable() && history.contains(own.last) && !lineage.reuses_term_of(own.last, own.lineage);
         resync::swap_in_download(
@@ -190,8 +196,8 @@ impl OfflineReplica<'_> {
     }
 }
 
-/// Downloads a copy of another machine's replica into a subdirectory of `dir`, and verifies it. Returns the
-/// copy's term history, which lists the changes that it has from each term.
+/// Downloads a copy of another machine's replica into a subdirectory of `dir`, and verifies the copy. Returns
+/// the copy's term history, which records the election term in which each change was written.
 pub(crate) fn download(
     dir: &Path,
     options: &Options,

@@ -52,7 +52,8 @@ impl ReplicationJob {
 
 pub(crate) struct PeerQueues {
     inner: Weak<ReplicaInner>,
-    /// The queues, keyed by the machine and by whether the queue is for syncs.
+    /// The request queues, two for each machine. The `bool` in the key is true for the queue of sync
+    /// requests, and false for the queue of changes.
     queues: Mutex<BTreeMap<(NodeId, bool), Sender<ReplicationJob>>>,
     deliveries: Mutex<BTreeMap<NodeId, ClusterFilesDelivery>>,
 }
@@ -88,13 +89,13 @@ impl PeerQueues {
             }
             sender
         });
-        // The send fails only if the queue's thread could not be started. The replica then appears
-        // unreachable.
+        // Ignore a send error. It occurs only if the queue's thread could not be started. The leader then
+        // gets no response, and treats that machine as unreachable.
         _ = queue.send(job);
     }
 
-    /// Queues a delivery of the cluster files (keys and member list) to each of `nodes`. `bytes` holds the
-    /// packed files. Nodes that already have these exact bytes are skipped.
+    /// Queues the cluster's keys and member list for delivery to each machine in `nodes`. `bytes` is an
+    /// archive of those files. A machine is skipped if it already has an identical archive.
     pub(crate) fn send_cluster_files(&self, bytes: &[u8], nodes: &BTreeSet<NodeId>) {
         let lack: Vec<NodeId> = {
             let mut delivered = lock(&self.deliveries);
@@ -111,7 +112,8 @@ impl PeerQueues {
             .for_each(|node| self.send(node, ReplicationJob::SendClusterFiles(Arc::clone(&bytes))));
     }
 
-    /// Whether all `nodes` have acknowledged exactly this version of the cluster files.
+    /// Returns true if every machine in `nodes` has confirmed receiving the archive `bytes`. The archive
+    /// holds the cluster's keys and member list.
     pub(crate) fn all_have_cluster_files(&self, bytes: &[u8], nodes: &BTreeSet<NodeId>) -> bool {
         let delivered = lock(&self.deliveries);
         nodes.iter().all(|node| {
@@ -119,13 +121,14 @@ impl PeerQueues {
         })
     }
 
-    /// Whether the last completed delivery of the cluster files to `node` succeeded.
+    /// Returns true if `node` has received the cluster's keys and member list. Only the most recently
+    /// finished delivery counts.
     pub(crate) fn has_cluster_files(&self, node: NodeId) -> bool {
         lock(&self.deliveries).get(&node).is_some_and(|delivered| !delivered.bytes.is_empty())
     }
 
-    /// Records the result of sending the cluster files to `node`. `None` means that the delivery failed and
-    /// must be repeated.
+    /// Records the result of sending the cluster's keys and member list to `node`. `bytes` is the archive
+    /// that was delivered. It is `None` if the delivery failed and must be repeated.
     fn record_delivery(&self, node: NodeId, bytes: Option<Arc<Vec<u8>>>) {
         let mut delivered = lock(&self.deliveries);
         let delivered = delivered.entry(node).or_default();
@@ -142,8 +145,8 @@ impl PeerQueues {
 fn run(inner: &Weak<ReplicaInner>, node: NodeId, jobs: &Receiver<ReplicationJob>) {
     for job in jobs {
         let Some(inner) = inner.upgrade() else { return };
-        // Peers that are unreachable or have no replica yet are reported elsewhere, so those errors are not
-        // logged.
+        // Run the job, and log unexpected errors. Do not log that a peer is unreachable or has no replica
+        // yet, because those conditions are reported elsewhere.
         if let Err(e) = inner.run_job(node, job)
             && !matches!(e.kind(), Kind::TimedOut | Kind::Busy | Kind::Unsupported)
         {
@@ -194,8 +197,9 @@ impl ReplicaInner {
         Ok(())
     }
 
-    /// Sends `request` and the changes that it names to a follower, and returns the follower's status.
-    /// Returns `None` if the follower has a newer leader, or if the local log no longer has the changes.
+    /// Sends `request` to a follower, together with any changes that the follower must append. Returns the
+    /// follower's status. Returns `None` if the follower knows a newer leader, or if the local log no longer
+    /// has the changes.
     fn replicate_to(
         &self,
         node: NodeId,

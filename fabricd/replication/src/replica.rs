@@ -46,9 +46,11 @@ pub struct ReplicaConfig {
     /// True if this machine creates the cluster. Its existing database then becomes the first replica, even
     /// if that database has never been replicated.
     pub bootstraps: bool,
-    /// A function that packs the cluster files (keys and member list) from a directory into an archive. A
-    /// peer that runs `kos recover` asks for this archive. The most recent leader has to build it, because a
-    /// leader stores the files unpacked. The function fails with `NotFound` if the files do not exist.
+    /// A function that builds an archive of the cluster's keys and member list from the files in a directory.
+    /// It fails with `NotFound` if the files do not exist.
+    ///
+    /// Another machine asks for this archive when it runs `kos recover`. A follower already stores the files
+    /// as an archive. The most recent leader stores them unpacked, so it needs this function.
     pub pack_cluster_files: fn(&Path) -> io::Result<Vec<u8>>,
 }
 
@@ -61,16 +63,18 @@ impl fmt::Debug for ReplicaConfig {
     }
 }
 
-/// This machine's role in replication. Each change is sent on the channel that `Replica::start` returns.
+/// This machine's role in replication. Whenever the role changes, the new role is sent on the channel that
+/// `Replica::start` returns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplicaRole {
     /// This machine is the leader and its replica has caught up, so it can serve clients.
     Leader {
         /// The term to pass to [`Replica::leader_handle`].
         term: u64,
-        /// The number of terms that have passed since the term of the replica's last change.
+        /// The new term minus the term in which the replica's last change was written.
         terms_elapsed: u64,
-        /// True if acknowledged changes that were not synced to disk may have been lost.
+        /// True if the failover may have lost changes that were already acknowledged to clients. Only changes
+        /// that were not yet synced to disk can be affected.
         is_lossy: bool,
     },
     /// Another machine is the leader, or is about to be elected.
@@ -143,9 +147,11 @@ pub(crate) fn unexpected(response: &ReplicationResponse) -> Error {
 }
 
 impl Replica {
-    /// Opens the replica and its Raft state, and starts replication. Also returns a channel of role changes.
-    /// An existing database that has never been replicated is used only if `ReplicaConfig::bootstraps` is
-    /// set.
+    /// Opens the replica and its Raft state, and starts replication. Also returns a channel that reports each
+    /// change of this machine's role.
+    ///
+    /// The directory may hold a database that has never been replicated. That database is used only if this
+    /// machine is creating the cluster (`ReplicaConfig::bootstraps`).
     ///
     /// # Errors
     /// `Io`, or `Unsupported` if the cluster state was written by a later version.
@@ -212,11 +218,12 @@ impl Replica {
         self.0.raft().voters()
     }
 
-    /// Proposes a change to the cluster state and waits for the commit. If the entry admits a machine,
-    /// returns that machine's node ID.
+    /// Proposes a change to the cluster state, and waits until it is committed. If the change adds a machine
+    /// to the cluster, returns that machine's node ID.
     ///
     /// # Errors
-    /// The reason why the entry was rejected, or `TimedOut`, in which case the entry may still be committed.
+    /// The reason why the entry was rejected, or `TimedOut`. After a timeout, the entry may still be
+    /// committed.
     pub fn propose(&self, entry: &ClusterEntry, limit: Duration) -> Result<Option<NodeId>> {
         self.0.raft().propose(entry, limit)
     }
@@ -246,7 +253,8 @@ impl Replica {
         self.0.needs_resync()
     }
 
-    /// Returns the handle for writing metadata in `term`, which [`ReplicaRole::Leader`] has announced.
+    /// Returns the handle through which the leader writes metadata. `term` must be the term that was
+    /// announced in [`ReplicaRole::Leader`].
     #[must_use]
     pub fn leader_handle(&self, term: u64) -> LeaderHandle {
         LeaderHandle(Arc::clone(&self.0), term)
@@ -259,8 +267,9 @@ impl Replica {
         lock(&self.0.state).rebooted.contains(&node)
     }
 
-    /// Starts sending the cluster files (keys and member list) to the replicas that lack this version,
-    /// without waiting. A machine needs these files to become the leader.
+    /// Sends the cluster's keys and member list to the machines that hold replicas, in the background. A
+    /// machine needs these files to become the leader. `bytes` is an archive of the files. Machines that
+    /// already have this archive are skipped.
     pub fn send_cluster_files(&self, bytes: &[u8]) {
         self.0.queues.send_cluster_files(
             bytes,
@@ -268,7 +277,8 @@ impl Replica {
         );
     }
 
-    /// Sends the cluster files to the replicas, and waits up to `limit` until all in-sync replicas have them.
+    /// Sends the cluster's keys and member list to the machines that hold replicas. Waits until all machines
+    /// with in-sync replicas have received them, but no longer than `limit`.
     pub fn send_cluster_files_and_wait(&self, bytes: &[u8], limit: Duration) {
         let until = Instant::now() + limit;
         let mut others =
@@ -280,7 +290,8 @@ impl Replica {
         }
     }
 
-    /// Whether this machine has delivered the cluster files to `node`. A machine cannot lead without them.
+    /// Returns true if this machine has delivered the cluster's keys and member list to `node`. A machine
+    /// cannot become the leader without them.
     #[must_use]
     pub fn has_cluster_files(&self, node: NodeId) -> bool {
         self.0.queues.has_cluster_files(node)
@@ -295,8 +306,9 @@ impl Replica {
             .map_err(|e| Error::io("read the cluster's keys and member list", &e))
     }
 
-    /// Prepares for shutdown: leaves the in-sync set and, on the leader, transfers the leadership. Waits up
-    /// to `limit` until the cluster no longer depends on this machine.
+    /// Prepares this machine for shutdown. Its replica is removed from the list of in-sync replicas. If this
+    /// machine is the leader, it also transfers the leadership. Waits until the cluster no longer depends on
+    /// this machine, but no longer than `limit`.
     pub fn step_down(&self, limit: Duration) {
         let until = Instant::now() + limit;
         lock(&self.0.state).replica.begin_shutdown();
@@ -304,8 +316,8 @@ impl Replica {
             let leads = lock(&self.0.state).leader.is_some();
             let waits = |cluster_state: Arc<ClusterState>| {
                 let is_last = cluster_state.in_sync.len() < 2;
-                // If only one in-sync replica remains, wait until this machine has been removed from the Raft
-                // voters. The remaining machine can then form a quorum alone.
+                // If only one other machine still has an in-sync replica, also wait until this machine is no
+                // longer a Raft voter. The other machine can then form a quorum alone.
                 let votes = || {
                     !cluster_state.in_sync.contains(&self.0.node_id)
                         && self.voters().contains(&self.0.node_id)

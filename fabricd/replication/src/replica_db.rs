@@ -1,5 +1,5 @@
-//! The RocksDB database of one replica. It also records which changes belong to which term (the *term
-//! history*), and provides recent changes to replicas that are catching up.
+//! The RocksDB database of one replica. It provides recent changes to other replicas that are catching up. It
+//! also stores the *term history*, which records the election term in which each change was written.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -15,11 +15,14 @@ use rocksdb::{DB, ErrorKind, Options, ReadOptions, WriteBatch, WriteOptions};
 use crate::messages::{PAYLOAD_BYTES_MAX, pack};
 use crate::{Lineage, SyncMarker, damage, lineage};
 
-/// The key that stores the latest term, and where each earlier term ended. It cannot collide with the
-/// filesystem's keys, which start with capital letters.
+/// The database key of the term history. Its value holds the number of the latest election term. For each
+/// earlier term, the value also holds the sequence number of that term's last change.
+///
+/// This key cannot collide with the filesystem's keys, because those start with capital letters.
 const HISTORY_KEY: &[u8] = b"h";
-/// How many bytes of recent changes are cached in memory for replicas that lag slightly. Reading the log on
-/// disk is slow, because it is scanned from its start.
+/// The size of the in-memory cache of recent changes, in bytes. Replicas that lag slightly catch up from this
+/// cache. Reading the changes from the write-ahead log is slow, because the log must be scanned from its
+/// start.
 const RECENT_BYTES: usize = 32 << 20;
 
 /// A cache of the latest write batches. Each batch is stored with the database's sequence number from just
@@ -54,8 +57,8 @@ fn decode_history(bytes: &[u8]) -> Result<(TermHistory, u64)> {
 }
 
 impl ReplicaDb {
-    /// Opens or creates the database in `dir`. Fails and marks the replica as damaged if it is corrupted or
-    /// lacks changes that were synced.
+    /// Opens or creates the database in `dir`. Fails if the database is corrupted, or if it has lost changes
+    /// that were already synced. In both cases, the replica is also marked as damaged.
     pub(crate) fn open(dir: &Path, options: &Options) -> Result<Self> {
         let db = DB::open(options, dir).inspect_err(|e| {
             if e.kind() == ErrorKind::Corruption {
@@ -73,8 +76,8 @@ impl ReplicaDb {
             damage::mark(dir, &what);
             return Err(Error::new(Kind::Io, what));
         }
-        // On opening, RocksDB flushes the replayed log to a table file, so everything up to `last` is
-        // durable.
+        // Record that all changes up to `last` are durable. No sync is needed first. While opening the
+        // database, RocksDB has replayed its write-ahead log and flushed the result to a table file.
         let sync_marker = SyncMarker::create(dir, last)?;
         Ok(Self {
             dir: dir.to_owned(),
@@ -85,8 +88,11 @@ impl ReplicaDb {
         })
     }
 
-    /// Reads the position of the last change and the [`Lineage`] from the replica in `dir`. Another process
-    /// may have the replica open. A database that has never been replicated reports term 0.
+    /// Returns the position of the last change in the replica in `dir`. Also returns the replica's
+    /// [`Lineage`], a marker for detecting a rolled-back leader.
+    ///
+    /// This works even while another process has the replica open. A database that has never been replicated
+    /// reports term 0.
     pub(crate) fn last_change_in(dir: &Path, options: &Options) -> Result<(LogPosition, Lineage)> {
         let mut options = options.clone();
         options.create_if_missing(false);
@@ -106,9 +112,11 @@ impl ReplicaDb {
         Ok(Lineage::decode(stored.map_err(io("metadata: lineage"))?.as_deref()))
     }
 
-    /// Turns a database that has never been replicated into a replica. It durably writes a term history that
-    /// assigns all existing changes to term 0. A database without a term history would be replaced by an
-    /// empty replica at the next start.
+    /// Turns a database that has never been replicated into a replica.
+    ///
+    /// Every replica stores a *term history*, which records the election term in which each change was
+    /// written. This function writes and syncs a history that assigns all existing changes to term 0. Without
+    /// a history, the database would be replaced by an empty replica at the next start.
     pub(crate) fn begin_history(&self) -> Result<TermHistory> {
         self.db
             .write(Self::term_start_batch(&TermHistory::default(), 0, None)?)
@@ -174,8 +182,8 @@ impl ReplicaDb {
         self.db.latest_sequence_number()
     }
 
-    /// Returns the term history, which lists the changes that the database has from each term. Returns `None`
-    /// if the database has data but has never been replicated.
+    /// Returns the term history, which records the election term in which each change was written. Returns
+    /// `None` if the database has data but has never been replicated.
     pub(crate) fn history(&self) -> Result<Option<TermHistory>> {
         let Some(bytes) =
             self.db.get(HISTORY_KEY).inspect_err(|e| self.note_error(e)).map_err(io("metadata: history"))?
@@ -186,8 +194,11 @@ impl ReplicaDb {
         Ok(Some(before.extended_to(LogPosition { term, number: self.last_sequence() })))
     }
 
-    /// Builds the first write batch of `term`. The batch records where each earlier term ended (`before`),
-    /// and stores `lineage` if one is given.
+    /// Builds the first batch that a new leader writes in `term`.
+    ///
+    /// The batch stores the new term and the history `before`, which gives the last sequence number of each
+    /// earlier term. If `lineage` is given, the batch stores it too. A lineage is a marker for detecting a
+    /// rolled-back leader.
     pub(crate) fn term_start_batch(
         before: &TermHistory,
         term: u64,
@@ -235,9 +246,11 @@ impl ReplicaDb {
         }
     }
 
-    /// Packs changes into one message payload, from sequence number `number + 1` to at most `upto`. Returns
-    /// the payload and the sequence number of its last change. The payload is empty if the log no longer has
-    /// the first of these changes.
+    /// Packs consecutive changes into one message payload. The first change has the sequence number `number +
+    /// 1`. Packing stops at `upto`, or earlier if the payload is full.
+    ///
+    /// Returns the payload and the sequence number of its last change. The payload is empty if the
+    /// write-ahead log no longer has the first change.
     pub(crate) fn changes_after(&self, number: u64, upto: u64) -> Result<(Vec<u8>, u64)> {
         let (mut data, mut last) = (Vec::new(), number);
         let mut add = |change: &[u8], data: &mut Vec<u8>| {

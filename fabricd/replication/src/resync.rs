@@ -16,7 +16,8 @@ use crate::messages::PAYLOAD_BYTES_MAX;
 /// Directory names for the replica that is being downloaded (`NEW`) and the replica that it replaces (`OLD`).
 const NEW: &str = "meta.new";
 const OLD: &str = "meta.old";
-/// Checkpoints that other machines download, one subdirectory for each machine: several may resync at once.
+/// The directory for the RocksDB checkpoints that other machines download during a resync. Each machine gets
+/// its own subdirectory, because several machines may resync at once.
 const CHECKPOINTS: &str = "meta.given";
 
 fn resync_error(e: &io::Error) -> Error {
@@ -37,8 +38,9 @@ pub(crate) fn recover_db_dir(dir: &Path) -> Result<PathBuf> {
     let tables = dir.join(METADATA_DIR);
     let recover = || {
         fs::create_dir_all(dir)?;
-        // Finish an interrupted swap: the old database was renamed to `OLD`, but the download in `NEW` has
-        // not taken its place yet. This is safe, because a swap starts only after the download is complete.
+        // Finish replacing the database if a crash came between the two renames. In that state, the old
+        // database has been renamed to `OLD`, but the downloaded database is still in `NEW`. The download is
+        // safe to use, because the renames start only after it is complete.
         if !tables.exists() && dir.join(OLD).exists() && dir.join(NEW).exists() {
             fs::rename(dir.join(NEW), &tables)?;
             sync(dir)?;
@@ -54,8 +56,9 @@ pub(crate) fn download_dir(dir: &Path) -> PathBuf {
     dir.join(NEW)
 }
 
-/// Moves a database that has never been replicated out of the way, so that an empty replica can take its
-/// place. The database is kept for rescue, because nothing proves that the cluster has all its changes.
+/// Moves the local database out of the way, so that an empty replica can take its place. This is for a
+/// database that has never been replicated. The database is kept for `kos rescue`, because it may hold
+/// changes that the cluster lacks.
 pub(crate) fn retire_db(dir: &Path) -> Result<()> {
     let reason = "metadata from before this machine joined the current cluster";
     crate::set_aside::replica(dir, &dir.join(METADATA_DIR), reason).map(drop).map_err(|e| resync_error(&e))
@@ -98,7 +101,8 @@ fn validate_name(name: &str) -> io::Result<&str> {
     Ok(name)
 }
 
-/// Reads up to `PAYLOAD_BYTES_MAX` at offset `at` from a file of the checkpoint made for `receiver`.
+/// Reads one chunk of a checkpoint file, starting at offset `at`. The chunk has at most `PAYLOAD_BYTES_MAX`
+/// bytes. `receiver` is the machine that is downloading the checkpoint.
 pub(crate) fn read_chunk(dir: &Path, receiver: NodeId, name: &str, at: u64) -> Result<Vec<u8>> {
     let read = || {
         let file = File::open(checkpoint_dir(dir, receiver).join(validate_name(name)?))?;
@@ -138,8 +142,10 @@ pub(crate) fn download_files(
     Ok(new)
 }
 
-/// Replaces the current database, which must be closed, with the downloaded replica. If a `reason` is given,
-/// the old database is set aside for rescue; otherwise it is deleted.
+/// Replaces the current database with the downloaded replica. The current database must be closed.
+///
+/// If `reason` is `None`, the old database is deleted. Otherwise it is kept for `kos rescue`, and the text
+/// tells the user why.
 pub(crate) fn swap_in_download(dir: &Path, reason: Option<&str>) -> Result<()> {
     let exchange = || {
         if dir.join(METADATA_DIR).exists() {

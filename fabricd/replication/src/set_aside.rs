@@ -12,26 +12,28 @@ use std::time::UNIX_EPOCH;
 use kos_types::atomic_file;
 use kos_types::state_files::METADATA_DIR;
 
-/// The name prefix of a directory of shards that are kept for rescue. Directories of replicas use the prefix
-/// [`METADATA_DIR`].
+/// The name prefix for directories that keep unused shards for `kos rescue`. Directories that keep old
+/// metadata replicas use the prefix [`METADATA_DIR`] instead.
 pub const SHARDS: &str = "shards";
 const INFIX: &str = ".before-";
-/// The name of the file that says why a directory is kept for rescue. A directory without this file is never
-/// deleted, because it comes from an earlier release that kept such directories permanently.
+/// The name of the file that explains why a directory is kept for `kos rescue`.
+///
+/// A directory without this file is never deleted automatically. It was created by an earlier release, which
+/// kept such directories permanently.
 const REASON: &str = "KOSFS-SET-ASIDE";
-/// The file that holds the time at which the expiry warning was given.
+/// The name of the file that records when the user was warned that a directory will be deleted.
 const WARNED: &str = "KOSFS-WARNED";
 const DAY: u64 = 24 * 3600;
 const RETENTION: u64 = 7 * DAY;
-/// The minimum number of seconds between the expiry warning and a deletion caused by a full disk.
+/// The minimum notice that the user gets before a full disk causes old data to be deleted early, in seconds.
 const NOTICE_WHEN_FULL: u64 = 60;
 const LOW_BYTES: u64 = 10 << 30;
-/// A disk with less free space than this counts as full. The threshold is reached before the node starts
-/// refusing new shards, which happens at 64 MiB of free space.
+/// A disk with less free space than this counts as full. The value is above the 64 MiB at which the node
+/// starts refusing new shards. Old data can therefore be deleted before writes fail.
 const FULL_BYTES: u64 = 256 << 20;
 
-/// A directory with a replica or with shards that the cluster no longer uses, kept for a limited time for
-/// `kos rescue`.
+/// A directory of data that the cluster no longer uses. It holds either an old metadata replica or shards. It
+/// is kept for a limited time, so that `kos rescue` can recover files from it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetAsideItem {
     /// The path of the set-aside directory.
@@ -69,7 +71,7 @@ impl SpaceLevel {
     }
 }
 
-/// The next step in the expiry of an item.
+/// What to do next with a directory that is kept for `kos rescue`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expiry {
     /// Leave the item as it is for now.
@@ -86,7 +88,7 @@ pub fn now() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
 }
 
-/// Whether `path` is named like a set-aside replica.
+/// Returns true if the name of `path` marks it as an old replica that is kept for `kos rescue`.
 #[must_use]
 pub fn is_replica(path: &Path) -> bool {
     let name = path.file_name().and_then(|name| name.to_str());
@@ -112,16 +114,17 @@ pub fn list(dir: &Path) -> io::Result<Vec<SetAsideItem>> {
     Ok(items)
 }
 
-/// Describes all data that a node keeps for rescue, one line per directory. It searches two places:
-/// - `state`, which is the node's first data directory. Data found there is from when the node was
-///   standalone.
-/// - The subdirectory of `state` that `replica_dir` names.
+/// Describes all data that a node keeps for `kos rescue`, with one line per directory. `state` is the node's
+/// first data directory. Two places are searched:
+/// - `state` itself, which holds any such data from when the node was standalone.
+/// - The subdirectory `state/replica_dir`.
 #[must_use]
 pub fn describe_all(state: &Path, replica_dir: &str) -> Vec<String> {
     [describe(state), describe(&state.join(replica_dir))].concat()
 }
 
-/// Describes for the user the subdirectories of `dir` that are kept for rescue, one line each.
+/// Returns one line of text for each subdirectory of `dir` that is kept for `kos rescue`. The lines are shown
+/// to the user.
 #[must_use]
 pub fn describe(dir: &Path) -> Vec<String> {
     let line = |item: &SetAsideItem| {
@@ -158,9 +161,9 @@ fn unused_path(dir: &Path, kind: &str) -> PathBuf {
 /// If the replica cannot be moved.
 pub fn replica(dir: &Path, from: &Path, reason: &str) -> io::Result<PathBuf> {
     let path = unused_path(dir, METADATA_DIR);
-    // Write the reason file before the rename, so that `list` finds the replica as soon as it has moved.
-    // `list` ignores directories without that file. The leader would not know about an unlisted replica, and
-    // would free the shards that only this replica references.
+    // Write the `REASON` file before the rename, because `list` ignores directories without that file. The
+    // replica must be listed as soon as it has moved. Otherwise the leader would not know about the replica,
+    // and would free the shards that only this replica references.
     atomic_file::write(from, REASON, reason)?;
     fs::rename(from, &path)?;
     File::open(dir)?.sync_all()?;
@@ -168,8 +171,9 @@ pub fn replica(dir: &Path, from: &Path, reason: &str) -> io::Result<PathBuf> {
     Ok(path)
 }
 
-/// Returns a directory in which to keep unreferenced shards for rescue. Reuses the newest such directory if
-/// it is less than a day old and not about to expire, and otherwise creates a directory.
+/// Returns a directory in which to keep unreferenced shards for `kos rescue`. The newest existing directory
+/// is reused if it is less than a day old and is not about to be deleted. Otherwise a new directory is
+/// created.
 ///
 /// # Errors
 /// If the directory cannot be created.
@@ -193,7 +197,8 @@ impl SetAsideItem {
         (self.since + RETENTION).max(self.warned.map_or(0, |warned| warned + DAY))
     }
 
-    /// Decides whether to keep the item, warn about its expiry or delete it at time `now`.
+    /// Decides what to do with this directory at time `now`: keep it, warn that it will be deleted, or delete
+    /// it.
     #[must_use]
     pub fn expiry(&self, now: u64, space: SpaceLevel) -> Expiry {
         let is_disk_full = space == SpaceLevel::Full;
@@ -206,7 +211,7 @@ impl SetAsideItem {
         }
     }
 
-    /// Records that the warning was given at time `now`.
+    /// Records that the user was warned at time `now` that this directory will be deleted.
     ///
     /// # Errors
     /// If the record cannot be written.

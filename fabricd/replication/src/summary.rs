@@ -1,4 +1,5 @@
-//! What a machine reports about its replica, and the recovery decisions that follow from such reports. No I/O happens here.
+//! Defines the summary in which a machine describes its metadata replica to other machines. Also makes the
+//! recovery decisions that are based on these summaries. No I/O happens here.
 
 use kos_core::cluster::{ClusterState, LogPosition};
 use kos_raft::RaftPosition;
@@ -7,9 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::Lineage;
 
-/// The number of terms that `kos recover` skips, so that no term is used twice. Machines that did not take
-/// part in the recovery may have held further elections. Reusing one of their terms would give two different
-/// changes the same term and sequence number.
+/// The number of election terms that `kos recover` skips, so that no term is used twice.
+///
+/// Machines that took no part in the recovery may already have reached later terms. If the recovered cluster
+/// reused one of those terms, two different changes could get the same term and sequence number.
 pub const RECOVERY_TERMS: u64 = 1024;
 
 /// The wire form of a [`ReplicaSummary`].
@@ -43,7 +45,8 @@ pub struct ReplicaSummary {
     pub changed: Option<u64>,
     /// Part of the replica cannot be read.
     pub is_damaged: bool,
-    /// The cluster files (keys and member list) of a peer. Empty if it has none.
+    /// An archive of the cluster's keys and member list, as stored on the peer that sent this summary. Empty
+    /// if the peer does not have these files.
     pub cluster_files: Vec<u8>,
 }
 
@@ -54,43 +57,46 @@ impl ReplicaSummary {
         self.last.number > 0 && !self.is_damaged
     }
 
-    /// Whether the replica is usable, and is in sync according to its own machine's cluster state.
+    /// Returns true if the replica is usable, and the machine that holds it believes that it is in sync. That
+    /// belief comes from the machine's own copy of the cluster state.
     #[must_use]
     pub fn is_in_sync(&self) -> bool {
         self.is_usable() && self.cluster_state.in_sync.contains(&self.node)
     }
 
-    /// Returns a sort key that is higher for a more recent cluster state. The Raft log index alone is not
-    /// enough, because `kos recover` restarts the log. The key therefore starts with the cluster's term
-    /// offset, which every `kos recover` raises.
+    /// Returns a sort key that is higher for a more recent cluster state. The key is `(term offset, Raft log
+    /// index)`.
+    ///
+    /// The log index alone is not enough, because `kos recover` restarts the Raft log. The term offset is a
+    /// number that the cluster adds to Raft's terms. Every `kos recover` raises it.
     const fn state_version(&self) -> (u64, u64) {
         (self.cluster_state.term(0), self.position.applied)
     }
 
-    /// Whether one of `peers` has an in-sync replica that can replace this replica.
+    /// Returns true if one of `peers` has an in-sync replica that can replace this replica.
     ///
-    /// The peer must be listed as in sync both in its own cluster state and in the newest cluster state among
-    /// all the summaries. Its own state is not enough, because a peer that was cut off still believes that it
-    /// is in sync.
+    /// Two copies of the cluster state must list the peer as in sync: the peer's own copy, and the newest
+    /// copy that any machine has reported. The peer's own copy is not enough, because a peer that was cut off
+    /// still believes that it is in sync.
     pub(crate) fn has_substitute(&self, peers: &[Self]) -> bool {
         let latest = peers.iter().chain([self]).max_by_key(|one| one.state_version()).unwrap_or(self);
         peers.iter().any(|peer| peer.is_in_sync() && latest.cluster_state.in_sync.contains(&peer.node))
     }
 
-    /// Whether this peer's cluster and the local cluster (`own`) were created from the same original cluster
-    /// by independent runs of `kos recover`.
+    /// Returns true if separate runs of `kos recover` have split one cluster in two, with this peer and the
+    /// local machine on different sides. `own` is the local machine's cluster state.
     pub(crate) fn was_recovered_apart_from(&self, own: &ClusterState) -> bool {
         let (ours, theirs) = (own.cluster_ids(), self.cluster_state.cluster_ids());
         let is_related = ours.iter().any(|id| theirs.contains(id));
         is_related && !theirs.contains(&own.id) && !ours.contains(&self.cluster_state.id)
     }
 
-    /// Returns true if this summary from a peer proves that the local machine was rolled back, for example to
-    /// an old disk image. All three arguments describe the local machine.
+    /// Returns true if the local machine was provably rolled back, for example to an old disk image. `self`
+    /// is a peer's summary. The other arguments describe the local machine.
     ///
-    /// The check applies only if the local machine believes that it is the only Raft voter, and would
-    /// therefore elect itself. No entry can commit without the only voter. So if the peer is ahead, the local
-    /// machine must have lost entries.
+    /// The check applies only if the local machine believes that it is the only Raft voter. Such a machine
+    /// would elect itself. A sole voter takes part in every commit, so no peer can normally be ahead of it.
+    /// If the peer is ahead, the local machine must have lost log entries.
     #[must_use]
     pub fn proves_rollback(
         &self,
@@ -104,9 +110,11 @@ impl ReplicaSummary {
         self.cluster_state.id == cluster_state.id && position.voters == [own].into() && is_ahead
     }
 
-    /// Whether this peer was rolled back to an older state: it is the only Raft voter, yet it lacks entries
-    /// that the local machine knows to be committed. `cluster_state` and `position` describe the local
-    /// machine.
+    /// Returns true if this peer was rolled back to an older state. `cluster_state` and `position` describe
+    /// the local machine.
+    ///
+    /// The check applies only if the peer is the only Raft voter. A sole voter must have every committed log
+    /// entry. If the local machine has committed entries that the peer lacks, the peer must have lost them.
     #[must_use]
     pub fn was_rolled_back(&self, cluster_state: &ClusterState, position: &RaftPosition) -> bool {
         self.cluster_state.id == cluster_state.id
@@ -115,7 +123,8 @@ impl ReplicaSummary {
     }
 }
 
-/// The usable replica with the latest change. The first of several equal replicas wins.
+/// Returns the most up-to-date replica, ignoring replicas that are empty or damaged. On a tie, returns the
+/// replica that comes first.
 pub fn newest<'a>(replicas: impl IntoIterator<Item = &'a ReplicaSummary>) -> Option<&'a ReplicaSummary> {
     replicas.into_iter().filter(|one| one.is_usable()).min_by_key(|one| std::cmp::Reverse(one.last))
 }

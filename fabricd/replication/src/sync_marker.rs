@@ -16,7 +16,8 @@ use kos_types::{Error, Result, lock};
 /// The marker's file name. It is stored in the database directory, where RocksDB ignores unknown files.
 const NAME: &str = "KOSFS-SYNCED";
 
-/// The open marker file that records the last durable sequence number of one database.
+/// An open handle to a database's marker file. The file records the sequence number up to which the database
+/// is synced to disk.
 #[derive(Debug)]
 pub struct SyncMarker {
     file: File,
@@ -24,8 +25,8 @@ pub struct SyncMarker {
 }
 
 impl SyncMarker {
-    /// Reads the last sequence number known to be durable. Returns `None` if the marker is torn, or is
-    /// missing because an older version wrote the database.
+    /// Reads the marker file in `dir`, and returns the last sequence number known to be durable. Returns
+    /// `None` if the file is missing or was only partly written. Older kosfs versions do not create the file.
     pub fn read(dir: &Path) -> Result<Option<u64>> {
         let bytes = match fs::read(dir.join(NAME)) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -41,7 +42,8 @@ impl SyncMarker {
         let file = File::options().create(true).truncate(false).write(true).open(path);
         let file = file.map_err(|e| Error::io("metadata: access the record of the last sync", &e))?;
         let marker = Self { file, upto: Mutex::new(upto) };
-        // Preserve the modification time, because it is reported as the time of the last synced change.
+        // Write the marker file, and then restore its previous modification time. That time is reported as
+        // the time of the last synced change, and no new change is being synced here.
         let written = marker.file.metadata().and_then(|metadata| {
             marker.write(upto)?;
             marker.file.set_modified(metadata.modified()?)

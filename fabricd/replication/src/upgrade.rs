@@ -1,11 +1,12 @@
-//! Raises the cluster version once every machine and every connected mount supports the next version.
+//! Raises the cluster version, which is the protocol version that all machines use. It is raised once every
+//! machine and every connected mount supports the next version.
 //!
-//! The leader polls the machines for their versions, because a machine that was downgraded to version 1 does
-//! not announce the downgrade.
+//! The leader polls the machines for their versions. It cannot rely on announcements, because a machine that
+//! was downgraded to version 1 does not announce the downgrade.
 //!
-//! The leader checks all machines and mounts before it proposes the new version. `ClusterState::apply` checks
-//! only the machines with replicas. It cannot be made stricter, because it must behave exactly as it does in
-//! version 1.
+//! The leader must check all machines and mounts itself before it proposes the new version.
+//! `ClusterState::apply` also checks the proposal, but considers only the machines with replicas. That
+//! function cannot be made stricter, because it must give exactly the same results as in version 1.
 
 use std::collections::BTreeMap;
 use std::thread;
@@ -28,10 +29,9 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// What the leader knows about the versions in its cluster.
 #[derive(Default)]
 pub(crate) struct PeerVersions {
-    /// The newest version supported by each machine that responded to the last poll.
+    /// For each machine that answered the last poll, the newest cluster version that it supports.
     machines: BTreeMap<NodeId, u32>,
-    /// The cluster version supported by the connected mount with the oldest software. `None` if no version
-    /// was reported.
+    /// The newest cluster version that all connected mounts support. `None` if no version was reported.
     oldest_mount: Option<u32>,
     polled: Option<Instant>,
     is_polling: bool,
@@ -52,7 +52,8 @@ pub struct PendingUpgrade {
 }
 
 impl PendingUpgrade {
-    /// Explains why the version cannot rise now, and what to do.
+    /// Returns a message for the user if something blocks the upgrade. The message says what the obstacle is
+    /// and how to remove it.
     #[must_use]
     pub fn obstacle(&self) -> Option<String> {
         if let Some(node) = self.older.first() {
@@ -80,7 +81,8 @@ impl LeaderHandle {
         self.0.pending_upgrade()
     }
 
-    /// Records the cluster version that the oldest connected mount supports.
+    /// Records the newest cluster version that all connected mounts support. The mount with the oldest
+    /// software determines this version.
     pub fn set_oldest_mount(&self, version: u32) {
         lock(&self.0.versions).oldest_mount = Some(version);
     }
@@ -114,7 +116,8 @@ impl ReplicaInner {
         })
     }
 
-    /// Starts a poll in the background if an upgrade is pending and a poll is due.
+    /// Starts asking all machines in the background which cluster version they support. Does nothing if no
+    /// upgrade is pending, or if the next poll is not due yet.
     pub(crate) fn poll_versions(&self, cluster_state: &ClusterState) {
         let mut versions = lock(&self.versions);
         let is_due = versions.polled.is_none_or(|polled| polled.elapsed() >= POLL_PERIOD);

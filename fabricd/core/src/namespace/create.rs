@@ -48,9 +48,11 @@ pub(crate) fn create<T: MetadataRead>(
     Ok(txn.put_inode(inode))
 }
 
-/// Creates a file without a name, as for `O_TMPFILE`. The file gets an orphan record, like every inode
-/// without a name. This record stores the directory `parent`. An unlinked file's orphan record stores no
-/// directory, so the two cases can be told apart.
+/// Creates a file without a name, as for `O_TMPFILE`.
+///
+/// Every inode without a name has an *orphan record* in the metadata. For this file, the orphan record stores
+/// the directory in which the file was created. For an unlinked file, the record is empty. This is how the
+/// two kinds of file are told apart.
 pub(crate) fn create_unnamed<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     parent: Ino,
@@ -109,8 +111,8 @@ fn build_inode<T: MetadataRead>(
 /// An extended attribute's name and value.
 type Xattr = (&'static [u8], Vec<u8>);
 
-/// Returns a new inode's mode and the ACLs that it inherits from its parent's default ACL. Without a default
-/// ACL, the umask applies.
+/// Computes a new inode's mode and ACLs. If the parent directory has a default ACL, both are derived from
+/// that ACL. Otherwise the inode gets no ACLs, and the umask is applied to its mode.
 fn inherit<T: MetadataRead>(txn: &Txn<'_, T>, parent: Ino, new: &NewInode<'_>) -> Result<(u32, Vec<Xattr>)> {
     let mode = new.mode & 0o7777;
     let default = match new.kind {

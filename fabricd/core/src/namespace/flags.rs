@@ -12,8 +12,8 @@ fn refuse(attr: &Attr, flags: u32) -> Result<()> {
     Err(Error::new(Kind::NotPermitted, "the file is immutable or append-only; see lsattr and chattr"))
 }
 
-/// Fails if the directory is immutable. This is the check for adding an entry, which an append-only directory
-/// allows.
+/// Checks that an entry may be added to the directory. Fails if the directory is immutable. An append-only
+/// directory passes the check.
 pub(super) fn check_not_immutable(dir: &Attr) -> Result<()> {
     refuse(dir, IMMUTABLE)
 }

@@ -1,8 +1,12 @@
 //! The commands that change directories and inodes, with one submodule for each operation.
 //!
-//! A directory entry consists of three records that always change together: the dentry for lookups, the
-//! listing record for readdir, and a back link from the inode. An inode that loses its last name becomes an
-//! orphan, because it may still be open, and `reap` deletes it later.
+//! A directory entry consists of three records, which always change together:
+//! - The dentry, which is used for lookups.
+//! - The listing record, which is used for readdir.
+//! - The back link, which leads from the inode to the directory.
+//!
+//! An inode that loses its last name is not deleted at once, because it may still be open. Such an inode is
+//! called an *orphan*. `reap` deletes it later.
 
 mod create;
 mod flags;
@@ -72,7 +76,8 @@ fn delete_entry<T: MetadataRead>(txn: &mut Txn<'_, T>, parent: Ino, name: &[u8],
     txn.tables.delete(keys::back_link(dentry.ino, parent, name));
 }
 
-/// Updates a directory's timestamps after its entries changed, and adds `subdirs` to its link count.
+/// Updates a directory's timestamps and link count after its entries changed. `subdirs` is the change in the
+/// number of its subdirectories.
 pub(crate) fn touch_dir<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, subdirs: i32) -> Result<()> {
     let mut dir = txn.inode(ino)?;
     dir.attr.nlink = dir

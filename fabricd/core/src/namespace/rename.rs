@@ -9,7 +9,7 @@ use crate::record::{Dentry, Inode};
 use crate::txn::Txn;
 use crate::{MetadataRead, quota, read};
 
-/// One side of a rename: the directory and the name in it.
+/// The source or the destination of a rename, as `(parent directory, file name)`.
 pub(super) type Name<'a> = (Ino, &'a Vec<u8>);
 
 pub(crate) fn rename<T: MetadataRead>(
@@ -76,7 +76,8 @@ fn replace<T: MetadataRead>(
             _ => (),
         }
         subdirs_to -= i32::from(target_is_dir);
-        // Reuse the target's readdir position, so that a listing in progress sees the name exactly once.
+        // Give the new entry the readdir position of the entry that it replaces. A listing in progress then
+        // sees the name exactly once.
         cookie = Some(dentry.cookie);
         delete_entry(txn, to.0, to.1, dentry);
         replaced = Some(drop_link(txn, inode));

@@ -22,8 +22,8 @@ pub(crate) fn set_attr<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, set: &Se
             return Err(Error::new(Kind::TooLarge, "truncate"));
         }
         extents::check_seal(&inode)?;
-        // Unmap everything beyond the new size. When the file grows there should be nothing to unmap, but the
-        // check is cheap.
+        // Remove all extents beyond the new size. This also runs when the file grows. It should then find
+        // nothing to remove, but the search is cheap.
         inode.attr.bytes -= extents::unmap_range(txn, ino, size.size, u64::MAX)?;
         inode.attr.size = size.size;
         inode.attr.mtime = now;

@@ -60,15 +60,15 @@ pub(crate) fn remove_dir<T: MetadataRead>(
 /// blocks all others.
 const EXTENTS_MAX: usize = 8192;
 
-/// Deletes an orphan inode that is no longer open. A file with many extents is deleted in parts, so call this
-/// until the inode is gone.
+/// Deletes an inode that has no name and is no longer open. One call deletes only a limited number of
+/// extents. For a file with many extents, repeat the call until the inode is gone.
 pub(crate) fn reap<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino) -> Result<()> {
     if txn.tables.get(&keys::orphan(ino))?.is_none() {
         return Ok(());
     }
     let mut inode = txn.inode(ino)?;
-    // Count the extents only if the file has more than `EXTENTS_MAX` bytes. Each extent has at least one
-    // byte, so a smaller file cannot have too many.
+    // Check whether the file has too many extents to delete in one command. Skip this check for a small file.
+    // Each extent holds at least one byte, so a file cannot have more extents than bytes.
     if inode.attr.bytes > EXTENTS_MAX as u64 {
         let found = read::starting(&txn.tables, ino, 0, u64::MAX, EXTENTS_MAX + 1)?;
         if let Some(&(next, _)) = found.get(EXTENTS_MAX) {

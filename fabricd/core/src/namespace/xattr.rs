@@ -1,5 +1,5 @@
-//! Sets and removes extended attributes, including those that hold ACLs, set quotas, or seal a file (make its
-//! contents immutable).
+//! Sets and removes extended attributes. Some attributes have a special meaning: they hold an ACL, set a
+//! quota, or seal a file. Sealing makes the file's contents immutable.
 
 use kos_types::xattr::FLAGS;
 use kos_types::{Error, Ino, Kind, Result, XattrMode, limits};
@@ -48,9 +48,9 @@ pub(crate) fn set_xattr<T: MetadataRead>(
     if name == policy::SEAL {
         let seals = attributes::seals(inode.attr.kind, value)?;
         if seals && inode.attr.sealed {
-            // The file is already sealed, so leave the attribute as it is. Cached copies of a sealed file are
-            // identified by the sequence number of this attribute's record. Rewriting the record would change
-            // that number.
+            // The file is already sealed, so do not rewrite the attribute. A rewrite would give the
+            // attribute's record a new sequence number. That number must stay the same, because it identifies
+            // the file's cached copies.
             txn.put_inode(inode);
             return Ok(());
         }

@@ -1,5 +1,5 @@
-//! Parses `sched/quotas`, a TOML file with a table for each job type, memory type, user and group, and one
-//! table for the shares of the memory tier.
+//! Parses the configuration file `sched/quotas`. It is a TOML file with one table for each job type, memory
+//! type, user and group. A further table, `[shares]`, divides the memory tier into named portions.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -14,13 +14,14 @@ use crate::{MetadataRead, attributes, keys, units};
 
 /// The default contents of `sched/quotas`.
 pub const DEFAULT_QUOTAS: &str = include_str!("quotas.toml");
-/// The type of jobs that do not specify one.
+/// The default job type. It applies to jobs that do not specify a type.
 pub const DEFAULT_JOB_TYPE: &str = "USER";
 
 /// The quantities that a quota limits: `[cores, memory bytes, GPUs, tasks]`.
 pub(crate) type QuotaVector = [i64; 4];
 
-/// The subject of a job quota. If several quotas apply, they are checked in this order.
+/// The user, group or job type to which a job quota applies. If several quotas apply to a job, they are
+/// checked in the order of these variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum QuotaOwner<'a> {
     /// The jobs of one user.
@@ -41,14 +42,16 @@ pub struct Quotas {
     groups: Members,
 }
 
-/// The defaults that a memory type (`user.kos.type`) sets for files.
+/// A named set of default storage settings, called a *memory type*. A file selects its memory type with the
+/// attribute `user.kos.type`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MemoryPreset {
     /// The default durability class.
     pub class: Option<Class>,
     /// Whether the files are pinned to memory by default.
     pub pin: Option<Pin>,
-    /// The share (a named portion of the memory tier's capacity) that the files count against.
+    /// The name of the share that files of this type count against. A share is a portion of the memory tier's
+    /// capacity.
     pub share: Option<String>,
 }
 
@@ -176,7 +179,7 @@ impl Quotas {
         self.of(owner)?.queued
     }
 
-    /// Returns true if no quota limits running tasks.
+    /// Returns true if none of the quotas sets a limit on cores, memory, GPUs or the number of running tasks.
     pub(crate) fn is_unlimited(&self) -> bool {
         let all = self.types.values().chain(self.users.values()).chain(self.groups.values());
         all.into_iter().all(|quota| quota.limits == [None; 4])
@@ -200,7 +203,8 @@ pub fn quotas<T: MetadataRead>(tables: &T) -> Result<Quotas> {
     Quotas::parse(&quotas_text(tables)?)
 }
 
-/// Builds a value from a TOML table by calling `set` for each key, and adds line numbers to errors.
+/// Builds a `T` from a TOML table. It starts with the default value, and passes each key and value to the
+/// callback `set`. If the callback fails, the key's line number is added to the error.
 fn read<T: Default>(
     text: &str,
     keys: &DeTable<'_>,
@@ -266,7 +270,8 @@ impl Quota {
         Ok(())
     }
 
-    /// Returns the absolute limits, given the total resources of all workers.
+    /// Returns the quota's limits, with percentages converted to absolute amounts. `total` is the sum of the
+    /// resources of all workers.
     pub(crate) fn limits(&self, total: QuotaVector) -> QuotaVector {
         let limit = |at: usize| self.limits[at].map_or(i64::MAX, |limit| limit.of(total[at]));
         [limit(0), limit(1), limit(2), limit(3)]

@@ -1,9 +1,13 @@
-//! The administrator's configuration in the control file `sched/quotas`. It defines job quotas, job types,
-//! memory types (named sets of storage defaults for files) and shares (named portions of the memory tier).
+//! The administrator's configuration in the control file `sched/quotas`. The file defines:
+//! - Job quotas and job types.
+//! - Memory types, which are named sets of storage defaults for files.
+//! - Shares, which are named portions of the memory tier.
 //!
-//! The configuration is validated when it is written, and stored as text in the metadata. `config` parses it,
-//! and `shares` gives each share a permanent number. `value` parses individual TOML values, also for the
-//! scheduling policy. Storage quotas are separate, in `crate::quota`.
+//! The configuration is validated when it is written, and is stored as text in the metadata. The module
+//! `config` parses it. The module `shares` gives each share a permanent number. The module `value` parses
+//! individual TOML values, both for this file and for the scheduling policy.
+//!
+//! Storage quotas are a separate feature; see `crate::quota`.
 
 mod config;
 mod shares;

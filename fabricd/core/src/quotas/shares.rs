@@ -1,5 +1,7 @@
-//! Assigns numbers to shares, the named portions of the memory tier. Stripe records store these numbers, so a
-//! number is never reassigned, even if its share is removed from `sched/quotas`.
+//! Assigns a permanent number to each share. A share is a named portion of the memory tier.
+//!
+//! A number is never reused, even after its share is removed from `sched/quotas`. Stripe records may still
+//! contain that number.
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -9,8 +11,10 @@ use kos_types::{Error, Kind, Result, Share};
 use super::config::{Quotas, quotas};
 use crate::{MetadataRead, Overlay, keys};
 
-/// The names of the memory tier's shares in the default `sched/quotas`. Shares are numbered from 1 by their
-/// position in this list, so new names may only be appended.
+/// The names of the shares that exist by default. A share is a named portion of the memory tier.
+///
+/// Add new names only at the end. A share's number is its position in this list, counted from 1, and must not
+/// change.
 const DEFAULT_SHARES: &str = "system ai blockchain network cache";
 
 fn names<T: MetadataRead>(tables: &T) -> Result<String> {
@@ -23,7 +27,8 @@ fn position(names: &str, name: &str) -> Option<Share> {
     u8::try_from(at + 1).ok().map(Share)
 }
 
-/// Returns the number of the share called `name`, or the default (no share) if the name is unknown.
+/// Looks up a share of the memory tier by name, and returns its number. For an unknown name, returns the
+/// value that means "no share".
 pub(crate) fn share_number<T: MetadataRead>(tables: &T, name: &str) -> Result<Share> {
     Ok(position(&names(tables)?, name).unwrap_or_default())
 }

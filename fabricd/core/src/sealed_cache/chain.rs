@@ -1,4 +1,5 @@
-//! Arranges the nodes that are fetching the same sealed file into chains, in which each node feeds the next.
+//! Arranges nodes in a chain when they fetch the same sealed file at the same time. Each node in the chain
+//! receives the data from the previous node.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -7,9 +8,11 @@ use kos_types::{Ino, NodeId};
 
 use super::{CacheableFile, SealedCachePlanner, TrackedFile};
 
-/// The number of consecutive speed checks that a node must fail before it moves to the end of its fetch
-/// chain. In such a chain, each node fetches the file from the previous node. A node fails a check if it
-/// fetches at less than half the previous node's speed.
+/// The number of consecutive speed checks that a node must fail before it is treated as slow.
+///
+/// Nodes that fetch the same file form a chain, in which each node fetches from the previous node. A node
+/// fails a check if it is less than half as fast as the previous node. A slow node is moved to the end of the
+/// chain.
 const SLOW_MAX: u8 = 2;
 
 impl TrackedFile {
@@ -61,8 +64,10 @@ impl SealedCachePlanner {
         }
     }
 
-    /// Moves slow nodes to the end of their fetch chains, so that they no longer delay the nodes that were
-    /// fetching from them. Call this every few seconds. Returns true if any node moved.
+    /// Keeps slow nodes from delaying other nodes. Nodes that fetch the same file pass its data along a
+    /// chain. This function moves each slow node to the end of its chain.
+    ///
+    /// Call this every few seconds. Returns true if any node moved.
     pub fn demote_slow_nodes(&mut self) -> bool {
         let mut slow = Vec::new();
         for (&ino, tracked) in &mut self.files {

@@ -83,7 +83,8 @@ fn clock_jump_evicts_at_most_one_snapshot() {
         );
     }
     assert_eq!(names(&fs)[..2], ["auto-2026-12-29-0000", "auto-2026-12-30-0000"]);
-    // Although the date has changed, no snapshot is due until half a day has passed on the monotonic clock.
+    // A new date on the wall clock is not enough to make a daily snapshot due. At least half a day must also
+    // have passed on the monotonic clock.
     let tomorrow = Time { secs: today + 24 * HOUR, nanos: 0 };
     let is_due = |hours| auto_snapshots::is_due(&fs.tables, tomorrow, Some(Duration::from_hours(hours)));
     assert_eq!((is_due(11), is_due(12)), (Ok(false), Ok(true)));

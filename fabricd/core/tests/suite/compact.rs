@@ -1,5 +1,5 @@
-//! Tests that compaction relocates data without changing it, and fails if a concurrent write changed an
-//! extent.
+//! Tests of compaction. It must move data without changing it. It must fail if a concurrent write has changed
+//! one of the extents.
 
 use kos_core::{SnapshotView, read};
 use kos_types::{ExtentPut, FileKind, Ino, Kind, Op, Policy, ROOT, Reply, Result, Source, StripeId};

@@ -1,5 +1,5 @@
-//! Tests of destaging, which moves inline data into a stripe and skips extents that have changed in the
-//! meantime.
+//! Tests of destaging, which moves inline data out of the metadata and into a stripe. Destaging must skip any
+//! extent that has changed since its data was read.
 
 use kos_core::{SnapshotView, read};
 use kos_types::limits::INLINE_BYTES_MAX;
@@ -24,7 +24,8 @@ fn files(fs: &mut Fs) -> [Ino; 2] {
     })
 }
 
-/// Lays out all extents of `files` consecutively in a stripe. Returns them with the stripe's length.
+/// Plans a stripe that holds all extents of `files`, one after another. Returns the extents and the stripe's
+/// length.
 fn all(fs: &Fs, files: &[Ino]) -> (Vec<StagedExtent>, u64) {
     let (mut found, mut at) = (Vec::new(), 0);
     for &ino in files {

@@ -11,8 +11,8 @@ use crate::invariants;
 use crate::rng::{self, Rng};
 
 const STRIPE: StripeId = StripeId(1);
-/// The number of extents in a test file. It is large enough to need several responses (see [`EXTENTS_MAX`])
-/// and several metadata scans.
+/// The number of extents in a test file. Listing this many extents takes several responses (see
+/// [`EXTENTS_MAX`]) and several metadata scans.
 const EXTENTS: u64 = 10_000;
 
 /// Creates a file with a one-byte extent at each multiple of `step`, all in one stripe.
@@ -44,7 +44,8 @@ fn map(fs: &Fs, ino: Ino, off: u64, len: u64) -> Vec<Extent> {
     }
 }
 
-/// Returns the stripe offset of each byte of the file, or `None` within holes.
+/// Returns one item for each byte of the file. The item is the byte's offset in its stripe, or `None` if the
+/// byte is in a hole.
 fn bytes(extents: &[Extent]) -> Vec<Option<u64>> {
     let each = extents.iter().flat_map(|extent| {
         (0..extent.len).map(|i| match &extent.source {

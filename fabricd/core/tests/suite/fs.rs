@@ -29,7 +29,8 @@ impl Fs {
         self.run_placed(origin, op, Vec::new())
     }
 
-    /// Like `run_as`, with an explicit shard placement for the command's new stripes.
+    /// Applies a command, like `run_as`. The caller also specifies which nodes store the shards of each new
+    /// stripe.
     pub(crate) fn run_placed(
         &mut self,
         origin: Origin,

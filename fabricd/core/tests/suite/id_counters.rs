@@ -51,7 +51,8 @@ fn ids_lost_in_power_failure_are_not_reused() {
         assert!(last.iter().zip(taken).all(|(next, taken)| *next > taken), "{last:?} after {taken:?}");
     }
     invariants::check(&fs.tables);
-    // After a mere process crash no job was lost, so job IDs continue without a gap.
+    // Simulate a process crash without a power failure. Such a crash loses no jobs, so job IDs must continue
+    // without a gap.
     start(&mut fs, MetadataLoss::Nothing);
     let next = allocate_ids(&mut fs);
     assert!(next[0] > last[0] + 1000 && next[3] == last[3] + 1, "{next:?} after {last:?}");
@@ -66,7 +67,8 @@ fn ids_continue_after_clean_shutdown() {
     start(&mut fs, MetadataLoss::Tail);
     let after = allocate_ids(&mut fs);
     assert!(after[0] < before[0] + 50 && after[1..] == [2, 2, 2], "{after:?} after {before:?}");
-    // Damaged metadata may be outdated even if it records a clean shutdown.
+    // If the metadata was damaged, IDs must be skipped even after a clean shutdown. Damaged metadata may hold
+    // outdated ID counters.
     fs.tables.write(on_clean_shutdown(&fs.tables).expect("ends"));
     start(&mut fs, MetadataLoss::Any);
     assert!(allocate_ids(&mut fs)[3] > 1000);
@@ -77,7 +79,8 @@ fn older_state_record_skips_no_job_ids() {
     let mut fs = Fs::new();
     start(&mut fs, MetadataLoss::Tail);
     let before = allocate_ids(&mut fs);
-    // Older versions wrote the state record without the clean-shutdown byte.
+    // Imitate an older kosfs version by removing the last byte of the state record. That byte says whether
+    // the shutdown was clean.
     let mut record = fs.tables.get(keys::STATE).expect("reads").expect("a record");
     assert_eq!(record.len(), 57);
     record.truncate(56);

@@ -1,5 +1,6 @@
-//! Tests of inline data: its size limits and record layout, which the byte-level reference model does not
-//! check.
+//! Tests of inline data, which is file data stored in the metadata. They cover its size limits and record
+//! layout. The tests against the reference model do not check those, because the model tracks only individual
+//! bytes.
 
 use kos_core::record::{ExtentLocation, ExtentRecord};
 use kos_core::{SnapshotView, keys, read};

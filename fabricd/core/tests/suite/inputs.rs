@@ -1,4 +1,5 @@
-//! Tests of how a job's sealed input files are found, subject to the submitter's permissions.
+//! Tests of the search for a job's sealed input files. The search must respect the permissions of the user
+//! who submitted the job.
 
 use kos_core::job::{InputFinder, NAMES_MAX, describe_cached_share, find_image, spec, spec_warnings, text};
 use kos_types::{Cred, FileKind, Ino, Op, ROOT, SetAttr, SetSize, Submitter};

@@ -166,8 +166,8 @@ impl DecodedMetadata {
         }
         let kept = self.usage.iter().filter(|(_, u)| u.inodes > 0 || !u.is_limited());
         assert!(kept.map(|(&a, u)| (a, (u.bytes, u.inodes))).eq(counted), "usage: {:?}", self.usage);
-        // Each entry must be charged to the same directory quota as its parent. If the entry has a quota of
-        // its own, that quota must instead be nested in the parent's.
+        // Check that each inode counts against the same directory quota as its parent. A directory with its
+        // own quota is the exception. Its quota must be nested in the quota that applies to the parent.
         for ((parent, _), dentry) in &self.dentries {
             let (dir, inode) = (&self.inodes[parent], &self.inodes[&dentry.ino]);
             let own = self.usage.get(&Account::Tree(dentry.ino)).filter(|_| inode.tree == dentry.ino);

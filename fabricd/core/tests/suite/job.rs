@@ -604,8 +604,8 @@ callback = "http://[::1]:80/x?a=1&b=2""#;
     assert_eq!(words.last().map(String::as_str), Some("http://[::1]:80/x?a=1&b=2"));
     let body = &words[words.len() - 2];
     assert!(body.starts_with(r#"{"id":1,"name":"a\"b","state":"failed","exit":3,"#), "{body}");
-    // No further callback job may appear, neither for the job that has no callback nor when the callback job
-    // itself ends.
+    // Run the callback job to its end, and check that no further job was created. Neither the callback job
+    // nor the job without a callback may trigger another callback.
     begin(&mut fs, callback.id).expect("begun");
     end(&mut fs, callback.id, 1, 0).expect("ended");
     assert_eq!(job(&fs.tables, JobId(4)).map_err(|e| e.kind()), Err(Kind::NotFound));

@@ -1,4 +1,4 @@
-//! Tests of limits that random commands do not reach.
+//! Tests of filesystem limits that are too high for the randomized tests to reach.
 
 use kos_core::{keys, read};
 use kos_types::limits::{FILE_BYTES_MAX, LINKS_MAX, NAME_BYTES_MAX, XATTRS_MAX};
@@ -32,7 +32,8 @@ fn xattrs_are_limited_and_deleted_with_inode() {
     }
     assert_eq!(fs.set_xattr(ino, b"user.more", b"v").expect_err("one more").kind(), Kind::NoSpace);
     assert_eq!(fs.set_xattr(ino, b"user.0", b"other"), Ok(Reply::Done), "one that is there");
-    // Another inode's attributes do not count against the limit, and survive the deletion of this inode.
+    // The limit on extended attributes is per inode, so a second file can still get an attribute. That
+    // attribute must survive the deletion of the first file.
     let other = fs.create(ROOT, "other", FileKind::File);
     fs.set_xattr(other, b"user.more", b"v").expect("another inode");
     fs.unlink(ROOT, "f").expect("unlink");

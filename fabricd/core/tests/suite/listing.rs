@@ -1,4 +1,5 @@
-//! Tests that a paginated listing of a changing directory returns each surviving entry exactly once.
+//! Tests of listing a directory page by page while the directory changes. An entry that exists throughout the
+//! listing must be returned exactly once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +37,8 @@ fn change(fs: &mut Fs, rng: &mut Rng) -> Option<String> {
     let (a, b) = (name(rng), name(rng));
     let there = |name: &str| read::dentry(&fs.tables, ROOT, name.as_bytes()).expect("dentry").is_some();
     match (rng.within(0..6), there(&a), there(&b)) {
-        // Create files rarely enough that a listing can reach the end.
+        // Skip some of the file creations. If the directory grew too quickly, a listing would never reach its
+        // end.
         (0, false, _) if !rng.one_in(3) => drop(fs.create(ROOT, &a, FileKind::File)),
         (1, true, _) => {
             fs.unlink(ROOT, &a).expect("unlink");

@@ -1,9 +1,11 @@
 //! The tests of kos-core, which all run in memory.
 //!
-//! `model` compares the state machine with the reference model in `spec` under random commands, and checks
-//! the `invariants` after each. `cluster`, `lease` and `sched` are deterministic simulations. The other
-//! modules test features that the model omits. A failing random test prints the `KOS_SEED` that reproduces
-//! it.
+//! - `model` runs random commands on both the real state machine and a simple reference model (`spec`). After
+//!   each command, it compares the results and runs the checks in `invariants`.
+//! - `cluster`, `lease` and `sched` are deterministic simulations.
+//! - The other modules test features that the reference model omits.
+//!
+//! A failing random test prints the `KOS_SEED` that reproduces it.
 
 mod auto_snapshots;
 mod cluster;

@@ -14,7 +14,8 @@ use crate::{invariants, rng};
 const SEEDS: u64 = 300;
 const STEPS: u64 = 400;
 
-/// The number of times that each kind of command succeeded, or failed with each kind of error.
+/// Counts the outcomes of commands. The key is `(command name, error kind)`, where the error kind is `None`
+/// for a success.
 type Coverage = BTreeMap<(String, Option<String>), u64>;
 
 #[test]
@@ -72,8 +73,8 @@ fn compare_with_model(seed: u64, seen: &mut Coverage) {
     }
 }
 
-/// Checks that applying a group of commands in one overlay gives the same metadata as applying them one by
-/// one.
+/// Applies a group of commands together, and writes all their changes at once. Checks that this gives the
+/// same metadata as applying the commands one by one.
 fn check_group_commit(mut before: InMemoryMetadata, group: &[Command], after: &InMemoryMetadata, what: &str) {
     let mut together = Overlay::new(&before);
     for command in group {
@@ -101,8 +102,8 @@ fn check_deterministic(tables: &InMemoryMetadata, command: &Command, first: &Res
     }
 }
 
-/// Writes a command's changes, and checks that the sequence number rises by one. Also checks that the stripes
-/// which become garbage are exactly the set `freed`.
+/// Writes a command's changes, and checks that the sequence number rises by one. Also checks which stripes
+/// have lost their last reference. They must be exactly the stripes in `freed`.
 fn write_and_check(tables: &mut InMemoryMetadata, applied: Applied, freed: &BTreeSet<StripeId>, what: &str) {
     let garbage = applied.changes.iter().filter(|(key, value)| key[0] == b'G' && value.is_some());
     let garbage: Vec<StripeId> = garbage.map(|(key, _)| StripeId(kos_core::keys::field(key, 9))).collect();
@@ -115,7 +116,8 @@ fn write_and_check(tables: &mut InMemoryMetadata, applied: Applied, freed: &BTre
     assert_eq!(read::state(tables).expect("state").seq.0, before.0 + 1, "{what}");
 }
 
-/// Returns the command's name for the coverage counts. The first link of an unnamed file counts separately.
+/// Returns the name under which a command is counted in the coverage statistics. A link that gives an
+/// `O_TMPFILE` file its first name is counted as `FirstLink`.
 fn name_of(command: &Command, is_new: bool) -> String {
     let op = format!("{:?}", command.op);
     if is_new { "FirstLink".into() } else { op.split(' ').next().unwrap_or_default().into() }

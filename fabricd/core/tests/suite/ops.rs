@@ -46,8 +46,8 @@ pub(crate) struct Ops {
     inos: Vec<Ino>,
     /// The counter from which new stripe IDs are made.
     counter: u64,
-    /// True if the last command dropped a snapshot. The next command must then be `Op::Prune`, which deletes
-    /// the old records that only that snapshot needed.
+    /// True if the last command deleted a snapshot. The next command must then be `Op::Prune`. It deletes the
+    /// old record versions that are no longer needed.
     prune: bool,
 }
 
@@ -98,8 +98,8 @@ impl Ops {
         }
     }
 
-    /// Takes or drops a snapshot. Only a few exist at a time, because otherwise no stripe would ever be
-    /// freed.
+    /// Generates a command that takes or deletes a snapshot. It keeps the number of snapshots small.
+    /// Otherwise every stripe would stay in some snapshot, and none would ever be freed.
     fn snapshot(&mut self, spec: &ReferenceFs) -> Op {
         self.prune = spec.snapshots.len() > 2 || self.rng.one_in(3);
         if self.prune {

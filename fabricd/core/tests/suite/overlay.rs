@@ -1,4 +1,5 @@
-//! Tests that reading through an overlay gives the same results as writing its changes first.
+//! Tests of `Overlay`, which layers unwritten changes over a store. Reads through an overlay must return the
+//! same results as if the changes had been written to the store.
 
 use kos_core::{Changes, InMemoryMetadata, MetadataRead, Overlay};
 
@@ -37,7 +38,8 @@ fn overlay<'a>(base: &'a InMemoryMetadata, changes: &Changes) -> Overlay<'a, InM
 fn scan_and_get_read_as_after_the_write() {
     rng::for_seeds(5000, |seed| {
         let rng = &mut Rng::new(seed);
-        // Vary the key length, as names do, so that one key can be a prefix of another.
+        // Generate keys of different lengths, so that one key can be a prefix of another. This happens with
+        // real keys that contain file names.
         let any = |rng: &mut Rng| {
             let len = rng.within(1..4);
             key(rng, len)

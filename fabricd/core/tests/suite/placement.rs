@@ -1,5 +1,5 @@
-//! Tests of shard placement in stripe records. A standalone node must keep writing the format without
-//! placements.
+//! Tests of how a stripe's record stores the node of each shard. A standalone node must keep writing the
+//! record format that omits this information.
 
 use kos_core::record::{StateRecord, Stripe};
 use kos_core::{InMemoryMetadata, MetadataRead, keys, read};

@@ -53,7 +53,8 @@ fn lost_or_retried_rank_restarts_all_ranks() {
         ends(&mut fs, id, (2, 1), 0, EndCause::Exited);
         let lost = ends(&mut fs, id, (1, 1), 1, cause);
         assert_eq!((lost.tasks.requeued, lost.tasks.done, lost.tasks.running), (2, 0, 1));
-        // The remaining rank restarts with the others, and its exit does not count as a failure.
+        // End the last rank that is still running. It must be requeued together with the other ranks. Its
+        // exit must not count as a further failure.
         let rest = ends(&mut fs, id, (0, 1), 1, EndCause::Exited);
         assert_eq!(
             (rest.tasks.requeued, rest.state, rest.failures),

@@ -13,7 +13,8 @@ pub(crate) struct Rng(u64);
 
 impl Rng {
     pub(crate) const fn new(seed: u64) -> Self {
-        // Spread small seeds over all bits, and avoid the state 0, which xorshift never leaves.
+        // Scramble the seed, so that even a small seed affects all bits of the state. Also make the state
+        // nonzero, because xorshift would stay at zero forever.
         Self(seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
 
@@ -48,7 +49,9 @@ pub(crate) fn for_seeds(count: u64, mut test: impl FnMut(u64)) {
     }
 }
 
-/// Runs `count` seeds (or `KOS_SEEDS`, if set) in parallel, and sums their statistics with `add`.
+/// Runs a simulation for many seeds in parallel, and returns the sum of their statistics. The number of seeds
+/// is `count`, unless the environment variable `KOS_SEEDS` overrides it. The callback `add` adds up the
+/// statistics.
 pub(crate) fn sum_of_seeds<S: Default + Send, E: Display>(
     count: u64,
     run: impl Fn(u64) -> Result<S, E> + Sync,

@@ -1,5 +1,5 @@
-//! Tests of the planner that caches sealed files. They check which nodes cache which files, and how quickly a
-//! file reaches many machines that fetch it from each other.
+//! Tests of the planner that decides which nodes cache which sealed files. They also measure how quickly a
+//! file spreads when many machines fetch it from each other.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,8 @@ use kos_types::{Ino, NodeId, Seal, Seq};
 
 use crate::rng::{Rng, for_seeds};
 
-/// The number of pieces that a network link carries per second in each direction.
+/// The speed of a network link in each direction, in pieces per second. A piece is the simulation's unit of
+/// file data.
 const LINK: u64 = 100;
 /// The size of the distributed file, in pieces.
 const PIECES: u64 = 1000;
@@ -127,8 +128,9 @@ fn chain_stays_fast_with_late_and_failing_machines() {
 fn slow_machines_do_not_delay_the_chain() {
     for_seeds(20, |seed| {
         let (mut rng, mut readers) = (Rng::new(seed), readers(20));
-        // Never slow down the machine at the head of the fetch chain. The planner detects a slow machine by
-        // comparing it with the peer that it fetches from, and the head has no such peer.
+        // Slow down two random machines. Never choose the machine at the head of the fetch chain, because the
+        // planner could not detect that it is slow. The planner compares each machine with the previous
+        // machine in the chain, and the head has none.
         let slow = [rng.within(3..12), rng.within(12..21)].map(|node| NodeId(node as u16));
         slow.iter().for_each(|node| readers.get_mut(node).expect("one of them").every = 4);
         let nodes: Vec<NodeId> = readers.keys().copied().collect();
@@ -174,14 +176,16 @@ fn scan_does_not_evict_hot_files() {
         (0..3).for_each(|_| _ = planner.opened(file(ino, 30), &[NODE]));
     }
     assert_eq!(wanted(&planner), [2, 1]);
-    // An explicitly requested file evicts files that were only opened, but not another requested file.
+    // Request caching of a file explicitly. This may evict files that are cached only because they were
+    // opened. It must not evict another explicitly requested file.
     assert!(!planner.assign(file(3, 80), NODE, CacheReason::Requested));
     assert!(planner.assign(file(3, 70), NODE, CacheReason::Requested));
     assert_eq!(wanted(&planner), [2, 3]);
     // The node reports a lower cache capacity, as it does when shards need the memory. One entry is evicted.
     drop(planner.on_report(NODE, 75, &[]));
     assert_eq!(wanted(&planner).len(), 1);
-    // After the open counts have decayed for some hours, another file is read.
+    // Simulate five hours, in each of which the files' open counts are halved. Then open a new file, which
+    // must get cached.
     assert!(planner.forget(Ino(2)) || planner.forget(Ino(3)));
     (0..5).for_each(|_| planner.decay_opens());
     (0..2).for_each(|_| _ = planner.opened(file(30, 70), &[NODE]));

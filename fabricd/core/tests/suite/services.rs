@@ -95,7 +95,8 @@ fn version(wanted: usize, instances: &[RolloutHealth]) -> RolloutVersion {
     RolloutVersion { wanted, instances: (0..).zip(instances).map(running).collect() }
 }
 
-/// Applies a rollout step to a version. New instances start out unhealthy.
+/// Carries out one step of a rolling update, by starting and stopping instances of one service version. New
+/// instances start out unhealthy.
 fn apply_step(version: &mut RolloutVersion, step: &RolloutStep) {
     for instance in version.instances.iter_mut().filter(|instance| step.to_stop.contains(&instance.task)) {
         instance.health = RolloutHealth::Stopping;
@@ -149,8 +150,8 @@ fn old_instances_stay_until_new_ones_are_healthy() {
         plan_rollout(&[version(3, &[Healthy]), version(3, &[Unknown, Healthy])], 0),
         [nothing(), nothing()]
     );
-    // While the new version is unhealthy, a missing instance of the old version is started again. The
-    // exception is an old instance that was stopped to free resources.
+    // The old version is one instance short, and the new version is not healthy yet. The missing instance
+    // must be restarted, unless it was stopped on purpose to free resources.
     let half = [version(3, &[Healthy; 2]), version(3, &[Unhealthy])];
     assert_eq!([0, 1].map(|gone| plan_rollout(&half, gone)[0].may_start), [1, 0]);
     // An unhealthy old instance is stopped first.
@@ -158,7 +159,8 @@ fn old_instances_stay_until_new_ones_are_healthy() {
         plan_rollout(&[version(3, &[Healthy, Unhealthy, Healthy]), version(3, &[Healthy])], 0)[0].to_stop,
         [1]
     );
-    // An intermediate version that never became healthy is stopped immediately.
+    // A third version arrives before the second version has become healthy. The second version must be
+    // stopped immediately.
     let three = plan_rollout(&[whole.clone(), version(3, &[Unhealthy]), version(3, &[])], 0);
     assert_eq!(
         three,

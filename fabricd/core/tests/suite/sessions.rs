@@ -119,7 +119,8 @@ fn a_fenced_or_ended_session_changes_nothing() {
     let raised = fs.run(Op::FenceSession { session: origin.session }).expect("fence");
     assert_eq!(raised, Reply::Session(origin.session, origin.epoch + 1));
     assert_eq!(fs.run_as(at(origin, 2), create("b")).map_err(|e| e.kind()), Err(Kind::Fenced));
-    // A command from before the fence still returns its stored reply.
+    // Retry a command that was applied before the session was fenced. The retry must still return the stored
+    // reply.
     assert_eq!(fs.run_as(at(origin, 1), create("a")), Ok(made.clone()));
     let origin = Origin { epoch: origin.epoch + 1, ..origin };
     fs.run_as(at(origin, 2), create("b")).expect("create under the new epoch");
@@ -207,8 +208,9 @@ fn a_gap_in_the_content_versions_is_a_conflict() {
     assert!(!is_unchanged(&fs, expired, file) && is_unchanged(&fs, interrupted, file));
     assert_eq!(fs.tables.get(&keys::fence(expired)), Ok(None));
 
-    // Imitate a leader of release 0.1.0, which writes only the first 57 bytes of the state record. This drops
-    // the `tracking` field, which makes commands record their file changes after a mount was fenced.
+    // Imitate a leader of release 0.1.0, which writes only the first 57 bytes of the state record. This cuts
+    // off the field `tracking`. Without that field, commands stop recording which files have changed since a
+    // mount was fenced.
     let mut state = fs.tables.get(keys::STATE).expect("reads").expect("a record");
     state.truncate(57);
     fs.tables.write([(keys::STATE.to_vec(), Some(state))].into());
@@ -266,8 +268,9 @@ fn a_command_costs_the_same_however_many_came_before() {
     };
     let mut most = 0;
     for seq in 1..2000_u64 {
-        // For 100 of every 500 commands, the client confirms no replies. It then confirms them all at once.
-        // That leaves more stored replies to delete than one command may delete.
+        // Make the client sometimes confirm replies late. In every 500 commands, it confirms nothing during
+        // the first 100, and then confirms those replies all at once. Confirmed replies are deleted, and 100
+        // are more than one command may delete.
         let answered = if seq % 500 < 100 { (seq / 500 * 500).saturating_sub(1) } else { seq - 1 };
         let origin = Origin { session, epoch, seq, answered, ..Origin::default() };
         let op = if seq % 2 == 1 { create("a") } else { Op::Unlink { parent: ROOT, name: b"a".into() } };

@@ -1,5 +1,5 @@
-//! Tests of shares, the named portions of the memory tier: which share a file counts against, and that share
-//! numbers are permanent.
+//! Tests of shares, which are named portions of the memory tier. They check which share a file counts
+//! against. They also check that a share's number never changes.
 
 use kos_core::job::sched::{DEFAULT_QUOTAS, Quotas};
 use kos_core::policy::{self, DURABILITY, TYPE};
@@ -76,8 +76,9 @@ fn share_numbers_survive_quota_changes() {
     assert_eq!(all(&fs), []);
     assert_eq!(write(&mut fs, "shares = { a = '1%', d = '0%' }"), Ok(Reply::Done));
     assert_eq!(all(&fs), [is("a", 6, 10), is("d", 9, 0)]);
-    // Only a limited number of share names can ever be used. A configuration that would exceed the limit is
-    // rejected. A rejected configuration must not use up any of the limit.
+    // There is a limit on the number of share names over the filesystem's lifetime. A configuration that
+    // would exceed the limit must be rejected. The names in a rejected configuration must not count towards
+    // the limit.
     let table = |names: std::ops::Range<u32>| {
         let names: String = names.map(|name| format!("n{name} = '1%'\n")).collect();
         format!("[shares]\n{names}")

@@ -37,8 +37,9 @@ fn array_tasks_have_their_own_job_ids() {
     assert!(refused.contains("no such job"), "{refused}");
 }
 
-/// A shell can close a job file after writing only its first lines, which submits a plain job. The complete
-/// file is submitted again later, and may turn that job into an array job.
+/// Closing a job file submits the job. A shell may close the file after writing only its first lines, which
+/// submits an ordinary job. The complete file is submitted later, and may turn that job into an array job.
+/// The array's tasks must then get their IDs.
 #[test]
 fn resubmitted_array_gets_task_ids() {
     let mut fs = start();
@@ -165,7 +166,8 @@ fn finished_attempts_are_accounted_by_month() {
         (sums.attempts, hours(sums.core_ms), hours(sums.gpu_ms), hours(sums.mib_ms >> 10)),
         (2, 5, 2, 8)
     );
-    // Months are listed newest first, up to the requested number. Lost attempts are not charged.
+    // The usage report must list the newest month first, and no more months than requested. An attempt that
+    // ended as `Lost` must not count as usage.
     closed(&mut fs, "z", PLAIN);
     for (attempt, cause) in [(1, EndCause::Lost), (2, EndCause::Exited)] {
         begin_task(&mut fs, JobId(3), 0).expect("begins");

@@ -70,7 +70,8 @@ fn linked_tmpfile_behaves_like_regular_file() {
     assert_eq!(attr(&fs, file).nlink, 2);
     fs.run(Op::Reap { ino: file }).expect("a late one is harmless");
     assert_eq!(attr(&fs, file).size, 5);
-    // Once its last name is removed, a file cannot be linked again, however it was created.
+    // Once a file's last name is removed, the file cannot be linked again. This also applies to a file that
+    // was created with `O_TMPFILE`.
     fs.unlink(ROOT, "first").expect("unlink");
     fs.unlink(dir, "second").expect("unlink");
     assert_eq!(link(&mut fs, file, dir, "again"), Err(Kind::NotFound));

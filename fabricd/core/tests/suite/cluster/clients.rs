@@ -10,8 +10,8 @@ pub(super) struct Client {
     /// The machine that the client believes to be the leader.
     leader: usize,
     number: u64,
-    /// The number of attempts sent so far. Each timeout event records this number, so that timeouts of
-    /// earlier attempts can be ignored.
+    /// The number of times that the client has sent a request, including retries. Each timeout event carries
+    /// the value from when it was scheduled. This lets the client ignore the timeouts of earlier attempts.
     tries: u64,
     last_target: usize,
     unresponsive: Option<(usize, u64)>,

@@ -42,7 +42,7 @@ impl ClusterSim {
         *boot += 1;
     }
 
-    /// Pauses machine `m`, optionally together with its clock.
+    /// Pauses machine `m`. If `stops_clock` is true, the machine's clock also stops during the pause.
     pub(super) fn pause(&mut self, m: usize, stops_clock: bool) {
         let machine = &mut self.machines[m];
         machine.is_paused = true;
@@ -143,8 +143,9 @@ impl ClusterSim {
         }
     }
 
-    /// Checks that a failover has lost only unsynced changes. Called when machine `m` becomes the leader
-    /// although it found no up-to-date replica.
+    /// Checks that a failover has not lost any change that was synced to disk. This is called when machine
+    /// `m` takes over as leader without having found an up-to-date replica. Such a failover is allowed to
+    /// lose unsynced changes.
     pub(super) fn check_lossy_takeover(&mut self, m: usize) {
         self.stats.lossy += 1;
         if self.stats.power_cuts == 0 {

@@ -9,14 +9,14 @@ pub(super) enum ReplicationBug {
     OutOfSyncLeader,
     /// A read returns immediately, even if its result includes changes that are not replicated yet.
     ReadsDoNotWait,
-    /// A proposed in-sync set is used before Raft has committed it.
+    /// The leader starts using a new list of in-sync replicas before Raft has committed that list.
     UncommittedInSyncSet,
     /// A replica joins the in-sync set before its changes are on disk.
     JoinsUnsynced,
     /// Changes are identified by number only, without their term.
     IgnoresTerms,
-    /// A new leader skips catching up. It assumes that all replicas have the same last change as its own
-    /// replica.
+    /// A new leader does not fetch missing changes from the other replicas. It wrongly assumes that they have
+    /// the same changes as its own replica.
     SkipsCatchUp,
     /// A resync deletes the old replica before the new one is on disk.
     DeletesBeforeResync,
@@ -26,7 +26,7 @@ pub(super) enum ReplicationBug {
     NoLease,
     /// The leader does not detect that its clock was paused.
     ClocksAreTrusted,
-    /// A new leader reuses inode numbers from lost changes.
+    /// A new leader hands out inode numbers that were already used by changes lost in the failover.
     ReusesIds,
 }
 
@@ -43,7 +43,8 @@ fn injected_bugs_are_detected() {
         ReplicationBug::ReusesIds,
     ];
     for bug in bugs {
-        // Ignore runs in which a replica merely stays out of sync, because no client is harmed yet.
+        // Look for a run that fails because of the bug. A replica that merely stays out of sync does not
+        // count as a failure here, because no client has been harmed yet.
         let wrong =
             |seed| ClusterSim::run(seed, Some(bug)).err().filter(|wrong| !wrong.contains("in sync on"));
         let found = (0..3000).find_map(|seed| Some((seed, wrong(seed)?)));

@@ -13,8 +13,8 @@ use super::oracle::ObservedResponse;
 use super::raft::Proposal;
 use super::world::{ClusterSim, MS, SimEvent};
 
-/// How many inode numbers a new leader skips for each elapsed term, to avoid reusing a number. No simulated
-/// leader allocates this many.
+/// How many inode numbers a new leader skips for each elapsed term. Skipping them avoids reusing a number
+/// that an earlier leader allocated. The value is more than any simulated leader allocates in one term.
 const SKIPPED: u64 = 100_000;
 
 impl ClusterSim {
@@ -107,7 +107,8 @@ impl ClusterSim {
     }
 
     fn effect(&mut self, m: usize, term: u64, effect: LeaderEffect) {
-        // An earlier effect may have deposed this leader.
+        // Stop if this machine is no longer the leader of `term`. Carrying out an earlier effect may have
+        // ended its leadership.
         let SimMachine { disk, process: Some(process), .. } = &mut self.machines[m] else { return };
         if process.leader.as_ref().is_none_or(|leader| leader.term() != term) {
             return;
@@ -175,7 +176,7 @@ impl ClusterSim {
         }
     }
 
-    /// Registers a request to another machine with a timeout, and returns its ID.
+    /// Records an outgoing request to another machine, and schedules its timeout. Returns the request's ID.
     fn track_request(&mut self, m: usize, to: NodeId, channel: ReplicationChannel) -> u64 {
         self.last_request_id += 1;
         let id = self.last_request_id;

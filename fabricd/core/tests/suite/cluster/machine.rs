@@ -36,7 +36,7 @@ pub(super) struct SimDisk {
     pub(super) staged: Option<Vec<Change>>,
     pub(super) is_resyncing: bool,
     pub(super) had_replica: bool,
-    /// The boot ID under which the replica was last marked up to date.
+    /// The boot ID that the machine had when its replica was last marked as up to date.
     pub(super) boot: u64,
     /// The machine's Raft term. Raft's state always survives a power failure.
     pub(super) term: u64,
@@ -66,13 +66,14 @@ pub(super) struct Call {
     pub(super) floor: usize,
 }
 
-/// Where a replica reports its progress after it completes a request.
+/// The recipient of a replica's reply. After completing a request, the replica replies with its progress.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum ReplyTo {
     Leader(usize, u64),
     Own(ReplicationChannel),
-    /// Report to the leader on this machine, which has fetched changes from another machine. The fields are
-    /// the other machine's index and the progress of its replica. That progress is passed to the leader.
+    /// Reply to the leader on this machine. This variant is used when the leader catches up by fetching
+    /// changes from another machine. The first field is that machine's index. The second field is the
+    /// progress of that machine's replica, which is passed on to the leader.
     Source(usize, ReplicaProgress),
     Caller(Call),
 }
@@ -113,7 +114,8 @@ pub(super) struct SimMachine {
     pub(super) clock: Clock,
     pub(super) disk: SimDisk,
     pub(super) process: Option<SimProcess>,
-    /// The number of process starts. Events that an earlier process scheduled are dropped.
+    /// The number of times that the daemon has started on this machine. It is used to drop events that were
+    /// scheduled before the latest restart.
     pub(super) incarnation: u64,
     pub(super) boot: u64,
     pub(super) is_paused: bool,

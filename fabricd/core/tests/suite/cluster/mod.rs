@@ -1,8 +1,9 @@
-//! A deterministic simulation of metadata replication and failover.
-//!
-//! `world` runs the production state machines on simulated machines, with `faults` chosen from a seed.
-//! `oracle` checks that no acknowledged change is lost. `scenarios` and `waits` script specific scenarios, and
-//! `injected_bugs` injects known bugs to show that the checks detect them.
+//! A deterministic simulation of metadata replication and failover. Its main modules are:
+//! - `world`, which runs the production state machines on simulated machines.
+//! - `faults`, which injects faults chosen from a seed.
+//! - `oracle`, which checks that no acknowledged change is lost.
+//! - `scenarios` and `waits`, which script specific scenarios.
+//! - `injected_bugs`, which injects known bugs to show that the checks detect them.
 
 mod clients;
 mod faults;

@@ -10,16 +10,18 @@ use super::machine::Change;
 pub(super) struct Oracle {
     /// All changes that clients have observed, in order.
     log: Vec<Change>,
-    /// How many changes at the start of `log` are durable, according to acknowledged syncs.
+    /// The number of changes at the start of `log` that must be on disk. A leader has acknowledged a sync of
+    /// these changes.
     durable: usize,
     /// The acknowledged changes, keyed by client and request number.
     changes: BTreeMap<(usize, u64), Change>,
-    /// The request to which each inode number was issued, for detecting reuse.
+    /// Maps each inode number to the request that received it. This detects an inode number that is issued
+    /// twice.
     inodes: BTreeMap<u64, (usize, u64)>,
     /// For each term, the time of its leader's first response.
     terms: BTreeMap<u64, u64>,
-    /// One item for each failover that may have lost unsynced changes: its time, and the number of changes
-    /// that survived.
+    /// The failovers that may have lost unsynced changes. Each item is `(time of the failover, number of
+    /// changes that survived)`.
     losses: Vec<(u64, usize)>,
 }
 

@@ -1,8 +1,10 @@
-//! A model of Raft, which is assumed to be correct: it elects one leader per term and commits entries with a
-//! quorum.
+//! A simplified model of Raft. The simulation assumes that Raft itself is correct. The model elects one
+//! leader per term, and commits entries with a quorum. An election happens only after a timeout or a
+//! leadership transfer.
 //!
-//! The model keeps the awkward cases: a deposed leader's entries may still commit, and machines learn of
-//! commits late. Voters elect a leader only after a timeout or a leadership transfer.
+//! The model includes two behaviours that are hard for Raft's users to handle:
+//! - An entry may commit after the leader that proposed it has been deposed.
+//! - Machines learn of commits late.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +34,8 @@ pub(super) struct Raft {
     /// The committed entries.
     pub(super) log: Vec<ClusterEntry>,
     pub(super) proposed: Vec<Proposal>,
-    /// The earliest time at which the proposals can commit, which models disk and network latency.
+    /// The earliest time at which the pending proposals can commit. The delay simulates disk and network
+    /// latency.
     pub(super) due: u64,
 }
 
@@ -42,8 +45,8 @@ impl Raft {
         2 * self.voters.intersection(reachable).count() > self.voters.len()
     }
 
-    /// Elects `node` and returns the new term. The previous leader's pending proposals are cut off at a
-    /// random point, and the proposals before that point still commit.
+    /// Elects `node` and returns the new term. The previous leader may have left proposals pending. A random
+    /// number of the oldest proposals still commit, and the rest are dropped.
     pub(super) fn elect(&mut self, node: NodeId, rng: &mut Rng) -> u64 {
         let stay = rng.within(0..self.proposed.len() as u64 + 1) as usize;
         self.proposed.truncate(stay);
@@ -209,7 +212,8 @@ impl ClusterSim {
         self.report_quorum_ack(m);
     }
 
-    /// Gives the leader the send time of the newest heartbeat that a quorum has acknowledged.
+    /// Finds the newest heartbeat that a quorum has acknowledged. Tells the leader on machine `m` when that
+    /// heartbeat was sent.
     pub(super) fn report_quorum_ack(&mut self, m: usize) {
         let Some(process) = &self.machines[m].process else { return };
         let mut acked: Vec<u64> =

@@ -9,7 +9,7 @@ use super::machine::{ReplicaJob, ReplyTo, SimMachine, node};
 use super::messages::Message;
 use super::world::ClusterSim;
 
-/// The number of changes that a replica's log retains for catching up other replicas.
+/// The number of recent changes that a replica keeps in its log. Lagging replicas catch up from this log.
 const LOG_RETENTION: usize = 20;
 
 impl ClusterSim {
@@ -45,9 +45,9 @@ impl ClusterSim {
                 disk.log = disk.staged.take().expect("it was written");
                 disk.synced = disk.log.len();
             }
-            // Record that the log is synced up to position `at`, if the replica still contains that position.
-            // If it does not, a resync has replaced the replica during the sync, and the new data is already
-            // durable.
+            // A sync has finished, so record that the log is durable up to position `at`. Skip this if the
+            // replica no longer contains that position. In that case a resync has replaced the replica in the
+            // meantime, and the new data is already durable.
             Some(ReplicaTask::Sync(at)) if process.replica.history().contains(at) => {
                 disk.synced = disk.synced.max(at.number as usize)
             }
@@ -88,8 +88,8 @@ impl ClusterSim {
                 self.step_leader(m, LeaderEvent::Progress(node(m), ReplicationChannel::Changes, progress));
                 self.queue_response(m, call, job.changes.first().copied());
             }
-            // The replica rejected the request because it knows a newer term. Ignore the rejection, because
-            // the deposed leader will hear from the new leader.
+            // The replica rejected the request because it came from the leader of an outdated term. The
+            // rejection need not be reported, because the old leader will hear from the new leader.
             (_, Err(_)) => {}
         }
         if is_next {

@@ -192,8 +192,11 @@ fn responses_wait_for_replica_until_its_removal_commits() {
     assert!(crash_during_in_sync_change(Some(ReplicationBug::UncommittedInSyncSet)).is_err());
 }
 
-/// A sync is acknowledged while one replica is down. That replica restarts and rejoins the in-sync set. Then
-/// all machines lose power, and the cluster is recovered from that replica alone.
+/// Simulates this sequence of events:
+/// 1. While one replica is down, a client's sync succeeds.
+/// 2. That replica restarts, and is listed as in sync again.
+/// 3. All machines lose power.
+/// 4. The cluster is recovered from that replica alone.
 fn rejoin_then_lose_power(bug: Option<ReplicationBug>) -> Result<(), String> {
     let mut world = stable_cluster(2, bug);
     world.kill(1);

@@ -26,7 +26,8 @@ fn join(key: &str, about: MachineDetails) -> ClusterEntry {
     ClusterEntry::Join { hash: "t".to_owned(), key: key.to_owned(), about, now: 5 }
 }
 
-/// Returns a cluster with one machine for each item of `racks`, in which node 1 is the leader.
+/// Returns the state of a cluster whose leader is node 1. The cluster has one machine for each item of
+/// `racks`.
 fn cluster(racks: &[Option<&str>]) -> ClusterState {
     let mut state = ClusterState::new(1, NodeId::FIRST, "key 1".to_owned(), about(racks[0], 1));
     state.apply(ClusterEntry::Token { hash: "t".to_owned(), token: token(9) }).expect("a token");
@@ -120,7 +121,8 @@ fn version_rises_a_week_after_all_support_it() {
     assert_eq!(refused(&state, starts(3, 1, 90 * DAY)), Kind::Unsupported, "there is no way back");
 }
 
-/// Runs replica placement until it converges, assuming that every reachable replica gets in sync.
+/// Repeatedly chooses the machines that should hold metadata replicas, until the choice is stable. It assumes
+/// that every reachable replica gets in sync.
 fn converge_placement(state: &mut ClusterState, unreachable: &[u16]) -> BTreeSet<NodeId> {
     for _ in 0..3 {
         state.copies = placement::replicas(state, &nodes(unreachable));

@@ -1,5 +1,5 @@
-//! The event loop of the cluster simulation: up to five machines, their clients, a network and faults, all
-//! derived from one seed.
+//! The event loop of the cluster simulation. It simulates up to five machines, their clients, a network and
+//! faults. One seed determines the whole run.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -21,8 +21,9 @@ pub(super) const SECOND: u64 = 1000 * MS;
 pub(super) const HEAL: u64 = 12 * SECOND;
 /// The time after which clients start no new requests.
 pub(super) const CLIENTS_STOP: u64 = HEAL + 2 * SECOND;
-/// The deadline by which all replicas must be identical and all clients must have their responses. It is late
-/// enough even if a new leader waits the maximum time for an up-to-date replica.
+/// The end of the simulation. By this time, all replicas must be identical and all clients must have their
+/// responses. A new leader may first have to wait for an up-to-date replica, so the deadline allows for the
+/// longest such wait.
 const END: u64 = HEAL + 70 * SECOND;
 /// How long one machine may stay down after all machines have lost power.
 pub(super) const LONG_OUTAGE: u64 = 50 * SECOND;
@@ -72,9 +73,10 @@ pub(super) enum SimEvent {
     TryCommit(usize),
     ApplyCommitted(usize, u64),
     NextRequest(usize),
-    /// A client retries its request, unless it has made another attempt since.
+    /// A client retries its request. The event is ignored if the client has made another attempt since the
+    /// event was scheduled.
     Retry(usize, u64),
-    /// A client's attempt with this number times out.
+    /// A client's request times out. The fields are the client's index and the number of the attempt.
     ClientTimeout(usize, u64),
     Fault,
     Start(usize),

@@ -1,4 +1,5 @@
-//! Tests of file locks against a per-byte reference model, and of deadlock detection.
+//! Tests of file locks and of deadlock detection. The lock table is compared with a simple model that tracks
+//! the locks on each byte.
 
 use std::collections::BTreeMap;
 

@@ -6,7 +6,8 @@ use kos_core::lease::{Epoch, Lane, LeaseSpec, Mode};
 use kos_types::limits::STRIPE_BYTES_MAX;
 use kos_types::{Ino, SessionId};
 
-/// The smallest leased unit in the simulation: a stripe of a file, a file's size, or a directory's entries.
+/// The smallest unit that the simulation can lease. It is one stripe of a file, a file's size, or all entries
+/// of a directory.
 pub(super) type Cell = (u64, Lane, u64);
 
 pub(super) fn want(cell: Cell, mode: Mode) -> LeaseSpec {
@@ -26,8 +27,8 @@ pub(super) struct Commit {
     pub(super) seq: u64,
 }
 
-/// The version number of a `Cell`'s contents. If the version is not committed yet, the second field is the
-/// session that has buffered it.
+/// One version of a piece of leased data (a `Cell`). The first field is the version number. The second field
+/// is the session that has buffered this version, or `None` once the version is committed.
 type Version = (u64, Option<SessionId>);
 
 #[derive(Debug, Default)]
@@ -36,8 +37,8 @@ pub(super) struct Log {
     open: BTreeSet<SessionId>,
     replies: BTreeSet<(SessionId, u64)>,
     committed: BTreeMap<Cell, u64>,
-    /// For each cell, the version that a read must return. This version is either committed, or buffered on
-    /// the mount that holds the lease.
+    /// The version that a read must return, for each piece of leased data. This version is either committed,
+    /// or still buffered on the mount that holds the lease.
     current: BTreeMap<Cell, Version>,
     versions: u64,
 }
@@ -83,7 +84,7 @@ impl Log {
         self.versions
     }
 
-    /// Records that a write has returned to its program, so all later reads must see it.
+    /// Records that a program's write call has returned. From now on, every read must see that write.
     pub(super) fn written(&mut self, cell: Cell, version: u64, by: SessionId) {
         self.current.insert(cell, (version, Some(by)));
     }

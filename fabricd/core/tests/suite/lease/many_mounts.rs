@@ -1,6 +1,7 @@
-//! A simulation in which a thousand mounts take read leases on a few changing inodes. Some mounts are
-//! partitioned but keep serving from their caches, and the leader fails over. When a change is applied, no
-//! mount with a valid session may still cache the inode.
+//! A simulation in which a thousand mounts take read leases on a few inodes that keep changing. Some mounts
+//! lose contact with the leader, but keep serving from their caches. A failover also occurs.
+//!
+//! Whenever an inode changes, the test checks that no mount with a valid session still has that inode cached.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,16 +15,16 @@ use crate::rng::{Rng, for_seeds};
 
 const MOUNTS: u64 = 1000;
 const INODES: u64 = 6;
-/// Limits that make the leader refuse some read leases. They allow read leases on all but one of the
-/// simulation's inodes.
+/// The lease limits for this simulation. The limit on inodes with read leases is one less than the number of
+/// inodes. This forces the leader to refuse some read leases.
 const LIMITS: LeaseLimits = LeaseLimits { read_leased_inodes: INODES as usize - 1, ..LeaseLimits::DEFAULT };
 const EPOCH: Epoch = Epoch(1);
 /// The length of a simulation step. All times are in microseconds.
 const STEP: u64 = 10_000;
 const FAILOVER_AT: u64 = 6_000_000;
 const END: u64 = 12_000_000;
-/// The longest that a change may wait: one session expiry under the old leader, and another after the
-/// failover.
+/// The longest time that a metadata change may have to wait. In the worst case, the change waits twice for a
+/// session to expire: once before the failover, and once after it.
 const WAIT: u64 = 2 * (LIMITS.ttl + LIMITS.margin) + 500_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,8 +44,8 @@ struct Mount {
     /// The term of the leader to which the mount last sent `Hello`.
     term: u64,
     is_cut_off: bool,
-    /// The time at which the mount's latest message reaches the leader. Later messages never arrive before
-    /// this time.
+    /// The time at which the mount's most recently sent message reaches the leader. It is used to deliver the
+    /// mount's messages in order.
     arrival: u64,
 }
 

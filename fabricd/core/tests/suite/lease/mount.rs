@@ -43,10 +43,11 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// Returns the pages that the operation keeps locked.
+    /// Returns the page-cache pages that stay locked while the operation runs.
     ///
-    /// A read that locks pages of several stripes can block a recall. The mount then fails the read, which is
-    /// retried for a single stripe. This can happen even in a run without faults.
+    /// A read that locks pages in several stripes can block the recall of a lease. The mount resolves this by
+    /// failing the read. The read is then retried for a single stripe. This can happen even in a run without
+    /// faults.
     pub(super) fn holds(&self) -> HeldPages {
         match self {
             Self::Fill(cells) => {
@@ -72,7 +73,8 @@ pub(super) struct Op {
     /// An earlier request whose lease stays in use until this operation ends. This field is set only with the
     /// injected bug `UpgradeHolds`.
     pub(super) holds: Option<RequestId>,
-    /// The inode being recalled, if the operation was allowed to run during a recall.
+    /// Set if the operation was allowed to run while its lease was being recalled. The value is the inode
+    /// that the lease covers.
     pub(super) admitted: Option<Ino>,
 }
 
@@ -98,8 +100,8 @@ pub(super) struct Mount {
     pub(super) epoch: Epoch,
     pub(super) connection: Option<Connection>,
     pub(super) connections: u64,
-    /// The time at which the mount's latest message reaches the leader. Later messages never arrive before
-    /// this time. `down` is the equivalent for messages from the leader.
+    /// The time at which the mount's most recently sent message reaches the leader. It is used to deliver the
+    /// mount's messages in order. The field `down` does the same for messages from the leader.
     pub(super) up: u64,
     pub(super) down: u64,
     pub(super) mute: bool,
@@ -146,7 +148,8 @@ impl Mount {
         RequestId(self.requests)
     }
 
-    /// Returns true if the mount believes that it may use a lease of `mode` on `cell` now.
+    /// Returns true if the mount believes that it holds a usable lease on `cell`. `mode` is the kind of
+    /// access that the lease must allow.
     pub(super) fn believes(&self, now: u64, cell: Cell, mode: Mode) -> bool {
         self.client.may_use(self.clock.at(now), &want(cell, mode))
     }
@@ -188,7 +191,7 @@ impl Mount {
         self.cache.retain(|cell, _| !is_in(*cell, ino, lane, span));
     }
 
-    /// Returns the recalls that have nothing left to flush.
+    /// Returns the lease recalls for which the mount has finished flushing its buffered writes.
     pub(super) fn flushed(&self) -> Vec<GrantId> {
         let done = |area: &(Ino, Lane, Span)| self.dirty_in(area.0, area.1, area.2).is_empty();
         self.flushing.iter().filter(|(_, area)| done(area)).map(|(&id, _)| id).collect()

@@ -78,7 +78,8 @@ impl LeaseSim {
                         self.step_mount(c, LeaseInput::Admit { recalls: vec![recall], ino, span })
                     });
                 }
-                // A request that ran during the recall may have buffered new writes.
+                // Check again for buffered writes, and flush them. A request may have written more data while
+                // the lease was being recalled.
                 let dirty = self.mounts[c].dirty_in(ino, lane, span);
                 if !dirty.is_empty() && self.mounts[c].is_live(self.now) && self.bug != Some(Bug::NotFlushed)
                 {
@@ -218,7 +219,7 @@ impl LeaseSim {
         }
     }
 
-    /// Executes a request that has its leases, and checks the values that it reads.
+    /// Executes a request whose leases have been granted. Checks that the request reads no stale values.
     fn execute(&mut self, c: usize, request: RequestId, fetched: Option<(Cell, u64)>) {
         // Update the mount's timers first, because it may have been paused for a long time.
         self.step_mount(c, LeaseInput::Tick);
@@ -237,12 +238,13 @@ impl LeaseSim {
                 versions.push((cell, version));
             }
         }
-        // Check whether the request still has its leases, by checking that the mount's session is valid. This
-        // is still the session in which the leases were granted, because a mount opens no new session while a
-        // request is running.
+        // Check whether the request's leases are still valid. They are valid as long as the mount's session
+        // is valid. The current session is the session that obtained them, because a mount opens no new
+        // session while a request is running.
         let mount = &self.mounts[c];
         let held = mount.client.valid_until().is_some_and(|until| mount.clock.at(self.now) < until);
-        // A fenced session's writes are lost, so other mounts need not see them.
+        // Find out whether the leader has fenced the session. If so, this request's writes will be lost, and
+        // other mounts are not required to see them.
         let is_fenced = self.log.epoch(mount.session) > mount.epoch;
         // Record the writes before ending the request, because ending it can trigger a flush.
         for &(cell, version) in versions.iter().filter(|_| held && !is_fenced) {
@@ -260,9 +262,11 @@ impl LeaseSim {
                 // fetched yet, or an earlier recall has emptied the cache since the fetch.
                 return self.ready(c, request);
             }
-            // Check each value read, except where a fenced mount reads its own buffered writes. Those writes
-            // are lost, but the mount may see them until it learns of the fence or its session expires. That
-            // is allowed, because no other mount gets the leases before then.
+            // Check that each value read is current.
+            //
+            // There is one exception: a fenced mount may read its own buffered writes, although they will
+            // never be committed. It may do so until it learns of the fence or its session expires. This is
+            // safe, because no other mount gets the leases before then.
             for &cell in cells.iter().filter(|cell| !is_fenced || !mount.dirty.contains_key(cell)) {
                 let seen = mount.dirty.get(&cell).or_else(|| mount.cache.get(&cell)).copied();
                 let current = self.log.current(cell);
@@ -276,7 +280,8 @@ impl LeaseSim {
         if !holds {
             self.step_mount(c, LeaseInput::End { request });
         }
-        // If the operation is gone, it has already failed because the session was lost.
+        // Finish the operation if it still exists. If the mount has lost its session, the operation has
+        // already failed and been removed.
         if self.mounts[c].ops.contains_key(&request) {
             self.finish(c, request, holds);
         }
@@ -337,7 +342,8 @@ impl LeaseSim {
                 let last = (first + self.rng.within(0..2)).min(2);
                 (Kind::Fill((first..=last).map(|nth| (10, Lane::Data, nth)).collect()), None)
             }
-            // An append leases the size and a stripe. A rename leases two directories, in either order.
+            // Generate an operation that needs two leases. An append needs leases on the file's size and on a
+            // stripe. A rename needs leases on two directories, which it requests in random order.
             6 => (Kind::Write(vec![(10, Lane::Attr, 0), (10, Lane::Data, self.rng.within(0..3))]), None),
             _ => {
                 let (from, to) = if self.rng.one_in(2) { (20, 21) } else { (21, 20) };
@@ -370,7 +376,8 @@ impl LeaseSim {
         if mount.is_live(self.now) && !mount.client.holds(&want(cell, Mode::Exclusive)) {
             self.violation = Some(format!("mount {c}: {cell:?} is dirty without a lease"));
         }
-        // Commit even if the session may have expired, because the leader checks the epoch.
+        // Send the commit even if the session may have expired. This is safe, because the leader rejects
+        // commits that carry an outdated session epoch.
         let commit = Commit { session: mount.session, epoch: mount.epoch, seq: mount.next_request().0 };
         let flight = PendingCommit { cell, version, commit };
         mount.pending_commits.insert(commit.seq, flight);

@@ -1,5 +1,5 @@
-//! Tests of the leader's memory use when many mounts read the same files, and of lease eviction at its
-//! limits.
+//! Tests of the leader's memory use when many mounts read the same files. They also check that the leader
+//! evicts leases when there are too many.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +15,8 @@ const fn read(ino: u64) -> LeaseSpec {
     LeaseSpec::data(Ino(ino), 0, 1, Mode::Shared)
 }
 
-/// Acknowledges each recall in `actions`. Returns the recalled sessions, and the sessions that got a lease as
-/// a result.
+/// Acknowledges each lease recall in `actions`. Returns the sessions that had to give up a lease, and the
+/// sessions that were granted a lease as a result.
 fn acknowledge_recalls(leader: &mut Leader, actions: &[LeaseAction]) -> (BTreeSet<u64>, Vec<u64>) {
     let (mut asked, mut granted) = (BTreeSet::new(), Vec::new());
     for (who, recall, _) in recalls(actions) {
@@ -36,8 +36,8 @@ fn readers_share_one_entry_per_file_and_writer_recalls_all() {
         assert_eq!(grants(&leader.ask(session, &files)).len(), 1);
     }
     assert_eq!(leader.table.leased(), files.len());
-    // Close a session and open a new one. The new session gets the same bit in the bitmaps of lease holders,
-    // but must not inherit the closed session's leases.
+    // Close a session and open a new one. The leader tracks lease holders in bitmaps, and the new session
+    // reuses the closed session's bit. The new session must not inherit any leases through that bit.
     leader.step(LeaseEvent::Closed { session: SessionId(70) });
     leader.step(LeaseEvent::Opened { session: SessionId(2000), epoch: Epoch(1) });
     let asked = leader.ask(1000, &[LeaseSpec { mode: Mode::Exclusive, ..read(100) }]);
@@ -62,7 +62,8 @@ fn global_limit_evicts_from_largest_holder_without_blocking() {
     assert_eq!(gave, BTreeSet::from([0]));
 }
 
-/// Recalls must come in bounded batches, because a connection is closed if too many messages queue up.
+/// When a session holds too many leases, the leader must recall them in batches of limited size. Otherwise
+/// too many messages could queue up, which would close the connection.
 #[test]
 fn session_limit_evicts_in_bounded_batches() {
     let mut leader = Leader::new(1, LIMITS);

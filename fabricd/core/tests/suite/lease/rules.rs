@@ -75,8 +75,8 @@ fn unresponsive_holder_is_fenced_and_lease_moves_after_expiry() {
         assert!(leader.now < 2 * LIMITS.recall);
     }
     assert_eq!(fence, [LeaseAction::Fence { session: SessionId(0), epoch: Epoch(1) }]);
-    // The holder is fenced, but may serve from its caches until its session expires, so nothing is granted
-    // yet.
+    // Fencing the lease holder must not yet free its lease for another session. The holder may keep serving
+    // from its caches until its session expires.
     let fenced = leader.step(LeaseEvent::Fenced { session: SessionId(0), epoch: Epoch(2) });
     assert!(grants(&fenced).is_empty());
     let from = leader.now;
@@ -97,7 +97,8 @@ fn crossed_upgrades_and_renames_do_not_deadlock() {
     }
     let (who, recall, _) = recalls(&leader.ask(0, &[exclusive]))[0];
     assert_eq!(who, 1);
-    // Session 1 also wants to upgrade. It queues behind session 0, and returns its shared lease.
+    // Session 1 also asks for an exclusive lease. Its request must wait behind the request of session 0.
+    // Session 1 then gives up its shared lease, so session 0 gets the exclusive lease.
     assert!(recalls(&leader.ask(1, &[exclusive])).is_empty());
     assert_eq!(grants(&leader.receive(1, ToLeader::Ack { recall, seq: 0 }))[0].0, 0);
 
@@ -126,7 +127,8 @@ fn new_lease_has_minimum_hold_time() {
 fn adjacent_ranges_have_separate_hold_times() {
     let mut leader = Leader::new(2, LIMITS);
     let part = |nth: u64| LeaseSpec::data(FILE, nth * STRIPE_BYTES_MAX as u64, 1, Mode::Exclusive);
-    // Without contention, session 0 gets the whole file. Session 1 then takes two ranges from it.
+    // Session 0 asks for one range. It is granted a lease on the whole file, because no other session uses
+    // the file. Session 1 then asks for two ranges, which the leader recalls from session 0.
     leader.ask(0, &[part(0)]);
     for nth in [1, 2] {
         let asked = recalls(&leader.ask(1, &[part(nth)]));
@@ -157,7 +159,7 @@ fn one_session_has_the_tree_until_another_asks() {
     let asked = recalls(&leader.ask(1, &[LeaseSpec::attr(FILE, Mode::Shared)]));
     assert_eq!((asked.len(), asked[0].0), (1, 0));
     assert_eq!(grants(&leader.receive(0, ToLeader::Ack { recall: asked[0].1, seq: 0 }))[0].0, 1);
-    // With a second session, the lease on the whole filesystem is refused.
+    // The leader must refuse a lease on the whole filesystem, because a second session now exists.
     let refused = leader.ask(0, &[LeaseSpec::TREE]);
     assert!(matches!(refused[0], LeaseAction::Send { message: ToClient::Refused { .. }, .. }));
 }
@@ -233,8 +235,9 @@ fn a_lost_session_is_abandoned_before_the_next() {
     let gone = LeaseInput::Message { epoch: Epoch(1), message: ToClient::SessionEnded };
     assert_eq!(client.step(over, gone), [LeaseOutput::Abandon]);
     assert!(client.step(over, begin(2)).is_empty());
-    // The mount has dropped the lost session's cached data (`Abandoned`), but request 1 is still running and
-    // may cache more. The mount must therefore drop its cached data again when that request ends.
+    // Report that the mount has emptied its cache after losing its session (`Abandoned`). Request 1 is still
+    // running, and may add more data to the cache. The mount must therefore empty its cache again when that
+    // request ends.
     assert!(client.step(over, LeaseInput::Abandoned).is_empty());
     let end = client.step(over, LeaseInput::End { request: RequestId(1) });
     assert_eq!(end, [LeaseOutput::Lost { request: RequestId(1) }, LeaseOutput::Abandon]);
@@ -372,7 +375,8 @@ fn request_without_locked_pages_waits_for_recall() {
     assert_eq!(granted, [LeaseOutput::Ready { request }]);
 }
 
-/// Returns a mount in which two ranges of a file are being invalidated by separate recalls.
+/// Returns a mount that is in the middle of two lease recalls. Each recall is invalidating a different range
+/// of the same file.
 fn two_recalls() -> (MountLeaseState, [LeaseSpec; 2], [GrantId; 2]) {
     let parts = [0, 1].map(|nth| LeaseSpec::data(FILE, nth * STRIPE_BYTES_MAX as u64, 1, Mode::Exclusive));
     let mut client = holding(&parts);
@@ -435,8 +439,8 @@ fn recall_waits_for_admitted_request() {
         client.step(2, LeaseInput::Admit { recalls: vec![ids[0]], ino: FILE, span: Span::ALL }).len(),
         2
     );
-    // The second recall must wait for request 2. That request was allowed to run during the first recall, and
-    // it also uses the lease that is now being recalled.
+    // The second recall must wait until request 2 ends. Request 2 started during the first recall, but it
+    // also uses the lease that the second recall takes back.
     assert!(deliver(&mut client, recall(1)).is_empty());
     let ended = client.step(2, LeaseInput::End { request: RequestId(2) });
     assert!(matches!(ended[..], [LeaseOutput::Flush { recall, .. }] if recall == ids[1]), "{ended:?}");
@@ -459,12 +463,14 @@ fn page_faults_wait_while_session_is_in_doubt() {
     assert!(client.step(over, LeaseInput::Tick).contains(&LeaseOutput::Freeze));
     assert_eq!(touch(&mut client, 1), []);
     begin_holding(&mut client, 9, &[want], HeldPages::Written(span));
-    // The locked pages are reported, so that emptying the cache can skip them.
+    // `locked_pages` must list the pages that the page faults have locked. The mount skips those pages when
+    // it empties its cache.
     assert_eq!(client.locked_pages(FILE), [pages[1], pages[0]]);
     let rest = Span { start: pages[2].start, end: pages[2].end };
     assert_eq!(touch(&mut client, 2), []);
-    // All requests must keep waiting instead of failing, although their locked pages keep the cache from
-    // being emptied. This also applies to the request that arrived after the call to `locked_pages`.
+    // The waiting requests have locked pages, which prevents the mount from emptying its cache. Check that
+    // the mount still fails none of these requests. That includes the request that arrived after the call to
+    // `locked_pages`.
     assert_eq!(client.step(over, LeaseInput::Admit { recalls: vec![], ino, span }), []);
     assert_eq!(client.step(over, LeaseInput::Admit { recalls: vec![], ino, span: rest }), []);
     let renewed = ToClient::Renewed { sent: over, alone: false };
@@ -472,8 +478,8 @@ fn page_faults_wait_while_session_is_in_doubt() {
     assert!([3, 4, 9].iter().all(|&request| thawed.contains(&ready(request))), "{thawed:?}");
 }
 
-/// A recall must not fail waiting page faults while the session is frozen. Frozen means that the mount does
-/// not know yet whether its session has expired. In this test, a recall finishes its flush in that state.
+/// Tests a lease recall that finishes its flush while the session is frozen. A session is frozen while the
+/// mount does not know whether it has expired. Page faults that are waiting at that moment must not fail.
 #[test]
 fn recall_on_frozen_session_fails_no_page_fault() {
     let want = LeaseSpec::data(FILE, 0, 1, Mode::Exclusive);
@@ -601,8 +607,8 @@ fn remote_session_is_shorter_but_tolerates_the_same_pause() {
     let (mut leader, session) = (Leader::new(2, LIMITS), SessionId(0));
     leader.step(LeaseEvent::Connected { session, locality: Locality::Remote });
     let mut client = holding(&[]);
-    // The first renewal must not shorten the session's initial lifetime, because the mount may miss the
-    // response and still rely on that lifetime.
+    // The first renewal must not make the session expire earlier than was promised when it was opened. The
+    // mount may miss the response to the renewal, and would then still rely on the original expiry time.
     leader.receive(0, ToLeader::Renew { sent: 1 });
     assert_eq!(leader.table.next_deadline(), Some(10_000 + LIMITS.ttl + LIMITS.margin));
 
@@ -627,8 +633,8 @@ fn remote_session_is_shorter_but_tolerates_the_same_pause() {
 fn session_stays_valid_without_a_leader() {
     let mut client = holding(&[LeaseSpec::attr(FILE, Mode::Exclusive)]);
     let later = 10 * LIMITS.ttl;
-    // While the mount is connected, `Leaderless` does not extend the session, because the leader may only be
-    // slow.
+    // The input `Leaderless` reports that no leader is running. It must not extend the session while the
+    // mount is still connected, because the leader may only be slow.
     assert!(client.step(3, LeaseInput::Leaderless { at: 3 }).is_empty());
     assert_eq!(client.valid_until(), Some(1 + LIMITS.ttl));
     assert!(client.step(3, LeaseInput::Disconnected).is_empty());

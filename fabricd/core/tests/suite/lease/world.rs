@@ -1,5 +1,5 @@
-//! The event loop of the lease simulation: several mounts, successive leaders, a network and the metadata,
-//! all derived from one seed.
+//! The event loop of the lease simulation. It simulates several mounts, successive leaders, a network and the
+//! metadata. One seed determines the whole run.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -15,7 +15,8 @@ use super::mount::{Clock, Connection, Mount};
 use crate::rng::Rng;
 
 const MS: u64 = 1000;
-/// Timeouts of about a tenth of the production values, so that each run is short, and small size limits.
+/// The lease limits for the simulation. The timeouts are about a tenth of the production values, which keeps
+/// each run short. The size limits are also small.
 pub(super) const LIMITS: LeaseLimits = LeaseLimits {
     ttl: 300 * MS,
     ttl_remote: 225 * MS,
@@ -42,22 +43,24 @@ pub(super) const WAIT_MAX: u64 = 700 * MS;
 /// A deliberate protocol bug that the simulation must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Bug {
-    /// A fence is reported to the leader without raising the epoch in the metadata.
+    /// The leader is told that a session has been fenced, but the session's epoch in the metadata is not
+    /// raised.
     FenceNotLogged,
     /// Delayed duplicates of commits are applied again.
     LateCommits,
-    /// A lost session's buffered writes are accepted, as if they had been sent in the next session.
+    /// A mount loses its session, but its buffered writes are still accepted. They are treated as if the
+    /// mount had sent them in its next session.
     NextSession,
-    /// The leader expires sessions sooner than the mounts do.
+    /// The leader treats a session as expired while the mount still considers it valid.
     NoMargin,
-    /// A mount counts its session's lifetime from when the response to a renewal arrives. The correct start
-    /// is when the mount sent the renewal.
+    /// A mount computes its session's expiry from the time at which it received the response to a renewal. A
+    /// correct mount uses the time at which it sent the renewal.
     CountedFromArrival,
     /// Recalls are acknowledged before the flush.
     NotFlushed,
     /// Recalls do not invalidate the cache.
     NotInvalidated,
-    /// A new leader does not wait for the previous leader's sessions.
+    /// A new leader grants leases without waiting for the previous leader's sessions to reconnect or expire.
     NoGrace,
     /// A deposed leader keeps granting and renewing leases.
     NoReadIndex,
@@ -65,8 +68,8 @@ pub(super) enum Bug {
     UpgradeHolds,
     /// Mounts never acknowledge recalls.
     NeverAcknowledged,
-    /// A read keeps waiting although it has locked pages of several stripes and blocks a recall. A correct
-    /// mount fails such a read.
+    /// A mount lets a read keep waiting, although the read blocks a lease recall. The read blocks the recall
+    /// by locking pages in several stripes. A correct mount fails such a read.
     NeverYields,
 }
 
@@ -77,7 +80,8 @@ pub(super) enum Event {
     /// A mount learns of its new session. The fields are the mount, the connection, the request's send time
     /// and the epoch.
     Opened(usize, u64, u64, Epoch),
-    /// The leader of this term has finished confirming its leadership, so its actions can take effect.
+    /// A leader has confirmed that it is still the leader, so its pending actions can take effect. The first
+    /// field is the leader's term.
     Confirmed(u64, Vec<LeaseAction>),
     Fence(u64, SessionId, Epoch),
     LeaderTick(u64),
@@ -93,7 +97,8 @@ pub(super) enum Event {
     NextOperation(usize, u64),
     Flush(usize),
     Invalidated(usize, GrantId, (Ino, Lane, Span)),
-    /// A recall's invalidation has finished, and the mount reports that to its lease state machine.
+    /// A mount has finished invalidating its cache for a lease recall. It now reports this to its lease state
+    /// machine.
     InvalidationDone(usize, GrantId),
     Abandoned(usize),
     Break(usize),
@@ -110,8 +115,8 @@ struct Leader {
     table: LeaseTable,
     clock: Clock,
     tick: u64,
-    /// The time at which the leader's latest actions take effect. Later actions never take effect before this
-    /// time.
+    /// The time at which the leader's most recent actions take effect. It is used to keep the leader's
+    /// actions in order.
     confirmed: u64,
 }
 
@@ -230,7 +235,8 @@ impl LeaseSim {
                     self.at(end, Event::Resume(c));
                 }
                 if self.rng.one_in(2) {
-                    // Break the connection at the moment when a paused mount would resume.
+                    // Break the connection at the end of the fault period. If the mount was paused above, it
+                    // resumes at the same moment.
                     self.at(end, Event::Break(c));
                     // Sometimes the connection fails in one direction before it breaks.
                     if self.rng.one_in(2) {

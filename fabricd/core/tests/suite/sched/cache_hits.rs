@@ -60,8 +60,8 @@ impl Scenario {
         (loads, reads)
     }
 
-    /// Returns the number of files transferred in each round. If `is_blind`, the scheduler ignores data
-    /// locality.
+    /// Returns the number of files transferred in each round. If `is_blind` is true, the scheduler ignores
+    /// where files are cached.
     fn run(&self, seed: u64, is_blind: bool) -> [u64; ROUNDS] {
         let (loads, reads) = self.loads(&mut Rng::new(seed));
         let nodes: Vec<_> = (1..=self.machines).map(NodeId).collect();

@@ -30,7 +30,8 @@ fn unique_host_name_becomes_node_alias() {
     assert_eq!(explanation, "no node is uniquely identified by the name twin: use node-3 or node-4");
     assert!(is_unschedulable(&explanation));
 
-    // A host name that is already another node's name does not become an alias.
+    // A node can normally also be selected by its host name. That must not apply if another node already has
+    // that name.
     let mut nodes = [on("box1", "box1"), on("node-2", "box1")];
     add_host_aliases(&mut nodes);
     assert!(!nodes[1].labels.contains(&"node=box1".to_owned()));

@@ -1,4 +1,5 @@
-//! Tests of data locality: where tasks with cached input start, and how long they wait for a busy node.
+//! Tests of data locality. They check on which node a task starts if its input is cached somewhere. They also
+//! check how long the task waits if the node with its input is busy.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -115,8 +116,9 @@ fn task_does_not_wait_without_run_time_estimate() {
 
 #[test]
 fn locality_wait_accounts_for_earlier_waiters() {
-    // Each task runs for 4 s, and transferring its input takes 10 s. The second and third tasks therefore
-    // wait for the node that has the input, and the remaining tasks start elsewhere.
+    // Five tasks need the same input, which only node 1 has cached. Each task runs for 4 s, and transferring
+    // the input takes 10 s. The second and third tasks should wait for node 1, because they wait only 4 s and
+    // 8 s. The last two tasks would wait longer than a transfer takes, so they should start elsewhere.
     let loads: Vec<_> = (1..6)
         .map(|job| load(SchedRequest { workload: "same".into(), ..request(job, 1, 0) }, 4000))
         .collect();

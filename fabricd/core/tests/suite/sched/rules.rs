@@ -26,8 +26,8 @@ fn load(request: SchedRequest, run_ms: u64) -> SimJob {
     SimJob { request, tasks: 1, run_ms }
 }
 
-/// Simulates the jobs on one node under the policy `text`. Returns each task's start and end time, in job
-/// order.
+/// Simulates the jobs on one node. `text` is the scheduling policy in TOML. Returns each task's start and end
+/// time, in job order.
 fn run(text: &str, cpus: u32, loads: &[SimJob]) -> Vec<(u64, u64)> {
     run_by(&policy(text), cpus, loads)
 }
@@ -189,8 +189,8 @@ fn gang_reservation_times_out() {
     let times = run("gang_timeout = '10s'", 4, &loads);
     assert!(times[1..5].iter().all(|times| *times == (60_000, 61_000)), "{times:?}");
     assert_eq!(times[5].0, 11_000);
-    // A gang is a job whose tasks must start together. If it is too large for the cluster, it waits forever,
-    // without blocking other jobs.
+    // Submit a job whose five tasks must start together, on a cluster with only four cores. The job can never
+    // start, but it must not block other jobs.
     let loads = [SimJob { tasks: 5, ..loads[1].clone() }, load(request(3, 4, 2000), 1000)];
     let mut sim = Sim::new(&loads, vec![node("n", 4)]);
     assert!(!sim.run(&SchedulingPolicy::default()));
@@ -253,7 +253,8 @@ fn user_at_quota_does_not_block_others() {
 #[test]
 fn small_jobs_do_not_starve_large_job_under_quota() {
     let quotas = ["[users.1000]\ncpus = 3", "[groups.100]\ncpus = '75%'", "[jobs.USER]\ncpus = '75%'"];
-    // A small job is always waiting to take any core that becomes free.
+    // Submit a steady stream of one-core jobs, and one job that needs three cores. Whenever a core becomes
+    // free, a small job is waiting to take it. The large job must still get to start.
     let mut loads: Vec<_> = (1..201).map(|job| load(request(job, 1, job * 300), 1000)).collect();
     loads[3].request.need.cpus = 3;
     for (quotas, name) in quotas.iter().flat_map(|quotas| POLICIES.map(|name| (quotas, name))) {
@@ -282,7 +283,8 @@ fn paused_task_counts_against_quota() {
         |text| round(&limited("", text), &mut SchedulerMemory::default(), 0, &items, &nodes).decisions.len();
     assert_eq!((decisions("[users.1000]\ncpus = 2"), decisions("[users.1000]\ncpus = 3")), (0, 1));
     assert_eq!((decisions("[users.1000]\nrunning = 1"), decisions("[users.1000]\nrunning = 2")), (0, 1));
-    // Percentages refer to all six cores: the node's four and the two that the paused task holds.
+    // A percentage quota is based on a total of six cores here. The node offers four cores, and the paused
+    // task occupies two more.
     assert_eq!((decisions("[users.1000]\ncpus = '33%'"), decisions("[users.1000]\ncpus = '50%'")), (0, 1));
 }
 

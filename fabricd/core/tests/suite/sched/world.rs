@@ -1,5 +1,5 @@
-//! The scheduler simulation: generates a cluster, a workload, a policy and node failures from one seed, and
-//! checks invariants after each round.
+//! The scheduler simulation. It generates a cluster, a workload, a policy and node failures from one seed. It
+//! checks the invariants after each scheduling round.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,8 @@ use crate::rng::Rng;
 const HEAL_MS: u64 = 200_000;
 /// The simulation's deadline, long after all tasks should have finished.
 const END_MS: u64 = 3_000_000;
-/// The maximum number of rounds at one instant. More indicate a livelock.
+/// The maximum number of scheduling rounds that may run without simulated time advancing. Exceeding it
+/// indicates a livelock.
 const ROUNDS_MAX: u32 = 20;
 
 /// A deliberate scheduler bug that the simulation must detect.
@@ -70,7 +71,8 @@ pub(super) struct SchedulerSim {
 
 type Which = fn(&SchedRequest) -> bool;
 
-/// A limit on the total `[cores, GPUs, tasks]` of a set of requests. The predicate `of` selects the requests.
+/// A quota that the simulation checks. The predicate `of` selects the jobs to which the quota applies. `most`
+/// is the maximum `[cores, GPUs, tasks]` that those jobs may use together.
 struct Limit {
     of: Which,
     most: [u32; 3],
@@ -320,7 +322,8 @@ impl SchedulerSim {
         round
     }
 
-    /// Checks a round's decisions against draining nodes, the requeue limit and priority order.
+    /// Checks the decisions of one scheduling round. No task may start on a draining node, and no task may be
+    /// requeued too often. Tasks must also start in priority order.
     fn check_decisions(
         &self,
         stats: &mut Stats,
@@ -389,8 +392,8 @@ impl SchedulerSim {
         Ok(())
     }
 
-    /// Checks after a scheduling round that no node or quota is overcommitted. Also checks that no gang (a
-    /// job whose tasks must start together) runs only in part.
+    /// Checks after a scheduling round that no node or quota is overcommitted. Also checks the gangs, which
+    /// are jobs whose tasks must start together. No gang may be running with only some of its tasks.
     fn check(&self, sim: &Sim<'_>) -> Result<(), String> {
         let mut used = vec![Resources::default(); sim.nodes.len()];
         let mut held = vec![[0; 3]; self.limits.len()];

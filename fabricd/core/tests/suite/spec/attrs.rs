@@ -27,7 +27,8 @@ impl ReferenceFs {
         let attr = &mut node.attr;
         let owner_changes = set.uid.is_some() || set.gid.is_some();
         if (owner_changes || set.kill_suidgid) && attr.kind != FileKind::Dir {
-            // Setgid without group execute permission marks mandatory locking, so Linux does not clear it.
+            // Clear the setgid bit only if the group has execute permission, as Linux does. Without that
+            // permission, the bit marks the file for mandatory locking.
             let setgid = if attr.mode & 0o010 != 0 { 0o2000 } else { 0 };
             attr.mode &= !(0o4000 | setgid);
         }

@@ -19,7 +19,7 @@ pub(crate) type Result<T> = std::result::Result<T, Kind>;
 pub(crate) enum Byte {
     /// At this offset in a stripe.
     In(StripeId, u64),
-    /// Inline in the metadata, with this value.
+    /// The byte is stored inline in the metadata. The field is the byte's value.
     Inline(u8),
 }
 
@@ -130,8 +130,9 @@ impl ReferenceFs {
                 self.snapshots.remove(&view);
                 Ok(Reply::Done)
             }
-            // Free all data that only deleted snapshots referenced. The model ignores the command's work
-            // limit, because the generated test commands never limit a prune.
+            // Free the data that was kept only for snapshots that are now deleted. The real command can limit
+            // how much it does in one call. The model ignores that limit, because the generated commands
+            // never use it.
             Op::Prune { .. } => {
                 self.free_unreferenced(&BTreeSet::new());
                 Ok(Reply::Pruned(None))
@@ -156,7 +157,7 @@ impl ReferenceFs {
         }
     }
 
-    /// Returns the model as it was when snapshot `view` was taken.
+    /// Returns the model as it was when a snapshot was taken. `view` is the snapshot's ID.
     pub(crate) fn seen_in(&self, view: u64) -> Self {
         Self { nodes: self.snapshots[&view].1.clone(), ..self.clone() }
     }
