@@ -99,7 +99,7 @@ pub(crate) struct Args {
     /// A label by which jobs can select this agent. The option can be repeated.
     #[arg(long, value_name = "KEY=VALUE", value_parser = label)]
     label: Vec<(String, String)>,
-    /// When this file exists and the agent is idle, execute the command line that the file contains.
+    /// When this file exists and the agent is idle, upgrade the agent by replacing its process with the command in the file.
     #[arg(long, value_name = "FILE")]
     next: Option<PathBuf>,
 }
