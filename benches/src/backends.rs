@@ -1,8 +1,11 @@
-//! Compares the FUSE backends with each other, with tmpfs and with bindfs, in interleaved runs.
+//! Compares the FUSE backends with each other, with tmpfs and with bindfs, in interleaved runs. The `rows`
+//! module defines the workloads.
 //!
-//! Each client is a separate process, started as `kos-bench client`. A client sets up its workload from
-//! `rows`, prints `ready` and waits for a line on stdin. It then runs the workload, prints `done`, and prints
-//! its median latency once stdin is closed.
+//! The load comes from client processes, which are started as `kos-bench client`. Each client does this:
+//!
+//! 1. It sets up its workload, prints `ready` and waits for a line on stdin.
+//! 2. It runs the workload and prints `done`.
+//! 3. It waits until stdin is closed, and prints its median latency.
 
 mod rows;
 
@@ -28,8 +31,9 @@ const RAM_BYTES: u64 = 512 << 20;
 /// The number of runs behind each reported result.
 const ROUNDS: usize = 9;
 
-/// The main function of a client process, which [`ClientProcess`] controls. The arguments are the row index, the
-/// directory, the client's index and the number of clients.
+/// The main function of a client process. The benchmark controls this process through [`ClientProcess`]. The
+/// arguments are the workload's index in `ROWS`, the test directory, the client's index and the number of
+/// clients.
 pub(crate) fn client(arguments: &[String]) {
     let [row, dir, number, clients] = arguments else { panic!("clients are started by the bench") };
     let (row, dir) = (&ROWS[row.parse::<usize>().expect("a row")], Path::new(dir));

@@ -19,8 +19,8 @@ use crate::cluster::{BenchCluster, Gluster};
 use crate::is_selected;
 use crate::work::SCALE;
 
-/// The number of times that a workload runs back to back. These runs form one series, in which the early runs
-/// warm the caches. `SERIES` is the number of series. The benchmark reports the fastest run.
+/// The number of back-to-back runs of a workload in one series. The early runs warm the caches. The benchmark
+/// repeats the series `SERIES` times, and reports the fastest run.
 const ROUNDS: usize = 5;
 const SERIES: usize = 4;
 const FILES: usize = 500;
@@ -124,8 +124,8 @@ pub(crate) fn table() {
 const NAMES: u64 = 20;
 /// The interval between two renames, and between two passes of a reader over the directory.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Up to this number of mounts, each mount polls the directory once per `PAUSE`. With more mounts, each polls
-/// less often, because they all share the same few cores.
+/// The largest number of mounts that poll the directory at the full rate, which is once per `PAUSE`. With
+/// more mounts, each polls less often, because they all share the same few cores.
 const FULL_RATE_MOUNTS_MAX: u32 = 8;
 
 /// Replaces entries of `dir` while `readers` poll them with `stat`. Returns the sorted rename latencies and

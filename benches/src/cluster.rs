@@ -192,7 +192,7 @@ pub(crate) struct Gluster {
 }
 
 impl Gluster {
-    /// Returns `None` if GlusterFS is not installed.
+    /// Starts a GlusterFS cluster. Returns `None` if GlusterFS is not installed.
     pub(crate) fn start() -> Option<Self> {
         let script = kos_tests::repository().join("benches/peers/with_gluster.sh");
         let mut process = Command::new(script)
@@ -280,8 +280,8 @@ pub(crate) fn table() {
     with_replicas(created);
 }
 
-/// Measures the cost of replicating the metadata. `created` is GlusterFS's result for the same file-creation
-/// workload.
+/// Measures the cost of replicating the metadata, with a workload that creates files. The `created` argument
+/// is GlusterFS's result for that workload, for comparison.
 fn with_replicas(created: Option<Sample>) {
     let cluster = BenchCluster::with_replicas(3);
     println!("\n### Three nodes that all have the metadata\n");

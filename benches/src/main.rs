@@ -1,9 +1,11 @@
 //! The benchmarks that `make bench` runs. They print Markdown tables and have no pass or fail thresholds.
 //!
-//! Workloads run on kosfs and on a baseline in the same invocation, so results can be given as ratios, along
-//! with CPU seconds per GiB and the daemon's peak memory. This file measures the workloads of `work` on a
-//! standalone node. The other modules cover clusters, mount caches, the sealed cache, metadata throughput,
-//! FUSE backends, recovery and jobs.
+//! Workloads run on kosfs and on a baseline in the same invocation, so results can be given as ratios. The
+//! tables also show CPU seconds per GiB and the daemon's peak memory.
+//!
+//! This file measures a standalone node, with the workloads in the `work` module. The other modules cover
+//! clusters, mount caches, the cache of sealed (immutable) files, metadata throughput, FUSE backends,
+//! recovery and jobs.
 
 mod backends;
 mod bindfs;

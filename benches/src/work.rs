@@ -42,7 +42,7 @@ fn small_file_count() -> u64 {
     5_000 / *SCALE
 }
 
-/// The number of empty files per thread.
+/// The number of empty files that each thread creates.
 fn empty_file_count() -> u64 {
     3_000 / *SCALE
 }

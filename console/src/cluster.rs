@@ -149,8 +149,9 @@ impl ClusterStatus {
     }
 }
 
-/// Returns whether the named worker belongs to the named node. A worker is an agent process that runs jobs.
-/// If it manages the whole machine, it has the same name as the node. Otherwise it is named `NODE-NUMBER`.
+/// Returns whether a worker belongs to a node, judging by their names. A worker is an agent process that runs
+/// jobs. A worker that manages the whole machine has the same name as the node. Other workers are named
+/// `NODE-NUMBER`.
 pub(crate) fn worker_is_on_node(worker: &str, node: &str) -> bool {
     let rest = worker.strip_prefix(node);
     rest.is_some_and(|rest| {

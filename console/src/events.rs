@@ -61,8 +61,8 @@ fn parse(text: &str) -> Vec<Event> {
 /// The next chunk of an event stream.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct EventBatch {
-    /// The events in the server-sent events format. If there are no new events, this is a keep-alive comment
-    /// line. The server can notice a disconnected client only by sending something.
+    /// The events, in the server-sent events format. If there are no new events, the text is a keep-alive
+    /// comment line. Sending that line lets the server notice a client that has disconnected.
     pub(crate) text: String,
     /// The ID of the last event sent, after which the next batch starts.
     pub(crate) last_id: u64,

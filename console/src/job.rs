@@ -19,7 +19,7 @@ const RESULTS_MAX: usize = 10_000;
 #[derive(Debug)]
 pub(crate) struct JobDetails {
     pub(crate) status: StatusFields,
-    /// The lines of the job's `why` file: the reason why it is not running, and notes about settings that
+    /// The lines of the job's `why` file. They explain why the job is not running, and which of its settings
     /// kosfs ignores.
     pub(crate) why: Vec<String>,
     pub(crate) metrics: StatusFields,

@@ -1,7 +1,7 @@
-//! Lists and counts jobs, using `sched/find` and `sched/counts`.
+//! Lists and counts jobs, using the control files `sched/find` and `sched/counts`.
 //!
-//! A leader of an older version lacks those files. The fallback reads the newest world-readable jobs from
-//! `sched/jobs`, and older jobs from the directories in `jobs/`.
+//! Those files do not exist if the leader runs an older kosfs version. This module then reads the newest
+//! world-readable jobs from `sched/jobs`, and older jobs from the directories in `jobs/`.
 
 use crate::source::MountAccess;
 use kos_core::job::sched;
@@ -23,9 +23,9 @@ const FIND_RESULTS_MAX: usize = 1000;
 pub(crate) const PRIVATE: &str = "closed";
 /// The maximum number of jobs whose `status` files are read individually to fill one page.
 const SCANNED_MAX: usize = 500;
-/// The limits of the job list in `sched/jobs`. The list may be incomplete if it has reached `TABLE_JOBS_MAX`
-/// jobs or `TABLE_BYTES_THRESHOLD` bytes. The byte threshold is below the file's real size limit, by more
-/// than the length of one line.
+/// Thresholds for detecting that the file `sched/jobs` was truncated. Jobs may be missing if the file has at
+/// least `TABLE_JOBS_MAX` jobs or `TABLE_BYTES_THRESHOLD` bytes. The byte threshold is set below the file's
+/// real size limit, with a margin of more than one line.
 const TABLE_JOBS_MAX: usize = 10_000;
 const TABLE_BYTES_THRESHOLD: usize = (3 << 20) - (64 << 10);
 
@@ -86,7 +86,7 @@ impl JobFilter {
 #[derive(Debug, Default)]
 pub(crate) struct JobSearchPage {
     pub(crate) jobs: Vec<StatusFields>,
-    /// The `after` value for the next page, if there may be more jobs.
+    /// The cursor for the next page, to be passed as `JobFilter::after`. `None` if there are no more jobs.
     pub(crate) next: Option<u64>,
 }
 
@@ -293,8 +293,8 @@ fn find_by(
     Ok(JobSearchPage { jobs, next })
 }
 
-/// Appends matching jobs that are too old to appear in `sched/jobs`. Returns the `after` value for the next
-/// page, if there may be more.
+/// Appends matching jobs that are too old to appear in `sched/jobs`. If there may be more, returns the cursor
+/// (`JobFilter::after`) for the next page.
 fn find_older(
     source: &MountAccess,
     states: &[&str],

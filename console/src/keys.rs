@@ -43,7 +43,7 @@ impl AuthKey {
         blake3::hash(self.to_string().as_bytes()).to_hex().to_string()
     }
 
-    /// Derives a subdomain from the key. Login URLs use it in their host name, `SUBDOMAIN.localhost`. The
+    /// Derives a subdomain from the key, for login URLs with the host name `SUBDOMAIN.localhost`. The
     /// subdomain cannot be guessed without the key, and reveals nothing about the key.
     pub(crate) fn label(&self) -> String {
         blake3::hash(format!("label {self}").as_bytes()).to_hex()[..16].to_owned()
@@ -147,7 +147,8 @@ impl<'a> KeyStore<'a> {
     /// Returns the name and contents of every key file, including the files of expired keys.
     pub(crate) fn all(&self) -> io::Result<Vec<(String, KeyGrant)>> {
         let mut all = Vec::new();
-        // Read more than `KEYS_MAX` entries, because concurrent additions can exceed that limit.
+        // Allow for more than `KEYS_MAX` key files. A user can exceed that limit by creating several keys
+        // concurrently.
         for name in self.dir.names()?.take(2 * KEYS_MAX) {
             let name = name?.to_string_lossy().into_owned();
             all.extend(self.read(&name)?.map(|grant| (name, grant)));
@@ -205,7 +206,8 @@ fn open_owned_dir(source: &MountAccess, path: &str, uid: u32) -> io::Result<Moun
     Err(io::Error::new(ErrorKind::PermissionDenied, why))
 }
 
-/// Creates a user's home directory, as the user's first job would. The caller needs write access to `home/`.
+/// Creates a user's home directory on the mount. Otherwise it is created when the user's first job runs. The
+/// caller needs write access to `home/`.
 pub(crate) fn make_home(source: &MountAccess, uid: u32, gid: u32) -> io::Result<()> {
     if !geteuid().is_root() && geteuid().as_raw() != uid {
         return Err(ErrorKind::PermissionDenied.into());

@@ -93,7 +93,8 @@ fn add(
     discovery_sockets: &[String],
 ) -> io::Result<AuthKey> {
     match make_home(source, uid, getegid().as_raw()) {
-        // Only the user who runs the node can create home directories, so ask the console to do it.
+        // Ask the console to create the home directory. Only the user who runs the kosfs daemon has
+        // permission to do that.
         Err(e) if e.kind() == ErrorKind::PermissionDenied => {
             discovery::request_home(discovery_sockets.first().ok_or(e)?)?
         }

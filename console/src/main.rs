@@ -1,12 +1,16 @@
-//! `kos-serve` provides the web console, the HTTP API and the terminal dashboard. The commands `kos serve`,
-//! `kos login`, `kos logout` and `kos top` execute it.
+//! The `kos-serve` program, which provides the web console, the HTTP API and the terminal dashboard. The
+//! commands `kos serve`, `kos login`, `kos logout` and `kos top` execute this program.
 //!
-//! The console reads and changes the cluster only through files under the mount (`source`), so ordinary file
-//! permissions decide what each user may do. The web console runs as two processes: an unprivileged HTTP
-//! server (`http`), and a privileged helper (`helper`) that acts on behalf of authenticated users.
+//! The console reads and changes the cluster only through files under the mount, so ordinary file permissions
+//! decide what each user may do. The web console runs as two processes. One is an unprivileged HTTP server.
+//! The other is a privileged helper that acts on behalf of authenticated users.
 //!
-//! `cluster`, `jobs`, `job`, `events` and `metrics` parse the files. `pages`, `api` and `top` present the
-//! results.
+//! The main modules are:
+//!
+//! - `http` and `helper` implement the two processes.
+//! - `source` accesses the files under the mount.
+//! - `cluster`, `jobs`, `job`, `events` and `metrics` parse those files.
+//! - `pages`, `api` and `top` present the results.
 
 mod amount;
 mod api;

@@ -89,8 +89,8 @@ impl Chart {
 #[derive(Debug)]
 pub(crate) struct MetricSamples(Vec<(String, f64)>);
 
-/// The count, median latency and p99 latency of one kind of call since the leader started, formatted for
-/// display.
+/// Statistics for one kind of call, formatted for display: the number of calls, and their median and p99
+/// latencies. They cover the time since the leader started.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct CallLatency {
     pub(crate) name: String,

@@ -37,7 +37,7 @@ pub(crate) struct MountAccess {
 #[derive(Debug, Default)]
 struct ControlFileCache {
     files: HashMap<String, (Instant, Arc<str>)>,
-    /// The total bytes inserted since the cache was last cleared.
+    /// The total number of bytes added to the cache since it was last cleared.
     bytes: usize,
 }
 

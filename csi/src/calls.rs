@@ -51,8 +51,9 @@ impl Driver {
         Self { volumes, busy: Mutex::default() }
     }
 
-    /// Runs `call` with exclusive access to one volume or target path, which `at` names. Fails with `Aborted`
-    /// if another call is still working on it. Such an overlap happens when a client times out and retries.
+    /// Runs `call` with exclusive access to one volume or target path. The `at` argument is the volume's name
+    /// or the path. Fails with `Aborted` if another call on the same volume or path is still running. This
+    /// happens when a client times out and retries.
     fn exclusively<T>(&self, at: &str, call: impl FnOnce() -> Result<T>) -> Result<T> {
         if !lock(&self.busy).insert(at.to_owned()) {
             return Err(Status::aborted(format!(

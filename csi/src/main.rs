@@ -4,8 +4,12 @@
 //! The driver uses only files under the kosfs mount and keeps no state of its own, so it can be restarted at
 //! any time.
 //!
-//! `server` accepts gRPC requests and `calls` implements them. `validate` validates the arguments, `volumes`
-//! manages the directories, and `mounts` manages the bind mounts.
+//! The main modules are:
+//!
+//! - `server` accepts gRPC requests, and `calls` implements them.
+//! - `validate` checks the arguments.
+//! - `volumes` manages the directories.
+//! - `mounts` manages the bind mounts.
 
 mod bind;
 mod calls;

@@ -44,7 +44,7 @@ pub(crate) enum VolumeId<'a> {
 }
 
 impl<'a> VolumeId<'a> {
-    /// Parses a volume ID. A malformed ID gives `NotFound`, because no volume can have it.
+    /// Parses a volume ID. A malformed ID gives `NotFound`, because no volume with such an ID can exist.
     pub(crate) fn parse(id: &'a str) -> Result<Self> {
         let is_plain = |path: &Path| path.components().all(|part| matches!(part, Component::Normal(_)));
         match required("volume_id", id)?.strip_prefix('/').map(Path::new) {
@@ -150,7 +150,8 @@ impl VolumeAccess {
                 "ro" => access.read_only = true,
                 "noexec" => access.no_exec = true,
                 "rw" | "nosuid" | "nodev" => {}
-                // The message omits the option, because options may contain secrets.
+                // Do not quote the rejected mount option in the error message, because options may contain
+                // secrets.
                 _ => {
                     return refused(
                         "unsupported mount option: mountOptions accepts only ro, rw, noexec, \

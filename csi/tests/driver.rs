@@ -21,7 +21,7 @@ use tonic::Code;
 
 const MIB: i64 = 1 << 20;
 
-/// A running driver, and a temporary directory that stands in for the kubelet's.
+/// A running driver, and a temporary directory that simulates the kubelet's directory.
 struct Driver {
     process: Child,
     dir: TempDir,
@@ -325,7 +325,8 @@ fn invalid_requests_fail_with_spec_status_codes() {
     let open = File::open(target.join("file")).expect("open");
     assert_eq!(driver.unpublish("/mem/data", "a"), Err(Code::FailedPrecondition));
     drop(open);
-    // Retry, because child processes of concurrent tests may briefly inherit the file's descriptor.
+    // Retry the unmount. A child process of a concurrent test may have inherited a descriptor of a file in
+    // the volume, which briefly keeps the mount busy.
     wait_for("the unmount", || driver.unpublish("/mem/data", "a").is_ok());
     assert_eq!(driver.delete("/mem/data"), Err(Code::InvalidArgument));
     assert_eq!(fs::read_to_string(daemon.mem().join("data/file")).expect("read"), "kept");

@@ -1,9 +1,14 @@
 //! The request and response bodies of the HTTP API.
 //!
-//! `ApiQuery` lists the read-only queries. Each query is answered from files under the mount, with the
-//! credentials of the calling thread. `data` covers jobs, nodes and devices, `regions` lists directories,
-//! `metrics` produces the Prometheus output, and `submission` parses job submissions. The names and doc
-//! comments of types that derive utoipa traits are published in the OpenAPI description.
+//! The `ApiQuery` enum lists the read-only queries. Each query is answered from files under the mount, with
+//! the credentials of the calling thread. The submodules are:
+//!
+//! - `data` covers jobs, nodes and devices.
+//! - `regions` lists directories.
+//! - `metrics` produces the Prometheus output.
+//! - `submission` parses job submissions.
+//!
+//! If a type derives a utoipa trait, its name and doc comments are published in the OpenAPI description.
 
 mod data;
 mod metrics;

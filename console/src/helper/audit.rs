@@ -82,7 +82,8 @@ impl AuditLog {
             |mut file: File| file.write_all(format!("{line}\n").as_bytes()).and_then(|()| file.sync_data());
         match file.map(write) {
             Some(Ok(())) => {}
-            // The action has already run, so the requester must get its result even though logging failed.
+            // Report the logging failure, but do not fail the request. The action has already run, so the
+            // requester must get its result.
             Some(Err(e)) => {
                 log_line(format_args!("kos serve: cannot write this entry to the audit log ({e}): {line}"))
             }

@@ -3,8 +3,8 @@
 //! The helper parses no HTTP and does not trust the HTTP server. For each user request, the helper verifies
 //! the login key or API token itself. It then does the work in a thread that has that user's credentials.
 //!
-//! `protocol` connects the HTTP server to the helper, `audit` logs changes, and `watch` stops the console
-//! when the kosfs node is gone.
+//! The `protocol` module connects the HTTP server to the helper. The `audit` module logs changes. The `watch`
+//! module stops the console when the kosfs node is gone.
 
 mod audit;
 mod protocol;
@@ -130,11 +130,11 @@ impl PrivilegedHelper {
         }
     }
 
-    /// Verifies a login key or API token. Returns its stored purpose, name and expiry time, or `None` if it
-    /// is invalid.
+    /// Verifies a login key or API token. Returns the key's stored purpose, name and expiry time, or `None`
+    /// if the key is invalid.
     ///
-    /// The key contains a user ID, which is untrusted until this check succeeds. The check therefore runs as
-    /// that user ID without looking up the account or its groups.
+    /// The key contains a user ID, and the check reads that user's key file as that user. It does not look up
+    /// the user's account or groups, because the ID cannot be trusted until the key is verified.
     fn grant(&self, key: &AuthKey) -> io::Result<Option<KeyGrant>> {
         let source = MountAccess::new(self.mount.clone(), None);
         let found = UserCredentials::without_groups(key.uid).run_as(|| {

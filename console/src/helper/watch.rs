@@ -1,5 +1,5 @@
-//! Stops the console if its node goes away without `kos down`. The checks use `/proc` and never access the
-//! mount, because that would keep the mount busy.
+//! Stops the console if the kosfs daemon disappears without a `kos down` command. The checks read `/proc`.
+//! They never access the kosfs mount, because an access would keep the mount busy.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;

@@ -30,7 +30,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The state that all HTTP handlers share.
 #[derive(Debug, Clone)]
 pub(super) struct AppState {
-    /// The access to the mount that is used for anonymous requests. `None` if the node runs under an ordinary
+    /// Reads the mount on behalf of visitors who are not logged in. `None` if kosfs runs under an ordinary
     /// user's account. Every request then requires a login.
     anonymous: Option<Arc<MountAccess>>,
     helper: Arc<HelperClient>,

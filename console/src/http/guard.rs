@@ -33,8 +33,8 @@ const SECURITY_HEADERS: [(HeaderName, &str); 5] = [
 pub(super) struct RequestGuard {
     /// This machine's names.
     pub(super) host_names: Vec<String>,
-    /// Whether plain HTTP requests from other machines are redirected to HTTPS. If false, those machines can
-    /// read public data without TLS.
+    /// Whether to redirect plain HTTP requests from other machines to HTTPS. Without the redirect, other
+    /// machines can read public data without TLS.
     pub(super) requires_tls: bool,
 }
 

@@ -39,9 +39,9 @@ pub(crate) fn listen(web: Option<&str>) -> Result<(TcpListener, Vec<String>), St
 pub(crate) fn url(addr: SocketAddr, host_names: &[String], has_tls: bool) -> String {
     match host_names.first() {
         _ if !has_tls => format!("http://{addr}/"),
-        // Use a host name in the URL in two cases:
-        // - The user gave a name with `--web`. The list then has that name first, followed by the machine's
-        //   own host name.
+        // Use a host name in the URL instead of an IP address, in two cases:
+        // - The user gave a name with `--web`. `host_names` then has two entries: that name, and the
+        //   machine's own host name.
         // - The server listens on a wildcard address such as 0.0.0.0.
         Some(name) if host_names.len() > 1 || addr.ip().is_unspecified() => {
             format!("https://{name}:{}/", addr.port())

@@ -1,11 +1,17 @@
 //! The console's unprivileged HTTP server.
 //!
-//! If root starts the server, it binds its sockets, starts the privileged helper and switches to the user
-//! `nobody` before it accepts a connection. It answers anonymous requests itself, so they see only
-//! world-readable files. It forwards requests that carry a login key or API token to the helper.
+//! When started by root, the server first binds its sockets and starts the privileged helper process. It then
+//! switches to the user `nobody`, before it accepts any connection. The server answers anonymous requests
+//! itself, so they see only world-readable files. If a request carries a login key or API token, the server
+//! forwards it to the helper.
 //!
-//! `listen`, `tls` and `server` handle connections, `guard` checks headers, `routes` and `api_routes` define
-//! the URLs, and `app` dispatches requests. `discovery` lets local programs find the server.
+//! The submodules are:
+//!
+//! - `listen`, `tls` and `server` handle connections.
+//! - `guard` checks headers.
+//! - `routes` and `api_routes` define the URLs.
+//! - `app` dispatches requests.
+//! - `discovery` lets local programs find the server.
 
 mod api_routes;
 mod app;

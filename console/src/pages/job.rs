@@ -33,7 +33,8 @@ pub(crate) struct JobPage {
     pub(crate) why: Vec<String>,
     /// The actions that apply to the job in its current state.
     pub(crate) commands: Vec<OfferedAction>,
-    /// Explains why the user gets no buttons for the actions. Empty if the user may control the job.
+    /// A message that explains why the page shows this user no buttons to control the job. Empty if the user
+    /// may control the job.
     pub(crate) may_not: String,
     /// The address at which the job accepts connections, if it is a service.
     pub(crate) address: Option<String>,
@@ -80,7 +81,8 @@ impl JobPage {
         let (status, state) = (&job.status, job.status.display("state"));
         let (name, (sign, class)) = (truncated(&status.display("name"), NAME_MAX), sign(&state));
         let (tasks, results) = (status.count("tasks"), &job.results);
-        // Read the current usage only if tasks are running, because the node scans all jobs to report it.
+        // Read the job's current resource usage only if it has running tasks. The read is costly, because it
+        // makes the daemon scan all jobs.
         let now = if status.count("tasks_running") > 0 {
             current_usage(source, id, job.address.is_some())
         } else {
@@ -266,8 +268,8 @@ fn current_usage(source: &MountAccess, id: u64, is_service: bool) -> Vec<UsageRo
 fn tasks_text(status: &StatusFields) -> String {
     let [all, done, running, failed] =
         ["tasks", "tasks_done", "tasks_running", "tasks_failed"].map(|key| count(status.count(key)));
-    // The scheduler's count of failed tasks includes cancelled tasks. For a cancelled job, the label
-    // therefore names both.
+    // For a cancelled job, label the count "cancelled or failed". The scheduler counts cancelled tasks as
+    // failed.
     let unfinished = if status.display("state") == "cancelled" { "cancelled or failed" } else { "failed" };
     format!("{done} of {all} done, {running} running, {failed} {unfinished}")
 }

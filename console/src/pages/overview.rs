@@ -154,7 +154,8 @@ fn services(source: &MountAccess) -> io::Result<Vec<ServiceRow>> {
     Ok(running(source, SERVICE_CANDIDATES_MAX)?.iter().filter_map(service).take(SERVICES_MAX).collect())
 }
 
-/// Describes the pinned and spilled bytes of the memory tier, given the totals row of `sys/memory`.
+/// Describes how many bytes of the memory tier (the RAM that stores file data) are pinned, and how many were
+/// spilled to disk. The argument is the totals row of `sys/memory`.
 fn states(all: Option<&StatusFields>) -> String {
     let state = |(key, word)| {
         integer(all?, key).filter(|&bytes| bytes > 0).map(|bytes| format!("; {} {word}", size(bytes)))

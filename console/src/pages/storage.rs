@@ -14,7 +14,8 @@ use std::io;
 
 const QUOTAS_MAX: usize = 20;
 const DISKS_MAX: usize = 40;
-/// The row limit of the tables of memory types, snapshots, slow calls and sealed caches.
+/// The maximum number of rows in each of these tables: memory types, snapshots, slow calls and cached sealed
+/// files.
 const ROWS_MAX: usize = 12;
 
 #[derive(Debug, Template)]
@@ -167,8 +168,8 @@ fn memory_type_row(row: &StatusFields) -> (String, [String; 6]) {
     )
 }
 
-/// Builds the snapshot table from the rows of `sys/held`, in reverse order. The table starts with the totals
-/// row, followed by the newest snapshots.
+/// Builds the table of the space that snapshots retain. The input is the rows of `sys/held`. The table
+/// reverses their order, so the totals come first, followed by the newest snapshots.
 fn held(rows: &[StatusFields]) -> Vec<[String; 3]> {
     let row = |(nth, row): (usize, &StatusFields)| {
         let name = if nth == 0 {

@@ -1,7 +1,12 @@
-//! `kos top`, which shows the console's pages in a terminal, with the permissions of the user who runs it.
+//! `kos top`, which shows the console's pages in a terminal. It has the permissions of the user who runs it.
 //!
-//! Only a background thread accesses the mount, so the keyboard stays responsive if the mount stalls. `views`
-//! converts pages to rows of `text`, `state` handles key presses, and `screen` draws the result.
+//! Only a background thread accesses the mount, so the keyboard stays responsive if the mount stalls. The
+//! submodules are:
+//!
+//! - `text` defines styled rows of text.
+//! - `views` converts pages to such rows.
+//! - `state` handles key presses.
+//! - `screen` draws the result.
 
 mod screen;
 mod state;

@@ -20,7 +20,7 @@ pub(super) struct TopState {
     pub(super) content: Option<ViewContent>,
     /// The ID of the selected job. A row index would not work, because lists change between refreshes.
     pub(super) selected: Option<u64>,
-    /// The number of rows scrolled beyond the selected job, or from the top if no job is selected.
+    /// The scroll offset, in rows. It counts from the selected job, or from the top if no job is selected.
     pub(super) scrolled: usize,
     pub(super) prompt: Footer,
     /// A job action that is waiting to be sent to the reader thread.
@@ -180,8 +180,8 @@ impl TopState {
         }
     }
 
-    /// Selects the next or previous job. Moving down past the last job scrolls the view by one row instead.
-    /// Moving up first undoes that scrolling.
+    /// Selects the next or previous job. If the last job is already selected, moving down scrolls the view by
+    /// one row. Moving up then scrolls back before it changes the selection.
     fn move_selection(&mut self, is_down: bool) {
         let Some(ViewContent { rows, .. }) = &self.content else { return };
         let jobs: Vec<_> = rows.iter().filter_map(|row| row.job).collect();

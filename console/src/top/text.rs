@@ -19,7 +19,8 @@ const ASCII_FALLBACKS: [(&str, char); 11] = [
     ("µ", 'u'),
 ];
 
-/// One line of output, made of text spans that are styled with the CSS class names of the web pages.
+/// One line of terminal output, made of text spans. Each span names its style with the same CSS class that
+/// the web pages use.
 #[derive(Debug, Clone, Default)]
 pub(super) struct TextRow {
     spans: Vec<(String, &'static str)>,

@@ -1,7 +1,7 @@
 //! Integration tests of the console, using curl, a browser and a terminal.
 //!
-//! Each test has its own network namespace, mount namespace and user accounts. `node` provides that fixture
-//! and `chromium` drives the browser; the other modules contain the tests.
+//! Each test has its own network namespace, mount namespace and user accounts. The `node` module sets these
+//! up, and the `chromium` module drives the browser. The other modules contain the tests.
 
 mod api;
 mod browser;

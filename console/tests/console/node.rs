@@ -149,7 +149,8 @@ impl Drop for ConsoleNode {
             eprintln!("{}", fs::read_to_string(self.path("state/log/console.log")).unwrap_or_default());
         }
         run(self.command("root", "kos").args(["down", "--wipe"]));
-        // The temporary directory cannot be removed while its files are bind-mounted.
+        // Unmount the test's `passwd` and `group` files. They are in the temporary directory, which cannot be
+        // removed while they are bind-mounted.
         run(Command::new("umount").args(["-l", "/etc/passwd", "/etc/group"]));
     }
 }

@@ -129,7 +129,7 @@ pub fn initialise(now: Time) -> Changes {
 }
 
 /// Returns the records of a new filesystem, as `initialise` does. `owner` is the user that the daemon runs
-/// as. If that user is not the superuser, only that user may write to the root directory.
+/// as. If the owner is an ordinary user, the root directory gets mode 755 instead of 1777.
 #[must_use]
 pub fn initialise_for(now: Time, owner: Cred) -> Changes {
     let mode = if owner.uid == 0 { 0o1777 } else { 0o755 };

@@ -188,8 +188,8 @@ pub(crate) fn take_due<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<Reply> {
 
 /// The data that would be freed by deleting automatic snapshots.
 ///
-/// Both fields are lists of tuples. A tuple's first value says how many automatic snapshots must be deleted,
-/// oldest first. The rest of the tuple describes the data that this frees.
+/// Both fields are lists of tuples, and each tuple describes one piece of data. A tuple starts with a count
+/// N. The data is freed once the N oldest automatic snapshots are deleted.
 #[derive(Debug, Default)]
 pub struct ReclaimableSpace {
     /// The stripes that would be freed.

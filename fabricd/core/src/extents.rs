@@ -41,10 +41,10 @@ fn check_kind(inode: &Inode) -> Result<()> {
     }
 }
 
-/// Returns true if stripe IDs from the given batch may still be committed.
+/// Returns true if a commit may add new stripes with IDs from the given batch.
 ///
-/// A batch is a numbered range of stripe IDs. New stripes must have IDs from the current batch or the
-/// previous one. The previous batch is allowed because writes that use its IDs may still be in flight.
+/// Stripe IDs are allocated in numbered ranges called batches. Commits accept only the current batch and the
+/// previous one. The previous batch is accepted because writes that use its IDs may still be in flight.
 const fn is_batch_open<T>(txn: &Txn<'_, T>, batch: u64) -> bool {
     batch <= txn.state.batch && batch + 1 >= txn.state.batch
 }
@@ -108,9 +108,9 @@ pub(crate) fn commit<T: MetadataRead>(
     if let Some(written) = mtime {
         let attr = &mut inode.attr;
         attr.mtime = attr.mtime.after_write(written, txn.now);
-        // Set ctime to the time of the write. If another mount has already committed a newer write, use the
-        // current time instead. The older timestamp would not advance ctime, although this commit changes the
-        // contents.
+        // Advance ctime, because this commit changes the contents. Normally use the time of the write. But if
+        // another mount has already committed a newer write, that time is too old to advance ctime. Use the
+        // current time in that case.
         let changed = if attr.mtime == written { written } else { txn.now };
         attr.ctime = attr.ctime.max(changed);
     }

@@ -18,8 +18,8 @@ use crate::record::{RecordReader, TrackingPeriod};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys, read};
 
-/// How long a mount can still recover its buffered writes and its locks after the leader has fenced it (cut
-/// it off), in seconds.
+/// How long a fenced mount has to recover its buffered writes and its locks, in seconds. The time starts when
+/// the leader fences the mount (cuts it off).
 pub const RECLAIM_SECS: u32 = 3600;
 /// The maximum number of expired fence records to delete each time a new one is added. Any value above one
 /// deletes records faster than they are added, so the table cannot grow forever.

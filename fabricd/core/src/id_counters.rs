@@ -56,13 +56,16 @@ pub fn on_startup<T: MetadataRead>(tables: &T, lost: MetadataLoss, times: u64) -
         state.session += SKIPPED * times;
         state.view += VIEWS_SKIPPED * times;
     }
-    // If the metadata was damaged, turn off the change tracking in `fences`. That tracking tells whether a
-    // file has changed since a mount was cut off. With records missing, it could report a changed file as
-    // unchanged.
+    // If the metadata was damaged, turn off the change tracking of the `fences` module. That tracking tells
+    // whether a file has changed since a mount was cut off. With records missing, it could report a changed
+    // file as unchanged.
     state.tracking.take_if(|_| lost == MetadataLoss::Any);
-    // Make the job ID counter jump ahead in two cases: the metadata was damaged, or an unclean shutdown may
-    // have lost recent changes. `is_clean` is `None` after an older kosfs version has run, because those
-    // versions do not record it. Treat such a shutdown as clean here.
+    // Make the job ID counter jump ahead in two cases:
+    // - The metadata was damaged.
+    // - An unclean shutdown may have lost recent changes.
+    //
+    // Older kosfs versions do not record whether a shutdown was clean, and leave `is_clean` as `None`. Treat
+    // that as a clean shutdown here.
     if state.is_clean == Some(false) && lost == MetadataLoss::Tail || lost == MetadataLoss::Any {
         changes
             .extend(job::skip_job_ids(tables, JOBS_SKIPPED)?.map(|jobs| (keys::JOBS.to_vec(), Some(jobs))));

@@ -291,7 +291,8 @@ pub fn job_usage(month: &str, uid: u32, gid: u32) -> Vec<u8> {
     [JOB_USAGE, month.as_bytes(), &uid.to_be_bytes(), &gid.to_be_bytes()].concat()
 }
 
-/// `Yn|job`: the key of the resources that each of a job's tasks requests.
+/// `Yn|job`: the key of a job's resource record. The record says which resources each of the job's tasks
+/// requests.
 #[must_use]
 pub fn job_need(id: JobId) -> Vec<u8> {
     key(b'Y', &[], &[&b"n"[..], &id.0.to_be_bytes()].concat())

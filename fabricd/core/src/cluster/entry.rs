@@ -20,8 +20,8 @@ pub enum ClusterEntry {
     /// Records that a node has become the leader in the given term. This is the first entry that a new leader
     /// proposes. Once it is applied, all entries of earlier leaders have been applied too.
     Leads { term: u64, node: NodeId },
-    /// Sets which metadata replicas are in sync, meaning that they have every acknowledged change. The entry
-    /// is rejected unless `term` is the current leader's term.
+    /// Sets which metadata replicas are in sync. An in-sync replica has every change that was acknowledged to
+    /// a client. The entry is rejected unless its `term` field is the current leader's term.
     InSync { term: u64, nodes: BTreeSet<NodeId> },
     /// Sets the machines that should hold metadata replicas. Rejected unless `term` is the current leader's
     /// term.
@@ -59,7 +59,8 @@ impl ClusterEntry {
     /// Decodes the output of [`Self::to_text`].
     ///
     /// # Errors
-    /// `Unsupported` for an entry of a later version. The machine must stop rather than skip the entry.
+    /// `Unsupported` if the entry comes from a newer kosfs version. The machine must then stop, and must not
+    /// skip the entry.
     pub fn from_text(text: &str) -> Result<Self> {
         let failed = |e| {
             Error::new(

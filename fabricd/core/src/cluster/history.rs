@@ -59,16 +59,16 @@ impl TermHistory {
         })
     }
 
-    /// Finds the first change after the given position, and returns the end of that change's leader term. The
-    /// end of a term is the position of its last change. If there are no later changes, returns the given
+    /// Returns the next end of a leader term that comes after the given position. The end of a term is the
+    /// position of the last change made during that term. If there are no later changes, returns the given
     /// position.
     #[must_use]
     pub fn term_end_after(&self, after: LogPosition) -> LogPosition {
         self.0.iter().find(|end| end.number > after.number).copied().unwrap_or(after)
     }
 
-    /// Returns this history, extended to include all changes up to the position `last`. All added changes
-    /// must belong to the term `last.term`.
+    /// Returns this history, extended to include all changes up to the position `last`. All of the added
+    /// changes must have been made during the leader term `last.term`.
     #[must_use]
     pub fn extended_to(mut self, last: LogPosition) -> Self {
         self.extend_to(last);

@@ -23,7 +23,8 @@ const CLOCK_SAMPLE_TTL: u64 = 60_000 * MS;
 pub struct LeaderLease {
     /// The send time of the newest heartbeat that a quorum has acknowledged.
     quorum_acked: Option<u64>,
-    /// For each client machine, a reading of its clock paired with the leader's clock.
+    /// One clock sample per client machine. A sample pairs a reading of the client's clock with a reading of
+    /// the leader's clock. The leader uses the samples to detect that its own machine was paused.
     clock_samples: BTreeMap<u64, ClockSample>,
 }
 
@@ -39,13 +40,14 @@ impl LeaderLease {
         self.quorum_acked = self.quorum_acked.max(Some(sent));
     }
 
-    /// Uses a request's timestamp to check whether the leader's machine may have been paused. `machine`
-    /// identifies the client. `sent` is the timestamp, taken from the client's clock.
+    /// Decides how recent a heartbeat the leader needs before it may answer a request. This protects against
+    /// a pause of the leader's machine, after which an expired lease can look valid. `machine` identifies the
+    /// client. `sent` is the request's timestamp, taken from the client's clock.
     ///
-    /// Returns a time on the leader's clock. Before the leader answers the request, a quorum must have
-    /// acknowledged a heartbeat sent at or after that time.
+    /// Returns a time on the leader's clock. A quorum must have acknowledged a heartbeat sent at or after
+    /// that time.
     ///
-    /// The result is `now`, which forces a new heartbeat, in two cases:
+    /// In two cases, the function forces a new heartbeat by returning the current time:
     ///
     /// - The client's clock has advanced further than the leader's clock, which suggests a pause.
     /// - There is no recent sample of the client's clock to compare with.

@@ -76,8 +76,8 @@ const REPLICA_SYNC_INTERVAL: u64 = 500 * MS;
 const REPLICA_PROBE_INTERVAL: u64 = 500 * MS;
 /// How long the target of a leadership transfer has to take over before the leader tries another machine.
 const LEADER_TRANSFER_TIMEOUT: u64 = 1000 * MS;
-/// How long a machine may be unreachable before the leader considers stepping down. The leader then looks for
-/// a successor that can reach more machines.
+/// If the leader cannot reach some machine for this long, it considers stepping down. It then looks for a
+/// successor that can reach more machines.
 pub const CONNECTIVITY_CHECK_AFTER: u64 = 2000 * MS;
 /// How long a machine may be unreachable before its metadata replica is moved to another machine. The move
 /// lets the cluster survive a further failure. See [`placement::replicas`].

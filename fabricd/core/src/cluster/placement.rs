@@ -36,7 +36,8 @@ pub fn replicas(cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) -> BTree
     let mut candidates = members;
     let mut chosen: Vec<(NodeId, &ClusterMachine)> = Vec::new();
     while chosen.len() < count {
-        // Spread the replicas across racks, and otherwise prefer machines that already have one.
+        // Spread the replicas across racks. Among equally good machines, prefer those that already hold a
+        // replica.
         let in_same_rack = |machine: &ClusterMachine| {
             chosen
                 .iter()

@@ -42,9 +42,9 @@ pub enum ReplicaTask {
     InstallResync,
     /// Sync all changes up to this position to disk.
     Sync(LogPosition),
-    /// Mark the replica as up to date, by storing the machine's current boot ID next to the database. The
-    /// mark is valid only while the boot ID matches. A reboot therefore invalidates it, which is necessary
-    /// because a reboot can lose unsynced changes.
+    /// Mark the replica as up to date, meaning that it has lost no acknowledged change. The mark is a copy of
+    /// the machine's current boot ID, stored next to the database. A reboot changes the boot ID, and so
+    /// invalidates the mark. That is intended, because a reboot can lose unsynced changes.
     RecordBootId,
 }
 
@@ -84,8 +84,8 @@ impl ReplicaStateMachine {
     /// Creates the state machine for an existing replica. `history` summarizes which changes the replica has.
     /// `term` is the highest leader term that Raft has seen on this machine.
     ///
-    /// `is_up_to_date` states that no power failure can have lost the replica's unsynced changes. Pass true
-    /// only in these cases:
+    /// Set `is_up_to_date` only if the replica is certain to have lost no changes in a power failure. That is
+    /// certain in either of these cases:
     ///
     /// - The replica was shut down cleanly.
     /// - The replica's stored boot ID shows that the machine has not rebooted.

@@ -41,8 +41,8 @@ pub struct ClusterState {
     pub before: Vec<u64>,
     /// The cluster version: the protocol version that all machines use.
     pub version: u32,
-    /// The Unix time at which the cluster became ready for a newer protocol version. It is ready once all
-    /// machines support that version. `None` if some machine does not.
+    /// The Unix time since which all machines have supported a newer protocol version than the one in use.
+    /// `None` if some machine supports no newer version.
     #[serde(default)]
     later_since: Option<u64>,
     /// An offset that is added to Raft's term, so that leader terms never repeat. When `kos recover` rebuilds
@@ -224,7 +224,8 @@ impl ClusterState {
         }
     }
 
-    /// Returns true if the in-sync followers form a quorum, so that a failover is possible.
+    /// Returns true if the cluster can fail over after losing its leader. For that, the followers with
+    /// in-sync replicas must form a quorum on their own.
     #[must_use]
     pub fn can_fail_over(&self) -> bool {
         2 * self.in_sync.len().saturating_sub(1) > self.copies.len().max(2)
@@ -374,8 +375,8 @@ impl ClusterState {
         Ok(Some(NodeId(next)))
     }
 
-    /// Updates the timer that automatically raises the cluster's protocol version. The timer starts once all
-    /// machines support a newer version. It is cleared if any machine does not.
+    /// Updates the countdown to the automatic switch to a newer protocol version. The countdown starts once
+    /// all machines support a newer version. It is cancelled if any machine lacks that support.
     fn update_raise_timer(&mut self, now: u64) {
         let could = self.current_machines().all(|(_, machine)| machine.about.speaks > self.version);
         self.later_since = could.then(|| self.later_since.unwrap_or(now));

@@ -27,8 +27,8 @@ pub(super) fn submit_callback<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job) 
     // the job.
     let Some(url) = spec::parse(&text).ok().and_then(|spec| spec.callback) else { return Ok(()) };
     let name = format!("callback-{}", job.id.0);
-    // Let the callback job exceed storage quotas. The same command also finishes the original job, and that
-    // must not fail.
+    // Ignore storage quotas when creating the callback job. One metadata command both creates this job and
+    // finishes the original job. A quota error would keep the original job from finishing.
     txn.ignores_quotas = true;
     let mut callback_job =
         submit(txn, name.as_bytes(), &job.submitter, 0o600, callback_spec(&url, job).as_bytes())?;

@@ -141,9 +141,10 @@ fn find<T: MetadataRead>(
     link.and_then(|link| read::id_of(link.target.strip_prefix(b"../")?)).map_or(Ok(None), if_stored)
 }
 
-/// Updates the jobs that depend on the given job, after it has finished or while it is being removed. A
-/// dependent job stops waiting for it if the outcome is the required one. Otherwise the dependent job is
-/// cancelled, and its own dependents are updated in turn.
+/// Updates the jobs that wait for the given job. Call this when that job has finished or is being removed.
+///
+/// Each dependency requires a certain outcome, such as success. If the outcome matches, the dependency is
+/// satisfied. Otherwise the waiting job is cancelled, and its own dependents are updated in turn.
 pub(super) fn resolve_dependents<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     id: JobId,

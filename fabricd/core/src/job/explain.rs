@@ -63,8 +63,8 @@ pub const fn state_kind(state: JobState) -> Option<&'static str> {
     }
 }
 
-/// Explains a job's status from its record. Returns `None` for a ready job, because only the scheduler knows
-/// why it is waiting.
+/// Explains a job's status, using only the job's record. Returns `None` if the job is ready to run but has
+/// not started. Only the scheduler knows why such a job is waiting.
 #[must_use]
 pub fn why(job: &Job) -> Option<String> {
     let tasks = job.tasks;

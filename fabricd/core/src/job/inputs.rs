@@ -74,10 +74,12 @@ impl<T: MetadataRead> InputFinder<'_, T> {
         Ok(named.into_iter().chain(kernel_files.cloned()).chain(program).collect())
     }
 
-    /// Returns the directory that contains the job's program. `dropped` is the name of the job file.
+    /// Returns the directory that contains the job's program. The `dropped` argument is the name of the job
+    /// file.
     ///
-    /// The job file can itself be the program (a script). In that case, returns the submitter's working
-    /// directory, provided that it contains a file of the same name.
+    /// If the job file is a script, the script itself is the program. The function then looks for a file of
+    /// the same name in the submitter's working directory. If that file exists, it returns the working
+    /// directory.
     fn program_dir(&self, spec: &Spec, dropped: &[u8]) -> Result<Option<String>> {
         let path = match &spec.command {
             _ if spec.kernel.is_some() => None,

@@ -16,12 +16,12 @@ use super::{accounting, address, dependencies, job_limits, read, record, spec};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys};
 
-/// The exit status of a job that was lost because the daemon stopped while the job file was still open. The
+/// The exit status of a lost job. A job is lost if the daemon stops while the job file is still open. The
 /// value is the status of a process killed by SIGKILL.
 const EXIT_LOST: i32 = 128 + 9;
 
-/// The run time, in seconds, after which a job's restart delay is reset. This applies to services and actors,
-/// which restart after every failure. Their restart delay otherwise grows with each failure.
+/// Services and actors restart after every failure, with a delay that grows each time. The delay is reset
+/// once a task has run for this many seconds.
 const BACKOFF_RESET_SECS: i64 = 600;
 /// The maximum restart backoff of a service instance. It is short because clients are waiting for the
 /// service.

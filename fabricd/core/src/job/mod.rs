@@ -4,9 +4,13 @@
 //! once and survives a failover. A job's output, working directory and results are ordinary inodes in the
 //! job's directory.
 //!
-//! `spec` parses job files, `submit` creates jobs, `lifecycle` advances their state, and `remove` deletes them.
-//! `sched` decides where tasks run, `plan` decides when running attempts are paused or stopped, and `rollout`
-//! replaces the versions of a service.
+//! The main submodules are:
+//!
+//! - `spec` parses job files.
+//! - `submit` creates jobs, `lifecycle` advances their state, and `remove` deletes them.
+//! - `sched` decides where tasks run.
+//! - `plan` decides when running tasks are paused or stopped.
+//! - `rollout` updates a service to a new version.
 
 mod accounting;
 mod address;

@@ -21,7 +21,8 @@ pub struct ActiveAttempt {
     pub checkpoint_ms: Option<u64>,
     /// The attempt's total run time at its last checkpoint.
     pub last_checkpoint_ms: u64,
-    /// The run time so far, not counting the time since the latest start or resume.
+    /// The run time that the task had accumulated when it was last frozen or resumed. The method `ran_by`
+    /// adds the time that it has run since then.
     pub ran_ms: u64,
     /// The time at which this run of the task last started or resumed. `None` while the task is frozen
     /// (suspended).

@@ -26,8 +26,8 @@ pub fn job<T: MetadataRead>(tables: &T, id: JobId) -> Result<Job> {
 /// Returns the Slurm array job that contains a task. `id` is the task's own ID: in a Slurm array, each task
 /// gets a separate job ID.
 pub(super) fn of_task<T: MetadataRead>(tables: &T, id: JobId) -> Result<Option<JobId>> {
-    // An array's tasks use the consecutive IDs after the array job's ID. The only candidate is therefore the
-    // nearest job at or below `id`.
+    // Find the job with the highest ID that does not exceed `id`. Only that job can contain the task, because
+    // an array's tasks use the IDs directly after the array job's own ID.
     let Some((key, _)) = tables.last(&keys::job(JobId(1)), &keys::job(id))? else { return Ok(None) };
     let of = JobId(keys::field(&key, 1));
     let job = job(tables, of);

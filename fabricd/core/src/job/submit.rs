@@ -95,9 +95,8 @@ pub(super) fn submit<T: MetadataRead>(
         failures: 0,
         reserved_ids: numbers,
     };
-    // This call resolves the job's dependencies, and looks up job names in `jobs/by-name`. It must run before
-    // the new job's symbolic link is added there. That link replaces the link to the previous job with the
-    // same file name.
+    // Resolve the job's dependencies before adding its symbolic link to `jobs/by-name`. Dependencies are
+    // looked up by name in that directory. The new link would hide the previous job with the same file name.
     apply_spec(txn, &mut job, &spec, (text, &submitter.env))?;
 
     // Copy the read permissions of the submitted job file to the files in the job's directory. Only the owner

@@ -124,8 +124,9 @@ pub(super) fn unlink_and_reap<T: MetadataRead>(txn: &mut Txn<'_, T>, parent: Ino
     }
 }
 
-/// Removes a job's symbolic link from `jobs/by-name`. Each link is named after a job file, and `dropped` is
-/// that name. If the argument `only` is set, the link is removed only if it points to that job.
+/// Removes a job's symbolic link from `jobs/by-name`. The `dropped` argument is the link's name, which is the
+/// name of the job file. The `only` argument can give a job ID. In that case, a link to any other job is left
+/// in place.
 pub(super) fn drop_link<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     dropped: &[u8],

@@ -61,7 +61,8 @@ pub enum LeaseInput {
     /// A filesystem request has completed. Its changes are buffered or committed, and the Linux kernel has
     /// received the reply.
     ///
-    /// Once a request has its leases, it must reach this event without waiting for any further lease.
+    /// A request that has started running must complete with the leases that it has. It must never wait for
+    /// another lease.
     End { request: RequestId },
     /// The process that made a filesystem request was killed. If the request is still waiting for leases, it
     /// times out immediately.
@@ -109,8 +110,8 @@ pub enum LeaseInput {
     /// have mapped the file. The exception is the mount inside the leader's process, which fails the
     /// requests.
     Admit {
-        /// The lease recalls that are blocked by the locked pages. The list is empty if no recall is
-        /// involved, and the mount is dropping the pages because its session has expired.
+        /// The lease recalls that are blocked by the locked pages. The list is empty if the mount is dropping
+        /// the pages because its session has expired, since no recall is involved then.
         recalls: Vec<GrantId>,
         /// The file to which the locked pages belong.
         ino: Ino,
@@ -244,9 +245,9 @@ pub(super) enum SessionPhase {
     /// leader may have fenced (revoked) the session. Or the leader may just be down, in which case the
     /// session remains valid.
     Frozen,
-    /// The mount has lost its session and is emptying its caches. `again` is true if the caches must later be
-    /// emptied a second time. That is necessary if filesystem requests were still running at the start,
-    /// because they may cache more data.
+    /// The mount has lost its session and is emptying its caches. The `again` field is true if filesystem
+    /// requests were still running when the emptying began. Those requests may cache more data, so the caches
+    /// must later be emptied a second time.
     Abandoning {
         again: bool,
     },
@@ -301,9 +302,9 @@ impl MountLeaseState {
 
     /// Creates the state for the embedded mount, which runs inside the leader's process.
     ///
-    /// This mount differs from other mounts in one case: its session was not renewed in time, and a waiting
-    /// request has locked pages in the page cache. Other mounts let the request wait, but this mount fails
-    /// it. The daemon cannot exit while the Linux kernel awaits a reply, so waiting could block a shutdown.
+    /// This mount behaves differently if its session is not renewed in time. It then fails waiting requests
+    /// that have locked pages in the page cache, whereas other mounts let them wait. Waiting could block a
+    /// shutdown, because the daemon cannot exit while the Linux kernel awaits a reply.
     #[must_use]
     pub const fn in_process(limits: LeaseLimits) -> Self {
         let mut client = Self::new(limits);
@@ -524,8 +525,8 @@ impl MountLeaseState {
             ToClient::Renewed { sent, alone } => {
                 if let Some(session) = &mut self.session {
                     session.renewed = sent;
-                    // Schedule the next renewal from the time that the session has left. A fixed interval
-                    // would not do, because the leader renews some sessions for less than the normal lifetime
+                    // Schedule the next renewal based on how soon the session expires. A fixed interval could
+                    // be too long, because the leader renews some sessions for less than the normal lifetime
                     // (`ttl`).
                     let left = (sent + self.limits.ttl).saturating_sub(now);
                     self.renew_at = self.renew_at.min(now + self.limits.renewal_delay(left));
@@ -569,11 +570,11 @@ impl MountLeaseState {
         }
     }
 
-    /// Runs each waiting request whose leases the mount now holds.
+    /// Runs the waiting filesystem requests that now have all their leases.
     ///
-    /// `granted` is the request that the leader has just answered. Its new leases may also let other waiting
-    /// requests run. Those requests have asked the leader for leases too, so the mount tells the leader to
-    /// cancel them.
+    /// The `granted` argument is the request for which the leader has just granted leases. The same leases
+    /// may also satisfy other waiting requests. Those no longer need a grant of their own, so the mount
+    /// cancels their lease requests at the leader.
     fn run_ready(&mut self, granted: Option<RequestId>) {
         let ready = self.parked.iter().filter(|(_, parked)| parked.wants.iter().all(|w| self.covers(w)));
         for ready in ready.map(|(&id, _)| id).collect::<Vec<_>>() {
@@ -638,8 +639,8 @@ impl MountLeaseState {
         }
     }
 
-    /// Returns the byte ranges of a file whose pages the Linux kernel has locked for pending requests. Those
-    /// pages cannot be read until the requests complete.
+    /// Returns the byte ranges of the given file that are locked in the page cache. The Linux kernel has
+    /// locked those pages for pending requests. They cannot be read until the requests complete.
     #[must_use]
     pub fn locked_pages(&self, ino: Ino) -> Vec<Span> {
         let parked = self.parked.values().map(|parked| (&parked.wants, parked.holds));

@@ -71,7 +71,7 @@ impl<K> Default for HolderBitmaps<K> {
 }
 
 impl<K: Ord + Copy> HolderBitmaps<K> {
-    /// Returns the number of keys that have at least one holder.
+    /// Returns the number of objects on which at least one session holds a lease.
     pub(super) fn len(&self) -> usize {
         self.0.len()
     }
@@ -121,7 +121,7 @@ impl<K: Ord + Copy> HolderBitmaps<K> {
         was_set
     }
 
-    /// Removes a session from the holders of every key.
+    /// Removes all of a session's leases from this map.
     pub(super) fn remove_all(&mut self, bit: SessionBit) {
         self.0.retain(|_, words| !bit.clear_in(words) || !words.is_empty());
     }

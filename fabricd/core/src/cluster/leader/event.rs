@@ -91,9 +91,9 @@ pub enum LeaderEffect {
     StartServing {
         /// The number of leader terms that have begun since the last metadata change.
         ///
-        /// The leader of each such term may have handed out inode, stripe and session IDs that no replica
-        /// recorded. Clients may still use those IDs. To avoid reusing them, the ID counters must jump ahead
-        /// once per term.
+        /// This is how many times the counters for inode, stripe and session IDs must jump ahead. The leader
+        /// of each such term may have handed out IDs that no replica recorded. Clients may still use those
+        /// IDs, so they must not be handed out again.
         terms: u64,
         /// True if changes that were not synced to disk may have been lost. This is the case if no replica
         /// could confirm that it still has every acknowledged change.
@@ -101,10 +101,11 @@ pub enum LeaderEffect {
     },
     /// Send a heartbeat now, to confirm that a quorum still accepts this machine as the leader.
     ConfirmLeadership,
-    /// Transfer the leadership to the given machine. If that machine is not a Raft voter, make it one. If it
-    /// is the local machine, start a new term instead.
+    /// Transfer the leadership to the given machine, making that machine a Raft voter if necessary. If the
+    /// given machine is the local one, start a new term instead.
     ///
-    /// After this effect, this state machine never serves clients again. Normally no other leader can be
-    /// elected until the current leader's lease expires. In a transfer, the voters do not wait for that.
+    /// After this effect, this state machine never serves clients again, even if its leader lease has time
+    /// left. The lease normally guarantees that no other leader is elected. In a transfer, however, the
+    /// voters elect the new leader without waiting for the lease to expire.
     TransferLeadership(NodeId),
 }

@@ -28,14 +28,15 @@ impl LeaderStateMachine {
         let reached = |node| self.peers.get(node).map_or([0, 0], |peer| peer.reached(local));
         let least = awaited.iter().map(reached).reduce(|a, b| [a[0].min(b[0]), a[1].min(b[1])]);
         let [changes, synced] = least.unwrap_or_default();
-        // Never lower these numbers, even if a replica has lost changes. The changes were already
-        // acknowledged to clients.
+        // Never move `replicated_up_to` backwards, even if a replica has lost changes. Those changes were
+        // already acknowledged to clients.
         self.replicated_up_to = [self.replicated_up_to[0].max(changes), self.replicated_up_to[1].max(synced)];
     }
 
-    /// Returns two sequence numbers that bound what clients may have been told. The first is the last change
-    /// that may have been acknowledged as replicated. The second is the last change that may have been
-    /// acknowledged as durable on disk.
+    /// Returns upper bounds on the changes that were acknowledged to clients, as two sequence numbers:
+    ///
+    /// - the last change that may have been acknowledged as replicated;
+    /// - the last change that may have been acknowledged as durable on disk.
     pub(super) fn acknowledged(&self) -> [u64; 2] {
         self.replicated_up_to.map(|number| number.max(self.base))
     }
@@ -70,9 +71,10 @@ impl LeaderStateMachine {
             return peer.is_joining && reached[0] >= changes && reached[1] >= synced;
         }
         let leaves = progress.is_stopping || !self.replicas.contains(&node);
-        // Keep the replica in the in-sync set unless it wants to leave. A follower may leave at once. The
-        // leader's own replica must stay until the other in-sync replicas have all of its changes. If it left
-        // earlier, it would diverge from them, and would later need a full copy of the database.
+        // Keep the replica in the in-sync set, unless it is shutting down or is no longer assigned to its
+        // machine. In those cases, a follower leaves the set at once. The leader's own replica stays until
+        // the other in-sync replicas have all of its changes. Otherwise it would diverge from them, and would
+        // later need a full copy of the database.
         let end = Some(local.progress().last);
         let last = |node| self.peers.get(node).and_then(|peer| peer.progress).map(|progress| progress.last);
         !leaves || node == self.local_node && self.in_sync.iter().any(|other| last(other) != end)

@@ -10,8 +10,12 @@
 //! failover. The leader therefore waits for all of them. To stop waiting for a slow replica, it must first
 //! remove that replica from the set through Raft.
 //!
-//! `event` defines the inputs and outputs. `takeover` handles changes of leader. `in_sync` maintains the set,
-//! and `peer` tracks each replica.
+//! The submodules are:
+//!
+//! - `event` defines the inputs and outputs.
+//! - `takeover` handles changes of leader.
+//! - `in_sync` maintains the in-sync set.
+//! - `peer` tracks each replica.
 
 mod event;
 mod in_sync;
@@ -51,8 +55,9 @@ pub struct LeaderStateMachine {
     /// The number of the newest change when this leader started serving. Earlier leaders may have
     /// acknowledged any change up to this number.
     base: u64,
-    /// The sequence number of the last fully replicated change, as `[in memory, on disk]`. A change is fully
-    /// replicated once every replica in `awaited()` has it.
+    /// How far replication has progressed, as two sequence numbers. The first is the last change that all
+    /// required replicas have in memory. The second is the last change that they all have on disk. The method
+    /// `awaited` returns the required replicas.
     replicated_up_to: [u64; 2],
     /// The responses to clients that are being held back. The first map has the responses that wait for
     /// replication. The second has those that wait for a disk sync. There is at most one entry per call in
@@ -231,11 +236,11 @@ impl LeaderStateMachine {
         let awaited = self.awaited();
         for (&node, peer) in &mut self.peers {
             // Decide whether to contact this replica:
-            // - If the replica's progress is unknown, always contact it.
-            // - Otherwise, wait until this leader is serving clients.
-            // - Normally skip the leader's own replica, which gets its changes through `begin_append`.
-            //   Contact it only if it has not marked itself as up to date yet. It needs a request in order to
-            //   set that mark.
+            // - A replica whose progress is unknown is always contacted.
+            // - Other replicas are contacted only once this leader is serving clients.
+            // - The leader's own replica is normally skipped, because it gets its changes through
+            //   `begin_append`. It is contacted while its `is_up_to_date` flag is false, because a replica
+            //   sets that flag only when it handles a request.
             let needs_request = match peer.progress {
                 None => true,
                 Some(progress) => self.is_serving && (node != self.local_node || !progress.is_up_to_date),

@@ -8,8 +8,8 @@ use crate::cluster::{
     ReplicaStateMachine, ReplicationRequest,
 };
 
-/// The maximum number of changes by which a replica may lag when it begins to join the in-sync set. While a
-/// replica is joining, the leader waits for it before responding to clients. This lets the replica close the
+/// A replica may start to join the in-sync set once it is at most this many changes behind the leader. From
+/// then on, the leader waits for the replica before responding to clients. This lets the replica close the
 /// remaining gap.
 const JOIN_LAG_MAX: u64 = 1000;
 
@@ -123,8 +123,8 @@ impl ReplicaTracker {
     /// Returns the next request for the replica, if one is due. The request appends changes, asks for the
     /// replica's progress, or replaces the whole database (a resync).
     ///
-    /// `is_awaited` is true if responses to clients wait for this replica. Such a replica is never sent a
-    /// resync. It must leave the in-sync set first.
+    /// `is_awaited` is true if the leader waits for this replica before it responds to clients. In that case
+    /// no resync is returned. A replica that needs a resync must first leave the in-sync set.
     pub(super) fn next_request(
         &self,
         now: u64,

@@ -52,8 +52,11 @@ impl LeaderStateMachine {
         Some(LeaderEffect::StartServing { terms: self.term - after.term, is_lossy: !is_up_to_date })
     }
 
-    /// Transfers the leadership to a machine whose replica is in sync and has responded. This machine is
-    /// itself a candidate if no other candidate has newer changes. A transfer to itself starts a new term.
+    /// Chooses the next leader and starts a leadership transfer. The candidates are the machines with an
+    /// in-sync replica that has reported its progress.
+    ///
+    /// The current leader may choose itself, but only if no other candidate has newer changes. It then starts
+    /// a new term.
     pub(super) fn transfer_leadership(&mut self, now: u64) -> Option<LeaderEffect> {
         if self.transfer_started.is_some_and(|transfer_started| {
             now < transfer_started + self.failure_timeout.scale(LEADER_TRANSFER_TIMEOUT)

@@ -118,8 +118,8 @@ impl<'a> QuotaAccounts<'a> {
 
     /// Returns true if the quotas on CPU cores allow a started task to resume or keep running.
     ///
-    /// A quota may have been lowered below what the task needs. The task must still be able to finish. It may
-    /// therefore exceed the quota, provided that no other task is using cores from that quota.
+    /// As an exception, a task may exceed a quota if no other task is using cores from that quota. This lets
+    /// the task finish even if the quota was lowered below its needs after it started.
     pub(super) fn allows_resume(&self, request: &SchedRequest) -> bool {
         let cpus = [i64::from(request.need.cpus), 0, 0, 0];
         let lets = |account: &QuotaAccount| {
@@ -157,7 +157,8 @@ impl<'a> QuotaAccounts<'a> {
         false
     }
 
-    /// Reserves quota for tasks that are within their limits but are waiting for a free node.
+    /// Reserves quota for tasks that the quotas would allow to start, but that are still waiting for a free
+    /// node.
     pub(super) fn reserve(&mut self, request: &'a SchedRequest, tasks: usize) {
         self.reserve_for(&owners(request), need_of(request, tasks));
     }

@@ -32,7 +32,7 @@ pub fn is_unschedulable(line: &str) -> bool {
     UNSCHEDULABLE_PREFIXES.iter().any(|begins| line.starts_with(begins)) || line.ends_with(TOO_SMALL)
 }
 
-/// Explains why the task `items[at]` is not running. See `reasons` for the format.
+/// Explains why the task `items[at]` is not running. The function `reasons` documents the format.
 #[must_use]
 pub fn why(
     policy: &SchedulingPolicy,
@@ -45,9 +45,11 @@ pub fn why(
     reasons(policy, memory, now_ms, items, nodes).swap_remove(at)
 }
 
-/// Returns an explanation for each item, or `None` for running tasks. An example is `queued with 3 ahead of
-/// it; needs 4 cpus, 2 are free on n1; expected to start in about 40 s`. Estimates appear only if the
-/// relevant run times are known.
+/// Explains why each task is not running. The result has one entry per task, which is `None` for a running
+/// task.
+///
+/// An example is `queued with 3 ahead of it; needs 4 cpus, 2 are free on n1; expected to start in about 40
+/// s`. Estimates appear only if the relevant run times are known.
 #[must_use]
 pub fn reasons(
     policy: &SchedulingPolicy,

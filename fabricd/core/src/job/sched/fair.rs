@@ -35,8 +35,8 @@ pub struct FairShare {
 }
 
 impl FairShare {
-    /// Returns the keys for looking up a user's weight and their group's weight in `shares`. The keys are
-    /// `["GROUP/UID", "GROUP"]`. For a user without a group, both keys are the user ID.
+    /// Returns two keys into the `shares` map. The first, `GROUP/UID`, is for the user's weight. The second,
+    /// `GROUP`, is for the weight of the user's group. For a user without a group, both keys are the user ID.
     fn keys(&self, uid: u32) -> [String; 2] {
         let uid = uid.to_string();
         let member = |key: &&String| key.split_once('/').is_some_and(|(_, member)| member == uid);

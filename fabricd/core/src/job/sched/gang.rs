@@ -33,9 +33,11 @@ pub(super) fn gangs(
             SchedState::Running { .. } | SchedState::Frozen { .. } => *begun = true,
         }
     }
-    // Decide which jobs remain gangs, whose tasks all start together. The `gang` policy makes every job a
-    // gang. But a gang that exceeds the cluster's capacity or a quota could never start. Let such a job start
-    // its tasks one by one, unless the job file itself asks for a gang.
+    // Decide which jobs to treat as gangs. A gang is a job whose tasks all start together.
+    //
+    // Under the `gang` policy, every job is a gang by default. But a gang that exceeds the cluster's capacity
+    // or a quota could never start. Let such a job start its tasks one by one, unless the job file itself
+    // asks for a gang.
     let stays = |waiting: &[usize]| match waiting {
         [] | [_] => true,
         [first, ..] => {
@@ -54,8 +56,8 @@ pub(super) fn fits(request: &SchedRequest, tasks: usize, nodes: &[NodeView]) -> 
     nodes.iter().map(|node| need.times_in(&node.capacity.amount())).sum::<usize>() >= tasks
 }
 
-/// Finds how many nodes a job needs if it is too large for one node. Returns the smallest number that fits.
-/// Returns `None` if one node is enough, or if no number fits.
+/// Returns the smallest number of nodes across which a large job can be split. Returns `None` if the job fits
+/// on one node, or if it does not fit however it is split.
 ///
 /// The callback `of` takes a number of nodes, and returns what the job would need on each node.
 pub fn min_node_count(of: impl Fn(u32) -> Option<SchedRequest>, nodes: &[NodeView]) -> Option<u32> {

@@ -51,8 +51,8 @@ impl InputLocations {
         Self { cached: if is_significant { cached.into() } else { Rc::default() }, max_cached }
     }
 
-    /// Returns true if the given node has cached the most of the job's input. Ties count too. Amounts below
-    /// `BYTES_MIN` are ignored.
+    /// Returns true if the given node has cached at least as much of the job's input as any other node. The
+    /// node must also have cached at least `BYTES_MIN` bytes.
     pub(super) fn is_best_node(&self, node: usize) -> bool {
         self.max_cached >= BYTES_MIN && self.cached[node].cached == self.max_cached
     }

@@ -1,13 +1,21 @@
-//! The job scheduler: decides which task runs on which node and which tasks are preempted, and explains why a
-//! task is waiting.
+//! The job scheduler. It decides which task runs on which node, and which tasks are preempted. It also
+//! explains why a task is waiting.
 //!
-//! Each *round* computes its decisions from the current tasks and nodes. The scheduler performs no I/O and
-//! reads no clock, and the state that it keeps between rounds (`SchedulerMemory`) is safe to lose.
+//! The scheduler works in *rounds*. Each round computes its decisions from the current tasks and nodes. The
+//! scheduler performs no I/O and reads no clock. The state that it keeps between rounds (`SchedulerMemory`)
+//! is safe to lose.
 //!
-//! `view` defines the input and output. `order` sorts the tasks according to the `policy`, and `pass` then
-//! assigns cores, memory and GPUs in that order. It uses `placement` to choose nodes, `accounts` to enforce
-//! quotas, `locality` for data locality, and `backfill` to keep large tasks from starving. `sim` runs the
-//! scheduler on a simulated cluster.
+//! The main submodules are:
+//!
+//! - `view` defines the input and output.
+//! - `policy` defines the settings.
+//! - `order` sorts the tasks.
+//! - `pass` assigns cores, memory and GPUs to the sorted tasks.
+//! - `placement` chooses nodes.
+//! - `accounts` enforces quotas.
+//! - `locality` favors nodes that have cached a task's input.
+//! - `backfill` keeps large tasks from starving.
+//! - `sim` runs the scheduler on a simulated cluster.
 
 mod accounts;
 mod backfill;

@@ -191,9 +191,9 @@ impl SchedulingPass<'_> {
             self.decide(at, SchedAction::Thaw);
             return;
         }
-        // This frozen task cannot resume yet, so reserve cores for it. The reservation blocks only new tasks.
-        // Other frozen tasks may still resume, because they release their memory only by finishing. A waiting
-        // task may need that memory.
+        // This frozen (suspended) task cannot resume yet, so reserve cores for it. The reservation keeps new
+        // tasks from starting, but lets other frozen tasks resume. Those tasks hold memory that a waiting
+        // task may need, and they must finish in order to release it.
         self.accounts.reserve_cpus(request);
         if is_within_quota {
             self.reserved_until[node].get_or_insert(0);
@@ -261,9 +261,9 @@ impl SchedulingPass<'_> {
         self.decide(at, SchedAction::Start { node });
     }
 
-    /// Returns true if the node's reservation, if any, allows this task to start there. A node can be
-    /// reserved for a waiting task. This task may then use the node only if its time limit ends before the
-    /// waiting task needs the node.
+    /// Returns true if no reservation keeps the given task off the node. A node can be reserved for another
+    /// task that is waiting. The given task may then start there only if it would reach its time limit before
+    /// the reservation is due.
     pub(super) fn reservation_allows(&self, request: &SchedRequest, node: usize) -> bool {
         let ends_ms = request.limit_ms.map(|limit| self.now_ms.saturating_add(limit));
         self.reserved_until[node].is_none_or(|until| ends_ms.is_some_and(|ends| ends <= until))
@@ -297,7 +297,8 @@ impl SchedulingPass<'_> {
             .max_by_key(|&node| self.preemptible[node].back().map(|&at| self.positions[at]))
     }
 
-    /// Returns true if the first task to be preempted on `node` would be frozen rather than requeued.
+    /// Looks at the task that would be preempted first on the given node. Returns true if preemption would
+    /// freeze (suspend) that task instead of requeuing it.
     fn freezes(&self, node: usize) -> bool {
         self.preemptible[node].back().is_some_and(|&at| self.items[at].request.preempt == Preempt::Freeze)
     }

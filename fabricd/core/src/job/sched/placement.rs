@@ -42,8 +42,8 @@ pub(super) struct NodeAllocator<'a> {
     /// The number of tasks for each job name and node. Maintained only if some job has affinity or
     /// anti-affinity rules.
     tasks_by_name: BTreeMap<(&'a str, usize), i32>,
-    /// Maps `(job name, node)` to the number of tasks that keep the named job off that node. These are tasks
-    /// on the node whose anti-affinity rules list that job name.
+    /// Tracks which jobs are barred from which nodes by anti-affinity rules. The key is `(job name, node)`.
+    /// The value counts the tasks on that node that refuse to share a node with the named job.
     anti_affinity: BTreeMap<(&'a str, usize), i32>,
     has_affinity_rules: bool,
     /// The number of tasks that each job has on each node. Only jobs that want their tasks on different nodes

@@ -16,8 +16,10 @@ pub struct PriorityConfig {
 pub(super) const PRIORITY_MAX: u64 = 10;
 
 impl PriorityConfig {
-    /// Returns a task's sort key; lower keys run first. A task's priority rises while it waits. It keeps the
-    /// raised priority after it starts. Otherwise two tasks could keep preempting each other.
+    /// Returns a task's sort key; lower keys run first.
+    ///
+    /// A task's priority rises while the task waits, and stays raised after it starts. If the priority
+    /// dropped back at the start, two tasks could keep preempting each other.
     pub(super) fn rank(&self, now_ms: u64, item: &SchedTask<'_>) -> u64 {
         let risen = item.waited_ms(now_ms).checked_div(self.aging_ms).unwrap_or(0);
         PRIORITY_MAX.saturating_sub(u64::from(item.request.priority).saturating_add(risen))

@@ -89,8 +89,8 @@ impl fmt::Display for CpuReservation {
 #[derive(Debug)]
 pub(super) struct PlacedReservation<'a> {
     reservation: &'a CpuReservation,
-    /// Two core counts for each node. The first is the number of reserved cores. The second is the number of
-    /// cores in use by the users whom the reservation is for.
+    /// One pair per node: `(reserved cores, cores in use)`. The second number counts only tasks of the users
+    /// named in the reservation.
     cpus: Vec<(i64, i64)>,
 }
 

@@ -8,8 +8,8 @@ use super::memory::LocalityWait;
 use super::pass::SchedulingPass;
 use super::view::{SchedRequest, SchedState};
 
-/// How many tasks further back in the queue to examine, when looking for a task whose input the free node has
-/// cached.
+/// The maximum number of queued tasks to examine as candidates for a swap. The search looks for a task with
+/// cached input on the free node.
 const LOOKAHEAD_MAX: usize = 64;
 /// Limits how long a task can be passed over in favor of tasks with better data locality. The limit is the
 /// task's expected run time multiplied by this factor. After that, the task starts on any free node.
@@ -24,9 +24,9 @@ fn is_interchangeable(one: &SchedRequest, other: &SchedRequest) -> bool {
 }
 
 impl SchedulingPass<'_> {
-    /// Tries to give a free node to a later task instead of the task `items[at]`. This happens if the node
-    /// has cached the later task's input, but not this task's input. `free` is the node's index. Returns true
-    /// if a later task was started.
+    /// Tries to improve data locality by letting a later task overtake the task `items[at]`. The argument
+    /// `free` is the index of a free node. The later task starts there if that node has cached its input, but
+    /// not the input of `items[at]`. Returns true if a later task was started.
     pub(super) fn swap_for_locality(&mut self, at: usize, free: usize) -> bool {
         let Some((other, wait)) = self.find_swap(at, free) else { return false };
         self.locality.waits.push((self.items[at].request.job, wait));

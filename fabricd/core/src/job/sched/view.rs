@@ -124,9 +124,9 @@ pub struct CachedInput {
 }
 
 impl CachedInput {
-    /// Returns the node's locality score: the bytes already cached, plus half of the bytes that it has room
-    /// to cache. The second kind counts less because the first task must still fetch those bytes. Only later
-    /// tasks benefit from them.
+    /// Returns the node's locality score. Input bytes that are already cached count in full. Input bytes that
+    /// would still fit into the cache count half. They count less because the first task must fetch them, and
+    /// only later tasks benefit.
     pub(super) const fn score(self) -> u64 {
         self.cached.saturating_add(self.cacheable / 2)
     }

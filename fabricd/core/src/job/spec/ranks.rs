@@ -27,9 +27,9 @@ pub struct Ranks {
     pub subdomain: Option<String>,
 }
 
-/// Validates and completes the specification of a distributed job. A job is distributed if it sets `ranks` or
-/// asks for several Slurm nodes. Such a job gets network access and one task per rank. All of its tasks start
-/// together.
+/// Validates and completes the specification of a distributed job. A job is distributed if its job file has
+/// the `ranks` key or asks for several Slurm nodes. Such a job gets network access and one task per rank. All
+/// of its tasks start together.
 pub(super) fn finalize(spec: &mut Spec) -> Result<()> {
     let nodes = spec.slurm.as_ref().map_or(1, Slurm::nodes);
     if spec.ranks.is_none() && nodes > 1 {

@@ -39,7 +39,7 @@ pub struct Slurm {
     pub cpus_per_task: u32,
     /// Bytes of memory for each core.
     pub mem_per_cpu: Option<u64>,
-    /// The number of GPUs for each process. In contrast, `gpus` is the total across all machines.
+    /// The number of GPUs for each process. The `gpus` field below is the total across all machines.
     gpus_per_task: u32,
     gpus: Option<u32>,
     /// `--chdir`: the job's working directory. A relative path is resolved against the job's default working
@@ -230,9 +230,9 @@ impl Slurm {
     /// Computes the cores, memory and GPUs needed on each machine, and stores them in `spec`.
     fn set_node_resources(&self, spec: &mut Spec) {
         let cpus = self.tasks_per_node().saturating_mul(self.cpus_per_task);
-        // For a job on several machines, set the core limit to the cores needed per machine. Skip this if the
-        // job has no core limit, so that it can still use idle cores. A job has no limit if its script sets
-        // neither a task count nor a core count.
+        // If the job spans several machines, set its core limit to the cores needed per machine. If the job
+        // has no core limit, leave the limit unset so that the job can use idle cores. This is the case when
+        // the script sets neither a task count nor a core count.
         if self.nodes() > 1 && spec.cpus.is_some() {
             spec.cpus = Some(cpus);
         }
