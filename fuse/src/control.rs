@@ -18,8 +18,8 @@ pub(crate) const MOUNT_ROOT: Ino = Ino(1);
 pub(crate) const BASE: u64 = 0x3ff << 54;
 /// The directory of snapshots.
 pub(crate) const SNAP: Ino = Ino(BASE + 1);
-/// The real directories in the mount's root, by name and inode. The node stores them, whereas the other
-/// directories in the root are virtual.
+/// The name and inode of each real directory in the mount's root. These directories are stored in the
+/// filesystem's metadata. All other directories in the root are virtual.
 pub(crate) const TREES: [(&str, Ino); 4] =
     [("mem", ROOT), ("jobs", JOBS), ("kernels", KERNELS), ("home", HOMES)];
 /// The path of the file that explains how to search for jobs.
@@ -67,7 +67,7 @@ type EditSettings = Box<dyn Fn(SettingsEdit, &[u8]) -> Result<()> + Send + Sync>
 
 /// What writing to a control file does.
 pub enum WriteControl {
-    /// Each write is executed on its own.
+    /// The file accepts commands. The data of each write(2) is executed separately.
     Commands(RunCommands),
     /// All writes through one descriptor are collected, and then applied together as a single change to the
     /// settings.
@@ -131,8 +131,8 @@ enum ControlNode {
 struct SizeCache(Mutex<Option<(u64, Instant)>>);
 
 impl SizeCache {
-    /// A control file counts as slow if generating its contents takes at least this long. Only a slow file's
-    /// size is cached. The cached size stays valid for ten times as long as the generation took.
+    /// The threshold for caching a control file's size. The size is cached only if generating the contents
+    /// took at least this long. It then stays cached for ten times the duration of the generation.
     const SLOW: Duration = Duration::from_millis(5);
 
     fn generate(&self, file: &ControlFile) -> Vec<u8> {
@@ -160,7 +160,7 @@ pub(crate) struct ControlTree {
     queries: QueryFiles,
     pub(crate) drafts: Drafts,
     mounted: Time,
-    /// The user who mounted the filesystem, who owns all control entries.
+    /// The owner of all control files and directories. This is the user who mounted the filesystem.
     owner: Cred,
 }
 

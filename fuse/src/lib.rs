@@ -1,16 +1,22 @@
 //! The kosfs FUSE mount. It implements POSIX file semantics and write buffering on top of `trait Fabric`, the
-//! interface to the node, and must not depend on how that trait is implemented. An *embedded mount* runs
-//! inside a standalone daemon, and a *client mount* runs as a separate `mount.kosfs` process.
+//! interface to the node. It must not depend on how that trait is implemented.
 //!
-//! A FUSE backend (`backend`) receives a request from the kernel and acquires the necessary leases, which are
-//! the leader's permissions to cache or buffer data. It then calls the file operations in `fs`. Written data
-//! is buffered in `file` until it is flushed as stripes. `leases` keeps caches coherent between mounts, and
-//! `control` and `jobs` provide the virtual files. `mount` starts and stops all of these.
+//! An *embedded mount* runs inside a standalone daemon. A *client mount* runs as a separate `mount.kosfs`
+//! process.
+//!
+//! The main modules are:
+//! - `backend` receives requests from the kernel and acquires the necessary leases. A lease is the leader's
+//!   permission to cache or buffer data.
+//! - `fs` implements the file operations that the backend then calls.
+//! - `file` buffers written data until it is flushed as stripes.
+//! - `leases` keeps caches coherent between mounts.
+//! - `control` and `jobs` provide the virtual files.
+//! - `mount` starts and stops all of the above.
+//! - `arena` is shared memory for the state that must survive a crash.
+//! - `supervisor` passes that memory and the FUSE connection to the restarted process.
 //!
 //! A request that waits for a lease, a file lock or the end of a job does not block a serving thread. It is
-//! *parked*: stored and answered later. State that must survive a crash is in shared memory (`arena`), which
-//! the `supervisor` passes to the restarted process together with the FUSE connection. See
-//! docs/design/mount.md for the design.
+//! *parked*: stored and answered later. See docs/design/mount.md for the design.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod arena;

@@ -28,7 +28,8 @@ pub(crate) struct QueryFiles {
 }
 
 impl QueryFiles {
-    /// Remembers a query and returns its number, which is stable within this process.
+    /// Remembers a query, and returns the number that identifies its virtual file. The same query gets the
+    /// same number for as long as this process runs.
     pub(crate) fn number(&self, dir: usize, name: &str) -> u64 {
         let number = MARK | self.hasher.hash_one((dir, name)) & (MARK - 1);
         let (all, order) = &mut *lock(&self.recent);

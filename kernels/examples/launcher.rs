@@ -1,5 +1,7 @@
-//! A minimal launcher process through which `NativeExecutor` can run jobs. Its arguments are a tag that identifies it
-//! in the process list, the mount point, and the paths to hide from jobs.
+//! A minimal launcher process through which `NativeExecutor` can run jobs. Its arguments are:
+//! 1. A tag that identifies the launcher in the process list.
+//! 2. The mount point.
+//! 3. The paths to hide from jobs.
 
 use std::io;
 use std::path::PathBuf;

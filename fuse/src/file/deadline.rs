@@ -33,7 +33,8 @@ impl Deadline {
         self.timeout.saturating_sub(self.started.elapsed())
     }
 
-    /// Whether a request may keep waiting. It may until the deadline passes or the calling program is killed.
+    /// Whether a request may keep waiting. Returns false once the deadline has passed or the calling program
+    /// has been killed.
     pub(crate) fn allows_waiting(self) -> bool {
         !self.remaining().is_zero() && !caller::is_abandoned(self.started.elapsed())
     }

@@ -63,8 +63,8 @@ impl DirtyRanges {
         // each byte either old or new.
         let (mut at, mut fresh) = (begin + head.len() as u64, Vec::new());
         for part in rest.chunks(STRIPE_BYTES_MAX) {
-            // A write that continues after a full stripe is probably sequential, so allocate a whole stripe
-            // for it.
+            // Allocate a stripe-sized buffer if this data directly follows a full buffer. The program is then
+            // probably writing sequentially.
             let follows = before.is_some() || !fresh.is_empty();
             let capacity = if follows { STRIPE_BYTES_MAX } else { part.len() };
             fresh.push((at, ArenaBuf::new(owner, at, part, capacity)?));
@@ -99,7 +99,7 @@ impl DirtyRanges {
         (start + range.len() as u64 > end).then_some(start)
     }
 
-    /// Truncates the range that spans `off`, so that it ends there.
+    /// If a buffered range crosses the file offset `off`, shortens that range so that it ends there.
     fn truncate_at(&mut self, off: u64) {
         if let Some((&start, range)) = self.ranges.range_mut(..off).next_back() {
             // The ranges are held in memory, so their lengths fit usize.
@@ -136,7 +136,8 @@ impl DirtyRanges {
         Ok(())
     }
 
-    /// Removes the bytes in `off..end`. The caller must first split any range that spans `end`.
+    /// Removes the buffered bytes in `off..end`. No buffered range may cross the offset `end`. The caller
+    /// must split such a range first.
     pub(crate) fn remove(&mut self, off: u64, end: u64) {
         if off < end {
             self.truncate_at(off);
@@ -212,7 +213,8 @@ impl DirtyRanges {
         self.ranges.values().filter_map(ArenaBuf::mtime).max()
     }
 
-    /// Clears the modification times of all ranges. Call this when the file's committed mtime is newer.
+    /// Clears the modification times of all buffered ranges. Call this when the file's committed mtime is
+    /// newer than those times.
     pub(crate) fn clear_mtime(&mut self) {
         let written = self.ranges.values().filter(|range| range.mtime().is_some());
         written.for_each(|range| range.set_mtime(None));

@@ -11,9 +11,9 @@ use super::dirty::DirtyRanges;
 use super::open_file::{FlushData, OpenFile};
 use super::pack::{HOLE_BYTES, PackedStripe, pack};
 
-/// The maximum number of bytes that a flush stores inline in the metadata. This limit applies to the
-/// durability classes `memory` and `scratch`. Their stripes need no disk sync, so writing a stripe is faster
-/// for anything larger.
+/// The maximum number of bytes that a flush stores inline in the metadata, for the durability classes
+/// `memory` and `scratch`. For more data than this, writing a stripe is faster, because stripes of these
+/// classes need no disk sync.
 const INLINE_WITHOUT_SYNC_MAX: usize = 16 << 10;
 /// Number of stripes that one flush encodes and writes in parallel.
 const PARALLEL_STRIPES: usize = 4;
@@ -97,14 +97,15 @@ pub(crate) fn flush<'a, F: Fabric>(
     (released, failed)
 }
 
-/// Whether the file is small enough to be stored inline in the metadata. The size that counts is the size
-/// after this flush.
+/// Whether the file will be small enough after this flush to be stored inline in the metadata.
 ///
-/// Another mount may extend the file meanwhile. That is harmless: the file's first bytes then stay inline.
+/// Another mount may extend the file between this check and the commit. That is harmless: the file's first
+/// bytes then stay inline.
 fn is_small<F: Fabric>(fabric: &F, ino: Ino, taken: &FlushData) -> Result<bool> {
     let max = INLINE_BYTES_MAX as u64;
     let end = taken.dirty.iter().last().map_or(0, |(off, bytes)| off + bytes.len() as u64);
-    // Check the local sizes first, because fetching the committed size may need a request to the daemon.
+    // Check the size of the buffered data first, because that is cheap. Fetching the committed size may need
+    // a request to the daemon.
     Ok(end > 0 && end.max(taken.size.unwrap_or(0)) <= max && fabric.attr(ino)?.size <= max)
 }
 
@@ -141,8 +142,8 @@ fn finish<F: Fabric>(
     (released, error)
 }
 
-/// Reports a flush failure to the node. Flushes are retried, so only the first of consecutive failures is
-/// reported.
+/// Reports a flush failure to the node. A failed flush is retried, and may fail many times in a row. Only the
+/// first of those failures is reported.
 fn report<F: Fabric>(fabric: &F, file: &OpenFile, e: &Error) {
     if e.kind() != Kind::Fenced && file.begins_failing() {
         let what = format!(
@@ -177,8 +178,8 @@ fn write<F: Fabric>(
     let plan = pack(&dirty);
     let packed = &plan.stripes;
     let ids = write_stripes(fabric, policy, packed, deadline);
-    // Several files can share a stripe, but only one file's commit adds the stripe to the metadata. This list
-    // holds the index of that file for each stripe.
+    // For each stripe, record which file's commit adds the stripe to the metadata. Several files can share a
+    // stripe, but only one of them adds it.
     let mut registered_by = vec![None; packed.len()];
     let mut ops = Vec::with_capacity(jobs.len());
     let mut commit = |file: usize, job: &FileFlush<'_>| {

@@ -30,8 +30,8 @@ impl Flusher {
     pub(crate) fn start<F: Fabric + 'static>(files: Arc<FileTable<F>>) -> Result<Self> {
         let (commands, received) = mpsc::sync_channel(1);
         let old = Duration::from_secs(DIRTY_AGE_SECS_MAX);
-        // Give the file table a sender, so that writes can wake the flusher thread. No sender is set yet,
-        // because a mount starts only one flusher.
+        // Give the file table a channel through which writes can wake the flusher thread. `get_or_init`
+        // always stores this channel, because a mount starts only one flusher.
         files.flusher.get_or_init(|| commands.clone());
         let run = move || {
             loop {

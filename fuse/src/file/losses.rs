@@ -11,11 +11,11 @@ use std::time::Instant;
 
 use kos_types::{Error, Ino, Kind, Loss, Losses as Report, Result};
 
-/// The maximum number of files with lost writes that the mount remembers. The next fsync of such a file
+/// The maximum number of files that the mount marks as having lost writes. The next fsync of a marked file
 /// fails, on any descriptor.
 ///
-/// If more files lose writes, they are not remembered. Their loss is then reported only on descriptors that
-/// were open when it happened.
+/// Beyond this limit, files are not marked. Their loss is then reported only on descriptors that were open
+/// when it happened.
 const UNSYNCED_MAX: usize = 1 << 20;
 /// Number of recent losses whose paths are recorded. The list must fit into one extended attribute of 64 KiB.
 const LISTED_MAX: usize = 100;
@@ -28,8 +28,8 @@ pub(crate) struct LossLog {
     /// The latest losses, oldest first.
     listed: VecDeque<(Instant, String)>,
     total: u64,
-    /// Two saved values of `total`. The second was saved at the latest fsync of the mount's root. The first
-    /// was saved at the fsync before that.
+    /// The total number of losses at each of the last two fsyncs of the mount's root, older first. These
+    /// values are used to count the losses since either fsync.
     reported: (u64, u64),
 }
 

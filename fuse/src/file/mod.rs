@@ -1,12 +1,15 @@
 //! Write buffering, and the table of files that are open or dirty.
 //!
-//! `FileTable` holds one `OpenFile` for each such file. A write reserves space and is stored in the file's
-//! dirty ranges (`dirty`). The ranges are in the *arena*, shared memory that survives a crash of this
-//! process. A flush (`flush`) packs the ranges into stripes (`pack`) and commits them, either on demand or in
-//! the background (`flusher`). A read fetches the committed data and overlays the buffered data.
+//! `FileTable` holds one `OpenFile` for each such file. A write reserves space and is then buffered. The
+//! buffers are in the *arena*, shared memory that survives a crash of this process. A read fetches the
+//! committed data and overlays the buffered data.
 //!
-//! If a flush fails, its data stays buffered. If the data has to be discarded, the loss is reported
-//! (`losses`).
+//! The main submodules are:
+//! - `dirty` holds the buffered byte ranges of a file.
+//! - `pack` packs those ranges into stripes.
+//! - `flush` writes and commits the stripes. If a flush fails, its data stays buffered.
+//! - `flusher` runs flushes in the background. Requests can also flush on demand.
+//! - `losses` reports buffered data that had to be discarded.
 //!
 //! Lock order: take a file's flush lock before its state lock, and take the flush locks of several files in
 //! inode order.
@@ -94,9 +97,10 @@ pub(crate) struct FileTable<F> {
     /// has changed.
     evictions: AtomicU64,
     read_cache: ReadCache,
-    /// The number of times that this mount has lost its session with the leader (was *fenced*). After each
-    /// loss, the buffered writes may not be flushed until they have been checked for conflicts. While the
-    /// count is zero, requests need not look for such writes.
+    /// The number of times that this mount has lost its session with the leader (was *fenced*).
+    ///
+    /// Losing a session puts the buffered writes on hold until they have been checked for conflicts with
+    /// other mounts. While this count is zero, no write can be on hold, so requests skip that check.
     fences: AtomicU64,
     /// Held while the mount decides whether to keep or discard a file's buffered writes. That decision is
     /// needed after the mount has lost its session with the leader.
@@ -222,8 +226,8 @@ impl<F: Fabric> FileTable<F> {
         self.find(ino)?.state().users.sealed.as_ref().map(|(seal, _)| *seal)
     }
 
-    /// Returns the attributes that a sealed file had when it was last opened. Returns `None` unless the
-    /// kernel is reading the file through FUSE passthrough.
+    /// If the kernel is reading a sealed (immutable) file through FUSE passthrough, returns the attributes
+    /// from the file's last open. Returns `None` for all other files.
     pub(crate) fn passthrough_attr(&self, ino: Ino) -> Option<Attr> {
         let file = self.find(ino)?;
         let users = &file.state().users;
@@ -247,8 +251,9 @@ impl<F: Fabric> FileTable<F> {
         self.find(ino).and_then(|file| file.state().size_min)
     }
 
-    /// Returns a lower bound on the file's size, and fetches the size if none is known. The caller must hold
-    /// a lease on part of the file, which prevents truncation.
+    /// Returns a lower bound on the file's size. If no bound is known, fetches the size from the node. The
+    /// caller must hold a lease on some part of the file. Any such lease keeps other mounts from truncating
+    /// the file.
     pub(crate) fn fetch_size_min(&self, ino: Ino) -> Result<u64> {
         let file = self.get_or_insert(ino);
         let known = file.state().size_min;
@@ -399,9 +404,8 @@ impl<F: Fabric> FileTable<F> {
         }
     }
 
-    /// Whether the calling process can leave it to other processes to commit the file's buffered data. This
-    /// is true if the caller wrote none of the data, and all the writers are still running. The writers will
-    /// commit the data when they close the file.
+    /// Whether all of the file's buffered data was written by other processes that are still running. If so,
+    /// the calling process need not commit the data. The writers will commit it when they close the file.
     ///
     /// `thread` is the ID of the calling thread.
     pub(crate) fn is_written_by_others(&self, ino: Ino, thread: u32) -> bool {
@@ -433,8 +437,8 @@ impl<F: Fabric> FileTable<F> {
     /// Wakes the flusher, so that it flushes large buffers now.
     fn wake_flusher(&self) {
         if let Some(flusher) = self.flusher.get() {
-            // The send fails if a wake-up is already queued, or if the mount is stopping and flushes
-            // everything anyway.
+            // Ignore a failed send. Either a wake-up is already queued, or the mount is stopping and will
+            // flush everything anyway.
             let _ = flusher.try_send(FlusherCommand::Flush);
         }
     }
@@ -534,8 +538,9 @@ impl<F: Fabric> FileTable<F> {
         self.flush_matching(|_| true, reports_error)
     }
 
-    /// Flushes the files for which the callback `wanted` returns true, and returns the first error. A file's
-    /// error is returned only if the callback `reports_error` returns true for that file.
+    /// Flushes a selection of files, and returns the first error. It takes two callbacks:
+    /// - `wanted` selects the files to flush.
+    /// - `reports_error` selects the files whose errors may be returned.
     fn flush_matching(
         &self,
         wanted: impl Fn(&OpenFile) -> bool,
@@ -656,8 +661,8 @@ impl<F: Fabric> FileTable<F> {
         self.retry_after_reap(|| self.fabric.propose_once(op.clone(), exactly_once::request_id()))
     }
 
-    /// Runs `apply`. If it fails for lack of space or quota, frees the queued unlinked inodes and retries
-    /// once.
+    /// Runs the callback `apply`. If it fails for lack of space or quota, this function frees the unlinked
+    /// inodes that are queued for deletion. It then runs the callback once more.
     pub(crate) fn retry_after_reap<R>(&self, apply: impl Fn() -> Result<R>) -> Result<R> {
         match apply() {
             Err(e) if matches!(e.kind(), Kind::NoSpace | Kind::QuotaExceeded) => {

@@ -21,8 +21,9 @@ use crate::kernel_cache::Backing;
 /// The maximum number of attempts for one read. A read starts over if the file is flushed or committed while
 /// the read is running.
 const READ_TRIES: usize = 16;
-/// The number of attempts that a read makes without the file's flush lock. Later attempts take the lock,
-/// because on a busy machine concurrent flushes could otherwise force every attempt to restart.
+/// The number of attempts that a read makes before it takes the file's flush lock. A read has to start over
+/// if a flush overlaps it. On a busy machine, that could happen every time, so later attempts hold the lock
+/// to keep flushes out.
 const READ_TRIES_UNLOCKED: usize = 3;
 
 /// The changes to one file that a running flush will commit: the data, the size and the mtime.
@@ -41,7 +42,8 @@ pub(crate) struct FlushData {
 pub(crate) struct OpenFile {
     owner: BufferOwner,
     state: Mutex<FileState>,
-    /// Held during a flush, and during any other change to the file's committed data. Take it before `state`.
+    /// The file's flush lock. It is held during a flush, and during any other change to the file's committed
+    /// data. Take it before locking the `state` field.
     flush: TimedLock,
     /// Notified when a writer closes the file, or when sealing or a truncation finishes.
     closed: Condvar,
@@ -191,8 +193,8 @@ impl OpenFile {
         state.overcommit_error = Some(why);
     }
 
-    /// Returns a pending out-of-space error, and marks it as reported. Such an error is pending if the mount
-    /// buffered data without space for it, and has not told any program yet.
+    /// Fails with an out-of-space error if the mount has buffered data without having space for it. The error
+    /// is returned only once, and then counts as reported.
     pub(crate) fn take_unreported_error(&self) -> Result<()> {
         let mut state = self.state();
         let unreported = std::mem::take(&mut state.error_unreported);
@@ -241,8 +243,8 @@ impl OpenFile {
         Ok(ReadData::Filled(done))
     }
 
-    /// Tries to read a sealed file from this machine's cached copy. This is used while the copy is still
-    /// being filled. Returns `None` if the copy does not contain the range.
+    /// Tries to read a sealed (immutable) file from this machine's cached copy. The mount uses this while the
+    /// file is still being loaded into the cache. Returns `None` if the requested range is not cached.
     fn read_sealed_cache<F: Fabric>(&self, fabric: &F, off: u64, out: &mut [u8]) -> Option<usize> {
         let size = self.state().users.sealed.as_ref().map(|(_, attr)| attr.size);
         let size = size.filter(|&size| size >= limits::SEALED_CACHE_FILE_BYTES_MIN)?;
@@ -358,9 +360,9 @@ impl OpenFile {
                 kept.merge(std::mem::take(&mut state.dirty));
                 state.dirty = kept;
                 state.dirty_since.get_or_insert_with(Instant::now);
-                // Record the error, unless the mount has only lost its session (`Fenced`). In that case, the
-                // mount may still commit the data in its next session. If it discards the data instead, it
-                // records an error then.
+                // Record the error, unless it is `Fenced`. That error only means that the mount has lost its
+                // session, and the data may still be committed in the next session. An error is recorded
+                // later if the data has to be discarded.
                 if e.kind() != Kind::Fenced {
                     state.errors += 1;
                     state.error = Some(e);

@@ -14,7 +14,7 @@ pub(crate) enum OpenAccess {
     Stream,
 }
 
-/// The path that a descriptor's reads and writes take.
+/// How a descriptor accesses the file's data, for example through the page cache or with direct I/O.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IoMode {
     /// Through the page cache.
@@ -27,8 +27,8 @@ pub(crate) enum IoMode {
     Passthrough,
 }
 
-/// Counts a file's open descriptors by I/O mode. A closed descriptor still counts while a memory mapping made
-/// from it exists, because the kernel releases the descriptor only after its last mapping is gone.
+/// Counts a file's open descriptors by I/O mode. A descriptor that was used for mmap(2) still counts after
+/// close(2). The kernel releases it only when its last mapping is gone.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct DescriptorCounts {
     cached: u32,

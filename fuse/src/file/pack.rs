@@ -53,8 +53,8 @@ impl FlushPlan<'_> {
     }
 }
 
-/// Returns the longest prefix of `bytes` that consists only of hole blocks or only of data blocks. The
-/// returned flag is true for holes. `off` is the file offset at which the slice starts.
+/// Returns the first run of blocks in `bytes`. In a run, either all blocks become holes or all blocks are
+/// stored as data. The returned flag is true for holes. `off` is the file offset at which the slice starts.
 fn next_run(off: u64, bytes: &[u8]) -> (&[u8], bool) {
     let block = |at: usize| {
         let to_boundary = HOLE_BYTES - (off as usize + at) % HOLE_BYTES;

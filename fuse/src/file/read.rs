@@ -1,5 +1,5 @@
-//! The result of a read. Data that is contiguous in the read cache is sent to the kernel from there, which
-//! saves a copy.
+//! The result of a read. If a single entry of the read cache holds all the data, the result refers to that
+//! entry. This saves a copy when the data is sent to the kernel.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -105,7 +105,7 @@ impl ReadCache {
         Some(ReadData::Cached(piece, from..from + len))
     }
 
-    /// Fills `out` from the cache, or calls `read` on a miss.
+    /// Fills the buffer `out` from the cache. On a cache miss, the callback `read` fetches the data.
     pub(super) fn read(
         &self,
         position: StripeOffset,

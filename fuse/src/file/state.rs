@@ -22,7 +22,7 @@ pub(crate) fn now() -> Time {
 pub(crate) struct FileState {
     /// The data that was written since the last flush began.
     pub(super) dirty: DirtyRanges,
-    /// The data of the flush in progress. `dirty` is newer where the two overlap.
+    /// The data that is being flushed right now. The `dirty` field may hold newer data for the same offsets.
     pub(super) flushing: Arc<DirtyRanges>,
     /// The file size according to the buffered writes. It is set only if those writes may have extended the
     /// file.
@@ -37,11 +37,11 @@ pub(crate) struct FileState {
     /// Counts flushes and other changes to the committed file. A read restarts if the count changes while it
     /// runs.
     pub(super) flushes: u64,
-    /// The latest flush error. `errors` counts all errors so far.
+    /// The latest flush error. The next field, `errors`, counts all flush errors so far.
     pub(super) error: Option<Error>,
     pub(super) errors: u64,
-    /// True if buffered writes of this file were discarded. While this is set, the `error` field is not
-    /// cleared at the end of an outage, so the loss is still reported.
+    /// True if buffered writes of this file were discarded. The mount normally clears the `error` field when
+    /// it recovers from a lost session. This flag prevents that, so that the loss is still reported.
     pub(super) has_lost: bool,
     /// Set if the mount lost its session with the leader while this file had buffered writes. The value is
     /// the ID of the lost session. The writes must not be flushed while this is set, because another mount
@@ -74,8 +74,8 @@ pub(crate) struct FileState {
 
 /// The state that all descriptors of a file share.
 ///
-/// Its counters keep writing and sealing (making the file immutable) apart. Sealing waits for the writers to
-/// close the file. A new writer waits for sealing to finish.
+/// The counters ensure that the file is not written while it is being sealed (made immutable). Sealing waits
+/// for the writers to close the file. A new writer waits for sealing to finish.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FileUsers {
     /// Number of descriptors that are open for writing.

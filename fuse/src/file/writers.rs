@@ -1,9 +1,9 @@
 //! Tracks which threads wrote a file's buffered data. A process that wrote nothing can then close the file
 //! without committing the data.
 //!
-//! This matters while the leader is down, because a commit waits for the leader. Every child process closes
-//! the descriptors that it inherited. If those closes committed, a program with an open log file could not
-//! start any child, not even the command that restarts the leader.
+//! This matters while the leader is down, because commits then block. Consider a program with an open log
+//! file. Each child process inherits the descriptor and closes it. If that close had to commit, every child
+//! would hang, including a command that restarts the leader.
 
 use std::path::Path;
 

@@ -12,8 +12,8 @@ use super::Fs;
 use crate::jobs;
 use crate::leases::{DirVersion, OwnedName, whole_file};
 
-/// The limit on entries for caching a directory's complete listing. The directory must have fewer entries
-/// than this, so that listing it costs only as much as a few lookups.
+/// The mount caches a directory's complete listing only if the directory has fewer entries than this. Such a
+/// short listing costs only as much as a few lookups.
 ///
 /// The mount fetches the listing after repeated lookups of names that do not exist.
 const FULL_LISTING_MAX: usize = 256;
@@ -74,7 +74,7 @@ impl<F: Fabric> Fs<F> {
                 // file must be flushed before it is renamed over another file.
                 Ok(attr) if attr.kind == FileKind::File => add(whole_file(attr.ino, Mode::Shared)),
                 Ok(_) => {}
-                // The operation itself will report this error.
+                // Ignore the error here. The namespace change will hit the same error and report it.
                 Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::NotDir) => {}
                 Err(e) => return Err(e),
             }
@@ -163,7 +163,7 @@ impl<F: Fabric> Fs<F> {
     }
 
     /// Returns a directory's attributes, from the cache if possible. The caller must hold a shared lease on
-    /// its names.
+    /// the directory's entries.
     pub(crate) fn cached_or_fetched_attr(&self, ino: Ino) -> Result<Attr> {
         self.leases.names.attr(ino).map_or_else(|| self.attr(ino), Ok)
     }

@@ -136,8 +136,9 @@ impl<F: Fabric> Fs<F> {
                 self.files.reserve(ino, Some(off), len)?;
                 self.fabric.release(ino, len);
                 if mode == Allocate::Extend && self.attr(ino)?.size < end {
-                    // Extend the file with a zero-length hole. Unlike setting the size, this cannot shrink a
-                    // file that another mount has just extended.
+                    // Extend the file by punching a hole of length zero, together with a minimum file size.
+                    // Setting an exact size would be unsafe: it could shrink a file that another mount has
+                    // just extended.
                     self.files.punch(ino, end, 0, Some(end))?;
                 }
                 Ok(())
@@ -147,8 +148,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Implements `SEEK_DATA` if `data` is true, and otherwise `SEEK_HOLE`. Returns the first matching offset
-    /// at or after `off`, or `None` if there is none.
+    /// Implements lseek(2) with `SEEK_DATA` or `SEEK_HOLE`. The `data` argument is true for `SEEK_DATA`.
+    /// Returns the first matching offset at or after `off`, or `None` if there is none.
     pub(crate) fn seek(&self, ino: Ino, off: u64, data: bool) -> Result<Option<u64>> {
         // Virtual files report zero blocks, so cp(1) takes them for sparse files and searches for holes. Fail
         // that search, which makes cp read them normally.

@@ -33,7 +33,8 @@ impl InodeDomain {
         }
     }
 
-    /// Whether the node stores the inode. The mount generates all other inodes.
+    /// Whether this is a real inode, which is stored in the filesystem's metadata. All other inodes are
+    /// virtual, and the mount generates them.
     pub(crate) const fn is_stored(self) -> bool {
         matches!(self, Self::Stored | Self::Snapshot)
     }
@@ -43,7 +44,7 @@ impl InodeDomain {
         matches!(self, Self::Stored)
     }
 
-    /// Checks that the node stores the inode.
+    /// Checks that this is a real inode, which is stored in the filesystem's metadata.
     ///
     /// # Errors
     /// `NotPermitted` for a virtual inode, whose names and attributes cannot be changed.

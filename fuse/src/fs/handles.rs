@@ -21,7 +21,7 @@ const WORDS: usize = 5;
 /// the open(2) flags.
 const IO_MODE_SHIFT: u32 = 32;
 const WRITES: u64 = 1 << 40;
-/// Marks the handle of a control file or of a job's virtual file.
+/// A flag in a handle's record. It is set if the handle belongs to a control file or to a job's virtual file.
 const CONTROL: u64 = 1 << 41;
 
 /// The width in bits of the counter in a handle number.
@@ -61,7 +61,8 @@ pub(crate) struct Handles {
     slots: SlotTable<WORDS>,
     all: Mutex<HashMap<u64, HandleEntry>>,
     last: AtomicU64,
-    /// The previous process's handles, keyed by the ID of the request that opened them.
+    /// The file handles that the previous mount process opened. The key is the ID of the FUSE request that
+    /// opened the handle.
     inherited: Mutex<HashMap<u64, u64>>,
 }
 

@@ -124,8 +124,8 @@ impl<F: Fabric> Fs<F> {
         self.job_op(JobOp::Cancel(id)).map(drop)
     }
 
-    /// Whether the file is a job's output file that the given process already has open. The file must be in a
-    /// job's directory, and must be the process's standard output or standard error.
+    /// Whether the given process uses this file as its job output. This is true if the file is in a job's
+    /// directory, and is the process's standard output or standard error.
     pub(crate) fn is_own_output(&self, ino: Ino, pid: u32) -> bool {
         // Check `is_writable` first, because it is cheap and usually false: programs rarely reopen or
         // truncate a file that is already open for writing.
@@ -149,8 +149,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Passes the virtual entries of a job's directory to `add`. Returns true if `add` reported that the
-    /// listing is full.
+    /// Lists the virtual files in a job's directory, by passing each one to the callback `add`. Returns true
+    /// if the callback reported that the reply is full.
     pub(crate) fn job_files_list(
         &self,
         dir: Ino,

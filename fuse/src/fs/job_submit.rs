@@ -1,5 +1,5 @@
-//! Job submission. A file in `jobs/` becomes a job when its last writer closes it, or immediately if it is
-//! renamed or linked there.
+//! Job submission. A file that is written in `jobs/` becomes a job when its last writer closes it. A file
+//! that is renamed or linked into `jobs/` becomes a job immediately.
 
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ impl<F: Fabric> Fs<F> {
         check_create(dir, FileKind::File, mode)
     }
 
-    /// Starts tracking a newly created file as a submission, if it is a job file in `jobs/`.
+    /// Runs after a file is created. If it is a job file in `jobs/`, records it as a pending job submission.
     pub(crate) fn job_created(&self, (parent, name): Name<'_>, ino: Ino, caller: Caller) {
         if parent == JOBS && !is_temporary_name(name) {
             self.submissions.begin(ino, name, caller.submitter(self.idmapped));
@@ -175,7 +175,7 @@ impl<F: Fabric> Fs<F> {
     /// as the submitter, without any supplementary groups.
     pub(super) fn resume_submission(&self, entry: &Dirent, owner: Submitter) -> Result<()> {
         let (ino, name) = (entry.attr.ino, &entry.name);
-        // This size includes buffered writes, unlike the one in `entry`.
+        // Fetch the size again, because the size in the directory entry does not include buffered writes.
         let is_empty = self.attr(ino)?.size == 0;
         let before = if is_empty { None } else { self.pending_job(name)? };
         let submitter = before.as_ref().map_or(owner, |job| job.submitter.clone());
@@ -198,8 +198,8 @@ impl<F: Fabric> Fs<F> {
         Ok(())
     }
 
-    /// Finds the job that was submitted under this file name. Returns the job only if it is still waiting for
-    /// the last writer to close the job file.
+    /// Finds an unfinished job submission by the name of its job file. A submission is unfinished if the job
+    /// exists but is still waiting for the last writer to close the file.
     fn pending_job(&self, name: &[u8]) -> Result<Option<Job>> {
         let link = match self.fabric.lookup(JOBS_BY_NAME, name) {
             Ok(link) => self.fabric.readlink(link.ino)?,
@@ -286,8 +286,10 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Submits a file as a job, or records the reason for its rejection in `rejected/`. If an earlier close
-    /// of the file has already created a job, `again` holds that job's ID.
+    /// Submits a file as a job. If the job is rejected, records the reason in `rejected/`.
+    ///
+    /// An earlier close of the same file may already have created a job. The `again` argument then holds that
+    /// job's ID.
     fn submit(&self, name: &[u8], ino: Ino, submitter: &Submitter, again: Option<JobId>) -> Result<JobId> {
         let attr = self.attr(ino);
         let mode = attr.as_ref().map_or(0, |attr| attr.mode);

@@ -30,9 +30,11 @@ impl<F: Fabric> Fs<F> {
         !self.is_client_mount
     }
 
-    /// Records that a reply with these attributes is about to be sent, and returns how long the kernel may
-    /// cache it. The result is nonzero only if the mount holds the inode's read lease and the callback
-    /// `grants` returns true.
+    /// Returns how long the kernel may cache a reply with these attributes (the TTL). Also records that the
+    /// reply is about to be sent.
+    ///
+    /// A nonzero TTL requires that the mount holds the inode's read lease. The callback `grants` must also
+    /// return true.
     fn grant_ttl(
         &self,
         (attr, counts): (&Attr, bool),
@@ -45,8 +47,8 @@ impl<F: Fabric> Fs<F> {
             ttls.was_recently_changed(now, attr.ino)
         });
         let mut ttl = Duration::ZERO;
-        // Give no TTL to inodes that this mount is changing, because their read leases would be recalled
-        // immediately.
+        // Do not let the kernel cache an inode that this mount is changing. Caching needs a read lease, and
+        // the leader would recall that lease immediately.
         if !is_busy && !self.leases.is_writable(attr.ino) && !self.has_volatile_attrs(attr) {
             self.fabric.with_read_lease(attr, &mut |remaining| {
                 if sweeps.with_ttls(&mut grants) {
@@ -86,9 +88,9 @@ impl<F: Fabric> Fs<F> {
             return TTL_MAX;
         }
         self.note_entry_reply((dir, name), attr);
-        // Let the kernel cache the name only if this reply is sent without delay. The reply is delayed if
-        // `size_accepted` is false, because another thread must first tell the kernel that the file has
-        // grown.
+        // Do not let the kernel cache the name if this reply will be delayed. That is the case if
+        // `size_accepted` is false. The reply must then wait until another thread has told the kernel that
+        // the file has grown.
         let may = size_accepted && self.expires_names.load(Ordering::Relaxed);
         self.grant_ttl((attr, size_accepted), thread, |ttls, now| {
             // Check the name cache again, because the directory's lease may have been recalled since the
@@ -124,8 +126,9 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Checks that the kernel's cached entry for the old name of a rename is not stale. The kernel will move
-    /// that entry to the new name and keep using it. The caller must hold the rename's leases.
+    /// Checks before a rename that the kernel has cached the right inode for the old name. This matters
+    /// because the kernel will move its cache entry to the new name and keep using it. The caller must hold
+    /// the rename's leases.
     ///
     /// # Errors
     /// `Stale` if another mount has made the old name refer to a different inode. The kernel then resolves
@@ -142,8 +145,8 @@ impl<F: Fabric> Fs<F> {
         Ok(())
     }
 
-    /// Records that the kernel is about to move its cached entries for a rename. Both names must already be
-    /// removed from the mount's name cache.
+    /// Records a rename, after which the kernel moves its cache entry from the old name to the new name. The
+    /// caller must first remove both names from the mount's own name cache.
     pub(super) fn note_rename(&self, from: Name<'_>, to: Name<'_>, mode: RenameMode) {
         if self.is_client_mount {
             let [from, to] = [from, to].map(|(dir, name)| (dir, name.to_vec()));
@@ -170,11 +173,12 @@ impl<F: Fabric> Fs<F> {
         for loose in all {
             let is_current = match loose.ino {
                 Some(ino) if self.is_name_cached((dir.ino, &loose.name), ino) => true,
-                // Ask the leader whether the name is really stale, to avoid a harmful invalidation.
+                // Ask the leader whether the name is really stale, because invalidating this name could do
+                // harm.
                 //
-                // The kernel may still be processing a reply about this name. If the mount only marked the
-                // name as expired, that reply would make it valid again. The mount would therefore have to
-                // report the name as deleted, which also unmounts anything mounted on it.
+                // Normally the mount only marks a name as expired. Here, the kernel may still be processing
+                // an earlier reply, which would make the name valid again. The mount would have to report the
+                // name as deleted instead. That would also unmount anything mounted on it.
                 Some(ino) if loose.has_reply_in_flight => match self.fabric.lookup(dir.ino, &loose.name) {
                     Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => false,
                     found => found?.ino == ino,

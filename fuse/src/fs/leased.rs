@@ -29,9 +29,11 @@ impl<F: Fabric> Fs<F> {
         self.leases.gate.drain(REQUEST_TIMEOUT)
     }
 
-    /// Acquires leases and then calls `run`, either immediately or later on another thread. The callback
-    /// `wants` lists the leases to acquire. If a lease is not granted, `run` receives an error. If no other
-    /// mount exists, no leases are acquired.
+    /// Acquires leases, and then runs an operation under them. If no other mount exists, no leases are
+    /// acquired. It takes two callbacks:
+    /// - `wants` lists the leases to acquire.
+    /// - `run` is the operation. It is called either immediately or later on another thread. It receives an
+    ///   error if a lease was not granted.
     pub(crate) fn with_leases(
         self: &Arc<Self>,
         wants: impl FnOnce() -> Vec<LeaseSpec>,
@@ -121,8 +123,9 @@ impl<F: Fabric> Fs<F> {
     {
         let mode = self.leases.page_fill_mode(ino);
         let want = self.range_lease(ino, touched.range, mode);
-        // Describe the pages that the kernel has locked for this read. If they span several stripes, the
-        // mount is allowed to fail the read to break a deadlock. The kernel then retries one page at a time.
+        // Tell the lease client which pages the kernel has locked for this read. If the pages span several
+        // stripes, the read may be failed to break a deadlock. That is safe, because the kernel then retries
+        // one page at a time.
         let holds = match want.span {
             _ if !touched.locks_pages => HeldPages::Nothing,
             span if span == Span::ALL || span.is_one_stripe() => HeldPages::Pages(to_span(touched.range)),

@@ -1,12 +1,13 @@
 //! Filesystem semantics, independent of the FUSE wire protocol.
 //!
-//! `Fs` holds all state of a mount, and each submodule adds one group of methods to it. An operation first
-//! classifies its inode as stored or virtual (`domain`), and then calls the node or generates the result.
+//! `Fs` holds all state of a mount. An operation first checks whether its inode is stored or virtual (see the
+//! `domain` module). For a stored inode, it calls the node. For a virtual inode, it generates the result.
 //! While other mounts exist, the caller must hold the leases that the operation needs.
 //!
+//! Each of these submodules adds one group of methods to `Fs`:
 //! - POSIX operations: `names`, `listing`, `attributes`, `xattrs`, `open`, `data` and `sync`.
 //! - Coherence between mounts: `leased`, `cached_names`, `kernel_ttls`, `recall` and `relaxed`.
-//! - Recovery: `reclaim` after a fence, `recover` after a crash, and `hand_over` for an upgrade.
+//! - Recovery: `reclaim` after a lost session, `recover` after a crash, and `hand_over` for an upgrade.
 //! - Sealed files and jobs: `seal`, `job_submit`, `job_rejected` and `job_files`.
 
 mod attributes;
@@ -112,8 +113,8 @@ pub(crate) struct Fs<F> {
     /// the inode is in neither place. The FORGET holds the read lock during the move. The handover takes the
     /// write lock before it lists the inodes.
     forgetting: RwLock<()>,
-    /// Whether write-only descriptors may bypass the page cache. This needs a kernel that can mmap direct-I/O
-    /// files and does not split 1 MiB writes.
+    /// Whether write-only descriptors may bypass the page cache (direct I/O). The kernel must support mmap(2)
+    /// on files that use direct I/O. It must also send a write of 1 MiB as a single request.
     pub(crate) direct_writes: AtomicBool,
     /// Whether this is a client mount, which runs in a different process from the leader.
     pub(crate) is_client_mount: bool,
@@ -126,7 +127,9 @@ pub(crate) struct Fs<F> {
     pub(crate) idmapped: bool,
     /// See [`crate::MountOptions::gpu_prefetch`].
     pub(crate) gpu_prefetch: Option<SyncSender<Ino>>,
-    /// Whether a file with `release` or `eventual` consistency has been opened while other mounts existed.
+    /// Set once a file with `release` or `eventual` consistency is opened while other mounts exist. From then
+    /// on, opening such a file always drops its cached pages. The pages may be stale even after the other
+    /// mounts have gone.
     pub(crate) was_shared: AtomicBool,
     /// Whether FUSE passthrough is available for sealed files.
     pub(crate) passthrough: AtomicBool,
@@ -259,7 +262,7 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Frees all unlinked files after the unmount, when none can be in use any more.
+    /// Frees all unlinked files. Call this after the unmount, when no program can be using them any more.
     pub(crate) fn free_orphans(&self) {
         self.kernel_inodes.drain_orphans().into_iter().for_each(|ino| self.files.queue_reap(ino));
         self.files.reap();

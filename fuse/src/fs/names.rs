@@ -90,9 +90,10 @@ impl<F: Fabric> Fs<F> {
 
     /// Creates an unnamed file for `O_TMPFILE`.
     ///
-    /// The caller must pass the returned attributes to [`Fs::unlinked`], so that the file is freed if it
-    /// never gets a name. If the request succeeds, the caller must increment the inode's lookup count before
-    /// that call. The call is also needed if the request fails.
+    /// Afterwards, the caller must do the following, in this order:
+    /// 1. Increment the inode's lookup count, if the FUSE request succeeds.
+    /// 2. Pass the returned attributes to [`Fs::unlinked`], even if the request fails. The file is then freed
+    ///    if it never gets a name.
     pub(crate) fn create_tmpfile(
         &self,
         parent: Ino,
@@ -175,7 +176,8 @@ impl<F: Fabric> Fs<F> {
             mode,
         };
         let renamed = self.files.propose(op).and_then(Reply::into_renamed);
-        // The moved or replaced inode may be a directory, whose cached state must be dropped too.
+        // Remove the old and new names from the name cache. Remove the moved inode and any replaced inode
+        // too, because they may be cached directories.
         let cache = &self.leases.names;
         match &renamed {
             Ok((moved, replaced)) if mode != RenameMode::Exchange => {

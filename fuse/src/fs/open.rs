@@ -53,8 +53,9 @@ impl<F: Fabric> Fs<F> {
         self.files.find(ino).map_or(Ok(()), |file| file.take_unreported_error())?;
         // Decide whether the descriptor bypasses the page cache (FUSE direct I/O).
         //
-        // While this is the only mount, O_DIRECT and O_APPEND are left to the kernel, which then keeps the
-        // page cache coherent. With FUSE direct I/O it would not, so these flags alone do not turn it on.
+        // While this is the only mount, O_DIRECT and O_APPEND alone do not turn on FUSE direct I/O. The
+        // kernel handles these flags itself, and keeps the page cache coherent. FUSE direct I/O would lose
+        // that coherence.
         //
         // While other mounts exist, most files bypass the page cache, because the kernel's cached file size
         // may be stale. The exceptions are sealed files, and files with `release` or `eventual` consistency.

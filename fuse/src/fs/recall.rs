@@ -30,12 +30,14 @@ pub(crate) struct MountCache<F> {
     pub(crate) kernel: Arc<dyn KernelCache>,
 }
 
-/// Whether a lease recall should stop retrying a flush and discard the file's buffered writes. `waited` is
-/// how long the flush has been failing, and `error` is its latest error.
+/// Whether to give up on a failing flush during a lease recall, and discard the file's buffered writes.
+/// `waited` is how long the flush has been failing, and `error` is its latest error.
 ///
-/// Normally the recall gives up after `FLUSH_RETRY_LIMIT`. It keeps retrying if the error indicates an outage
-/// and `can_await_fence` is true. In that case, the leader will eventually end this mount's session (fence
-/// it). The waiting mount then gets the lease, and the writes stay buffered here.
+/// The mount normally gives up after `FLUSH_RETRY_LIMIT`, because another mount is waiting for the lease.
+///
+/// There is one exception. During an outage, a client mount can wait for the leader to end its session (to
+/// *fence* it). The other mount then gets the lease, and the writes stay buffered here. The `can_await_fence`
+/// argument says whether this mount can wait in that way.
 fn should_discard(error: Kind, waited: Duration, can_await_fence: bool) -> bool {
     let is_outage = matches!(error, Kind::Io | Kind::TimedOut | Kind::Busy);
     waited > FLUSH_RETRY_LIMIT && !(is_outage && can_await_fence)
@@ -86,8 +88,8 @@ impl<F: Fabric> MountCache<F> {
         }
     }
 
-    /// Clears the names and sizes cached in this process. Returns the open files, whose pages the kernel may
-    /// have cached.
+    /// Clears the directory entries and file sizes that this process has cached. Returns the open files,
+    /// because the kernel may still have their pages cached.
     fn clear_local_caches(&self) -> Vec<Ino> {
         self.fs.leases.names.forget_all();
         let files = self.fs.files.open_files();

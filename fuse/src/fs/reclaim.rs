@@ -24,9 +24,9 @@ use crate::leases::whole_file;
 
 /// The delay before retrying an operation that failed because the mount lost its session (`Fenced`).
 pub(crate) const FENCE_RETRY_DELAY: Duration = Duration::from_millis(20);
-/// The maximum number of attempts for a request that keeps failing with `Fenced`. That error means that the
-/// mount's session has ended. The mount notices this within a few attempts. The next attempt then waits for a
-/// lease in the new session.
+/// The maximum number of attempts for a request that keeps failing because the mount's session has ended
+/// (`Fenced`). A few attempts are normally enough. By then the mount has noticed the loss, and the next
+/// attempt waits for a lease in the new session.
 pub(crate) const ATTEMPTS_MAX: u32 = 50;
 /// The maximum number of files for which `commit_suspended` requests leases at once. A session may have only
 /// a limited number of lease requests waiting, and this value is well below that limit.
@@ -69,9 +69,8 @@ impl<F: Fabric> Fs<F> {
         Ok(())
     }
 
-    /// Upgrades lease requests after the mount has lost a session. If a file still has buffered writes on
-    /// hold from that session, its request becomes exclusive and covers the whole file. Returns true if any
-    /// request was changed.
+    /// Widens the lease requests for files that still have buffered writes from a lost session. Such a file
+    /// needs an exclusive lease on all of its contents. Returns true if any request was changed.
     pub(super) fn widen_for_suspended(&self, wants: &mut [LeaseSpec]) -> bool {
         let mut was_narrow = false;
         for want in wants.iter_mut().filter(|want| want.lane == Lane::Data) {
@@ -83,8 +82,9 @@ impl<F: Fabric> Fs<F> {
         was_narrow
     }
 
-    /// Decides whether to keep or discard buffered writes that are left from a lost session. Only the files
-    /// covered by the leases in `held` are handled. The caller must hold these leases in exclusive mode.
+    /// Decides whether to keep or discard buffered writes that are left from a lost session. The `held`
+    /// argument lists the caller's leases, which must be exclusive. Only the files under those leases are
+    /// handled.
     pub(super) fn resolve_suspended(&self, held: &[LeaseSpec]) -> Result<()> {
         let files = held.iter().filter(|want| want.lane == Lane::Data);
         files.into_iter().try_for_each(|want| self.files.resolve(want.ino))
@@ -132,7 +132,7 @@ impl<F: Fabric> Fs<F> {
     /// Commits a file's buffered writes before a lock on the file is released or downgraded.
     ///
     /// A failed commit does not prevent the unlock. The file's next fsync or close reports the error. If the
-    /// mount is fenced before the writes are committed, it discards them.
+    /// mount loses its session before the writes are committed, it discards them.
     pub(crate) fn commit_before_unlock(&self, ino: Ino) {
         if self.commit_on_release(ino).is_err() {
             self.files.forbid_reclaim(ino);

@@ -50,8 +50,8 @@ impl<F: Fabric> Fs<F> {
         if !shared || consistency == Consistency::Strong {
             return CacheMode::Keep;
         }
-        // Make later opens invalidate the pages too. Stale pages can remain after the other mounts have
-        // disconnected.
+        // Set a flag so that later opens also drop the cached pages, even if this is the only mount by then.
+        // Stale pages can remain after the other mounts have disconnected.
         self.was_shared.store(true, Ordering::Relaxed);
         CacheMode::Invalidate
     }

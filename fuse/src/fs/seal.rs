@@ -170,8 +170,8 @@ impl<F: Fabric> Fs<F> {
         if seals {
             self.prefetch_to_gpu(ino);
         }
-        // Ask the node to cache the file. The request is harmless if `value` did not seal the file, because
-        // the node caches only sealed files.
+        // Ask the node to cache the file. The new attribute value may have left the file unsealed. The
+        // request is then harmless, because the node caches only sealed files.
         if self.passthrough.load(Ordering::Relaxed) {
             self.fabric.prefetch_sealed(ino);
         }

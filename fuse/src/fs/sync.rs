@@ -58,7 +58,8 @@ impl<F: Fabric> Fs<F> {
         let lost = lock(&self.files.losses).check_file(ino);
         let reported = self.take_flush_error(handle).and(lost);
         flushed.and(reported).and_then(|()| self.locks.check(handle))?;
-        // The `memory` and `scratch` classes only have to survive a process crash, which needs no disk sync.
+        // Sync the disks only for the durability class `disk`. Data in the classes `memory` and `scratch`
+        // only has to survive a process crash.
         match self.fabric.policy(ino)?.class {
             Class::Disk => self.fabric.sync(),
             Class::Memory | Class::Scratch => Ok(()),

@@ -84,7 +84,7 @@ impl<F: Fabric> Fs<F> {
         if let Err(e) = set.as_ref()
             && e.kind() == Kind::Invalid
         {
-            // The caller sees only an errno, so report the reason as an event.
+            // Log the reason for the failure as an event on the node. The calling program sees only an errno.
             self.fabric.report("attribute", &format!("{}: {e}", String::from_utf8_lossy(name)));
         }
         if name == TIER && set.is_ok() && self.fabric.attr(ino).is_ok_and(|attr| attr.sealed) {

@@ -32,7 +32,8 @@ const DEPTH_MAX: usize = 4096;
 /// The jobs that may change only certain files, keyed by the ID of each job's mount namespace.
 #[derive(Debug, Default)]
 pub(crate) struct ConfinedJobs {
-    /// Whether any job is confined. If not, checks skip the lookup of the process in /proc.
+    /// Whether any job is restricted to certain files. While this is false, a permission check need not look
+    /// up the calling process in /proc.
     any: AtomicBool,
     jobs: RwLock<HashMap<u64, ConfinedJob>>,
     /// Serializes additions to `jobs`.
@@ -162,7 +163,8 @@ impl ConfinedJobs {
         Ok(())
     }
 
-    /// Serializes each job as a line of text for [`Self::inherit`].
+    /// Serializes the restrictions for the next mount process, as one line of text per job. [`Self::inherit`]
+    /// restores them.
     pub(crate) fn serialize(&self) -> Vec<String> {
         self.jobs().iter().map(|(namespace, job)| format!("{namespace} {}", job.to_text())).collect()
     }
@@ -196,7 +198,8 @@ impl ConfinedJobs {
             }
             at = above;
         }
-        // Allow unlinked files: they have no ancestors to check, and the job must have opened them earlier.
+        // Allow changes to an unlinked file. It has no parent directory that could be checked, and the job
+        // must have opened it earlier.
         if at == ino && fabric.attr(ino)?.nlink == 0 {
             return Ok(());
         }

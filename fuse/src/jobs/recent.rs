@@ -12,7 +12,8 @@ use std::{fs, thread};
 
 use kos_types::{Attr, Ino, SetAttr, lock};
 
-/// How long a submitted file is remembered, and how long the kernel may cache the name of a new job file.
+/// How long the mount remembers a job file after its submission has removed it. The kernel may cache the name
+/// of a new job file for the same time.
 pub(crate) const SUBMITTED_TTL: Duration = Duration::from_secs(5);
 /// Maximum number of submitted files that are remembered.
 const FILES_MAX: usize = 4096;
@@ -136,8 +137,8 @@ impl RecentSubmissions {
         self.files().is_some_and(|files| files.all.get(&ino).is_some_and(SubmittedFile::is_recent))
     }
 
-    /// Returns the former attributes of a job file that was just submitted under this name. Returns `None`
-    /// unless the calling thread is in a system call that sets attributes, such as chmod(2).
+    /// Looks up a job file that was just submitted and removed. If the calling thread is setting attributes,
+    /// for example with chmod(2), returns the file's former attributes. Otherwise returns `None`.
     pub(crate) fn lookup_for_setattr(&self, name: &[u8], thread: u32) -> Option<Attr> {
         let ino = *self.files()?.names.get(name)?;
         if !sets_attributes(thread) {

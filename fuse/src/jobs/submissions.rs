@@ -41,8 +41,8 @@ pub(crate) struct PendingSubmission {
     pub(crate) verdict: SubmitVerdict,
 }
 
-/// An entry in the table of pending submissions. `name` and `closing` are outside the submission's mutex, so
-/// they can be read without locking it.
+/// An entry in the table of pending job submissions. The fields `name` and `closing` are outside the mutex,
+/// so that they can be read without locking the submission.
 struct SubmissionEntry {
     name: Vec<u8>,
     /// True if the file was validated during a close(2). The kernel's RELEASE request, which completes the
@@ -59,7 +59,8 @@ pub(crate) struct PendingSubmissions {
     removed: Condvar,
     /// The number of entries in `all`. While it is zero, writes need not lock that table.
     count: AtomicUsize,
-    /// Recently looked-up job files that this mount did not create.
+    /// The job files that this mount has recently looked up but did not create. If a program opens one for
+    /// writing, this mount takes over its submission.
     foreign: Mutex<VecDeque<(Ino, Vec<u8>, Submitter)>>,
     /// The number of entries in `foreign`. While it is zero, open requests need not lock that list.
     foreign_count: AtomicUsize,

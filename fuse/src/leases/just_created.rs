@@ -22,10 +22,10 @@ impl JustCreated {
         }
     }
 
-    /// Returns the file's remembered attributes if the calling thread created the file.
+    /// Returns the attributes that a file had at its creation, but only to the thread that created it.
     ///
-    /// The attributes are forgotten after this call, whichever thread makes it. A different thread may be
-    /// about to modify the file, which would make them stale.
+    /// The saved attributes are always removed, even if a different thread asks. That thread may be about to
+    /// modify the file, which would make them stale.
     pub(crate) fn take(&self, ino: Ino, thread: u32) -> Option<Attr> {
         lock(&self.0).remove(&ino).filter(|(maker, _)| *maker == thread).map(|(_, attr)| attr)
     }

@@ -66,8 +66,8 @@ pub(crate) struct LeaseState {
     /// The number of files that `commit_suspended` is still working on. That function commits the buffered
     /// writes that are left from a lost session. Further calls to it do nothing until this count is 0.
     pub(crate) resolving: AtomicUsize,
-    /// Write-locked while a restarted process recovers the previous process's state. Lease recalls wait for
-    /// this lock, but renewals of the mount's session do not.
+    /// A lock that delays lease recalls during crash recovery. A restarted mount process holds the write lock
+    /// while it restores the previous process's state. The mount keeps renewing its session meanwhile.
     pub(crate) recovery: RwLock<()>,
 }
 
@@ -109,7 +109,8 @@ impl LeaseState {
         }
     }
 
-    /// Queues a notification about `ino` for the kernel, and calls `then` once it has been sent.
+    /// Queues a notification to the kernel about the given inode. The callback `then` runs after the
+    /// notification has been sent.
     pub(crate) fn notify_then(&self, ino: Ino, notification: KernelNotification, then: AfterNotify) {
         self.pages.notify_then(ino, notification, then);
     }

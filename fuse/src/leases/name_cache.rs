@@ -13,9 +13,9 @@ use kos_types::{Attr, Dirent, FileKind, Ino, Time, lock};
 /// The maximum number of cached names and directories, counted together. That many entries use a few
 /// megabytes. The cache is cleared when the limit is reached.
 const NAMES_MAX: usize = 65_536;
-/// After this many lookups of nonexistent names in a directory, the mount fetches the complete listing and
-/// answers further lookups from it. This pays off because programs that create files or search for modules
-/// tend to look up many more such names.
+/// The number of failed lookups in a directory after which the mount fetches the complete listing. The
+/// listing then answers all further lookups. This helps programs that create files or search for modules,
+/// because they look up many names that do not exist.
 const MISSES_BEFORE_LISTING: u32 = 4;
 /// A directory's lease counts as useful if it served at least this many cache hits before it was recalled.
 /// With fewer hits, the recall costs more than the cache saved.
@@ -61,8 +61,8 @@ struct CachedDir {
 /// Tracks the pause in caching one directory. The mount pauses caching if the directory's lease is repeatedly
 /// recalled after only a few cache hits.
 struct Bounce {
-    /// When the pause in caching ends. A directory's first lease recall causes no pause, and this field then
-    /// holds the time of that recall.
+    /// The time at which caching of the directory may resume. After the first lease recall there is no pause
+    /// yet, so this is simply the time of that recall.
     until: Instant,
     pause: Duration,
     /// The number of lookups that bypassed the cache since the mount last checked the directory's ctime.
@@ -187,8 +187,8 @@ impl NameCache {
         (state.dirs, state.names) = (HashMap::new(), 0);
     }
 
-    /// Handles the recall of a directory's shared lease: drops its entries, and pauses caching if recalls
-    /// come too often.
+    /// Drops a directory's cached entries because the leader has recalled the directory's shared lease. If
+    /// such recalls come too often, also pauses caching for the directory.
     pub(crate) fn recalled(&self, now: Instant, dir: Ino) {
         let state = &mut *self.state();
         let before = state.bounces.remove(&dir).filter(|before| now < before.until + BOUNCE_WINDOW);

@@ -17,15 +17,15 @@ use kos_types::{Ino, lock};
 
 use crate::kernel_cache::KernelCache;
 
-/// An invalidation that takes this long is assumed to be blocked by a request. It normally takes microseconds
-/// per page.
+/// If an invalidation takes this long, the mount assumes that it is blocked on a page that a request has
+/// locked. An invalidation normally takes microseconds per page.
 pub(crate) const BLOCKED_AFTER: Duration = Duration::from_millis(5);
 /// The maximum number of ranges per file that are queued for invalidation. With more ranges, the whole file
 /// is invalidated instead.
 ///
-/// Requests that run during an invalidation queue their ranges for another round. At most this many requests
-/// can be waiting for leases, so their ranges always fit. This ensures that each round covers less than the
-/// previous round, instead of starting over with the whole file.
+/// The limit is as high as the number of requests that can wait for leases. Each of those requests may run
+/// during an invalidation, and queue its range for another round. These ranges must always fit. Otherwise the
+/// next round would start over with the whole file, instead of covering less than the previous round.
 const RANGES_MAX: usize = 1024;
 /// The wake-up interval of idle threads.
 const IDLE: Duration = Duration::from_secs(1);
@@ -95,11 +95,11 @@ struct InvalidationRound {
     /// The lease recalls that are waiting for this invalidation. If a recall started the invalidation, it is
     /// listed here. So are all later recalls for the same inode.
     recalls: Vec<GrantId>,
-    /// Set while the kernel is invalidating a range. It holds the time at which that call began, and the
-    /// range.
+    /// The start time and byte range of the invalidation call that the kernel is currently running. `None`
+    /// between calls.
     since: Option<(Instant, Span)>,
-    /// True while the watcher thread is starting the requests whose locked pages block this invalidation. The
-    /// `running` field does not include those requests yet.
+    /// True while the mount is unblocking this invalidation. A watcher thread does that by starting the
+    /// waiting requests that have locked the pages. The `running` field does not count those requests yet.
     admitting: bool,
     /// The number of requests that were started to unblock this invalidation and have not finished yet. The
     /// count can be briefly negative, because a fast request may finish before it has been counted.
@@ -250,8 +250,8 @@ impl PageInvalidator {
         self.changed.notify_all();
     }
 
-    /// Sends queued notifications to the kernel until [`Self::stop`] is called. Also calls `each` once a
-    /// second.
+    /// Sends queued notifications to the kernel until [`Self::stop`] is called. Also runs the callback `each`
+    /// once a second.
     pub(crate) fn run_notifier(&self, kernel: &dyn KernelCache, mut each: impl FnMut()) {
         let drop_ranges = |ino: Ino, ranges: &[OffsetLen]| {
             let dropped = ranges.iter().try_for_each(|&(off, len)| kernel.invalidate_range(ino, off, len));

@@ -15,8 +15,8 @@ use super::ttls::UnconfirmedReply;
 /// thread has run for at least one full tick. Processing a reply takes far less time.
 const TICKS: u64 = 2;
 
-/// Tracks the threads that may not have processed their reply yet. For each thread, it stores the CPU time in
-/// clock ticks from when the thread was first seen runnable. A later increase shows that the thread has run.
+/// Tracks the threads that may not have processed their FUSE reply yet. When a thread is first seen runnable,
+/// its CPU time is saved here in clock ticks. A later increase shows that the thread has run.
 #[derive(Default)]
 pub(super) struct ThreadProgress(HashMap<UnconfirmedReply, u64>);
 
@@ -33,7 +33,8 @@ fn ticks_if_runnable(thread: u32) -> Option<u64> {
 }
 
 impl ThreadProgress {
-    /// Returns the threads that have run since their reply. The others are remembered for the next call.
+    /// Returns the threads that have run since the mount replied to them. For the other threads, the CPU time
+    /// is kept for comparison in the next call.
     pub(super) fn have_run(&mut self, unconfirmed: Vec<UnconfirmedReply>) -> Vec<UnconfirmedReply> {
         let before = std::mem::take(&mut self.0);
         let has_run = |reply: &UnconfirmedReply| {

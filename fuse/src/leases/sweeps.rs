@@ -23,11 +23,11 @@ use crate::kernel_cache::KernelCache;
 pub(crate) const SWEEPER: &str = "sweep";
 /// Maximum number of directories whose entries are invalidated concurrently.
 const SWEEPS_MAX: usize = 64;
-/// The number of path walks after which the mount invalidates names that are correct but costly.
+/// The number of path walks after which the mount invalidates cached names whose lease has ended, even if
+/// they are still correct.
 ///
-/// The kernel may still cache a name after the name's lease has ended. Each path walk through the directory
-/// then costs a GETATTR, so that the mount can check the name. This many GETATTRs cost about as much as one
-/// invalidation.
+/// While the kernel caches such a name, each path walk through its directory costs a GETATTR. The mount uses
+/// that request to check the name. This many GETATTRs cost about as much as one invalidation.
 const WALKS_PER_SWEEP: u32 = 16;
 /// The polling interval for blocked path walks. A blocked walk may continue once the stale names in its
 /// directory have expired from the kernel's cache.
@@ -73,7 +73,8 @@ impl DentrySweeper {
         self.changed.notify_all();
     }
 
-    /// Calls `act` with the locked TTL tracker and the current time.
+    /// Locks the tracker that records what the kernel may have cached. Passes the tracker and the current
+    /// time to the callback `act`.
     pub(crate) fn with_ttls<R>(&self, act: impl FnOnce(&mut TtlTracker, Instant) -> R) -> R {
         act(&mut self.state().ttls, Instant::now())
     }
@@ -107,8 +108,8 @@ impl DentrySweeper {
         then: AfterNotify,
     ) {
         let mut state = self.state();
-        // Queue the reply, unless the mount is stopping. In that case, the callback `then` is dropped, which
-        // replies with EIO.
+        // Queue the reply. If the mount is stopping, drop the callback `then` instead. Dropping it fails the
+        // request with EIO.
         if state.kernel.is_some() {
             state.walks.push(BlockedWalk { dir, thread: Some(thread), stale, then });
             self.changed.notify_all();
@@ -132,11 +133,11 @@ impl DentrySweeper {
         }
     }
 
-    /// Counts a path walk that found no stale names in `dir`. After `WALKS_PER_SWEEP` such walks, invalidates
-    /// the names that the kernel caches there without a lease.
+    /// Counts a path walk that found no stale names in the directory.
     ///
-    /// Those names are still correct, but they are costly. While they exist, the kernel may not cache the
-    /// directory's attributes, so each walk needs a GETATTR.
+    /// The kernel may cache names that are still correct although their lease has ended. Such names are
+    /// costly: the kernel may not cache their directory's attributes, so each walk needs a GETATTR. After
+    /// `WALKS_PER_SWEEP` walks, this function therefore invalidates those names in the given directory.
     pub(crate) fn note_valid_walk(&self, dir: Ino) {
         let mut state = self.state();
         state.valid_walks = (state.valid_walks + 1) % WALKS_PER_SWEEP;
@@ -169,9 +170,9 @@ impl DentrySweeper {
                     && state.sweeping.insert(walk.dir)
                 {
                     let wanted: HashSet<&[u8]> = walk.stale.iter().map(|loose| &loose.name[..]).collect();
-                    // Fetch the names from the tracker again, because the copies in `walk` may be out of
-                    // date. After the invalidation, the tracker forgets a name only if the copy has the
-                    // name's current serial number.
+                    // Fetch the names from the tracker again, to get their current serial numbers. The
+                    // numbers saved with the path walk may be out of date. With an old number, the tracker
+                    // would not forget the name after the invalidation.
                     let mut names = state.ttls.unleased(now, walk.dir);
                     names.retain(|loose| wanted.contains(&loose.name[..]));
                     if !self.spawn_sweep(Arc::clone(&kernel), walk.dir, names) {

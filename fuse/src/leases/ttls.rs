@@ -22,7 +22,8 @@ use kos_types::{Attr, FileKind, Ino, Time};
 
 use super::OwnedName;
 
-/// The longest TTL that is granted. It equals the TTL used while there is only one mount.
+/// The longest time for which a reply lets the kernel cache a name or attributes. The same time applies while
+/// there is only one mount.
 pub(crate) const TTL_MAX: Duration = Duration::from_secs(1);
 /// A safety margin on TTL expiry, because the kernel measures time in clock ticks.
 const MARGIN: Duration = Duration::from_millis(100);
@@ -32,7 +33,8 @@ const MARGIN: Duration = Duration::from_millis(100);
 /// The inspection is valid only if the reply has really been sent to the kernel. That is certain after this
 /// time, because a mount that stalled for so long would have lost its session.
 const INSPECT_AFTER: Duration = Duration::from_secs(5);
-/// After this mount modifies a directory, names in that directory get no TTL for this long.
+/// After this mount modifies a directory, the kernel is not allowed to cache the directory's names for this
+/// long.
 ///
 /// Names in a busy directory are hard to invalidate. An invalidation needs the kernel's lock on the
 /// directory, and each modification holds that lock.
@@ -84,15 +86,16 @@ struct SentInode {
     version: AttrVersion,
     /// The sequence number of the first reply that carried this version.
     since: u64,
-    /// A reply that proves that the kernel has this version of the attributes. The proof holds once the
-    /// kernel has processed the reply.
+    /// The reply that confirms this version of the attributes. Once the kernel has processed this reply, it
+    /// is known to have the version.
     ///
-    /// The first reply with a new version proves nothing. If an invalidation arrived during that request, the
-    /// kernel ignores the reply's attributes. It then keeps checking permissions against the old attributes.
+    /// The first reply with a new version cannot confirm it. An invalidation may have arrived during that
+    /// request. The kernel then ignores the new attributes, and keeps checking permissions against the old
+    /// ones.
     ///
-    /// The proof must therefore come from a second request, which started after the first reply was sent. No
-    /// invalidation is needed during that second request, because the inode gets no TTL until the proof
-    /// holds.
+    /// The confirmation is therefore the reply to a second request, which started after the first reply was
+    /// sent. No invalidation is needed during the second request, because the kernel may not cache
+    /// unconfirmed attributes.
     confirmation: Option<SentReply>,
     has_ttl: bool,
 }
@@ -114,8 +117,8 @@ struct KernelDentry {
     /// record changed while the name was being invalidated.
     created: u64,
     serial: u64,
-    /// The time by which the kernel had processed all replies about this name, apart from those in
-    /// `in_flight`.
+    /// The latest time at which the kernel was found to have processed a reply about this name. Replies that
+    /// are still listed in the `in_flight` field do not count yet.
     processed: Instant,
     in_flight: Vec<SentReply>,
     /// True if the mount is not sure which inode the kernel has cached for this name. After a rename, it may
@@ -152,17 +155,21 @@ pub(crate) struct UnleasedName {
     serial: u64,
 }
 
-/// Tracks the names and attributes for which the kernel was given a TTL. If a `#[must_use]` method returns
-/// inodes, the caller must invalidate their attributes before it calls any other method.
+/// Tracks the names and attributes that the kernel was allowed to cache.
+///
+/// Some methods return inodes, and are marked `#[must_use]`. The caller must invalidate the attributes of
+/// those inodes in the kernel before it uses the tracker again.
 #[derive(Debug, Default)]
 pub(crate) struct TtlTracker {
-    /// The latest sequence number. It is incremented for each reply, and for each change to a name's record.
+    /// A counter that orders the tracker's events. It is incremented for each reply to the kernel, and for
+    /// each change to an entry in the `names` field.
     sequence: u64,
     /// The last reply to each thread, and its sequence number.
     threads: HashMap<u32, (SentReply, u64)>,
     inodes: HashMap<Ino, SentInode>,
     names: HashMap<OwnedName, KernelDentry>,
-    /// The keys of `names`, indexed by the inode that they refer to.
+    /// A reverse index of the `names` field. For each inode, it lists the cached names that refer to that
+    /// inode.
     names_of: HashMap<Ino, Vec<OwnedName>>,
     /// The cached names that no read lease covers, by directory.
     unleased: HashMap<Ino, HashSet<Vec<u8>>>,
@@ -204,9 +211,9 @@ impl TtlTracker {
 
     /// Records that a reply with these attributes is being sent to the given thread.
     ///
-    /// If `confirms` is true, the reply may later count as proof that the kernel has accepted the attributes.
-    /// Pass false if a notification about the inode will precede the reply, because the kernel may then
-    /// ignore them.
+    /// The `confirms` argument says whether the reply may later count as proof that the kernel has the
+    /// attributes. Pass false if the mount will send a notification about the inode before the reply. After a
+    /// notification, the kernel may ignore the reply's attributes.
     pub(crate) fn note_reply(&mut self, now: Instant, thread: u32, attr: &Attr, confirms: bool) {
         let before = self.note_request(now, thread);
         self.sequence += 1;
@@ -322,8 +329,8 @@ impl TtlTracker {
         self.revoke_ttl(dir)
     }
 
-    /// Returns the inode that a name refers to in the kernel's cache. Returns `None` unless the name's read
-    /// lease has ended and the kernel may still have the name cached.
+    /// Checks whether the kernel may still cache this name although the name's read lease has ended. If so,
+    /// returns the inode that the kernel has cached for the name.
     pub(crate) fn unleased_target(&self, now: Instant, key: &OwnedName) -> Option<Ino> {
         let name = self.names.get(key).filter(|name| self.is_unleased(key) && !name.has_expired(now))?;
         Some(name.ino)
@@ -398,8 +405,8 @@ impl TtlTracker {
         known.is_some_and(|known| known.created == unleased.created && !known.has_expired(now))
     }
 
-    /// Removes the record of a name that was invalidated, unless the record has changed since the
-    /// invalidation began.
+    /// Stops tracking a name after it has been removed from the kernel's cache. Does nothing if the tracker's
+    /// entry for the name changed during the removal.
     pub(crate) fn swept(&mut self, dir: Ino, unleased: UnleasedName) {
         let key = (dir, unleased.name);
         if self.names.get(&key).is_some_and(|known| known.serial == unleased.serial) {

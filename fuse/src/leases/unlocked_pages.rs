@@ -18,8 +18,8 @@ const PAGE: u64 = 4096;
 /// The maximum number of invalidation passes. Each pass retries the pages that were locked in the previous
 /// pass. If a request keeps its pages locked through all passes, it is assumed to be waiting for the leader.
 const PASSES_MAX: usize = 10;
-/// The time limit for the invalidation, which must finish before the leader grants the leases to another
-/// mount.
+/// The time limit for invalidating the pages. They must be gone before the leader gives this mount's expired
+/// leases to another mount.
 const LIMIT: Duration = Duration::from_millis(300);
 
 /// A byte range of a file.
@@ -83,7 +83,8 @@ mod tests {
         let (polls, dropped) = (AtomicUsize::new(0), Arc::new(Mutex::new(Vec::new())));
         let held = |ino| {
             let polls = polls.fetch_add(1, Ordering::SeqCst);
-            // A read keeps two pages locked throughout, and a short write unlocks its pages soon.
+            // Simulate two requests that lock pages. A read keeps two pages locked for the whole test. A
+            // short write unlocks its pages after a few polls.
             let short = (polls < 3).then_some(Span { start: 5 * PAGE + 7, end: 6 * PAGE + 9 });
             if ino == Ino(7) { [pages(2, 4)].into_iter().chain(short).collect() } else { Vec::new() }
         };

@@ -48,7 +48,7 @@ const HELPER_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(2);
 /// Maximum number of bytes read from fusermount3's error output.
 const STDERR_BYTES_MAX: u64 = 1000;
-/// The usual mount point of fusectl, through which users can abort their own connections.
+/// The usual mount point of the fusectl filesystem. It lets users abort their own FUSE connections.
 const CONNECTIONS: &str = "/sys/fs/fuse/connections";
 
 /// Mounts a new FUSE connection as type `fuse.kosfs` or `fuseblk.kosfs`, and returns its descriptor.
@@ -134,7 +134,8 @@ fn attach_by_helper(program: &Path, options: &MountOptions, read_bytes_max: u32)
     })
 }
 
-/// Builds the option string for fusermount3, which adds `nosuid` and `nodev` itself.
+/// Builds the mount options to pass to fusermount3. They omit `nosuid` and `nodev`, because fusermount3
+/// always adds those.
 fn helper_options(options: &MountOptions, read_bytes_max: u32, others: bool) -> OsString {
     let mut words = OsString::from("fsname=");
     for &byte in options.source.as_bytes() {

@@ -63,8 +63,8 @@ pub(crate) fn kernel_forwards_sync() -> bool {
     kos_types::linux_since(SINCE)
 }
 
-/// Mounts as `fuseblk.kosfs` with the mount(2) options in `data`. The mount table shows `options.source`
-/// instead of the loop device.
+/// Mounts the filesystem with the type `fuseblk.kosfs`. The `data` argument holds the options for mount(2).
+/// The mount table will show `options.source` as the source, instead of the loop device.
 pub(crate) fn mount(options: &MountOptions, data: &str) -> io::Result<()> {
     let device = device()?;
     let context = fsopen("fuseblk", FsOpenFlags::FSOPEN_CLOEXEC)?;

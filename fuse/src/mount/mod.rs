@@ -175,8 +175,9 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     let leases = if resumes {
         recover(&fs, &backend, &inherited.handover_state, lease)?
     } else {
-        // Start the lease client, and unmount again if that fails. Only a new mount is removed in this way.
-        // An inherited mount stays in place after a failure, so that the next process can take it over.
+        // Start the lease client. If that fails, remove the mount that was just created. This cleanup is only
+        // for new mounts. A mount from a previous process stays in place, so that the next process can take
+        // it over.
         lease().inspect_err(|_| drop(detach(&options.dir, Detach::Forced)))?
     };
     if options.recovers_submissions {
@@ -256,8 +257,8 @@ fn open_arena(inherited: Option<OwnedFd>) -> Result<Arc<Arena>> {
     arena.map_err(|e| Error::io("mount: cannot set up the memory that is shared with the next process", &e))
 }
 
-/// Returns the FUSE connection number of the mount at `dir`, and raises its readahead. The mount must be
-/// serving requests.
+/// Returns the FUSE connection number of the mount at `dir`. Also raises the kernel's readahead size for that
+/// mount. The mount must already be serving requests.
 fn find_connection(dir: &Path, was_gone: bool) -> Result<u32> {
     let dev = fs::metadata(dir).map_err(|e| Error::io("mount: stat", &e))?.dev();
     if !was_gone && let Err(e) = raise_readahead(dev) {

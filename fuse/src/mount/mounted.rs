@@ -34,7 +34,8 @@ pub type AddControl = dyn Fn(Vec<ControlFile>) + Send + Sync;
 /// The margin is needed because some replies may still be on their way to the kernel. Their cache timeout
 /// starts only when they arrive.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(100);
-/// How long to wait for the backend to stop after an unmount. Requests in flight need far less.
+/// How long to wait for the FUSE backend to stop after an unmount. This is far more time than the running
+/// requests need to finish.
 const END_DEADLINE: Duration = Duration::from_secs(30);
 /// How long to wait for the FUSE connection to end by itself after an unmount. If it does not end, the mount
 /// is still in use elsewhere, and the connection is aborted.
@@ -182,8 +183,9 @@ impl Mounted {
     /// Flushes, unmounts and stops the FUSE backend. Files that programs still have open become unusable.
     ///
     /// # Errors
-    /// As [`Self::flush_all`], in which case the unmount still happens and the unflushed data is lost. Also
-    /// fails if the kernel refuses to unmount or the backend does not stop.
+    /// - A flush fails, as in [`Self::flush_all`]. The unmount still happens, and the unflushed data is lost.
+    /// - The kernel refuses to unmount.
+    /// - The backend does not stop.
     pub fn unmount(self) -> Result<()> {
         if let Err(e) = self.flush_all() {
             kos_types::log!(

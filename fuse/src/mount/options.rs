@@ -42,8 +42,9 @@ pub struct MountOptions {
     /// caller's user and group IDs from most FUSE requests. The exception is a request that creates a file:
     /// it carries the IDs of the new file's owner.
     pub idmapped: bool,
-    /// A queue of files to load into GPU memory. If a file is meant for GPU memory, the mount queues it when
-    /// it is sealed (made immutable). If the queue is full, the file is skipped.
+    /// A queue of files to load into GPU memory. A file's extended attributes can ask for this. The mount
+    /// queues such a file when the file is sealed (made immutable). If the queue is full, the file is
+    /// skipped.
     pub gpu_prefetch: Option<SyncSender<Ino>>,
 }
 

@@ -31,7 +31,8 @@ use super::{DEVICES_MAX, Inherited};
 use crate::arena::Arena;
 use crate::mount;
 
-/// The daemon's `argv[0]`, by which `kos` recognizes it.
+/// The program name (`argv[0]`) that the daemon is started with. The `kos` command uses this name to
+/// recognize the daemon's process.
 const NAME: &str = "fabricd";
 
 /// Runs `program --supervised args…` as the daemon and restarts it after crashes, until it exits cleanly or
@@ -134,7 +135,8 @@ struct MountSupervisor {
 }
 
 impl MountSupervisor {
-    /// Starts a daemon. Returns an exit event if it could not be started.
+    /// Starts a daemon, and returns `None` on success. If the process cannot be started, returns an event
+    /// that reports the daemon as exited.
     fn start(&mut self, program: BinaryChoice) -> Option<SupervisorEvent> {
         match program {
             BinaryChoice::Same => {}

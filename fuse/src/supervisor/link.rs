@@ -147,11 +147,12 @@ impl SupervisorLink {
         self.send(LinkMessageKind::Memory, Some(memory))
     }
 
-    /// Gives the supervisor a FUSE descriptor to hold for the next daemon. Descriptors from [`SupervisorLink::take`]
-    /// need not be sent again.
+    /// Gives the supervisor a FUSE descriptor to hold for the next daemon. The supervisor still holds the
+    /// descriptors that this daemon inherited from it, so those need not be sent.
     ///
     /// # Errors
-    /// `BrokenPipe` if the supervisor has exited, and `QuotaExceeded` if it already holds the maximum number.
+    /// `BrokenPipe` if the supervisor has exited, and `QuotaExceeded` if it already holds the maximum number
+    /// of descriptors.
     pub fn store_device(&self, device: BorrowedFd<'_>) -> io::Result<()> {
         if self.devices.fetch_add(1, Ordering::SeqCst) >= DEVICES_MAX {
             self.devices.fetch_sub(1, Ordering::SeqCst);

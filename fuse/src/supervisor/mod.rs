@@ -1,12 +1,14 @@
 //! The supervisor: a small process that keeps a mount alive while its daemon restarts.
 //!
 //! The supervisor holds the mount's FUSE descriptors and the shared memory with the mount's state (the
-//! arena). After a crash or an upgrade it passes both to the next daemon, so programs see only a delay. It
-//! never reads FUSE requests. The daemon is the supervisor's child, and the two talk over a socket on the
-//! daemon's standard input (`link`, `wire`).
+//! arena). After a crash or an upgrade it passes both to the next daemon, so programs see only a delay. The
+//! supervisor never reads FUSE requests. The daemon is its child process.
 //!
-//! `restart_policy` decides when to restart, roll back or give up, and `event_loop` carries out those
-//! decisions. `watchdog` invalidates the kernel's caches if the mount's process hangs.
+//! The submodules are:
+//! - `link` and `wire` let the two processes talk over a socket on the daemon's standard input.
+//! - `restart_policy` decides when to restart, roll back or give up.
+//! - `event_loop` carries out those decisions.
+//! - `watchdog` invalidates the kernel's caches if the mount's process hangs.
 
 mod event_loop;
 mod link;

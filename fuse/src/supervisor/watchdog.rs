@@ -29,8 +29,8 @@ use crate::parallel::run_parallel;
 /// The normal interval between the watchdog's checks. The watchdog checks sooner if the mount's session with
 /// the leader is about to expire.
 const IDLE: Duration = Duration::from_millis(500);
-/// The delay between the expiry of the mount's session and the watchdog's reaction, which is to invalidate
-/// the kernel's caches.
+/// How long the watchdog waits after the mount's session has expired, before it invalidates the kernel's
+/// caches.
 ///
 /// If the mount process is still responsive, the delay lets it invalidate the caches itself. That is
 /// preferable, because the mount process can skip pages that are locked by requests in progress.
@@ -86,8 +86,8 @@ const fn due(until: u64) -> u64 {
 pub(super) struct Watchdog {
     arena: Arc<Arena>,
     device: Arc<OwnedFd>,
-    /// The session's expiry time when the watchdog last invalidated the caches. It keeps the watchdog from
-    /// handling the same expiry twice.
+    /// The time of the last session expiry that the watchdog has handled. It keeps the watchdog from
+    /// invalidating the caches twice for the same expiry.
     handled_expiry: u64,
     /// When the killed mount process was first found unable to exit.
     stuck_since: Option<Instant>,

@@ -35,9 +35,8 @@ fn map_to_read(file: &File) -> io::Result<Mmap> {
     }
 }
 
-/// When the kernel writes back a mapped page, the mount must store it at its own offset and not append it.
-/// The kernel may send the page through any descriptor that maps the file for writing. That descriptor may
-/// have `O_APPEND` set.
+/// A mapped page must be written back at its own offset, even through a descriptor with `O_APPEND`. This case
+/// can arise because the kernel may use any descriptor that maps the file for writing.
 #[test]
 fn mmap_writeback_ignores_o_append() {
     let live = LiveMount::new();
@@ -262,8 +261,8 @@ fn direct_reads_and_writes_agree_with_a_mapping() {
     }
 }
 
-/// When write(2) returns, its data is visible in every mapping and to later buffered readers, even though the
-/// mappings constantly fault pages in.
+/// Once write(2) has returned, its data must be visible in every memory mapping and in later reads through
+/// the page cache. The test keeps faulting pages into the mappings during the writes.
 #[test]
 fn mapping_sees_streamed_writes() {
     let live = LiveMount::new();

@@ -1,8 +1,8 @@
-//! Tests of the whole crate against `model`, an in-memory implementation of `Fabric`.
+//! Tests of the whole crate. They replace the node with an in-memory `Fabric` from the `model` module.
 //!
-//! Some tests call `Fs` directly, and others use a real kernel mount from `live`. `random` and `tree` compare
-//! random operations with a simple reference implementation. Each of the other modules covers one feature,
-//! and this file holds the shared helpers.
+//! Some tests call `Fs` directly. Others use a real kernel mount from the `live` module. The modules `random`
+//! and `tree` compare random operations with a simple reference implementation. Each of the other modules
+//! covers one feature. This file holds the shared helpers.
 
 mod caches;
 mod crash_recovery;

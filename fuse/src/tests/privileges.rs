@@ -31,8 +31,8 @@ fn as_nobody(act: impl FnOnce() + Send) {
     });
 }
 
-/// Creates a world-writable setuid and setgid file owned by root. Returns it with a function that reads its
-/// current mode.
+/// Creates a file that root owns and everyone may write, with the setuid and setgid bits set. Returns the
+/// open file, and a function that reads its current mode.
 fn setuid(live: &LiveMount, name: &str) -> (File, impl Fn() -> u32) {
     let path = live.path(name);
     put(&path, &[1; 10_000]);

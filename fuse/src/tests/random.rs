@@ -145,8 +145,8 @@ fn copy(
     }
 }
 
-/// Checks `SEEK_DATA` and `SEEK_HOLE` at a random offset: holes must contain only zeros, and both must fail
-/// past the end of the file.
+/// Checks `SEEK_DATA` and `SEEK_HOLE` at a random offset. A reported hole must contain only zeros. Both kinds
+/// of seek must fail past the end of the file.
 fn check_seek(
     target: &mut impl FileTarget,
     rng: &mut Rng,

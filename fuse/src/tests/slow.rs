@@ -91,8 +91,8 @@ fn slow_read_is_not_starved_by_flushes() {
     let (model, fs) = with_timeout(60_000);
     let file = create(&fs, "a");
     pin_in_ram(&fs, file);
-    // Spread the data over two stripes. Reading one stripe takes as long as one flush. Reading both therefore
-    // always overlaps one of the concurrent flushes.
+    // Spread the data over two stripes, so that every read overlaps a concurrent flush. In this test, reading
+    // a single stripe already takes as long as a flush.
     for at in [0, 5000] {
         fs.write(file, Some(at), &[1; 5000], false).expect("write");
         fs.files.flush(file).expect("flush");

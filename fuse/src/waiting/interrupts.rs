@@ -15,8 +15,8 @@ use kos_types::lock;
 /// at that moment. The request may not have been added yet. It may also have been taken out briefly, to check
 /// whether it can be answered.
 const INTERRUPTS_MAX: usize = 1024;
-/// How long a FUSE interrupt is remembered if its request is not in a wait list. The request may be added to
-/// a list later. This time is long enough for that, even if the daemon is restarting.
+/// How long a FUSE interrupt is remembered. An interrupt can arrive before its request has started to wait.
+/// This time is long enough for the request to get there, even if the daemon is restarting.
 ///
 /// Most remembered interrupts are never used, because their request had already been answered.
 const RETENTION: Duration = Duration::from_secs(60);

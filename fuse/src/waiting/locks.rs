@@ -140,8 +140,9 @@ impl MountLocks {
         answer
     }
 
-    /// Acquires a file lock. If it conflicts with another lock and `waits` is set, the request joins the wait
-    /// list. `deliver` receives the outcome, either immediately or later on another thread.
+    /// Acquires a file lock. If another lock conflicts and the `waits` argument is true, the request waits
+    /// until the lock is free. The callback `deliver` receives the outcome, either immediately or later on
+    /// another thread.
     pub(crate) fn acquire<F: Fabric>(
         &self,
         fabric: &F,

@@ -1,9 +1,10 @@
-//! Holds the requests that wait for a file lock (`locks`) or for the end of a job (`job_waiters`).
+//! Holds the requests that wait for a file lock or for the end of a job. The modules `locks` and
+//! `job_waiters` handle these two cases.
 //!
 //! These waits are unbounded, so they must not occupy the threads that serve FUSE requests. A waiting request
 //! is *parked* instead: its reply callback is stored in a list. One thread per list rechecks the requests
-//! whenever the node reports a change. It also checks periodically whether their callers have received a
-//! signal (`interrupts`). Requests that are still waiting when the mount stops fail with EIO.
+//! whenever the node reports a change. That thread also checks periodically whether a caller has received a
+//! signal (see the `interrupts` module). Requests that are still waiting when the mount stops fail with EIO.
 
 mod interrupts;
 mod job_waiters;

@@ -38,8 +38,8 @@ pub(crate) fn rewrite_includes(text: &str) -> String {
     text.lines().map(|line| known(line).unwrap_or_else(|| line.to_owned()) + "\n").collect()
 }
 
-/// Returns a compiler-style error for the first construct that would compute a wrong result, or `None` if
-/// there is no such construct.
+/// Searches CUDA source for unsupported constructs, which would compute wrong results. Returns a message
+/// about the first one, formatted like a compiler error. Returns `None` if there are none.
 pub(crate) fn find_unsupported(file: &str, text: &str, has_warps: bool) -> Option<String> {
     // Leave unbalanced brackets for the compiler to report.
     let tokens = CppTokens::tokenize(text)?;

@@ -26,7 +26,7 @@ pub(super) fn install_handlers() {
 extern "C" fn say(signal: libc::c_int) {
     // SAFETY: the buffer is a constant. A write error is ignored, because it cannot be reported.
     let _ = unsafe { libc::write(2, MESSAGE.as_ptr().cast(), MESSAGE.len()) };
-    // SAFETY: `SIG_DFL` installs no handler code. It also removes Wasmtime's handler, which may have chained
-    // to this handler.
+    // SAFETY: `SIG_DFL` restores the default action, so no handler code is installed. This also removes
+    // Wasmtime's signal handler, which may have forwarded the signal to this function.
     unsafe { libc::signal(signal, libc::SIG_DFL) };
 }

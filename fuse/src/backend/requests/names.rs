@@ -161,8 +161,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         retrying(&self.fs, lease, reply, move |fs, leased, reply| {
             let (_timeout, _current) = (&timeout, once.enter());
             let linked = leased.and_then(|()| fs.link(node, (dir, &name), context.caller));
-            // Keep `once` alive until the reply is sent. It records that this request has already been
-            // executed.
+            // Keep the guard `once` alive until the reply is sent. The guard records that this request has
+            // already been executed.
             //
             // The reply may have to wait for another lease. If this process crashes during that wait, the
             // request is replayed. The record then keeps the link from being created twice.
@@ -247,8 +247,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
     }
 }
 
-/// Opens a newly created unnamed file. The file is freed when the kernel forgets it, or immediately if the
-/// open fails.
+/// Opens a newly created unnamed file (`O_TMPFILE`). If the open fails, the file is freed immediately.
+/// Otherwise it is freed when the kernel sends a FORGET for it, unless it has a name by then.
 fn open_tmpfile<F: Fabric>(
     fs: &Fs<F>,
     dir: Ino,
@@ -312,7 +312,8 @@ fn created<F: Fabric>(
     }
 }
 
-/// Replies with a directory entry. For a regular file, the attributes are fetched again under a lease.
+/// Replies with a directory entry for the inode that was found. If the inode is a regular file, this first
+/// takes a shared lease on it and fetches its attributes again.
 fn leased_entry<F: Fabric + 'static>(
     fs: &Arc<Fs<F>>,
     dir: Ino,

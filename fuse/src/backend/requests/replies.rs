@@ -48,8 +48,8 @@ pub(crate) struct AttrReply {
     pub(crate) ttl: Duration,
     /// How long the kernel may cache the name. This is used only if the request looks up or creates a name.
     pub(crate) name_ttl: Duration,
-    /// Whether the kernel will update its cached file size from this reply. If not, the mount must extend the
-    /// cached size with a notification before it replies.
+    /// Whether the kernel will update its cached file size from this reply. If it will not, the mount must
+    /// send a separate notification before the reply. That notification raises the cached size.
     pub(crate) size_accepted: bool,
 }
 
@@ -102,7 +102,8 @@ pub(super) fn map_errno<T>(result: Result<T, Error>) -> FuseResult<T> {
     result.map_err(|e| errno(&e))
 }
 
-/// Builds the reply for an entry of `parent`, and increments the inode's lookup count.
+/// Builds a reply that describes an entry of the given directory. Also increments the FUSE lookup count of
+/// the entry's inode.
 pub(super) fn entry<F: Fabric>(
     fs: &Fs<F>,
     parent: Ino,
@@ -192,9 +193,11 @@ pub(super) fn lock_result(answer: Result<LockOutcome, Error>) -> FuseResult<()> 
 
 /// Replies with a directory listing.
 ///
-/// If `leased` is given, it lists the files whose attributes are covered by a lease. The listing then stops
-/// before the first regular file that is not in this list. However, the reply always includes its first
-/// entry, because an empty reply would mean the end of the directory.
+/// The optional `leased` argument lists the files whose attributes are covered by a lease. If it is given,
+/// the reply ends at the first regular file without a lease, and leaves that file out.
+///
+/// The first entry of the reply is an exception: it is included even without a lease. The kernel would take
+/// an empty reply for the end of the directory.
 pub(super) fn listing<F: Fabric, L: DirReply>(
     fs: &Fs<F>,
     mut reply: L,

@@ -12,7 +12,8 @@ use kos_types::{Error, Fabric, Ino, Kind, Result};
 use crate::fs::{ATTEMPTS_MAX, FENCE_RETRY_DELAY, Fs};
 use crate::leases::OwnedName;
 
-/// The work to run once leases are granted or refused.
+/// A callback that runs when a lease request has been answered. It receives an error if the leases were
+/// refused.
 pub(super) type LeasedWork<F> = Box<dyn FnOnce(&Arc<Fs<F>>, Result<()>) + Send>;
 
 /// A function that acquires the leases for a change, and then runs the change.
@@ -36,10 +37,10 @@ pub(super) fn name_leases<F: Fabric + 'static>(
     move |fs: &Arc<Fs<F>>, run: LeasedWork<F>| fs.with_name_leases(dirs, names, run)
 }
 
-/// Replies to a request by passing `reply` and `result` to the callback `answer`. Then returns `None`.
-///
-/// If the request failed because the mount lost its session (`Fenced`), nothing is sent. The unused `reply`
-/// is returned instead, so that the caller can retry the request.
+/// Replies to a request, unless the request has to be retried. A retry is needed if the result is the error
+/// `Fenced`, which means that the mount lost its session.
+/// - Normally, this calls the callback `answer` to send the reply, and returns `None`.
+/// - For a retry, it sends nothing. It returns the unused `reply` argument for the next attempt.
 pub(super) fn unless_fenced<T, R>(
     result: Result<T>,
     reply: R,

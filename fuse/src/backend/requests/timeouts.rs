@@ -1,8 +1,8 @@
 //! A last-resort timeout for requests.
 //!
-//! A thread that appends to the metadata log on a hung disk cannot be interrupted, so no other timeout can
-//! end its request. A separate thread replies to such a request with `ETIMEDOUT`, which lets the program
-//! continue. If the blocked thread replies later, the kernel ignores that reply.
+//! A request can block while it appends to the metadata log on a hung disk. Its thread cannot be interrupted,
+//! so the normal timeouts have no effect. A separate thread therefore replies with `ETIMEDOUT`, which lets
+//! the program continue. If the blocked thread replies later, the kernel ignores that reply.
 
 use std::io;
 use std::sync::{Arc, Mutex, Weak};

@@ -201,8 +201,8 @@ impl KernelSim {
         self.times.prune(self.now());
     }
 
-    /// Replies to a thread. The thread may then stall for up to 3 s, or in rare cases for up to 15 s. A rare
-    /// long stall extends the deadlines of all calls by the same time.
+    /// Replies to a simulated thread. The thread may then stall for up to 3 s. In rare cases it stalls for up
+    /// to 15 s, and that time is added to the deadlines of all system calls.
     fn answer(&mut self, nth: usize, attr: &Attr) {
         self.times.note_reply(self.now(), nth as u32 + 1, attr, true);
         if self.bug == Some(Bug::TtlStartsAtReply) {
@@ -252,7 +252,8 @@ impl KernelSim {
         if was { Ok(()) } else { Err(format!("an old {what} at step {}", self.step)) }
     }
 
-    /// Verifies that the kernel's permission check used a current mode, and returns the thread's next step.
+    /// Verifies that the kernel did not check permissions against stale mode bits. Returns the thread's next
+    /// step.
     fn passed(&self, nth: usize) -> Result<WalkStep, String> {
         self.was_true(nth, "mode", |truth| truth.mode == self.mode)?;
         Ok(match (self.threads[nth].renames, self.locker == Some(nth)) {

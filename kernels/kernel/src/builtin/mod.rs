@@ -1,8 +1,10 @@
 //! Built-in compute kernels, which need no source file or compiler.
 //!
-//! Each kernel divides its work among all cores. Its file arguments must be distinct files, because they are
-//! accessed as Rust slices. `vector` has the single-pass kernels, and `matmul` and `sort` have one kernel
-//! each.
+//! Each kernel divides its work among all cores. The same file must not be passed twice, because each file is
+//! accessed as a separate Rust slice.
+//!
+//! The `vector` module has the kernels that make a single pass over their data. The modules `matmul` and
+//! `sort` have one kernel each.
 
 mod matmul;
 mod sort;

@@ -6,7 +6,8 @@ use super::{BuiltinKernel, Element, chunk_len, file_parameter, in_parallel, scal
 use crate::KernelError;
 use crate::manifest::Direction::{In, InOut, Out};
 
-/// The number of independent partial sums, which lets the CPU overlap additions.
+/// The number of partial sums that are used to add up a vector. The sums are independent, so the CPU can run
+/// their additions in parallel.
 const LANES: usize = 16;
 
 /// `copy(from, to)` copies one file to the start of another.
@@ -114,7 +115,8 @@ pub(super) fn histogram<T: Element + Into<f64>>() -> BuiltinKernel {
     }
 }
 
-/// Returns the first `length` elements of the file argument `name`, or an error if the file is too short.
+/// Returns the first `length` elements of a kernel's file argument. Fails if the file is too short. The
+/// `name` parameter identifies the argument in the error message.
 fn checked_prefix<'a, T: Element>(
     name: &str,
     elements: &'a mut [T],

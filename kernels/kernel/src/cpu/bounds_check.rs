@@ -9,8 +9,10 @@ use std::ops::Range;
 use super::tokens::CppTokens;
 use super::variables::{KnownVariables, Uniformity, declared, is_modified};
 
-/// The bounds check of a kernel without barriers: either `if (i < n) …` as the last statement, or `if (i >=
-/// n) return;`.
+/// The location of a compute kernel's bounds check. It is used only for kernels without barriers
+/// (`__syncthreads()`). Two forms are recognized:
+/// - `if (i < n) …` as the kernel's last statement.
+/// - `if (i >= n) return;`.
 #[derive(Debug)]
 pub(super) struct BoundsCheck {
     /// The tokens before the check, which declare the variables that the condition uses.

@@ -10,7 +10,7 @@ use std::time::SystemTime;
 
 use rustix::process::geteuid;
 
-/// The parent of the cache directory for runs outside a job.
+/// The directory in which the cache is created if the compute kernel does not run as part of a job.
 const FALLBACK_DIR: &str = "/var/tmp";
 /// The cache size above which the least recently used files are evicted.
 const BYTES_MAX: u64 = 128 << 20;
@@ -54,8 +54,8 @@ impl CompileCache {
         Ok(Self { dir, unique, is_temporary: true })
     }
 
-    /// Looks up a compiled kernel. Returns an open file, so that a concurrent eviction cannot prevent it from
-    /// being loaded.
+    /// Looks up a compiled kernel, and returns it as an open file. An open file can still be loaded if
+    /// another process evicts it from the cache meanwhile.
     pub(crate) fn find(&self, key: &str) -> Option<File> {
         let file = File::open(self.dir.join(key)).ok()?;
         // Ignore errors, because the modification time only affects the eviction order.

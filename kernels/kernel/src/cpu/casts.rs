@@ -1,8 +1,8 @@
 //! Makes float-to-integer conversions saturate, as they do on GPUs. C leaves out-of-range conversions
 //! undefined, and CPUs produce different results.
 
-/// The clang flags that emit unoptimized LLVM IR, in which each float-to-integer conversion is a call to an
-/// intrinsic.
+/// The flags that make clang emit unoptimized LLVM IR. In this IR, each float-to-integer conversion is a call
+/// to an intrinsic, which can then be replaced.
 pub(super) const EMIT_IR_FLAGS: [&str; 7] =
     ["-fno-strict-float-cast-overflow", "-Xclang", "-disable-llvm-passes", "-S", "-emit-llvm", "-o", "-"];
 
@@ -23,8 +23,11 @@ pub(super) fn replace_intrinsics(text: &str) -> String {
     defined
 }
 
-/// If `line` declares a conversion intrinsic, returns the intrinsic's name, the name of its replacement and
-/// the replacement's definition.
+/// Generates the replacement for one float-to-integer intrinsic. The argument is a line of LLVM IR. If it
+/// declares such an intrinsic, the result holds:
+/// - The intrinsic's name.
+/// - The name of the replacement function.
+/// - The IR that defines that function.
 fn definition(line: &str) -> Option<(&str, String, String)> {
     let name = line.split_once('@')?.1.split_once('(')?.0;
     let (sign, kinds) = name.strip_prefix("llvm.fpto")?.split_once("i.sat.i")?;

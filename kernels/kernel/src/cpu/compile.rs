@@ -14,8 +14,8 @@ use crate::manifest::Manifest;
 use crate::registry::RegistryKernel;
 use crate::{KernelError, cuda_source};
 
-/// The common compiler flags. They enable fused multiply-add, as on GPUs, and let math functions skip setting
-/// errno, which kernels do not read.
+/// The compiler flags for all compute kernels. They enable fused multiply-add, which GPUs also use. They also
+/// let math functions skip setting errno, because kernels never read it.
 const FLAGS: [&str; 6] = [
     "-O3",
     "-march=native",
@@ -52,8 +52,9 @@ pub(super) fn library(kernel: &RegistryKernel, block: [u32; 3]) -> Result<File, 
     get_or_compile(dir, file, &key, |library| build.compile(text, library))
 }
 
-/// Returns the compiled kernel that is cached under `key`, calling `compile` on a miss. `compile` receives
-/// the output path, and returns the compiler's diagnostics and whether it succeeded.
+/// Returns a compiled kernel from the cache. On a cache miss, the callback `compile` builds it first. The
+/// callback receives the output path. It returns the compiler's diagnostics, and whether the compilation
+/// succeeded.
 pub(crate) fn get_or_compile(
     dir: &Path,
     file: &str,
@@ -122,7 +123,8 @@ impl ClangBuild<'_> {
         Ok(cache::key(parts.into_iter().chain(translate::PRELUDE)))
     }
 
-    /// Compiles `text` to `library`. Returns the compiler's diagnostics and whether it succeeded.
+    /// Compiles source text into a shared library at the given path. Returns the compiler's diagnostics, and
+    /// whether the compilation succeeded.
     fn compile(&self, text: &str, library: &Path) -> io::Result<(Vec<u8>, bool)> {
         let marked = |text: &str| format!("# 1 \"{}\"\n{text}\n", self.file);
         if !self.is_cuda {
@@ -149,8 +151,9 @@ impl ClangBuild<'_> {
         Ok(last)
     }
 
-    /// Compiles translated CUDA source by way of LLVM IR, so that float-to-integer conversions can be
-    /// replaced in between.
+    /// Compiles a CUDA kernel that has been translated to C++. The source is first compiled to LLVM IR. The
+    /// float-to-integer conversions in the IR are then changed to behave as on a GPU. Finally, the IR is
+    /// compiled into a library.
     fn cuda(&self, library: &Path, text: &str) -> io::Result<(Vec<u8>, bool)> {
         let [x, y, z] = self.block;
         let extents = [format!("-DKOS_X={x}u"), format!("-DKOS_Y={y}u"), format!("-DKOS_Z={z}u")];

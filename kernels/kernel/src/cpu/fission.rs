@@ -25,7 +25,7 @@ pub(super) fn split(tokens: &CppTokens<'_>, parameters: &[&str], body: Range<usi
 #[derive(Debug, Clone, Default)]
 struct FissionScope<'a> {
     known: KnownVariables<'a>,
-    /// The variables that all threads share, and that no thread may modify.
+    /// The variables that all threads of a block share. No thread may modify them.
     shared: Vec<&'a str>,
     /// Declarations of per-thread variables. They are repeated at the top of every generated loop over the
     /// block's threads.
@@ -172,15 +172,16 @@ impl<'a> LoopSplitter<'a, '_> {
         }
     }
 
-    /// Emits a loop that runs the pending statements for every thread.
+    /// Emits the statements that were collected in `scope.pending`. They are wrapped in a loop over all
+    /// threads of the block.
     fn flush(&mut self, scope: &mut FissionScope<'a>) {
         let pending = std::mem::take(&mut scope.pending);
         if pending.trim().is_empty() {
             return;
         }
         self.text.push_str("{\n");
-        // Shadow shared variables with `const` copies, so that the compiler rejects this translation if a
-        // thread modifies one.
+        // Shadow each variable that the threads share with a `const` copy. This translation is valid only if
+        // no thread modifies such a variable. With the copies, a modification becomes a compile error.
         for name in &scope.shared {
             self.text.push_str(&format!("const auto kos_{name} = {name};\n"));
         }

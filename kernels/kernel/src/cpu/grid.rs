@@ -9,8 +9,9 @@ use std::thread;
 use crate::partition::BlockSet;
 use crate::{KernelError, cores};
 
-/// The signature of `kos_blocks`, the entry point of every compiled kernel. It takes the arguments, the grid
-/// dimensions, and the start and end of a range of blocks to run sequentially.
+/// The signature of `kos_blocks`, the entry point of every compiled kernel. It runs a range of blocks one
+/// after another. Its parameters are the kernel's arguments, the grid dimensions, and the start and end of
+/// the range.
 type BlocksFn = unsafe extern "C" fn(*const *mut c_void, *const c_uint, c_ulong, c_ulong);
 
 /// The stack size of each worker thread. The stack is large because it holds the variables of a whole block,

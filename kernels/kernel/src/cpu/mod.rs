@@ -1,9 +1,12 @@
 //! Runs C and CUDA C kernels on CPUs.
 //!
-//! `translate` turns CUDA source into C++ that loops over the threads of a block, using the tokenizer in
-//! `tokens` and the analyses in `variables`, `bounds_check` and `fission`. `compile` builds a shared library for this
-//! machine and one block size, and stores it in the `cache`. `grid` loads the library and runs the blocks on
-//! all cores that the process may use.
+//! The submodules are:
+//! - `translate` turns CUDA source into C++ that loops over the threads of a block.
+//! - `tokens`, `variables`, `bounds_check` and `fission` tokenize and analyse the source for that
+//!   translation.
+//! - `compile` builds a shared library for this machine and one block size.
+//! - `cache` stores the compiled libraries.
+//! - `grid` loads a library and runs the blocks on all cores that the process may use.
 
 mod bounds_check;
 pub(crate) mod cache;

@@ -68,7 +68,8 @@ fn loops_are_split_at_barriers() {
             && text.contains("kos_sum[KOS_THREADS]"),
         "{text}"
     );
-    // Kernels that cannot be split safely get only the slow, fiber-based translation.
+    // Each of these edits makes it unsafe to split the kernel at its barriers. The kernel must then get only
+    // the slow translation, which runs each thread as a fiber (a coroutine).
     for (old, new) in [
         ("if (row < n)", "if (row >= n) return;"),
         ("tile < (n + 15) / 16", "tile < (n + tx) / 16"),

@@ -66,7 +66,8 @@ impl<'a> CppTokens<'a> {
         self.all.len()
     }
 
-    /// Returns the text of token `at`, or an empty string past the last token.
+    /// Returns the text of the token at the given index. Returns an empty string if the index is out of
+    /// range.
     pub(crate) fn get(&self, at: usize) -> &'a str {
         self.all.get(at).map_or("", |token| &self.text[token.start..token.end])
     }
@@ -83,13 +84,15 @@ impl<'a> CppTokens<'a> {
         self.all.get(at).is_some_and(|token| token.kind == CppTokenKind::Directive)
     }
 
-    /// Returns whether token `at` ends an operand, in which case a following `*` is a multiplication.
+    /// Whether the token at the given index ends an operand. If so, a `*` after it is a multiplication and
+    /// not a dereference.
     pub(crate) fn ends_operand(&self, at: usize) -> bool {
         let ends = |token: &CppToken| matches!(token.kind, CppTokenKind::Name | CppTokenKind::Literal);
         self.all.get(at).is_some_and(ends) || matches!(self.get(at), ")" | "]")
     }
 
-    /// Returns the index of the matching closing bracket, or `at` if the token is not an opening bracket.
+    /// Takes the index of an opening bracket, and returns the index of the matching closing bracket. For any
+    /// other token, returns the index unchanged.
     pub(crate) fn close(&self, at: usize) -> usize {
         self.all.get(at).map_or(at, |token| token.close.max(at))
     }
@@ -121,7 +124,7 @@ impl<'a> CppTokens<'a> {
         range.start.min(range.end)
     }
 
-    /// Returns the index just past the statement that starts at token `at`.
+    /// Takes the index of a statement's first token, and returns the index just past its last token.
     pub(crate) fn statement_end(&self, at: usize) -> usize {
         match self.get(at) {
             _ if self.is_directive(at) => at + 1,
@@ -137,7 +140,7 @@ impl<'a> CppTokens<'a> {
     }
 }
 
-/// Returns the kind and end offset of the token that starts at byte `at`.
+/// Scans the token that starts at the given byte offset. Returns its kind and the offset of its end.
 fn next(bytes: &[u8], at: usize) -> (CppTokenKind, usize) {
     let until = |from: usize, over: &dyn Fn(usize) -> bool| {
         (from..bytes.len()).find(|&i| over(i)).unwrap_or(bytes.len())

@@ -89,7 +89,8 @@ pub(super) fn c(manifest: &Manifest, text: &str) -> String {
     )
 }
 
-/// Generates local copies of the arguments, so that the kernel's stores cannot alias them.
+/// Generates code that copies the kernel's arguments into local variables. The compiler then knows that the
+/// kernel's writes to memory cannot change the arguments.
 fn values(arguments: &[Parameter]) -> String {
     let value = |(i, parameter): (usize, &Parameter)| {
         let kind = parameter.kind.c_type();

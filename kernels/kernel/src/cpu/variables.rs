@@ -72,8 +72,8 @@ pub(super) fn declared<'a>(tokens: &CppTokens<'a>, statement: Range<usize>) -> O
     }
 }
 
-/// Returns whether the tokens in `part` modify the variable `name` or take its address. The range must not
-/// include the variable's declaration.
+/// Whether a range of tokens modifies the named variable or takes its address. The range must not include the
+/// variable's declaration.
 pub(super) fn is_modified(tokens: &CppTokens<'_>, mut part: Range<usize>, name: &str) -> bool {
     let operators = [["+", "+"], ["-", "-"]];
     let assigns = |at: usize| match tokens.get(at) {
@@ -91,7 +91,7 @@ pub(super) fn is_modified(tokens: &CppTokens<'_>, mut part: Range<usize>, name: 
     part.any(|at| tokens.get(at) == name && tokens.get(at - 1) != "." && (assigns(at + 1) || takes(at)))
 }
 
-/// The variables in scope whose values can be computed without reading memory.
+/// The variables that are in scope and can be computed without reading memory.
 #[derive(Debug, Clone, Default)]
 pub(super) struct KnownVariables<'a> {
     /// Variables that have the same value in all threads of a block.
@@ -100,7 +100,8 @@ pub(super) struct KnownVariables<'a> {
     pub(super) per_thread: Vec<&'a str>,
 }
 
-/// Whether an expression without side effects is the same in all threads, or depends on the thread index.
+/// Says whether an expression has the same value in all threads of a block, or depends on the thread index.
+/// It applies only to expressions without side effects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Uniformity {
     Uniform,

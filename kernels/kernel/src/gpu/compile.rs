@@ -11,10 +11,11 @@ use crate::manifest::{Manifest, Parameter};
 use crate::registry::RegistryKernel;
 use crate::{KernelError, cuda_source};
 
-/// Source that is prepended to every kernel: definitions that need no `#include`, and templates that check
-/// the kernel's signature against `kernel.toml`.
+/// Source code that is prepended to every kernel. It provides the definitions that kernels may use without an
+/// `#include`. It also has templates that check the kernel's signature against `kernel.toml`.
 const PRELUDE: &str = include_str!("prelude.h");
-/// Additional source that is prepended if the task runs only one part of a split grid.
+/// Additional source code that is prepended if the grid is split among several tasks. Each task then runs
+/// only some of the blocks.
 const PART: &str = include_str!("part.h");
 
 /// The number of registers that the threads of one block share. It is the same on every supported GPU.
@@ -91,8 +92,8 @@ impl GpuCompiler {
     }
 }
 
-/// Rejects splitting a kernel that uses atomic functions. Each GPU works on its own copy of the files, so
-/// atomic updates from different parts would be lost.
+/// Checks that the kernel's grid may be split among several GPUs. Fails if the kernel uses atomic functions.
+/// Each GPU works on its own copy of the files, so atomic updates from different GPUs would be lost.
 pub(super) fn check_splittable(kernel: &RegistryKernel) -> Result<(), KernelError> {
     let file = kernel.manifest.source.cuda.as_deref().unwrap_or_default();
     let mut words = kernel.text(file)?.split("atomic").skip(1);

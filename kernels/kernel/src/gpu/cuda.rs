@@ -100,8 +100,8 @@ impl Cuda {
     }
 
     pub(super) fn unregister(&self, memory: &mut [u8]) {
-        // SAFETY: the caller has registered this memory. Errors are ignored, because a failed driver has
-        // already released it.
+        // SAFETY: the caller has registered this memory with the driver. An error can be ignored: if the
+        // driver has failed, it has already released the memory.
         let _ = unsafe { sys::cuMemHostUnregister(memory.as_mut_ptr().cast()) };
     }
 }
@@ -192,7 +192,7 @@ impl CudaStream<'_> {
         })
     }
 
-    /// Sets the global variable `name` of a loaded kernel.
+    /// Sets a global variable of a loaded kernel. The variable is identified by its name.
     pub(super) fn set_global(
         &self,
         kernel: &LoadedKernel,

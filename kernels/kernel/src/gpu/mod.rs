@@ -1,12 +1,15 @@
 //! Runs CUDA C kernels on a GPU.
 //!
-//! `compile` builds the kernel with NVRTC, NVIDIA's runtime compiler. `stage` uploads the file arguments to
-//! GPU memory and downloads the results, using the copy threads in `transfer`. `cuda`, `memory` and `nvrtc`
-//! wrap NVIDIA's libraries, which are loaded at run time.
+//! The submodules are:
+//! - `compile` builds the kernel with NVRTC, NVIDIA's runtime compiler.
+//! - `stage` uploads the file arguments to GPU memory and downloads the results.
+//! - `transfer` has the threads that copy this data.
+//! - `cuda`, `memory` and `nvrtc` wrap NVIDIA's libraries, which are loaded at run time.
 //!
-//! The node's GPU memory service caches sealed (immutable) files in GPU memory. `resident` maps large inputs
-//! from that cache instead of uploading them. `mover` implements the helper process that makes the service's
-//! CUDA calls.
+//! The node's GPU memory service caches sealed (immutable) files in GPU memory. Two more submodules work with
+//! that service:
+//! - `resident` maps large inputs from the cache instead of uploading them.
+//! - `mover` implements the helper process that makes the service's CUDA calls.
 
 mod compile;
 mod cuda;
@@ -64,7 +67,7 @@ pub(super) fn run(
 struct SubGrid {
     first: [u32; 3],
     count: [u32; 3],
-    /// The dimensions of the whole grid, across all parts.
+    /// The dimensions of the whole grid, including the blocks that other tasks run.
     grid: [u32; 3],
     is_part: bool,
 }

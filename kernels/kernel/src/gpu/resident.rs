@@ -14,7 +14,8 @@ use super::cuda::Cuda;
 use super::memory::SharedGpuMemory;
 use super::packet;
 
-/// The base timeout for a response. Time is added for loading the file onto the GPU, assuming at least
+/// The minimum time to wait for a response from the GPU memory service. The service may have to load the file
+/// first, so the timeout grows with the file's size. The extra time assumes a loading speed of
 /// `BYTES_PER_SECOND`.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const BYTES_PER_SECOND: usize = 64 << 20;

@@ -18,7 +18,8 @@ use crate::values::{ArgumentView, KernelArguments};
 
 const PAGE_BYTES: usize = 4 << 10;
 
-/// A file argument on the host, with the information that determines which of its bytes must be transferred.
+/// A file that is passed to a compute kernel, as mapped in host memory. The fields determine which bytes must
+/// be copied to or from the GPU.
 struct HostFile<'a> {
     file: &'a File,
     /// The address at which the file is mapped in this process.
@@ -72,7 +73,8 @@ pub(super) struct StagedArguments<'a> {
     stream: &'a CudaStream<'a>,
     files: Vec<StagedFile<'a>>,
     arguments: Vec<u64>,
-    /// The connection to the GPU memory service, which keeps the shared files resident while it is open.
+    /// The connection to the GPU memory service. While it is open, the service keeps the files that it
+    /// provided in GPU memory.
     _service: Option<GpuMemoryClient>,
 }
 

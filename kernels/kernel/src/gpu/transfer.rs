@@ -15,8 +15,8 @@ use crate::{KernelError, cores};
 
 /// The size of one transfer. A few concurrent transfers of this size keep the bus busy.
 const CHUNK_BYTES: usize = 8 << 20;
-/// The range for the number of copy threads. Two threads overlap file I/O with GPU transfers, and eight
-/// saturate the bus.
+/// The minimum and maximum number of copy threads. Two threads are needed to overlap file I/O with GPU
+/// transfers. Eight threads saturate the bus.
 const THREADS: RangeInclusive<usize> = 2..=8;
 
 /// A host buffer that is pinned if possible, so that the GPU can access it directly.
@@ -84,8 +84,10 @@ pub(super) fn download(gpu: &Cuda, pieces: &[TransferRange<'_>]) -> Result<(), K
     })
 }
 
-/// Divides the ranges into chunks and calls `work` on each, in parallel and in no particular order. Each
-/// thread's buffer holds `parts_at_once` chunks. Stops at the first error.
+/// Divides the ranges into chunks, and runs the callback `work` on each chunk. The calls run in parallel and
+/// in no particular order. Stops at the first error.
+///
+/// Each thread has its own buffer. The `parts_at_once` argument is the size of that buffer, in chunks.
 pub(super) fn for_each_chunk(
     gpu: &Cuda,
     pieces: &[TransferRange<'_>],
