@@ -16,8 +16,8 @@ use super::{accounting, address, dependencies, job_limits, read, record, spec};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys};
 
-/// The exit status of a lost job. A job is lost if the daemon stops while the job file is still open. The
-/// value is the status of a process killed by SIGKILL.
+/// The exit status of a job whose submission was interrupted. This happens if the daemon and its mount stop
+/// while the job file is still open. The value is the status of a process killed by SIGKILL.
 const EXIT_LOST: i32 = 128 + 9;
 
 /// Services and actors restart after every failure, with a delay that grows each time. The delay is reset
