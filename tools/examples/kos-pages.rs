@@ -13,7 +13,7 @@ fn main() -> std::io::Result<()> {
     for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
         generate_to(shell, &mut command, "kos", &dir)?;
     }
-    // Use a fresh definition. Generating the completions added subcommands such as `kos help up`, which need
-    // no man pages.
+    // Build a new clap `Command` for the man pages. Generating the completions added subcommands such as `kos
+    // help up` to the old one, and those need no man pages.
     clap_mangen::generate_to(kos_tools::command(), &dir)
 }

@@ -1,4 +1,5 @@
-//! Tests of distributed jobs, whose ranks run concurrently on several workers and connect to each other.
+//! Tests of distributed jobs. Such a job runs several copies of its program at once, called ranks. The ranks
+//! run on several machines and connect to each other.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -46,7 +47,8 @@ if os.path.exists("../../../mem/fail"):
 
 #[test]
 fn ranks_communicate_and_start_and_fail_together() {
-    // Use several agents, because the ranks do not all fit on one.
+    // Start several agents (the processes that run jobs). One agent does not have enough cores for all the
+    // ranks.
     let mut daemon = Daemon::with_agents(5);
     let jobs = JobsDir::of(&daemon);
     fs::write(jobs.dir.join("program"), PROGRAM).expect("drop");

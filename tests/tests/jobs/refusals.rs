@@ -78,7 +78,8 @@ fn rejected_file_is_saved_before_close_returns() {
     assert_eq!((closed, io::Error::last_os_error().raw_os_error()), (-1, Some(libc::EINVAL)));
     assert_eq!(fs::read_to_string(&rejected).expect("kept"), "just words\n");
     assert_eq!(jobs.listed(), [""; 0]);
-    // The remaining writer can still correct the file, and its close then submits the job.
+    // The file is still open through `copy`, so it can still be corrected. Closing `copy` then submits the
+    // job.
     copy.set_len(0).and_then(|()| copy.rewind()).expect("truncate");
     copy.write_all(b"#!/bin/sh\n").expect("write");
     drop(copy);

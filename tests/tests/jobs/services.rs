@@ -65,8 +65,10 @@ fn responding_instance(address: &str) -> String {
     final_request(&connect(address).expect("connects"), "who\n")
 }
 
-/// Waits until exactly the given instances answer at `address`. Makes many requests, because each agent has
-/// its own round-robin order.
+/// Waits until exactly the given instances of a service answer at `address`.
+///
+/// Each check makes many requests, so that it reaches every instance. One request per instance is not enough,
+/// because each job agent forwards connections in its own round-robin order.
 fn await_instances(address: &str, instances: &[&str]) {
     let responses = || (0..12).map(|_| responding_instance(address)).collect::<BTreeSet<_>>();
     wait_for(&format!("{instances:?}"), || responses().iter().eq(instances));

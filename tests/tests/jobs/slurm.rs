@@ -162,8 +162,8 @@ fn export_option_controls_inherited_environment() {
         jobs.read("written", "why")
             .contains("--export=ALL has no effect: the submitter's environment is unknown")
     );
-    // Jobs other than Slurm scripts inherit no variables, and no job exposes inherited variables in its
-    // status files.
+    // Check two rules. Only Slurm scripts inherit the submitter's environment variables. A job's status files
+    // never show the inherited variables.
     fs::write(source.path().join("plain"), "#!/bin/sh\nenv\n").expect("script");
     let copy = Command::new("cp").arg("plain").arg(&jobs.dir).envs(env).current_dir(source.path()).status();
     assert!(copy.expect("cp").success());

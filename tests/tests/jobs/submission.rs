@@ -108,8 +108,8 @@ fn setattr_after_close_succeeds_and_job_runs_once() {
     daemon.stop();
 }
 
-/// Setting the mode on the path of a submitted job file must succeed, whatever state the job is in.
-/// install(1) needs this: it checks whether the path exists, but then sets the mode in either case.
+/// chmod on the path of a submitted job file must succeed, whatever state the job is in. install(1) needs
+/// this, because it calls chmod even after finding that the path no longer exists.
 #[test]
 fn setattr_by_path_succeeds_in_every_job_state() {
     let mut daemon = Daemon::start();
@@ -161,8 +161,8 @@ fn linking_tmpfile_submits_it() {
         assert!(!jobs.dir.join(name).exists(), "the name stays");
         assert_eq!(file.metadata().expect("stat").nlink(), 0);
     }
-    // The `jobs` directory does not treat some names as jobs, such as an editor's dotfiles. Linking to such a
-    // name must create an ordinary file, just as renaming to it does.
+    // Files with certain names, such as an editor's dotfiles, do not become jobs. A link with such a name
+    // must create an ordinary file in the `jobs` directory, as a rename does.
     let ignored = open_tmpfile(&jobs.dir).expect("O_TMPFILE");
     ignored.write_all_at(SCRIPT.as_bytes(), 0).expect("write");
     link(&ignored, &jobs.dir.join(".ignored")).expect("link");

@@ -21,8 +21,8 @@ fn set(path: &Path, name: &str, value: &str) {
     assert!(set.expect("setfattr, of the package attr").success(), "{name}={value}");
 }
 
-/// Number of 4 KiB blocks to write between syncs. It is large enough that the data goes into stripes; a small
-/// amount would be stored in the metadata instead.
+/// Number of 4 KiB blocks to write between syncs. The number must be large enough for the data to go into
+/// stripes. A small amount of data would go into the metadata store instead.
 const BLOCKS: usize = 40;
 
 /// Fragments a file by overwriting random 4 KiB blocks, and makes the same changes in `data`. `count` is the

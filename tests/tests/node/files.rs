@@ -459,7 +459,8 @@ fn a_listing_holds_every_entry_once() {
 #[test]
 fn clone_uses_no_space_and_inode_numbers_are_not_reused() {
     const LEN: usize = 20 << 20;
-    // Measure usage in the memory tier, which, unlike the disk, is not shared with other tests.
+    // Store the files in RAM, and measure the space that they use there. Disk usage would be unreliable,
+    // because other tests share the disk.
     let mut daemon = Daemon::with_ram(256 << 20);
     let mem = daemon.mem();
     rustix::fs::setxattr(&mem, "user.kos.durability", b"memory", XattrFlags::empty()).expect("policy");

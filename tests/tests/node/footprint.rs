@@ -1,5 +1,6 @@
-//! Tests that the daemon's memory use stays within the limits in docs/PERFORMANCE.md under any workload, and
-//! does not leak. The memory tier is excluded, because it is a tmpfs with its own budget.
+//! Tests that the daemon does not leak memory, and stays within the limits in docs/PERFORMANCE.md under any
+//! workload. The tests do not count the memory tier (the RAM that stores file data). That tier is a tmpfs
+//! with its own size limit.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -15,7 +16,8 @@ const MIB: u64 = 1 << 20;
 const BOUND: u64 = 1024 * MIB;
 /// The documented memory limit of an idle daemon.
 const IDLE: u64 = 384 * MIB;
-/// The documented extra bytes of daemon memory per inode in the kernel's cache.
+/// Extra bytes of memory that the daemon may use for each inode in the kernel's cache, according to the
+/// documentation.
 const PER_INODE: u64 = 100;
 /// Interval between samples of the daemon's memory use.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);

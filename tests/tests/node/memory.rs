@@ -90,9 +90,10 @@ fn reboot_loses_only_memory_class_data() {
     assert!(fs::read(daemon.mem().join("kept")).expect("read") == data);
     let error = fs::read(dir.join("lost")).expect_err("an error, never zeros");
     assert_eq!(error.raw_os_error(), Some(libc::EIO));
-    // Deleting the lost file must not free the new file's data. The risk is that both files refer to the same
-    // locations: shards are stored in numbered segment files, and the new file reuses the numbers of the lost
-    // segments.
+    // Deleting the file whose data was lost must not free a new file's data.
+    //
+    // The risk is that both files point to the same storage locations. Data is stored in numbered segment
+    // files, and new segments reuse the numbers of the lost ones.
     write(&dir.join("new"), &data);
     fs::remove_file(dir.join("lost")).expect("remove");
     assert!(fs::read(dir.join("new")).expect("read") == data);

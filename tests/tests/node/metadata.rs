@@ -74,8 +74,10 @@ fn shards(daemon: &Daemon) -> BTreeMap<PathBuf, Vec<u8>> {
     daemon.segments().into_iter().map(|path| (path.clone(), fs::read(path).expect("segment"))).collect()
 }
 
-/// Asserts that the daemon refuses to start, suggests `--accept-loss`, and leaves the shards untouched. Then
-/// creates the marker file that accepts the loss of metadata, and starts the daemon.
+/// Checks that a daemon with damaged metadata starts only after the operator accepts the loss.
+///
+/// The first start must fail, suggest `--accept-loss`, and leave the shards untouched. This function then
+/// accepts the loss by creating a marker file, and starts the daemon.
 fn refused_until_the_loss_is_accepted(daemon: &mut Daemon) {
     let before = shards(daemon);
     let output = daemon.try_spawn().expect_err("damaged");

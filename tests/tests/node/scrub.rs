@@ -14,8 +14,9 @@ fn open(path: &Path) -> File {
     OpenOptions::new().read(true).write(true).open(path).expect("segment")
 }
 
-/// Corrupts one byte of every shard in a shard directory and recomputes the CRCs, so that only the payload
-/// hash reveals the change. Returns the number of shards changed.
+/// Corrupts one byte of every shard in a shard directory, and returns the number of shards changed. Also
+/// recomputes each shard's CRCs, so that they still match. Only the hash of the shard's data then reveals the
+/// corruption.
 fn forge(daemon: &Daemon, number: usize) -> usize {
     let mut forged = 0;
     for path in daemon.segments_of(number) {

@@ -152,8 +152,8 @@ fn memory_type_pins_as_configured() {
     assert!(found == weights && from_disk == 0, "{from_disk} bytes of the model from disk");
     let (found, from_disk) = read(&daemon, &data.join("first"));
     assert!(found == first && from_disk >= 8 * MIB as u64, "{from_disk} bytes: it was not used for longest");
-    // Redefine the type `AI_MODEL` in `sched/quotas`. The existing directory of that type must get the new
-    // durability class.
+    // Redefine the memory type `AI_MODEL`, which is a named set of storage settings. A directory that already
+    // uses this type must get the new durability class.
     fs::write(daemon.mount().join("sched/quotas"), "[memory.AI_MODEL]\ndurability = 'disk'\n")
         .expect("written");
     let mut value = [0; 16];
@@ -181,7 +181,8 @@ fn type_over_its_share_spills_despite_free_memory() {
     define_types(&daemon, "25%", DATA);
     let (plain, data) = (dir(&daemon, "plain", "none"), typed_dir(&daemon, "DATA"));
     let mut rng = Rng::new(5);
-    // Each file is one stripe. Three such files fit in the 25% of the memory tier that this type may use.
+    // Each file is one stripe. Files with these storage settings may use 25% of the memory tier, which is
+    // enough for three of them.
     let all: Vec<_> = (0..8).map(|_| rng.bytes(3 * MIB)).collect();
     write(&plain.join("file"), &all[0]);
     let plain_stays = |daemon: &Daemon| {
@@ -202,8 +203,8 @@ fn type_over_its_share_spills_despite_free_memory() {
     let (found, from_disk) = read(&daemon, &data.join("5"));
     assert!(found == all[5] && from_disk == 0, "{from_disk} bytes from disk, and the share has room for it");
 
-    // After a crash, the daemon must report the same usage for this share of the memory tier, and must keep
-    // enforcing its limit.
+    // A crash must not affect the share `s`, the portion of RAM that these files may use. The restarted
+    // daemon must report the same usage, and must still enforce the share's limit.
     let before = share(&daemon, "s");
     assert!(before.0 >= 9 * MIB as u64 && before.1 == BUDGET / 4, "{before:?}");
     daemon.kill();
@@ -212,8 +213,8 @@ fn type_over_its_share_spills_despite_free_memory() {
     fill(&daemon, 6..8);
     plain_stays(&daemon);
 
-    // Enlarge this type's share of the memory tier: data that is read must move back from disk to RAM. Then
-    // shrink the share to zero: all of the type's data must move to disk.
+    // Raise the RAM limit for these files. Reading a file must now move it from disk back to RAM. Then lower
+    // the limit to zero, which must move all these files to disk.
     define_types(&daemon, "80%", DATA);
     wait_for("what was read", || read(&daemon, &data.join("0")).1 == 0);
     define_types(&daemon, "0%", DATA);
@@ -279,7 +280,8 @@ fn pinned_beyond_its_share_is_refused_by_the_write() {
     define_types(&daemon, "48M", BOTH);
     write(&model.join("more"), &other);
 
-    // Shrink the share of the memory tier again. Only unpinned data may move to disk.
+    // Lower the RAM limit for these files again. Pinned data must stay in RAM, so only the other data may
+    // move to disk.
     write(&data.join("next"), &other[..3 * MIB]);
     assert_eq!(read(&daemon, &data.join("next")).1, 0, "the share has room for it");
     define_types(&daemon, "1M", BOTH);

@@ -269,8 +269,9 @@ fn stalled_metadata_write_fails_changes_then_recovers() {
         let errno = result.expect_err("the metadata is stalled").raw_os_error();
         assert!(matches!(errno, Some(libc::EIO | libc::ETIMEDOUT)), "{errno:?}");
     };
-    // Issue more mkdir calls than there are FUSE threads. One call blocks first. Use two parent directories,
-    // so that some of the other calls are in the same directory as that call and some are not.
+    // Issue more mkdir calls than there are FUSE threads. Whichever call comes first blocks on the stalled
+    // disk. Alternate between two parent directories, so that the test covers calls both in the blocked
+    // call's directory and outside it.
     let others: Vec<_> = (0..12)
         .map(|number| {
             let parent = if number % 2 == 0 { mem.clone() } else { mem.join("here") };
@@ -365,8 +366,8 @@ fn stalled_shard_dir_is_rebuilt_after_a_minute() {
         assert!(begun.elapsed() < DEADLINE, "{}", machine.control("events"));
         thread::sleep(Duration::from_millis(500));
     }
-    // After the rebuild, the file must stay readable when a second directory stalls, even though that
-    // directory now holds two shards of some stripes.
+    // Stall a second shard directory. The rebuild has put two shards of some stripes into this directory, but
+    // the file must still be readable.
     let more = machine.stall("shards/0");
     machine.assert_contents("file", 1);
     drop((more, stall));

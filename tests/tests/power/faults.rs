@@ -72,10 +72,10 @@ fn run(machine: &mut PowerCutNode, workers: &mut [FileWorkload]) -> Vec<Option<i
     })
 }
 
-/// Calls `check` for every failpoint in `UNDER_LOAD`, several calls in parallel.
+/// Calls `check` once for each fault-injection point in `UNDER_LOAD`. Several calls run in parallel.
 ///
-/// `check` receives the failpoint's name, a randomly chosen number N, and a random number generator. It
-/// should inject the fault the Nth time that the daemon reaches the failpoint.
+/// `check` receives the name of the point, a randomly chosen number N, and a random number generator. It
+/// should inject the fault the Nth time that the daemon reaches that point.
 fn each_point(check: impl Fn(&'static str, u64, Rng) + Sync) {
     let mut rng = Rng::new(seed());
     let mut points = Vec::new();

@@ -27,8 +27,8 @@ fn submit_job(jobs: &Path, name: &str) -> u64 {
 fn ids_lost_in_power_cut_are_not_reused() {
     let mut machine = PowerCutNode::start(0);
     let (mem, jobs) = (machine.daemon.mem(), machine.daemon.mount().join("jobs"));
-    // Start a long-running job. The later jobs depend on it, so they cannot start. This keeps them unsynced,
-    // so that the power cut can lose them. Starting a job would sync the metadata.
+    // Start a long-running job, on which all later jobs depend. This keeps the later jobs from starting.
+    // Starting a job would sync the metadata, and the power cut could then no longer lose that job.
     fs::write(jobs.join("first"), "#!/bin/sh\necho > \"$KOS_MOUNT\"/mem/begun\nsleep 1000\n").expect("drop");
     wait_for("its start", || mem.join("begun").exists());
     let (before, job) = (create_unsynced(&mem, "lost"), submit_job(&jobs, "lost"));

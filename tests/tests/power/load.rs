@@ -64,7 +64,8 @@ fn open(path: &Path, flags: i32) -> io::Result<File> {
     File::options().read(true).write(true).create(true).custom_flags(flags).open(path)
 }
 
-/// Opens a tracked file. If the file must be created, records the empty file as a possible state.
+/// Opens a test file, creating it if necessary. Before creating it, records that an empty file is an
+/// acceptable result after a crash.
 fn open_or_create(file: &mut VersionTracker, flags: i32) -> io::Result<File> {
     if file.latest().is_none() {
         file.push_version(Some(Vec::new()));

@@ -1,13 +1,18 @@
 //! Crash-consistency tests that cut a node's power under load.
 //!
 //! The data directory is on `PowerFs`, a simulated filesystem that loses, tears and reorders unsynced writes.
-//! After a power cut, the node must start without manual repair, all synced data must be intact, and every
-//! file must have contents that it really had at some point. To prove that these checks can detect a loss,
-//! other tests make the disk or the daemon skip fsync and expect the checks to fail.
+//! After a power cut, the node must start without manual repair, and all synced data must be intact. Every
+//! file must have contents that it really had at some point.
 //!
-//! `load` and `maintenance` provide the workloads, and `track` models the contents that a file may have after
-//! a cut. `audit` checks a stopped node for inconsistencies and leaks. `faults` injects errors and aborts
-//! into the daemon, and `nodes` covers clusters.
+//! Some tests prove that these checks can detect a loss. They make the disk or the daemon skip fsync, and
+//! expect the checks to fail.
+//!
+//! The main modules are:
+//! - `load` and `maintenance`: provide the workloads.
+//! - `track`: models the contents that a file may have after a cut.
+//! - `audit`: checks a stopped node for inconsistencies and leaks.
+//! - `faults`: injects errors and aborts into the daemon.
+//! - `nodes`: tests power cuts in a cluster.
 
 mod audit;
 mod faults;

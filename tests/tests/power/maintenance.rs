@@ -133,7 +133,8 @@ impl JobWorkload {
             self.next += 1;
             let name = format!("job{}", self.next);
             let restart = if runs_once(self.next) { "no" } else { "yes" };
-            // The log line records that an attempt started, and the result file records that it finished.
+            // Each run of the job appends a line to a log file when it starts, and writes a result file when
+            // it finishes.
             let script = format!(
                 "#!/bin/sh\n#KOS --restart={restart}\necho begun >> \"$KOS_MOUNT\"/mem/Jobs/{name}\necho {name} > \"$KOS_RESULT\"/out\n"
             );

@@ -125,11 +125,11 @@ impl Drop for StorageNode {
 enum CutPoint {
     /// After an fsync has returned.
     Acked,
-    /// Cut the power after an fsync during which the node was killed and restarted. The kill comes after the
-    /// node has received a shard, but before it has synced that shard.
+    /// Kill and restart the node during an fsync, when it has received a shard but not yet synced it. Then
+    /// let the fsync finish, and cut the power.
     Restarted,
-    /// Cut the power after an fsync during which the node already lost power once. That first cut comes after
-    /// the node has received a shard, but before it has synced that shard.
+    /// Cut the power twice. The first cut comes during an fsync, when the node has received a shard but not
+    /// yet synced it. The second cut comes after that fsync has finished.
     PowerCycled,
     /// Cut the power when the node reaches the named failpoint (a fault-injection point in its code) for the
     /// Nth time. N is the given number plus a random number from 0 to 3.
@@ -273,8 +273,9 @@ impl PowerCutCluster {
         Ok(())
     }
 
-    /// Writes and fsyncs a file, and calls `disturb` in the middle of the fsync, once node 2 has received its
-    /// shards. Stalls node 3's disk to keep the fsync from finishing before then.
+    /// Writes and fsyncs a file, and calls `disturb` in the middle of the fsync. The call comes once node 2
+    /// has received its shards. Node 3's disk is stalled meanwhile, so that the fsync cannot finish too
+    /// early.
     fn write_slowly(&mut self, disturb: impl FnOnce(&mut Self)) {
         let number = self.next;
         let (path, before) = (self.path(number), self.node.appended());
@@ -306,8 +307,8 @@ impl PowerCutCluster {
                 let pass = first + self.rng.below(4);
                 self.restart(&format!("{point}=abort@{pass}"));
                 if point == fault::FREE {
-                    // Delete two files. Node 2 has two shards of each, so it reaches the failpoint for
-                    // freeing a shard four times.
+                    // Delete two files. Node 2 stores two shards of each file, so it has four shards to free.
+                    // Each of them is a chance for the injected fault to fire.
                     let some: Vec<u64> = self.acked.drain(..2).collect();
                     some.iter().for_each(|&number| fs::remove_file(self.path(number)).expect("unlink"));
                 }

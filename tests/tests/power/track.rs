@@ -38,7 +38,8 @@ impl VersionTracker {
         self.states.last().expect("one at least")
     }
 
-    /// Records a new possible state. Call this before the operation that produces it.
+    /// Records new contents that the file may have after a crash. Call this before the operation that changes
+    /// the file.
     pub(crate) fn push_version(&mut self, state: FileVersion) {
         self.states.push(state);
     }
@@ -63,8 +64,8 @@ impl VersionTracker {
         self.states.len() - 1
     }
 
-    /// Checks after a crash that the file is in its last synced state or a later one. Later checks treat the
-    /// state that was found as the last synced state.
+    /// Checks after a crash that the file matches its last synced version or a later one. The version found
+    /// then counts as synced, so later checks accept nothing older.
     pub(crate) fn check(&mut self) -> Result<(), String> {
         self.observe().map_err(|e| format!("{}: {e}", self.path.display()))?;
         let found = self.states.pop().expect("just seen");

@@ -244,8 +244,8 @@ fn append_is_not_cached_at_stale_offset() {
             file.write_all(&part).expect("append");
             model.extend(part);
         }
-        // Read only the range where the kernel placed the append, because reading further would refresh the
-        // file size.
+        // Read only the range in which the kernel cached the appended data. Reading further would make the
+        // kernel refresh its stale file size.
         let off = model.len() - 2 * PART;
         let mut found = vec![0; PART];
         wait_for("the bytes in their place", || {

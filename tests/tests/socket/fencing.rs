@@ -22,8 +22,9 @@ fn fenced_mount_reports_lost_writes_and_recovers() {
     let process = mount_pid(&daemon);
     let file = old_and_dirty(&daemon, &second);
     kill_process(process, Signal::STOP).expect("stop");
-    // The paused mount cannot flush its buffered write. The daemon soon gives up waiting and rejects that
-    // mount's writes (fences it), so this read returns the old data.
+    // This read must return the old data, because the paused mount cannot flush its buffered write. The
+    // daemon waits only briefly for the flush. It then fences the paused mount, which means that it rejects
+    // that mount's writes.
     assert_eq!(fs::read(daemon.mem().join("file")).expect("read"), b"old");
     fs::write(daemon.mem().join("file"), b"newer").expect("write");
     kill_process(process, Signal::CONT).expect("continue");

@@ -125,9 +125,8 @@ fn kernel_cache_reflects_buffered_writes_and_renames() {
     }
     drop(file);
 
-    // Rename a cached entry on the second mount, and then rename it again on the other mount. After the first
-    // rename, the kernel keeps the entry cached under its new name, so the second rename must invalidate that
-    // name.
+    // Rename a cached file through the second mount. That mount's kernel cache now holds the new name. Then
+    // rename the file again through the first mount, which must invalidate the cached name.
     let dirs = create_cached_tree(&all, "renamed");
     rename(&dirs[1], "a/file", "a/new");
     rename(&dirs[0], "a/new", "a/other");
@@ -142,9 +141,8 @@ fn invalidation_preserves_submounts() {
     let point = dirs[1].join("a/empty");
     mount("none", &point, "tmpfs", MountFlags::empty(), None).expect("mount");
     fs::write(point.join("above"), b"").expect("write");
-    // Through the other mount, create files in the directory that the tmpfs covers and in its parent. The
-    // second mount then invalidates what it has cached about both directories, which must not detach the
-    // tmpfs.
+    // Cache invalidation must not detach the tmpfs that is mounted on `a/empty` in the second mount. To
+    // trigger an invalidation, create files in `a/empty` and in `a` through the first mount.
     fs::write(dirs[0].join("a/empty/below"), b"").expect("write");
     fs::write(dirs[0].join("a/new"), b"").expect("write");
     let is_there = point.join("above").exists();

@@ -53,8 +53,8 @@ fn unmount_removes_session_records() {
     assert!(records(&daemon) > 1, "its client may come back");
     daemon.spawn();
     fs::write(second.mem().join("more"), b"x").expect("write");
-    // Wait until the status lists both mounts again before unmounting. The status can be a second out of
-    // date. Without this step, the wait for one mount below could end on an old status, before the daemon has
+    // Before unmounting, wait until the daemon's status lists both mounts. The status can be a second out of
+    // date, so it may still list only one. The check after the unmount would then pass before the daemon has
     // handled the unmount.
     wait_for_mounts(&daemon, 2);
     second.umount(false);
@@ -94,7 +94,8 @@ fn a_subtree_is_a_mount_of_its_own() {
     let (code, output) =
         SecondMount::unmounted().run(&source(&daemon, ":/mem/none"), &with_credentials(&daemon, "rw"));
     assert_eq!((code, output.contains("/mem/none")), (Some(32), true), "{output}");
-    // An absolute symlink in the subtree path resolves against the kosfs root, not the host's root.
+    // The directory to mount, `/mem/out`, is a symlink with an absolute target. The target must be resolved
+    // against the kosfs root, not the host's root.
     let linked = SecondMount::mount_with(&daemon, ":/mem/out", "ro");
     assert!(linked.dir().join("sys/health").exists() && !linked.dir().join("proc").exists());
     let refused = fs::write(linked.mem().join("file"), b"x").expect_err("read-only");

@@ -246,7 +246,8 @@ fn read_with_cached_extents_survives_compaction() {
         }
         file.sync_all().expect("fsync");
     }
-    // With `O_DIRECT`, the mount caches the file's extents but not its data.
+    // With `O_DIRECT`, the mount caches only the file's extents, which say where the data is stored. It does
+    // not cache the data itself.
     let direct = File::options().read(true).custom_flags(libc::O_DIRECT).open(second.mem().join("file"));
     let direct = direct.expect("open");
     let read = || {
@@ -311,9 +312,9 @@ fn writes_in_a_row_need_no_daemon_and_quotas_stay_exact() {
     (0..100).for_each(|_| file.write_all(&BLOCK).expect("write"));
     until_cached(&daemon, || (&file).write_all(&BLOCK).expect("write"));
 
-    // The mount has reserved space in advance, which lets it accept writes without asking the daemon. Set a
-    // quota now. The earlier reservation must not let writes exceed the quota, and the mount must stop
-    // reserving in advance.
+    // Set a quota after the mount has already reserved space. Mounts reserve space in advance, so that they
+    // can accept writes without asking the daemon. The existing reservation must not let writes exceed the
+    // new quota. The mount must also stop reserving in advance.
     let written = fs::metadata(dirs[1].join("file")).expect("stat").len();
     let limit = written + 300 * BLOCK.len() as u64;
     set(&dirs[0], "trusted.kos.quota", &format!("bytes={limit}"));

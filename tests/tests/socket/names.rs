@@ -23,7 +23,8 @@ fn path(rng: &mut Rng) -> PathBuf {
     (0..depth).map(|_| ["a", "b", "c"][rng.below(3) as usize]).collect()
 }
 
-/// Performs operation number `what` under `root`, and returns its errno on failure.
+/// Performs one namespace operation under `root`. The argument `what` selects the operation. Returns the
+/// errno on failure.
 fn change(root: &Path, (what, from, to): (u64, &Path, &Path), mode: u32) -> Result<(), Option<i32>> {
     let (from, to) = (root.join(from), root.join(to));
     let done = match what {

@@ -102,8 +102,8 @@ fn killed_mount_releases_cache_entries_at_unmount() {
     let (file, mapping) = read_passthrough(&daemon, &second.mem().join("file"), &data);
     kill_process(process, Signal::KILL).expect("kill");
     wait_for_mounts(&daemon, 1);
-    // Unsealing must fail, because programs can still read the file through descriptors that they opened on
-    // the dead mount.
+    // Unsealing must fail, although the mount's process is dead. Descriptors that are already open use FUSE
+    // passthrough, so programs can still read the file through them.
     assert_eq!(unseal(&here), Err(Errno::BUSY));
     assert!(mapping[..] == data);
     drop((file, mapping));

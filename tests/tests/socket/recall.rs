@@ -64,8 +64,8 @@ fn a_snapshot_right_after_a_start_has_what_was_buffered_before() {
         .expect("sh");
     let mut output = [0; 8];
     writer.stdout.as_mut().expect("piped").read_exact(&mut output).expect("it says so");
-    // Pause the mount to delay its reconnection. When the snapshot is requested, the new daemon then does not
-    // yet know that this mount has buffered writes.
+    // Pause the mount, so that it reconnects late after the restart. The new daemon then gets the snapshot
+    // request before it learns that this mount has buffered writes.
     kill_process(process, Signal::STOP).expect("stop");
     daemon.kill();
     daemon.spawn();
@@ -80,8 +80,8 @@ fn a_snapshot_right_after_a_start_has_what_was_buffered_before() {
     let found = fs::read(snapshot.join("file")).expect("read");
     drop(writer.stdin.take());
     let kept = writer.wait().expect("sh").success();
-    // The snapshot must contain the buffered write. The exception is a machine so busy that the paused
-    // mount's session expired, in which case the write is lost and the writer's sync fails.
+    // The snapshot must normally contain the buffered write. On a very busy machine, however, the paused
+    // mount's session may have expired. The write is then lost, and the writer's sync fails.
     assert_eq!(found, if kept { b"new" } else { b"old" });
     second.umount(false);
     daemon.stop();

@@ -19,7 +19,8 @@ use crate::second_mount::*;
 /// Length of the greeting that each side sends at the start of a connection. The greeting consists of the
 /// protocol name and a message format number.
 const GREETING_BYTES: usize = 25;
-/// The open-file limit given to the daemon, from which its connection limit is derived.
+/// The open-file limit for the daemon in this test. The daemon derives its maximum number of connections from
+/// this limit.
 const FILES: usize = 1064;
 const CONNECTIONS_MAX: usize = 64 + (FILES - 1024) / 2;
 const NOBODY: u32 = 65534;

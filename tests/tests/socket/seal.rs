@@ -132,8 +132,9 @@ fn pages_stay_in_each_mount_as_long_as_the_seal() {
             });
             fs::set_permissions(writer, Permissions::from_mode(0o640)).expect("chmod");
             if seed == 1 {
-                // Try to evict the file's pages, as concurrent tests or memory pressure could at any time.
-                // `pin_pages` above must keep them in the page cache.
+                // Try to evict the file's pages from the page cache. This must have no effect, because
+                // `pin_pages` above pinned them. The test needs that protection, because concurrent tests or
+                // memory pressure could evict pages at any time.
                 caches::drop_unused_inodes();
                 fadvise(File::open(&there).expect("open"), 0, None, Advice::DontNeed).expect("fadvise");
             }

@@ -76,8 +76,9 @@ fn a_killed_reader_does_not_wait_for_the_daemon() {
     daemon.stop();
 }
 
-/// Blocked readers must be killable even if there are more readers than the mount has threads at startup. The
-/// FUSE interrupt requests then wait in the queue behind the read requests.
+/// Blocked readers must be killable even if they outnumber the threads that the mount starts with. This case
+/// is harder because the kernel's interrupt requests are queued behind read requests that no thread has taken
+/// yet.
 #[test]
 fn many_blocked_readers_are_all_killable() {
     let mut daemon = Daemon::start();

@@ -133,8 +133,8 @@ fn mappings_of_paused_mount_show_no_stale_data() {
 fn watchdog_exits_with_its_mount() {
     let mut daemon = Daemon::with_ram(0);
     for killed in [false, true] {
-        // Wait until the previous round's mount has left the status, or `mount_pid` could return that mount's
-        // PID.
+        // Wait until the daemon's status no longer lists the mount from the previous round. Otherwise
+        // `mount_pid` could return the PID of that old mount.
         wait_for_mounts(&daemon, 1);
         let second = SecondMount::mount(&daemon);
         let process = mount_pid(&daemon);

@@ -20,8 +20,8 @@ const FILE: &str = "/etc/kosfs.toml";
 const INSTALLED: &str = include_str!("../../debian/kosfs.toml");
 /// The two options that select a node, `--state` and `--mount`.
 ///
-/// Commands that start a node read both options from the configuration file. Other commands use the file only
-/// to replace a built-in default, so they read only the option that has such a default.
+/// Commands that start a node read both options from the configuration file. Any other command reads one of
+/// them from the file only if that option has a built-in default. The file's value then replaces the default.
 const NODE_SELECTORS: [&str; 2] = ["state", "mount"];
 /// The commands that start a node, and therefore accept both `--state` and `--mount`.
 const START_COMMANDS: [&str; 3] = ["up", "init", "join"];

@@ -102,7 +102,7 @@ mod tests {
         found
     }
 
-    /// Returns the words of each call of `kos` in a shell command line.
+    /// Finds each `kos` invocation in a shell command line, and splits that invocation into words.
     fn calls(line: &str) -> Vec<Vec<String>> {
         let line = line.replace("TOKEN", &"0".repeat(64));
         let call = |stage: &str| {

@@ -1,5 +1,6 @@
-//! The commands `kos drain` and `kos undrain`. Both send their request by writing to the node's control file,
-//! `ctl`. `kos drain` then waits until the node holds no data and runs no jobs.
+//! The commands `kos drain` and `kos undrain`. Draining moves all data off a node and gives the node no new
+//! jobs. Both commands send their request by writing to the node's control file, `ctl`. `kos drain` then
+//! waits until the node holds no data and runs no jobs.
 
 use crate::cli::progress::{Progress, Unit};
 use crate::cli::{Exit, Failure, Outcome, print_line};

@@ -1,5 +1,6 @@
-//! Handles the option `--failure-timeout`. The value is stored in the data directory. The kosfs processes on
-//! this machine read it when they start.
+//! Handles the option `--failure-timeout`, which sets how long another machine may be silent before it counts
+//! as failed. The value is stored in the data directory. The kosfs processes on this machine read it when
+//! they start.
 
 use kos_types::FailureTimeout;
 

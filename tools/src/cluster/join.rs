@@ -53,8 +53,8 @@ use std::time::{Duration, Instant};
 
 /// How long to keep trying to tell the leader this node's address.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long to keep announcing this node's address if the leader rejects this machine. Other errors get the
-/// longer `ANNOUNCE_TIMEOUT`.
+/// How long to keep trying to tell the leader this node's address when the answer is "not permitted". After
+/// any other error, the longer `ANNOUNCE_TIMEOUT` applies.
 const REFUSED_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(200);
 
@@ -227,7 +227,8 @@ impl LocalMembership {
         Ok(changed)
     }
 
-    /// Creates the membership of a former leader that rejoins as a storage node.
+    /// Creates the membership settings for a machine that used to be the leader. The machine now rejoins the
+    /// cluster as an ordinary storage node.
     pub(crate) fn after_lost_leadership(
         leader: SocketAddr,
         mount: PathBuf,
@@ -293,8 +294,9 @@ impl LocalMembership {
     fn set_cluster_address(self, data_dir: &DataDir, host: String) -> Outcome<Self> {
         let found = resolve(&host)?;
         let joined = Self { host, ..self };
-        // Also save the first address as the leader's address, so that the running processes pick it up. It
-        // need not be the actual leader, because any member redirects them to the leader.
+        // Also save the first address as the leader's address. The kosfs processes that are already running
+        // will then connect to it. The address may belong to any cluster member, because members redirect
+        // clients to the real leader.
         let noted = joined.write(data_dir).and_then(|()| save_leader_addr(&data_dir.path, found[0]));
         noted.map_err(|error| Failure::io("write to", &data_dir.path, &error))?;
         Ok(joined)
@@ -324,8 +326,9 @@ impl LocalMembership {
         for (MemberEntry { id: node, addr, .. }, dir) in self.nodes(data_dir)? {
             let started = Instant::now();
             while let Err(error) = announce(&self.host, &dir.path, NodeId(node), addr) {
-                // Retry until the timeout, even if the leader is unreachable. The leader may have a new
-                // address. It then contacts this node to report that address, and a later attempt succeeds.
+                // Retry until the timeout, even if the leader is unreachable. The leader may have moved to a
+                // new address. In that case the leader sends its new address to this node, and a later
+                // attempt succeeds.
                 let limit =
                     if error.kind() == Kind::NotPermitted { REFUSED_TIMEOUT } else { ANNOUNCE_TIMEOUT };
                 if started.elapsed() > limit {

@@ -43,9 +43,8 @@ pub(crate) fn run(args: &cli::Recover) -> Outcome {
         .map_err(|error| Failure::io("find", &data_dir.path, &error))?;
     let replicas = if uses_raft(&data_dir) { survey::run(&data_dir) } else { Ok(Vec::new()) };
     let source = if args.from_backup {
-        // If the replicas cannot be listed, print the error but still restore the backup. The cause may be
-        // that this machine's copy of the cluster state is unreadable. Restoring the backup repairs that
-        // copy.
+        // If listing the metadata replicas fails, print the error and restore the backup anyway. The listing
+        // can fail because this machine's cluster state is unreadable, and the restore repairs that state.
         let replicas = replicas.inspect_err(|failure| cli::print_error(&failure.message)).unwrap_or_default();
         if let Some(other) = replicas.iter().find(|replica| replica.is_newest && !replica.is_own) {
             let advice = "has a metadata replica; run kos recover without --from-backup";
@@ -131,8 +130,8 @@ fn confirm(replicas: &[survey::SurveyedReplica]) -> Outcome<String> {
     }
 }
 
-/// If this machine is currently the leader, returns the directory that holds the leader's state. That is the
-/// metadata replica's subdirectory of the data directory.
+/// Returns the directory that holds the leader's state, or `None` if this machine is not the leader. The
+/// directory is inside the data directory, and is the one that holds this machine's metadata replica.
 pub(crate) fn local_leader_dir(data_dir: &DataDir) -> Outcome<Option<DataDir>> {
     let replica_dir = DataDir::resolve(&data_dir.path.join(REPLICA_DIR))
         .map_err(|error| Failure::io("find", &data_dir.path, &error))?;

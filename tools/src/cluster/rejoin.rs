@@ -17,13 +17,13 @@ use std::path::{Path, PathBuf};
 
 /// The advice that is appended to an error when the leader cannot be found.
 pub(crate) const NEW_ADDRESS_ADVICE: &str = "; if the leader has a new address, run: kos join ADDRESS:PORT";
-/// A former leader rejoins the cluster as a new node. This directory holds the new node's certificates and
-/// membership file until they are installed.
+/// A temporary directory that is used while a former leader rejoins the cluster as a new node. It holds the
+/// new certificates and membership file until they are installed.
 const STAGING_DIR: &str = "joins-again";
 /// The directory that holds the node's TLS key and certificates.
 const CERTIFICATES: &str = "tls";
-/// The entries of the data directory that stay in place when a former leader rejoins the cluster. Its old
-/// data is moved to a subdirectory.
+/// The entries of the data directory that stay in place when a former leader rejoins the cluster. The rest of
+/// the former leader's data is moved to a subdirectory.
 const PRESERVED_ENTRIES: [&str; 7] =
     [MARKER, LOST_FOUND, LOCK, LOGS, CREATED_MOUNT_DIR, PROTECTED_MOUNT_DIR, STAGING_DIR];
 
@@ -91,9 +91,9 @@ fn install_staged(data_dir: &DataDir) -> Outcome<()> {
 }
 
 fn replace(data_dir: &Path, new: &Path, old: &Path) -> io::Result<()> {
-    // Move the old node's files away, but only if the new certificates are still in the staging directory. In
-    // that state, the data directory holds none of the new node's files yet. An interrupted move can
-    // therefore be repeated safely.
+    // Move the old node's files into a subdirectory. An earlier attempt may have been interrupted, so first
+    // check that the new certificates are not installed yet. Until they are, the data directory holds only
+    // old files, and repeating the move is safe.
     let certificates = new.join(CERTIFICATES);
     if certificates.exists() {
         fs::create_dir_all(old)?;

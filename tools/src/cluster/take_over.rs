@@ -16,8 +16,9 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long to keep trying to join the cluster, in case the network is unstable. The supervisor process keeps
-/// the mount alive in the meantime. The value is shorter than the time after which the supervisor gives up.
+/// How long to keep trying to join the cluster, in case the network is unstable. Meanwhile, the supervisor
+/// process keeps the mount alive. It does so only for a limited time, so this timeout must be shorter than
+/// that.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 

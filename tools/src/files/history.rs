@@ -39,8 +39,8 @@ fn stat_if_exists(path: &Path) -> Outcome<Option<Metadata>> {
     }
 }
 
-/// Returns whether two versions of a file are the same. Directories always count as different, because their
-/// metadata does not reflect changes to the files in them.
+/// Returns whether two versions of a file are the same, judged by their stat results. Always returns false
+/// for a directory, because its stat result does not show whether the files in it have changed.
 fn is_same(one: &Metadata, other: &Metadata) -> bool {
     let what =
         |found: &Metadata| (Ino(found.ino()).in_view(0), found.ctime(), found.ctime_nsec(), found.size());

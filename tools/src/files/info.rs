@@ -65,8 +65,8 @@ pub(crate) fn run(args: &Info) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// Returns the value of a storage policy for a path, and where that value comes from. That is the path itself
-/// or the nearest ancestor that sets the policy.
+/// Returns the value of a storage policy for a path. Also returns where the policy is set: on the path
+/// itself, or else on the nearest ancestor that has it.
 fn effective(found: &Located, policy: &Policy) -> Outcome<Value> {
     let name = policy.attribute();
     let mut source: Option<&Path> = None;
@@ -76,8 +76,8 @@ fn effective(found: &Located, policy: &Policy) -> Outcome<Value> {
             break;
         }
     }
-    // If the path has no value, read it from the ancestor that sets the policy. This is needed for `near` and
-    // `type`, for which the mount does not report inherited values.
+    // If the path reports no value, read the value from the ancestor that sets the policy. The `near` and
+    // `type` policies need this, because getxattr does not return their inherited values.
     let value = match (attribute(&found.path, &name)?, source) {
         (None, Some(source)) => attribute(source, &name)?,
         (value, _) => value,

@@ -173,8 +173,9 @@ fn move_into_place(
     }
     rename(to, RenameFlags::EXCHANGE).map_err(|error| match error {
         Errno::ACCESS | Errno::PERM | Errno::INVAL | Errno::XDEV => discard(part, to, &error.into()),
-        // After any other error, do not delete the temporary path. The swap may have succeeded, and only its
-        // reply was lost. The temporary path would then hold the user's previous version.
+        // After any other error, do not delete the temporary path. The rename that swaps it with the
+        // destination may have succeeded, with only the reply lost. The temporary path would then hold the
+        // user's previous version.
         _ => Failure::new(format!(
             "cannot restore {}: {error}; either the current or the restored version is at {}",
             to.display(),

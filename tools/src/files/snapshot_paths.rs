@@ -1,4 +1,5 @@
-//! Maps a path on the mount, which may have been deleted, to its location in snapshots.
+//! Finds where a file's older versions are located in snapshots, given the file's path on the mount. The file
+//! itself may have been deleted.
 
 use crate::cli::{Failure, Outcome, shell_quote};
 use crate::process::mounts::{self, MountEntry};
@@ -15,7 +16,8 @@ pub(crate) const SNAPSHOTS: &str = "snap";
 pub(crate) struct VersionedPath {
     /// The absolute live path, with symbolic links in its parent directories resolved.
     pub(crate) path: PathBuf,
-    /// The path relative to `mem`. Empty for `mem` itself.
+    /// The path relative to the mount's `mem` directory, which holds the live files. Empty for that directory
+    /// itself.
     pub(crate) relative: PathBuf,
     /// The directory that contains all snapshots.
     snapshots: PathBuf,

@@ -3,8 +3,8 @@
 //! They are shortcuts for what `cp`, `cat` and `echo` can do with the files under `/kos/jobs`. They never
 //! contact the daemon directly, so they work on every mount.
 //!
-//! `args` defines the command line, `tree` accesses the job files, and `find` resolves job names. Most other
-//! modules implement one command.
+//! Most modules implement one command. The `args` module defines the command line. The `tree` module accesses
+//! the job files, and the `find` module resolves job names.
 
 mod args;
 pub(crate) mod find;
@@ -58,7 +58,8 @@ pub(crate) fn run(command: &Command) -> Outcome {
     }
 }
 
-/// Lists the compute kernels by running `kos-kernel`.
+/// Lists the available compute kernels, which are functions that kosfs can run directly on files. The
+/// `kos-kernel` program prints the list.
 fn kernels(place: &MountSelector) -> Outcome {
     JobsDir::open(place)?;
     let program = up::daemon_binary()?.with_file_name("kos-kernel");

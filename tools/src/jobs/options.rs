@@ -1,6 +1,7 @@
-//! The job keys that `kos submit` accepts as options, with their descriptions. The daemon validates the values.
+//! The options of `kos submit` that configure a job, with their help texts. Each option sets one key of the
+//! job specification. The daemon validates the values.
 
-/// One job key as a command-line option.
+/// A command-line option that sets one key of the job specification.
 #[derive(Debug)]
 pub(super) struct JobOption {
     pub(super) key: &'static str,

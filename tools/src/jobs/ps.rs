@@ -20,10 +20,11 @@ use std::time::SystemTime;
 use std::{fs, iter};
 
 const HEAD: [&str; 9] = ["ID", "NAME", "USER", "STATE", "TASKS", "TIME", "NODE", "EXIT", "WHY"];
-/// Up to this many jobs are read individually instead of from the table of all jobs.
+/// The maximum number of jobs whose status files are read one by one. For more jobs, the command reads
+/// `sched/jobs`, a single table of all jobs.
 const INDIVIDUAL_READS_MAX: usize = 64;
-/// `JOBS_VIEWS` names the per-state job directories. This many of them, at the start of that list, contain
-/// unfinished jobs.
+/// The number of per-state directories, such as `jobs/running`, that contain unfinished jobs. These
+/// directories come first in the list `JOBS_VIEWS`.
 const UNFINISHED_VIEWS: usize = 2;
 
 /// The filters of `kos ps`. An empty filter matches all jobs.
@@ -150,8 +151,8 @@ fn newest(listed: BTreeMap<u64, &str>, max: usize) -> BTreeMap<u64, &str> {
     jobs.split_off(jobs.len().saturating_sub(max)).into_iter().collect()
 }
 
-/// Reads a job's status and adds `why`, the reason it is not running. Returns `None` if the job was removed.
-/// For an unreadable job, returns only its ID, state and owner.
+/// Reads a job's status. Adds a `why` field, which says why the job is not running. Returns `None` if the job
+/// was removed. If the user may not read the job, returns only its ID, state and owner.
 fn read_status(tree: &JobsDir, job: &JobHandle, view: &str) -> Outcome<Option<StatusFields>> {
     let is_gone = |e: &io::Error| matches!(e.kind(), ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle);
     let mut status = match job.read("status") {

@@ -1,7 +1,8 @@
-//! `kos sched compare`: simulates a recorded workload under each scheduling policy, using the real scheduler
-//! code and no running node.
+//! `kos sched compare`: simulates a recorded workload under each scheduling policy. The simulation uses the
+//! real scheduler code, but needs no running node.
 //!
-//! `table` reads the CSV file, `workload` converts its rows to jobs, and `chart` draws the results.
+//! The `table` module reads the CSV file, and the `workload` module converts the rows to jobs. The `chart`
+//! module draws the results.
 
 mod chart;
 mod table;

@@ -17,16 +17,17 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// How long to wait for an unlocked file that already has the job's file name. Every `kos submit` locks its
-/// file while it runs. An unlocked file has therefore been abandoned, or belongs to another program.
+/// How long to wait if the job file's name is taken by a file that nobody has locked. Every running `kos
+/// submit` locks its own file. A file without a lock was therefore abandoned, or belongs to another program.
 const UNLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest total wait for the job's file name to become free. It matches the default time for which a
-/// mount waits for a cluster leader.
+/// The maximum total time to wait while another file has the name that the job file needs. By default, a
+/// mount waits equally long for a cluster leader.
 const NAME_IN_USE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The longest delay between attempts to create a job file whose name is in use.
 const NAME_POLL_MAX: Duration = Duration::from_millis(250);
-/// The sticky bit. [`submit`] sets it to mark the job files that it creates. A file without this mark is
-/// never removed as abandoned, because another program may take any amount of time to write it.
+/// The sticky bit, with which [`submit`] marks the job files that it creates. Only marked files are ever
+/// removed as abandoned. An unmarked file belongs to another program, which may take any amount of time to
+/// write it.
 const SUBMISSION: u32 = 0o1000;
 const POLL: Duration = Duration::from_millis(5);
 /// How long to wait for a submitted job to leave the state `new`. The state changes when the kernel reports
@@ -99,12 +100,13 @@ fn command(tree: &JobsDir, args: &Submit) -> Outcome<JobHandle> {
     submit(tree, Path::new(name), spec::to_toml(options, &command).as_bytes(), 0o666)
 }
 
-/// Submits a job and returns it. `text` is the contents of the job file, and the last component of `path` is
-/// its name.
+/// Submits a job and returns it. `text` is the contents of the job file. The last component of `path` is the
+/// name for that file.
 ///
-/// The function finds the new job by that name, so no other submission may use the name in between. It
-/// ensures this with two descriptors for the file. Closing the first creates the job. The file stays in the
-/// directory, and so reserves the name, until the second is closed.
+/// After submitting, the function looks up the new job by its file name. No other submission may reuse the
+/// name before that lookup. The function therefore keeps two descriptors for the file. Closing the first
+/// creates the job. The second stays open during the lookup, which keeps the file in the directory and its
+/// name taken.
 pub(crate) fn submit(tree: &JobsDir, path: &Path, text: &[u8], mode: u32) -> Outcome<JobHandle> {
     let refused = |why: String| Failure::new(format!("{}: {why}", path.display()));
     let name = path.file_name().ok_or_else(|| refused("not a valid job name; use a file name".to_owned()))?;
@@ -159,9 +161,8 @@ fn lock(file: &File) -> io::Result<()> {
 
 /// Returns whether another process has locked a job file.
 ///
-/// This only queries the lock, because taking it could harm the holder. The leader may have disconnected the
-/// holder's mount as unresponsive. If someone takes one of its locks in that state, that mount loses all its
-/// locks and buffered writes.
+/// This queries the lock without trying to take it. An attempt could succeed if the leader has disconnected
+/// the holder's mount as unresponsive. That mount would then lose all its locks and buffered writes.
 fn is_locked(path: &Path) -> io::Result<bool> {
     match File::open(path) {
         Ok(file) => Ok(fcntl_getlk(&file, &Flock::from(FlockType::WriteLock))?.is_some()),
@@ -184,9 +185,9 @@ fn create(path: &Path, mode: u32) -> io::Result<File> {
             Err(e) if e.kind() == ErrorKind::AlreadyExists && start.elapsed() < NAME_IN_USE_TIMEOUT => e,
             other => return other,
         };
-        // `waited` decides when the existing file counts as abandoned. Add only the sleeps to it, not the
-        // time spent in filesystem calls. Slow calls mean an outage or overload, which delays the file's
-        // writer too.
+        // The existing file counts as abandoned once this loop has waited long enough. Count only the sleeps
+        // as waiting time, and not the filesystem calls. Slow calls mean an outage or overload, which delays
+        // the file's writer too.
         let pause = (start.elapsed() / 20).clamp(POLL, NAME_POLL_MAX);
         sleep(pause);
         waited += pause;

@@ -1,7 +1,8 @@
 //! Formats a text table, truncated to the terminal's width if there is a terminal.
 
 const GAP: usize = 2;
-/// The index of the column that shrinks if the table is too wide. The last column gets the remaining width.
+/// The index of the name column, which shrinks if the table is too wide. The table's last column gets
+/// whatever width the other columns leave.
 const NAME: usize = 1;
 const NAME_MIN: usize = 12;
 const LAST_MIN: usize = 20;

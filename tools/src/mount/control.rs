@@ -21,11 +21,11 @@ pub(crate) fn files(client: &Arc<Client>, data_dir: &Path, files: &[ControlInfo]
         let (reader, name) = (Arc::clone(client), info.path.clone());
         let read = move || read_control(&reader, &name);
         let (writer, name) = (Arc::clone(client), info.path.clone());
-        // Forward writes to the leader. A write is an edit if the file holds settings, and a command
-        // otherwise.
+        // Forward writes to the leader. A write to a settings file edits the settings. A write to any other
+        // control file is a command.
         //
-        // The command handler does not call `_sync`, which would sync this mount. The leader itself makes a
-        // command's effects durable.
+        // A command does not need to sync this mount, because the leader makes the command's effects durable.
+        // The `_sync` callback is therefore unused.
         let write = if SETTINGS.contains(&name.as_str()) {
             WriteControl::Settings(Box::new(move |edit, bytes| edit_settings(&writer, &name, edit, bytes)))
         } else {
@@ -68,7 +68,7 @@ fn read_control(client: &Client, path: &str) -> Vec<u8> {
 }
 
 /// Starts a thread that adds new control files to this mount, such as the files of newly joined nodes. The
-/// thread looks for new files whenever the leader's term changes.
+/// thread looks for new files whenever the Raft term changes, which happens with each leader election.
 pub(crate) fn watch_for_new_files(
     client: Arc<Client>,
     data_dir: PathBuf,

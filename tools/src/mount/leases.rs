@@ -1,4 +1,5 @@
-//! Connects the mount's `LeaseClient` to the leader, which grants the leases.
+//! Connects the mount's `LeaseClient` to the leader. The `LeaseClient` asks the leader for leases, which are
+//! permissions to cache data or buffer writes.
 
 use std::mem;
 use std::sync::{Arc, Mutex, Weak};
@@ -20,8 +21,8 @@ struct LeaseTransport {
 /// The lease client's current session. Messages for any other session are ignored.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CurrentSession {
-    /// The lease client has no session yet. When it asks for one, it gets the RPC client's existing session
-    /// with the leader.
+    /// No session is in use for leases yet. The mount's RPC connection already has a session with the leader,
+    /// and that session will be used.
     None,
     /// The mount has lost its session, so the RPC client must open a new one. The mount already treats its
     /// file locks as lost. It must not reuse the old session, because the leader may still list those locks
@@ -105,11 +106,11 @@ impl LeaseHandler for LeaseReceiver {
 pub(crate) enum InitialLeases {
     /// The mount has no stale cached data. There are two such cases:
     /// - The mount is new.
-    /// - This process is taking over the daemon's mount, and the leader is still waiting for it to do so. No
-    ///   other mount can have changed files during that wait.
+    /// - This process is taking over a mount that the daemon used to serve, and the leader is still waiting
+    ///   for the takeover. No other mount can change files while the leader waits.
     Fresh,
-    /// The inherited caches and write buffers are no longer covered by leases, because the previous session
-    /// with the leader was lost.
+    /// The previous mount process lost its session with the leader, and its leases with it. The caches and
+    /// write buffers that this process inherits may therefore be stale.
     AfterLoss,
     /// This process continues the previous process's session with the leader, and inherits these leases.
     Resumed(LeaseHandoff),

@@ -74,9 +74,9 @@ fn main() -> ExitCode {
         let code = match served {
             Ok(()) => 0,
             Err(why) => {
-                // For a new mount, also write the error to stdout. The parent process reads stdout until the
-                // mount is ready, and shows such errors to the user. After that, errors reach only the log,
-                // through stderr.
+                // For a new mount, also write the error to stdout, so that the parent process can show it to
+                // the user. The parent reads stdout only until the mount is ready. Later errors appear only
+                // on stderr, which goes to the log.
                 if origin == MountOrigin::New {
                     let _ignored = write!(io::stdout(), "{why}").and_then(|()| io::stdout().flush());
                 }
@@ -159,8 +159,7 @@ fn read_startup_output(child: &mut Child, deadline: Duration) -> Option<String> 
 /// Opens `log/mount.log` in the data directory. Opens `/dev/null` instead if the data directory is
 /// unwritable, missing or empty.
 ///
-/// An empty directory gets no log because it may be initialized later, and kosfs initializes only empty
-/// directories.
+/// An empty data directory must stay empty. Otherwise kosfs would later refuse to initialize it.
 fn open_log(args: &MountArgs) -> io::Result<File> {
     let data_dir = match &args.server {
         MountSource::Socket(socket) => socket.with_file_name("."),

@@ -116,11 +116,11 @@ fn options(args: &MountArgs, dir: &Path) -> Outcome<ClientOptions> {
     Ok(ClientOptions { server, dir, source, timeout: args.request_timeout })
 }
 
-/// Returns the path of a marker file that is used when this process takes over the daemon's mount. The file
-/// exists for as long as the leader waits for that takeover.
+/// Returns the path of the marker file for a takeover. In a takeover, this process starts serving a mount
+/// that the daemon used to serve. The file exists for as long as the leader waits for the takeover.
 ///
-/// If the file is gone, the leader has stopped waiting. Other mounts may then have changed files, so the
-/// inherited caches may be stale.
+/// If the file is gone, the leader has stopped waiting. Other mounts may then have changed files, so this
+/// mount's caches may be stale.
 fn takeover_marker(args: &MountArgs) -> PathBuf {
     args.data_dir.join(cluster_files::REPLICA_DIR).join(cluster_files::MOUNT_HANDOFF_PENDING)
 }

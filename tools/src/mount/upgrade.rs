@@ -27,9 +27,10 @@ pub(crate) const RESUME_VARIABLE: &str = "KOS_MOUNT_GOES_ON";
 /// A command-line flag that checks whether a new binary can take over a running mount. `mount.kosfs --takes
 /// FORMAT` exits with 0 if it can read saved mount state in that format.
 pub(crate) const CHECK_FORMAT_FLAG: &str = "--takes";
-/// How long an upgrade waits for a moment at which the mount can be handed over. The kernel's cached
-/// directory entries may take up to 8 s to expire. A failover may take up to 5 s. The timeout leaves room for
-/// both.
+/// How long an upgrade waits until the mount can be handed over to the new binary. The timeout allows for two
+/// delays:
+/// - Up to 8 s for the kernel's cached directory entries to expire.
+/// - Up to 5 s for a leader failover.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(30);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(5);

@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 
 /// The command-line flag that makes `fabricd` restore a metadata backup.
 const MODE: &str = "--from-backup";
-/// The time allowed for `fabricd` to inspect the surviving metadata. After a timeout, no backup is suggested.
+/// How long `fabricd` may take to check whether a backup is the newest metadata on this machine. If the check
+/// times out, `kos` does not suggest restoring a backup.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(20);
 

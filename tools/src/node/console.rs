@@ -155,8 +155,9 @@ pub(crate) fn command(mount: &Path, node: Option<&DataDir>) -> Outcome<Command> 
         command.arg("--state").arg(&node.path).args(["--beacon", &socket_name]);
     }
     let socket_name = mount_discovery_name(&mount).map_err(|error| Failure::io("find", &mount, &error))?;
-    // If a console is already running, pass the name of the socket on which it really listens. A console adds
-    // a suffix if its usual socket name is taken. `kos login` needs the exact name to connect.
+    // If a web console is already running, pass the actual name of its Unix socket. `kos login` needs that
+    // name to connect. The name can differ from the usual one, because a console adds a suffix if the usual
+    // name is taken.
     let found = RunningConsole::find(Ok(socket_name.clone())).filter(|_| node.is_none());
     command.args(["--beacon", &found.map_or(socket_name, |running| running.name)]);
     Ok(command)

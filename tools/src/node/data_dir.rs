@@ -105,7 +105,8 @@ impl DataDir {
         }
         for entry in entries {
             let name = entry.map_err(failed)?.file_name();
-            // Ignore a temporary marker file, which comes from a concurrent or interrupted `kos up`.
+            // Ignore the temporary version of the file that marks a kosfs data directory. Another `kos up` is
+            // still writing that file, or was interrupted while doing so.
             let temporary =
                 name.to_str().is_some_and(|name| name.starts_with(MARKER) && name.ends_with(TEMP_SUFFIX));
             if name != LOST_FOUND && !temporary {
@@ -223,8 +224,9 @@ impl DataDir {
         self.remove(CREATED_MOUNT_DIR)
     }
 
-    /// Returns the mount point that `kos up` write-protected, along with its original permissions. These are
-    /// recorded only if the directory already existed. A mount point that `kos up` created is not returned.
+    /// Returns the mount point that `kos up` write-protected, along with its original permissions. Returns
+    /// `None` if `kos up` created the directory itself, because permissions are saved only for a directory
+    /// that already existed.
     pub(crate) fn protected_mount_dir(&self) -> io::Result<Option<(PathBuf, u32)>> {
         let text = self.read(PROTECTED_MOUNT_DIR)?;
         Ok(text.and_then(|text| match &lines(&text)[..] {
@@ -263,8 +265,8 @@ impl DataDir {
         Ok(self.primary_and_disks()?.map(|(primary, _)| primary))
     }
 
-    /// For an additional (non-primary) data directory, returns the path of the node's primary directory. Also
-    /// returns this directory's copy of the node's disk list.
+    /// If this directory is one of a node's additional disks, returns the path of the node's primary data
+    /// directory. Also returns the list of the node's disks, from the copy that is stored in this directory.
     pub(crate) fn primary_and_disks(&self) -> Outcome<Option<(PathBuf, Option<Disks>)>> {
         Disks::read_secondary(&self.path)
             .map_err(|error| Failure::io("read", &self.file(PRIMARY_LINK), &error))

@@ -93,9 +93,8 @@ pub(crate) fn write_list_to_all(disks: &Disks, states: &[DataDir], given: &[Data
         ));
     }
     let disks = match disks.version() {
-        // Version 0 is the disk list of a new node. Build it again, this time with canonical paths. The
-        // directories did not exist when the list was first built, so their paths could not be canonicalized
-        // then.
+        // The disk list has version 0, so the node is new. Rebuild the list with canonical paths. That was
+        // not possible earlier, because the directories did not exist yet.
         0 => Disks::initial(&states.iter().map(|state| state.path.clone()).collect::<Vec<_>>()),
         _ => disks.clone().with_primary(&states[0].path),
     };

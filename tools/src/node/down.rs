@@ -1,7 +1,7 @@
 //! `kos down`: asks the daemon to flush, unmount and exit, waits for it, and cleans up what it left behind.
 //!
-//! The command never kills the daemon forcibly, and deletes data only with `--wipe`. On a cluster member,
-//! `risks` first warns if stopping the machine endangers the cluster.
+//! The command never kills the daemon forcibly, and deletes data only with `--wipe`. On a cluster member, it
+//! first warns if stopping the machine endangers the cluster (see the `risks` module).
 
 mod risks;
 
@@ -24,8 +24,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time allowed for all mounts to flush. It exceeds the 10 s after which the daemon evicts an
-/// unresponsive mount.
+/// The time allowed for all mounts to flush. The daemon waits up to 10 s before it gives up on an
+/// unresponsive mount, so this timeout must be longer.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(12);
 const PROGRESS: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(20);

@@ -23,8 +23,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const PROGRESS: Duration = Duration::from_secs(5);
-/// The timeout of `FlushReport::flush_again`. It is short because that flush writes only what was buffered
-/// since the main flush.
+/// The timeout of the second flush, which runs just before the daemon stops. The timeout is short because
+/// only the data written since the first flush is left.
 const SECOND_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of the TCP connection that checks whether a machine is reachable.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -179,8 +179,8 @@ pub(crate) fn all_mounts(node: &DataDir, run: &RunFile, limit: Duration) -> Outc
         }
     }
     let members = nodes::cluster(node)?.members;
-    // Finds the remote storage node that has the given IP address. A node is remote if its `state` field is
-    // `None`. That field holds the data directory, and is set only for nodes on this machine.
+    // Finds the storage node on another machine that has the given IP address. Nodes on this machine are
+    // skipped. Only they have a data directory in their `state` field.
     let node_at =
         |host: IpAddr| members.iter().find(|member| member.state.is_none() && member.addr.ip() == host);
     let mut responsive = read_mount_lists(&mount)?.mounts;

@@ -114,8 +114,9 @@ pub(crate) fn check_available(dir: &Path) -> Outcome<()> {
     inspect(dir).map(drop)
 }
 
-/// A directory that is ready to be mounted on. If the user is root, the directory is already write-protected.
-/// Other users need write access in order to mount, so for them it must be protected afterwards.
+/// A directory that is ready to be mounted on. If `kos` runs as root, the directory is already
+/// write-protected. Otherwise it must be write-protected after mounting, because a non-root user needs write
+/// access in order to mount.
 #[derive(Debug)]
 #[must_use = "the directory must be write-protected after mounting"]
 pub(crate) struct PreparedMountPoint(Option<File>);
@@ -137,9 +138,9 @@ pub(crate) fn prepare(node: &DataDir, dir: &Path) -> Outcome<PreparedMountPoint>
             )));
         }
         MountPointState::Missing => {
-            // Record that `kos` creates this directory, and only then create it. `kos down` removes the
-            // directory only if the record exists. With this order, a crash in between leaves just a harmless
-            // record, and never an unrecorded directory.
+            // First record that this directory belongs to `kos`, and then create it. `kos down` removes only
+            // a recorded directory. In the opposite order, a crash between the two steps would leave a
+            // directory that is never removed. A record without a directory is harmless.
             let created = node.record_created_mount_dir(dir).and_then(|()| std::fs::create_dir(dir));
             created.map_err(failed)?;
         }

@@ -14,8 +14,8 @@ use std::net::{TcpListener, TcpStream};
 use std::process::Child;
 use std::time::{Duration, Instant};
 
-/// The name of a subdirectory in the leader's data directory. Each additional node on this machine (see
-/// `--nodes`) has its own data directory in there.
+/// The directory that holds the data of the additional nodes from `--nodes`, with one subdirectory per node.
+/// It is inside the leader's data directory.
 const DIR: &str = "nodes";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);

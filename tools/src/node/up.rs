@@ -208,11 +208,12 @@ fn init_and_lock(data_dirs: &mut Vec<DataDir>, mount: &Path) -> Outcome<File> {
                  --state {first}"
             )));
         }
-        // Check the mount point before the data directories, to avoid a race with a concurrent `kos up`. That
-        // command initializes the directories and then mounts.
+        // Check the mount point before the data directories. This avoids a race with a second `kos up`, which
+        // initializes the directories and then mounts.
         //
-        // In the opposite order, this command could see uninitialized directories and then the new mount. It
-        // would wrongly conclude that the mount belongs to another node.
+        // With the checks reversed, this process could first find the directories uninitialized, and then
+        // find the mount that the second `kos up` has just made. It would wrongly conclude that the mount
+        // belongs to another node.
         let mount_dir = mount_point::check_available(mount);
         let known = given[0].disks()?;
         let disks = disk::resolve_list(&given, known.clone())?;
@@ -407,7 +408,7 @@ fn daemon_args(
 
 #[derive(Debug)]
 enum MountWait {
-    /// The mount responds. Holds the daemon's PID and the mount point.
+    /// The mount responds. The fields are the daemon's PID and the mount point.
     Ready(i32, PathBuf),
     Exited,
     TimedOut,

@@ -48,9 +48,12 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
     let lock = node.lock()?;
     if let Some(joined) = LocalMembership::load(&node)? {
         match recover::local_leader_dir(&node)? {
-            // This machine is the leader of a cluster. The mounts need no flush before the upgrade: another
-            // machine will become the leader, and will receive their buffered writes. The option `--without`
-            // affects only that flush, so just check that its values are valid.
+            // This machine is the leader of a cluster. Validate the `--without` option, but otherwise ignore
+            // it.
+            //
+            // The option applies only when all mounts are flushed before an upgrade. No such flush is needed
+            // here. Another machine will become the leader, and the mounts will send their buffered writes to
+            // it.
             Some(leader_dir) => refuse_unknown(&leader_dir, &args.without)?,
             None if args.without.is_empty() || recover::uses_raft(&node) => {}
             None => {
@@ -112,8 +115,8 @@ pub(crate) fn not_running(node: &DataDir) -> Failure {
     ))
 }
 
-/// Selects the machines whose mounts may be unresponsive when the daemon is replaced. An unresponsive mount
-/// on any other machine prevents the replacement.
+/// Says which unresponsive mounts to ignore when the daemon is replaced. Any other unresponsive mount
+/// prevents the replacement.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum SkipUnresponsive<'a> {
     /// Ignore unresponsive mounts only on the listed machines.

@@ -112,9 +112,9 @@ impl DaemonProcess {
 
     /// Asks the daemon to flush, unmount and exit.
     pub(crate) fn terminate(&self, data_dir: &DataDir) -> io::Result<()> {
-        // Signal the supervisor first and the daemon second. `processes()` returns them in that order. If the
-        // daemon crashes right now, the supervisor already knows about the shutdown, and also stops the
-        // restarted daemon.
+        // Signal the supervisor first and the daemon second. `processes()` returns them in that order. The
+        // order matters if the daemon crashes at this moment and is restarted. The supervisor then already
+        // knows about the shutdown, and stops the new daemon too.
         let mut result = Ok(());
         for pid in self.processes() {
             let one = signal(pid, data_dir, Signal::TERM);
@@ -281,9 +281,9 @@ pub(crate) fn is_data_dir(pid: i32, given: &Path, data_dir: &DataDir, source: Pi
         Path::new("/proc").join(pid.to_string()).join(from).join(given.strip_prefix("/").unwrap_or(given));
     match (std::fs::metadata(seen), std::fs::metadata(&data_dir.path)) {
         (Ok(theirs), Ok(ours)) if (theirs.dev(), theirs.ino()) == (ours.dev(), ours.ino()) => true,
-        // The inodes could not be matched, but this may still be the right process. It may have changed its
-        // working directory, or its `/proc` entry may be inaccessible. Compare the paths as text instead, but
-        // only if the PID came from `run.json`.
+        // Comparing the directories by inode found no match, but this may still be the right process. It may
+        // have changed its working directory, or its `/proc` entry may be inaccessible. If the PID came from
+        // `run.json`, fall back to comparing the paths as text.
         _ => source == PidSource::Recorded && may_refer_to(given, &data_dir.path),
     }
 }

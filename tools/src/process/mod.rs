@@ -1,6 +1,10 @@
-//! Finds and controls what runs on this machine: daemons and agents (`daemon`), mounts and their processes
-//! (`mounts`, `mount_servers`), network namespaces (`netns`) and systemd (`notify`, `units`). Process IDs are
-//! reused, so a process is checked against /proc before it gets a signal.
+//! Finds and controls the parts of kosfs that run on this machine. The modules are:
+//! - `daemon`: daemons and job agents.
+//! - `mounts` and `mount_servers`: mounts and the processes that serve them.
+//! - `netns`: network namespaces.
+//! - `notify` and `units`: integration with systemd.
+//!
+//! Process IDs are reused, so a process is checked against /proc before it gets a signal.
 
 pub(crate) mod daemon;
 pub(crate) mod mount_servers;

@@ -66,8 +66,9 @@ pub(crate) fn network(members: &[MemberEntry], wanted: bool) -> Outcome<Option<I
     getrandom(&mut bytes, GetRandomFlags::empty())
         .map_err(|errno| Failure::new(format!("cannot get random numbers: {errno}")))?;
     let own = Ipv4Addr::new(FIRST_OCTET, bytes[0], bytes[1], 1);
-    // Create and remove a trial namespace to check that this machine supports them. Nodes that are set up
-    // with namespaces can never run without them. The trial uses node ID 0, which no real node has.
+    // Check that this machine supports network namespaces, by creating one and removing it again. Do this
+    // before setting up the nodes, because they cannot be switched to run without namespaces later. The trial
+    // uses node ID 0, which no real node has.
     let tried = SocketAddr::from((node_address(own, 0), 0));
     run_inside(tried, || Ok(()))?;
     remove(tried)?;

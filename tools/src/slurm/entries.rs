@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::fs;
 use std::rc::Rc;
 
-/// Only this many of the newest jobs are listed, which is as many as `sched/jobs` holds.
+/// The maximum number of jobs to list. The newest jobs are chosen. The file `sched/jobs` has the same limit.
 const JOBS_MAX: usize = 10_000;
 
 /// A job's status, and its specification, which is loaded on first use.
@@ -22,7 +22,8 @@ pub(super) struct SlurmJob {
     script: OnceCell<String>,
 }
 
-/// The short and long form of an `#SBATCH` option that labels a job.
+/// The short and long name of the `#SBATCH` option for a job's partition, account or QOS. kosfs treats these
+/// values only as labels.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Label(&'static str, &'static str);
 

@@ -188,7 +188,8 @@ impl<'a> FieldFormatter<'a> {
         }
     }
 
-    /// Returns the host names of the entry's nodes, because clients use them to connect.
+    /// Returns the host names of the nodes that run a job or task. Slurm clients connect to these names, so
+    /// kosfs node names would not work.
     pub(super) fn hosts_of(&self, entry: &SlurmEntry) -> Vec<String> {
         let Some(node) = entry.node.as_ref().filter(|_| entry.state != SlurmState::Pending) else {
             return Vec::new();
@@ -216,7 +217,8 @@ impl<'a> FieldFormatter<'a> {
     }
 }
 
-/// Returns the job's timestamp `key`, such as `started`, in seconds since the Unix epoch.
+/// Returns one of the job's timestamps, in seconds since the Unix epoch. `key` names the status field, such
+/// as `started`.
 pub(super) fn timestamp(entry: &SlurmEntry, key: &str) -> Option<u64> {
     unix_seconds(entry.job.status.0.get(key)?.as_str()?)
 }

@@ -1,5 +1,5 @@
-//! `kos slurm DIR`: creates symbolic links to `kos` that are named after Slurm's commands, in a directory for
-//! the user to add to `PATH`.
+//! `kos slurm DIR`: installs the Slurm-compatible commands in a directory. Each command is a symbolic link to
+//! `kos`, with a name such as `sbatch`. The user then adds the directory to `PATH`.
 
 use super::NAMES;
 use crate::cli::{Exit, Failure, Outcome, print_error, print_line, shell_quote};
@@ -18,7 +18,8 @@ pub(crate) fn run(args: &Install) -> Outcome {
     let own = env::current_exe().map_err(|e| Failure::io("find", Path::new("kos"), &e))?;
     fs::create_dir_all(&args.dir).map_err(|e| Failure::io("make", &args.dir, &e))?;
     let dir = fs::canonicalize(&args.dir).map_err(|e| Failure::io("resolve", &args.dir, &e))?;
-    // Check all names first, so that a conflict installs nothing.
+    // Check all names before creating any link. If another program has one of the names, nothing is
+    // installed.
     let others = NAMES.map(|name| dir.join(name)).into_iter().filter(|path| !is_replaceable(path, &own));
     let others: Vec<_> = others.map(|path| path.display().to_string()).collect();
     if !others.is_empty() {

@@ -1,8 +1,10 @@
 //! Slurm-compatible commands for workflow tools. `kos` acts as `sbatch`, `squeue` and so on when it is
-//! invoked under that name, and accesses jobs only through the files of a mount.
+//! invoked under that name. The commands access jobs only through the files of a mount.
 //!
-//! Each command has its own module. `options` parses their arguments, `entries` and `state` translate jobs to
-//! Slurm's model, and `fields` and `cells` format the output.
+//! Each command has its own module. They share these modules:
+//! - `options`: parses the arguments.
+//! - `entries` and `state`: translate jobs to Slurm's model.
+//! - `fields` and `cells`: format the output.
 
 mod cells;
 mod entries;

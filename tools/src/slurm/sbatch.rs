@@ -27,7 +27,8 @@ const OPTIONS: &str = "account=A acctg-freq= array=a batch= begin=b chdir=D clus
     power= prefer= priority= profile= propagate: qos=q quiet,Q reboot, requeue, reservation= signal= sockets-per-node= \
     spread-job, switches= thread-spec= threads-per-core= time=t time-min= tmp= use-min-nodes, verbose,v version,V wait,W \
     tasks-per-node= test-only, wait-all-nodes= wckey= wrap=";
-/// The `SBATCH_*` variables. They override the script, and the command line overrides them.
+/// The `SBATCH_*` environment variables that set options. A variable overrides the same option in the script.
+/// The command line overrides both.
 const VARIABLES: &str = "ACCOUNT ARRAY_INX=array CLUSTERS CONSTRAINT CPUS_PER_GPU DISTRIBUTION ERROR EXCLUSIVE EXPORT GPUS \
     GPUS_PER_NODE GPUS_PER_TASK GPU_BIND GRES GRES_FLAGS HINT INPUT JOB_NAME MEM_PER_CPU MEM_PER_GPU MEM_PER_NODE=mem NO_REQUEUE \
     OPEN_MODE OUTPUT OVERCOMMIT PARTITION QOS REQUEUE RESERVATION SIGNAL TIMELIMIT=time WAIT WCKEY";

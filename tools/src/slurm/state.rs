@@ -55,8 +55,8 @@ impl SlurmState {
         !matches!(self, Self::Pending | Self::Running)
     }
 
-    /// Returns the one-word value of Slurm's `Reason` field. It must be a value that Slurm clients expect. If
-    /// a failed job has an unexpected reason, they abandon all their jobs.
+    /// Returns the one-word value of Slurm's `Reason` field. It must be a value that Slurm clients know. A
+    /// client that sees an unknown reason for a failed job abandons all its jobs.
     pub(super) const fn reason(self) -> &'static str {
         match self {
             Self::Pending => "Resources",

@@ -1,7 +1,7 @@
-//! Parses the status files under a kosfs mount, for display by `kos` and the console.
+//! Parses the status files under a kosfs mount, for display by `kos` and the web console.
 //!
-//! The crate depends only on the text of those files, not on the code that generates them. `status` parses
-//! job status files and tables, and `names` maps user and group IDs to names.
+//! The crate depends only on the text of those files, not on the code that generates them. The `status`
+//! module parses job status files and tables. The `names` module maps user and group IDs to names.
 
 mod names;
 pub mod status;

@@ -40,11 +40,12 @@ fn a_file_half_written_at_the_crash_is_submitted_once_by_its_close() {
     half.write_all(format!("echo ran >> {}\n", log(&daemon).display()).as_bytes()).expect("write");
     daemon.upgrade();
     half.write_all(b"echo done\n").expect("write");
-    // The job must not start while its file is open. The file disappears when the job starts, so check that
-    // it still exists.
+    // The job must not start while its job file is open. Starting the job would remove that file, so check
+    // that the file still exists.
     //
-    // Do not check whether the job has been created, because any close of the file creates it. A child forked
-    // by a concurrent test may have inherited the descriptor and closed it.
+    // The job itself may already exist without having started, so do not check for that. Any close of the
+    // file creates the job. A child forked by a concurrent test may have inherited the descriptor and closed
+    // it.
     assert!(jobs.join("half").exists());
     drop(half);
     wait_for("the job to start", || !jobs.join("half").exists());
@@ -126,8 +127,9 @@ fn submissions_during_crashes_create_one_job_each() {
             }
             thread::sleep(std::time::Duration::from_millis(60));
             daemon.crash();
-            // After every few crashes, wait for the submitted jobs to finish. Each crash can cost a job one
-            // attempt. Without this wait, a job on a busy machine could run out of attempts.
+            // After every few crashes, wait for the submitted jobs to finish. A job may be started only a
+            // limited number of times, and each crash can force another start. Without this wait, a job on a
+            // busy machine could reach that limit.
             if crash % (limits::JOB_ATTEMPTS_MAX - 1) == 0 {
                 let names = fs::read_dir(jobs.join("by-name")).expect("by-name");
                 let names = names.map(|entry| entry.expect("entry").file_name());

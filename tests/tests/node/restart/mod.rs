@@ -1,9 +1,10 @@
-//! Tests of hot restarts, in which a supervisor process keeps the mount alive while the daemon is replaced
-//! after a crash or for an upgrade. Programs that use the mount must see only a delay, never an error.
+//! Tests of hot restarts. In a hot restart, the daemon is replaced after a crash or for an upgrade, while a
+//! supervisor process keeps the mount alive. Programs that use the mount must see only a delay, never an
+//! error.
 //!
-//! This file runs the self-checking workloads of `workloads` and `extra_workloads` while restarting the
-//! daemon repeatedly. The other modules each cover one aspect: shutdown, job submission, space reservations,
-//! FUSE passthrough, a second mount, and blocked calls.
+//! The tests in this file restart the daemon repeatedly under load. The load comes from the `workloads` and
+//! `extra_workloads` modules, and checks its own results. The other modules each cover one aspect: shutdown,
+//! job submission, space reservations, FUSE passthrough, a second mount, and blocked calls.
 
 mod extra_workloads;
 mod jobs;
@@ -100,8 +101,8 @@ fn kill(pid: u32) {
     let _ = kill_process(Pid::from_raw(pid.cast_signed()).expect("a process"), Signal::KILL);
 }
 
-/// Kills the daemon, and then kills its replacement while that is taking over the mount. `pause` is the delay
-/// before the second kill. Returns once another daemon is serving.
+/// Kills the daemon twice in a row. The second kill comes after the delay `pause`, and hits the new daemon
+/// while it is taking over the mount. Returns once another daemon is serving.
 fn crash_twice(daemon: &Daemon, pause: Duration) {
     let first = daemon.serving_pid().expect("a daemon");
     kill(first);

@@ -52,7 +52,8 @@ fn quotas_are_exact_across_crashes() {
             fs::remove_file(dir.join("file")).expect("remove");
         }
         let (file, all) = (File::create(dir.join("all")).expect("create"), rng.bytes(10_000_000));
-        // The whole quota must become available, because deleted files keep no reservation.
+        // The whole quota must become available again. Deleting a file must release the quota that was
+        // reserved for its buffered writes.
         wait_for("free space", || file.write_all_at(&all, 0).is_ok());
         file.sync_all().expect("fsync");
     }

@@ -84,8 +84,9 @@ fn passthrough_reader_blocks_unseal() {
     assert_eq!((unseal(&path), set(&path, SEAL, "0")), (Err(Errno::BUSY), Err(Errno::BUSY)));
     let mapping = map(&one);
     drop((one, two));
-    // Unsealing must still fail, because the mapping keeps the file open. The two closed descriptors cannot
-    // cause this failure, because an unseal call first waits for the kernel to report recent closes.
+    // Unsealing must still fail, because the mapping keeps the file open. Only the mapping can be the cause.
+    // The two descriptors that were just closed no longer count, because unsealing first waits for the kernel
+    // to report recent closes.
     for _ in 0..3 {
         assert_eq!(unseal(&path), Err(Errno::BUSY), "a mapping lives on");
     }
@@ -213,7 +214,7 @@ fn passthrough_descriptor_outlives_daemon() {
     reads("after the next start");
     assert_eq!(cached_bytes(&daemon), 0, "what an earlier process left is not trusted");
     assert!(fs::read(&path).expect("read") == data);
-    // Also open a cache entry that the new daemon has built.
+    // Open the file again. This open uses a cached copy that the restarted daemon has made.
     let second = open_passthrough(&daemon, &path);
     let also = map(&second);
     daemon.stop();
@@ -317,7 +318,8 @@ fn cache_uses_at_most_half_the_tier_and_yields_to_writes() {
     for (name, data) in names.iter().zip(&all) {
         assert!(fs::read(name).expect("read") == *data);
     }
-    // New writes evict cache entries, except an entry that is open for passthrough.
+    // New writes make room in RAM by evicting cached copies of sealed files. A copy that is open for
+    // passthrough must not be evicted.
     let held = File::open(&names[5]).expect("open");
     let dir = memory_dir(&daemon, "none");
     write(&dir.join("file"), &rng.bytes(28 * MIB));

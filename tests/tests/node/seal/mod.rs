@@ -1,8 +1,8 @@
 //! Tests of sealed files, whose contents and size are immutable.
 //!
-//! `rules` checks which operations are forbidden and allowed on a sealed file. `cache` checks the copies of
-//! sealed files that a node keeps in RAM, and FUSE passthrough, which lets the kernel read those copies
-//! directly. The passthrough tests are skipped before Linux 6.9.
+//! The `rules` module checks which operations are forbidden and allowed on a sealed file. The `cache` module
+//! checks the copies of sealed files that a node keeps in RAM. It also tests FUSE passthrough, which lets the
+//! kernel read those copies directly. The passthrough tests are skipped before Linux 6.9.
 
 mod cache;
 mod rules;

@@ -178,8 +178,8 @@ fn a_directory_seals_its_files_at_their_close() {
     File::create(dir.join("empty")).expect("create");
     fs::write(dir.join("empty"), b"filled").expect("write");
     assert_eq!(get(&dir.join("empty"), SEAL), "1");
-    // Setting the seal attribute to 0 on a file overrides the directory's `on-close` policy. The policy
-    // applies again once the file's attribute is removed.
+    // This directory's policy seals files when they are closed. Setting a file's seal attribute to 0 exempts
+    // that file. The policy applies again once the attribute is removed.
     set(&dir.join("empty"), SEAL, "0").expect("unseal");
     fs::write(dir.join("empty"), b"once").expect("write");
     fs::write(dir.join("empty"), b"twice").expect("write");

@@ -13,7 +13,7 @@ use crate::node::data_dir::DataDir;
 use crate::node::up;
 use crate::process::daemon;
 
-/// A command-line option of the job agent. Its value is the path of the agent's upgrade file.
+/// A command-line option of the job agent. It names a file through which `kos` can request an upgrade.
 ///
 /// To upgrade the agent, `kos` writes a new command line to that file. The agent executes the command line as
 /// soon as it has no running tasks.
@@ -69,8 +69,8 @@ impl LocalMembership {
 
     pub(super) fn stop_agents(&self, state: &DataDir) -> Outcome<()> {
         let failed = |error: io::Error| Failure::io("stop the agents of", &state.path, &error);
-        // Cancel pending upgrades before stopping the agents, by deleting their upgrade files. An agent that
-        // found its upgrade file would start the new version instead of exiting.
+        // Cancel any pending upgrades before stopping the agents. Each upgrade request is a file, so delete
+        // those files. An agent with a pending request would start the new version instead of exiting.
         (1..=self.agent_count())
             .try_for_each(|number| state.remove(&next_agent_file(number)))
             .map_err(failed)?;

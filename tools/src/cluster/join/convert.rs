@@ -38,18 +38,18 @@ pub(crate) fn migrate(state: &DataDir, option: Option<&str>) -> Outcome<()> {
     up::run_offline(state, &["--migrate"].into_iter().chain(option).collect::<Vec<_>>())
 }
 
-/// Starts migrating an older cluster to Raft, if this machine is its leader. This function handles a machine
-/// that joined as a regular member and later became the leader in a failover.
+/// Starts migrating an older cluster to Raft, if this machine became its leader in a failover. Such a machine
+/// originally joined the cluster as a regular member.
 pub(super) fn migrate_elected_leader(state: &DataDir) -> Outcome<()> {
     let Some(leader) = recover::local_leader_dir(state)? else { return Ok(()) };
     let is_migrated = leader.path.join(cluster_files::BOOTSTRAP).exists() || recover::uses_raft(state);
-    // Do not migrate while a separate leader daemon is running. Release 0.1.0 starts such a daemon after a
-    // failover, and it runs until the machine is upgraded.
+    // Skip the migration if it is already done, or if the leader still runs as a separate daemon process.
+    // Release 0.1.0 starts such a process after a failover. That process runs until the machine is upgraded.
     if is_migrated || DaemonProcess::find(&leader)?.is_some() { Ok(()) } else { migrate(state, None) }
 }
 
-/// Deletes the member list and the keys that a node used before it was converted into a cluster member. These
-/// copies are obsolete, because a member keeps the files next to its metadata replica.
+/// Deletes the outdated copies of the member list and the cluster's keys. The node used these copies before
+/// it was converted into a cluster member. It now uses the copies next to its metadata replica.
 ///
 /// This runs at every start, because the machine may have crashed between the conversion and this cleanup.
 pub(super) fn remove_standalone_files(data_dir: &DataDir) -> Outcome<()> {

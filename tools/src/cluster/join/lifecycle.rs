@@ -29,8 +29,8 @@ impl LocalMembership {
         Ok(was_mounted || stopped)
     }
 
-    /// Implements `kos upgrade` on a cluster member. If the leader now rejects this machine's running mount,
-    /// that mount is replaced with a new one.
+    /// Implements `kos upgrade` on a cluster member. The leader may no longer accept this machine's running
+    /// mount process. In that case, the filesystem is unmounted and mounted again.
     pub(crate) fn upgrade(&self, data_dir: &DataDir) -> Outcome {
         if staged_upgrade::is_needed(data_dir)? {
             return staged_upgrade::stage(data_dir);

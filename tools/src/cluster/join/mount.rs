@@ -178,9 +178,9 @@ impl LocalMembership {
         }
         let mut command = Command::new(mount_program()?);
         command.args(mode).args([
-            // Pass the mount source without a trailing slash, because the source also serves as the file name
-            // of a dummy block device. kosfs needs that device because Linux forwards sync(2) only to FUSE
-            // mounts that have a block device.
+            // The mount source must not end in a slash, because it is also used as a file name. That file is
+            // a dummy block device. kosfs needs the device because Linux forwards sync(2) only to FUSE mounts
+            // that have one.
             OsString::from(&self.host),
             self.mount.clone().into(),
             "-o".into(),

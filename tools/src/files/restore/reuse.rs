@@ -1,6 +1,6 @@
 //! Finds the live files that have not changed since a snapshot. A restore hard-links these files instead of
-//! copying them. The restored file then stays the same inode as its other hard links, and is not charged to a
-//! quota a second time.
+//! copying them. This has two benefits. A file's other hard links still refer to the restored file, and
+//! quotas do not count the file twice.
 
 use crate::cli::{Failure, Outcome};
 use crate::files::snap::have_same_attributes;
@@ -70,9 +70,10 @@ impl Survey {
         Ok(())
     }
 
-    /// Records the files that were just restored, so that their hard links can be preserved. `from` is their
-    /// path in the snapshot, and `to` is the restored path. If another name of such a file is restored later,
-    /// it becomes a link to the restored file.
+    /// Remembers the files that were just restored, in order to preserve hard links. A later step may restore
+    /// another name of one of these files. That name then becomes a hard link instead of a second copy.
+    ///
+    /// `from` is the path in the snapshot, and `to` is the path to which it was restored.
     pub(super) fn add_restored(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         each_file(from, to, |_, old, to| {
             self.reusable.extend((old.nlink() > 1).then(|| (old.ino(), to.to_owned())));
@@ -80,8 +81,9 @@ impl Survey {
         })
     }
 
-    /// Performs the first step of copying the snapshot tree `from` to the path `to`. Each file that has an
-    /// identical live file is created as a hard link to that file. Returns the number of links.
+    /// Starts a restore by hard-linking the unchanged live files into the new tree, so that they need not be
+    /// copied. `from` is the tree in the snapshot, and `to` is the new tree. Returns the number of links
+    /// created.
     pub(super) fn link_reusable(&self, from: &Path, to: &Path) -> io::Result<u64> {
         let mut linked = 0;
         each_file(from, to, |_, old, to| {

@@ -13,8 +13,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, symlink};
 use std::path::{Path, PathBuf};
 
-/// Written files stay open so that they can be synced in one batch. This is the maximum number of such files.
-/// It is well below the usual limit of 1024 descriptors.
+/// The maximum number of written files that are kept open, so that they can be synced in one batch. The
+/// number is well below the usual limit of 1024 descriptors.
 const UNSYNCED_MAX: usize = 256;
 
 /// A directory entry, addressed through an open descriptor of its parent directory.
@@ -27,18 +27,20 @@ struct ResolvedEntry {
 /// The file that the stream's data operations currently apply to.
 struct CurrentFile {
     name: ResolvedEntry,
-    /// The descriptor for writing. It is not opened until the contents have to change, because a sealed
-    /// (immutable) file must be unsealed for that. A file that was only renamed thus stays sealed.
+    /// A writable descriptor for the file, opened only when the contents have to change. A sealed (immutable)
+    /// file must be unsealed before it can be opened for writing. Opening it late lets a file that is only
+    /// renamed stay sealed.
     writer: Option<File>,
 }
 
 pub(super) struct ReceiveTarget {
     top: File,
-    /// The temporary directory in `top` that holds inodes while they are being renamed or linked.
+    /// A temporary subdirectory of the destination. Files that are being renamed or linked are kept there
+    /// until they get their new names.
     holding_dir: PathBuf,
     current: Option<CurrentFile>,
-    /// The files that await a sync. They are open read-only, because a file that is open for writing cannot
-    /// be sealed.
+    /// The written files that still need an fsync. These descriptors are read-only. A writable descriptor
+    /// would prevent the file from being sealed (made immutable).
     unsynced: Vec<File>,
     /// Whether a sync has failed. This is remembered because a later fsync may not report the error again.
     has_failed: bool,

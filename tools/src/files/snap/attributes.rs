@@ -112,8 +112,9 @@ pub(super) fn apply(path: &Path, wanted: &Attributes) -> io::Result<()> {
         owned => owned.map(|()| wanted.mode)?,
     };
     grant_owner_access(path)?;
-    // If the file is meant to be unsealed, unseal it without checking its current state. The file was just
-    // closed, so a `seal=on-close` policy may be about to seal it (make it immutable).
+    // If the file should not be sealed (immutable), always unseal it. Checking its state first would be
+    // unreliable. The file was just closed, so the directory's `seal=on-close` policy may be about to seal
+    // it.
     if !wanted.is_sealed && fs::symlink_metadata(path)?.is_file() {
         unseal(path)?;
     }

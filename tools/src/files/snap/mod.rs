@@ -1,9 +1,14 @@
-//! `kos snap`: manages snapshots, and replicates them to a directory on another cluster through a resumable
-//! stream. The commands use only files under a mount.
+//! `kos snap`: manages snapshots, and copies them to a directory on another cluster. A snapshot is sent as a
+//! byte stream, and an interrupted transfer can be resumed. The commands use only files under a mount.
 //!
-//! On the sending side, `tree` lists a snapshot, `plan` computes the steps from the base snapshot, and `send`
-//! encodes them in the format that `stream` defines. On the receiving side, `receive` tracks the progress and
-//! `apply` performs each operation. `manage` creates, lists and deletes snapshots.
+//! The main modules are:
+//! - `manage`: creates, lists and deletes snapshots.
+//! - `tree`: lists the files in a snapshot.
+//! - `plan`: computes the steps that turn the previously sent snapshot into the new one.
+//! - `stream`: defines the stream format.
+//! - `send`: writes the steps to the stream.
+//! - `receive`: reads the stream and tracks the progress.
+//! - `apply`: performs each received operation.
 
 mod apply;
 mod attributes;

@@ -9,11 +9,14 @@
 use super::tree::SnapshotEntry;
 use std::collections::{HashMap, HashSet};
 
-/// One step of a plan. `Turn` marks the end of a phase. The numbers are indexes of directory entries. They
-/// refer to the old tree in the first phase, and to the new tree afterwards.
+/// One step in turning an old directory tree into a new one.
 ///
-/// The `Debug` text is hashed to identify a plan, so renaming a variant prevents interrupted transfers from
-/// resuming.
+/// The steps are grouped into phases, and the `Turn` variant ends a phase. The numbers in the variants are
+/// indexes of directory entries. They refer to the old tree in the first phase, and to the new tree
+/// afterwards.
+///
+/// Renaming a variant prevents interrupted transfers from resuming. The reason is that a transfer is
+/// identified by a hash that covers the `Debug` text of its steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PlanStep {
     Hold(usize),
@@ -23,7 +26,8 @@ pub(super) enum PlanStep {
     /// Creates a hard link to a newly created file. The first index is the link, and the second is the file.
     Link(usize, usize),
     Make(usize),
-    /// Updates a non-directory entry. The second index is the same inode's entry in the old tree.
+    /// Updates a changed file, or any other entry that is not a directory. The first number is its index in
+    /// the new tree, and the second is its index in the old tree.
     Change(usize, usize),
     Tidy,
     /// Sets a directory's attributes.

@@ -168,7 +168,8 @@ fn mark(dir: &Path) -> io::Result<Option<TransferState>> {
 struct SnapshotReceiver {
     top: File,
     target: ReceiveTarget,
-    /// The stream's header, whose `from` field advances as operations are applied.
+    /// The stream's header. Its `from` field holds the current position in the stream, and advances as
+    /// operations are applied.
     head: StreamHeader,
     /// The position of the last durable checkpoint.
     checkpointed: StreamPosition,
@@ -221,8 +222,9 @@ impl SnapshotReceiver {
         let byte = &mut self.head.from.byte;
         match op {
             StreamOp::Write(at) if done.is_ok() => *byte = at.saturating_add(data.len() as u64).max(*byte),
-            // After a checksum mismatch, reset the resume position to the start of this file. The user has to
-            // restore the file's previous contents, so all changes to it must be applied again.
+            // After a checksum mismatch, move the resume position back to the start of this file. A mismatch
+            // means that the destination's copy was modified. The user has to restore the previous contents
+            // of that copy. The resumed transfer must then apply all changes to the file again.
             StreamOp::Checksum(_) if done.is_err() => *byte = 0,
             _ => {}
         }

@@ -1,4 +1,6 @@
-//! `kos snap send`: writes each step of a plan to the stream, with the data and attributes from the snapshot.
+//! `kos snap send`: writes a snapshot to stdout as a stream. The `plan` module computes the steps that the
+//! receiver must perform. This module encodes each step, along with the file data and attributes that it
+//! needs.
 
 use super::plan::{PlanStep, plan};
 use super::stream::{FrameWriter, Hash, Snapshot, StreamHeader, StreamOp, StreamPosition};

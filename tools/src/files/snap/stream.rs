@@ -27,8 +27,8 @@ pub(super) type Time = (i64, i64);
 
 /// Identifies a snapshot by name and creation time, because names can be reused.
 ///
-/// The `Debug` text is part of the plan hash, so renaming the type or a field prevents interrupted transfers
-/// from resuming.
+/// Renaming this type or a field prevents interrupted transfers from resuming. The reason is that a transfer
+/// is identified by a hash that covers this type's `Debug` text.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Snapshot {
     pub(super) name: Vec<u8>,
@@ -71,8 +71,8 @@ impl FromStr for StreamPosition {
 pub(super) struct StreamHeader {
     pub(super) snapshot: Snapshot,
     pub(super) since: Option<Snapshot>,
-    /// A hash of the snapshots and all steps. Step numbers are comparable only between streams with the same
-    /// hash.
+    /// A hash that identifies the transfer. It covers the snapshots involved and the list of steps. A step
+    /// number means the same in two streams only if their hashes match.
     pub(super) plan: Hash,
     /// The position at which this stream starts. A resumed stream omits everything before it.
     pub(super) from: StreamPosition,
@@ -97,12 +97,14 @@ pub(super) struct Attributes {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum StreamOp {
     /// Saves the inode at this path in a temporary directory, so that it can get new names later. The number
-    /// is its name there. A directory is saved by moving it, and any other inode by hard-linking it.
+    /// is used as the file name in the temporary directory. Directories are moved there, and all other inodes
+    /// are hard-linked there.
     Hold(RelativePath, u64),
     Remove(RelativePath),
     /// Ends a phase. The receiver records a checkpoint, so earlier operations are never replayed.
     Barrier,
-    /// Gives this path to the inode that `Hold` stored under this number.
+    /// Gives a new name to an inode that a `Hold` operation saved. The fields are the new path and the number
+    /// from that `Hold`.
     Place(RelativePath, u64),
     /// Creates the first path as a hard link to the second.
     Link(RelativePath, RelativePath),

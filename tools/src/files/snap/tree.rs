@@ -10,7 +10,8 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// The maximum number of entries. Each needs about 300 bytes of memory, including its share of the plan.
+/// The maximum number of directory entries in a snapshot that is sent. Each entry needs about 300 bytes of
+/// memory, including the transfer steps that are computed for it.
 const NAMES_MAX: usize = 50_000_000;
 
 /// One directory entry of a snapshot.

@@ -17,7 +17,8 @@ pub(super) struct CsvRow {
 }
 
 impl CsvRow {
-    /// Counts the numeric cells. A row with only one cell counts as 0, because it contains no separator.
+    /// Counts the numeric cells in this row. The count helps to detect the file's separator. Returns 0 for a
+    /// row with only one cell, because such a row does not contain the separator that is being tried.
     pub(super) fn numeric_cells(&self) -> usize {
         let is_number = |cell: &&String| thousandths(cell).is_some();
         if self.cells.len() > 1 { self.cells.iter().filter(is_number).count() } else { 0 }

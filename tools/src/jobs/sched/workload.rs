@@ -105,8 +105,10 @@ impl Workload {
             let at = COLUMNS.iter().position(|known| *known == column).and_then(|column| order[column]);
             at.and_then(|at| cells.get(at)).map_or("", String::as_str)
         };
-        // Parses the number in a column, and returns it multiplied by 1000. The result must be at least
-        // `least`, at most `most * 1000`, and a multiple of `unit`.
+        // Parses the number in a column, and returns it in thousandths. The number must satisfy these limits:
+        // - `least`: the minimum, in thousandths.
+        // - `most`: the maximum, in whole units.
+        // - `unit`: the step size, in thousandths. The result must be a multiple of it.
         let number = |column: &str, least: u64, most: u32, unit: u64| {
             let (text, most) = (cell(column), u64::from(most) * 1000);
             if table::is_ambiguous(text) {

@@ -1,7 +1,8 @@
 //! `kos doctor`: checks this machine and the cluster for common problems.
 //!
-//! `probes` collects facts by running a shell script locally and as a job on each worker. `checks` evaluates
-//! the facts without doing I/O, and `finding` merges and prints the results.
+//! The `probes` module collects facts with a shell script. It runs the script locally, and as a job on each
+//! worker. The `checks` module evaluates the facts without doing I/O. The `finding` module merges and prints
+//! the results.
 
 mod checks;
 mod finding;
