@@ -67,9 +67,9 @@ pub(crate) struct NodeState {
     pub(crate) ids: StripeIdAllocator,
     /// A number that is unique to this start of the metadata server.
     pub(crate) term: u64,
-    /// Used to detect whether a disk has stalled since the last full check for missing shards. The value is
-    /// the node's total stall count at the time of that check. If the current count differs, the stripes need
-    /// another check. Set to `u64::MAX` while a disk is stalled.
+    /// The number of disk stalls that the node had counted when it last checked all stripes for missing
+    /// shards. If the count has changed since then, the stripes need another check. Set to `u64::MAX` while a
+    /// disk is stalled.
     pub(crate) stalls_checked: AtomicU64,
     /// Set to request a cleanup of old metadata versions. Such versions are kept for snapshots, and can be
     /// deleted once no snapshot needs them.
@@ -204,11 +204,11 @@ impl NodeState {
         own.into_iter().chain(self.remote_sealed_caches.holders(ino)).collect()
     }
 
-    /// Deletes the stored replies for the mount that runs inside this daemon. The server stores replies so
-    /// that it can recognize a retried request.
+    /// Deletes the stored replies to requests from this daemon's own mount. The server stores each reply so
+    /// that it can recognize a retry of the same request.
     ///
-    /// Call this only when that mount can no longer retry a request. Otherwise the request would be applied
-    /// twice.
+    /// Call this only when that mount can no longer retry any request. A later retry would be applied a
+    /// second time.
     pub(crate) fn forget_replies(&self) -> Result<()> {
         self.propose(Op::ForgetSession { session: SessionId::default() }).map(drop)
     }
@@ -274,9 +274,9 @@ impl NodeState {
     pub(crate) fn open_batch(&self) -> Result<u64> {
         fault::at(fault::BATCH).map_err(|e| Error::io("open batch", &e))?;
         let batch = self.propose(Op::OpenBatch)?.into_batch()?;
-        // `OpenBatch` has reserved a range of stripe IDs. Sync that reservation before any of the IDs is
-        // used. Otherwise the IDs could be allocated again after a power cut, while other nodes still store
-        // or read shards under them.
+        // Sync the metadata before using any of the stripe IDs that `OpenBatch` has just reserved. A power
+        // cut could otherwise undo the reservation. The same IDs could then be allocated again, while other
+        // nodes still store or read shards with those IDs.
         self.sync()?;
         Ok(batch)
     }

@@ -41,8 +41,10 @@ pub struct Counters {
     pub compact_bytes: AtomicU64,
     /// Compaction attempts abandoned because the file changed concurrently.
     pub compact_conflicts: AtomicU64,
-    /// The number of failed compaction attempts. An attempt fails if the data is lost, or if the data must
-    /// stay in memory and the memory tier is full.
+    /// The number of failed compaction attempts. There are two causes:
+    ///
+    /// - The data to compact is lost.
+    /// - The data must stay in memory, but the memory tier is full.
     pub compact_failed: AtomicU64,
     /// Compaction passes over all extents.
     pub compact_passes: AtomicU64,

@@ -16,8 +16,8 @@ use kos_types::{Error, LogLevel, Result, lock};
 
 use self::history::{EventHistory, EventTime, FileUpdate, PERIOD};
 
-/// The leader sends the end of its event log to the replicas, so that recent events survive a failover. This
-/// is the maximum size of that part. It is small because the whole part is sent again after every new event.
+/// The maximum number of bytes of recent events that the leader sends to the replicas. These events then
+/// survive a failover. The limit is small because all of them are sent again after every new event.
 const REPLICATED_BYTES_MAX: usize = 64 << 10;
 /// How long [`EventLog::add`] waits for its event to be written to the log file. Thanks to this wait, the
 /// event normally survives a crash that follows immediately. The wait is skipped if the writer is still

@@ -1,5 +1,5 @@
-//! A test build of the daemon with failpoints. It requires the feature `faults`, and is never installed.
-//! `KOS_HASTE` shortens its timeouts.
+//! A test build of the daemon with failpoints, which let tests inject faults. It requires the Cargo feature
+//! `faults`, and is never installed. The environment variable `KOS_HASTE` shortens its timeouts.
 
 use std::process::ExitCode;
 

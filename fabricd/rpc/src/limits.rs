@@ -12,15 +12,16 @@ pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 pub const DATA_BYTES_MAX: usize = STRIPE_BYTES_MAX + 2 * BLOCK_BYTES;
 /// The default TCP port of a node.
 pub const PORT: u16 = 7660;
-/// The version of the mount protocol that this client supports. The protocol is numbered like the cluster's
-/// versions, so this is the newest cluster version that the client knows.
+/// The version of the mount protocol that this client supports. The mount protocol and the cluster use the
+/// same version numbers. This is therefore also the newest cluster version that the client supports.
 pub const MOUNT_VERSION: u32 = 2;
 /// The maximum number of client mounts per metadata server. The daemon's embedded mount does not count.
 pub const MOUNTS_MAX: usize = 1000;
 /// The maximum number of connections per metadata server. It is the sum of:
 ///
-/// - Two connections for every mount, which is what an idle mount uses.
-/// - Two full connection pools for half of the mounts: one pool for requests, and one for shard I/O.
+/// - Two connections for every mount. An idle mount needs only these.
+/// - Extra connections that let half of the mounts be busy at once. A busy mount fills two connection pools:
+///   one for requests, and one for shard I/O.
 ///
 /// A low open-file limit lowers the effective maximum.
 pub const CONNECTIONS_MAX: usize =
@@ -65,9 +66,9 @@ pub const MOUNT_INFO_BYTES_MAX: usize = 8192;
 /// reads. Beyond the limit, opens still succeed, but do not use a cached copy. The limit is higher than the
 /// number of files that a node caches.
 pub const LENT_FILES_MAX: usize = 8192;
-/// The maximum number of files that a client keeps open in the local node's cache of sealed (immutable)
-/// files. Each file needs two descriptors. At the maximum, the client uses half of the usual limit of 1,024
-/// descriptors.
+/// The maximum number of cached copies of sealed (immutable) files that a client keeps open. The limit
+/// applies to copies in the local node's cache. Each copy needs two descriptors. At the maximum, the client
+/// uses half of the usual limit of 1,024 descriptors.
 pub const OPEN_CACHE_ENTRIES_MAX: usize = 256;
 /// The maximum number of held file locks that a client lists when it connects. A new leader restores these
 /// locks before it grants locks to other clients. Any further locks are restored afterwards.

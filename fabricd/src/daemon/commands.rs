@@ -122,14 +122,17 @@ pub(crate) fn run_for_node(
     sync: &dyn Fn() -> Result<()>,
 ) -> Result<()> {
     let drain = |drains| {
-        // If this machine started the cluster, its agent may have either of two names, so drain both. Agents
-        // in a cluster are named after their node ID. But an agent that was started before the cluster
-        // existed is named after the host. It keeps that name until it is idle.
+        // Find both possible names of the node's job agent, so that the command applies to either.
+        //
+        // An agent in a cluster is normally named after its node ID. But on the machine that started the
+        // cluster, the agent may be older than the cluster. Such an agent is named after the host, and keeps
+        // that name until it is idle.
         let founder = node.storage_nodes().into_iter().find(|other| other.id == id && id == NodeId::FIRST);
         let host = founder
             .map(|founder| founder.host)
             .filter(|host| !host.is_empty() && NodeId::from_name(host).is_none());
-        // The drain is recorded in the worker list, because that list survives a restart.
+        // Record the drain in the list of job workers too. That list survives a restart, so it makes the
+        // drain persistent.
         host.into_iter().chain([id.name()]).try_for_each(|name| workers.drain(&name, drains))?;
         node.drain(id, drains)
     };

@@ -89,7 +89,8 @@ fn removable_line(is_removable: bool) -> String {
     format!("may_go {}\n", if is_removable { "yes" } else { "no" })
 }
 
-/// Returns whether the metadata replica of `node` is in sync or behind, or `None` if it has no replica.
+/// Returns the state of a node's metadata replica, as the text "in sync" or "behind". Returns `None` if the
+/// node has no replica.
 fn replica_state(cluster_state: &ClusterState, node: NodeId) -> Option<&'static str> {
     let is_behind = cluster_state.copies.contains(&node).then_some("behind");
     cluster_state.in_sync.contains(&node).then_some("in sync").or(is_behind)
@@ -330,9 +331,9 @@ impl DaemonView {
         why
     }
 
-    /// Makes the writes of all mounts durable, in two steps. First, the other mounts are told to flush their
-    /// buffered writes. Then the `sync` callback runs. It covers the mount that requested the sync, and makes
-    /// all writes durable.
+    /// Makes the writes of all mounts durable, on behalf of one mount that has requested a sync. First tells
+    /// the other mounts to flush their buffered writes. Then calls the `sync` callback, which handles the
+    /// requesting mount and makes all flushed writes durable.
     fn sync_all(&self, sync: &dyn Fn() -> Result<()>) -> Result<()> {
         self.sessions.flush_all().and_then(|()| sync())
     }

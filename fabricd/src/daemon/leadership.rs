@@ -35,8 +35,8 @@ const IDENTITY_FILES: [&str; 2] = ["cert.pem", "key.pem"];
 const CERTIFICATES: &str = "tls";
 /// In a cluster with at least this many metadata replicas, every replica votes in Raft elections.
 const ALL_VOTE_REPLICAS_MIN: usize = 3;
-/// The timeout for each of the two actions in `prepare_step_down`, which runs before this machine gives up
-/// the leadership.
+/// A timeout for the work that a leader does before it steps down. It applies separately to two steps:
+/// waiting for clients that are unmounting, and sending the cluster's keys and member list to the replicas.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the leader waits for the local mount to be handed over to a new process. A standalone daemon
 /// serves the mount itself. When the node becomes a cluster member, a separate client process takes the mount
@@ -116,8 +116,9 @@ fn install_cluster_files(local: LocalNode<'_>, dir: &Path) -> io::Result<MemberL
     cluster.listen = Some(own.addr);
     cluster.has_all = true;
     cluster.write(dir)?;
-    // Delete the bundle of files that the previous leader sent, now that it is unpacked. This machine will
-    // update only the unpacked files. They remain the valid version until a later leader sends a new bundle.
+    // Delete the bundle of cluster files that the previous leader sent. It has been unpacked, and would
+    // become outdated, because this machine updates only the unpacked files. Those files stay authoritative
+    // until a later leader sends a new bundle.
     ignore_not_found(fs::remove_file(dir.join(cluster_files::CLUSTER_FILES)))?;
     Ok(cluster)
 }
@@ -202,9 +203,9 @@ impl Leadership {
             unreachable.is_some() || replica.has_rebooted(node)
         });
         let sessions = Arc::clone(&view.sessions);
-        // This callback commits a job's output by flushing all client mounts. That also covers the jobs on
-        // this machine. They write through a client mount too, because a cluster's leader runs no mount
-        // inside its own process.
+        // Create the callback that commits a job's output. Flushing the client mounts is enough, even for
+        // jobs on this machine. A cluster's leader has no mount inside its own process, so every job writes
+        // through a client mount.
         let flush = Box::new(move |_, _| sessions.flush_all());
         let sessions = Arc::clone(&view.sessions);
         let has_lost = Box::new(move |node, time| sessions.was_fenced_within(node, time));
@@ -238,10 +239,14 @@ impl Leadership {
         Ok(leadership)
     }
 
-    /// Logs an event for each replica that has become ready to take over as the leader. `known` holds the
-    /// replicas that were already announced.
-    /// A replica is ready when it is in sync and has received the cluster's keys and member list. In a
-    /// cluster with at least `ALL_VOTE_REPLICAS_MIN` replicas, it must also be a Raft voter.
+    /// Logs an event for each replica that has become ready to take over as the leader. The `known` argument
+    /// holds the replicas that were already logged.
+    ///
+    /// A replica is ready when all of these are true:
+    ///
+    /// - It is in sync.
+    /// - It has received the cluster's keys and member list.
+    /// - It votes in Raft elections. This is required only with at least `ALL_VOTE_REPLICAS_MIN` replicas.
     pub(super) fn announce_ready_replicas(&self, replica: &Replica, known: &mut BTreeSet<NodeId>) {
         let (Some(cluster_state), voters) = (replica.cluster_state(), replica.voters()) else { return };
         let is_ready = |node: &NodeId| {
@@ -380,10 +385,11 @@ impl Leadership {
     }
 }
 
-/// Checks whether the previous leader's machine is down or has rebooted, using the `is_gone` callback.
+/// Stops waiting for the mounts on the previous leader's machine to reconnect, if that machine is down or has
+/// rebooted. The `is_gone` callback checks the machine.
 ///
-/// If so, this leader stops waiting for that machine's mounts to reconnect, and the result is `None`.
-/// Otherwise the result is the `previous_leader` argument, so that the caller can check again later.
+/// Returns `None` if the wait is over. Otherwise returns the `previous_leader` argument unchanged, so that
+/// the caller can check again later.
 fn fence_previous_mounts(
     previous_leader: Option<(NodeId, Vec<SessionId>)>,
     sessions: &Sessions,

@@ -54,8 +54,8 @@ use super::{Args, agents};
 /// The marker file that `kos up --accept-loss` creates. It permits the daemon to start even though damage to
 /// the metadata has destroyed some changes.
 const ACCEPT_LOSS: &str = "accept-loss";
-/// The base value of the limit on client connections. It is enough for eight busy mounts. The daemon allows
-/// one more connection for every two file descriptors that it may open beyond `FILES_MIN`.
+/// The smallest limit on client connections. It is enough for eight busy mounts. The actual limit is
+/// `CONNECTIONS_MIN + (open-file limit - FILES_MIN) / 2`, up to `CONNECTIONS_MAX`.
 const CONNECTIONS_MIN: usize = 64;
 /// How long shutdown waits for exiting threads to release the metadata server.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -122,8 +122,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     view.sessions.resumes(resumes);
     let server = listen(&socket, remote, files, socket_host);
     view.sessions.listening();
-    // Flush the caches inherited from the previous daemon. The socket must be listening first. The flush may
-    // need leases that client mounts hold, and those mounts must reconnect to give them back.
+    // Commit the previous daemon's buffered writes, and invalidate the pages that it had cached. This may
+    // need leases that client mounts still hold. Those mounts must reconnect to give the leases back, so the
+    // socket must already be listening.
     mounted.flush_inherited_caches();
     view.sessions.resumes(false);
     let (flush, sessions) = (mounted.flusher(), Arc::clone(&view.sessions));

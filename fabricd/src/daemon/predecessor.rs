@@ -34,8 +34,9 @@ impl Predecessor {
         Self { node_id: own, leader: None, probe: None }
     }
 
-    /// Records the current `leader`. If this machine has just been elected, starts probing the previous
-    /// leader, so that the probe overlaps with the takeover.
+    /// Records which node is the current leader. If this machine has just been elected, also starts checking
+    /// whether the previous leader's machine is reachable. The check runs in the background while this
+    /// machine takes over.
     pub(super) fn observe_leader(&mut self, store: &ShardNode, leader: Option<NodeId>) -> io::Result<()> {
         let before = std::mem::replace(&mut self.leader, leader);
         if before != leader {

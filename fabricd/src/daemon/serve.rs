@@ -96,8 +96,10 @@ pub(super) fn serve(
     }
 }
 
-/// Removes `run.json`. `was_gone` means that the mount was already unmounted when this daemon started. A
-/// missing file is then no error, because the previous daemon may have removed it.
+/// Removes `run.json`, the file that identifies the running daemon.
+///
+/// Pass true for `was_gone` if the inherited mount was already unmounted when this daemon started. A missing
+/// file is then no error, because the previous daemon may have removed it.
 pub(super) fn remove_run_file(state: &Path, was_gone: bool) -> Result<()> {
     match std::fs::remove_file(state.join(RUN)) {
         Err(e) if was_gone && e.kind() == std::io::ErrorKind::NotFound => Ok(()),

@@ -66,7 +66,8 @@ pub(crate) fn run(args: Args) -> Result<()> {
         accepts_loss: false,
         cluster: MemberList::default(),
     })?;
-    // Listen only after the store is open, so that every client finds all its shards.
+    // Listen only after the shard store is open. A client that connected earlier might not find all of this
+    // node's shards.
     let listener = TcpListener::bind(args.listen)
         .map_err(|e| Error::io(&format!("cannot listen at {}", args.listen), &e))?;
     store.serve(listener, &identity)?;
@@ -100,13 +101,13 @@ pub(crate) fn run(args: Args) -> Result<()> {
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long startup waits for a previous, killed daemon process to release its locks and its port.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-/// If its metadata replica is damaged, the process restarts to fetch the metadata from a peer. It does so
-/// only after it has been running for this long. This prevents rapid restarts while no peer is reachable.
+/// The minimum uptime before the process restarts to repair a damaged metadata replica. The restarted process
+/// fetches the metadata from a peer. The delay prevents rapid restarts while no peer is reachable.
 const RESYNC_DELAY: Duration = Duration::from_secs(5);
 /// After this many failed attempts to start the leader's services, an elected machine passes the leadership
 /// to another machine.
 const TAKEOVER_ATTEMPTS: u64 = 3;
-/// The interval at which the main loop polls for role changes.
+/// How often the main loop checks whether this machine has become the leader or a follower.
 const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs a node of a Raft cluster: the shard store, the metadata replica and, when elected, the leader's
@@ -207,8 +208,8 @@ fn role_loop(
     let end = loop {
         match stop_receiver.recv_timeout(ROLE_POLL_INTERVAL) {
             Err(RecvTimeoutError::Timeout) => {}
-            // The default value is never used, because the thread that forwards signals keeps the channel
-            // open.
+            // A signal has arrived. The fallback in `unwrap_or` is never used, because the thread that
+            // forwards signals keeps the channel open.
             end => break end.unwrap_or(StopReason::Signal),
         }
         if store.must_rejoin() {

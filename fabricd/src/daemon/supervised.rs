@@ -70,9 +70,9 @@ impl Supervised {
 /// the next daemon may be a version that refuses their connections.
 pub(crate) fn hand_over(mounted: &Mounted, DaemonView { node, sessions, .. }: &DaemonView) -> ! {
     let ending = ProgressLogger::start("hand-over");
-    // Tell the client mounts to flush their buffered writes. Skip this if the metadata store has failed. It
-    // would reject the writes, and the mounts would then discard them. Without the flush, the mounts keep the
-    // writes for the next daemon.
+    // Tell the client mounts to flush their buffered writes, unless the metadata store has failed. A failed
+    // store would reject the writes, and the mounts would then discard them. Skipping the flush lets the
+    // mounts keep the writes for the next daemon.
     if !node.metadata_health().wants_restart() {
         ending.waits_for("other mounts to flush their buffered writes");
         if let Err(e) = sessions.quiesce() {

@@ -80,8 +80,9 @@ impl EventHistory {
         }
     }
 
-    /// Ends every burst that is at least `age` old, and logs how many of its events were suppressed. A burst
-    /// is a time window in which the rate limiter counts the events of one kind.
+    /// Closes the rate limiter's old time windows, called bursts. Each burst counts the events of one kind. A
+    /// burst is closed once it has lasted for the duration `age`. The number of events that it suppressed is
+    /// then logged.
     pub(super) fn end_bursts(&mut self, now: EventTime, age: Duration) {
         let is_over = |burst: &Burst| now.instant.duration_since(burst.since) >= age;
         let ended: Vec<_> = self.bursts.extract_if(.., |_, burst| is_over(burst)).collect();

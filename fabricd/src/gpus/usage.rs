@@ -42,8 +42,8 @@ fn query_nvml_with_timeout() -> UsageByGpu {
     let mut pending = lock(&PENDING_QUERY);
     let receiver = pending.take().unwrap_or_else(|| {
         let (sender, receiver) = mpsc::channel();
-        // If the thread cannot start, the channel closes and the result is empty. The thread is detached,
-        // because a late result needs no handling.
+        // Run the query on a detached thread. Nothing joins the thread, because a late result needs no
+        // handling. If the thread cannot start, the channel closes and the result is empty.
         drop(
             thread::Builder::new()
                 .name("nvml".into())

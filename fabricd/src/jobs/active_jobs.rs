@@ -30,7 +30,7 @@ pub(super) struct ActiveJob {
     /// version cannot parse. The job's tasks fail with this error when they start.
     pub(super) spec_error: Option<Error>,
     pub(super) request: Arc<SchedRequest>,
-    /// The port of the service's address, if the job is a service.
+    /// If the job is a service, the port on which clients connect to it.
     pub(super) port: Option<u16>,
     /// The tasks that await a retry, each with its earliest start time in milliseconds since 1970.
     retries: BTreeMap<u32, u64>,
@@ -161,9 +161,9 @@ impl ActiveJobs {
         }
         let workload = spec.kernel.as_mut().map(|kernel| {
             let device = kernel.choose(spec.gpus, |workload| memory.learned_ms(workload));
-            // If the CPU was chosen for this compute kernel, store that choice in the job's specification.
-            // Any other choice is not stored. In that case the `kos-kernel` program checks for a GPU when it
-            // runs.
+            // If this compute kernel should run on the CPU, record that in the job's specification. Otherwise
+            // leave the specification unchanged. The `kos-kernel` program, which runs the kernel, then checks
+            // for a GPU itself.
             if device == Device::Cpu {
                 kernel.device = device;
             }
@@ -243,8 +243,8 @@ pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: 
         labels.push(SERVICES.to_owned());
     }
     let name = String::from_utf8_lossy(&job.name).into_owned();
-    // Instances of a service that uses the host network need separate machines, because they all bind the
-    // same port.
+    // If a service uses the host's network, place its instances on separate machines. They would otherwise
+    // conflict, because they all bind the same port.
     let apart =
         spec.apart.iter().chain(Some(&name).filter(|_| is_service && spec.network)).cloned().collect();
     // Prefer to place the processes (ranks) of a distributed job on the same machine, if it has capacity.

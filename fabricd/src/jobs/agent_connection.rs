@@ -61,10 +61,10 @@ pub fn serve(
     // be reassigned.
     outbox.close();
     // Start the grace period in which the agent may reconnect. If the connection timed out, the period counts
-    // from the agent's last message.
+    // from the agent's last message. Otherwise it counts from now.
     //
-    // In all other cases the period counts from now. The last message may be old only because the leader's
-    // own process was paused, and the agent closed the connection during that pause.
+    // Without a timeout, an old last message does not prove that the agent was silent. The leader's own
+    // process may have been paused, and the agent may have closed the connection during that pause.
     let has_timed_out = served.as_ref().is_err_and(|e| e.kind() == Kind::TimedOut);
     workers.disconnected(id, if has_timed_out { last_contact } else { Instant::now() });
     served

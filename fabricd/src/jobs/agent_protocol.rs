@@ -63,8 +63,9 @@ pub fn lease(is_remote: bool, lease_remaining: Duration) -> Duration {
 /// Returns how long a new leader waits for an agent to reconnect. After the wait, the leader reassigns the
 /// agent's tasks. The wait counts from the new leader's start.
 ///
-/// Pass `is_remote = false` for an agent on the previous leader's machine. Such an agent needs a shorter
-/// wait. Its lease expires at most `COLOCATED_GRACE` after the previous leader's own lease has expired.
+/// Pass `is_remote = false` for an agent on the previous leader's machine. A shorter wait is enough for such
+/// an agent. It may run tasks for at most `COLOCATED_GRACE` after the previous leader's leadership lease has
+/// expired.
 #[must_use]
 pub fn takeover_wait(is_remote: bool) -> Duration {
     detection_time(if is_remote { REMOTE_LEASE } else { COLOCATED_GRACE })
@@ -120,8 +121,8 @@ pub struct AgentInfo {
     /// writes before it reports that the task has exited.
     #[serde(default)]
     pub verifies_output: bool,
-    /// The attempts that are running, and the finished attempts whose results the leader has not acknowledged
-    /// yet. The duration is how long the attempt has been frozen in total.
+    /// The agent's attempts (task executions), each with the total time for which it has been frozen. A
+    /// finished attempt stays in this list until the leader has acknowledged its result.
     pub running: Vec<(Attempt, Duration)>,
 }
 
@@ -157,8 +158,8 @@ pub enum AgentMessage {
 /// An agent's report on its service instances and proxy ports.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Serving {
-    /// The port on which this agent accepts connections from other agents, and forwards them to its service
-    /// instances. `None` if the agent runs no service instance.
+    /// The agent's gateway port. Other agents connect to it to reach the service instances that run on this
+    /// agent. `None` if the agent runs no service instance.
     pub gate: Option<u16>,
     /// The service instances that this agent runs. Each entry has the instance's health and a secret token.
     /// The agent's gateway forwards a connection to the instance only if it presents that token.
@@ -295,11 +296,11 @@ mod tests {
             // A new leader must wait at least as long as a remote agent's full lease. The lease may have been
             // renewed just before the new leader started, whichever machine that leader is on.
             assert!(lease(true, lease_remaining) <= takeover_wait(true));
-            // For an agent on the leader's machine, the lease may exceed a new leader's wait. No other
-            // machine can become the leader until `lease_remaining` has elapsed, so the wait starts that much
-            // later.
+            // Check an agent on the leader's machine. Its lease must expire before a new leader reassigns its
+            // tasks. Another machine can become the leader only after `lease_remaining` has elapsed, and then
+            // waits for `takeover_wait`. The lease must therefore fit within the sum of the two.
             //
-            // A new leader on the same machine does not rely on the wait. It checks the agent's lock file
+            // A new leader on the same machine does not rely on this timing. It checks the agent's lock file
             // instead.
             assert!(lease(false, lease_remaining) <= lease_remaining + takeover_wait(false));
         }

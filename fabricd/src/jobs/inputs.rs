@@ -86,8 +86,8 @@ pub(super) struct InputLocator {
     lookups: RefCell<HashMap<LookupKey, Arc<InputPath>>>,
     /// The time of the last prefetch request. Cached byte counts from before that time are stale.
     last_prefetch: Cell<Instant>,
-    /// The time at which the set was last cleared, and the set of (job, node) pairs for which a prefetch has
-    /// been requested since. This prevents every task of a job from requesting the same prefetch.
+    /// The (job, node) pairs for which a prefetch was requested recently. Without this set, every task of a
+    /// job would request the same prefetch. The `Instant` says when the set was last cleared.
     requested: RefCell<(Instant, HashSet<(JobId, NodeId)>)>,
     observed: RefCell<Option<ObservedPrefetch>>,
 }

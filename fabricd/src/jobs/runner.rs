@@ -24,9 +24,9 @@ use crate::jobs::workers::{Worker, WorkerEvent, Workers};
 
 /// The longest time for which a mount buffers a write before committing it.
 ///
-/// When a task ends, the runner looks back this far to see whether the task's mount was fenced (barred from
-/// writing). If so, some output may be lost. Only agents of release 0.1.0 need this check, because newer
-/// agents detect lost output themselves.
+/// A task may have lost output if its mount was fenced (barred from writing) within this time before the task
+/// ended. The runner checks for that only if the task's agent runs release 0.1.0. Newer agents detect lost
+/// output themselves.
 const WRITE_BUFFER_AGE_MAX: Duration = Duration::from_secs(15);
 
 /// The exit status of a task that could not be started, following the shell convention.
@@ -217,10 +217,11 @@ impl RunnerState {
                 if is_inherited {
                     run.skip(u64::try_from(frozen_for.as_millis()).unwrap_or(0));
                 }
-                // Tell the worker whether the attempt should now be running or frozen, because the worker's
-                // state may be out of date. The worker may have frozen the attempt when the worker's lease
-                // expired. Or the attempt may have been frozen to make room for another task, which has since
-                // ended.
+                // Tell the worker whether the attempt should now be running or frozen. The worker may have it
+                // frozen for a reason that no longer applies:
+                //
+                // - The worker's lease had expired.
+                // - The attempt had to make room for another task, which has since ended.
                 let how = if run.since_ms.is_some() { AttemptCommand::Thaw } else { AttemptCommand::Freeze };
                 self.runs.insert(id(attempt), RunningAttempt { run, worker: worker_id });
                 self.workers().adjust_busy(worker_id, 1);
@@ -231,9 +232,10 @@ impl RunnerState {
         }
         // Handle the attempts that are assigned to this agent but missing from its report.
         //
-        // If the agent is on this machine, mark them as lost now. They cannot be running, because a new agent
-        // gets its lock file only after all tasks of the previous agent have ended. For a remote agent there
-        // is no such proof, and the old tasks may still be stopping.
+        // If the agent is on this machine, mark them as lost now. They cannot be running: a restarted agent
+        // can acquire its lock file only after all of its old tasks have ended.
+        //
+        // If the agent is remote, do nothing yet. Its old tasks may still be stopping.
         if !worker.is_remote {
             self.mark_lost(|run| run.worker == *name);
         }
@@ -366,8 +368,8 @@ impl RunnerState {
                     AttemptCommand::Freeze
                 }
                 AttemptAction::Resume => {
-                    // Only clear the pause flag. The scheduler thaws the attempt later, when there is
-                    // capacity for it.
+                    // Clear the pause flag, but leave the attempt's processes frozen. The scheduler thaws
+                    // them later, when there is capacity for them.
                     run.paused = false;
                     continue;
                 }
@@ -436,8 +438,8 @@ impl RunnerState {
                 let run = &assigned.run;
                 if run.is_preempted && !entry.job.cancel {
                     // Report a preempted task to the scheduler as queued, even if it has not exited yet. The
-                    // scheduler may then give its resources to other tasks. `held_back` delays those tasks
-                    // until the preempted task has exited.
+                    // scheduler may then give its resources to other tasks. This is safe because the
+                    // `held_back` method delays those tasks until the preempted task has exited.
                     tasks.push(task(index, SchedState::Queued, 0));
                     continue;
                 }
@@ -488,8 +490,8 @@ impl RunnerState {
 
     /// Returns how much of the job's input data is cached on each worker's machine.
     fn input_locality(&self, request: &SchedRequest, workers: &[u64]) -> Vec<CachedInput> {
-        // Locality is ignored for services, because their instances run long enough to fetch their data
-        // anywhere.
+        // For a service, ignore where its input data is cached. A service instance runs for a long time, so
+        // it can afford to fetch its data on any machine.
         let entry = self.active.jobs.get(&request.job).filter(|entry| entry.spec.service.is_none());
         let data = entry.map(|entry| self.inputs.resolve(&entry.job, &entry.spec));
         let Some(data) = data.filter(|data| data.size() > 0) else { return Vec::new() };
@@ -606,8 +608,8 @@ impl RunnerState {
         let (Some(worker), Some(entry)) = (self.workers().get(worker), self.active.jobs.get(&id)) else {
             return Ok(None);
         };
-        // Tasks must have their first run in index order. If the scheduler's choice would skip a task that
-        // has never run, start the skipped task instead. Retries may start in any order.
+        // A job's tasks must start in index order. If the scheduler has skipped a task that has never run,
+        // start that task instead. Retries are exempt from this rule, and may start in any order.
         let index = index.min(entry.job.tasks.started);
         let run = run((id, index), self.now_ms(), entry);
         let (inputs, node) = (self.inputs.resolve(&entry.job, &entry.spec), worker.node());

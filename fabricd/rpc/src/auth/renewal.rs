@@ -38,8 +38,8 @@ pub(crate) fn renew_if_ca_changed(state: &Path, leader: SocketAddr, leader_chain
     }
     let state = state.to_owned();
     let renewing = thread::Builder::new().name("renew".into()).spawn(move || {
-        // Log any failure except `NotPermitted`. That error means that this machine's access was revoked,
-        // which its other requests already report.
+        // Log any failure except `NotPermitted`. That error means that this machine's access was revoked. The
+        // machine's other requests already report the revocation.
         if let Err(e) = renew(&state, leader)
             && e.kind() != Kind::NotPermitted
         {

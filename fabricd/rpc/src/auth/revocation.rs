@@ -22,8 +22,8 @@ use crate::statedir::cluster_files::DRAINED;
 use crate::statedir::members::MemberList;
 use crate::transport::tls_stream::TlsStream;
 
-/// The timeout for notifying a node that the allowlist has changed. A node that misses the notification
-/// fetches the list when it reconnects.
+/// The timeout for telling a node that the allowlist has changed. The allowlist says which machines may
+/// connect. A node that misses the notification fetches the list when it reconnects.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends a membership request to the leader at the given address, authenticated with this machine's
@@ -100,8 +100,9 @@ pub(crate) fn serve_revocation(
             cluster.members.retain(|member| member.id != node.0);
             cluster.write(state).map_err(failed)?;
         } else if !cluster.members.is_empty() {
-            // This node is the only entry left in the member list, so keep it and mark it as drained. An
-            // empty list would look as if the list had been lost.
+            // The node to remove is the last entry in the member list. Keep the entry, because an empty list
+            // would look as if the list had been lost. Mark the node as drained instead, so that it gets no
+            // data or jobs.
             let drained = fs::read_to_string(state.join(DRAINED)).unwrap_or_default();
             if drained.lines().all(|line| line != name) {
                 write(state, DRAINED, format!("{drained}{name}\n")).map_err(failed)?;

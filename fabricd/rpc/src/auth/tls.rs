@@ -150,8 +150,8 @@ impl Identity {
     /// Returns the node ID in this machine's certificate, or `None` if it is not a node certificate.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
-        // Test each possible node ID against the certificate. Only one ID can match, because each node has
-        // its own DNS name.
+        // Find this machine's node ID by trying every possible ID. Each ID has its own DNS name, and the
+        // certificate contains only one of those names.
         (1..=u16::MAX).map(NodeId).find(|&node| has_role(Some(&self.chain), PeerRole::Node(node)))
     }
 
@@ -218,8 +218,10 @@ impl Identity {
         let mut roots = Arc::clone(&self.roots);
         if !CertificateAuthority::exists_in(&self.state) {
             // This machine is not the leader, so trust only the newest CA key. A revoked machine may know an
-            // older key. The leader can safely accept older keys, because it checks peers against the
-            // authoritative allowlist.
+            // older key, and could sign certificates with it.
+            //
+            // Only the leader can safely accept older keys. It checks each peer against the authoritative
+            // list of machines that may connect.
             let mut newest = RootCertStore::empty();
             newest.add(self.root.clone()).map_err(failed)?;
             roots = Arc::new(newest);

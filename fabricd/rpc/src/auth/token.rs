@@ -19,8 +19,8 @@ use crate::auth::tls::{DIR, Identity, fingerprint};
 pub(crate) const TOKENS: &str = "tokens";
 /// How long a join token is valid.
 const TOKEN_LIFETIME: Duration = Duration::from_hours(24);
-/// The key derivation context for the rejoin secret. That secret is derived from the CA key. It lets a
-/// machine that has the CA key, such as a former leader, rejoin without a token.
+/// The context string for deriving the rejoin secret from the CA key. A machine can present that secret
+/// instead of a join token. A former leader, for example, has the CA key and can rejoin in this way.
 const REJOIN_CONTEXT: &str = "kosfs 2026-12-20 joining again";
 pub(crate) const TOKEN_PART_BYTES: usize = 16;
 /// The prefix of the first line in a token file. The line reads `left = N of M`, where N is the number of
@@ -186,8 +186,8 @@ pub(crate) fn redeem(
     secret: [u8; TOKEN_PART_BYTES],
     is_node: bool,
 ) -> Result<Option<GuestRights>> {
-    // Admit a machine that proves it has the CA key. Its secret is derived from that key, so there is no
-    // token file to update.
+    // Accept the rejoin secret in place of a join token. Only a machine that has the CA key can compute this
+    // secret. There is no token file to update in this case.
     if rejoin_secret(state).is_ok_and(|own| own == secret) {
         return Ok(None);
     }

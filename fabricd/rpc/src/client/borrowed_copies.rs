@@ -1,9 +1,12 @@
 //! Tracks which cached copies of sealed (immutable) files a client holds open. Such a copy is called
 //! *borrowed*. Programs read it directly through its file descriptor.
 //!
-//! The descriptor stays usable after the server that provided it has stopped. The client therefore reports
-//! its borrowed copies to the next server, which then keeps those files sealed. Copies opened from the local
-//! node's cache are not reported, because that node can see that they are in use.
+//! A client gets a copy in one of two ways:
+//!
+//! - The server passes it a descriptor. The descriptor stays usable after that server has stopped. The client
+//!   therefore reports the copy to the next server, which then keeps the file sealed.
+//! - The client opens the copy in the local node's cache. Such a copy is not reported, because the node can
+//!   see that it is in use.
 
 use std::collections::HashMap;
 
@@ -48,9 +51,11 @@ impl BorrowedCopies {
         }
     }
 
-    /// Counts one less use of a file's cached copy. Called after the copy was closed, or turned out to be
-    /// unavailable. Returns true if the caller must notify the server. Copies from the local node's cache
-    /// need no notification.
+    /// Decrements the use count of a file's cached copy. Called after the copy was closed, or turned out to
+    /// be unavailable.
+    ///
+    /// Returns true if the caller must tell the server that this use has ended. That is unnecessary if the
+    /// client opened the copy from the local node's cache.
     pub(crate) fn end(&mut self, ino: Ino) -> bool {
         let Some(loan) = self.0.get_mut(&ino) else { return true };
         let from_server = loan.local_seal.is_none();
@@ -69,8 +74,9 @@ impl BorrowedCopies {
 
     /// Marks the cached copies that came from previous leaders as stale. `term` is the current leader's term.
     ///
-    /// The current leader did not know about those copies at first, so it may have let their files be
-    /// unsealed and modified. Its own copies stay valid, because it has tracked them from the start.
+    /// The current leader did not know about those copies at first, so it may have allowed changes to the
+    /// original files. Copies that came from the current leader stay valid, because it has tracked them from
+    /// the start.
     pub(crate) fn invalidate_other_terms(&mut self, term: u64) {
         let from_server = self.0.values_mut().filter(|loan| loan.local_seal.is_none());
         from_server.filter(|loan| loan.term != term).for_each(|loan| loan.stale = true);

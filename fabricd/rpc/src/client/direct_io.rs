@@ -27,8 +27,9 @@ use crate::transport::buffers::PayloadBufferPool;
 /// The minimum stripe size for writing directly to the storage nodes. Smaller stripes are sent to the leader,
 /// which is faster than first asking it where to put the shards.
 const WRITE_MIN: usize = 256 << 10;
-/// The minimum read size for reading directly from the storage nodes. It applies only to the first read of
-/// each stripe. A smaller read goes through the leader, which is faster than first locating the shards.
+/// The first read of a stripe goes directly to the storage nodes only if it has at least this many bytes. A
+/// smaller first read goes through the leader, which is faster than looking up the shard locations. Later
+/// reads of the same stripe have no minimum size.
 const READ_MIN: usize = 64 << 10;
 /// The timeout for writing a shard to a node. It matches the timeout that the leader uses.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -37,9 +38,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// The initial backoff after a failure of direct I/O. It doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_DOUBLINGS_MAX: u32 = 8;
-/// The capacity, in stripes, of each half of the cache of shard locations. One half (generation) holds the
-/// newer entries, and the other holds the older entries. Each stripe's locations and checksums take up to 8
-/// KiB.
+/// The number of stripes in one generation of the shard location cache. The cache has two generations: one
+/// for newer entries and one for older entries. Each stripe's locations and checksums take up to 8 KiB.
 const STRIPE_CACHE_GENERATION: usize = 2048;
 
 /// The state of an exponential backoff: (earliest time of the next attempt, number of times the delay has
@@ -227,8 +227,8 @@ impl DirectIo {
                 }
             }
         }
-        // Wait for every response even after a failure, so that no shard arrives after the stripe has been
-        // discarded.
+        // Wait for every response, even after a failure. A failed stripe is discarded, and none of its shards
+        // may reach a node after that.
         let done: Vec<_> = in_flight.into_iter().map(|(node, put)| node.record_outcome(put.done())).collect();
         done.into_iter().chain([failed]).collect()
     }
@@ -262,9 +262,9 @@ impl LocatedStripe {
     }
 
     fn read(&self, at: usize, out: &mut [u8]) -> Result<()> {
-        // Fetch the headers of the shards that would hold the range if the stripe were uncompressed. This is
-        // a guess, because compression changes where the data is stored. Any shard's header reveals the
-        // actual layout. If the guess is right, no further headers are needed.
+        // Guess which shards hold the requested range, and fetch their headers. The guess assumes that the
+        // stripe is uncompressed, because compression changes where the data is stored. Any of the headers
+        // then reveals the actual layout. If the guess was right, no further headers are needed.
         let pieces: Vec<ShardRange> = stripe::locate(self.geometry, self.len, at, out.len()).collect();
         self.fetch_checksums(&pieces)?;
         let first = pieces.first().ok_or_else(|| Error::new(Kind::Invalid, "read: outside the stripe"))?;

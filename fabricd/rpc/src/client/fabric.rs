@@ -310,20 +310,25 @@ impl fabric::SealedCacheAccess for Client {
         let asked =
             |open: &mut OpenFileCount| Some((open.seal?, std::mem::replace(&mut open.cache_requested, true)));
         let known = lock(&self.open_files).get_mut(&(ino, Access::Read)).and_then(asked);
-        // Do not use the cache for a file in a snapshot. For such a file, `seal.ino` names the live file and
-        // so differs from `ino`. The cached copy belongs to that live file, which can be made writable even
-        // while the snapshot's file is open.
+        // Do not use the cache for a file in a snapshot. The cached copy belongs to the live file, which can
+        // be made writable even while the snapshot's file is open.
+        //
+        // Comparing the inode numbers detects this case. For a file in a snapshot, `seal.ino` is the live
+        // file's inode, so it differs from `ino`.
         let known = known.filter(|(seal, _)| seal.ino == ino && self.sealed_cache.is_enabled());
         let Some((seal, asked)) = known else { return false };
         if !asked {
-            // Request a cached copy, only to tell the leader that this machine reads the file. A mount that
-            // uses FUSE passthrough has already sent this request, but other mounts have not.
+            // Tell the leader that this machine reads the file. To do so, request a cached copy and ignore
+            // the response. Only mounts without FUSE passthrough need this step, because the others have
+            // already sent the request.
             drop(self.call_once(&MountRequest::BorrowCached(ino)));
         }
         let read = self.sealed_cache.read(seal, off, out);
-        // Check that the file is still open and has the same sealed version, and discard the data if not. The
-        // file may have been closed during the read. The client may also have started a new session and found
-        // the file unsealed.
+        // Discard the data unless the file is still open and still has the same sealed (immutable) version.
+        // Two things may have happened during the read:
+        //
+        // - The file was closed.
+        // - The client started a new session, and learned that the file is no longer sealed.
         let is_same = self.seal(ino) == Some(seal);
         if !is_same {
             self.sealed_cache.close(seal);

@@ -87,8 +87,9 @@ impl Client {
         client
     }
 
-    /// Tells the server to close the files that the previous mount process had open. This process first
-    /// reopens the files that programs still use, so those files stay open on the server.
+    /// Releases the file opens that the previous mount process had registered with the server. By now, this
+    /// process has registered its own opens for the files that programs still use. Those files therefore stay
+    /// open on the server.
     pub(super) fn close_inherited(&self) {
         let inherited = std::mem::take(&mut *lock(&self.inherited_opens));
         for (ino, access, times) in inherited {

@@ -15,11 +15,12 @@ use crate::limits::LOCKS_PER_MESSAGE_MAX;
 #[derive(Debug, Default)]
 pub(crate) struct LockSet {
     held: BTreeMap<Owner, Vec<FileLock>>,
-    /// The unlocks that the leader has not confirmed yet, for each lock owner. The first list holds the
-    /// owner's locks before those unlocks. The second list holds the unlocked ranges.
+    /// The unlocks that the leader has not confirmed yet. Each lock owner has a pair of lists: (locks held
+    /// before the unlocks, unlocked ranges).
     ///
-    /// If the session is lost, the client also asks to get the locks in the first list back. The session may
-    /// have ended before the unlocks, while the owner still relied on those locks.
+    /// The earlier locks are kept in case the session turns out to be lost. The session may have ended before
+    /// the unlocks, while the owner still relied on those locks. The client therefore includes them when it
+    /// asks the leader for its locks back.
     unconfirmed: BTreeMap<Owner, (Vec<FileLock>, Vec<FileLock>)>,
     suspension: Option<Suspension>,
 }
@@ -33,8 +34,8 @@ type Locks = Vec<(Ino, FileLock)>;
 /// The locks of a lost session. This state is kept until the client has finished trying to reclaim them.
 #[derive(Debug, Default)]
 struct Suspension {
-    /// The ID of the lost session, or `None` until the mount starts its recovery. A reconnect can detect the
-    /// loss before then.
+    /// The ID of the lost session. It is filled in when the mount starts its recovery. The client may notice
+    /// the loss earlier, while reconnecting, and the field is `None` in the meantime.
     fenced: Option<SessionId>,
     /// The locks that were held when the session was lost.
     locks: Locks,
@@ -83,9 +84,11 @@ impl LockSet {
         self.held.iter().flat_map(|((ino, ..), locks)| locks.iter().map(|lock| (*ino, *lock))).collect()
     }
 
-    /// Marks all locks as suspended after their session was lost, because other clients may have acquired
-    /// them. The `fenced` argument is the ID of the lost session. If several sessions are lost in a row, only
-    /// the first ID is kept, because that session held the locks.
+    /// Marks all locks as suspended after their session was lost. The client must not rely on a suspended
+    /// lock, because another client may have acquired it.
+    ///
+    /// The `fenced` argument is the ID of the lost session. If several sessions are lost in a row, only the
+    /// first ID is kept, because that session held the locks.
     pub(crate) fn suspend(&mut self, fenced: Option<SessionId>) {
         let mut released = Vec::new();
         for (owner, (before, ranges)) in std::mem::take(&mut self.unconfirmed) {

@@ -28,11 +28,10 @@ use crate::protocol::message::MountResponse;
 /// The number of cache misses after which an inode's read lease is requested. An inode that is read only once
 /// needs no lease.
 const MISSES_MIN: u32 = 2;
-/// The highest value of an inode's miss threshold. The threshold is the number of cache misses after which
-/// the client requests the inode's read lease.
+/// The most cache misses that the client waits for before it requests an inode's read lease.
 ///
-/// The threshold grows for an inode that keeps changing. Such an inode is then rarely leased, so writers
-/// rarely have to wait for a lease recall.
+/// Each inode has its own threshold, which grows up to this value if the inode keeps changing. Such an inode
+/// is then rarely leased, so writers rarely have to wait for a lease recall.
 const MISSES_MAX: u32 = 256;
 /// The number of cache hits that make a read lease worthwhile. With fewer hits, the lease messages cost more
 /// than the cache saves.
@@ -148,8 +147,9 @@ impl MetadataCache {
         matches!(self.inodes.get(&ino), Some(LeasedInode { lease: ReadLeaseState::Held { since }, .. }) if *since <= from)
     }
 
-    /// Whether the inode and its inherited settings are certain to be unchanged since an earlier moment. The
-    /// `from` argument is the value that the grant counter had at that moment.
+    /// Whether an inode is certain to be unchanged since the logical time `from`. That time is an earlier
+    /// result of [`Self::grant_counter`]. The check also covers the settings that the inode inherits from its
+    /// ancestor directories.
     ///
     /// The client can be certain only if it has held two read leases ever since: one on the inode, and one on
     /// the inherited settings.
@@ -162,9 +162,9 @@ impl MetadataCache {
         is_unchanged
     }
 
-    /// Counts one cache miss for the inode and one for `POLICIES`. `POLICIES` is a pseudo-inode that stands
-    /// for all inherited settings. After enough misses, the cache requests read leases on both.
-    /// [`Self::is_unchanged`] needs both leases.
+    /// Counts cache misses so that the client eventually requests the two read leases that
+    /// [`Self::is_unchanged`] needs. One miss is counted for the given inode. Another is counted for
+    /// `POLICIES`, a pseudo-inode that stands for all settings inherited from directories.
     pub(crate) fn miss_with_policies(&mut self, now: u64, ino: Ino) {
         if self.is_live(now) && is_cacheable_inode(ino) {
             self.miss(ino);
@@ -203,8 +203,9 @@ impl MetadataCache {
         }
     }
 
-    /// Returns how many microseconds remain until the session expires. Returns `None` if the inode's
-    /// attributes are not cached, or differ from `attr`.
+    /// Returns how many microseconds the given attributes can stay valid in the cache. This is the time left
+    /// until the session expires. Returns `None` if the inode's attributes are not cached, or differ from
+    /// `attr`.
     pub(crate) fn time_left(&mut self, now: u64, attr: &Attr) -> Option<u64> {
         self.attr(now, attr.ino).filter(|cached| cached == attr).map(|_| self.valid_until - now)
     }
@@ -291,11 +292,14 @@ impl MetadataCache {
         }
     }
 
-    /// Tries to postpone reporting a file's close to the leader. When the file's read lease ends, the file is
-    /// added to [`Self::closable`], and the close must then be sent.
+    /// Tries to postpone telling the leader that a file was closed. Returns false if the leader must be told
+    /// now.
     ///
-    /// Returns false if the close must be reported now. The close of a sealed file is never postponed,
-    /// because a file that counts as open cannot be unsealed.
+    /// The report can wait until the file's read lease ends. The file is then added to [`Self::closable`],
+    /// and the caller must send the report.
+    ///
+    /// The report is never postponed for a sealed (immutable) file. Such a file cannot be made writable while
+    /// the leader counts it as open.
     pub(crate) fn defer_close(&mut self, now: u64, ino: Ino) -> bool {
         let can_defer = self.attr(now, ino).is_some_and(|attr| !attr.sealed);
         if can_defer {
@@ -381,8 +385,9 @@ impl MetadataCache {
     }
 
     fn granted(&mut self, request: RequestId, grants: &[LeaseSpec]) {
-        // Ignore the grant if its request is no longer pending. In that case the client has released all its
-        // read leases after sending the request. That release also covers the lease granted here.
+        // Ignore the grant if its request is no longer pending. This happens if the client sent the request
+        // and then told the leader to release all of its read leases. That later message also ends the lease
+        // granted here.
         let Some(ino) = self.pending.remove(&request) else { return };
         if grants != [LeaseSpec::attr(ino, Mode::Shared)] {
             return self.disable();

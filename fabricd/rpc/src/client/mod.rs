@@ -241,8 +241,8 @@ impl Client {
         answer!(Bytes, self.call_once(&MountRequest::Control(kos_types::calls::HISTORY.to_owned())))
     }
 
-    /// Uploads metrics samples that an earlier leader collected to the current leader. The `table` argument
-    /// holds the samples, as read from `sys/history`. Does not wait if the leader is unreachable.
+    /// Sends metrics samples to the current leader. An earlier leader collected these samples. The `table`
+    /// argument holds them, as read from `sys/history`. Does not wait if the leader is unreachable.
     ///
     /// # Errors
     /// `NotFound` if the leader runs release 0.1.0; `NotPermitted` for guests; `Invalid` if `table` is
@@ -317,8 +317,8 @@ impl Client {
         }
     }
 
-    /// Runs the retry loop for one request. The `sent_in` argument is an output. It receives the session in
-    /// which the request first went unanswered.
+    /// Runs the retry loop for one request. The first time that an attempt gets no response, this function
+    /// stores that attempt's session in the `sent_in` argument.
     fn exchange_in_session(
         &self,
         request: &MountRequest,

@@ -33,9 +33,10 @@ impl Client {
             MountResponse::Opened(attr, seal) => (attr, seal),
             other => return Err(unexpected(&other)),
         };
-        // Refuse the open if this mount still uses an outdated cached copy of the file. This check must
-        // follow the open request. Sending that request may connect to a new server, and only then is the
-        // copy marked as outdated.
+        // Refuse the open if this mount still uses an outdated cached copy of the file.
+        //
+        // This check must come after the open request above. The client learns that a copy is outdated only
+        // when it connects to a new server. The open request may have made that connection.
         if lock(&self.loans).is_stale(ino) {
             drop(self.call_once(&MountRequest::Close(ino, access)));
             let what = "open: the file is still open with passthrough from a lost session; close it first";

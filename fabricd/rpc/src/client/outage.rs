@@ -34,9 +34,9 @@ impl Client {
     pub(super) fn leader_unreachable(&self, attempt: Instant) {
         let since = *lock(&self.outage).since.get_or_insert(attempt);
         if since.elapsed() > detection_time(IN_FLIGHT_WAIT) {
-            // Close the connections in use, so that their requests are retried. A network partition produces
-            // no socket error. The requests would therefore hit the response timeout and fail, although the
-            // mount's own timeout allows a much longer wait.
+            // Close the connections in use, so that their requests are retried. In a network partition, the
+            // sockets report no error. The requests would then fail when their response timeout expires. With
+            // retries, they can wait for the mount's much longer timeout instead.
             lock(&self.pool).end_in_flight(|_| true);
         }
     }

@@ -54,8 +54,9 @@ impl Client {
         pool.close_idle(|_| true);
     }
 
-    /// Records that a connection has broken. Requests sent on it may still be in transit. The next handshake
-    /// tells the server to ignore them, and no request is retried before then.
+    /// Records that a connection has broken. Requests sent on it may still be in transit. When the client
+    /// next opens a connection, its handshake tells the server to ignore those requests. No request is
+    /// retried before that handshake.
     pub(crate) fn mark_broken(&self, number: u64) {
         let mut pool = lock(&self.pool);
         pool.broken.push(number);

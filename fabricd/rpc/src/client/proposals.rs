@@ -15,8 +15,8 @@ pub(super) struct Proposals {
     pub(super) last: u64,
     /// The sequence numbers that are still waiting for a response.
     in_flight: BTreeSet<u64>,
-    /// Set when a leader turns out not to support [`MountRequest::ProposeIn`]. The value is that leader's
-    /// term.
+    /// The term of a leader that has rejected [`MountRequest::ProposeIn`] because it runs an older release.
+    /// `None` if no leader has done so.
     legacy_leader_term: Option<u64>,
 }
 

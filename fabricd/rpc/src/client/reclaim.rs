@@ -16,8 +16,8 @@ impl Client {
     /// or `None` if this process had no session.
     pub(super) fn suspend(&self) -> Option<SessionId> {
         let mut locks = lock(&self.locks);
-        // Set `leased_session` to 0, an ID that no real session has. This blocks the requests that need
-        // leases, because they are sent only if the current session matches that field.
+        // Block the requests that need leases. Such a request is sent only if the current session matches the
+        // `leased_session` field. Set that field to 0, an ID that no real session has.
         let lost = lock(&self.leased_session).replace(SessionId::default());
         let lost = lost.filter(|lost| *lost != SessionId::default());
         let fenced = lost.or_else(|| locks.fenced());
@@ -78,9 +78,11 @@ impl Client {
             }
             Ok(MountResponse::Done) => Err(not_applied()),
             Ok(answer) => Ok(answer),
-            // The outcome is unknown, but let the caller retry a commit that only writes data. This is safe
-            // because the mount checks that the file is unchanged before it retries. A commit that punches
-            // holes gets no such check, so it fails below.
+            // It is unknown whether the commit was applied. If the commit only writes data, report it as not
+            // applied, so that the mount retries it. This is safe because the mount first checks that the
+            // file is unchanged.
+            //
+            // The mount makes no such check for a commit that punches holes, so that case fails below.
             Err(_) if matches!(request.op(), Some(Op::Commit { holes, .. }) if holes.is_empty()) => {
                 Err(not_applied())
             }

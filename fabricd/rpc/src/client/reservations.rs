@@ -114,7 +114,8 @@ impl Client {
             let unused = lock(&self.reservations)
                 .remove(&ino)
                 .map_or(0, |reservation| reservation.ahead + reservation.invalidated);
-            // Ignore a failure: reservations do not survive a restart of the server.
+            // Ignore a failure to release the space. If the server has stopped, the space is free anyway,
+            // because reservations do not survive a restart.
             drop(self.call_once(&MountRequest::Release { ino, bytes: bytes + unused }));
         }
     }

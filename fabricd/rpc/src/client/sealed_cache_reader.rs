@@ -24,9 +24,10 @@ const AHEAD_MAX: u64 = 64 << 20;
 /// up sooner if loading makes no progress for `STALL_MAX`.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 const STALL_MAX: Duration = Duration::from_secs(2);
-/// How long reads stop waiting for a file to load into the node's cache, after one such wait has timed out.
-/// During this time, reads fetch missing data from the stripes. The time is short because that data is
-/// transferred twice: once for the read, and once for the cache.
+/// A read normally waits for the node to load the requested data into its cache. If such a wait times out,
+/// later reads of the file skip the wait for this long. They fetch missing data from the stripes instead.
+///
+/// The time is short because that data is transferred twice: once for the read, and once for the cache.
 const WAIT_BACKOFF: Duration = Duration::from_secs(1);
 /// How often a waiting read polls the loading progress. Loading one megabyte takes about this long.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -61,9 +62,9 @@ impl OpenCacheEntry {
     fn open(dir: &Path, seal: Seal) -> Option<Self> {
         let new = |bytes, progress| Self { seal, bytes, progress, skip_wait_until: Mutex::default() };
         let growing = || {
-            // Open the progress file, then the data file, and then check that the progress file still exists.
-            // This ensures that the two files belong together. If the node had restarted the load in between,
-            // it would have deleted the progress file.
+            // A partly loaded copy consists of a data file and a progress file. Both must come from the same
+            // attempt to load the copy. The node deletes the progress file when it starts over. So open the
+            // progress file first, and check that it still exists after opening the data file.
             let progress = File::open(sealed_cache_paths::progress_path(dir, seal)).ok()?;
             let bytes = File::open(sealed_cache_paths::loading_path(dir, seal)).ok()?;
             let is_there = progress.metadata().is_ok_and(|metadata| metadata.nlink() > 0);
@@ -205,9 +206,8 @@ mod tests {
         (state, dir, cache)
     }
 
-    /// Simulates the node loading 4 KiB of a file into its cache. The `end` argument is the offset at which
-    /// that block ends, and `value` is the byte to fill it with. The file is then marked as loaded up to that
-    /// offset.
+    /// Simulates the node loading one 4 KiB block of a file into its cache. The block is filled with the byte
+    /// `value`, and ends at offset `end`. The file is then marked as loaded up to that offset.
     fn load_up_to(dir: &Path, value: u8, end: u64) {
         let open = |path: &Path| File::options().write(true).open(path).expect("open");
         open(&sealed_cache_paths::loading_path(dir, SEAL))

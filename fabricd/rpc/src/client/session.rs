@@ -219,7 +219,8 @@ impl Client {
             return Err(ConnectError::Permanent(Error::new(Kind::Io, why)));
         }
         {
-            // Do not adopt a session that another thread abandoned during the handshake.
+            // Fail if the client ID has changed during the handshake. A new ID means that another thread has
+            // abandoned the session, so this connection must not use it.
             let number = lock(&self.id);
             if *number != client_id {
                 return Err(ConnectError::Temporary("the session was abandoned".to_owned()));
@@ -231,9 +232,9 @@ impl Client {
             }
             if before.is_some_and(|before| before.term != term) {
                 lock(&self.pool).end_in_flight(|other| other != term);
-                // The leader has changed, so disable the metadata cache now. Waiting for the lease connection
-                // to notice the failover could be too late. If the new leader runs an older release, it
-                // applies changes without waiting for this client to drop its cache.
+                // The leader has changed, so disable the metadata cache now. A new leader that runs an older
+                // release applies changes without waiting for this client to drop its cache. The lease
+                // connection will also notice the failover, but that could be too late.
                 self.metadata_cache.with(|cache, _| cache.disable());
             }
         }

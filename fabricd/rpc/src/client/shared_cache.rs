@@ -84,11 +84,11 @@ impl SharedMetadataCache {
         }
     }
 
-    /// Returns the next file whose postponed close must be reported to the leader. Blocks until there is such
-    /// a file or the timeout expires.
+    /// Returns the next file that the client must report to the leader as closed. The client had postponed
+    /// that report. Blocks until there is such a file or the timeout expires.
     ///
-    /// If the leader may be unreachable, returns `None` and leaves the file queued. The close would otherwise
-    /// be lost, because a failed close request cannot be retried.
+    /// If the leader may be unreachable, returns `None` and leaves the file queued. The report could
+    /// otherwise be lost, because a failed close request cannot be retried.
     pub(crate) fn next_deferred_close(&self, wait: Duration) -> Option<Ino> {
         let is_due = |cache: &MetadataCache| !cache.closable.is_empty() && cache.is_live(now());
         let waited = self.closable.wait_timeout_while(lock(&self.state), wait, |(cache, ..)| !is_due(cache));

@@ -116,8 +116,10 @@ fn connect_local(path: &Path) -> std::result::Result<Stream, ConnectError> {
     Ok(Stream::Local(Arc::new(stream)))
 }
 
-/// Connects to the leader over TLS. A refused connection never yields `ConnectError::NoServer`, because the
-/// refusal may come from a router and does not prove that the leader is down.
+/// Connects to the leader over TLS.
+///
+/// Never returns `ConnectError::NoServer`, which would mean that no server is running. A refused TCP
+/// connection does not prove that, because the refusal may come from a router.
 fn connect_remote(locator: &Arc<LeaderLocator>) -> std::result::Result<Stream, ConnectError> {
     locator.connect().map(Stream::Remote).map_err(|e| ConnectError::from_network_error(&e))
 }

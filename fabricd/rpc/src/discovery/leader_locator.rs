@@ -271,15 +271,16 @@ impl LeaderLocator {
                     return Ok(stream);
                 }
                 LeaderSearchEvent::Probed(addr, Err(e)) => {
-                    // Allow another attempt at this address if a node reports it again. Nodes can report a
-                    // new leader before that leader accepts connections.
+                    // Remove this address from the list of addresses already tried. The search can then try
+                    // it again if another report names it as the leader. A retry may succeed, because nodes
+                    // can report a new leader before that leader accepts connections.
                     asked.retain(|other| *other != addr);
                     let handshake_failed =
                         matches!(e.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof);
                     if handshake_failed || e.kind() == ErrorKind::NotConnected {
                         let backoff = if handshake_failed { FAILURE_BACKOFF } else { FOLLOWER_BACKOFF };
                         search.backoffs.push((addr, Instant::now() + backoff));
-                        // Ask the node at this address where the leader is, because it may be a follower.
+                        // The node at this address may be a follower. Ask it where the leader is.
                         pending += self.spawn_step(&sender, move |own| own.query_node(ANY_NODE_ID, addr))?;
                     }
                     // Remember the error to return if the search fails. A handshake error does not replace an

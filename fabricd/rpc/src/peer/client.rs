@@ -112,8 +112,9 @@ impl ShardClient {
         })
     }
 
-    /// Records the cluster and term of the leader that uses this client. Requests to remove shards then carry
-    /// a fencing token. The node uses the token to reject outdated requests.
+    /// Configures this client for use by the leader. The argument is the leader's cluster ID and term. The
+    /// client then adds a fencing token to each request that removes shards. The storage node uses the token
+    /// to reject outdated requests.
     #[must_use]
     pub fn with_leader(self, leadership: Option<ClusterTerm>) -> Self {
         Self { epochs: RemovalEpochs::new(leadership), ..self }
@@ -441,8 +442,9 @@ impl ShardClient {
         }
     }
 
-    /// Sends the node the current and earlier IDs of this machine's cluster, and the known addresses of other
-    /// machines. Returns the same information from the node.
+    /// Exchanges announcements with the node, and returns the node's announcement. An announcement lists the
+    /// machine addresses that its sender knows. It also lists the current and earlier IDs of the sender's
+    /// cluster.
     ///
     /// # Errors
     /// `TimedOut`; `Unsupported` if the node has no metadata replica.

@@ -49,9 +49,9 @@ impl RemovalEpochs {
         sent
     }
 
-    /// Whether the node has yet to acknowledge the current fencing token. Until it does, a delayed removal
-    /// request could still take effect. That request could come from an earlier leader, or be a failed
-    /// request of this leader.
+    /// Returns true if the storage node has not acknowledged the current fencing token. In that case, a
+    /// delayed request to remove shards could still take effect. An earlier leader may have sent such a
+    /// request. A failed request from this leader may also still arrive.
     pub(super) fn needs_fence(&self) -> bool {
         self.leadership.is_some() && self.accepted.load(Ordering::SeqCst) < self.round.load(Ordering::SeqCst)
     }

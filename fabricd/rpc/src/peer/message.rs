@@ -103,8 +103,8 @@ pub struct RemovalEpoch {
 /// Machines with metadata replicas exchange it to find each other.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PeerAnnouncement {
-    /// The current ID of the sender's cluster, and the IDs that the cluster had earlier (`kos recover`
-    /// assigns a new ID each time). Empty if no cluster exists yet.
+    /// All IDs that the sender's cluster has had, including the current one. A cluster gets a new ID each
+    /// time `kos recover` runs. Empty if no cluster exists yet.
     pub clusters: Vec<u64>,
     /// The sender's own address, followed by the last known addresses of other machines.
     pub machines: Vec<(NodeId, SocketAddr)>,

@@ -196,9 +196,11 @@ impl fmt::Debug for ShardServer {
     }
 }
 
-/// Starts a shard server with the given TLS credentials. If this process is also the leader, its metadata
-/// server uses the same port. The shard server accepts all connections, and forwards the metadata server's
-/// connections through the `dispatch` argument.
+/// Starts a shard server with the given TLS credentials.
+///
+/// If this process is also the leader, its metadata server shares the shard server's port. The shard server
+/// accepts all connections on that port. It uses the `dispatch` argument to forward the connections that are
+/// meant for the metadata server.
 ///
 /// # Errors
 /// `Invalid` if `identity` cannot be used for TLS; `Io`.

@@ -20,8 +20,8 @@ use crate::transport::frame;
 use crate::transport::preamble::ClientProtocol;
 use crate::transport::stream::Stream;
 
-/// One end of a connection between a job agent and the leader. The peer sees a disconnect once no process has
-/// the socket open.
+/// One end of a connection between a job agent and the leader. Several processes may have this end's socket
+/// open. The other end sees a disconnect once all of them have closed it.
 #[derive(Debug)]
 pub struct AgentConnection {
     stream: Stream,

@@ -27,8 +27,8 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 /// responds to every session renewal.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often a background thread checks for file closes that the client has put off reporting to the leader.
-/// The thread also waits this long after a failed report.
+/// The client postpones telling the leader about some closed files. A background thread checks at this
+/// interval whether such a report is due. The thread also waits this long after a failed report.
 const DEFERRED_CLOSE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The client-side handler for events on the lease connection.
@@ -189,11 +189,13 @@ impl LeaseLinkShared {
         }
     }
 
-    /// Sends the file closes that the client has put off reporting to the leader.
+    /// Reports closed files to the leader, in cases where the client had postponed the report.
     ///
-    /// This runs on its own thread, because the thread that handles lease recalls could deadlock here.
-    /// Sending a close needs a free connection. All connections may be busy with metadata changes, and those
-    /// changes may be waiting for a recall to be handled.
+    /// This needs its own thread. On the thread that handles lease recalls, it could deadlock:
+    ///
+    /// - A report needs a free connection.
+    /// - All connections may be busy with metadata changes.
+    /// - Those changes may be waiting for a lease recall to be handled.
     fn send_deferred_closes(&self) {
         while !self.stopping.load(Ordering::SeqCst) {
             let Some(ino) = self.client.metadata_cache.next_deferred_close(DEFERRED_CLOSE_INTERVAL) else {

@@ -79,9 +79,9 @@ pub(crate) struct Welcome {
     /// True if the leader had no other connection from this client. The client must then register its open
     /// files and locks again.
     pub(crate) fresh: bool,
-    /// True if the client's cached copies of sealed (immutable) files are still valid after a failover. This
-    /// requires that the client resumed its session in time: before the new leader allowed any sealed file to
-    /// become writable again.
+    /// True if the client's cached copies of sealed (immutable) files are still valid after a failover. At
+    /// first, a new leader lets no sealed file become writable. The copies are valid only if the client
+    /// resumed its session during that period.
     pub(crate) was_resumed: bool,
     /// The leader's term, which no other leader shares.
     pub(crate) term: u64,
@@ -260,12 +260,13 @@ impl MountRequest {
         )
     }
 
-    /// Whether the request changes the leader's state. Such a request must not take effect after the client
-    /// has replaced the connection that carried it. The leader therefore makes a reconnecting client wait
-    /// until the request has finished.
+    /// Whether the request changes the leader's state. The leader makes a reconnecting client wait until such
+    /// a request has finished. Otherwise the request could take effect after the client has given up on its
+    /// old connection.
     ///
-    /// As an exception, this returns false for taking a snapshot. A snapshot waits for mounts to flush, and
-    /// they may need to reconnect to do so. A late duplicate of a snapshot request is harmless.
+    /// A request to take a snapshot is an exception, and returns false. It must not delay reconnects: a
+    /// snapshot waits for mounts to flush, and they may need to reconnect first. A late duplicate of a
+    /// snapshot request is harmless.
     pub(crate) const fn has_side_effects(&self) -> bool {
         matches!(self.op(), Some(op) if !matches!(op, Op::TakeSnapshot { .. }))
             || self.changes_session_state()
@@ -328,8 +329,10 @@ pub(crate) enum MountResponse {
     LockOutcome(LockOutcome),
     ControlFiles(Vec<ControlInfo>),
     DirOp(Box<DirOpReply>),
-    /// The leader's answer to a client that has lost its session. True means that the client gets its locks
-    /// back, or may keep a file's buffered writes, depending on what it asked.
+    /// The leader's yes-or-no answer to a client that has lost its session:
+    ///
+    /// - For `ReclaimLocks`, true means that the client gets its locks back.
+    /// - For `UnchangedSince`, true means that the client may keep the file's buffered writes.
     Allowed(bool),
 }
 

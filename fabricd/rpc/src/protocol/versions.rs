@@ -29,8 +29,10 @@ fn sample_line<M: DeserializeOwned + Debug>(name: &str, bytes: &[u8]) -> Option<
     Some(format!("{name} {text} {}", &hash[..12]))
 }
 
-/// Generates a sample for each variant of `M`. The first variant gets further samples, to cover the variants
-/// of a nested enum. The `within` argument is the byte offset of that enum's discriminant.
+/// Generates a sample encoding for each variant of the message enum `M`.
+///
+/// The first variant of `M` contains a nested enum, and each nested variant gets a sample too. The `within`
+/// argument is the byte offset of the nested enum's discriminant.
 fn samples<M: DeserializeOwned + Debug>((name, within): (&str, usize), all: &mut BTreeSet<String>) {
     for fill in [0, 1] {
         let mut bytes = vec![fill; BYTES];

@@ -68,9 +68,9 @@ pub trait ClientSession: Fabric + 'static {
     /// lost.
     fn lease_connected(&self, outbox: LeaseOutbox);
 
-    /// Whether the client's cached copies of sealed (immutable) files are still valid after a failover. This
-    /// requires that the client resumed its session in time: before the new leader allowed any sealed file to
-    /// become writable again.
+    /// Whether the client's cached copies of sealed (immutable) files are still valid after a failover. At
+    /// first, a new leader lets no sealed file become writable. The copies are valid only if the client
+    /// resumed its session during that period.
     fn was_resumed(&self) -> bool;
 
     /// Whether the client is a guest, which may access only one directory.
@@ -117,8 +117,8 @@ pub trait ClientSession: Fabric + 'static {
     /// `Fenced` if the current session has also ended.
     fn reclaim_locks_of(&self, fenced: SessionId, locks: &[(Ino, FileLock)]) -> Result<bool>;
 
-    /// Looks up the outcome of a metadata change whose session the leader has since fenced (ended). The
-    /// arguments are that session and the change's sequence number.
+    /// Looks up whether a metadata change was applied before the leader fenced (ended) the sender's session.
+    /// The arguments are that session and the change's sequence number.
     ///
     /// Returns the change's reply if it was applied. `None` means that it was not applied and never will be.
     ///

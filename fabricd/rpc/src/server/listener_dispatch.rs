@@ -66,8 +66,8 @@ impl ListenerDispatch {
     }
 
     pub(crate) fn set(&self, registration: Option<LeaderRegistration>) {
-        // Drop the old registration after releasing the mutex, because it may hold the last reference to the
-        // leader.
+        // Drop the old registration only after releasing the mutex. The registration may hold the last
+        // reference to the leader's connection handler, so dropping it can run that handler's destructor.
         let before = std::mem::replace(&mut *lock(&self.0), registration);
         drop(before);
     }

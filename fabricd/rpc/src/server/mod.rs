@@ -1,9 +1,13 @@
 //! The leader's RPC server, which serves mounts, job agents and joining machines over a Unix socket or TLS.
-//! Each connection has its own thread. The number of connections, their memory and their waits are bounded.
+//! Each connection has its own thread. The server limits the number of connections, how much memory they use,
+//! and how long they wait.
 //!
-//! `mounts` runs a mount's handshake and request loop. `dispatch` turns each request into a call to the
-//! metadata server, through the traits in `backend`. `listener_dispatch` lets this server share its TCP port
-//! with the shard server.
+//! The submodules are:
+//!
+//! - `mounts` runs a mount's handshake and request loop.
+//! - `dispatch` turns each request into a call to the metadata server.
+//! - `backend` defines the traits for those calls.
+//! - `listener_dispatch` lets this server share its TCP port with the shard server.
 
 pub(crate) mod backend;
 pub(crate) mod dispatch;

@@ -58,8 +58,9 @@ pub(crate) struct ConnectionGate {
 }
 
 impl ConnectionGate {
-    /// Runs the callback, unless the client has reported this connection as broken. In that case, returns
-    /// `None`. A report that arrives while the callback runs has to wait for it to finish.
+    /// Runs the callback if this connection is still enabled, and otherwise returns `None`. The server
+    /// disables a connection when the client reports it as broken. Disabling waits for a running callback to
+    /// finish.
     pub(crate) fn run_if_open<R>(&self, act: impl FnOnce() -> R) -> Option<R> {
         let is_open = lock(&self.is_open);
         is_open.then(act)
@@ -89,8 +90,8 @@ impl ConnectionGate {
     }
 }
 
-/// A guard that keeps a connection in the server's table, so that the connection can be disabled if its
-/// client reports it as broken. Dropping the guard removes the entry.
+/// A guard that keeps a connection in the server's table of connections. Dropping the guard removes the
+/// entry. The server uses the table to find and disable a connection that a client reports as broken.
 struct GateRegistration<'a, S> {
     mounts: &'a ConnectedMounts<S>,
     key: (ClientId, u64),
@@ -104,8 +105,8 @@ impl<S> Drop for GateRegistration<'_, S> {
 }
 
 impl<S> ConnectedMounts<S> {
-    /// Registers a new connection. First blocks further requests on the connections that the client reports
-    /// as broken.
+    /// Registers a client's new connection. The client's `Hello` message lists its broken connections. Those
+    /// are disabled first, so that no delayed request on them can take effect.
     fn register(&self, hello: &Hello, stream: &Stream) -> Result<GateRegistration<'_, S>> {
         for &number in &hello.broken_connections {
             let lost = lock(&self.gates).get(&(hello.client, number)).cloned();

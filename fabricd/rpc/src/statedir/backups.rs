@@ -66,8 +66,8 @@ impl Backup {
         utc(self.taken) + "Z"
     }
 
-    /// Whether the metadata was rolled back between the `old` backup and this one. That is the case if this
-    /// backup was taken later but contains fewer commits.
+    /// Whether the metadata was rolled back after the backup `old` was taken. A rollback must have happened
+    /// if this backup was taken later than `old`, but contains fewer commits.
     const fn abandons(self, old: Self) -> bool {
         self.taken > old.taken && self.seq < old.seq
     }
@@ -166,8 +166,9 @@ fn append(state: &Path, chunk: BackupChunk, bytes: &[u8]) -> io::Result<()> {
 fn finalize(state: &Path, new: Backup) -> io::Result<()> {
     fs::rename(new.named(state, PARTIAL_PREFIX), new.path(state))?;
     let mut all = list(state)?;
-    // Rename the backups whose commits a rollback has undone. Their higher sequence numbers would make them
-    // look newest, so a restore and the retention rules would prefer them.
+    // Rename the older backups that contain rolled-back commits, to mark them as abandoned. They have higher
+    // sequence numbers than the new backup. Without the rename, a restore and the retention rules would
+    // mistake them for the newest backups.
     for old in all.extract_if(.., |old| new.abandons(*old)) {
         fs::rename(old.path(state), old.named(state, ABANDONED_PREFIX))?;
     }

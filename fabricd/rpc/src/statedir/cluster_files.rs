@@ -29,9 +29,10 @@ pub const SUPERSEDED_PREFIX: &str = "before-node-";
 /// The file that lists the drained nodes, one per line. Drained nodes get no data and no jobs.
 pub const DRAINED: &str = "drained";
 
-/// The file that lists the sessions of the mounts on the leader's own machine. The leader holds its role
-/// under a time-limited lease, and these sessions expire when that lease does. The file contains the leader's
-/// term, its node ID and the session IDs.
+/// The file that tells the next leader which mounts ran on this leader's machine. It contains the leader's
+/// term, its node ID and the session IDs of those mounts.
+///
+/// A leader holds its role under a time-limited lease. The listed sessions expire together with that lease.
 pub const COLOCATED_SESSIONS: &str = "beside";
 
 /// The file with the settings under which this machine joined its cluster.
@@ -40,8 +41,9 @@ pub const JOINED: &str = "joined.toml";
 /// The file that explains in one line why this machine runs no jobs. It is absent while jobs are enabled.
 pub const NO_JOBS: &str = "no-jobs";
 
-/// Returns the name of the file that holds a job agent's next command line. The agent switches to that
-/// command line when it is idle. The argument selects one of the machine's agents, which are numbered from 1.
+/// Returns the name of the file that is used to upgrade a job agent. The file holds the new agent's command
+/// line, which the old agent executes once it is idle. The argument selects one of the machine's agents,
+/// which are numbered from 1.
 #[must_use]
 pub fn next_agent_file(number: u32) -> String {
     if number == 1 { "next-agent".to_owned() } else { format!("next-agent-{number}") }
@@ -67,7 +69,7 @@ pub const REPLICA_DIR: &str = "first";
 /// modifications.
 pub const WATCHED_PATHS: [&str; 5] = [FILE, DRAINED, "tls", "tls/guests", "tls/tokens"];
 
-/// The name under which the leader's recent event log is packed together with the cluster files. [`unpack`]
+/// The name of the entry that holds the leader's recent events in a blob of packed cluster files. [`unpack`]
 /// skips this entry. Release 0.1.0 writes the entry to disk as a file, but never reads that file.
 const EVENTS: &str = "inherited-events";
 

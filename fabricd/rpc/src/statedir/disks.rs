@@ -26,8 +26,9 @@ pub const PRIMARY_LINK: &str = "first-state";
 /// The number of shard directories on a node that has only one disk. With the default erasure code, each
 /// shard of a stripe then gets its own directory.
 const SINGLE_DISK_SHARD_DIRS: usize = 6;
-/// The first word of the disk list file, if the file uses the extended format. A new file holds only paths.
-/// It switches to the extended format when a disk is first added or drained.
+/// The first word of a disk list file in the extended format. That format stores shard directory IDs and a
+/// drain flag for each disk. A new file uses a simpler format, with only paths. It switches to the extended
+/// format when a disk is first added or drained.
 const CHANGES: &str = "changes";
 const DRAINING: &str = "leaves";
 const REMOVED: &str = "-";
@@ -82,8 +83,9 @@ impl Disks {
         Self { version: 0, all: dirs.iter().enumerate().map(disk).collect() }
     }
 
-    /// Returns the node's disks. Normally these are the daemon's startup directories, passed in `given`. If a
-    /// disk has ever been added or drained, the list stored in the primary data directory is used instead.
+    /// Returns the node's disks. The `given` argument lists the data directories with which the daemon was
+    /// started, and normally those are the disks. If a disk has ever been added or drained, the list stored
+    /// in the primary data directory is used instead.
     ///
     /// # Errors
     /// If the stored list cannot be read.
@@ -110,8 +112,8 @@ impl Disks {
         self
     }
 
-    /// Reads a secondary data directory's link to the node's primary data directory. Returns the primary's
-    /// path, and the secondary's copy of the disk list if it has one.
+    /// Reads the file in which a secondary data directory records the path of the node's primary data
+    /// directory. Returns that path. Also returns the file's copy of the disk list, if there is one.
     ///
     /// # Errors
     /// If the file cannot be read.

@@ -158,9 +158,9 @@ pub(crate) enum DecryptedRecord {
 pub(crate) struct RecordDecryptor {
     key: TrafficKey,
     bytes: Box<[u8]>,
-    /// The offset in `bytes` at which socket reads are placed. It is page-aligned, because some CPUs copy
-    /// slowly to unaligned addresses. The space before this offset can hold one partial record from the
-    /// previous read.
+    /// The offset in the `bytes` buffer at which each socket read stores its data. The address is
+    /// page-aligned, because some CPUs copy slowly to unaligned addresses. The space before this offset can
+    /// hold one partial record from the previous read.
     page: usize,
     /// The range of `bytes` that holds records not yet decrypted. The last record may be incomplete.
     ciphertext: Range<usize>,

@@ -98,8 +98,9 @@ impl TlsStream {
         Err(ErrorKind::UnexpectedEof.into())
     }
 
-    /// Returns true if `allowlist` permits the peer to connect. The allowlist also closes this connection if
-    /// the peer's access is revoked later. `is_inbound` is true if the peer initiated the connection.
+    /// Returns true if the allowlist permits this peer. Also registers the connection with the allowlist, so
+    /// that it is closed if the peer's access is revoked later. Pass true for `is_inbound` if the peer
+    /// initiated the connection.
     pub(crate) fn is_allowed(&self, allowlist: &Arc<Allowlist>, is_inbound: bool) -> bool {
         allowlist.authorize(self.peer.as_deref().unwrap_or_default(), &self.socket, is_inbound)
     }

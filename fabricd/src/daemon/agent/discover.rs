@@ -31,9 +31,10 @@ impl FromStr for MachineSlice {
 }
 
 impl MachineSlice {
-    /// Divides a list of resources, such as cores, and returns this agent's share. The share may be empty if
-    /// there are fewer items than agents. With `any == true`, an empty share is replaced by one item, which
-    /// another agent uses too.
+    /// Divides a list of resources, such as cores, among the machine's agents. Returns this agent's share.
+    ///
+    /// If there are fewer items than agents, the share may be empty. Set the `any` argument to get one item
+    /// even then. Another agent uses that item too.
     fn share<T: Clone>(self, all: &[T], any: bool) -> Vec<T> {
         let share = &all[all.len() * self.number / self.total..all.len() * (self.number + 1) / self.total];
         match all.get(self.number % all.len().max(1)) {

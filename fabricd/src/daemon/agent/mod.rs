@@ -64,8 +64,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the agent waits for the mount to answer a probe, before and after a job.
 const MOUNT_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the agent waits after its lease has expired before it kills its tasks. The tasks are frozen
-/// during that time.
+/// How long tasks may stay frozen before the agent kills them. Tasks are frozen when the agent's lease (its
+/// permission to run tasks) expires.
 ///
 /// They cannot stay frozen forever, because they may hold resources outside kosfs. Those resources must be
 /// free when the leader runs the tasks again.
@@ -140,9 +140,9 @@ struct LeaderLink {
     /// The time at which the agent started waiting for a response from the leader, or `None` if it is not
     /// waiting. The agent expects a response to its registration and to each lease renewal.
     awaiting_since: Option<Instant>,
-    /// Whether the leader supports services, which are long-running jobs that accept connections. If this is
-    /// false, the agent sends no reports about its service instances. The next field holds the last report
-    /// that was sent.
+    /// Whether the leader supports services, which are long-running jobs that accept connections. If so, the
+    /// agent sends the leader reports about its service instances. The `serving` field holds the last such
+    /// report.
     has_services: bool,
     serving: Option<Serving>,
     /// Whether the leader has asked for reports of the jobs' resource usage.
@@ -196,8 +196,8 @@ struct RemoteDaemon {
 struct AssignedAttempt {
     began: Option<Instant>,
     ended: Option<Ended>,
-    /// The total time for which this task's processes have been frozen. A freeze that is still in progress is
-    /// not counted. The next field holds the start time of such a freeze.
+    /// The total time for which this task's processes have been frozen, excluding the current freeze. If the
+    /// task is frozen now, the `frozen_since` field says when that began.
     frozen_for: Duration,
     frozen_since: Option<Duration>,
 }
@@ -224,9 +224,9 @@ pub(crate) fn run(args: Args) -> Result<()> {
     let (remote, next) = (args.remote_state_dir(), args.next.clone());
     let work = || {
         let ended = work(args);
-        // If the `--next` file exists, execute the command line in it. `kos` writes that file to replace this
-        // agent with a new one. When `kos` wants no agent to run, it deletes the file before it stops this
-        // agent.
+        // The agent has stopped, so start its replacement if there is one. `kos` requests a replacement by
+        // writing a command line to the file that `--next` names. To stop the agent for good, `kos` deletes
+        // that file first.
         next.as_deref().inspect(|file| successor::exec_if_present(file));
         ended
     };
@@ -393,8 +393,8 @@ impl Agent {
                 }
                 Ok(AgentEvent::Signal) if self.is_remote() => return Ok(()),
                 Ok(AgentEvent::Signal) => return Err(Error::new(Kind::Io, "stopped by a signal")),
-                // Send the usage report only if no request to the leader is pending. A leader that has not
-                // answered may be stalled, and may not be reading its socket.
+                // Send the usage report only if the leader has answered all of the agent's requests.
+                // Otherwise the leader may be stalled, and may not be reading its socket.
                 Ok(AgentEvent::Usage(in_use))
                     if self
                         .link
@@ -576,9 +576,11 @@ impl Agent {
                 link.awaiting_since = None;
                 let requested_at = link.requested_at;
                 self.extend_lease(requested_at + lease)?;
-                // Clear `lapsed`, the marker for an expired lease, unless the new lease has already expired
-                // too. That can happen if finding the leader took long, because the new lease counts from
-                // when the agent began to connect.
+                // The `lapsed` field records that the agent's lease has expired. Clear it only if the new
+                // lease is still valid.
+                //
+                // The new lease counts from when the agent began to connect. It may therefore have expired
+                // already, if finding the leader took a long time.
                 self.lapsed = self.lapsed.filter(|_| self.lease_expiry < now() + LEASE_MARGIN);
                 self.disconnected_since = None;
                 if let DaemonLocation::Remote(remote) = &self.daemon {

@@ -139,8 +139,9 @@ impl MountMonitor {
         Ok(answer)
     }
 
-    /// Records the result of a poll, and returns whether the mount responded. Fails after repeated errors or
-    /// a hang.
+    /// Records the result of a probe (a test request to the mount). An argument of `None` means that the
+    /// probe is still pending. Returns whether the mount responded. Fails after repeated errors, or if the
+    /// mount is hung.
     fn record_result(&mut self, answer: Option<ProbeOutcome>) -> Result<bool> {
         match answer {
             Some(ProbeOutcome::Fuse) => {

@@ -8,8 +8,8 @@ use kos_fuse::probe::{self, ProbeOutcome};
 use kos_kernels::Ended;
 use kos_types::Losses;
 
-/// How long the agent waits for the mount to commit its buffered writes. While the leader is reachable, no
-/// request of the mount waits this long.
+/// How long the agent waits for the mount to commit its buffered writes. This is longer than any request from
+/// the mount can take, provided that the leader is reachable.
 const FLUSH_TIMEOUT: Duration = Duration::from_mins(4);
 
 /// Flushes the mount after a task has ended, and returns the result to report to the leader.

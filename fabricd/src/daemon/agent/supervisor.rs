@@ -14,8 +14,8 @@ use fabricd::agent_lock;
 use kos_rpc::cluster_files;
 use kos_types::{Error, Result};
 
-/// An agent that exits within this time of starting has made a quick exit. After two quick exits in a row,
-/// the supervisor delays the restart by this same duration. This slows down a restart loop.
+/// An agent's exit counts as quick if the agent ran for less than this time. After two quick exits in a row,
+/// the supervisor waits this long before it restarts the agent. This slows down a restart loop.
 const QUICK_EXIT: Duration = Duration::from_secs(1);
 
 /// While this guard exists, agents that exit are restarted. Dropping it ends the restarts.
@@ -54,7 +54,7 @@ pub(crate) fn supervise(
         args.extend(if is_shared {
             ["--part".into(), format!("{number}/{}", names.len()).into()]
         } else {
-            // An agent that has the whole machine gets the node's name as a label.
+            // This agent is the only one on its machine, so label it with the node's name.
             ["--label".into(), format!("node={name}").into()]
         });
         for dir in hidden {

@@ -18,11 +18,14 @@ pub(crate) enum MetadataCacheKey {
     Attr,
     Parent,
     JobOf,
-    /// The inode's settings for sealing and for consistency between mounts. They also depend on the inode's
-    /// ancestor directories.
+    /// The inode's sharing settings. They control sealing (making files immutable) and consistency between
+    /// mounts. They also depend on the inode's ancestor directories.
     Sharing,
-    /// A directory's settings for sealing and for consistency between mounts. They stay cached while the
-    /// client holds the read lease on [`POLICIES`]. That pseudo-inode stands for all inherited settings.
+    /// The sharing settings of the given directory. They control sealing (making files immutable) and
+    /// consistency between mounts.
+    ///
+    /// They stay cached while the client holds the read lease on [`POLICIES`]. That pseudo-inode stands for
+    /// all settings inherited from directories.
     SharingIn(Ino),
     Xattr(Vec<u8>),
     Xattrs,
@@ -57,9 +60,12 @@ impl MetadataCacheKey {
         is_cacheable_inode(ino).then_some((ino, key))
     }
 
-    /// Returns the inode and key under which a directory's sharing settings are cached. The inode is always
-    /// `POLICIES`, a pseudo-inode that stands for all inherited settings. The directory's own inode is
-    /// unsuitable, because creating any file in the directory ends its read lease.
+    /// Returns the inode and key under which a directory's sharing settings are cached. A cached response
+    /// lasts only as long as the read lease on its inode.
+    ///
+    /// The returned inode is always `POLICIES`, a pseudo-inode that stands for all inherited settings. The
+    /// directory's own inode is unsuitable, because its read lease ends whenever a file is created in the
+    /// directory.
     pub(crate) fn sharing_in(dir: Ino) -> Option<(Ino, Self)> {
         is_cacheable_inode(dir).then_some((POLICIES, Self::SharingIn(dir)))
     }

@@ -1,11 +1,15 @@
 //! The agent's support for services: health checks and a load-balancing TCP proxy.
 //!
-//! The agent listens on each service's loopback port (a *frontend*), and forwards connections to a healthy
-//! instance on any machine. Other agents reach this agent's instances through its *gateway* port, with a
-//! secret token. The routes come from the leader, and the last routes stay in use while there is no leader.
+//! The agent listens on two kinds of port:
 //!
-//! `table` holds the routes, `health` checks local instances, `proxy` sets up connections, and `relay` copies
-//! their data.
+//! - A *frontend* is one service's port on the loopback address. Its connections are forwarded to a healthy
+//!   instance on any machine.
+//! - The *gateway* lets other agents reach the instances on this agent. They must present a secret token.
+//!
+//! The leader sends the routes to all instances. While there is no leader, the last routes stay in use.
+//!
+//! The submodule `table` holds the routes, `health` checks local instances, `proxy` sets up connections, and
+//! `relay` copies their data.
 
 mod health;
 mod listener;

@@ -237,8 +237,8 @@ mod tests {
         assert_eq!(table.choose_backend(PORT), Backend::Unavailable);
         set_routes(&table, &[open(), open(), RouteState::Closed, open()]);
         assert_eq!(turns(&table), [3, 0, 1, 3]);
-        // After a failover, the new leader has no report on the first two instances yet, so their old routes
-        // stay in use.
+        // Simulate a failover. The new leader does not know the state of the first two instances yet. The
+        // table must keep their old routes.
         set_routes(
             &table,
             &[RouteState::Unknown, RouteState::Unknown, RouteState::Unknown, RouteState::Leaving],
