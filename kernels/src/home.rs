@@ -11,9 +11,10 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 
 use crate::Task;
 
-/// Subdirectories of a home directory that programs commonly write to. Unlike other entries, they are not
-/// symlinked from the job's home to the user's real home, which is read-only. Programs therefore create their
-/// own writable directories under these names.
+/// Subdirectories of a home directory that programs commonly write to.
+///
+/// Most entries in a job's home are symbolic links into the user's real home, which is read-only. These names
+/// get no such link, so programs can create writable directories in their place.
 const WRITABLE_DIRS: [&str; 8] = [".cache", ".config", ".keras", ".local", ".npm", ".nv", ".ray", ".triton"];
 /// Writable directories in which programs also need the user's existing files. In the job's home, each
 /// contains one symbolic link per entry of the user's real directory.
@@ -38,7 +39,8 @@ pub(crate) fn make(home: &Path, task: &Task) -> io::Result<()> {
     }
 }
 
-/// Adds links for any new entries in the user's real home.
+/// Updates the job home directory `home`. For each new entry in the user's real home, it adds a symbolic link
+/// to that entry.
 pub(crate) fn link(home: &Path, uid: u32) -> io::Result<()> {
     let Some((own, found)) = real_home(uid).and_then(|own| Some((fs::metadata(&own).ok()?, own))) else {
         return Ok(());

@@ -30,8 +30,10 @@ pub use crate::sandbox::SandboxConfig;
 const READ_BYTES: usize = 64 << 10;
 /// The time that jobs get between SIGTERM and SIGKILL when the agent exits.
 const GRACE: Duration = Duration::from_secs(1);
-/// The launcher considers the agent stalled after this many seconds without a request. This limit applies
-/// only if the agent has set no deadline for its lease, the permission to run tasks.
+/// The launcher considers the agent stalled after this many seconds without a request.
+///
+/// The agent permits tasks to run by giving the launcher a lease. This limit applies only if that lease has
+/// no deadline.
 ///
 /// The launcher counts one-second poll timeouts instead of reading a clock. A long pause of the whole machine
 /// therefore counts as only one second.
@@ -49,8 +51,8 @@ const KILLED: i32 = 128 + 9;
 pub(crate) enum LauncherRequest {
     Start(Box<Task>),
     Stop(Attempt, AttemptCommand),
-    /// Renews the lease, which permits attempts to run. The value is the new deadline on the [`now`] clock.
-    /// With `None`, the lease lasts as long as the agent keeps sending requests.
+    /// Renews the lease, which permits attempts to run. The value is the new deadline, as a time since boot
+    /// (see [`now`]). With `None`, the lease lasts as long as the agent keeps sending requests.
     Lease(Option<Duration>),
 }
 

@@ -1,11 +1,14 @@
 //! Starts a job's processes in a sandbox, and reports how they ended.
 //!
-//! A worker's agent receives tasks from the scheduler and passes each `Task` to an `Executor`.
-//! `NativeExecutor` forwards the task to the launcher process (`launch`), which assigns GPUs (`gpus`), forks
-//! a sandbox (`sandbox`) and executes the program (`program`). One execution of a task is an `Attempt`. When
-//! an attempt is reported as ended, none of its processes remain.
+//! A worker's agent receives tasks from the scheduler and passes each `Task` to an `Executor`. One execution
+//! of a task is an `Attempt`. When an attempt is reported as ended, none of its processes remain.
 //!
-//! `image` unpacks container images, and `gpu_memory` keeps files in GPU memory between jobs.
+//! `NativeExecutor` forwards each task to a separate launcher process. The main modules are:
+//! - `launch` implements the launcher.
+//! - `gpus` assigns GPUs to the task.
+//! - `sandbox` forks the task's sandbox, and `program` executes the program in it.
+//! - `image` unpacks container images.
+//! - `gpu_memory` keeps files in GPU memory between jobs.
 //!
 //! This crate knows nothing about job records or queues. The daemon decides when to start and stop each task.
 
@@ -30,8 +33,9 @@ pub use kos_types::Sandbox;
 pub use live_usage::{LiveUsage, RunningAttempts};
 pub use native::NativeExecutor;
 
-/// The name of the executable that runs compute kernels, as it appears in a task's `argv`. The launcher finds
-/// it next to its own executable, even if jobs cannot access that directory.
+/// The name of the executable that runs compute kernels, as it appears in a task's `argv`. It is installed in
+/// the same directory as the launcher's executable. Jobs can run it even if they cannot access that
+/// directory.
 pub const KERNEL: &str = "kos-kernel";
 
 /// Identifies one execution of one task of a job.
@@ -79,8 +83,8 @@ pub struct Task {
     pub mem_bytes: Option<u64>,
     /// The maximum number of processes and threads. It is enforced only in the full sandbox.
     pub pids: Option<u32>,
-    /// The paths on the mount that the task may read. If both this and `writes` are empty, the task has all
-    /// of its submitter's access to the mount.
+    /// The paths on the mount that the task may read. If this list and the `writes` field are both empty,
+    /// there is no restriction. The task can then access the mount like the user who submitted it.
     pub reads: Vec<PathBuf>,
     /// The paths on the mount that the task may read and write.
     pub writes: Vec<PathBuf>,
@@ -93,7 +97,7 @@ pub struct Task {
     /// The container image that replaces the machine's root filesystem, if any.
     #[serde(default)]
     pub image: Option<Image>,
-    /// The `/etc/hosts` lines for the machines that run the ranks of a distributed job. Empty for other jobs.
+    /// The `/etc/hosts` lines for all machines on which a distributed job runs. Empty for other jobs.
     #[serde(default)]
     pub hosts: Vec<String>,
     /// The connection details, if the task is an instance of a service.
@@ -123,7 +127,7 @@ pub struct Image {
     /// The position in `argv` at which to insert the image's entrypoint. The elements after it become the
     /// entrypoint's arguments. `None` if the task runs its own command instead of the entrypoint.
     pub program_at: Option<usize>,
-    /// Whether to start the task in the image's working directory instead of its own. This has no effect if
+    /// Whether the image's working directory overrides the task's working directory. This has no effect if
     /// the image specifies no working directory.
     pub begins_there: bool,
 }

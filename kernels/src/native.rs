@@ -52,7 +52,7 @@ impl NativeExecutor {
         // Set the name that `ps` shows, because the path in `program` may not be descriptive.
         command.arg0("fabricd").args(args).env_clear().stdin(OwnedFd::from(input)).stdout(Stdio::piped());
         let mut launcher = command.spawn().map_err(failed)?;
-        // Drop the command to close this process's copy of the launcher's socket end.
+        // The `Command` still holds a copy of the launcher's end of the socket. Drop it to close that copy.
         drop(command);
         let events = launcher.stdout.take();
         let attempts = RunningAttempts::default();
@@ -74,8 +74,8 @@ impl NativeExecutor {
         self.attempts.clone()
     }
 
-    /// Renews the lease, which permits attempts to run. `until` is the new deadline on the
-    /// [`crate::launch::now`] clock. With `None`, there is no deadline, but this method must be called every
+    /// Renews the lease, which permits attempts to run. `until` is the new deadline, as a time since boot
+    /// (see [`crate::launch::now`]). With `None`, there is no deadline, but this method must be called every
     /// second.
     ///
     /// At the deadline, the launcher [freezes the attempts](ExecutorEvent::Lapsed), even if this process has

@@ -55,8 +55,8 @@ fn missing_interpreter(program: &Path) -> Option<String> {
     (!Path::new(name).exists()).then(|| name.to_owned())
 }
 
-/// Prepares this process to execute the job. It starts a session, sets limits and switches to the submitter
-/// before it opens any of the job's files.
+/// Prepares this process to execute the job. It starts a new Unix session, sets resource limits, and switches
+/// to the user who submitted the job. Only then does it open the job's files.
 fn prepare_process(task: &Task, sandboxes: &SandboxFactory, is_full: bool) -> io::Result<()> {
     default_signals()?;
     rustix::process::setsid()?;

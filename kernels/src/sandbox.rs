@@ -1,10 +1,10 @@
 //! The sandbox, which isolates a job's processes from the rest of the machine.
 //!
-//! Every sandbox runs the program as its submitter (`users`), restricts file access (`landlock`) and filters
-//! system calls (`seccomp`). There are two kinds:
-//! - The *light* sandbox adds only a Unix session, which identifies the job's processes (`session`).
-//! - The *full* sandbox adds namespaces (`mounts`, `networks`), cgroups and an init process. It can use a
-//!   container image (`image`), and can be set up before its task arrives (`spares`).
+//! Every sandbox runs the program as the user who submitted it. It also restricts file access with Landlock,
+//! and filters system calls with seccomp. There are two kinds:
+//! - The *light* sandbox adds only a Unix session, which identifies the job's processes.
+//! - The *full* sandbox adds namespaces, cgroups and an init process. It can use a container image. It can
+//!   also be set up before its task arrives, and is then called a *spare*.
 //!
 //! If the machine lacks one of these mechanisms, that is logged once at startup, and the others still apply.
 //!
@@ -74,7 +74,8 @@ pub struct SandboxConfig {
     pub mount: PathBuf,
     /// The directories to hide from jobs, which are the node's data directories.
     pub hidden: Vec<PathBuf>,
-    /// Whether `/kos` exists, so that sandboxes can bind the mount there too.
+    /// Whether the directory `/kos` exists. If it does, sandboxes can bind-mount kosfs there, in addition to
+    /// the actual mount point.
     has_kos_dir: bool,
 }
 
@@ -155,16 +156,17 @@ pub(crate) struct SandboxFactory {
     networks: NetworkNamespacePool,
     /// The `kos-kernel` executable, if it is installed.
     kernel: Option<File>,
-    /// Cached Landlock rulesets, each with its creation time. Building a ruleset takes as long as starting a
-    /// program, so tasks share them where possible. That is possible only in the light sandbox, for tasks
-    /// that set neither `reads` nor `writes`.
+    /// Cached Landlock rulesets, each with its creation time. Index 1 is for tasks that run as the launcher's
+    /// user. Index 0 is for all other users.
     ///
-    /// Index 1 is for tasks that run as the launcher's user. Index 0 is for all other users.
+    /// Tasks share these rulesets, because building one takes as long as starting a program. To share a
+    /// ruleset, a task must run in the light sandbox and have no `reads` or `writes` setting.
     shared_rules: [Option<(Instant, Rc<landlock::LandlockRuleset>)>; 2],
 }
 
-/// Opens `kos-kernel`, which is in the same directory as the running executable. Holding the file open keeps
-/// the matching version available if an upgrade replaces both executables.
+/// Opens `kos-kernel`, which is in the same directory as the running executable. An upgrade may later replace
+/// both executables on disk. Through the open file, this launcher can still run the `kos-kernel` of its own
+/// version.
 fn kernel_program() -> Option<File> {
     std::env::current_exe().and_then(|own| File::open(own.with_file_name(KERNEL))).ok()
 }
@@ -262,8 +264,8 @@ impl SandboxFactory {
 
     /// Starts a full sandbox. If `task_reader` is `None`, the sandbox runs `task` right away.
     ///
-    /// Otherwise the sandbox is a spare, which is set up in advance. It takes only its settings from `task`,
-    /// and waits for the task to run to arrive on the pipe `task_reader`.
+    /// Otherwise the sandbox is set up in advance, and `task` is only a template for its settings. The
+    /// sandbox then waits until its real task arrives on the pipe `task_reader`.
     fn start_full(&mut self, task: &Task, task_reader: Option<File>) -> io::Result<SandboxProcess> {
         let group = self.groups.create(task)?;
         let network = if task.network { None } else { Some(self.networks.acquire(task.uid)?) };
@@ -331,7 +333,7 @@ impl SandboxFactory {
         }
     }
 
-    /// Creates spare sandboxes for future tasks that have the same settings as `task`.
+    /// Sets up sandboxes in advance, for future tasks that have the same settings as `task`.
     pub(crate) fn prepare(&mut self, task: &Task) {
         let Some(kind) = SpareKind::of(task, &self.config).filter(|_| self.has_namespaces) else { return };
         let waiting = self.spares.iter().filter(|spare| spare.kind == kind).count();
@@ -437,8 +439,8 @@ impl SandboxFactory {
         })
     }
 
-    /// Returns whether the job's cgroup has the given controller, in which case no per-process limit is
-    /// needed.
+    /// Returns whether the job's cgroup has the given controller. If it does, the cgroup enforces the limit
+    /// on that resource, and no per-process limit is needed.
     pub(crate) fn has_controller(&self, control: &str, is_full: bool) -> bool {
         is_full && self.groups.has(control)
     }
@@ -525,8 +527,8 @@ impl SandboxProcess {
         }
     }
 
-    /// Kills all remaining processes of the attempt. `others` is the number of the launcher's other
-    /// sandboxes, including spares.
+    /// Kills all remaining processes of the attempt. `others` is the number of other sandboxes that the
+    /// launcher has, including those that are still waiting for a task.
     pub(crate) fn kill_remaining(&self, others: usize) -> io::Result<()> {
         match self.resources {
             SandboxResources::Light => session::kill_remaining(self.pid, others),

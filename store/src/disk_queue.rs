@@ -1,6 +1,7 @@
-//! Runs the I/O of one disk on dedicated threads, so that callers can time out if the disk hangs. A timeout
-//! does not cancel the request. It keeps occupying its thread until the disk completes it, so it must own all
-//! its buffers.
+//! Runs the I/O of one disk on dedicated threads, so that callers can time out if the disk hangs.
+//!
+//! A timeout does not cancel the request, which occupies its thread until the disk responds. A request can
+//! thus outlive its caller, and must own all of its buffers.
 //!
 //! A disk is *stalled* while a request has timed out and has not completed yet. Callers send no new requests
 //! to a stalled disk.
@@ -158,8 +159,9 @@ impl DiskQueues {
     }
 
     /// Whether the disk is slow, meaning that a request has been running for longer than `SLOW_THRESHOLD`.
-    /// Callers should then send all I/O through the queues. This includes calls that they normally make
-    /// directly because they rarely block.
+    ///
+    /// Callers normally bypass the queues for I/O that rarely blocks. While the disk is slow, they should
+    /// queue that I/O too.
     #[must_use]
     pub fn is_slow(&self) -> bool {
         [&self.reads, &self.writes, &self.syncs].into_iter().any(|queue| {

@@ -53,7 +53,7 @@ pub const NODE_SYNCED: &str = "kept";
 pub const COLLECTED: &str = "collected";
 /// A shard's disk blocks are about to be freed.
 pub const FREE: &str = "free";
-/// The memory tier is about to be moved to disk.
+/// The shards that are stored in RAM (the memory tier) are about to be moved to disk.
 pub const MOVE: &str = "move";
 
 /// The node has just applied a change to its list of disks.

@@ -26,8 +26,7 @@ pub(crate) struct ShardDirSync {
 
 #[derive(Debug, Default)]
 struct ShardDirSyncState {
-    /// The number of writes and file creations so far. It is also the sequence number of the latest of these
-    /// changes.
+    /// The sequence number of the latest change. Every write and every file creation increments it.
     changes: u64,
     /// All changes up to this sequence number are durable.
     durable: u64,
@@ -210,8 +209,8 @@ mod tests {
             let waiting = scope.spawn(|| flush.sync());
             std::thread::sleep(std::time::Duration::from_millis(50));
             assert!(!waiting.is_finished());
-            // End the simulated sync without marking the write as durable. The waiting thread must then run a
-            // sync itself.
+            // The test has been pretending that a sync is running. End that sync without marking the write as
+            // durable. The waiting thread must then run a sync itself.
             lock(&flush.state).running = false;
             flush.round_over.notify_all();
             assert_eq!(waiting.join().expect("no panic"), Ok(()));

@@ -1,18 +1,21 @@
 //! Stores shards in append-only segment files, in one or more *shard directories* on disk or in memory.
 //!
 //! The crate is responsible only for byte ranges and their durability. The caller maintains the index of
-//! which shard is stored where, and passes all live locations to [`Store::open`], which frees everything
-//! else.
+//! which shard is stored where. At startup, the caller passes all locations in that index to [`Store::open`],
+//! which frees everything else.
 //!
 //! Invariants:
 //! - Live data is never overwritten. A freed range becomes a hole, and a segment without live data is
 //!   deleted.
 //! - Segment numbers are never reused.
 //! - After a failed sync, a directory accepts no writes until it is reopened.
-//! - A hung disk blocks no caller for longer than the timeouts in `limits`.
+//! - A hung disk blocks no caller for longer than the timeouts in the `limits` module.
 //!
-//! `Store` is the entry point. `shard_dir` opens and locks a shard directory, `segment_log` manages its segments,
-//! `group_sync` batches its syncs, and `disk_queue` runs its I/O with timeouts.
+//! `Store` is the entry point. It uses these modules for each shard directory:
+//! - `shard_dir` opens and locks the directory.
+//! - `segment_log` manages its segments.
+//! - `group_sync` batches its syncs.
+//! - `disk_queue` runs its I/O with timeouts.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod buffer_pool;

@@ -29,8 +29,8 @@ pub const DISK_WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 pub const DISK_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for listing a shard directory at startup. It allows for a sleeping disk and a large directory.
 pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
-/// A disk counts as slow while one of its requests has been running for this long. Data in the page cache is
-/// normally read on the caller's thread. On a slow disk, even those reads go through the I/O threads.
+/// The disk counts as slow if a request is still running after this time. Data in the page cache is normally
+/// read on the caller's thread. While the disk is slow, even those reads go through the I/O threads.
 pub(crate) const SLOW_THRESHOLD: Duration = Duration::from_millis(200);
 /// Reader threads per shard directory, about as many concurrent reads as one disk handles well.
 pub(crate) const READERS: usize = 4;
@@ -49,6 +49,7 @@ pub(crate) const BUFFERS: usize = 16;
 pub(crate) const BUFFER_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 
 const _: () = assert!(SEGMENT_BYTES.is_multiple_of(BLOCK_BYTES as u64));
-// A segment must fit the largest shard, which is a whole stripe plus a header and a checksum table.
+// The largest possible shard must fit in one segment. Such a shard holds a whole stripe, plus a header and a
+// checksum table.
 const _: () = assert!(SEGMENT_BYTES > 2 * STRIPE_BYTES_MAX as u64);
 const _: () = assert!(READ_FDS_MAX / SHARD_DIRS_MAX >= 1);

@@ -48,8 +48,8 @@ pub(crate) struct SegmentLog {
     flush: ShardDirSync,
     fds: FdCache,
     state: Mutex<SegmentTable>,
-    /// Serializes the creation of new segments. It is separate from `state`, so that `state` is not locked
-    /// during disk I/O.
+    /// Lets only one thread at a time create a new segment. Creating a segment needs disk I/O, during which
+    /// the main mutex in the `state` field must stay unlocked.
     rolling: Mutex<()>,
     /// Keeps the shard directory locked for as long as any thread may still write to it.
     _lock: File,
@@ -59,7 +59,7 @@ pub(crate) struct SegmentLog {
 struct SegmentTable {
     /// The number of the next segment. Numbers are never reused, even across restarts.
     next: u64,
-    /// The file that appends go to; its number is `next - 1`.
+    /// The segment file that receives new appends. Its segment number is one less than the `next` field.
     active: Option<Arc<File>>,
     segments: BTreeMap<u64, Segment>,
 }
@@ -322,9 +322,9 @@ impl SegmentLog {
     /// is opened.
     fn delete(&self, number: u64) {
         self.fds.forget(number);
-        // Sync the directory first, so that the newest segment's file is sure to survive a crash. After a
-        // restart, numbering continues from the highest existing segment file. If the newer files were lost,
-        // the deleted segment's number could be used again.
+        // Sync the directory before the deletion, so that this segment's number is never reused. After a
+        // restart, numbering continues from the highest segment file that exists. The sync ensures that a
+        // file with a higher number survives a crash.
         if self.flush.sync_dir().is_ok() {
             let _ = fs::remove_file(segment::path(&self.dir, number));
         }

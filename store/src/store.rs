@@ -175,7 +175,8 @@ impl Store {
         Ok(Self { shard_dirs, medium, segment_bytes, buffers: BufferPool::new(BUFFERS, BUFFER_BYTES_MAX) })
     }
 
-    /// Adds a shard directory that the index does not reference. Any segments in it are deleted.
+    /// Adds a shard directory to the open store. The caller's shard index must not refer to this directory,
+    /// because any existing segments in it are deleted.
     ///
     /// # Errors
     /// `Invalid` if `number` is in use or above 31; otherwise as [`Self::open_numbered`].
@@ -193,11 +194,12 @@ impl Store {
         Ok(())
     }
 
-    /// Closes a shard directory that the caller's index no longer references. In two cases, it does nothing
-    /// and returns false:
+    /// Closes a shard directory. The caller's shard index must no longer refer to it.
+    ///
+    /// In two cases, this does nothing and returns false:
     /// - Another thread is using the directory.
-    /// - The directory holds data that has not been freed. The caller may be about to add that data to its
-    ///   index.
+    /// - The directory still holds data that has not been freed. That may be a newly appended shard, which
+    ///   the caller has yet to add to its index.
     pub fn remove(&self, number: usize) -> bool {
         let mut shard_dirs = self.shard_dirs.write().unwrap_or_else(PoisonError::into_inner);
         let is_idle = |shard_dir: &Arc<ShardDir>| {

@@ -8,7 +8,10 @@ use std::path::{Path, PathBuf};
 /// Source directories of the crates that are checked for import cycles.
 const CRATES: [&str; 3] = ["fabricd/src", "fabricd/core/src", "fuse/src"];
 
-/// Layering rules: (source directory, path prefix of a layer, path prefixes that the layer must not import).
+/// The layering rules. Each rule has three parts:
+/// - A crate's source directory.
+/// - The path prefix of the files to which the rule applies.
+/// - The path prefixes of the files that they must not import.
 const FORBIDDEN_IMPORTS: [(&str, &str, &[&str]); 7] = [
     ("fabricd/src", "storage/", &["committer", "maintenance/", "node/", "sessions/", "jobs/"]),
     ("fabricd/src", "metadata/", &["storage/", "committer", "maintenance/", "node/", "sessions/", "jobs/"]),
@@ -85,7 +88,8 @@ fn paths<'a>(text: &'a str, above: &Module, out: &mut Vec<Module>) -> &'a str {
     rest.strip_prefix(" as ").and_then(name).map_or(rest, |(_, rest)| rest)
 }
 
-/// Returns the crate-internal paths in a file's non-test code, as `[used, re-exported]`.
+/// Finds the Rust paths by which a file refers to other items of its crate. Test code is ignored. Returns two
+/// lists: the paths that the file uses, and the paths that it re-exports.
 fn referenced_paths(module: &Module, text: &str, all: &BTreeMap<Module, PathBuf>) -> [Vec<Module>; 2] {
     let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or(text);
     let code = code.lines().map(|line| line.split("//").next().unwrap_or(line));

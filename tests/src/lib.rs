@@ -1,10 +1,14 @@
 //! The harness shared by the integration tests and benchmarks.
 //!
-//! `Daemon` runs a real `fabricd` process with a real FUSE mount. Each instance has its own temporary
-//! directory and is killed and unmounted on drop, so tests can run in parallel. Tests poll for conditions
-//! with `wait_for`, and take random data from `Rng`, whose seed `KOS_SEED` can reproduce.
+//! `Daemon` runs a real `fabricd` process with a real FUSE mount. It is killed and unmounted on drop. Each
+//! instance has its own temporary directory, so tests can run in parallel.
 //!
-//! - `second_mount` adds further mounts of a daemon, and `proxy` injects network faults between the two.
+//! Tests poll for conditions with `wait_for`, and take random data from `Rng`. To repeat a run with the same
+//! random data, set `KOS_SEED` to that run's seed.
+//!
+//! The modules are:
+//! - `second_mount` adds further mounts of a daemon.
+//! - `proxy` injects network faults between a mount and the daemon.
 //! - `power` simulates a disk that loses power, fails or hangs.
 //! - `linearizability` checks linearizability.
 //! - `caches`, `seal` and `tmpfile` have helpers for kernel caches, sealed files and `O_TMPFILE`.
@@ -97,8 +101,9 @@ pub fn copy_binary(name: &str, to: &Path) {
     assert!(copied.success(), "cp {name} {}", to.display());
 }
 
-/// Builds the daemon with failpoints enabled and returns its path. `KOS_FAULTS` configures the failpoints,
-/// which regular binaries do not contain. Only the workspace's crates are recompiled.
+/// Builds a daemon binary that supports fault injection, and returns its path. Regular binaries lack this
+/// support. The environment variable `KOS_FAULTS` selects the faults at run time. Only the workspace's crates
+/// are recompiled.
 #[must_use]
 pub fn faulty_daemon() -> PathBuf {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
@@ -412,7 +417,8 @@ impl Daemon {
             assert_eq!(e.kind(), io::ErrorKind::NotFound, "{e}");
         }
         let child = Command::new(&self.program)
-            // `kos` recognizes the daemon by this process name, so the failpoint build must use it too.
+            // Always name the process `fabricd`, even if it runs the fault-injection binary. The `kos`
+            // command recognizes the daemon by this name.
             .arg0("fabricd")
             .envs(self.env.iter().map(|(name, value)| (name, value)))
             .args(self.supervised.then_some("--supervise"))

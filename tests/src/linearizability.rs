@@ -88,8 +88,9 @@ impl RegisterHistory {
                 _ => {}
             }
             let begun = calls.iter().map(|call| call.started).max();
-            // Treat the initial value 0 as if its write had ended before all calls. `None` represents that
-            // end time, because it sorts before all real times.
+            // Find the earliest end time of the calls for this value. The initial value 0 is a special case,
+            // because it was there before any call. Its end time is `None`, which sorts before all real
+            // times.
             let ended = calls.iter().map(|call| call.ended).min().filter(|_| value != 0);
             if ended < begun {
                 lasting.push((register, ended, begun, value))

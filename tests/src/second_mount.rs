@@ -93,7 +93,8 @@ pub fn set_policy(daemon: &Daemon, name: &str, value: &str) {
     assert_eq!(set, (Some(0), String::new()));
 }
 
-/// Makes `memory` the default durability class, so that the test does not wait for disks.
+/// Sets the default durability of files to `memory`. Their data is then stored in RAM first, so the test does
+/// not wait for disks.
 pub fn use_memory_class(daemon: &Daemon) {
     set_policy(daemon, "durability", "memory");
 }

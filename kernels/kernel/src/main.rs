@@ -1,11 +1,15 @@
 //! `kos-kernel` runs one compute kernel or WebAssembly program for a job.
 //!
 //! It starts like any other job program, in the sandbox and as the submitting user, so it has no privileges
-//! of its own. It maps the files that the arguments name (`values`), runs the kernel on them, flushes the
-//! results and exits.
+//! of its own. It maps the files that the arguments name, runs the kernel on them, flushes the results and
+//! exits.
 //!
-//! A kernel is either built in (`builtin`) or read from `/kos/kernels` (`registry`, `manifest`, `signers`).
-//! The backends are `cpu`, `gpu` and `wasm`. `partition` divides a grid among the tasks of a job.
+//! The main modules are:
+//! - `values` parses the arguments and maps their files.
+//! - `builtin` contains the built-in kernels.
+//! - `registry`, `manifest` and `signers` load and verify all other kernels from `/kos/kernels`.
+//! - `cpu`, `gpu` and `wasm` are the backends that run kernels.
+//! - `partition` divides a kernel's grid of blocks among the tasks of a job.
 
 mod builtin;
 mod cpu;

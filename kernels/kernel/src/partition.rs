@@ -23,8 +23,8 @@ pub(crate) struct GridPart {
 }
 
 impl GridPart {
-    /// Divides the block indices `0..count` of the split axis among the tasks, and returns this task's range.
-    /// The range can be empty if there are more tasks than indices.
+    /// Returns this task's share of the block indices `0..count`. `count` is the size of the grid along the
+    /// axis on which it is split. The share can be empty if there are more tasks than indices.
     fn index_range(self, count: u64) -> Range<u64> {
         let begin = |index: u32| count * u64::from(index) / u64::from(self.count);
         begin(self.index)..begin(self.index + 1)

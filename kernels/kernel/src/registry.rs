@@ -43,8 +43,9 @@ pub(crate) fn dir() -> PathBuf {
     Path::new(&mount).join("kernels")
 }
 
-/// Resolves `NAME` or `NAME@VERSION` to a kernel that the signing policy allows. Records the version in the
-/// job's result directory, so that later tasks and attempts use it too.
+/// Loads the kernel named by `NAME` or `NAME@VERSION`, and checks that the signing policy allows it. Records
+/// the kernel's version in the job's result directory. The job's later tasks and retries then run the same
+/// version.
 pub(crate) fn resolve_for_job(name: &str) -> Result<RegistryKernel, KernelError> {
     let link = std::env::var_os("KOS_RESULT").map(|result| Path::new(&result).join("kernel"));
     // The link exists if another task or an earlier attempt has already chosen a version.
@@ -129,7 +130,8 @@ fn find(name: &str) -> Result<RegistryKernel, KernelError> {
     Ok(kernel)
 }
 
-/// Returns the directories of the archived versions whose names start with `name`.
+/// Returns the directories of archived kernel versions. Only directory names that start with `name` are
+/// included.
 fn archived_versions(name: &str) -> Vec<PathBuf> {
     let all = dir().join(archive_dir_name());
     // Ignore an archive that another user created: it could contain a forged version that matches the
@@ -217,8 +219,8 @@ impl RegistryKernel {
             .try_for_each(|(name, bytes)| fs::write(scratch.join(name), bytes))
             .and_then(|()| fs::rename(&scratch, version_dir));
         if written.is_err() {
-            // Remove the temporary copy. Either a concurrent launch archived this version first, or the
-            // filesystem is full.
+            // Archiving failed, so remove the temporary copy. Either a concurrent launch archived this
+            // version first, or the filesystem is full.
             return fs::remove_dir_all(&scratch);
         }
         let mut archived: Vec<_> = archived_versions(&format!("{name}@"))

@@ -21,8 +21,8 @@ pub(crate) fn check(dir: &Path, checksums: &str, signature: Option<&[u8]>) -> Re
     let error = |e: &dyn std::fmt::Display| KernelError::new(format!("{}: {e}", path.display()));
     match (fs::symlink_metadata(&path), fs::metadata(&registry)) {
         (Err(e), _) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
-        // Any user can create files in the registry, so the policy counts only if it belongs to the
-        // registry's owner.
+        // Ignore the signing policy file unless it belongs to the owner of the registry directory. Any user
+        // can create files in that directory.
         (Ok(policy), Ok(registry)) if policy.uid() != registry.uid() => return Ok(()),
         (Err(e), _) | (_, Err(e)) => return Err(error(&e)),
         (Ok(_), Ok(_)) => (),

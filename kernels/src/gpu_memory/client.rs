@@ -60,8 +60,8 @@ fn exchange(socket: &Path, request: &str, limit: Duration) -> io::Result<Packet>
     }
 }
 
-/// Sends the service a request that carries no descriptor. For example, `drain GPU` releases all memory on a
-/// GPU, and `undrain GPU` makes the GPU usable again.
+/// Sends a text command to the GPU memory service, without a file descriptor. For example, `drain GPU`
+/// releases all memory on a GPU, and `undrain GPU` makes the GPU usable again.
 ///
 /// # Errors
 /// Fails if the service is unreachable or rejects the request.

@@ -20,7 +20,8 @@ const SEAL: &str = "user.kos.seal";
 const MOUNTS: &str = "/proc/self/mountinfo";
 /// The length in bytes to which a file's path is truncated for status reports.
 const NAME_MAX: usize = 512;
-/// How long to wait for a client to close its writable descriptor, so that the file can be sealed.
+/// How long to wait for a client to close its writable descriptor of a file. The file cannot be sealed (made
+/// immutable) until then.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(5);
 /// The alignment of `cudaMalloc`, on which GPU libraries rely.
@@ -38,8 +39,8 @@ pub(super) struct ClientFile {
 }
 
 impl ClientFile {
-    /// Validates a client's descriptor. It must refer to a kosfs file, and be open for writing if `writes` is
-    /// set or for reading otherwise.
+    /// Checks that a client's descriptor refers to a kosfs file. If `writes` is true, the descriptor must be
+    /// open for writing. Otherwise it must be open for reading.
     pub(super) fn validate(file: OwnedFd, writes: bool) -> io::Result<Self> {
         let flags = fcntl_getfl(&file)?;
         let access = flags & OFlags::RWMODE;
@@ -107,7 +108,8 @@ fn is_sealed(file: &File) -> io::Result<bool> {
     let mut value = [0; 16];
     match fgetxattr(file, SEAL, &mut value[..]) {
         Ok(len) => Ok(value[..len] == *b"1"),
-        // Control files and FIFOs on the mount have no seal attribute.
+        // A file without the extended attribute counts as not sealed. Control files and FIFOs on the mount
+        // lack that attribute.
         Err(Errno::NODATA) => Ok(false),
         Err(e) => Err(e.into()),
     }

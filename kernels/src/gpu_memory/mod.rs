@@ -1,12 +1,15 @@
 //! The GPU memory service, which keeps data in GPU memory after a program exits, for later programs to reuse.
 //!
-//! One process per node holds each allocation through a file descriptor. An allocation is either the cached
-//! contents of a sealed (immutable) file or a buffer that programs write. The service passes a descriptor
-//! only to the file's owner or to root. It never loads CUDA itself: short-lived helper processes make all
-//! CUDA calls (`mover`).
+//! The service is one process per node. It keeps each allocation alive by holding a file descriptor for it.
+//! An allocation is either the cached contents of a sealed (immutable) file or a buffer that programs write.
+//! The service passes a descriptor only to the file's owner or to root.
 //!
-//! `serve` accepts connections, `service` handles requests, and `table` decides what to evict. The node's
-//! other processes send their requests through `client`.
+//! The main modules are:
+//! - `serve` accepts connections, and `service` handles their requests.
+//! - `table` decides what to evict.
+//! - `mover` runs the short-lived helper processes that make all CUDA calls. The service never loads CUDA
+//!   itself.
+//! - `client` sends requests from the node's other processes.
 
 mod client;
 mod file;

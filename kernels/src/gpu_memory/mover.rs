@@ -28,7 +28,7 @@ const BYTES_PER_SECOND_MIN: u64 = 32 << 20;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(5);
 
-/// A GPU allocation, which its descriptor keeps alive.
+/// A block of GPU memory. It stays allocated as long as its file descriptor is open.
 #[derive(Debug)]
 pub(super) struct GpuAllocation {
     pub(super) memory: OwnedFd,
@@ -112,8 +112,8 @@ impl GpuDevice {
         Ok(device_file)
     }
 
-    /// Waits for exclusive use of the GPU. `limit` is how long the caller may then use it. Fails if the GPU's
-    /// current user exceeds its own time limit.
+    /// Waits for exclusive use of the GPU. `limit` is how long the caller may then use it. The wait fails if
+    /// the helper process that is using the GPU now runs past its own deadline.
     fn acquire(self: &Arc<Self>, limit: Duration) -> io::Result<GpuGuard> {
         let mut busy = lock(&self.busy);
         while let Some(until) = *busy {
@@ -152,7 +152,7 @@ impl GpuDevice {
         command.stdin(theirs).stdout(Stdio::null());
         let started = command.spawn();
         let mover = started.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", program.display())))?;
-        // Drop the command to close this process's copy of the helper's socket end.
+        // The `Command` still holds a copy of the helper's end of the socket. Drop it to close that copy.
         drop(command);
         let response = send(ours.as_fd(), &text, &files).and_then(|()| receive_response(&ours, limit));
         let timed_out = response.as_ref().is_err_and(|e| e.kind() == io::ErrorKind::TimedOut);

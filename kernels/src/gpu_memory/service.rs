@@ -178,9 +178,10 @@ impl GpuMemoryService {
         self.memory((client.id, gpu), &spec, gone, || Err(io::Error::other("the buffer no longer exists")))
     }
 
-    /// Like `take`, but puts padding before a safetensors file to align its tensor data. The length of the
-    /// padding is appended to the response. This is a separate request because clients of a plain "take"
-    /// expect the file at offset 0.
+    /// Handles a request for a file's GPU memory, with the tensor data aligned. For a safetensors file, this
+    /// puts padding before the file's contents. The length of the padding is appended to the response.
+    ///
+    /// This is separate from the plain "take" request, whose clients expect the file at offset 0.
     fn take_aligned(&self, client: GpuClient, gpu: usize, file: OwnedFd) -> io::Result<GpuResponse> {
         let client_file = Self::owned_file(client, file, false)?;
         let offset = if client_file.sealed.is_some() { client_file.aligning_offset()? } else { 0 };
@@ -255,8 +256,8 @@ impl GpuMemoryService {
         })
     }
 
-    /// Allocates a writable GPU buffer for an empty file. The file stays empty until a "give" request saves
-    /// the buffer.
+    /// Allocates a writable GPU buffer for an empty file. The file stays empty until a client sends a "give"
+    /// request, which writes the buffer to the file.
     fn create(&self, client: GpuClient, gpu: usize, file: OwnedFd, size: u64) -> io::Result<GpuResponse> {
         let client_file = Self::owned_file(client, file, true)?;
         if client_file.size > 0 || client_file.sealed.is_some() {
@@ -305,7 +306,8 @@ impl GpuMemoryService {
         Ok(())
     }
 
-    /// Preloads a newly sealed file onto the GPU with the most free memory, unless it is already resident.
+    /// Preloads a file that has just been sealed (made immutable). Uses the GPU with the most free memory.
+    /// Does nothing if the file is already on a GPU.
     pub(super) fn preload(&self, client: GpuClientId, file: File) -> io::Result<()> {
         let client_file = ClientFile::validate(file.into(), false)?;
         // Skip the file if it has been made writable again or emptied since the request was queued.

@@ -8,14 +8,15 @@ use std::path::{Path, PathBuf};
 
 /// The environment variable that gives jobs the socket's path.
 pub const VARIABLE: &str = "KOS_GPU_MEMORY";
-/// The control file, relative to the mount point, from which any program can read the socket's path. It
-/// always names the socket on the reader's machine, even if the cluster's leader runs elsewhere.
+/// The control file that tells programs where the socket is. This path is relative to the mount point, and
+/// any program can read it. The file always names the socket on the reader's machine, even if the cluster's
+/// leader runs elsewhere.
 pub const FILE: &str = "sys/gpu-memory";
 /// The base directory for sockets if root runs the node. The node's data directory is unsuitable, because
 /// other users cannot access it.
 const ROOT_SOCKET_DIR: &str = "/run/kosfs";
-/// The socket's directory within the data directory if an ordinary user runs the node. Only that user needs
-/// to reach it.
+/// The name of the socket's directory if a non-root user runs the node. It is inside the node's data
+/// directory, because only that user needs to reach the socket.
 const USER_SOCKET_DIR: &str = "gpu-memory";
 
 /// Returns the path of the service's socket, whether or not the service is running. `state` is the node's

@@ -63,7 +63,7 @@ impl AllocationSpec {
 pub(super) enum AllocationError {
     /// The GPU has been drained and accepts no allocations.
     Drained,
-    /// The file is larger than the whole GPU memory tier.
+    /// The file is larger than all of the memory that the service may use on this GPU.
     TooLarge { wanted: u64, budget: u64 },
     /// Too little memory can be evicted, because clients are using the other allocations.
     InUse { wanted: u64, free: u64 },
@@ -150,8 +150,8 @@ pub(super) struct AllocationInfo {
 pub(super) struct AllocationTable<M> {
     gpus: Vec<GpuBudget>,
     allocations: BTreeMap<AllocationId, AllocationEntry<M>>,
-    /// The allocation that new requests receive, by file, GPU and offset. An outdated allocation is removed
-    /// from this map, but stays in `allocations` while clients use it.
+    /// Maps a file, GPU and offset to the up-to-date allocation, which new requests receive. An outdated
+    /// allocation is removed from this map. It stays in the `allocations` field as long as clients use it.
     current: BTreeMap<AllocationKey, AllocationId>,
     clients: BTreeMap<GpuClientId, BTreeSet<AllocationId>>,
     allocations_max: usize,
@@ -173,8 +173,9 @@ impl<M: Clone> AllocationTable<M> {
         self.last
     }
 
-    /// Returns a file's allocation on a GPU, and marks it as used by the client. On a miss, evicts idle
-    /// allocations as needed and calls `make` for the new handle.
+    /// Returns a file's allocation on a GPU, and marks it as used by the client. If there is no such
+    /// allocation, this first evicts idle allocations to make room. It then calls `make` to create the new
+    /// memory handle.
     pub(super) fn acquire(
         &mut self,
         (client, gpu): (GpuClientId, usize),
@@ -331,8 +332,8 @@ impl<M: Clone> AllocationTable<M> {
         }
     }
 
-    /// Returns the memory handles removed since the last call. The caller should drop them without holding a
-    /// lock, because that can be slow.
+    /// Returns the memory handles that were removed since the last call. Dropping them can be slow, so the
+    /// caller should release its locks first.
     pub(super) fn removed(&mut self) -> Vec<M> {
         std::mem::take(&mut self.removed)
     }

@@ -49,7 +49,8 @@ impl Seek for MemberReader<'_> {
     }
 }
 
-/// Returns a reader for all of `file` that does not depend on the file's position.
+/// Returns a reader for the whole of `file`. The reader tracks its own offset, and ignores the descriptor's
+/// current position.
 pub(super) fn whole(file: &File) -> io::Result<impl Read + Seek> {
     Ok(MemberReader { file, member: (0, file.metadata()?.len()), at: 0 })
 }

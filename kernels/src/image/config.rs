@@ -131,7 +131,8 @@ impl ImageConfig {
         let pairs = self.env.iter().filter_map(|pair| pair.split_once('='));
         for (name, value) in pairs {
             match task.env.iter_mut().rev().find(|(known, _)| known == name) {
-                // Append the task's `PATH`, because its directories often exist in the image too.
+                // Combine the two values of `PATH`, with the image's directories first. The task's
+                // directories are kept because they often exist in the image too.
                 Some((_, path)) if name == PATH => *path = format!("{value}:{path}"),
                 Some(_) => {}
                 None => task.env.push((name.to_owned(), value.to_owned())),

@@ -83,7 +83,8 @@ pub(super) struct ImageEntry {
 
 pub(super) struct LayerWriter {
     root: OwnedFd,
-    /// The paths that this layer has created. Whiteouts skip them, because they apply only to lower layers.
+    /// The paths that this layer has created. The layer's whiteouts (deletion markers) must not remove these
+    /// paths, because a whiteout applies only to lower layers.
     created: HashSet<PathBuf>,
     /// The most recently opened directory. It is cached because consecutive entries usually share a
     /// directory.

@@ -1,8 +1,11 @@
-//! Unpacks container images without a container engine.
+//! Unpacks container images without a container engine. Images are untrusted, so every name, link, size and
+//! digest is validated.
 //!
-//! `archive` and `manifest` read Docker and OCI images, and `sif` and `squash` read Apptainer images. `layer`
-//! extracts their files into one directory, and `config` parses the image's default command and environment.
-//! Images are untrusted, so every name, link, size and digest is validated.
+//! The main modules are:
+//! - `archive` and `manifest` read Docker and OCI images.
+//! - `sif` and `squash` read Apptainer images.
+//! - `layer` extracts an image's files into one directory.
+//! - `config` parses an image's default command and environment.
 
 mod archive;
 mod compression;

@@ -27,7 +27,8 @@ const ARCHITECTURES: [(&[u8], &str); 5] =
 const RUN: &str = "/.singularity.d/actions/run";
 pub(super) const EXEC: &str = "/.singularity.d/actions/exec";
 
-/// Returns the JSON configuration that starts programs through an Apptainer image's scripts.
+/// Returns the JSON configuration for an Apptainer image. With this configuration, programs are started
+/// through the image's own startup scripts.
 pub(super) fn config() -> Vec<u8> {
     serde_json::json!({ "config": { "Entrypoint": [RUN] }, "starter": EXEC }).to_string().into()
 }

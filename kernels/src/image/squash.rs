@@ -127,7 +127,8 @@ struct SquashExtractor<'a> {
     /// The directory inodes visited so far. A repeat means that the image is corrupted, and could cause a
     /// loop.
     dirs: HashSet<u64>,
-    /// The first extracted path of each inode that has several hard links.
+    /// Maps each hard-linked inode to the path at which it was first extracted. The inode's other names are
+    /// created as links to that path.
     linked: HashMap<u64, PathBuf>,
 }
 

@@ -24,9 +24,8 @@ const PREFIX: &str = "kos-jobs-";
 /// The number of name suffixes to try for the launcher's cgroup. The name contains the launcher's PID, but
 /// needs a suffix because launchers in other containers may have the same PID.
 const NAMES_MAX: u32 = 1000;
-/// The name of a child cgroup within the cgroup of the systemd service. The service's processes are moved
-/// into this child. That empties the service's cgroup, which is required before it can enable controllers for
-/// its children.
+/// The name of the child cgroup into which the processes of the systemd service are moved. The move leaves
+/// the service's own cgroup empty. Only an empty cgroup can enable controllers for its children.
 const SERVICE: &str = "kosfs";
 /// The extended attributes with which systemd marks a cgroup as delegated to a service.
 const DELEGATE_XATTRS: [&str; 2] = ["trusted.delegate", "user.delegate"];
@@ -160,8 +159,8 @@ struct Hierarchy {
 }
 
 impl Hierarchy {
-    /// Parses one line of `/proc/self/mountinfo`, given the contents of `/proc/self/cgroup`. Returns `None`
-    /// unless the line describes a relevant cgroup mount.
+    /// Parses `mounted`, which is one line of `/proc/self/mountinfo`. `groups` is the contents of
+    /// `/proc/self/cgroup`. Returns `None` unless the line describes a relevant cgroup mount.
     fn of(mounted: &str, groups: &str) -> Option<Self> {
         let (mount_fields, kind) = mounted.split_once(" - ")?;
         let mut kind = kind.split(' ');
@@ -221,9 +220,9 @@ impl Hierarchy {
                 if set_controller(&path, '+').is_ok() {
                     controllers.push(control);
                 } else if !enabled.split_whitespace().any(|other| other == control) {
-                    // The controller is unusable in the new cgroup, so undo enabling it in the parent.
-                    // Leaving it enabled could do harm. If the parent contains processes, Linux would then
-                    // let no process enter the parent's child cgroups.
+                    // Disable the controller in the parent again, because the new cgroup cannot use it.
+                    // Leaving it enabled is harmful if the parent contains processes: Linux would let no
+                    // process enter the parent's child cgroups.
                     set_controller(at, '-')?;
                 }
             }
@@ -363,8 +362,8 @@ fn claim(at: &Path) -> io::Result<(PathBuf, File)> {
             Err(e) if e.kind() == ErrorKind::AlreadyExists => continue,
             made => made?,
         }
-        // Check that the cgroup still exists after locking it. Until then, another launcher may consider it
-        // abandoned and remove it.
+        // Lock the cgroup, and then check that it still exists. Before it was locked, another launcher may
+        // have considered it abandoned and removed it.
         if let Some(locked) = lock(&path)
             && path.exists()
         {
@@ -403,7 +402,8 @@ fn sweep(own: &Path, until: Instant) {
         // Ignore errors, because `cgroup.kill` exists only in cgroup v2.
         let _ = write(own, "cgroup.kill", "1");
         for entry in fs::read_dir(own).into_iter().flatten().flatten() {
-            // This fails for control files, which disappear with their directory.
+            // Ignore errors. The listing includes the cgroup's control files, which cannot be removed
+            // individually. They disappear with their directory.
             let _ = fs::remove_dir(entry.path());
         }
         match fs::remove_dir(own) {

@@ -10,7 +10,8 @@ use super::with_context;
 use crate::image::ImageConfig;
 
 const LDCONFIG: &str = "/sbin/ldconfig";
-/// The name prefixes of the driver's libraries. They exclude the CUDA toolkit, which belongs to the image.
+/// The name prefixes of the NVIDIA driver's libraries. The CUDA toolkit's libraries are not listed, because
+/// the container image provides them.
 const LIBRARIES: [&str; 5] =
     ["libcuda.so", "libcudadebugger.so", "libnvcuvid.so", "libnvidia-", "libnvoptix.so"];
 /// The tag that `ldconfig -p` prints for libraries of this architecture. It is used to skip the 32-bit

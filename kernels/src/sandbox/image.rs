@@ -62,8 +62,9 @@ pub(super) fn open(
     with_context(&name, as_submitter(task, || open_dir(&found)))
 }
 
-/// Returns the file that changes whenever the image does: the archive itself, or the index of an OCI layout
-/// directory. Returns `None` for other directories, which need no unpacking.
+/// Returns a file from which changes to the image can be detected. For an archive, that is the archive
+/// itself. For an OCI layout directory, it is `index.json`. Returns `None` for other directories, which need
+/// no unpacking.
 fn version_file(image: &OwnedFd) -> io::Result<Option<OwnedFd>> {
     let is_file =
         |fd: &OwnedFd| fstat(fd).map(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile);

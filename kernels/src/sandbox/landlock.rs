@@ -81,7 +81,8 @@ impl LandlockRuleset {
     /// and writes no file data.
     pub(super) fn of(task: &Task, sandbox_config: &SandboxConfig, is_full: bool) -> io::Result<Self> {
         let rules = Self::new()?;
-        // The machine's files stay readable, except for `/dev` and the paths collected in this list.
+        // Collect the paths that the task must not access. All of the machine's other files stay readable,
+        // except for `/dev`.
         let mut denied = Vec::new();
         // Deny the node's data directories if the task runs in the light sandbox as the launcher's user. No
         // other task can reach them anyway: the full sandbox hides them, and file permissions keep out other
@@ -98,7 +99,9 @@ impl LandlockRuleset {
                 denied.extend(mounts::kosfs_mount_points()?);
             }
         }
-        // In the full sandbox, the temporary directories are private to the job and need no exclusions.
+        // Grant full access to the temporary directories. In the light sandbox, leave out any denied paths
+        // under them. The full sandbox need not do that, because its temporary directories are private to the
+        // job.
         let scratch = if is_full { &[][..] } else { &denied };
         SCRATCH.iter().try_for_each(|dir| rules.allow_except(dir.as_ref(), scratch, rules.all))?;
         denied.push("/dev".into());

@@ -49,8 +49,8 @@ pub(super) fn set_up(
     // Use slave propagation, so that mounts propagate from the host into the sandbox but never back.
     let slave = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
     with_context("mounts", mount_change("/", slave))?;
-    // Detach other kosfs mounts. If unmounts do not propagate into this namespace, the job would keep those
-    // mounts alive.
+    // Detach all other kosfs mounts from the sandbox. A later unmount on the host may not propagate into this
+    // namespace. The job would then keep that filesystem alive.
     for other in kosfs_mount_points()?.iter().filter(|other| **other != sandbox_config.mount) {
         match unmount(other, UnmountFlags::DETACH) {
             // The mount was unmounted concurrently, and its directory may have been removed too.
@@ -155,9 +155,9 @@ fn preserved_mounts(
     }
     match task.filter(|task| task.has_path_restrictions() && is_covered(&sandbox_config.mount)) {
         None => preserved.push(take(&sandbox_config.mount, true)?),
-        // Bind-mount only the paths in the task's `reads` and `writes`, instead of all of kosfs. In this case
-        // kosfs is mounted under a directory such as `/tmp`. Landlock gives the job full access to everything
-        // under that directory, so it cannot protect the rest of kosfs.
+        // In this case kosfs is mounted under a directory such as `/tmp`. Landlock gives the job full access
+        // to everything under that directory, so it cannot enforce the task's `reads` and `writes` settings.
+        // Enforce them by bind-mounting only the listed paths instead of all of kosfs.
         Some(task) => {
             let reads = task.reads.iter().map(|path| (path, false));
             for (path, is_writable) in reads.chain(task.writes.iter().map(|path| (path, true))) {
@@ -204,7 +204,8 @@ pub(super) fn mount_tmpfs(dir: &Path, options: &str) -> io::Result<()> {
     with_context(&dir.display().to_string(), mount("tmpfs", dir, "tmpfs", flags, Some(&*options)))
 }
 
-/// A detached bind mount, which is cloned before its parent directory is hidden and reattached afterwards.
+/// A bind mount that is not yet attached to any path. It keeps a path visible inside a directory that the
+/// sandbox hides. It is created before that directory is hidden, and attached afterwards.
 struct DetachedMount {
     path: PathBuf,
     tree: OwnedFd,

@@ -62,8 +62,8 @@ fn create() -> io::Result<OwnedFd> {
     let (exit_reader, exit_writer) = pipe_with(PipeFlags::CLOEXEC)?;
     let Some(child) = fork(libc::CLONE_NEWNET)? else {
         drop(exit_writer);
-        // Disable TIME_WAIT, which would block ports for the next job for a minute and is unnecessary on
-        // loopback. This is best effort, because `/proc` may be read-only.
+        // Disable TCP's `TIME_WAIT` state, which is unnecessary on loopback. It would keep ports busy for a
+        // minute, when the next job may need them. This is best effort, because `/proc` may be read-only.
         let _ = std::fs::write("/proc/sys/net/ipv4/tcp_max_tw_buckets", "0");
         let reported = raise_loopback().and_then(|()| File::from(ready_writer).write_all(b"!"));
         // Stay alive until the parent has opened the namespace, which it signals by closing the pipe.

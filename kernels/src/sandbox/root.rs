@@ -30,8 +30,8 @@ pub(super) type MountTarget<'a> = (&'a Path, FileType);
 /// Pivots this process's root to the image, and ensures that the given mount points exist.
 pub(super) fn pivot_to_image(image: &OwnedFd, task: &Task, targets: &[MountTarget<'_>]) -> io::Result<()> {
     let new = Path::new(SCRATCH[0]);
-    // Make the job's submitter the owner of the new root. The root is filled with the submitter's
-    // permissions, so that the image's file permissions are enforced.
+    // Make the job's submitter the owner of the new root. This process acts as that user while it populates
+    // the root, so that the image's file permissions are enforced.
     mount_tmpfs(new, &format!("mode=755,size=16m,uid={},gid={}", task.uid, task.gid))?;
     let targets: Vec<_> =
         targets.iter().map(|&(path, kind)| (path.strip_prefix("/").unwrap_or(path), kind)).collect();

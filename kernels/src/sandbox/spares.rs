@@ -20,7 +20,8 @@ use crate::{Sandbox, Task};
 pub(super) const SPARES_MAX: usize = 8;
 pub(super) const SPARES_PER_KIND: usize = 2;
 
-/// The settings that are fixed when a sandbox is prepared. A task can use a spare only if they all match.
+/// The settings that cannot change once a sandbox has been set up. A task can use a sandbox that was prepared
+/// in advance only if all of these settings match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SpareKind {
     uid: u32,
@@ -61,8 +62,8 @@ pub(super) struct SpareSandbox {
 }
 
 impl SpareSandbox {
-    /// Sends a task to the spare without blocking. Returns false if the spare has exited or the task does not
-    /// fit in the pipe.
+    /// Sends a task to this waiting sandbox without blocking. Returns false if the sandbox has exited, or if
+    /// the serialized task does not fit in the pipe's buffer.
     pub(super) fn assign(&self, task: &Task) -> io::Result<bool> {
         let mut order = serde_json::to_vec(task)?;
         order.push(b'\n');
@@ -70,7 +71,7 @@ impl SpareSandbox {
     }
 }
 
-/// Creates the pipe for a spare's task. Its write end is non-blocking.
+/// Creates the pipe through which a prepared sandbox receives its task. The write end is non-blocking.
 pub(super) fn task_pipe() -> io::Result<(File, File)> {
     let (order, writer) = pipe_with(PipeFlags::CLOEXEC)?;
     fcntl_setfl(&writer, OFlags::NONBLOCK)?;

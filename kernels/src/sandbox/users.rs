@@ -26,8 +26,8 @@ const RETAINED_CAPABILITIES: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::SETUID)
     .union(CapabilitySet::NET_BIND_SERVICE);
 
-/// Permanently switches to the task's user and groups. If the launcher is not root, this fails unless it
-/// already runs as that user.
+/// Permanently switches to the task's user and groups. A non-root launcher cannot switch users, so this fails
+/// for any task of another user.
 pub(super) fn become_submitter(task: &Task) -> io::Result<()> {
     let uid = Uid::from_raw(task.uid);
     let own = rustix::process::geteuid();

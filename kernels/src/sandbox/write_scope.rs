@@ -1,5 +1,7 @@
-//! Tells the kosfs mount which files a job may modify. Landlock stops the job from opening other files, but
-//! not from changing their mode, owner, timestamps or extended attributes.
+//! Tells the kosfs mount which files a job may modify.
+//!
+//! Landlock alone is not enough. It stops the job from opening any other file. However, the job could still
+//! change such a file's mode, owner, timestamps or extended attributes.
 
 use std::io;
 
@@ -9,8 +11,8 @@ use super::users::as_submitter;
 use super::{SandboxConfig, mounts, with_context};
 use crate::Task;
 
-/// The extended attribute that sets the restriction. Its value lists the inode numbers of the writable files
-/// and directories.
+/// The extended attribute that tells the kosfs mount which files a job may modify. Its value lists the inode
+/// numbers of the writable files and directories.
 const CONFINE: &str = "user.kos.confine";
 
 /// Tells the kosfs mount to let the task change only its own directory and the paths in its `writes` setting.

@@ -143,8 +143,8 @@ extern "C" fn cuMemImportFromShareableHandle(
         if kind != FILE || !path.to_string_lossy().starts_with(&format!("/memfd:{NAME}")) {
             return CUDA_ERROR_INVALID_VALUE;
         }
-        // SAFETY: reading its link showed that the descriptor is open, and the caller keeps it open during
-        // the call.
+        // SAFETY: the descriptor is open, because its link in `/proc` was just read. The caller keeps it open
+        // during the call.
         let Ok(copy) = unsafe { BorrowedFd::borrow_raw(fd) }.try_clone_to_owned() else {
             return CUDA_ERROR_INVALID_VALUE;
         };

@@ -96,7 +96,8 @@ extern "C" fn nvmlDeviceGetMinorNumber(device: *mut c_void, number: *mut c_uint)
     SUCCESS
 }
 
-/// Returns a GPU's UUID. For GPU 0, it equals the default of `cuDeviceGetUuid`.
+/// Returns a GPU's UUID. GPU 0 gets all zeros, which is also what the simulated `cuDeviceGetUuid` reports by
+/// default.
 fn uuid_of(minor: usize) -> String {
     format!("GPU-00000000-0000-0000-0000-{minor:012x}")
 }

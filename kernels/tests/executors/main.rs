@@ -1,7 +1,8 @@
 //! The conformance suite for executors.
 //!
-//! `lifecycle`, `limits`, `hostile` and `images` contain checks that take a fixture from `fixture`. `native` runs
-//! them against the native executor, and adds tests that are specific to it.
+//! The checks are in the modules `lifecycle`, `limits`, `hostile` and `images`. Each check takes an
+//! `ExecutorFixture`. The `native` module runs all checks against the native executor, and adds tests that
+//! are specific to that executor.
 
 mod fixture;
 mod hostile;

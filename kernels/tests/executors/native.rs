@@ -165,8 +165,8 @@ fn tasks_run_after_spares_are_killed() {
     assert_eq!(groups(launcher), "");
 }
 
-/// Starts a launcher with private mount propagation, as in a container, so that later mounts and unmounts do
-/// not reach existing sandboxes.
+/// Starts a launcher in its own mount namespace, with private propagation as in a container. Later mounts and
+/// unmounts therefore do not reach existing sandboxes.
 fn in_mount_namespace() -> (ExecutorFixture, Pid) {
     let program = example("launcher");
     let before = ["--mount", "--propagation=private", program.to_str().expect("text")];

@@ -6,8 +6,8 @@
 
 use kos_types::limits::BLOCK_BYTES;
 
-/// The number of blocks that are checksummed at once to keep the CPU busy. The CRC instruction takes three
-/// cycles, and this number is one higher.
+/// The number of blocks that are checksummed at once. A CRC instruction takes three cycles, so at least three
+/// blocks are needed to keep the CPU busy.
 #[cfg(target_arch = "x86_64")]
 const LANES: usize = 4;
 

@@ -1,8 +1,11 @@
 //! Encodes user data as shards, and defines the stored format of a shard. The crate uses no I/O and no clock.
 //!
-//! `compress` optionally compresses a stripe's data. `stripe` splits it into `k` data shards and adds `m`
-//! Reed-Solomon parity shards; any `k` shards can restore the data. `shard` gives each shard a
-//! self-describing header with a BLAKE3 hash, and a CRC-32C for each block.
+//! A stripe's data passes through three modules:
+//! - `compress` optionally compresses the data.
+//! - `stripe` splits it into `k` data shards and adds `m` Reed-Solomon parity shards. Any `k` shards can
+//!   restore the data.
+//! - `shard` gives each shard a self-describing header with a BLAKE3 hash. It also adds a CRC-32C for each
+//!   block.
 //!
 //! Shards are persistent, so the format and the coding matrix must stay compatible. Corrupted input must
 //! cause an error, never a panic.

@@ -11,8 +11,8 @@ use reed_solomon_erasure::galois_8::ReedSolomon;
 use crate::compress::{self, Layout};
 use crate::shard::{HEADER_BYTES, PayloadChecksums};
 
-/// Shards are encoded in steps, and each step handles this many bytes of every shard. A step's data must fit
-/// in the CPU cache, because encoding reads and rewrites the parity once for every data shard.
+/// The number of bytes per shard that the encoder processes in one step. Encoding reads and rewrites the
+/// parity once for every data shard. A step is therefore kept small enough to fit in the CPU cache.
 const COLUMN_BYTES: usize = 64 << 10;
 
 /// The largest numbers of data and parity shards that a [`Geometry`] allows.

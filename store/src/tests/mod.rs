@@ -1,5 +1,8 @@
-//! Tests of the store's public interface on real temporary directories. `contents` covers normal operation,
-//! `failures` covers faulty disks, and `threads` covers concurrency. This file has the shared helpers.
+//! Tests of the store's public interface on real temporary directories. This file has the shared helpers. The
+//! tests are in three modules:
+//! - `contents` covers normal operation.
+//! - `failures` covers faulty disks.
+//! - `threads` covers concurrency.
 
 mod contents;
 mod failures;

@@ -1,5 +1,7 @@
-//! Fuzzes the FUSE wire protocol. Any input must decode to a request or an error, decoded names must point
-//! into the request's buffer, and `INIT` must negotiate only features that both sides support.
+//! Fuzzes the FUSE wire protocol, and checks these properties:
+//! - Any input decodes to either a request or an error.
+//! - Decoded names are slices of the request's buffer.
+//! - `INIT` negotiates only features that both sides support.
 
 use crate::protocol::reply::{EntryOut, FuseAttr};
 use crate::protocol::{
@@ -27,8 +29,8 @@ fn negotiated(input: &mut Input<'_>) -> Negotiated {
     Negotiated { minor: 45, flags, max_write: 4096, max_readahead: 0, max_pages: 32 }
 }
 
-/// Decodes a request header, biased towards known opcodes and short extensions. Without the bias, almost no
-/// input would be a valid request.
+/// Builds a FUSE request header from the fuzzer's input, and decodes it. The input is adjusted to favour
+/// known opcodes and short request extensions. Otherwise almost no input would be a valid request.
 fn header(input: &mut Input<'_>) -> Result<InHeader, Malformed> {
     let mut bytes = [0; HEADER_BYTES];
     let given = input.bytes(HEADER_BYTES);
@@ -124,7 +126,7 @@ fn check(header: &InHeader, payload: &[u8], result: &Result<Operation<'_>, Malfo
     assert!(known || matches!(operation, Operation::Unknown(_)));
 }
 
-/// The request payload into which all decoded names must point.
+/// The payload of a FUSE request. Every name decoded from the request must be a slice of this payload.
 struct Payload<'a>(&'a [u8]);
 
 impl Payload<'_> {

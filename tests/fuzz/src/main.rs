@@ -10,7 +10,8 @@ mod fs;
 mod fuse;
 mod input;
 mod lz4;
-// Included by path, because depending on kos-fuse would pull in fuser and enlarge the build by a third.
+// The FUSE protocol module of the `kos-fuse` crate, included by its path. Depending on that crate instead
+// would pull in `fuser`, and enlarge the build by a third.
 #[path = "../../../fuse/src/backend/protocol/mod.rs"]
 mod protocol;
 mod records;

@@ -44,8 +44,8 @@ fn answer(bytes: &[u8]) {
 
 fn key(bytes: &[u8]) {
     let end = keys::prefix_end(bytes);
-    // Every key with a given prefix sorts below the prefix's upper bound. Only an all-0xff prefix has no
-    // bound.
+    // `end` is the upper bound for a scan of all keys that start with `bytes`. Every such key must sort below
+    // it. An empty `end` means that there is no bound, which happens only if all bytes are 0xff.
     assert!(end.is_empty() == bytes.iter().all(|&byte| byte == 0xff));
     let longer = [bytes, &[0xff; 3]].concat();
     assert!(end.is_empty() || (bytes < end.as_slice() && longer < end));

@@ -1,5 +1,7 @@
-//! Fuzzes shard headers and checksum tables. The fuzzer cannot guess a valid checksum, so its input is used
-//! both as raw bytes and as field values for a correctly checksummed header.
+//! Fuzzes shard headers and checksum tables.
+//!
+//! The input is first decoded as raw bytes. That almost always fails, because the fuzzer cannot guess a valid
+//! checksum. The input is therefore also used to fill the fields of a header that gets a correct checksum.
 
 use kos_code::compress::{self, Layout};
 use kos_code::shard::{self, HEADER_BYTES, ShardHeader};

@@ -1,5 +1,7 @@
-//! The contents of a file on the simulated disk: sparse blocks, and changes that a power cut may apply
-//! partially.
+//! Stores the contents of a file on the simulated disk as a sparse set of blocks.
+//!
+//! This module also describes a file's unsynced changes. After a power cut, only part of such a change may
+//! survive.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -63,9 +65,9 @@ impl Content {
         }
     }
 
-    /// Brings this older version of a file up to date for one change. `now` is the file's current contents.
-    /// This takes from it the file size and the blocks that the change affects. The blocks are shared, not
-    /// copied.
+    /// Applies one change to `self`, which is an older version of a file. `now` is the current version of the
+    /// same file. The file size and the affected blocks are taken from that version. The blocks are shared,
+    /// not copied.
     ///
     /// Calling this for every unsynced change makes the two versions equal.
     pub(crate) fn adopt(&mut self, now: &Self, change: &ContentChange) {

@@ -15,8 +15,8 @@ pub enum PowerCut {
     /// All unsynced changes survive, as if they had been written back just before the power cut.
     Everything,
     /// Simulates a disk that writes changes back in order. Directory changes survive up to a random point in
-    /// their sequence. The writes to each file are cut off at a random point too, and only part of the write
-    /// at that point survives.
+    /// their sequence. For each file, one write is chosen at random. Earlier writes survive, the chosen write
+    /// survives in part, and later writes are lost.
     Prefix,
     /// Simulates a disk that writes changes back in any order. A random selection of the sectors or pages of
     /// each write survives. Some directory changes depend on earlier ones, and can survive only together with

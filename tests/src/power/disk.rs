@@ -218,9 +218,9 @@ impl SimulatedDisk {
             }
         }
         self.unsynced_names.push_back(NameChange { set, inodes });
-        // Limit the memory that deleted files use. Their contents must be kept while a power cut could still
-        // undo the deletion. If they take too much memory, make all directory changes durable, so that the
-        // contents can be freed.
+        // Limit the memory that deleted files use. A deleted file's contents are kept until the deletion is
+        // durable, because a power cut could bring the file back. If too much is kept, make all directory
+        // changes durable, so that this memory can be freed.
         let dead = |inode: &&Inode| inode.links + inode.opens == 0;
         let retained: u64 = self
             .inodes

@@ -27,7 +27,7 @@ use crate::{Rng, is_mounted};
 /// the disk.
 const TTL: Duration = Duration::from_secs(3600);
 const THREADS: usize = 4;
-/// Time after which a stall is released automatically. Longer than any test needs.
+/// A simulated disk hang ends automatically after this time. No test needs a hang to last that long.
 const STALL_MAX: Duration = Duration::from_mins(10);
 const WRITE_BYTES_MAX: u32 = 1 << 20;
 

@@ -51,9 +51,8 @@ fn node_restores_backup_only_on_request() {
     fs::remove_file(env.mem("gone")).expect("unlink");
     env.kos(&["down"], 0);
     assert!(env.kos(&["up", "--from-backup"], 1).contains("is intact and newer than the backups"));
-    // Restart the node and create another file. The backup is older than this file, so it does not show that
-    // the file's inode number is taken. The node must still not reuse that number after it restores the
-    // backup.
+    // Restart the node and create another file. The backup has no record of this file or of its inode number.
+    // Even so, the node must not reuse that number after it restores the backup.
     env.kos(&["up"], 0);
     wait_for("its bytes to go", || shard_bytes(&state) < 3 * LEN as u64 / 4);
     env.write_synced("later", &Rng::new(63).bytes(LEN));
@@ -147,8 +146,8 @@ fn returning_mirror_does_not_replace_restored_metadata() {
         ([0, 1].map(|nth| env.data_dirs[nth].join("meta")), env.root.path().join("away"));
     fs::remove_dir_all(one).expect("lose it");
     assert!(env.kos(&["up", "--from-backup"], 1).contains("is intact"), "the other disk has them");
-    // Restore the backup while the second disk's metadata mirror is moved away. Run `fabricd` directly
-    // instead of `kos up`, because starting the node would create a new mirror on that disk.
+    // Move the second disk's metadata mirror out of the way, and then restore the backup. Run `fabricd`
+    // directly for this. `kos up` would also start the node, which would create a new mirror on that disk.
     fs::rename(&two, &away).expect("rename");
     let mut restore = Command::new(binary("fabricd"));
     restore.arg("--from-backup").arg(env.state());

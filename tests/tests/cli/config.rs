@@ -39,9 +39,9 @@ fn config_file_supplies_omitted_options() {
     for words in [&["status"][..], &["sync"], &["ps"], &["up"]] {
         expect(kos(&test_env, words), 0);
     }
-    // Build a `kos` command with one extra environment variable, set through env(1). Setting the variable
-    // directly on the `Command` would not work, because the `expect` helper removes `KOS_STATE` and
-    // `KOS_MOUNT` there.
+    // Build a command that runs `kos` through env(1), with one extra environment variable. `Command::env`
+    // would not work here, because the `expect` helper removes `KOS_STATE` and `KOS_MOUNT` from every
+    // `Command`.
     let env = |words: &[&str], name: &str, value: &str| {
         let mut command = Command::new("env");
         let kos = kos(&test_env, words);

@@ -317,8 +317,8 @@ fn mover_failure_is_reported_and_next_load_works() {
     assert!(program.request("status", &[]).0.starts_with("status"), "others are answered");
     let mover = fs::read_to_string(machine.mover.join("pid")).expect("pid");
     kos_tests::send_signal(mover.parse().expect("a number"), Signal::KILL);
-    // Retry until the load succeeds. Until the service notices that the helper has died, a new request waits
-    // for the old load and receives its error.
+    // Retry until the file is loaded. The service may not have noticed yet that its helper process has died.
+    // In that case, a new request joins the dead helper's load and fails with it.
     wait_for("the next one", || program.request(&format!("take {GPU}"), &[file.as_fd()]).1.is_some());
 }
 

@@ -134,9 +134,9 @@ fn only_an_abandoned_submission_loses_its_name() {
     rustix::fs::fcntl_lock(&slow, rustix::fs::FlockOperation::LockExclusive).expect("lock");
     thread::scope(|scope| {
         let waiting = scope.spawn(|| kos(&env, &["submit", "--", "echo"], 0));
-        // Give `kos submit -- echo` a head start. That command must wait, because the test has locked the job
-        // file `jobs/echo`. If the command ignored the lock, it would finish before the two submissions
-        // below.
+        // Check that `kos submit -- echo` waits for the lock that the test holds on `jobs/echo`. Give that
+        // command a head start of one second. If it ignored the lock, it would finish before the two
+        // submissions below.
         thread::sleep(std::time::Duration::from_secs(1));
         scope.spawn(|| kos(&env, &["submit", "--", "true"], 0));
         kos(&env, &["submit", "--", "false"], 1);

@@ -1,8 +1,10 @@
 //! End-to-end tests of the `kos` command line.
 //!
 //! The tests run the real binaries as a user would, and check exit codes, messages and the resulting files.
-//! Each test has its own data directories and mount point (see `test_env`), so tests can run in parallel.
-//! `cluster` runs several nodes on the host, and `machines` simulates separate machines with namespaces.
+//! Each test has its own data directories and mount point (a `TestEnv`), so tests can run in parallel.
+//!
+//! The `cluster` module runs several nodes on the host. The `machines` module simulates separate machines
+//! with namespaces.
 
 mod backups;
 mod cluster;

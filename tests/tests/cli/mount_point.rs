@@ -44,7 +44,8 @@ fn unmounted_mount_point_rejects_writes() {
     env.kos(&["down"], 0);
     assert!(!env.mount().exists());
 
-    // A pre-existing mount point becomes writable again, with its original mode, after `kos down`.
+    // If the mount point existed before `kos up`, then `kos down` must make it writable again and restore its
+    // original mode.
     fs::create_dir(env.mount()).expect("mkdir");
     fs::set_permissions(env.mount(), Permissions::from_mode(0o1770)).expect("chmod");
     env.kos(&["up"], 0);

@@ -259,7 +259,8 @@ fn rescue_recovers_files_after_losing_two_nodes() {
     }
     assert!(!less.join("mem/files/large").exists());
     assert_eq!(fs::read(less.join("mem/files/deep/small")).expect("reads"), b"a few words");
-    // With the third node's data directory supplied again, the rescue recovers everything.
+    // Add the data directory of node 6, which was moved away above. The rescue then has enough shards to
+    // recover everything.
     rescue(env, &[&state, &aside.join("6")], &less, &[], 0);
     assert_eq!(describe_tree(&less.join("mem/files")), before);
 }

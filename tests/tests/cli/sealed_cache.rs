@@ -27,8 +27,8 @@ fn set_near(path: &Path, nodes: &str) {
 #[test]
 fn nodes_named_in_policy_cache_file_before_first_read() {
     let cluster = LocalCluster::start(&["3", "--tier-ram", "384M"]);
-    // Mount over TCP, so that all nodes can cache files. Only the leader caches files until the cluster
-    // listens for other machines, and this mount makes the cluster start listening.
+    // Create a TCP mount, only to make the cluster listen for other machines. Until it listens, only the
+    // leader caches files. This test needs all nodes to be able to cache files.
     let _other = cluster.remote_mount("other");
     let [before, after] = ["before", "after"].map(|name| cluster.0.mem(name));
     let write = |dir: &Path| {
@@ -37,8 +37,8 @@ fn nodes_named_in_policy_cache_file_before_first_read() {
         fs::write(&file, Rng::new(3).bytes(LEN)).expect("write");
         file
     };
-    // A directory's policy applies to its whole subtree, whether a file is sealed before or after the policy
-    // is set.
+    // Setting `user.kos.near` on a directory affects all sealed (immutable) files under it. It does not
+    // matter whether a file was sealed before or after the attribute was set.
     let file = write(&before);
     set_near(&before, "all");
     seal(&file);

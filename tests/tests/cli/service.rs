@@ -29,7 +29,8 @@ fn main_process(manager: &UnixDatagram) -> Pid {
     let output = loop {
         let len = manager.recv(&mut bytes).expect("a message, now that it has ended");
         let output = str::from_utf8(&bytes[..len]).expect("text");
-        // Skip timeout extensions, which `kos up` may send first on a busy machine.
+        // Skip messages that ask systemd for more startup time. On a busy machine, `kos up` may send these
+        // before it reports readiness.
         if !output.starts_with("EXTEND_TIMEOUT_USEC=") {
             break output.to_owned();
         }

@@ -223,8 +223,8 @@ fn random_changes_survive_random_interruptions() {
     assert!(done > 40, "only {done} changes were possible");
 }
 
-/// Counts the checkpoint messages in a snapshot stream, up to the offset `bytes`. Once a receiver has passed
-/// a checkpoint, it never resumes from an earlier position.
+/// Counts the checkpoint messages in the first part of a snapshot stream. `bytes` is the length of that part.
+/// An interrupted transfer never resumes from before the last checkpoint that the receiver has passed.
 fn checkpoints(stream: &[u8], bytes: u64) -> usize {
     const CHECKPOINT: u8 = 2;
     let (mut at, mut count) = (1 + stream.iter().position(|byte| *byte == b'\n').expect("a line"), 0);

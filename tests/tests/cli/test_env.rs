@@ -241,8 +241,8 @@ impl TestEnv {
         self.assert_mounted_from(&self.state().to_string_lossy());
     }
 
-    /// Like `assert_mounted`, but `given` is the path that was passed to `--state`. The mount table must show
-    /// that path in the mount's source, with exactly the same spelling.
+    /// Asserts that kosfs is mounted exactly once and responds. `given` is the path that was passed to
+    /// `--state`. The source field in the mount table must contain that path, with exactly the same spelling.
     pub(crate) fn assert_mounted_from(&self, given: &str) {
         let mounts = Self::mounts(&self.mount());
         assert!(

@@ -244,7 +244,8 @@ fn blocked_waiters_do_not_stall_mount() {
         cat.arg(jobs.by_name("slow").join("wait")).stdout(Stdio::piped()).spawn().expect("cat")
     };
     let mut waiters: Vec<_> = (0..40).map(|_| cat()).collect();
-    // The mount must still respond with more waiters than it has FUSE threads.
+    // The mount must still respond, although more processes are blocked on the job's `wait` file than the
+    // mount has FUSE threads.
     fs::write(daemon.mem().join("x"), "x").expect("write");
     let mut killed = waiters.pop().expect("one");
     std::thread::sleep(Duration::from_millis(300));

@@ -1,4 +1,5 @@
-//! Tests of the job counts, search and resource usage under `sched`.
+//! Tests of the files in the mount's `sched` directory that count jobs, search for jobs and report resource
+//! usage.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;

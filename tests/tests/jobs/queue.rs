@@ -176,7 +176,8 @@ fn suspended_job_makes_no_progress() {
 fn next_attempt_resumes_from_checkpoint() {
     let mut daemon = Daemon::start();
     let jobs = JobsDir::of(&daemon);
-    // The checkpoint signal must go only to the main process, because it would kill the children.
+    // The signal that asks a job to save a checkpoint must go only to the job's main process. The child
+    // processes have no handler for the signal, so it would kill them.
     let body = "n=$(cat saved 2>/dev/null || echo 0); trap 'echo $n > saved.new; mv saved.new saved' USR1\n\
                 while [ $n -lt 1000 ]; do n=$((n + 1)); sleep 0.02; [ ! -e go ] || exit 0; done";
     for sandbox in ["full", "light"] {

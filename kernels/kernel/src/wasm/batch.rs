@@ -8,8 +8,8 @@ use crate::KernelError;
 
 /// The environment variables that hold a task's index.
 const INDEX_VARIABLES: [&str; 3] = ["KOS_TASK", "SLURM_ARRAY_TASK_ID", "JOB_COMPLETION_INDEX"];
-/// The environment variable that holds the index of the batch's last task. The variable `STEP` holds the
-/// difference between consecutive task indices.
+/// The name of the environment variable that holds the index of the batch's last task. The constant `STEP`
+/// names a second variable, which holds the difference between consecutive task indices.
 const LAST: &str = "KOS_TASK_LAST";
 const STEP: &str = "KOS_TASK_STEP";
 /// The number of failed tasks whose errors are printed. Further failures are only counted.

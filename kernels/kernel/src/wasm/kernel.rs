@@ -17,7 +17,8 @@ use crate::manifest::{Direction, Manifest, Number};
 use crate::values::KernelArguments;
 use crate::{KernelError, cores};
 
-/// The number of work chunks per core. Small chunks let all cores finish at about the same time.
+/// The grid's blocks are divided into this many chunks per core. A core takes one chunk at a time, so small
+/// chunks let all cores finish at about the same time.
 const CHUNKS_PER_CORE: u64 = 16;
 
 /// Runs the module in `bytes` for every block of the grid. `path` is used only in error messages.
@@ -43,7 +44,8 @@ pub(crate) fn run(
     in_parallel(0..cores, |_| kernel.work(&next)).into_iter().collect()
 }
 
-/// The data of a Wasmtime store. A kernel has no imports, so only the limits are needed.
+/// The host state that Wasmtime keeps for an instance. It holds only the resource limits, because a kernel
+/// imports no host functions.
 type StoreData = ((), StoreLimits);
 
 /// An argument that `kernel.toml` declares. The entry function receives these arguments after the block index

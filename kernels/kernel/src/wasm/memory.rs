@@ -89,12 +89,13 @@ impl Drop for ReservedMemory {
     }
 }
 
-/// Maps an already mapped file a second time at the target address, with the same permissions. The rest of
-/// its last WebAssembly page becomes inaccessible, so that an overrun traps.
+/// Makes the file that is mapped at `source` also appear at `target`, with the same permissions. If the file
+/// ends partway through a WebAssembly page, the rest of that page becomes inaccessible. An overrun therefore
+/// traps.
 ///
 /// # Safety
-/// The target range, rounded up to a WebAssembly page, must be an unused part of a linear memory that `FileMemoryCreator`
-/// created.
+/// The target range, rounded up to a WebAssembly page, must be an unused part of a linear memory that
+/// `FileMemoryCreator` created.
 pub(super) unsafe fn remap_file(source: *mut c_void, bytes: usize, target: *mut c_void) -> io::Result<()> {
     // SAFETY: the caller guarantees that the target range is unused linear memory.
     unsafe { mprotect(target, bytes.next_multiple_of(PAGE), MprotectFlags::empty()) }?;

@@ -66,7 +66,8 @@ impl WasmLimits {
         Engine::new(&config).map_err(|e| KernelError::new(format!("wasmtime: {e:#}")))
     }
 
-    /// Creates the store for one instance, with the job's limits and the `data` that its imports need.
+    /// Creates the Wasmtime store for one instance, and applies the job's limits to it. `data` is the state
+    /// for the host functions that the module imports.
     fn store<T>(
         &self,
         engine: &Engine,

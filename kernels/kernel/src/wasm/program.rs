@@ -23,8 +23,8 @@ use crate::{KernelError, registry};
 const KOS: &str = "/kos";
 const MODULE_BYTES_MAX: u64 = 64 << 20;
 
-/// Runs `[--reads=PATH…] [--writes=PATH…] MODULE [ARGUMENT…]` once for each task in the batch, and returns
-/// the highest exit status.
+/// Runs a WASI program once for each task in the batch, and returns the highest exit status. `words` is the
+/// command line: `[--reads=PATH…] [--writes=PATH…] MODULE [ARGUMENT…]`.
 pub(crate) fn run(words: &[String]) -> Result<ExitCode, KernelError> {
     let options = words.iter().take_while(|word| word.starts_with("--")).count();
     let (named, command) = words.split_at(options);
@@ -100,7 +100,8 @@ fn directories(named: &[String]) -> Result<BTreeMap<PathBuf, FsPerms>, KernelErr
     let mount = var_os("KOS_MOUNT").map(PathBuf::from);
     if let Some(mount) = mount.filter(|_| named.is_empty()) {
         let id = |path: &Path| path.metadata().map(|found| (found.dev(), found.ino())).ok();
-        // Expose `/kos` only if it is this job's mount, because another node may be mounted there.
+        // Give the program access to `/kos` only if that path leads to this job's mount. A different kosfs
+        // mount may be at that path.
         if id(KOS.as_ref()) == id(&mount) {
             all.insert(KOS.into(), FsPerms::ReadWrite);
         }

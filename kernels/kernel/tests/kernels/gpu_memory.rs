@@ -1,5 +1,6 @@
-//! Tests shareable GPU memory on the simulated GPU, where such memory is a file whose contents a test can
-//! inspect. The tests play the role of the GPU memory service, `fabricd gpu-memory`.
+//! Tests GPU memory that can be shared between processes. The simulated GPU implements such memory as a file,
+//! so a test can inspect its contents. The tests play the role of the GPU memory service, `fabricd
+//! gpu-memory`.
 
 use std::fs::{self, File};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -164,7 +165,8 @@ fn failed_request_gets_one_line_error() {
     assert_eq!(output.status.code(), Some(1));
 }
 
-/// Simulates the GPU memory service for one request. The thread returns the request's text and file.
+/// Starts a thread that acts as the GPU memory service for one request. The thread returns the request's text
+/// and the file that was attached to it.
 fn fake_service(path: &Path, response: String, memory: Option<File>) -> thread::JoinHandle<(String, File)> {
     let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None);
     let socket: OwnedFd = socket.expect("a socket");
@@ -187,7 +189,8 @@ fn fake_service(path: &Path, response: String, memory: Option<File>) -> thread::
 
 #[test]
 fn resident_file_is_used_in_place() {
-    /// Enough elements to exceed the size below which files bypass the GPU memory service.
+    /// The number of elements in the test file. It must be large, because small files bypass the GPU memory
+    /// service.
     const N: usize = 9 << 20;
     let mover = MoverFixture::new();
     let mount = &mover.mount;

@@ -6,8 +6,9 @@ use std::process::{Child, Command, Stdio};
 use super::gpu_stand_in::stand_in;
 use super::{FakeMount, stderr_of};
 
-/// A kernel in which each block writes every `gridDim.x`th byte, so the parts' outputs are finely
-/// interleaved. Bytes whose input is zero stay unchanged.
+/// A kernel in which each block writes every Nth byte, where N is `gridDim.x`. If the grid is split among
+/// tasks, their outputs are therefore finely interleaved. An output byte stays unchanged if its input byte is
+/// zero.
 const COMB: &str = "__global__ void comb(const unsigned char *x, unsigned char *y, int n) {
     int first = blockIdx.x + gridDim.x * (blockIdx.y * blockDim.x + threadIdx.x);
     for (int i = first; i < n; i += gridDim.x * gridDim.y * blockDim.x)

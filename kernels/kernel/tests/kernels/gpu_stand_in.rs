@@ -8,8 +8,8 @@ use super::compiled::{MATMUL, MATMUL_ARGUMENTS, SAXPY, SAXPY_ARGUMENTS};
 use super::gpu::{WAVES, WAVES_ARGUMENTS};
 use super::{FakeMount, sample_values, stderr_of};
 
-/// Creates a directory for `LD_LIBRARY_PATH`, in which the given NVIDIA library names are links to the
-/// simulator.
+/// Creates a directory to put in `LD_LIBRARY_PATH`. For each NVIDIA library in `names`, the directory
+/// contains a link of that name to the GPU simulator.
 pub(super) fn stand_in(mount: &FakeMount, names: &[&str]) -> PathBuf {
     let test = std::env::current_exe().expect("own path");
     let library = test.with_file_name("libkos_stand_in.so");
@@ -195,8 +195,8 @@ fn compiler_errors_go_to_build_log() {
     }
 }
 
-/// Runs the tests in `compiled` on the simulated GPU, as `make gpu-test` does on a real GPU. Tests of CUDA's
-/// numeric behaviour are skipped, because the simulator uses CPU arithmetic.
+/// Runs the tests of the `compiled` module on the simulated GPU, as `make gpu-test` does on a real GPU. Tests
+/// of CUDA's numeric behaviour are skipped, because the simulator uses CPU arithmetic.
 #[test]
 fn compiled_kernel_tests_pass_on_simulated_gpu() {
     let mount = FakeMount::new();

@@ -64,8 +64,8 @@ fn store_to_input_file_traps() {
     });
 }
 
-/// Wasmtime implements `memory.fill` in host code, where a fault cannot become a trap. A read-only file must
-/// still stay unchanged.
+/// A kernel must not be able to change a read-only file with `memory.fill`. This instruction is a special
+/// case: Wasmtime implements it in host code, where a memory fault cannot become a trap.
 #[test]
 fn memory_fill_cannot_modify_input_file() {
     let mount = FakeMount::new();
@@ -135,7 +135,8 @@ fn incompatible_module_reports_reason() {
 #[test]
 fn memory_and_fuel_have_bounds() {
     let mount = FakeMount::new();
-    // The kernel stores the results of growing its memory by one page and then by 1 GiB.
+    // The kernel tries to grow its memory twice, first by one page and then by 1 GiB. It writes both return
+    // values to its output file.
     let grow = r#"(module (memory (export "memory") 1)
         (func (export "grow") (param i32 i32 $x i32)
             (i32.store (local.get $x) (memory.grow (i32.const 1)))
@@ -165,7 +166,8 @@ fn memory_and_fuel_have_bounds() {
     );
 }
 
-/// Simulates the light sandbox, in which the job's `mem` limits the address space.
+/// Kernels must run in a limited address space. The light sandbox imposes such a limit to enforce the job's
+/// `mem` setting.
 #[test]
 fn little_address_space_is_enough() {
     with_both_widths(|mount, kind| {

@@ -181,8 +181,8 @@ fn cluster_restarts_at_new_addresses_after_power_loss() {
         assert!(machines[1].read("new") == data[5..]);
     };
     restart(&machines, 78, 0);
-    // Force a failover, so that the leader is no longer the machine that created the cluster. Then restart
-    // all machines at new addresses once more.
+    // Repeat the restart at new addresses, this time with a leader that did not create the cluster. To get
+    // such a leader, force a failover. Before that, start a reader on the old leader to detect stale reads.
     machines[0].write("value", b"old");
     machines[0].expect(&["bash", "-c", "python3 -c \"$1\" > /var/lib/values &", "bash", READ]);
     let values = machines[0].root().join("var/lib/values");
@@ -232,8 +232,8 @@ fn programs_on_partitioned_leader_resume_after_failover() {
     let output =
         |file: &str| fs::read_to_string(machines[0].root().join("var/lib").join(file)).unwrap_or_default();
     wait_for("the first output", || output("values").contains("old\n") && output("synced").contains("9\n"));
-    // Unmount on both followers, so that the leader's machine has the only mount. That mount then keeps its
-    // leases (its permissions to cache data and buffer writes), because no other mount asks for them.
+    // Unmount on both followers, so that the leader's machine has the only mount. A mount needs leases to
+    // cache data and to buffer writes. With no other mount competing for them, this mount keeps its leases.
     machines[1..].iter().for_each(|other| drop(other.expect(&["umount", "/kos"])));
     thread::sleep(Duration::from_secs(3));
     switch.expect(&["ip", "link", "set", "port1", "down"]);
@@ -338,8 +338,8 @@ fn each_machine_can_lead_fail_and_rejoin() {
             assert!(opened.join().expect("no error").ends_with("words\n"));
             exercised.join().expect("no error");
         });
-        // Write a file while the old leader is away. The old leader's metadata therefore has no record of the
-        // file. The old leader must still not free the file's shards when it returns.
+        // Write a file while the old leader is away, so that its metadata has no record of the file. When the
+        // old leader returns, it must not mistake the file's shards for garbage and free them.
         let later = format!("later-{round}");
         machines[others[1]].write(&later, &data[round + 9..]);
         let next = *others.iter().find(|other| machines[**other].is_leader()).expect("a new leader");

@@ -69,8 +69,8 @@ fn locks_buffered_writes_jobs_and_socket_mounts_survive_the_first_join() {
         numbers.lines().map(str::parse).eq((1..=count.trim().parse().expect("a number")).map(Ok::<u32, _>))
     );
 
-    // Draining `node-1` must also drain that machine's job agent, although the two names differ. The agent is
-    // registered under the host name, and keeps that name while its job is running.
+    // Draining `node-1` must also drain the job agent on the same machine. The agent is not named `node-1`:
+    // it registered under the host name, and keeps that name while its job is running.
     for (command, state) in [("drain", "draining"), ("undrain", "up")] {
         first.expect(&["sh", "-c", &format!("echo {command} > /kos/nodes/node-1/ctl")]);
         wait_for(command, || worker_state(first, &first.name()).as_deref() == Some(state));

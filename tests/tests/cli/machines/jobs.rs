@@ -13,8 +13,9 @@ use super::{Machine, cluster};
 /// Time within which a failed machine's job must restart elsewhere: the documented 10 seconds, plus slack for
 /// a busy host.
 const RESCHEDULE_MAX: Duration = Duration::from_secs(10 + 3);
-/// If a failover takes less time than this, the test requires that jobs on the surviving machines were not
-/// restarted. After a longer failover, the agents may find the new leader too late to keep their jobs.
+/// The longest failover that jobs on the surviving machines must get through without a restart. The test
+/// allows restarts after a longer failover, because the agents may then find the new leader too late to keep
+/// their jobs.
 const SEAMLESS_FAILOVER_MAX: Duration = Duration::from_secs(5);
 
 fn now() -> Duration {
@@ -44,11 +45,11 @@ impl Machine {
         self.run(&["cat", &format!("/kos/jobs/by-name/{name}/{file}")]).1
     }
 
-    /// Submits a job with `submit_ticker`, and makes it start on a node that is not listed in `busy`. The job
-    /// may still move to a listed node later.
+    /// Submits a job with `submit_ticker`, and keeps it from starting on certain nodes. The job may still
+    /// move to those nodes later.
     ///
-    /// Each entry of `busy` is a node name and a number of cores. Temporary jobs occupy those cores until the
-    /// ticker job has started.
+    /// `busy` lists the nodes to avoid, each with a number of cores. Temporary jobs occupy those cores until
+    /// the submitted job has started.
     fn submit_ticker_avoiding(&self, name: &str, busy: &[(&str, usize)]) {
         for (number, (node, cores)) in busy.iter().enumerate() {
             self.submit_job(

@@ -11,8 +11,8 @@ use super::failover::write_during;
 use super::{Machine, cluster};
 use crate::test_env::LEN;
 
-/// A script that repeatedly creates and syncs files, and measures how long that takes. It prints the time in
-/// seconds whenever that time is the longest so far.
+/// A script that repeatedly creates and syncs a file, and measures the latency. Whenever the latency reaches
+/// a new maximum, the script prints it in seconds.
 const LATENCY_PROBE: &str = "
 import os, sys, time
 longest = 0

@@ -32,8 +32,8 @@ fn job_runs_where_its_input_is_cached() {
 
 /// A job on another machine must see what was just written through the leader's mount.
 ///
-/// The leader's mount is a special case, because it started as the only mount. From that time it still has a
-/// lease (a permission) to buffer writes anywhere in the filesystem.
+/// That mount is a special case, because it was the only mount at first. It therefore received a lease that
+/// lets it buffer writes anywhere in the filesystem. It still holds that lease when the test writes.
 #[test]
 fn the_first_job_on_another_machine_finds_what_was_just_written() {
     let (machines, _switch) = cluster(3);

@@ -132,7 +132,7 @@ fn forgotten_machine_stays_excluded_after_failover() {
     // Remove a machine that has only a mount and no node. The other machines must not be affected.
     machines[0].kos(&["forget", "10.77.0.5"]);
     machines[0].write("new", &data[7..]);
-    // Reads on the forgotten machine block, so they need a timeout.
+    // Read with a timeout, because reads block on the machine that `kos forget` has removed.
     let read = ["timeout", "--signal=KILL", "5", "cat", "/kos/mem/new"];
     assert_ne!(mount_only[0].run(&read).0, Some(0));
     assert!(mount_only[1].read("new") == data[7..]);

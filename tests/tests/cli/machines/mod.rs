@@ -1,9 +1,11 @@
 //! Tests of clusters that span several simulated machines.
 //!
-//! A `Machine` has its own network, hostname and mount namespaces and an overlay root, so it runs `kos` with
-//! the default paths and ports. All machines share the host's kernel, clock and process IDs. `cluster`
-//! connects machines to a virtual switch and joins them into a cluster. Tests inject faults by taking links
-//! down and by killing or pausing processes. Dropping a machine kills its processes and discards its files.
+//! A `Machine` has its own network, hostname and mount namespaces, and an overlay as its root filesystem. It
+//! can therefore run `kos` with the default paths and ports. All machines share the host's kernel, clock and
+//! process IDs. Dropping a machine kills its processes and discards its files.
+//!
+//! The function `cluster` connects machines to a virtual switch and joins them into a cluster. Tests inject
+//! faults by taking links down and by killing or pausing processes.
 
 mod administration;
 mod disks;

@@ -1,11 +1,11 @@
-//! Tests that a cluster created by an older version, whose replication protocol predates Raft, migrates to
-//! Raft when it starts.
+//! Tests the migration of clusters from an older version of kosfs, which did not use Raft. Such a cluster
+//! must switch to Raft when it starts.
 //!
-//! The tests start from archived data directories of three machines:
-//! - `legacy-crashed`: all three machines ran release 0.1.0 and were killed after the file `before` was
-//!   synced.
-//! - `legacy-failover`: the same, except that machine 1 was killed first. Machine 2 took over, and the file
-//!   `after` was synced as well.
+//! The tests start from archived data directories of three machines. There are two archives:
+//! - `legacy-crashed`: all three machines ran release 0.1.0. A file named `before` was synced, and then the
+//!   machines were killed.
+//! - `legacy-failover`: the same, except that machine 1 was killed first. Machine 2 took over, and a file
+//!   named `after` was synced as well.
 
 use std::fs;
 use std::thread;

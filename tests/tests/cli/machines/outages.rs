@@ -48,7 +48,8 @@ fn across_outage(machines: [&Machine; 3], name: &str, meanwhile: &str) -> String
     across_outage_and(machines, name, meanwhile, || ())
 }
 
-/// Like [`across_outage`], but also calls `before_return` just before it reconnects `writer`.
+/// Runs the [`WRITER`] script across a network outage, like [`across_outage`]. It also calls the callback
+/// `before_return` just before the outage ends.
 fn across_outage_and(
     [other, writer, switch]: [&Machine; 3],
     name: &str,

@@ -119,8 +119,8 @@ impl Drop for FrozenDisk<'_> {
     }
 }
 
-/// In a cluster of `count` machines, freezes the last machine's disk and checks that writes on the second
-/// machine are delayed only briefly.
+/// Checks that a hung disk delays writes only briefly. `count` is the number of machines in the cluster. The
+/// last machine's disk is frozen while the second machine writes.
 fn write_past_a_hung_disk(count: usize) {
     let machines: Vec<_> = (0..count).map(|_| Machine::boot()).collect();
     let disk =

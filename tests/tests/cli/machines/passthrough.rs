@@ -12,8 +12,8 @@ use super::{STAGING_FILE, cluster};
 
 const FILE: &str = "/kos/mem/file";
 
-/// A script that opens a file, creates /tmp/open, and reads the file once /tmp/go exists. cat(1) calls fstat
-/// first, so that call is tested too.
+/// A script that opens a file, and then creates /tmp/open to tell the test. It waits until /tmp/go exists,
+/// and then reads the file with cat(1). This also tests fstat, which cat calls before reading.
 const READER: &str = "exec 9<$1; touch /tmp/open; until [ -e /tmp/go ]; do sleep 0.1; done
     exec cat <&9 >$2";
 

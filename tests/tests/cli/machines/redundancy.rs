@@ -68,9 +68,9 @@ fn a_cut_off_leader_frees_nothing_on_a_recovered_machine() {
     let data = Rng::new(22).bytes(LEN);
     recovered.write("new", &data);
 
-    // Reconnect the old leader, but block the connections that the recovered machine opens to it. This keeps
-    // the old leader from being told that `kos recover` was run. The old leader therefore contacts the
-    // recovered machine without knowing of the recovery.
+    // Reconnect the old leader without letting it learn that `kos recover` was run on another machine. To do
+    // so, block that machine's outgoing connections to the old leader. The old leader then makes the first
+    // contact, still unaware of the recovery.
     let rule = |verb| recovered.expect(&["ip", "rule", verb, "to", "10.77.0.1", "dport", "7660", "prohibit"]);
     rule("add");
     switch.expect(&["ip", "link", "set", "port1", "up"]);

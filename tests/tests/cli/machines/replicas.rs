@@ -83,8 +83,8 @@ fn newer_data_is_set_aside_when_a_restored_machine_and_a_stale_one_elect_a_leade
     restored.kos(&UP);
     await_health(&machines, 3);
     stale.kos(&["down"]);
-    // Wait until the leader knows that the machine `stale` is down. From then on, each of the two remaining
-    // machines gets enough shards of a new file to read that file without the other.
+    // Wait until the leader knows that one machine is down. New files are then stored on the two remaining
+    // machines. Each of them gets enough shards to read such a file on its own.
     wait_for("the leader to notice", || newer.status()["nodes_up"] == 2);
     newer.write("new", &data[0]);
     restored.kos(&["down"]);
@@ -136,9 +136,9 @@ fn recover_from_a_stale_replica_asks_and_sets_the_newer_data_aside() {
     let output = stale.kos(&["recover"]);
     assert!(output.contains("no answer") && output.contains("ago; was out of sync"), "{output}");
     stale.kos(&UP);
-    // Write another file. It must not get the same stripe IDs as the file named `new`, because the shards of
-    // `new` still exist on the other machine. The risk exists because `kos recover` used old metadata, which
-    // has no record of `new`.
+    // Write another file, to check that stripe IDs are not reused. `kos recover` used old metadata, which has
+    // no record of the file named `new`. That file's shards still exist on the other machine, so their stripe
+    // IDs must not be assigned again.
     stale.write("other", &Rng::new(53).bytes(LEN));
     newer.kos(&UP);
     wait_for("set-aside data", || ["meta", "shards"].iter().all(|kind| !newer.listed_aside(kind).is_empty()));

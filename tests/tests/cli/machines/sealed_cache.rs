@@ -33,8 +33,8 @@ fn cache_fill_survives_source_failure_and_upgrade() {
         let limit = ["tc", "qdisc", "add", "dev", "eth0", "root", "tbf", "rate", RATE, "burst", "256kb"];
         machine.expect(&[&limit[..], &["latency", "50ms"]].concat());
     }
-    // Let `machines[1]` start reading first, so that the other readers fetch the file from its cache and from
-    // each other. Then kill `machines[1]` in the middle of the transfer.
+    // Let the second machine start reading first. The other readers then fetch the file from that machine's
+    // cache and from each other. Kill the second machine in the middle of the transfer.
     thread::scope(|scope| {
         let read = |machine| scope.spawn(move || Machine::expect(machine, &["cksum", "/kos/mem/model"]));
         let begun = scope.spawn(|| machines[1].run(&["cksum", "/kos/mem/model"]));

@@ -70,8 +70,9 @@ fn a_longer_failure_timeout_rides_out_a_silent_leader() {
     };
     let (before, port) = (failovers(), format!("port{}", first + 1));
     assert!(before > 0, "the first leader's event is counted");
-    // Disconnect the leader for five seconds, which must not cause a failover. With the default timeout,
-    // another machine would take over after two seconds and reject the writes of the old leader's mount.
+    // Disconnect the leader for five seconds. This must not cause a failover, because the test has configured
+    // a longer timeout. With the default, another machine would take over after two seconds and reject the
+    // writes of the old leader's mount.
     switch.expect(&["ip", "link", "set", &port, "down"]);
     thread::sleep(Duration::from_secs(5));
     switch.expect(&["ip", "link", "set", &port, "up"]);

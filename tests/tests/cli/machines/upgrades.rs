@@ -193,8 +193,8 @@ fn job_file_open_during_failover_still_runs() {
     let (machines, _switch) = cluster(3);
     let (leader, other) =
         if machines[0].is_leader() { (&machines[0], &machines[1]) } else { (&machines[1], &machines[0]) };
-    // Submit a job but keep its file open on descriptor 3. The redirection `>&3` duplicates that descriptor,
-    // and closing the duplicate is enough to submit the job.
+    // Submit a job while its job file stays open on descriptor 3. Closing any descriptor of a job file
+    // submits the job. Here the shell closes the duplicate that it makes for the redirection `>&3`.
     let mut drops = other.spawn_script(
         "exec 3>/kos/jobs/open; printf '#!/bin/sh\\necho ran\\n' >&3; until [ -e /tmp/stop ]; do sleep 0.1; done",
     );
