@@ -34,8 +34,8 @@ pub(crate) fn preset<T: MetadataRead>(tables: &T, name: &[u8]) -> Result<MemoryP
     })
 }
 
-/// The policy settings from an inode's attributes. Unset fields are `None`, and [`PolicySettings::or`] fills them in
-/// from a parent.
+/// The storage and sharing settings from an inode's extended attributes. A field is `None` if the inode does
+/// not set it. [`PolicySettings::or`] fills in such fields from a parent directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PolicySettings {
     class: Option<Class>,
@@ -165,7 +165,8 @@ fn inherits_from<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Option<Ino>> {
 }
 
 /// Returns the storage policy for new stripes of `ino`. If no attribute sets an erasure code, the policy uses
-/// `Geometry::DEFAULT`. That is the default erasure code of a node with one data directory.
+/// `Geometry::DEFAULT`. This fallback is the default erasure code for a node that has a single data
+/// directory.
 ///
 /// # Errors
 /// As for [`effective_settings`].

@@ -88,8 +88,8 @@ pub(crate) fn set<T: MetadataRead>(
         return Ok(false);
     }
     let (bytes_max, inodes_max) = limit(value)?;
-    // Do not enforce quotas for this command. It is allowed to set a limit that the current usage already
-    // exceeds.
+    // Do not enforce quotas for this command. Setting a limit must succeed even if the current usage already
+    // exceeds that limit.
     txn.ignores_quotas = true;
     let dir = read::dir(&txn.tables, ino)?;
     if dir.tree != ino {
@@ -169,11 +169,11 @@ fn retag<T: MetadataRead>(txn: &mut Txn<'_, T>, top: Ino, from: Ino, to: Ino) ->
     Ok(())
 }
 
-/// Updates nested quotas when the directory `dir` gets a different enclosing quota. `dir` has a quota of its
-/// own. `to` is the directory that has the new enclosing quota.
+/// Moves a nested directory quota under a different outer quota. The parameter `dir` is the directory that
+/// has the nested quota. The parameter `to` is the directory that has the new outer quota.
 ///
-/// The usage of `dir` is subtracted from all quotas that enclosed it before. It is added to all quotas that
-/// enclose it now.
+/// The usage of the nested quota is subtracted from all of its old outer quotas, and added to all of its new
+/// ones.
 fn reparent<T: MetadataRead>(txn: &mut Txn<'_, T>, dir: Ino, to: Ino) -> Result<()> {
     let mut moved = usage(&txn.tables, Account::Tree(dir))?.unwrap_or_default();
     let (mut out, mut into) = (Vec::new(), Vec::new());

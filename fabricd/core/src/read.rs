@@ -304,9 +304,10 @@ pub fn overlapping<T: MetadataRead>(
     };
     loop {
         let found = starting(tables, ino, from.unwrap_or(off), end, max)?;
-        // Check for a race with a concurrent commit. `from` is set if the earlier lookup found an extent that
-        // covers `off`. The scan must then start with such an extent too. If it does not, a commit has
-        // shortened the extent or merged it into an earlier extent, so try again.
+        // Return the result, unless a concurrent commit changed the extents between the lookup and the scan
+        // above. `from` is `Some` if the lookup found an extent at offset `off`. In that case, the scan's
+        // first extent must cover that offset too. If it does not, a commit has shortened or merged the
+        // extent, so try again.
         if from.is_none() || found.first().is_some_and(covers) {
             return Ok(found);
         }

@@ -1,5 +1,8 @@
-//! The binary encoding of metadata records. Snapshots preserve old versions of some kinds of record. Each
-//! such record starts with its *birth*, the sequence number of the command that wrote it.
+//! The binary encoding of metadata records.
+//!
+//! Some kinds of record are versioned, which means that snapshots preserve their old values. A versioned
+//! record starts with the sequence number of the command that wrote it. That number is called the record's
+//! *birth*.
 
 use alloc::vec::Vec;
 
@@ -113,8 +116,11 @@ pub struct StateRecord {
     /// True if the daemon shut down cleanly. The ID counters in this record can then be trusted: they account
     /// for every ID that was handed out. `None` if an older kosfs version wrote the record.
     pub is_clean: Option<bool>,
-    /// The current period of change tracking, if any. For a while after a mount is fenced, commands record
-    /// which files they change (see [`crate::fences`]). This field is encoded only if `is_clean` is `Some`.
+    /// The current period of change tracking, if any. For a while after a mount is fenced (cut off), commands
+    /// record which files they change. See [`crate::fences`].
+    ///
+    /// In the stored record, this field follows the optional field `is_clean`. It is therefore written only
+    /// if that field is present.
     pub tracking: Option<TrackingPeriod>,
 }
 

@@ -47,8 +47,8 @@ pub struct CacheAssignment {
 pub enum CacheReason {
     /// The file was opened repeatedly.
     Opened,
-    /// Caching was requested explicitly. Such a file is never evicted in favour of a file that is cached for
-    /// the reason `Opened`.
+    /// Caching was requested explicitly. Such a file is never evicted to make room for a file that was merely
+    /// opened often.
     Requested,
 }
 
@@ -108,13 +108,13 @@ impl PlannedEntry {
 struct NodeCache {
     capacity: u64,
     cached: BTreeMap<Seal, u64>,
-    /// The number of entries assigned to the node. `bytes` is their total size.
+    /// The number of cache entries assigned to the node. The next field, `bytes`, is their total size.
     entries: usize,
     bytes: u64,
 }
 
-/// The leader's view of all nodes' sealed caches. It exists only in memory; after a failover, the nodes
-/// report their entries to the new leader.
+/// The leader's record of which sealed (immutable) files each node caches. It exists only in memory. After a
+/// failover, the nodes report their cached files to the new leader.
 #[derive(Debug, Default)]
 pub struct SealedCachePlanner {
     files: BTreeMap<Ino, TrackedFile>,

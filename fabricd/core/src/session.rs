@@ -16,8 +16,8 @@ use crate::{MetadataRead, fences, job, keys, record};
 /// The maximum number of stored replies that one command deletes, which keeps commands short.
 const DELETE_BATCH: usize = 64;
 
-/// Checks a command's sender before the command runs. If the command is a retry and was already applied,
-/// returns the stored reply. Otherwise, fails if the sender's session is fenced.
+/// Decides whether a command may run. If the command is a retry and was already applied, returns the stored
+/// reply. Any other command is rejected if the sender's session has been fenced (cut off).
 pub(crate) fn admit<T: MetadataRead>(txn: &mut Txn<'_, T>, origin: &Origin) -> Result<Option<Reply>> {
     if origin.session == SessionId::default() {
         return origin.idempotency_key.map_or(Ok(None), |once| stored_reply(txn, once));
@@ -88,11 +88,11 @@ pub fn outcome_of_fenced<T: MetadataRead>(
             tables.get(&keys::session(id))?.map(|bytes| SessionRecord::decode(&bytes)).transpose()?;
         Ok(session.is_some_and(|session| (session.ended || session.epoch != epoch) && session.answered < seq))
     };
-    // Call `is_final` both before and after reading the reply. Only if both calls return true does a missing
-    // reply prove that the command was not applied:
-    // - Before the read, the session must already be fenced. Otherwise the command could still be applied
-    //   after the read.
-    // - After the read, the session must still exist. Otherwise the reply could have been deleted with the
+    // Check the session's state both before and after reading the stored reply. A missing reply proves that
+    // the command was not applied, but only under two conditions:
+    // - Before the read, the session was already fenced. Otherwise the command could still be applied after
+    //   the read.
+    // - After the read, the session still exists. Otherwise the reply could have been deleted with the
     //   session.
     let (was_final, reply) = (is_final()?, tables.get(&keys::reply(id, seq))?);
     match reply {

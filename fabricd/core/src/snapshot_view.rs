@@ -12,8 +12,9 @@ use crate::record::{SnapshotRecord, birth};
 /// The number of records fetched per scan.
 const SCAN_BATCH: usize = 256;
 
-/// A view of the metadata as it was after commit `seq`. Snapshots preserve only some kinds of record (see
-/// `keys::is_versioned`). For all other kinds, the view returns the current value.
+/// A view of the metadata as it was after a past commit. The field `seq` holds that commit's sequence number.
+/// Snapshots preserve only some kinds of record (see `keys::is_versioned`). For all other kinds, the view
+/// returns the current value.
 #[derive(Debug)]
 pub struct SnapshotView<'a, T: ?Sized> {
     tables: &'a T,
@@ -107,9 +108,9 @@ impl<T: MetadataRead + ?Sized> MetadataRead for SnapshotView<'_, T> {
         let mut from = from.to_vec();
         while out.len() < max && from.as_slice() < to {
             let page = self.tables.scan(&from, to, SCAN_BATCH)?;
-            // Also scan the history table, for the key range that `page` covers. `page` holds only current
-            // records. The history table holds the records that were overwritten or deleted after the
-            // snapshot.
+            // The scan above found only current records. The snapshot also contains records that have since
+            // been overwritten or deleted. Those are in the history table, so scan that table for the same
+            // key range.
             let mut next = to.to_vec();
             if page.len() == SCAN_BATCH
                 && let Some((key, _)) = page.last()

@@ -26,9 +26,9 @@ pub(crate) struct Txn<'a, T> {
     /// For each stripe that the command adds, the nodes that store its shards.
     pub(crate) placed: &'a [(StripeId, Placement)],
     pub(crate) effects: Vec<CommandEffect>,
-    /// Adjustments to quota usage that have not been applied yet. They arise when a directory with its own
-    /// quota gets a different enclosing quota. The directory's usage must then move from the old enclosing
-    /// quota to the new one.
+    /// Adjustments to quota usage that have not been applied yet. Directory quotas can be nested, and an
+    /// inner quota's usage also counts against the outer quota. If a command puts an inner quota under a
+    /// different outer quota, this map records the usage to transfer.
     pub(crate) moved: BTreeMap<Account, Charge>,
     /// True if this command may exceed quotas. Its usage is still counted.
     pub(crate) ignores_quotas: bool,

@@ -49,8 +49,10 @@ pub trait LeaseClientTransport: Send + Sync + 'static {
     /// If the leader is unreachable. The caller retries.
     fn open(&self) -> Result<OpenedSession>;
 
-    /// Tells the connection's metadata cache when the session expires; see [`LeasedCache::valid_until`]. For
-    /// a new session, this is called after the `Hello` message has been sent.
+    /// Tells the transport when the session expires. The transport has its own cache of metadata, which is
+    /// valid only until then. See [`LeasedCache::valid_until`].
+    ///
+    /// For a new session, this is called after the `Hello` message has been sent.
     fn valid_until(&self, _micros: u64) {}
 }
 
@@ -284,9 +286,9 @@ impl LeaseClient {
         self.shared.step(LeaseInput::Disconnected);
     }
 
-    /// Lets the caller hand the session and its leases over to another process. They are passed to the
-    /// callback `act`, and cannot change while it runs. If the session may have expired, this skips the
-    /// callback and returns `None`.
+    /// Calls the callback `act` with the current session and its leases, so that they can be handed over to
+    /// another process. The session and the leases cannot change while the callback runs. If the session may
+    /// have expired, this skips the callback and returns `None`.
     pub fn with_handoff<R>(&self, act: impl FnOnce(LeaseHandoff) -> R) -> Option<R> {
         let state = lock(&self.shared.state);
         state.client.holdings().map(act)
@@ -357,8 +359,9 @@ impl LeaseClientShared {
                     continue;
                 }
             };
-            // If the request had to wait for its leases, queue it for a background thread. A request that did
-            // not wait is not in `parked`. Such a request runs directly on the thread that started it.
+            // If the request had to wait for its leases, queue it to run on a background thread. Only such
+            // requests are in the map `parked`. A request that got its leases immediately runs on the thread
+            // that started it.
             if let Some(parked) = state.parked.remove(&request) {
                 state.ready.push_back((parked, outcome));
                 self.ready.notify_one();

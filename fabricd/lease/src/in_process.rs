@@ -18,8 +18,9 @@ use crate::{LeaseClient, LeaseClientTransport, LeaseServer, OpenedSession, now};
 /// The session ID of the embedded mount. This session is not recorded in the metadata.
 const IN_PROCESS_SESSION: SessionId = SessionId(0);
 const EPOCH: Epoch = Epoch(1);
-/// The lease limits for the mount that runs inside the daemon. The renewal interval is so long that the lease
-/// client never renews its own session. The function `deliver` renews the session instead.
+/// The lease limits for the mount that runs inside the daemon. They turn off the lease client's own session
+/// renewals, by setting the field `renew` to a practically infinite interval. The function `deliver` renews
+/// the session instead.
 const LIMITS: LeaseLimits = LeaseLimits { renew: u64::MAX / 2, ..LeaseLimits::DEFAULT };
 /// The interval between session renewals.
 const RENEW_INTERVAL: Duration = Duration::from_millis(500);
@@ -103,9 +104,9 @@ fn deliver(
             _ => {}
         }
         was_leader = is_leader;
-        // Renew the session by faking the leader's response. The session must expire at `until`, the earliest
-        // time at which another machine could become the leader. The client adds `ttl` to the timestamp, so
-        // subtract `ttl` here.
+        // Renew the session by faking the leader's response. The session must expire by the time that another
+        // machine could become the leader. The variable `until` holds that time. The client computes the
+        // expiry as `sent + ttl`, so set `sent` to `until - ttl`.
         client.receive(EPOCH, ToClient::Renewed { sent: until.saturating_sub(LIMITS.ttl), alone: false });
     }
 }

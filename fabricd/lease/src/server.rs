@@ -19,8 +19,8 @@ const STORE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often `recall_all` checks whether its recalls have completed.
 const RECALL_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The polling interval of a metadata change that is waiting for mounts to return their read leases. At each
-/// poll, the waiting thread checks whether it should give up.
+/// How often a thread checks whether it should give up waiting for read leases. Before a thread changes
+/// metadata, it must wait for the mounts to return their read leases.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A callback that sends a message to one session. It must preserve message order and must not block.
@@ -69,11 +69,15 @@ impl LeaseClock {
         Self { time: seen, seen }
     }
 
-    /// Advances the lease clock. `seen` is the current system time.
+    /// Advances the lease clock by the time since its last update. The parameter `seen` is the current system
+    /// time.
     ///
-    /// The elapsed time is capped at [`SLEEP_MAX`], and then divided by `slowdown`. Updates normally come at
-    /// least once per `SLEEP_MAX`. A longer gap means that the process was paused and could not receive
-    /// renewals, so that gap must not make sessions expire.
+    /// At most [`SLEEP_MAX`] of that time counts. Updates normally come at least that often, so a longer gap
+    /// means that the process was paused. A paused process cannot receive renewals, so the pause must not
+    /// make sessions expire.
+    ///
+    /// The counted time is then divided by the factor `slowdown`, which exceeds 1 while the leader is
+    /// overloaded.
     fn advance(&mut self, seen: u64, leads: bool, slowdown: u32) -> u64 {
         if leads {
             self.time += (seen - self.seen).min(SLEEP_MAX.as_micros() as u64) / u64::from(slowdown.max(1));
@@ -86,7 +90,8 @@ impl LeaseClock {
 struct LeaseServerState {
     table: LeaseTable,
     outboxes: BTreeMap<SessionId, SessionOutbox>,
-    /// The decisions to fence or close a session that have not been written to the durable session store yet.
+    /// The queue of updates that still have to be written to the durable session store. Each update fences or
+    /// closes one session.
     pending_writes: VecDeque<LeaseAction>,
     /// When the background thread wakes next.
     timer_at: u64,
@@ -345,8 +350,8 @@ impl LeaseServer {
         self.shared.step(&mut lock(&self.shared.state), LeaseEvent::SupportsFlush(session));
     }
 
-    /// Returns the sessions that a new leader may end as soon as it knows that this machine is down. A
-    /// session is included if both of these are true:
+    /// Returns the sessions that cannot outlive this machine's leadership. If this machine goes down, a new
+    /// leader may end them without waiting. A session is included if both of these are true:
     /// - Its mount runs on this machine.
     /// - It is certain to expire before another machine can become the leader.
     #[must_use]

@@ -9,13 +9,14 @@ use std::time::Duration;
 const INITIAL_ELECTION_DELAY: u64 = 500_000;
 /// The maximum number of times that the election delay doubles, which caps it at 8 s.
 const ELECTION_DOUBLINGS: u32 = 4;
-/// The period that decides whether an election counts as failed, in microseconds.
+/// How long an election's result must last for the election to count as successful, in microseconds.
 ///
 /// After each vote, this machine waits for a backoff delay. This period starts when that delay ends. If the
-/// machine votes in a newer term before the period is over, the earlier election counts as failed.
+/// machine votes in a newer term before the period is over, the earlier election has failed.
 const STABLE: u64 = 3_000_000;
-/// How long an overloaded machine waits for a message from the leader before it may start an election. The
-/// wait is this value times `overload_factor - 1`.
+/// The base delay before an overloaded machine may start an election, counted from the leader's last message.
+/// The actual delay is this value times `overload_factor - 1`. The overload factor is 1 on a machine that is
+/// not overloaded, so such a machine has no extra delay.
 const OVERLOAD_DELAY: u64 = 1_000_000;
 
 /// Delays this machine's next election, and doubles the delay after each election that failed.
@@ -29,9 +30,11 @@ pub(crate) struct ElectionBackoff {
 }
 
 impl ElectionBackoff {
-    /// Records that this machine's vote in `term` has reached the disk, and starts the delay before its next
-    /// election. The time spent writing the vote does not count towards the delay. The other machines need
-    /// about as long to write their own votes.
+    /// Records that this machine's vote in the given term has reached the disk. Also starts the delay before
+    /// this machine may begin another election.
+    ///
+    /// The delay starts only after the disk write, so that slow disks do not use it up. The other machines
+    /// need about as long to write their own votes.
     pub(crate) fn voted(&mut self, now: u64, term: u64) {
         if self.term.replace(term).is_some_and(|before| before != term) {
             let has_failed = now < self.until + STABLE;

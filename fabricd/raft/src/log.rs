@@ -29,8 +29,9 @@ pub(crate) struct PersistentState {
     vote: Option<Vote>,
     #[serde(default)]
     committed: Option<LogId>,
-    /// The term that the last log entry must reach before this machine may start an election. Until then, the
-    /// machine is still catching up, and could elect itself with an outdated state. See [`crate::replay`].
+    /// This machine may start an election only once its log has an entry from this term or a later one. Until
+    /// then, the machine is still catching up, and could elect itself with an outdated state. See
+    /// [`crate::replay`].
     #[serde(skip)]
     awaited_term: u64,
     /// The last entry that was purged from the log.
@@ -53,10 +54,10 @@ pub(crate) struct RaftLog {
     state: Arc<Mutex<PersistentState>>,
     /// Counts modifications of `state`. Incremented only while `state` is locked.
     changes: Arc<AtomicU64>,
-    /// The writer of `raft.json`, which is `None` once the log is closed. The number says which modifications
-    /// are already in the file: it is the value of the counter `changes` at the last write.
+    /// The writer of `raft.json`, and a count of the modifications that are already in the file. The writer
+    /// is `None` once the log is closed. The count is copied from the field `changes` at each write.
     ///
-    /// Lock this mutex before `state`.
+    /// Lock this mutex before the mutex `state`.
     writer: Arc<Mutex<(Option<StateFileWriter>, u64)>>,
     /// The latest vote and the last log entry that are known to be on disk.
     durable: Arc<Mutex<(Option<Vote>, Option<LogId>)>>,
@@ -146,8 +147,8 @@ impl RaftLog {
     /// Checks whether the log is recent enough for this machine to start an election. The answer is passed to
     /// the callback `act`. The log cannot change while the callback runs.
     ///
-    /// The log is recent enough if its last entry is from `term` or from a later term. If an earlier call
-    /// passed a higher term, that higher term is still required.
+    /// The parameter `term` is the minimum Raft term that the last log entry must have. This minimum never
+    /// decreases: the highest value passed in any call so far applies.
     pub(crate) fn check_term(&self, term: u64, act: impl FnOnce(bool)) {
         let mut state = lock(&self.state);
         state.awaited_term = state.awaited_term.max(term);

@@ -92,9 +92,9 @@ impl RaftNetworkV2<Types> for PeerClient {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        // If this machine must not start an election yet, fail instead of sending the pre-vote request. That
-        // is enough to postpone the election. After an election timeout, Raft always holds a pre-vote before
-        // the real vote.
+        // Postpone the election if this machine must not start one yet. To do so, return an error instead of
+        // sending the pre-vote request. A pre-vote is the trial vote that Raft holds after an election
+        // timeout. The real election starts only if the pre-vote succeeds.
         if !lock(&self.network.backoff).allows_election(now(), kos_types::overload_factor()) {
             return Err(RPCError::Unreachable(Unreachable::from_string(
                 "this machine is postponing its election",

@@ -281,8 +281,8 @@ impl Raft {
         });
     }
 
-    /// Returns the Raft voters, as far as this machine knows. While the membership is changing, returns the
-    /// old voters. A majority of them is still required until the change is complete.
+    /// Returns the Raft voters, as far as this machine knows. During a membership change, returns the voters
+    /// from before the change. Raft still needs a majority of those old voters until the change is complete.
     #[must_use]
     pub fn voters(&self) -> BTreeSet<NodeId> {
         voter_sets(&self.core()).into_iter().take(1).flatten().map(|node| NodeId(node as u16)).collect()
@@ -455,9 +455,10 @@ async fn append(core: &Core, log: &RaftLog, request: AppendEntriesRequest<Types>
         }
         // Find out whether openraft has accepted the heartbeat, although it has not responded yet.
         //
-        // openraft handles requests in order, so it sees the heartbeat before this query. It rejects a
-        // heartbeat only if its own vote (term and leader) is newer than the heartbeat's vote. So if the two
-        // votes are equal, it has accepted the heartbeat.
+        // To do so, ask openraft for its current *vote*, which names a term and that term's leader. openraft
+        // handles requests in order, so it sees the heartbeat before this query. It rejects a heartbeat only
+        // if it knows a newer vote than the one in the heartbeat. Equal votes therefore mean that the
+        // heartbeat was accepted.
         if core.with_raft_state(move |state| *state.vote_ref() == vote).await.map_err(failed)? {
             return encode(&AppendEntriesResponse::<Types>::Success);
         }
@@ -544,8 +545,9 @@ async fn report_events(core: Core, events: Sender<RaftEvent>) {
         }
         if metrics.changed().await.is_err() {
             let how = metrics.borrow_watched().running_state.clone();
-            // Report that openraft has exited. A normal exit leaves the state `Err(Fatal::Stopped)`. Every
-            // other state is a failure. That includes `Ok`, because a panic does not update the state.
+            // Report that openraft has exited. Despite its name, the status `Err(Fatal::Stopped)` means a
+            // normal exit. Every other status is a failure. Even `Ok` is a failure, because a panic ends
+            // openraft without updating the status.
             //
             // Ignore a failed send, because the receiver may already be gone during shutdown.
             _ = events.send(match how {

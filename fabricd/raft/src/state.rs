@@ -94,9 +94,10 @@ impl ClusterStateMachine {
         _ = self.events.send(RaftEvent::Applied(entry, cluster_state));
     }
 
-    /// Applies one committed entry to the cluster state. If the cluster state rejects the entry, that is
-    /// reported inside the `ApplyOutcome`. The outer `Err` means that this machine cannot decode the entry.
-    /// The machine must then stop, and must not skip the entry.
+    /// Applies one committed entry to the cluster state. This can fail in two ways:
+    /// - `Ok(Err(_))` means that the cluster state rejected the entry.
+    /// - `Err(_)` means that this machine cannot decode the entry. The machine must then stop, and must not
+    ///   skip the entry.
     fn apply_command(&self, change: &RaftCommand) -> Result<ApplyOutcome> {
         let entry = match change {
             RaftCommand::Begin(text) => {

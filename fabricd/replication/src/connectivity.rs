@@ -77,11 +77,11 @@ impl ReplicaInner {
         spawned.map(drop).map_err(|e| Error::io("metadata: thread", &e))
     }
 
-    /// Decides whether to transfer the leadership to a better-connected machine. `better` is the candidate
-    /// that the latest search found. Returns that candidate to start the transfer, or `None` to wait.
+    /// Decides whether to transfer the leadership to a better-connected machine. The leader searches for such
+    /// a machine repeatedly. The parameter `better` is the result of the latest search.
     ///
-    /// If the previous search found no candidate, the new result is not trusted yet. The next search must
-    /// find a candidate too.
+    /// Returns that machine, unless the search before the latest one found nothing. In that case it returns
+    /// `None`, and one more search must confirm that a better machine exists.
     ///
     /// This avoids needless transfers. When a machine returns from an outage, its peers regain contact at
     /// slightly different times. A peer can then briefly appear better connected than the leader.

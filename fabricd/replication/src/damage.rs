@@ -47,8 +47,9 @@ impl ReplicaInner {
     /// Returns true if the local replica is damaged, and another machine is expected to take over as the
     /// leader. A takeover is expected in two cases:
     /// - Another machine has an in-sync replica.
-    /// - Another machine with a replica is reachable, and the damage was found less than `CATCH_UP` ago. This
-    ///   gives that replica time to get in sync, for example after a restart of the whole cluster.
+    /// - Another machine is reachable and has a replica that may still catch up, for example after a restart
+    ///   of the whole cluster. This case applies only for a limited time (`CATCH_UP`) after the damage was
+    ///   found.
     pub(crate) fn awaits_intact_replica(&self) -> bool {
         let Some(found) = self.replica_db().ok().and_then(|tables| tables.damaged_since()) else {
             return false;

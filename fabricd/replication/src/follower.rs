@@ -61,9 +61,9 @@ impl ReplicaInner {
         } else if history.last().number > 0 {
             resync::remove_old(&self.dir)?;
         }
-        // Find out whether an empty replica is new or has lost its data. A new replica had nothing to lose,
-        // so it counts as up to date. But if the cluster state lists the replica as in sync, the replica once
-        // held data, and that data has disappeared.
+        // Find out whether an empty replica is new or has lost its data. Only a new replica counts as up to
+        // date, because it had nothing to lose. If the cluster state lists the replica as in sync, the
+        // replica is not new: it once held data.
         let was_in_sync =
             raft.cluster_state().is_some_and(|cluster_state| cluster_state.in_sync.contains(&self.node_id));
         let is_up_to_date =
@@ -108,11 +108,12 @@ impl ReplicaInner {
                 ReplicationResponse::Raft(self.raft().handle_message(&message)?)
             }
             ReplicationMessage::Replicate { term, request } => {
-                // Execute the request. If this replica is then up to date, record the time in `followed_at`.
+                // Execute the request. If this replica is then up to date, record the current time in the
+                // field `followed_at`.
                 //
-                // The replica is up to date if it has every change that the leader may have acknowledged to a
-                // client. `settled` is the sequence number of the last such change. A leader that is not
-                // serving yet sends `u64::MAX`, which no replica can reach.
+                // The variable `settled` is the sequence number that the replica must reach to be up to date.
+                // It identifies the last change that the leader may have acknowledged to a client. A leader
+                // that is not serving yet sends `u64::MAX`, so that no replica counts as up to date.
                 let settled = if let ReplicationRequest::Append { acknowledged: settled, .. } = request {
                     settled
                 } else {
@@ -184,9 +185,11 @@ impl ReplicaInner {
         let lineage = tables
             .lineage()
             .or_else(|e| if tables.is_damaged() { Ok(Lineage::default()) } else { Err(e) })?;
-        // List the old replicas that are kept for `kos rescue`. Do this only after reading the current
-        // replica. A concurrent resync may turn the current replica into such an old replica. In the opposite
-        // order, both steps could then miss it.
+        // List the old replicas that are kept for `kos rescue`.
+        //
+        // This must come after reading the current replica, because a concurrent resync can retire that
+        // replica at any time. If the list were read first, the replica could be retired between the two
+        // reads. It would then appear in neither result.
         let items = set_aside::list(&self.dir).map_err(|e| Error::io("list set-aside data", &e))?;
         let report = WireSummary {
             lineage,

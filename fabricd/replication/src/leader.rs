@@ -58,8 +58,8 @@ impl LeaderHandle {
         })
     }
 
-    /// Asks Raft to mark `node` as drained. A drained machine gives up its metadata replica and its Raft
-    /// vote. If `is_drained` is false, asks to make the machine a regular member again.
+    /// Proposes a new role for a machine through Raft. If `is_drained` is true, the machine is drained: it
+    /// gives up its metadata replica and its Raft vote. Otherwise the machine becomes a regular member again.
     ///
     /// This does not wait for the proposal to commit, so the caller must repeat the call until it takes
     /// effect. The call does nothing once the machine has the requested role.
@@ -149,8 +149,8 @@ impl LeaderHandle {
     /// Returns the time left on the leader's lease. During that time, the leader can serve replicated data
     /// without contacting other machines.
     ///
-    /// Returns zero if the local replica is damaged and another replica can take over. Clients then retry
-    /// with the next leader, instead of getting a read error from the damaged replica.
+    /// Returns zero if the local replica is damaged and another replica can take over. This stops the leader
+    /// from serving reads that could fail on the damage. Clients retry with the next leader instead.
     #[must_use]
     pub fn lease_remaining(&self) -> Duration {
         if self.0.awaits_intact_replica() {
@@ -270,9 +270,10 @@ impl ReplicaInner {
     fn begin_change(&self, term: u64, count: u64) -> Result<(MutexGuard<'_, ()>, ReplicationRequest, u64)> {
         let until = Instant::now() + RELEASE_TIMEOUT;
         loop {
-            // Check that this machine is still the leader before taking `write_lock`. This avoids a deadlock.
-            // A former leader may be replacing its database in a resync. The resync holds `write_lock`, and
-            // waits for this thread to drop its reference to the old database.
+            // Check that this machine is still the leader before taking `write_lock`. On a former leader,
+            // taking the lock could deadlock with a resync, which replaces the database. The resync holds the
+            // lock while it waits for all references to the old database to be dropped. This thread has such
+            // a reference.
             lock(&self.state).leader_of(term).ok_or_else(not_leader_error)?;
             let write_guard = lock(&self.write_lock);
             {

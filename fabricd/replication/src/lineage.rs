@@ -3,14 +3,14 @@
 //! Normally such changes were never acknowledged to a client, so dropping them is safe. The exception is a
 //! leader whose disk was restored from an old image. That leader can also lack acknowledged changes.
 //!
-//! Lineages tell the two cases apart. A *lineage* is a series of terms in which no acknowledged change can
-//! have been lost:
-//! - A new leader that was an up-to-date follower moments ago has every acknowledged change. It continues the
-//!   current lineage.
-//! - Any other new leader starts a new lineage, with the first change of its term.
+//! To tell the two cases apart, every replica stores a marker, called its *lineage*. The marker changes
+//! whenever acknowledged changes may have been lost:
+//! - A new leader keeps the marker if it was an up-to-date follower moments ago. Such a leader has every
+//!   acknowledged change.
+//! - Any other new leader writes a new marker, as part of the first change of its term.
 //!
-//! A replica's extra changes are certain to be unacknowledged only if the replica and the leader have the
-//! same lineage.
+//! If a replica has the same marker as the leader, its extra changes were never acknowledged. If the markers
+//! differ, they may have been.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -24,14 +24,15 @@ use crate::messages::{ReplicationMessage, ReplicationResponse};
 /// The database key that stores the [`Lineage`], a marker for detecting a rolled-back leader. Release 0.1.0
 /// replicates this key but does not read it.
 pub(crate) const KEY: &[u8] = b"u";
-/// The explanation that the user sees for an old replica that is kept for `kos rescue`. This text is used if
-/// the replica may hold acknowledged changes that the cluster lacks.
+/// A message that tells the user why an old replica was kept for `kos rescue`. It is used when the cluster
+/// may be missing some of that replica's acknowledged changes.
 pub(crate) const ABANDONED: &str = "a metadata replica with changes that the cluster does not have";
-/// A new leader is trusted to have every acknowledged change if it was an up-to-date follower at most this
-/// long ago. The value is in microseconds.
+/// How recently a new leader must have been an up-to-date follower, in microseconds. Within this time, the
+/// leader is trusted to have every acknowledged change.
 ///
-/// A normal failover takes less time than this. A rollback takes longer: the other machines would have to
-/// accept more changes, stop, and be restored from older disk images.
+/// The time is long enough for a normal failover. It is too short for the cluster to be rolled back. For a
+/// rollback, the other machines would have to accept more changes, stop, and be restored from older disk
+/// images.
 const FOLLOWED_WITHIN: u64 = 30_000_000;
 /// The timeout for requesting a peer's replica summary.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -73,12 +74,13 @@ impl Lineage {
 
     /// Returns true if two different leaders have used the same term number, as can happen after a rollback.
     ///
-    /// The arguments describe another replica. `last` is that replica's last change, and `other` is its
-    /// `Lineage` marker.
+    /// This compares two replicas. `self` is the first replica's `Lineage` marker. The parameters are the
+    /// second replica's last change and its marker.
     ///
-    /// A leader wrote the marker `self` as its first change in the term `self.term`. A replica whose last
-    /// change came from that leader must therefore have the same marker. If the term matches but the marker
-    /// differs, the change came from a different leader.
+    /// The first replica's marker was written by some leader, at the very start of that leader's term.
+    /// Suppose that the second replica's last change has the same term number. If that change came from the
+    /// same leader, the two markers must be equal. Different markers therefore prove that there were two
+    /// leaders.
     #[must_use]
     pub fn reuses_term_of(self, last: LogPosition, other: Self) -> bool {
         self != Self::default() && self != other && self.term == last.term
@@ -87,8 +89,9 @@ impl Lineage {
 
 /// Returns true if replacing an old replica with a new replica could lose acknowledged changes.
 ///
-/// `old` is the old replica's last change. `new` describes all changes in the new replica. Each is paired
-/// with that replica's `Lineage`, the marker for detecting a rolled-back leader.
+/// The first argument describes the old replica by its last change. The second argument describes the new
+/// replica by its whole history of changes. Each argument also includes the replica's `Lineage`, a marker for
+/// detecting a rolled-back leader.
 pub(crate) fn was_abandoned(
     (old, old_lineage): (LogPosition, Lineage),
     (new, lineage): (&TermHistory, Lineage),
@@ -143,9 +146,9 @@ impl LeaderHandle {
                 // The machine does not understand the request, which means that it runs release 0.1.0. Report
                 // no divergence, because that release does not keep diverged replicas.
                 Err(e) if e.kind() == Kind::Invalid => Divergence::None,
-                // After any other failure, it is unknown whether the machine holds changes that the leader
-                // lacks. For example, a machine cannot answer while it has no cluster state. Such a machine
-                // may just have moved a diverged replica away for `kos rescue`.
+                // Treat any other failure as `Unknown`, because the machine may hold changes that the leader
+                // lacks. For example, it may just have moved a diverged replica away for `kos rescue`. It
+                // then cannot answer until it has received the cluster state again.
                 _ => Divergence::Unknown,
             }
         };

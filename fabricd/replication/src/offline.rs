@@ -137,11 +137,10 @@ impl OfflineReplica<'_> {
     /// # Errors
     /// `Io`.
     pub fn replace_if_damaged(&self, cluster_state: &ClusterState, peers: &[ReplicaSummary]) -> Result<()> {
-        // Decide whether to examine the replica for damage. Normally this is needed only if the replica is
-        // already marked as damaged.
-        //
-        // It is also needed if this machine is about to join a cluster that `kos recover` created. This is
-        // the last chance to ask the peers for a replacement, because joining resets the local cluster state.
+        // Return early unless the replica must be checked for damage. The check is needed in two cases:
+        // - The replica is already marked as damaged.
+        // - This machine is about to join a cluster that `kos recover` created. Joining resets the local
+        //   cluster state, so this is the last chance to ask the peers for a replacement.
         let joins_successor = peers.iter().any(|peer| peer.cluster_state.id != cluster_state.id);
         if !self.is_damaged() && !joins_successor {
             return Ok(());

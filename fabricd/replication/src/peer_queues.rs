@@ -121,8 +121,8 @@ impl PeerQueues {
         })
     }
 
-    /// Returns true if `node` has received the cluster's keys and member list. Only the most recently
-    /// finished delivery counts.
+    /// Returns true if the latest attempt to send the cluster's keys and member list to `node` succeeded. An
+    /// attempt that is still in progress is ignored.
     pub(crate) fn has_cluster_files(&self, node: NodeId) -> bool {
         lock(&self.deliveries).get(&node).is_some_and(|delivered| !delivered.bytes.is_empty())
     }

@@ -49,8 +49,9 @@ pub struct ReplicaConfig {
     /// A function that builds an archive of the cluster's keys and member list from the files in a directory.
     /// It fails with `NotFound` if the files do not exist.
     ///
-    /// Another machine asks for this archive when it runs `kos recover`. A follower already stores the files
-    /// as an archive. The most recent leader stores them unpacked, so it needs this function.
+    /// Another machine asks for this archive when it runs `kos recover`. The function is needed only if this
+    /// machine was the most recent leader, because a leader stores the files unpacked. A follower already
+    /// stores them as an archive.
     pub pack_cluster_files: fn(&Path) -> io::Result<Vec<u8>>,
 }
 
@@ -71,7 +72,7 @@ pub enum ReplicaRole {
     Leader {
         /// The term to pass to [`Replica::leader_handle`].
         term: u64,
-        /// The new term minus the term in which the replica's last change was written.
+        /// The number of election terms that have passed since the replica's last change was written.
         terms_elapsed: u64,
         /// True if the failover may have lost changes that were already acknowledged to clients. Only changes
         /// that were not yet synced to disk can be affected.

@@ -194,11 +194,11 @@ impl ReplicaDb {
         Ok(Some(before.extended_to(LogPosition { term, number: self.last_sequence() })))
     }
 
-    /// Builds the first batch that a new leader writes in `term`.
+    /// Builds the first write batch of a new leader's term.
     ///
-    /// The batch stores the new term and the history `before`, which gives the last sequence number of each
-    /// earlier term. If `lineage` is given, the batch stores it too. A lineage is a marker for detecting a
-    /// rolled-back leader.
+    /// The batch stores the number of the new term. It also stores the last sequence number of each earlier
+    /// term, taken from the parameter `before`. If the caller passes a `Lineage`, the batch stores that too.
+    /// A lineage is a marker for detecting a rolled-back leader.
     pub(crate) fn term_start_batch(
         before: &TermHistory,
         term: u64,
@@ -246,11 +246,11 @@ impl ReplicaDb {
         }
     }
 
-    /// Packs consecutive changes into one message payload. The first change has the sequence number `number +
-    /// 1`. Packing stops at `upto`, or earlier if the payload is full.
+    /// Packs consecutive changes into one message payload. It packs the changes with sequence numbers in the
+    /// range `number + 1..=upto`, and stops early if the payload is full.
     ///
     /// Returns the payload and the sequence number of its last change. The payload is empty if the
-    /// write-ahead log no longer has the first change.
+    /// write-ahead log no longer has the first requested change.
     pub(crate) fn changes_after(&self, number: u64, upto: u64) -> Result<(Vec<u8>, u64)> {
         let (mut data, mut last) = (Vec::new(), number);
         let mut add = |change: &[u8], data: &mut Vec<u8>| {

@@ -38,9 +38,12 @@ pub(crate) fn recover_db_dir(dir: &Path) -> Result<PathBuf> {
     let tables = dir.join(METADATA_DIR);
     let recover = || {
         fs::create_dir_all(dir)?;
-        // Finish replacing the database if a crash came between the two renames. In that state, the old
-        // database has been renamed to `OLD`, but the downloaded database is still in `NEW`. The download is
-        // safe to use, because the renames start only after it is complete.
+        // Finish replacing the database if a crash interrupted that step. The replacement takes two renames.
+        // The first moves the old database to the directory `OLD`. The second moves the downloaded database
+        // from the directory `NEW` into place.
+        //
+        // If only the first rename happened, do the second now. This is safe, because the renames start only
+        // after the download is complete.
         if !tables.exists() && dir.join(OLD).exists() && dir.join(NEW).exists() {
             fs::rename(dir.join(NEW), &tables)?;
             sync(dir)?;
@@ -114,8 +117,8 @@ pub(crate) fn read_chunk(dir: &Path, receiver: NodeId, name: &str, at: u64) -> R
     read().map_err(|e: io::Error| resync_error(&e))
 }
 
-/// Downloads `files` into the directory `NEW`, syncs them, and returns that directory. `fetch` returns the
-/// chunk of a file that starts at the given offset.
+/// Downloads the given files into a staging directory (`NEW`), syncs them, and returns that directory. The
+/// callback `fetch` downloads one chunk, given a file name and an offset.
 pub(crate) fn download_files(
     dir: &Path,
     files: &[(String, u64)],

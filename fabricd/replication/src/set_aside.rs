@@ -18,18 +18,19 @@ pub const SHARDS: &str = "shards";
 const INFIX: &str = ".before-";
 /// The name of the file that explains why a directory is kept for `kos rescue`.
 ///
-/// A directory without this file is never deleted automatically. It was created by an earlier release, which
-/// kept such directories permanently.
+/// Earlier releases did not write this file, and kept such directories permanently. A directory without the
+/// file is therefore never deleted automatically.
 const REASON: &str = "KOSFS-SET-ASIDE";
 /// The name of the file that records when the user was warned that a directory will be deleted.
 const WARNED: &str = "KOSFS-WARNED";
 const DAY: u64 = 24 * 3600;
 const RETENTION: u64 = 7 * DAY;
-/// The minimum notice that the user gets before a full disk causes old data to be deleted early, in seconds.
+/// The minimum time between warning the user and deleting old data when the disk is full, in seconds.
 const NOTICE_WHEN_FULL: u64 = 60;
 const LOW_BYTES: u64 = 10 << 30;
-/// A disk with less free space than this counts as full. The value is above the 64 MiB at which the node
-/// starts refusing new shards. Old data can therefore be deleted before writes fail.
+/// A disk with less free space than this counts as full, so old data on it is deleted early. The node refuses
+/// new shards once less than 64 MiB is free. This threshold is higher, so that the deletion can happen before
+/// writes fail.
 const FULL_BYTES: u64 = 256 << 20;
 
 /// A directory of data that the cluster no longer uses. It holds either an old metadata replica or shards. It
@@ -114,10 +115,11 @@ pub fn list(dir: &Path) -> io::Result<Vec<SetAsideItem>> {
     Ok(items)
 }
 
-/// Describes all data that a node keeps for `kos rescue`, with one line per directory. `state` is the node's
-/// first data directory. Two places are searched:
-/// - `state` itself, which holds any such data from when the node was standalone.
-/// - The subdirectory `state/replica_dir`.
+/// Describes all data that a node keeps for `kos rescue`, with one line per directory. Two places are
+/// searched:
+/// - The node's first data directory, given by the parameter `state`. It holds data that was kept while the
+///   node was standalone.
+/// - The replica's subdirectory in that data directory. The parameter `replica_dir` gives its name.
 #[must_use]
 pub fn describe_all(state: &Path, replica_dir: &str) -> Vec<String> {
     [describe(state), describe(&state.join(replica_dir))].concat()
@@ -161,9 +163,9 @@ fn unused_path(dir: &Path, kind: &str) -> PathBuf {
 /// If the replica cannot be moved.
 pub fn replica(dir: &Path, from: &Path, reason: &str) -> io::Result<PathBuf> {
     let path = unused_path(dir, METADATA_DIR);
-    // Write the `REASON` file before the rename, because `list` ignores directories without that file. The
-    // replica must be listed as soon as it has moved. Otherwise the leader would not know about the replica,
-    // and would free the shards that only this replica references.
+    // Write the `REASON` file before the rename, so that the moved replica is visible immediately. The
+    // function `list` ignores directories without that file. If the leader missed the replica even briefly,
+    // it could free shards that only this replica references.
     atomic_file::write(from, REASON, reason)?;
     fs::rename(from, &path)?;
     File::open(dir)?.sync_all()?;

@@ -67,8 +67,9 @@ impl ReplicaSummary {
     /// Returns a sort key that is higher for a more recent cluster state. The key is `(term offset, Raft log
     /// index)`.
     ///
-    /// The log index alone is not enough, because `kos recover` restarts the Raft log. The term offset is a
-    /// number that the cluster adds to Raft's terms. Every `kos recover` raises it.
+    /// The log index normally shows which state is newer, but `kos recover` restarts the Raft log. The term
+    /// offset is therefore compared first. It is a number that the cluster adds to Raft's terms, and every
+    /// `kos recover` raises it.
     const fn state_version(&self) -> (u64, u64) {
         (self.cluster_state.term(0), self.position.applied)
     }
@@ -83,8 +84,9 @@ impl ReplicaSummary {
         peers.iter().any(|peer| peer.is_in_sync() && latest.cluster_state.in_sync.contains(&peer.node))
     }
 
-    /// Returns true if separate runs of `kos recover` have split one cluster in two, with this peer and the
-    /// local machine on different sides. `own` is the local machine's cluster state.
+    /// Returns true if this peer and the local machine have ended up in two rival clusters. That happens when
+    /// `kos recover` is run separately on two parts of one cluster. The parameter `own` is the local
+    /// machine's cluster state.
     pub(crate) fn was_recovered_apart_from(&self, own: &ClusterState) -> bool {
         let (ours, theirs) = (own.cluster_ids(), self.cluster_state.cluster_ids());
         let is_related = ours.iter().any(|id| theirs.contains(id));

@@ -42,8 +42,9 @@ impl SyncMarker {
         let file = File::options().create(true).truncate(false).write(true).open(path);
         let file = file.map_err(|e| Error::io("metadata: access the record of the last sync", &e))?;
         let marker = Self { file, upto: Mutex::new(upto) };
-        // Write the marker file, and then restore its previous modification time. That time is reported as
-        // the time of the last synced change, and no new change is being synced here.
+        // Write the marker file, but preserve its modification time. Other code reads the modification time
+        // to learn when a change was last synced. This write syncs no new change, so it must not advance that
+        // time.
         let written = marker.file.metadata().and_then(|metadata| {
             marker.write(upto)?;
             marker.file.set_modified(metadata.modified()?)

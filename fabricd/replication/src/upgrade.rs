@@ -4,9 +4,9 @@
 //! The leader polls the machines for their versions. It cannot rely on announcements, because a machine that
 //! was downgraded to version 1 does not announce the downgrade.
 //!
-//! The leader must check all machines and mounts itself before it proposes the new version.
-//! `ClusterState::apply` also checks the proposal, but considers only the machines with replicas. That
-//! function cannot be made stricter, because it must give exactly the same results as in version 1.
+//! The leader must check all machines and mounts before it proposes the new version. It cannot leave this to
+//! `ClusterState::apply`, which checks only the machines that hold replicas. That function cannot be made
+//! stricter. It must accept exactly the same proposals as it does on machines that run version 1.
 
 use std::collections::BTreeMap;
 use std::thread;

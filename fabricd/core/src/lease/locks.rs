@@ -86,8 +86,8 @@ impl LockTable {
     /// Takes a lock. The new lock replaces any locks that the same owner has in that range. If another
     /// owner's lock conflicts and `wait` is set, the request is queued.
     ///
-    /// Returns the answer, and any waiting requests that were granted as a side effect. That can happen when
-    /// a read lock replaces a write lock.
+    /// Returns the outcome of this request, and a list of other requests that were granted as a side effect.
+    /// Waiting requests can be granted when the new lock downgrades a write lock to a read lock.
     pub fn set(&mut self, ino: Ino, lock: RangeLock, wait: Option<LockWaiter>) -> (Answer, Vec<LockWaiter>) {
         // Check that the session has room for two more locks. That is the worst case: a new lock in the
         // middle of an existing lock turns one entry into three.

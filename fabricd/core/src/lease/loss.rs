@@ -14,8 +14,9 @@ impl MountLeaseState {
     }
 
     fn abandon(&mut self) {
-        // Empty the caches now. If requests are still running, plan to do so again after they finish. They
-        // may still buffer writes or fill the page cache.
+        // Empty the caches now. Requests that are still running may buffer more writes or refill the page
+        // cache. If there are such requests, set `again`, so that the caches are emptied once more after the
+        // requests finish.
         self.phase = SessionPhase::Abandoning { again: !self.running.is_empty() };
         self.out.push(LeaseOutput::Abandon);
     }

@@ -42,8 +42,8 @@ pub struct LeaseLimits {
     /// sooner.
     pub ttl: u64,
     /// How long a session stays valid after a renewal, if its mount is not on the leader's machine. This is
-    /// shorter than the normal lifetime (`ttl`). If the mount's machine loses power, other mounts can get its
-    /// leases in less than 3 s.
+    /// shorter than the normal session lifetime, the field `ttl`. The short time limits the delay when the
+    /// mount's machine loses power. Other mounts can then take over the dead mount's leases in less than 3 s.
     pub ttl_remote: u64,
     /// The extra time that the leader waits before it expires a session. It covers clock drift and the time
     /// that the mount needs to empty its caches.
@@ -105,8 +105,9 @@ impl LeaseLimits {
     /// Returns the leader's limits, adjusted for the given failure timeout. With a longer timeout, the leader
     /// waits longer before it revokes an unresponsive session.
     ///
-    /// The extra time is added to the leader's grace period (`margin`). It cannot be added to the session
-    /// lifetime (`ttl`). Each mount has its own copy of `ttl`, from which it computes its session's expiry.
+    /// The extra time is added to the leader's grace period, the field `margin`. The session lifetime, the
+    /// field `ttl`, must stay the same on the leader and on all mounts. Each mount computes its session's
+    /// expiry from its own copy of that field.
     #[must_use]
     pub const fn for_leader(timeout: FailureTimeout) -> Self {
         let Self { ttl, margin, recall, .. } = Self::DEFAULT;
@@ -115,8 +116,9 @@ impl LeaseLimits {
 
     /// Returns how long to wait before renewing a session. `left` is the time until the session expires.
     ///
-    /// The aim is to renew every session equally long before its expiry, whatever its lifetime. All sessions
-    /// then survive equally long pauses. As a result, short-lived sessions are renewed more often.
+    /// The aim is to renew a session when a fixed amount of time is left. That reserve lets the session
+    /// survive a pause, and is the same for all sessions. A session with a short lifetime reaches the reserve
+    /// sooner, so it is renewed more often.
     fn renewal_delay(&self, left: u64) -> u64 {
         let spare = left.saturating_sub(self.ttl.saturating_sub(self.renew));
         spare.max(self.renew / 4).min(left / 3)

@@ -117,8 +117,8 @@ impl LeaseTable {
 
     /// Returns the leases of other sessions that conflict with the wanted lease.
     ///
-    /// Call `expand_conflicting` first. Most shared leases are stored as bits in a bitmap, where this
-    /// function does not look. That call converts them to `LeaseRange` records.
+    /// This function sees only leases that are stored as `LeaseRange` records. Most shared leases are stored
+    /// in a bitmap instead. Call `expand_conflicting` first, to convert the relevant ones to records.
     pub(super) fn blockers(&self, session: SessionId, want: &LeaseSpec) -> impl Iterator<Item = Blocker> {
         let own = self.inodes.get(&want.ino).into_iter();
         let own = own.flat_map(move |inode| inode.ranges.blocking(session, want).map(|p| (want.ino, *p)));

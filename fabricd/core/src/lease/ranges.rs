@@ -32,8 +32,9 @@ impl LeaseRange {
     /// Returns true if this leased range can be merged with the range `next`, which must start where this one
     /// ends.
     ///
-    /// Both leases must have reached the minimum age `hold`. A younger lease is still protected from recalls.
-    /// Merging would lose the separate grant times on which that protection depends.
+    /// A new lease is protected from recalls for a while after its grant. The parameter `hold` is the length
+    /// of that period. Two leases are merged only after the period has ended for both, because a merged range
+    /// stores only one grant time.
     fn can_merge(&self, next: &Self, now: u64, hold: u64) -> bool {
         let is_same_kind = self.owner == next.owner && self.lane == next.lane && self.mode == next.mode;
         let free = self.recall.is_none() && next.recall.is_none();
@@ -62,19 +63,20 @@ impl LeaseRanges {
         self.0.iter().filter(|range| range.owner == owner).count()
     }
 
-    /// Adds leased ranges without merging them. For each new range, its session must not yet have a lease in
-    /// the same lane. A lane is the aspect of the inode that a lease covers: data, attributes or directory
-    /// entries.
+    /// Adds leased ranges without merging them.
+    ///
+    /// Each lease covers one *lane* of the inode: its data, its attributes or its directory entries. The
+    /// caller must not add a range for a session that already has a lease in that lane.
     pub(super) fn extend(&mut self, new: impl Iterator<Item = LeaseRange>) {
         self.0.extend(new);
     }
 
     /// Adds a lease. The session may already have a lease on some of the same bytes. For those bytes, only
-    /// the stronger lease is kept: exclusive wins over shared. Leases that are being recalled are left alone,
-    /// so they are the only ones that can overlap the new lease.
+    /// the stronger lease is kept: exclusive wins over shared. The exception is a lease that is being
+    /// recalled. It stays unchanged, and may overlap the new lease.
     ///
-    /// Also merges the session's adjacent ranges. `hold` is the minimum age that a range must have to be
-    /// merged.
+    /// Also merges the session's adjacent ranges. The parameter `hold` is the minimum age that a range must
+    /// have to be merged.
     pub(super) fn insert(&mut self, new: LeaseRange, hold: u64) {
         let own = |p: &LeaseRange| p.owner == new.owner && p.recall.is_none();
         self.replace_within(new.lane, new.span, |p| own(p) && p.mode <= new.mode, |_| None);
@@ -99,8 +101,9 @@ impl LeaseRanges {
     /// Marks a session's leases in the byte range `span` as recalled. A lease that extends beyond that range
     /// is split. Returns true if any lease was marked.
     ///
-    /// The leader may resend a recall after a reconnect. The resent recall also marks leases granted since it
-    /// was first sent. Such leases cannot be excluded, because they may have been merged with older leases.
+    /// Even leases that are newer than the recall are marked. This happens when the leader resends an old
+    /// recall after a reconnect. The newer leases may have been merged with older ones, so they cannot be
+    /// told apart.
     pub(super) fn mark_recalled(
         &mut self,
         owner: SessionId,

@@ -96,9 +96,11 @@ impl LeaseTable {
         }
     }
 
-    /// Recalls all read leases when the leader begins to shut down. The shutdown ends with some final
-    /// metadata changes, and read leases must be recalled before any change. A recall at that point would
-    /// never complete, because the leader no longer receives messages by then.
+    /// Recalls all read leases when the leader begins to shut down.
+    ///
+    /// The leader makes some final metadata changes at the end of its shutdown. Mounts must have returned
+    /// their read leases before those changes. The recall is sent this early because the leader later stops
+    /// receiving messages, and would miss the acknowledgements.
     pub(super) fn recall_read_leases(&mut self, now: u64) {
         let holders = self.sessions.iter().filter(|(_, state)| state.read_leases > 0);
         for session in holders.map(|(&session, _)| session).collect::<Vec<_>>() {

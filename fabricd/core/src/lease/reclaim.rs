@@ -24,7 +24,8 @@ const LOCKED_MAX: usize = 1 << 16;
 /// The maximum number of distinct lock grants that are remembered per file. Beyond the limit, old grants are
 /// dropped. To be safe, the leader assumes that a dropped grant conflicted with every lock.
 const GRANTS_MAX: usize = 16;
-/// The maximum number of sessions in each of `Reclaims::fenced` and `Reclaims::released`.
+/// The maximum number of sessions that the leader remembers for lock reclaims. The limit applies separately
+/// to the maps `Reclaims::fenced` and `Reclaims::released`.
 const SESSIONS_MAX: usize = 4096;
 
 /// A logical timestamp. It is a counter that gives the order of the events recorded by this leader.
@@ -34,8 +35,8 @@ type Tick = u64;
 #[derive(Debug, Default)]
 struct Grants {
     latest: Tick,
-    /// Marks how far old grants have been dropped from `locks`. Grants made at or before this logical time
-    /// may be missing.
+    /// The logical time up to which the list `locks` may be incomplete. The list has a size limit, so grants
+    /// made at or before this time may have been dropped.
     forgotten: Tick,
     locks: Vec<(Tick, FileLock)>,
 }
@@ -51,8 +52,8 @@ pub struct Reclaims {
     /// time 0 is assumed. Every lock that this leader has granted then counts as a possible conflict.
     released: BTreeMap<SessionId, Tick>,
     locked: BTreeMap<Ino, Grants>,
-    /// Marks how far old grants have been dropped from the map `locked`. Grants made at or before this
-    /// logical time may be missing.
+    /// The logical time up to which the map `locked` may be incomplete. The map has a size limit, so grants
+    /// made at or before this time may have been dropped.
     grants_forgotten: Tick,
 }
 

@@ -72,7 +72,8 @@ pub enum LeaseEvent {
     /// Stops granting leases to client mounts, because a new leader is about to take over. Leases that were
     /// already granted stay valid.
     ///
-    /// This also changes later `RecallAll` events. They skip the mount that runs inside the leader's process.
+    /// After this event, a `RecallAll` event no longer affects the mount that runs inside the leader's
+    /// process.
     StopGranting,
     /// The leader has started accepting connections. Mounts that were connected to the previous leader can
     /// now reconnect.
@@ -88,9 +89,11 @@ pub enum LeaseEvent {
     /// The previous leader's machine is down, and these sessions belonged to mounts on that machine. Each
     /// session expires immediately, unless its mount has contacted this leader.
     MachineDown(Vec<SessionId>),
-    /// Pauses (true) or resumes (false) the granting of leases while a mount on the leader's machine recovers
-    /// from a restart. That mount still has buffered writes from before the restart, and no lease protects
-    /// them. Other mounts must therefore wait until those writes are committed.
+    /// Pauses (true) or resumes (false) the granting of leases.
+    ///
+    /// Granting is paused while a mount on the leader's machine recovers from a restart. That mount still has
+    /// buffered writes from before the restart, and no lease protects them. Other mounts must therefore wait
+    /// until those writes are committed.
     Resuming(bool),
     /// The leader is about to change these inodes. Their read leases are recalled, and no new ones are
     /// granted. See [`LeaseTable::may_change`].
@@ -104,8 +107,9 @@ pub enum LeaseEvent {
 /// An action that the leader must carry out. Actions must be handled in the order in which they are returned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaseAction {
-    /// Send a message to a session's mount. Before sending, confirm that this node had not yet lost the
-    /// leadership when this action was produced. Do not resend the message if the connection breaks.
+    /// Send a message to a session's mount. The message is valid only if this node was still the leader when
+    /// it produced this action. Confirm that before sending. Do not resend the message if the connection
+    /// breaks.
     Send {
         session: SessionId,
         /// The epoch (generation number) of the session that the message is meant for.
@@ -152,11 +156,14 @@ pub(super) struct LeaseSession {
     /// True if the session may hold leases that this leader does not know about. Such leases were granted by
     /// a previous leader. This becomes false once the mount has reported its leases.
     has_unreported_leases: bool,
-    /// The time at which the session expires, or `NEVER` for the embedded mount.
+    /// The time at which the session expires. It is `NEVER` for the mount that runs inside the leader's
+    /// process.
     expires: u64,
-    /// The latest time to which requests from the mount can postpone the session's expiry (see
-    /// `LeaseTable::postpone_expiry`). The first request after a session renewal sets this limit. The next
-    /// renewal clears it.
+    /// The time beyond which the session's expiry cannot be postponed without a renewal.
+    ///
+    /// An ordinary request shows that the mount is alive, so it postpones the expiry (see
+    /// `LeaseTable::postpone_expiry`). The first request after a renewal sets this limit. The next renewal
+    /// clears the limit.
     postponement_limit: Option<u64>,
     /// The time at which the mount first connected to this leader. It is set only for mounts on the leader's
     /// machine.
@@ -377,8 +384,9 @@ impl LeaseTable {
         self.leader_lease_left = time;
     }
 
-    /// Returns the sessions that a future leader may end as soon as it knows that this machine is down. They
-    /// belong to mounts on this machine, and are certain to expire before another leader can be elected.
+    /// Returns the sessions that are certain to expire before another leader can be elected. They belong to
+    /// mounts on this machine. If a future leader learns that this machine is down, it can end these sessions
+    /// without waiting.
     #[must_use]
     pub fn colocated_sessions(&self, now: u64) -> Vec<SessionId> {
         let time = self.limits.ttl + self.limits.margin;
@@ -393,11 +401,11 @@ impl LeaseTable {
         self.sessions.values().any(|session| session.expires != NEVER)
     }
 
-    /// Checks whether the mounts have acknowledged all recalls up to a given recall ID. Returns the answer
-    /// and that ID.
+    /// Checks whether the mounts have acknowledged all recalls up to a cutoff, which is a recall ID. Returns
+    /// `(all acknowledged, cutoff)`.
     ///
-    /// On the first call, pass `None` to use the ID of the newest recall. On later calls, pass the returned
-    /// ID, so that recalls sent in the meantime are ignored.
+    /// On the first call, pass `None`. The newest recall then becomes the cutoff. On later calls, pass the
+    /// returned cutoff, so that recalls sent in the meantime are ignored.
     #[must_use]
     pub fn poll_recalls(&self, since: Option<GrantId>) -> (bool, GrantId) {
         let last = since.unwrap_or(self.last);
@@ -525,9 +533,9 @@ impl LeaseTable {
             entry.expires = entry.expires.max(now + entry.ttl + self.limits.margin);
             entry.postponement_limit = None;
             let term = entry.colocated_since.map_or(entry.ttl, |_| entry.ttl.min(self.leader_lease_left));
-            // Tell the mount how long the renewal lasts. The mount always computes its expiry as the
-            // timestamp in this response plus `limits.ttl`, whatever its kosfs version. To give it a shorter
-            // lifetime, send a correspondingly earlier timestamp.
+            // Tell the mount how long the renewal lasts. The response contains a timestamp, not a duration.
+            // Mounts of all kosfs versions add `limits.ttl` to that timestamp to get the session's expiry
+            // time. To grant a shorter lifetime, backdate the timestamp by the difference.
             let less = self.limits.ttl - term;
             self.send(session, ToClient::Renewed { sent: sent.saturating_sub(less), alone });
         }

@@ -50,9 +50,9 @@ pub(crate) fn create<T: MetadataRead>(
 
 /// Creates a file without a name, as for `O_TMPFILE`.
 ///
-/// Every inode without a name has an *orphan record* in the metadata. For this file, the orphan record stores
-/// the directory in which the file was created. For an unlinked file, the record is empty. This is how the
-/// two kinds of file are told apart.
+/// Every inode without a name has an *orphan record* in the metadata. This function stores the inode number
+/// of the directory `parent` in that record. That distinguishes the new file from an unlinked file, which has
+/// an empty orphan record.
 pub(crate) fn create_unnamed<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     parent: Ino,

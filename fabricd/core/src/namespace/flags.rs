@@ -18,8 +18,8 @@ pub(super) fn check_not_immutable(dir: &Attr) -> Result<()> {
     refuse(dir, IMMUTABLE)
 }
 
-/// Checks that an inode is neither immutable nor append-only. This is required to modify, link or unlink it,
-/// or to remove entries from a directory.
+/// Checks that an inode is neither immutable nor append-only. An inode must pass this check before it is
+/// modified, linked or unlinked. A directory must also pass the check before an entry is removed from it.
 pub(super) fn check_modifiable(attr: &Attr) -> Result<()> {
     refuse(attr, IMMUTABLE | APPEND_ONLY)
 }

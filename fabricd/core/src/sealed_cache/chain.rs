@@ -56,8 +56,9 @@ impl SealedCachePlanner {
             .entries
             .keys()
             .filter(|&&other| !busy.contains(&other) && !tracked.is_fed_by(other, node));
-        // Fetch from the available peer that has cached the most bytes. On a tie, `max_by_key` picks the last
-        // peer, so the new node joins the end of the fetch chain.
+        // Fetch from the available peer that has cached the most bytes. Peers that fetch the same file pass
+        // its data along a chain. On a tie, `max_by_key` picks the last peer, so the new node joins the end
+        // of that chain.
         let from = free.max_by_key(|&&other| self.cached_bytes(other, seal)).copied();
         if let Some(entry) = self.files.get_mut(&ino).and_then(|tracked| tracked.entries.get_mut(&node)) {
             entry.from = from;

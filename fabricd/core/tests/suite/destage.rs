@@ -8,8 +8,8 @@ use kos_types::{FileKind, Ino, Kind, Op, Policy, ROOT, Reply, Result, Source, St
 use crate::fs::Fs;
 use crate::invariants;
 
-/// The maximum size of an inline extent. Each test file has an extent of this size at offset `AT`, directly
-/// followed by another extent.
+/// The maximum size of an inline extent, which is file data stored in the metadata. Each test file has one
+/// extent of this size, at the file offset `AT`. Another extent starts where that one ends.
 const FULL: u64 = INLINE_BYTES_MAX as u64;
 const AT: u64 = 5000;
 

@@ -67,8 +67,8 @@ fn ids_continue_after_clean_shutdown() {
     start(&mut fs, MetadataLoss::Tail);
     let after = allocate_ids(&mut fs);
     assert!(after[0] < before[0] + 50 && after[1..] == [2, 2, 2], "{after:?} after {before:?}");
-    // If the metadata was damaged, IDs must be skipped even after a clean shutdown. Damaged metadata may hold
-    // outdated ID counters.
+    // If the metadata was damaged, the ID counters must jump ahead at startup, even after a clean shutdown.
+    // The stored counters may be outdated, so continuing from them could reuse an ID.
     fs.tables.write(on_clean_shutdown(&fs.tables).expect("ends"));
     start(&mut fs, MetadataLoss::Any);
     assert!(allocate_ids(&mut fs)[3] > 1000);

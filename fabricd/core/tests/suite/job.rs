@@ -504,8 +504,9 @@ fn check(fs: &Fs, seed: u64) {
         let counted = job.tasks;
         assert_eq!(
             (counted.running, counted.started),
-            // Count only the records of tasks whose index is below `counted.started`. A task with a higher
-            // index also has a record if it was cancelled before it could start.
+            // Count only the records of tasks that have started. Those tasks have an index below
+            // `counted.started`. The filter is needed because a task also gets a record if it is cancelled
+            // before it starts.
             (
                 running,
                 counted.done + records.iter().filter(|task| task.index < counted.started).count() as u32
@@ -604,8 +605,9 @@ callback = "http://[::1]:80/x?a=1&b=2""#;
     assert_eq!(words.last().map(String::as_str), Some("http://[::1]:80/x?a=1&b=2"));
     let body = &words[words.len() - 2];
     assert!(body.starts_with(r#"{"id":1,"name":"a\"b","state":"failed","exit":3,"#), "{body}");
-    // Run the callback job to its end, and check that no further job was created. Neither the callback job
-    // nor the job without a callback may trigger another callback.
+    // Run the callback job to its end. A callback job is submitted automatically when another job ends. Then
+    // check that no further job exists. The callback job must not trigger another callback, and neither must
+    // a job that asked for none.
     begin(&mut fs, callback.id).expect("begun");
     end(&mut fs, callback.id, 1, 0).expect("ended");
     assert_eq!(job(&fs.tables, JobId(4)).map_err(|e| e.kind()), Err(Kind::NotFound));

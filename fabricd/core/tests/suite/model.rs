@@ -102,8 +102,9 @@ fn check_deterministic(tables: &InMemoryMetadata, command: &Command, first: &Res
     }
 }
 
-/// Writes a command's changes, and checks that the sequence number rises by one. Also checks which stripes
-/// have lost their last reference. They must be exactly the stripes in `freed`.
+/// Writes a command's changes, and checks that the sequence number rises by one. Also checks that the command
+/// freed exactly the expected stripes, which are given in the parameter `freed`. A stripe is freed when it
+/// loses its last reference.
 fn write_and_check(tables: &mut InMemoryMetadata, applied: Applied, freed: &BTreeSet<StripeId>, what: &str) {
     let garbage = applied.changes.iter().filter(|(key, value)| key[0] == b'G' && value.is_some());
     let garbage: Vec<StripeId> = garbage.map(|(key, _)| StripeId(kos_core::keys::field(key, 9))).collect();

@@ -1,5 +1,5 @@
-//! Tests of how a stripe's record stores the node of each shard. A standalone node must keep writing the
-//! record format that omits this information.
+//! Tests of shard placement in stripe records. In a cluster, a stripe's record says which node stores each
+//! shard. A standalone node must keep writing records without this information.
 
 use kos_core::record::{StateRecord, Stripe};
 use kos_core::{InMemoryMetadata, MetadataRead, keys, read};
@@ -47,7 +47,8 @@ fn remote_shards_are_recorded_and_raise_the_format() {
     assert_eq!(Stripe::decode(&record.encode()), Ok(record));
     let state = read::state(&fs.tables).expect("a state");
     assert!(state.is_cluster && StateRecord::decode(&state.encode()) == Ok(state));
-    // The optional `share` field is encoded just before the placement, so also check a record that has both.
+    // Also check a record that has both a share and a shard placement. Both fields are optional, and they are
+    // encoded next to each other.
     let shared = Stripe { policy: Policy { share: Share(3), ..record.policy }, ..record };
     assert_eq!(Stripe::decode(&shared.encode()), Ok(shared));
     assert!(Stripe::decode(&record.encode()[..30]).is_err(), "cut short");

@@ -1,5 +1,5 @@
-//! Tests that storage usage is counted exactly and cannot grow beyond a quota. The randomized tests in
-//! `model` also check the usage counters after every command.
+//! Tests that storage usage is counted exactly and cannot grow beyond a quota. The randomized tests in the
+//! `model` module also check the usage counters after every command.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Tests of distributed jobs: what happens to the other ranks when one rank ends.
+//! Tests of distributed jobs. The tasks of such a job are called ranks. The tests check what happens to the
+//! other ranks when one rank ends.
 
 use kos_core::job::sched::{NodeView, Resources, SchedRequest, min_node_count};
 use kos_core::job::{job, spec, spec_of, task};

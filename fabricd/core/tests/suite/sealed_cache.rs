@@ -128,9 +128,9 @@ fn chain_stays_fast_with_late_and_failing_machines() {
 fn slow_machines_do_not_delay_the_chain() {
     for_seeds(20, |seed| {
         let (mut rng, mut readers) = (Rng::new(seed), readers(20));
-        // Slow down two random machines. Never choose the machine at the head of the fetch chain, because the
-        // planner could not detect that it is slow. The planner compares each machine with the previous
-        // machine in the chain, and the head has none.
+        // Slow down two random machines. The machines pass the file along a chain. The planner detects a slow
+        // machine by comparing it with the previous machine in the chain. That cannot work for the first
+        // machine, so never choose that one.
         let slow = [rng.within(3..12), rng.within(12..21)].map(|node| NodeId(node as u16));
         slow.iter().for_each(|node| readers.get_mut(node).expect("one of them").every = 4);
         let nodes: Vec<NodeId> = readers.keys().copied().collect();
@@ -184,8 +184,8 @@ fn scan_does_not_evict_hot_files() {
     // The node reports a lower cache capacity, as it does when shards need the memory. One entry is evicted.
     drop(planner.on_report(NODE, 75, &[]));
     assert_eq!(wanted(&planner).len(), 1);
-    // Simulate five hours, in each of which the files' open counts are halved. Then open a new file, which
-    // must get cached.
+    // Simulate five hours, so that the existing files lose priority: their open counts are halved every hour.
+    // Then open a new file, which must get cached.
     assert!(planner.forget(Ino(2)) || planner.forget(Ino(3)));
     (0..5).for_each(|_| planner.decay_opens());
     (0..2).for_each(|_| _ = planner.opened(file(30, 70), &[NODE]));

@@ -268,9 +268,11 @@ fn a_command_costs_the_same_however_many_came_before() {
     };
     let mut most = 0;
     for seq in 1..2000_u64 {
-        // Make the client sometimes confirm replies late. In every 500 commands, it confirms nothing during
-        // the first 100, and then confirms those replies all at once. Confirmed replies are deleted, and 100
-        // are more than one command may delete.
+        // Make the client sometimes confirm replies late. The commands run in cycles of 500. The client
+        // confirms the first 100 replies of each cycle all at once.
+        //
+        // A stored reply is deleted once it is confirmed. One command cannot delete as many as 100 replies,
+        // so the deletion must be spread over several commands.
         let answered = if seq % 500 < 100 { (seq / 500 * 500).saturating_sub(1) } else { seq - 1 };
         let origin = Origin { session, epoch, seq, answered, ..Origin::default() };
         let op = if seq % 2 == 1 { create("a") } else { Op::Unlink { parent: ROOT, name: b"a".into() } };

@@ -37,9 +37,11 @@ fn array_tasks_have_their_own_job_ids() {
     assert!(refused.contains("no such job"), "{refused}");
 }
 
-/// Closing a job file submits the job. A shell may close the file after writing only its first lines, which
-/// submits an ordinary job. The complete file is submitted later, and may turn that job into an array job.
-/// The array's tasks must then get their IDs.
+/// The tasks of an array job must get their IDs even if the job began as an ordinary job.
+///
+/// This can happen because a job is submitted whenever its file is closed. A shell may close the file after
+/// writing only its first lines, which submits an ordinary job. Later lines can then turn that job into an
+/// array job.
 #[test]
 fn resubmitted_array_gets_task_ids() {
     let mut fs = start();

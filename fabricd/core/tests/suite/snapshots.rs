@@ -1,5 +1,5 @@
 //! Tests of the cost and limits of snapshots, and of the cleanup after a snapshot is deleted. The contents of
-//! snapshots are checked by the randomized tests in `model`.
+//! snapshots are checked by the randomized tests in the `model` module.
 
 use kos_core::{SnapshotView, read};
 use kos_types::{FileKind, Ino, Kind, Op, ROOT, Reply, StripeId, VIEWS};

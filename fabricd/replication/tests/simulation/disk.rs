@@ -68,8 +68,8 @@ impl Disk {
         }
     }
 
-    /// Simulates a power cut by dropping unsynced changes. `spared` is the number of unsynced changes that
-    /// survive, oldest first.
+    /// Simulates a power cut by dropping the newest unsynced changes. The parameter `spared` is the number of
+    /// older unsynced changes to keep.
     pub(crate) fn cut_power(&self, spared: u64) {
         let synced = SyncMarker::read(&self.tables()).expect("reads the note").expect("the note is intact");
         self.truncate_logs(synced + spared);
@@ -132,8 +132,9 @@ fn first_batch_after(log: &[u8], last: u64) -> Option<usize> {
         }
         let (&[.., low, high, kind], rest) = log.get(offset..)?.split_first_chunk::<HEADER_BYTES>()?;
         let length = usize::from(u16::from_le_bytes([low, high]));
-        // Compare the sequence number in the first 8 bytes of a batch. Skip a batch if those bytes are split
-        // across two blocks. The log is therefore never truncated at such a batch.
+        // Check whether this fragment starts a batch with a high enough sequence number. That number is in
+        // the batch's first 8 bytes. If those bytes are split across two blocks, the batch is skipped, and
+        // the search continues with the next batch.
         if matches!(kind, FULL | FIRST) && length >= 8 && u64::from_le_bytes(*rest.first_chunk()?) > last {
             return Some(offset);
         }

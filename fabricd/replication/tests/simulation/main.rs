@@ -1,9 +1,12 @@
-//! A fault simulation of the production replication code: real replicas, Raft and RocksDB, on a simulated
-//! network and with emulated crashes.
+//! A fault simulation of the production replication code. It runs real replicas, Raft and RocksDB. The
+//! network and the crashes are simulated. The main modules are:
+//! - `schedule`, which derives the faults from a seed.
+//! - `faults`, which injects them.
+//! - `client`, which runs the workload.
+//! - `oracle`, which checks the invariants.
 //!
-//! `schedule` derives the faults from a seed, `faults` injects them, `client` runs the workload, and `oracle`
-//! checks the invariants. The clock and the threads are real, so a seed does not reproduce the timing, and
-//! every check must hold under any scheduling.
+//! The clock and the threads are real, so a seed does not reproduce the timing. Every check must therefore
+//! hold however the threads are scheduled.
 
 mod client;
 mod cluster;

@@ -12,8 +12,8 @@ use kos_types::NodeId;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Invariant {
-    /// Every later leader has each acknowledged write. The only exception is that a power cut may lose
-    /// unsynced writes.
+    /// Once a write is acknowledged, all later leaders have it. The only exception is that a power cut may
+    /// lose unsynced writes.
     WritesSurvive,
     /// Each term has only one leader. Once a leader has answered a client, no leader of an earlier term
     /// answers a new request.
@@ -135,9 +135,11 @@ impl Oracle {
         Operation { node, term, started: self.now(), newest_term: self.newest_term }
     }
 
-    /// Records that a node acted as the leader during this operation: it either answered or had a valid
-    /// leader lease. Reports a violation if the leader of a later term had done so before the operation
-    /// started.
+    /// Records that a node acted as the leader during this operation. A node acts as the leader if it answers
+    /// a client or holds a valid leader lease.
+    ///
+    /// Reports a violation if the node had already been replaced. That is the case if a newer term's leader
+    /// had acted before this operation started.
     pub(crate) fn answered(&mut self, operation: Operation) {
         let Operation { node, term, newest_term, .. } = operation;
         if term < newest_term {

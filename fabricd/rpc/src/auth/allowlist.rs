@@ -44,8 +44,8 @@ const FETCH_ATTEMPTS: usize = 120;
 pub(crate) struct Allowlist {
     state: PathBuf,
     inner: Mutex<AllowlistState>,
-    /// If true, admitting a connection from an unlisted machine also adds that machine to the list. Set if
-    /// this data directory holds the key of the certificate authority (CA).
+    /// If true, an unlisted machine is added to the allowlist when its connection is admitted. This field is
+    /// true if the data directory holds the key of the certificate authority (CA).
     adds_unlisted: bool,
     /// True if this process is the leader, and so maintains the authoritative list.
     is_leader: AtomicBool,
@@ -138,8 +138,9 @@ impl Allowlist {
         let own = self.add_local_nodes()?;
         let mut inner = lock(&self.inner);
         let first = NodeId::FIRST.name();
-        // Check whether this leader uses the name `node-1`. If not, that name may belong to another member,
-        // whose key must not be revoked.
+        // Check whether this leader uses the name `node-1`. If so, any other key with that name belongs to an
+        // earlier leader, and is revoked below. Otherwise the name may belong to a current member, which must
+        // keep its access.
         let is_first = own.iter().any(|key| inner.list.machine.get(key).is_some_and(|own| own.who == first));
         for (key, entry) in &mut inner.list.machine {
             entry.forgotten |= is_first && entry.who == first && !own.contains(key);
@@ -260,9 +261,9 @@ impl Allowlist {
         let mut written = lock(&self.inner).list.clone();
         change(&mut written)?;
         self.write(&written.text())?;
-        // Apply the change to the live list too, instead of installing the written copy. Other threads may
-        // have added keys during the write, and the copy lacks those keys. Those threads persist their own
-        // additions.
+        // Apply the same change to the live list. Do not replace the live list with the copy that was just
+        // written. That would lose any keys that other threads added during the write. Those threads persist
+        // their own additions.
         let mut inner = lock(&self.inner);
         let mut list = inner.list.clone();
         change(&mut list)?;

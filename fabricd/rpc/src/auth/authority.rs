@@ -32,8 +32,9 @@ pub struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     /// The CA certificates of the current key and of earlier keys, with the current certificate first.
     pem: String,
-    /// Certificates in which an earlier CA key signs its successor. They let a machine that trusts only an
-    /// earlier key verify certificates from the current key.
+    /// Certificates that link the keys of this certificate authority (CA). Whenever the CA's key is replaced,
+    /// the old key signs a certificate for the new key. A machine may still trust only an old key. These
+    /// certificates let that machine trust the current key too.
     cross_signed: String,
 }
 
@@ -117,8 +118,9 @@ impl CertificateAuthority {
     pub(crate) fn finish_rotation(state: &Path) -> io::Result<()> {
         let dir = state.join(DIR);
         let previous = dir.join(PREVIOUS_CERTIFICATE);
-        // Fall back to node 1 if there is no previous certificate. That happens with a new CA, and after a
-        // rotation begun by release 0.1.0.
+        // Read the leader's node ID from its previous certificate. If there is no such certificate, use
+        // node 1. The certificate is missing if the certificate authority (CA) is new, or if release 0.1.0
+        // began the key rotation.
         let chain = previous.exists().then(|| tls::certificates(&dir, PREVIOUS_CERTIFICATE));
         let node =
             match chain.transpose().map_err(io::Error::other)?.map(|chain| PeerRole::from_chain(&chain)) {

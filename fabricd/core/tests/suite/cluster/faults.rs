@@ -30,8 +30,8 @@ impl ClusterSim {
         self.resume(m);
     }
 
-    /// Simulates a power failure. All synced changes survive, and so does a random number of the oldest
-    /// unsynced changes.
+    /// Simulates a power failure. All synced changes survive. The unsynced changes are cut off at a random
+    /// point: those before that point survive, and the rest are lost.
     pub(super) fn cut_power(&mut self, m: usize) {
         self.kill(m);
         self.stats.power_cuts += 1;

@@ -18,11 +18,13 @@ pub(super) enum ReplicationBug {
     /// A new leader does not fetch missing changes from the other replicas. It wrongly assumes that they have
     /// the same changes as its own replica.
     SkipsCatchUp,
-    /// A resync deletes the old replica before the new one is on disk.
+    /// A resync, which replaces a replica with a full copy, deletes the old replica before the copy is on
+    /// disk.
     DeletesBeforeResync,
     /// A replica counts as up to date after a power failure.
     UpToDateAfterBoot,
-    /// The leader serves without a valid lease.
+    /// The leader serves clients without a valid leader lease, so another leader may already have been
+    /// elected.
     NoLease,
     /// The leader does not detect that its clock was paused.
     ClocksAreTrusted,
@@ -32,7 +34,8 @@ pub(super) enum ReplicationBug {
 
 #[test]
 fn injected_bugs_are_detected() {
-    // The scripted tests in `scenarios` cover the bugs that are not listed here.
+    // These bugs must be found by random runs. The remaining bugs are covered by the scripted tests in the
+    // `scenarios` module.
     let bugs = [
         ReplicationBug::OutOfSyncLeader,
         ReplicationBug::ReadsDoNotWait,

@@ -107,8 +107,8 @@ impl ClusterSim {
     }
 
     fn effect(&mut self, m: usize, term: u64, effect: LeaderEffect) {
-        // Stop if this machine is no longer the leader of `term`. Carrying out an earlier effect may have
-        // ended its leadership.
+        // Stop if this machine's term as leader has ended. An action that was carried out earlier in this
+        // loop may have ended the term.
         let SimMachine { disk, process: Some(process), .. } = &mut self.machines[m] else { return };
         if process.leader.as_ref().is_none_or(|leader| leader.term() != term) {
             return;

@@ -60,20 +60,23 @@ pub(super) struct Call {
     pub(super) op: Op,
     /// The send time on the client's clock.
     pub(super) sent: u64,
-    /// The time of the call's first attempt, on the simulation's global clock. `floor` is the number of
-    /// changes acknowledged by then.
+    /// The time of the call's first attempt, on the simulation's global clock. The next field, `floor`, is
+    /// the number of changes that clients had observed by that time.
     pub(super) started: u64,
     pub(super) floor: usize,
 }
 
-/// The recipient of a replica's reply. After completing a request, the replica replies with its progress.
+/// Says where a replica sends its reply after it has completed a request. The reply reports the replica's
+/// progress.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum ReplyTo {
     Leader(usize, u64),
     Own(ReplicationChannel),
-    /// Reply to the leader on this machine. This variant is used when the leader catches up by fetching
-    /// changes from another machine. The first field is that machine's index. The second field is the
-    /// progress of that machine's replica, which is passed on to the leader.
+    /// The reply goes to the leader on this machine. That leader is catching up by fetching changes from
+    /// another machine, called the source.
+    ///
+    /// The first field is the source's index. The second field is the progress of the source's replica, which
+    /// is passed on to the leader.
     Source(usize, ReplicaProgress),
     Caller(Call),
 }

@@ -10,8 +10,8 @@ use super::machine::Change;
 pub(super) struct Oracle {
     /// All changes that clients have observed, in order.
     log: Vec<Change>,
-    /// The number of changes at the start of `log` that must be on disk. A leader has acknowledged a sync of
-    /// these changes.
+    /// The number of changes that must be on disk, because a leader has told a client that they are synced.
+    /// These are the oldest changes in the field `log`.
     durable: usize,
     /// The acknowledged changes, keyed by client and request number.
     changes: BTreeMap<(usize, u64), Change>,
@@ -29,8 +29,8 @@ pub(super) struct Oracle {
 #[derive(Debug)]
 pub(super) struct ObservedResponse<'a> {
     pub(super) term: u64,
-    /// The time at which the client started the request. `floor` is the number of changes acknowledged by
-    /// then.
+    /// The time at which the client started the request. The next field, `floor`, is the number of changes
+    /// that clients had observed by that time. The response must reflect all of those changes.
     pub(super) asked: u64,
     pub(super) floor: usize,
     /// The changes that this response makes visible to the client. They are a prefix of the leader's log.

@@ -45,9 +45,10 @@ impl ClusterSim {
                 disk.log = disk.staged.take().expect("it was written");
                 disk.synced = disk.log.len();
             }
-            // A sync has finished, so record that the log is durable up to position `at`. Skip this if the
-            // replica no longer contains that position. In that case a resync has replaced the replica in the
-            // meantime, and the new data is already durable.
+            // A disk sync has finished, so record that the log is durable up to the synced position.
+            //
+            // Skip this if the replica no longer contains that position. The replica was then replaced by a
+            // full copy while the sync ran, and that copy is already durable.
             Some(ReplicaTask::Sync(at)) if process.replica.history().contains(at) => {
                 disk.synced = disk.synced.max(at.number as usize)
             }

@@ -121,8 +121,8 @@ fn version_rises_a_week_after_all_support_it() {
     assert_eq!(refused(&state, starts(3, 1, 90 * DAY)), Kind::Unsupported, "there is no way back");
 }
 
-/// Repeatedly chooses the machines that should hold metadata replicas, until the choice is stable. It assumes
-/// that every reachable replica gets in sync.
+/// Repeatedly chooses the machines that should hold metadata replicas, until the choice is stable. After each
+/// round, it treats every reachable replica as having caught up with the leader.
 fn converge_placement(state: &mut ClusterState, unreachable: &[u16]) -> BTreeSet<NodeId> {
     for _ in 0..3 {
         state.copies = placement::replicas(state, &nodes(unreachable));

@@ -34,7 +34,8 @@ const CLIENTS: usize = 3;
 pub(super) struct Clock {
     offset: u64,
     ppm: u64,
-    /// The total length of this clock's past pauses. `paused_since` is the start of the current pause.
+    /// The total length of this clock's past pauses. If the clock is paused now, the next field holds the
+    /// time at which that pause began.
     pub(super) paused_total: u64,
     pub(super) paused_since: Option<u64>,
 }
@@ -123,18 +124,20 @@ pub(super) struct ClusterSim {
     pub(super) stats: Stats,
     pub(super) last_request_id: u64,
     pub(super) clients: Vec<Client>,
-    /// The maximum time between two faults. `idle` is the maximum time between a client's requests.
+    /// The maximum time between two faults. The next field, `idle`, is the maximum time between two requests
+    /// of a client.
     pub(super) fault_interval_max: u64,
     pub(super) idle: u64,
     /// One in this many requests is first sent to a random machine.
     pub(super) misdirect_one_in: u64,
     /// The maximum time that Raft takes to commit an entry.
     pub(super) commit_delay_max: u64,
-    /// One in this many messages is lost. Likewise, one in `delay_one_in` is delayed.
+    /// One in this many messages is lost. The next field, `delay_one_in`, gives the rate of delayed messages
+    /// in the same way.
     pub(super) drop_one_in: u64,
     pub(super) delay_one_in: u64,
-    /// The arrival time of the latest message for each `(sender, receiver)` pair. It is used to deliver their
-    /// messages in order.
+    /// For each `(sender, receiver)` pair, the time at which the most recently sent message will arrive. A
+    /// new message never arrives before that time, so messages stay in order.
     last: BTreeMap<(usize, usize), u64>,
     queue: BinaryHeap<Reverse<(u64, u64)>>,
     events: BTreeMap<u64, SimEvent>,

@@ -100,8 +100,8 @@ impl Log {
         self.replies.contains(&(commit.session, commit.seq))
     }
 
-    /// Applies and validates a commit. `others` is true if another mount believes that it holds a lease on
-    /// the cell.
+    /// Validates a commit, and applies it to one piece of leased data (a `Cell`). The parameter `others` is
+    /// true if another mount believes that it holds a lease on that data.
     pub(super) fn apply(
         &mut self,
         commit: &Commit,

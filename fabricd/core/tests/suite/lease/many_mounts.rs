@@ -15,8 +15,8 @@ use crate::rng::{Rng, for_seeds};
 
 const MOUNTS: u64 = 1000;
 const INODES: u64 = 6;
-/// The lease limits for this simulation. The limit on inodes with read leases is one less than the number of
-/// inodes. This forces the leader to refuse some read leases.
+/// The lease limits for this simulation. They allow read leases on all but one of the simulated inodes at a
+/// time. This forces the leader to refuse some read leases.
 const LIMITS: LeaseLimits = LeaseLimits { read_leased_inodes: INODES as usize - 1, ..LeaseLimits::DEFAULT };
 const EPOCH: Epoch = Epoch(1);
 /// The length of a simulation step. All times are in microseconds.

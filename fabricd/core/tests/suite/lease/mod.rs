@@ -1,8 +1,8 @@
-//! Tests of the lease protocol.
-//!
-//! `world` is a deterministic simulation with paused mounts, broken connections and failovers, which checks
-//! that no read is stale and no request hangs. `many_mounts` simulates a thousand mounts. `rules`, `read_leases`,
-//! `readers` and `locks` test individual rules.
+//! Tests of the lease protocol. The main modules are:
+//! - `world`, a deterministic simulation with paused mounts, broken connections and failovers. It checks that
+//!   no read is stale and that no request hangs.
+//! - `many_mounts`, which simulates a thousand mounts.
+//! - `rules`, `read_leases`, `readers` and `locks`, which test individual rules.
 
 mod locks;
 mod log;

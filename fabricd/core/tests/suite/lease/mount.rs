@@ -70,11 +70,11 @@ pub(super) struct Op {
     pub(super) then: Option<Kind>,
     pub(super) task: u64,
     pub(super) began: u64,
-    /// An earlier request whose lease stays in use until this operation ends. This field is set only with the
-    /// injected bug `UpgradeHolds`.
+    /// An earlier request that is wrongly kept running until this operation ends. That request's lease
+    /// therefore stays in use. This field is set only when the simulation injects the bug `UpgradeHolds`.
     pub(super) holds: Option<RequestId>,
-    /// Set if the operation was allowed to run while its lease was being recalled. The value is the inode
-    /// that the lease covers.
+    /// The inode of a lease that was already being recalled when this operation was allowed to use it. It is
+    /// `None` if the operation did not start during such a recall.
     pub(super) admitted: Option<Ino>,
 }
 
@@ -163,7 +163,8 @@ impl Mount {
         }
     }
 
-    /// Returns the cells in a range that have buffered writes.
+    /// Finds the buffered writes in a byte range. Returns the affected cells. A cell is the smallest piece of
+    /// data that the simulation can lease.
     pub(super) fn dirty_in(&self, ino: Ino, lane: Lane, span: Span) -> Vec<Cell> {
         self.dirty.keys().copied().filter(|cell| is_in(*cell, ino, lane, span)).collect()
     }

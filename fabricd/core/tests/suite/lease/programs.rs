@@ -238,9 +238,9 @@ impl LeaseSim {
                 versions.push((cell, version));
             }
         }
-        // Check whether the request's leases are still valid. They are valid as long as the mount's session
-        // is valid. The current session is the session that obtained them, because a mount opens no new
-        // session while a request is running.
+        // Check whether the request's leases are still valid. Leases are valid as long as the session that
+        // obtained them. It is enough to check the current session, because a mount never changes sessions
+        // while a request is running.
         let mount = &self.mounts[c];
         let held = mount.client.valid_until().is_some_and(|until| mount.clock.at(self.now) < until);
         // Find out whether the leader has fenced the session. If so, this request's writes will be lost, and
@@ -366,7 +366,8 @@ impl LeaseSim {
         self.step_mount(c, LeaseInput::Begin { request, wants, deadline, holds: holds_pages });
     }
 
-    /// Commits a cell's buffered write, unless a commit of that cell is already in flight.
+    /// Commits the buffered write to one piece of leased data (a `Cell`). Does nothing if a commit of that
+    /// data is already in flight.
     pub(super) fn flush(&mut self, c: usize, cell: Cell) {
         let mount = &mut self.mounts[c];
         let Some(&version) = mount.dirty.get(&cell) else { return };

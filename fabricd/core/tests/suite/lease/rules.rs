@@ -250,7 +250,7 @@ fn a_lost_session_is_abandoned_before_the_next() {
     )));
 }
 
-/// Returns a mount that has a session and holds the leases `wants`.
+/// Returns a mount that has a session and holds the given leases.
 fn holding(wants: &[LeaseSpec]) -> MountLeaseState {
     let mut client = MountLeaseState::new(LIMITS);
     assert_eq!(client.step(0, LeaseInput::Tick), [LeaseOutput::Open]);
@@ -468,9 +468,9 @@ fn page_faults_wait_while_session_is_in_doubt() {
     assert_eq!(client.locked_pages(FILE), [pages[1], pages[0]]);
     let rest = Span { start: pages[2].start, end: pages[2].end };
     assert_eq!(touch(&mut client, 2), []);
-    // The waiting requests have locked pages, which prevents the mount from emptying its cache. Check that
-    // the mount still fails none of these requests. That includes the request that arrived after the call to
-    // `locked_pages`.
+    // The mount cannot empty its cache, because the waiting requests have locked some pages. Check that the
+    // mount does not resolve this by failing the requests. It must not even fail the newest request, which
+    // arrived after the locked pages were listed.
     assert_eq!(client.step(over, LeaseInput::Admit { recalls: vec![], ino, span }), []);
     assert_eq!(client.step(over, LeaseInput::Admit { recalls: vec![], ino, span: rest }), []);
     let renewed = ToClient::Renewed { sent: over, alone: false };
@@ -478,8 +478,9 @@ fn page_faults_wait_while_session_is_in_doubt() {
     assert!([3, 4, 9].iter().all(|&request| thawed.contains(&ready(request))), "{thawed:?}");
 }
 
-/// Tests a lease recall that finishes its flush while the session is frozen. A session is frozen while the
-/// mount does not know whether it has expired. Page faults that are waiting at that moment must not fail.
+/// A lease recall must not make waiting page faults fail while the session is frozen. A session is frozen
+/// while the mount cannot tell whether the session has expired. In this test, the recall finishes flushing
+/// buffered writes during that time.
 #[test]
 fn recall_on_frozen_session_fails_no_page_fault() {
     let want = LeaseSpec::data(FILE, 0, 1, Mode::Exclusive);
@@ -633,8 +634,9 @@ fn remote_session_is_shorter_but_tolerates_the_same_pause() {
 fn session_stays_valid_without_a_leader() {
     let mut client = holding(&[LeaseSpec::attr(FILE, Mode::Exclusive)]);
     let later = 10 * LIMITS.ttl;
-    // The input `Leaderless` reports that no leader is running. It must not extend the session while the
-    // mount is still connected, because the leader may only be slow.
+    // Tell the mount that no leader is running, while the mount still has a connection to the leader. The
+    // mount must not extend its session in this case. The open connection means that the leader may only be
+    // slow.
     assert!(client.step(3, LeaseInput::Leaderless { at: 3 }).is_empty());
     assert_eq!(client.valid_until(), Some(1 + LIMITS.ttl));
     assert!(client.step(3, LeaseInput::Disconnected).is_empty());

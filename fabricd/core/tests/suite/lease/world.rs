@@ -68,8 +68,8 @@ pub(super) enum Bug {
     UpgradeHolds,
     /// Mounts never acknowledge recalls.
     NeverAcknowledged,
-    /// A mount lets a read keep waiting, although the read blocks a lease recall. The read blocks the recall
-    /// by locking pages in several stripes. A correct mount fails such a read.
+    /// A mount does not abort a waiting read that blocks a lease recall. Such a read has locked pages in
+    /// several stripes, so the recall cannot invalidate them. A correct mount makes the read fail.
     NeverYields,
 }
 

@@ -30,8 +30,9 @@ fn unique_host_name_becomes_node_alias() {
     assert_eq!(explanation, "no node is uniquely identified by the name twin: use node-3 or node-4");
     assert!(is_unschedulable(&explanation));
 
-    // A node can normally also be selected by its host name. That must not apply if another node already has
-    // that name.
+    // A job can normally select a node by its node name or by its machine's host name. Here `node-2` runs on
+    // the host `box1`, but another node is already named `box1`. That name must therefore not select
+    // `node-2`.
     let mut nodes = [on("box1", "box1"), on("node-2", "box1")];
     add_host_aliases(&mut nodes);
     assert!(!nodes[1].labels.contains(&"node=box1".to_owned()));

@@ -1,8 +1,8 @@
 //! Tests of the scheduler.
 //!
-//! `world` is a deterministic simulation that runs random jobs under every scheduling policy. During a run,
-//! nodes fail and the scheduler loses its state. The simulation checks that every task finishes, and that no
-//! node or quota is overcommitted. The other modules test individual rules.
+//! The `world` module is a deterministic simulation that runs random jobs under every scheduling policy.
+//! During a run, nodes fail and the scheduler loses its state. The simulation checks that every task
+//! finishes, and that no node or quota is overcommitted. The other modules test individual rules.
 
 mod cache_hits;
 mod hosts;

@@ -1,4 +1,4 @@
-//! Tests that `scatter` distributes a job's tasks evenly across all nodes.
+//! Tests that the placement strategy `scatter` distributes a job's tasks evenly across all nodes.
 
 use kos_core::job::sched::{
     PlacementStrategy, SchedAction, SchedState, SchedTask, SchedulerMemory, SchedulingPolicy, round,

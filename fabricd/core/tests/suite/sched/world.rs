@@ -71,8 +71,8 @@ pub(super) struct SchedulerSim {
 
 type Which = fn(&SchedRequest) -> bool;
 
-/// A quota that the simulation checks. The predicate `of` selects the jobs to which the quota applies. `most`
-/// is the maximum `[cores, GPUs, tasks]` that those jobs may use together.
+/// A quota that the simulation checks. The field `of` is a predicate that selects the jobs to which the quota
+/// applies. The field `most` limits the combined usage of those jobs, as `[cores, GPUs, tasks]`.
 struct Limit {
     of: Which,
     most: [u32; 3],

@@ -140,8 +140,8 @@ impl ReferenceFs {
         self.stat(ino)
     }
 
-    /// Frees the stripes that no file or snapshot references. The stripes in `unnamed` are kept. They belong
-    /// to the commit in progress, which has not added their extents yet.
+    /// Frees the stripes that no file or snapshot references. The parameter `unnamed` lists stripes to keep
+    /// anyway. Those stripes belong to the commit in progress, which has not added their extents yet.
     pub(super) fn free_unreferenced(&mut self, unnamed: &BTreeSet<StripeId>) {
         let past = self.snapshots.values().flat_map(|(_, nodes)| nodes.values());
         let bytes = self.nodes.values().chain(past).flat_map(|node| node.data.values());

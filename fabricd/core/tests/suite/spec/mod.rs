@@ -1,7 +1,8 @@
 //! The reference model: an in-memory filesystem that favours obvious correctness over speed.
 //!
-//! It recomputes link and reference counts instead of storing them, and stores the location of every single
-//! byte of a file. `names`, `attrs` and `data` implement the commands.
+//! For example, it recomputes link counts and reference counts whenever they are needed. It also stores a
+//! separate location for every byte of a file. The modules `names`, `attrs` and `data` implement the
+//! commands.
 
 mod attrs;
 mod data;
@@ -73,7 +74,8 @@ impl ReferenceFs {
         }
     }
 
-    /// Applies a command to the model. If the command creates an inode, that inode gets the number `fresh`.
+    /// Applies a command to the model. The parameter `fresh` is the inode number to use if the command
+    /// creates an inode.
     pub(crate) fn apply(&mut self, command: &Command, fresh: Ino) -> Result<Reply> {
         self.now = command.now;
         self.freed.clear();

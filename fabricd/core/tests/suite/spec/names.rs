@@ -154,7 +154,7 @@ impl ReferenceFs {
         }
     }
 
-    /// Whether `ino` is `top` or somewhere below it.
+    /// Returns true if the inode `ino` is the directory `top`, or is somewhere below that directory.
     fn is_in(&self, ino: Ino, top: Ino) -> bool {
         ino == top || self.nodes.get(&top).is_some_and(|dir| dir.names.iter().any(|e| self.is_in(ino, e.1)))
     }

@@ -34,8 +34,8 @@ pub(super) struct AllowlistData {
     /// `signer` field identifies that key.
     #[serde(default)]
     pub(super) closed: bool,
-    /// The certificate of the current key of the certificate authority (CA). No revoked node knows this key,
-    /// because it was created after the last revocation of a node.
+    /// The current certificate of the certificate authority (CA). No revoked node knows the matching private
+    /// key, because that key was created after the last node was revoked.
     #[serde(default)]
     pub(super) signer: Option<String>,
     #[serde(default)]
@@ -82,9 +82,11 @@ impl AllowlistData {
         self.machine.get(key).map_or(!self.closed, |entry| !entry.forgotten)
     }
 
-    /// Returns true if the current CA key (`self.signer`) signed the peer's certificate. This check admits a
-    /// newly joined machine that is not in the local copy of the list yet. It always returns false for node
-    /// 1, because the real key of node 1 is always listed.
+    /// Returns true if the peer's certificate was signed with the current key of the certificate authority
+    /// (CA). This check admits a newly joined machine that is not in the local copy of the allowlist yet.
+    ///
+    /// Always returns false if the peer claims to be node 1. The real node 1 is always listed, so it never
+    /// needs this check.
     pub(super) fn is_signed_by_current_ca(&self, peer: &[CertificateDer<'_>]) -> bool {
         let signer =
             self.signer.as_ref().and_then(|text| CertificateDer::from_pem_slice(text.as_bytes()).ok());
@@ -113,8 +115,9 @@ impl AllowlistData {
             count += usize::from(entry.forgotten);
         }
         match target {
-            // A node with a metadata replica knows the CA key and could issue certificates, so stop admitting
-            // unlisted machines.
+            // Stop admitting unlisted machines automatically. If the revoked node held a metadata replica, it
+            // knows the key of the certificate authority (CA). It could use that key to issue new
+            // certificates.
             RevocationTarget::Node(_) => (self.closed, self.signer) = (true, None),
             RevocationTarget::Mounts(at) if count == 0 => {
                 let others =
