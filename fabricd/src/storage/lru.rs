@@ -12,10 +12,12 @@ const HOT_MAX: usize = 4096;
 
 #[derive(Default)]
 struct StripeLruState {
-    /// The stripes in memory that may be spilled, each with the logical time of its last use.
+    /// The stripes in memory that may be spilled to disk. Each value says when the stripe was last used, as a
+    /// reading of the `tick` counter.
     used: HashMap<StripeId, u64>,
     tick: u64,
-    /// Pinned stripes that have shards on disk and are waiting for promotion to memory.
+    /// Stripes that are pinned to memory but still have shards on disk. They are waiting to be moved into
+    /// memory.
     pinned: BTreeSet<StripeId>,
     /// Unpinned stripes that were read from disk and are waiting for promotion to memory.
     hot: BTreeSet<StripeId>,
@@ -28,8 +30,8 @@ impl StripeLruState {
     }
 }
 
-/// The LRU list of the memory tier. It needs about 40 bytes per stripe. A stripe of the default geometry
-/// occupies at least 48 KiB, so the overhead is less than 0.1% of the tier.
+/// The LRU list of the memory tier. It needs about 40 bytes per stripe. With the default erasure code, a
+/// stripe occupies at least 48 KiB. The list's overhead is therefore less than 0.1% of the tier.
 #[derive(Default)]
 pub(crate) struct Lru(Mutex<StripeLruState>);
 
@@ -57,8 +59,10 @@ impl Lru {
         }
     }
 
-    /// Records a read, but never queues the stripe to move from disk into memory. Nodes that only store
-    /// shards use this, because they never move shards back into memory.
+    /// Marks a stripe as the most recently used, if it is in memory. Unlike `touch`, this does nothing for a
+    /// stripe on disk.
+    ///
+    /// This is for nodes whose only role is to store shards. Such nodes never move shards back into memory.
     pub(crate) fn touch_in_memory(&self, id: StripeId) {
         let mut state = self.state();
         let tick = state.tick();

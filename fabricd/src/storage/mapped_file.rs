@@ -12,8 +12,9 @@ use memmap2::{MmapMut, MmapOptions};
 /// that cannot be determined.
 pub(crate) fn is_open_elsewhere(path: &Path) -> bool {
     let Ok(file) = File::open(path) else { return path.exists() };
-    // The kernel grants a write lease only if the file is not open anywhere else. Closing `file` releases the
-    // lease.
+    // Test for other users of the file by requesting a write lease. The kernel grants it only if the file is
+    // not open anywhere else. Closing `file` releases the lease.
+    //
     // SAFETY: `file` keeps the descriptor valid during the call, and the other arguments are integers.
     unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_WRLCK) != 0 }
 }

@@ -27,8 +27,8 @@ const OPTIONAL_MOUNT_OPTIONS: [&str; 3] = [",huge=within_size,noswap", HUGE, ",n
 #[derive(Debug)]
 pub(crate) struct RamDir {
     dir: PathBuf,
-    /// True if the tmpfs was newly mounted rather than reused. Any in-memory shards that the index still
-    /// lists are then lost.
+    /// True if the tmpfs was newly mounted rather than reused. The shard index may still list shards from the
+    /// previous tmpfs. Those shards are lost.
     pub(crate) fresh: bool,
 }
 

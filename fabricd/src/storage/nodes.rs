@@ -25,18 +25,20 @@ use super::rebuild_delay;
 use super::stragglers::{SYNC_TIMEOUT, Stragglers};
 use crate::status::NodeOutage;
 
-/// The timeout for storing a shard on a node. A whole write should take at most 5 s. The remaining second is
-/// allowed for replicating the write's metadata to that node.
+/// The timeout for storing a shard on a node. The goal is that a whole write takes at most 5 s. That allows 4
+/// s for the shard, and 1 s for replicating the write's metadata to that node.
 const PUT_TIMEOUT: Duration = Duration::from_secs(4);
-/// A shorter timeout for storing a shard. It is used if the node's metadata replica has fallen behind, which
-/// suggests a stalled disk. Applications have already had to wait for that replica, so they should not also
-/// wait for the full `PUT_TIMEOUT`.
+/// A shorter timeout for storing a shard on a node whose disk may be stalled. A stall is suspected if the
+/// node's metadata replica has fallen behind.
+///
+/// Applications have then already waited for metadata writes on that node. They should not also wait for the
+/// full `PUT_TIMEOUT`.
 const LAGGING_PUT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node counts as stalled once one of its shard writes has been running for this long. A stalled node gets
 /// no new shards.
 ///
-/// Mounts also write to nodes directly. This value is low enough for the leader to detect the stall before
-/// such a write times out.
+/// The stuck write may have come directly from a mount. This threshold is low enough that the leader notices
+/// the stall before the mount's write times out.
 const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 /// The threshold for deciding that a node's stalled disk has recovered. The disk counts as recovered when no
 /// pending shard write has been running for this long.
@@ -85,10 +87,12 @@ pub(crate) struct RemoteNode {
     is_disk_stalled: AtomicBool,
     /// The node has been unreachable for longer than the rebuild delay, so its shards count as missing.
     is_out: AtomicBool,
-    /// True once the leader has given up on this unreachable node, so that nothing waits for it any more.
+    /// True once the leader has given up on this unreachable node. Nothing waits for the node after that.
     ///
-    /// This is the step after `is_out`, which makes the node's shards count as missing. The leader then
-    /// rechecks the redundancy of every stripe, and finally sets this flag.
+    /// The leader gives up in three steps:
+    /// - It sets the `is_out` field, which makes the node's shards count as missing.
+    /// - It rechecks the redundancy of every stripe.
+    /// - It sets this flag.
     pub(crate) is_written_off: AtomicBool,
     /// The node is being drained: its shards move to other nodes, and it gets no new ones.
     is_drained: AtomicBool,
@@ -117,11 +121,11 @@ pub(crate) struct RemoteNode {
 /// The name of a node's rack, if one is configured.
 type Rack = Option<Arc<str>>;
 
-/// Ranks the nodes that could store a stripe's next shards, best first. The second argument says where the
-/// stripe's existing shards are, with one node ID per shard.
+/// Ranks the nodes that could store a stripe's next shards, best first. The second argument lists the node of
+/// each shard that the stripe already has.
 ///
-/// Nodes that hold the fewest shards of the stripe come first. Tied nodes are ordered so that their racks
-/// alternate. A rack failure then loses as few shards as possible.
+/// Nodes that hold the fewest shards of the stripe come first. Ties are broken by spreading the shards over
+/// racks, so that a rack failure loses as few shards as possible.
 fn rank_nodes(nodes: Vec<(Option<NodeId>, Rack)>, have: &[Option<NodeId>]) -> Vec<Option<NodeId>> {
     let on = |node| have.iter().filter(|other| **other == node).count();
     let mut in_rack: BTreeMap<Arc<str>, usize> = BTreeMap::new();
@@ -209,11 +213,12 @@ impl RemoteNode {
         self.is_drained() && self.seems_empty() && self.is_unreferenced.load(Ordering::Relaxed)
     }
 
-    /// Whether the node appears to store no shards. Either it has reported none, or it has been unreachable
-    /// for so long that the leader has given up on it.
+    /// Whether the node appears to store no shards. This is true in two cases:
+    /// - The node has reported that it is empty.
+    /// - The leader has given up on the node after a long outage.
     ///
-    /// This does not prove that the node can be removed, because its report omits shards on a hung or
-    /// unmounted disk.
+    /// This does not prove that the node can be removed. A node's report omits shards on a hung or unmounted
+    /// disk.
     pub(crate) fn seems_empty(&self) -> bool {
         self.is_empty.load(Ordering::Relaxed) || self.is_written_off.load(Ordering::Relaxed)
     }
@@ -227,8 +232,9 @@ impl RemoteNode {
     pub(crate) fn check_empty(&self) -> Result<()> {
         let is_empty = self.client.list(None, 1, SHORT_TIMEOUT)?.is_empty();
         self.is_empty.store(is_empty, Ordering::Relaxed);
-        // If the node still stores shards, stop assuming that the metadata references none of them. The
-        // leader may put those shards back into use.
+        // Clear `is_unreferenced` if the node still stores shards. That flag says that the metadata
+        // references no shard on this node. This may stop being true, because the leader can put the
+        // remaining shards back into use.
         self.is_unreferenced.fetch_and(is_empty, Ordering::Relaxed);
         Ok(())
     }
@@ -361,9 +367,11 @@ impl RemoteNode {
         self.is_unreconciled.store(false, Ordering::SeqCst);
     }
 
-    /// Call this when the redundancy of all stripes has been rechecked after a change in this node's health.
-    /// If the node's shards count as missing after a long outage (`is_out`), the leader now stops waiting for
-    /// the node.
+    /// Gives up on this node if it has been unreachable for too long (see the `is_out` field). Nothing waits
+    /// for the node after that.
+    ///
+    /// When the node's health changes, the leader first rechecks the redundancy of all stripes, and then
+    /// calls this.
     pub(crate) fn mark_reassessed(&self) {
         self.is_written_off.store(self.is_out.load(Ordering::Relaxed), Ordering::Relaxed);
     }
@@ -404,8 +412,8 @@ pub(crate) struct PendingShardWrite<'a> {
 impl PendingShardWrite<'_> {
     /// Waits for the node's acknowledgement, and returns the shard's location.
     pub(crate) fn wait(self) -> Result<ShardLocation> {
-        // Measure the timeout from the send, so that the timeouts of several writes to one node do not add
-        // up.
+        // Start the timeout at the moment when the shard was sent. The caller may wait for several writes to
+        // one node in turn, and their timeouts must not add up.
         let waited = self.sent.elapsed();
         let limit = || match (self.node.is_disk_stalled(), self.node.is_lagging()) {
             (true, _) => Duration::ZERO,
@@ -424,9 +432,11 @@ impl PendingShardWrite<'_> {
 #[derive(Default)]
 pub(crate) struct RemoteNodes {
     all: Vec<RemoteNode>,
-    /// True if the leader's directory is inside the data directory of one of these nodes. The leader then
-    /// stores no shards itself. It shares its storage with that node, so a single failure would lose the
-    /// shards of both.
+    /// True if the leader shares its storage with one of these nodes. That is the case if the leader's
+    /// directory is inside that node's data directory.
+    ///
+    /// The leader then stores no shards itself. Otherwise one failure would lose both the leader's shards and
+    /// that node's shards.
     is_colocated: bool,
     /// Determines what `NodeId::FIRST` means in a stripe record. If true, it is the ID of one of these remote
     /// nodes. If false, it stands for the leader's own disks and memory.
@@ -436,8 +446,9 @@ pub(crate) struct RemoteNodes {
 }
 
 impl RemoteNodes {
-    /// Creates a client for each of `members` and polls it once. `own` is the leader's data directory. A node
-    /// that is already known to be unreachable is given almost no time to respond.
+    /// Creates a client for each cluster member, and polls each member's status once. The poll has a very
+    /// short timeout if the member is already known to be unreachable. The argument `own` is the leader's
+    /// data directory.
     pub(crate) fn new(
         members: &[MemberEntry],
         own: &Path,
@@ -459,9 +470,9 @@ impl RemoteNodes {
                     } else {
                         FIRST_POLL_TIMEOUT
                     });
-                    // Clear the flag that requests a check of the node's shards. The first successful poll
-                    // sets this flag, as if the node had come back from an outage. No extra check is needed,
-                    // because startup checks all stripes anyway.
+                    // Cancel the shard check that the poll has just requested. A first successful poll looks
+                    // like the end of an outage, so it requests a check of the node's shards. That is
+                    // unnecessary here, because startup checks all stripes anyway.
                     node.mark_reconciled();
                 });
             }
@@ -524,8 +535,8 @@ impl RemoteNodes {
         self.all.iter().any(|node| node.is_unreconciled.load(Ordering::SeqCst))
     }
 
-    /// The number of other nodes that the cluster still relies on. This includes unreachable nodes until the
-    /// leader gives up on them, and excludes fully drained nodes.
+    /// The number of other nodes that the cluster still relies on. An unreachable node counts until the
+    /// leader gives up on it. A fully drained node does not count.
     pub(crate) fn counted(&self) -> usize {
         self.all
             .iter()
@@ -544,8 +555,9 @@ impl RemoteNodes {
         (node != NodeId::NONE && (node != NodeId::FIRST || self.first_id_is_remote)).then_some(node)
     }
 
-    /// Whether the leader's directory is inside the data directory of another node on the same machine. That
-    /// node then stores this machine's shards.
+    /// Whether the leader shares its storage with another node on the same machine. That is the case if the
+    /// leader's directory is inside that node's data directory. The other node then stores all of this
+    /// machine's shards.
     pub(crate) const fn is_colocated(&self) -> bool {
         self.is_colocated
     }
@@ -563,10 +575,10 @@ impl RemoteNodes {
         }
     }
 
-    /// Whether a read should wait for `node`. This is always true for a reachable node.
+    /// Whether a read should wait for the given node. This is always true for a reachable node.
     ///
-    /// An unreachable node may only be restarting. Reads therefore wait for it until the leader declares its
-    /// shards missing, after the rebuild delay. For data of the `scratch` storage class, they wait at most
+    /// Reads also wait for an unreachable node, because it may just be restarting. They stop waiting once the
+    /// leader declares the node's shards missing. For data of the `scratch` storage class, reads wait at most
     /// `SCRATCH_GRACE`.
     pub(crate) fn is_awaited(&self, node: NodeId, class: Class) -> bool {
         self.find(node).is_ok_and(|node| {
@@ -634,8 +646,8 @@ impl RemoteNodes {
         }
     }
 
-    /// Whether a remote shard is presumed to exist. That is the case until its node has been unreachable for
-    /// longer than the rebuild delay.
+    /// Whether a remote shard is presumed to exist. This stays true during a short outage of the shard's
+    /// node. It becomes false once the node has been unreachable for so long that its shards must be rebuilt.
     pub(crate) fn holds(&self, location: &ShardLocation) -> bool {
         let node = location.as_remote().and_then(|(node, _)| self.find(node).ok());
         node.is_some_and(|node| !node.is_out.load(Ordering::Relaxed))
@@ -676,11 +688,11 @@ impl RemoteNodes {
         }
     }
 
-    /// Protects these shards from delayed removal requests. After this call, the nodes that store the shards
-    /// reject any removal request that was sent earlier.
+    /// Keeps old removal requests that are still in transit from deleting these shards. After this call, the
+    /// shards' nodes reject any removal request that was sent before it.
     ///
-    /// Such a request may already have removed a shard before this call. The caller must therefore sync the
-    /// shards afterward, which confirms that they still exist.
+    /// An old request may already have arrived and deleted a shard. The caller must therefore sync the shards
+    /// afterward, which confirms that they still exist.
     pub(super) fn fence(&self, locations: &[ShardLocation]) -> Result<()> {
         let nodes: BTreeSet<_> =
             locations.iter().filter_map(|location| Some(location.as_remote()?.0)).collect();
@@ -745,7 +757,7 @@ impl RemoteNodes {
         (done, missing, error)
     }
 
-    /// Returns the placement destination that represents `node`.
+    /// Converts a node ID to a `Destination`, the type that says where a new shard is placed.
     pub(crate) const fn destination(node: NodeId) -> Destination {
         (TierId::Nodes, node.0 as usize)
     }

@@ -25,7 +25,8 @@ const VERIFY_LIMIT: Duration = Duration::from_secs(1);
 /// The outcome of reconciling a node's shards with the metadata.
 #[derive(Debug, Default)]
 pub(crate) struct ReconcileOutcome {
-    /// The number of unreferenced shards that were freed, or taken out of use and kept for `kos rescue`.
+    /// The number of unreferenced shards that were removed from use. Each was either freed, or set aside for
+    /// the recovery tool `kos rescue`.
     pub(crate) freed: u64,
     /// Shards that the metadata does not reference, but that cannot be freed yet. A commit or repair in
     /// progress may be about to reference such a shard. Its stripe may also need it for redundancy.
@@ -148,15 +149,16 @@ impl Stripes {
         log: &dyn StorageLog,
         (locked, outcome): (&mut BTreeSet<StripeId>, &mut ReconcileOutcome),
     ) -> Result<()> {
-        // Read the set of uncommitted stripes first, and the stripe records second. A commit writes a
-        // stripe's record before it removes the stripe from the set. With this order, a stripe that is
-        // committed concurrently appears in the set, the records or both.
+        // Read the set of uncommitted stripes before reading the stripe records. This order cannot miss a
+        // stripe that is being committed right now. A commit first writes the stripe's record, and only then
+        // removes the stripe from the set.
         let in_flight = self.uncommitted.in_flight();
         let (began, holder) = (Instant::now(), node.client.node());
         let (mut free, mut adopted) = (Vec::new(), Vec::<ShardMove>::new());
         for &(id, index) in extra {
             let name = (id, index);
-            // A repair or a commit in progress may be about to reference this shard.
+            // Postpone the decision about this shard if its stripe is being written or repaired. The metadata
+            // may be about to reference the shard.
             if in_flight.contains(&id) || !locked.contains(&id) && !self.repairing().insert(id) {
                 outcome.undecided.push(name);
                 continue;
@@ -182,8 +184,8 @@ impl Stripes {
                     SurplusDecision::Keep => outcome.undecided.push(name),
                 },
             }
-            // If this shard will be neither freed nor put back into use, unlock its stripe now. Holding the
-            // lock any longer could delay a rebuild.
+            // Unlock the stripe now if this shard needs no action. The lock is needed only to free the shard
+            // or to put it back into use. Holding it any longer could delay a rebuild.
             if was_unlocked && free.len() + adopted.len() == changes {
                 locked.remove(&id);
                 self.repairing().remove(&id);

@@ -19,8 +19,9 @@ pub(crate) struct Defect {
     /// The number of shards on nodes that are temporarily unreachable. These shards are not counted in
     /// `missing`. They are rebuilt only if their node stays unreachable for longer than the rebuild delay.
     pub(crate) unreachable: u8,
-    /// True if the missing shards should not be rebuilt yet. Their nodes may still come back, and rebuilding
-    /// on the remaining nodes would not let the stripe survive any more node failures.
+    /// True if the missing shards should not be rebuilt yet. This requires both of the following:
+    /// - The nodes that hold those shards may still come back.
+    /// - A rebuild on the remaining nodes would add no fault tolerance.
     pub(crate) is_postponed: bool,
     /// How many more shards the stripe can lose. A negative value means that the stripe is lost.
     pub(crate) spare: i8,
@@ -36,7 +37,7 @@ pub(crate) struct Defect {
 }
 
 impl Defect {
-    /// Whether the rebuilder can improve the stripe. It can recreate and move shards, but cannot change the
+    /// Whether a repair can improve the stripe. A repair can recreate and move shards, but cannot change the
     /// erasure code.
     const fn is_repairable(&self) -> bool {
         self.missing > 0 && !self.is_postponed || self.crowded
@@ -85,8 +86,9 @@ pub(crate) fn assess_committed(
     Some(Defect { is_postponed: safety::is_rebuild_useless(geometry, placement, good, live), ..defect })
 }
 
-/// Returns how many remote node failures the stripe survives in the worst case, where the nodes with the most
-/// shards fail first. `spare` is the number of shards that the stripe can afford to lose.
+/// Returns how many remote nodes can fail without losing the stripe. This assumes the worst case, in which
+/// the nodes with the most shards fail first. `spare` is the number of shards that the stripe can afford to
+/// lose.
 fn nodes_spare(good: &[Option<ShardLocation>], spare: i8) -> u8 {
     let remote = good.iter().flatten().filter(|shard| shard.tier == TierId::Nodes);
     let nodes: BTreeSet<_> = remote.clone().map(|shard| shard.shard_dir).collect();
@@ -102,8 +104,8 @@ fn nodes_spare(good: &[Option<ShardLocation>], spare: i8) -> u8 {
     u8::MAX
 }
 
-/// Whether the failure of a single data directory or node could destroy the stripe. That is the case if it
-/// holds more shards than the parity can replace.
+/// Whether the failure of a single data directory or node could destroy the stripe. That is the case if one
+/// directory or node holds more shards than the parity can replace.
 fn is_exposed(geometry: Geometry, good: &[Option<ShardLocation>], live: &PlacementView) -> bool {
     let can_fail = |shard: &ShardLocation| match shard.tier {
         TierId::Disk => live.has_multiple_disks,
@@ -193,8 +195,8 @@ struct DefectTable {
     counts: Redundancy,
     /// Element `n` counts the under-replicated stripes that can lose exactly `n` more shards.
     by_spare: Vec<u64>,
-    /// Lost stripes that are left out of `counts`, because no current file needs them. Only automatic
-    /// snapshots still reference these stripes.
+    /// Lost stripes that only automatic snapshots still reference. No current file needs them, so they are
+    /// left out of the statistics in the `counts` field.
     uncounted: BTreeSet<StripeId>,
 }
 
@@ -284,8 +286,8 @@ impl Defects {
         state.counts.lost > 0 || !state.uncounted.is_empty()
     }
 
-    /// Sets which lost stripes to leave out of the reported counts. The list replaces any earlier list.
-    /// Stripes in `ids` that are not lost are still counted.
+    /// Excludes the given lost stripes from the reported counts. Each call replaces the previous call's list.
+    /// An ID is ignored if its stripe is not lost.
     pub(crate) fn set_uncounted(&self, ids: impl Iterator<Item = StripeId>) {
         let mut state = self.state();
         let new: BTreeSet<_> =
@@ -423,8 +425,8 @@ mod tests {
         assert_eq!(assess(Geometry::DEFAULT, &good, 0, live), None);
     }
 
-    /// With `remote_only`, the leader must not store shards, because another node on its machine does that.
-    /// Any shards that the leader still has must move to other nodes.
+    /// The leader must move all its own shards to other nodes when `remote_only` is set. That flag means that
+    /// a separate node stores the shards for the leader's machine.
     #[test]
     fn remote_only_leader_gives_up_all_local_shards() {
         let live = &PlacementView { disk: 1, remote_nodes: 3, remote_only: true, ..PlacementView::default() };

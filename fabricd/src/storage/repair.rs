@@ -119,8 +119,8 @@ impl StorageLog for NoLog {
 }
 
 impl Stripes {
-    /// Assesses every stripe at startup, and initializes the LRU list and the memory accounting. `index` is
-    /// the shard index, sorted by stripe id.
+    /// Checks the redundancy of every stripe at startup. Also initializes the LRU list and the memory
+    /// accounting. `index` lists the locations of all local shards, sorted by stripe ID.
     pub(crate) fn assess_all(&self, index: &[ShardIndexEntry]) -> Result<()> {
         let live = &self.tiers().placement_view();
         let mut rest = index;
@@ -173,8 +173,8 @@ impl Stripes {
         })
     }
 
-    /// Records how much memory the stripe's shards use now. The amount counts against the stripe's memory
-    /// share (a named portion of the memory tier), and replaces the amount recorded before.
+    /// Updates the recorded memory usage of a stripe's shards. The usage is charged to the stripe's share,
+    /// which is a named portion of the memory tier.
     pub(crate) fn account_memory<'a>(
         &self,
         id: StripeId,
@@ -217,8 +217,8 @@ impl Stripes {
         }
         self.counters.scrub_shards.fetch_add(checked + bad.len() as u64, Ordering::Relaxed);
         self.counters.scrub_bytes.fetch_add(bytes, Ordering::Relaxed);
-        // There is nothing to repair if no shard is bad. The same is true if the stripe was deleted during
-        // the scrub, because its shards are then expected to be missing.
+        // Return if no shard is bad. Also return if the stripe was deleted during the scrub, because its
+        // shards are then expected to be missing.
         if bad.is_empty() || read::stripe(&*self.db, id)?.is_none() {
             return Ok(bytes);
         }
@@ -308,8 +308,8 @@ impl Stripes {
             return Ok(());
         }
         if !self.tiers().nodes.is_standalone() {
-            // In a cluster, the repaired shard may go to another node, which needs a commit. Leave that to
-            // the rebuilder.
+            // In a cluster, only queue the stripe for a background rebuild. The repaired shard may have to go
+            // to another node, and that requires a metadata commit.
             return self.reassess(id, |known| known | damaged(&bad));
         }
         let fresh = self.repairing().insert(id);
@@ -392,8 +392,8 @@ impl Stripes {
                 self.free(&[new]);
                 continue;
             }
-            // Free the old copy only if its location differs from the new one. The two are equal when a shard
-            // is rewritten on the same remote node. That node has already replaced the old copy.
+            // Free the shard's old copy, unless the new copy has the same location. That happens when a shard
+            // is rewritten on the same remote node. In that case the node has already replaced the old copy.
             if old != Some(new) {
                 replaced.extend(old);
             }
@@ -447,10 +447,11 @@ impl Stripes {
         let mut orphans = Vec::new();
         for (id, index, node) in shards {
             self.invalidate(id);
-            // Free the shard's new copy if it is on another node and the stripe was deleted during the move.
-            // Garbage collection would miss that copy, because the stripe's record still named the old node.
-            // A new copy on this node is not a problem, because garbage collection finds it in the local
-            // shard index.
+            // The stripe may have been deleted during the move. If so, and the shard's new copy is on a
+            // remote node, free that copy here. Garbage collection would miss it, because the stripe's record
+            // still named the old node.
+            //
+            // A local copy needs no such cleanup. Garbage collection finds it in the local shard index.
             if self.tiers().nodes.remote_id(node).is_some() && read::stripe(&*self.db, id)?.is_none() {
                 orphans.push(ShardLocation::remote(node, (id, index)));
             }
@@ -512,7 +513,8 @@ impl Stripes {
             return Err(Error::new(Kind::Io, format!("lost: {} of {geometry} shards", bad.len())));
         }
         let decoded = self.decode(id, geometry, &mut bad)?;
-        // Count only newly found damage, because readers have already counted the rest.
+        // Add only newly found damage to the bad-shard metric. Known damage was already counted by the reads
+        // that found it.
         let new = damaged(&bad) & !self.defects.damaged(id);
         self.counters.shards_bad.fetch_add(u64::from(new.count_ones()), Ordering::Relaxed);
         let one = shard::stored_len(stripe::shard_len(geometry, decoded.layout.coded_len()));

@@ -1,5 +1,5 @@
-//! Reserves space and quota for the writes that mounts have buffered. If space or quota runs out, write(2)
-//! itself then fails, instead of the later flush.
+//! Reserves space and quota for the writes that mounts have buffered. This lets write(2) report a lack of
+//! space or quota immediately. Without a reservation, only the later flush would fail.
 //!
 //! Reservations exist only in memory, and do not survive a restart.
 
@@ -30,7 +30,7 @@ struct FileReservation {
     bytes: u64,
     /// How many of the reserved bytes enlarge the file. Only these count against quotas.
     grows: u64,
-    /// The space that `bytes` will take after erasure coding.
+    /// The size of the reservation after erasure coding. The `bytes` field is its size before coding.
     coded: u64,
     policy: Policy,
     /// The quota accounts that the file is charged to. Accounts that have no limit are left out.
@@ -142,9 +142,9 @@ impl Reservations {
         all
     }
 
-    /// Marks the reservations that a metadata command has made outdated, so that their quota accounts are
-    /// looked up again. This is needed when a quota, an owner or a parent directory changes. Called after
-    /// each command is applied.
+    /// Called after each metadata command is applied. The command may have changed a quota, an owner or a
+    /// parent directory. If so, this marks the affected reservations as outdated, so that their quota
+    /// accounts are looked up again.
     pub(crate) fn applied(&self, op: &Op, reply: &Reply) {
         let one = match (op, reply) {
             (Op::SetXattr { name, .. } | Op::RemoveXattr { name, .. }, _) if xattr::is_quota(name) => None,
@@ -267,7 +267,7 @@ impl ReservationTable {
         *disk = disk.saturating_sub(coded - in_memory);
     }
 
-    /// Looks up the quota accounts of the files in `outdated` again.
+    /// Refreshes each reservation that is marked as outdated, by looking up its file's quota accounts again.
     fn renew_outdated<T: MetadataRead>(&mut self, tables: &T, tiers: &Tiers, policies: &PolicyCache) {
         for ino in std::mem::take(&mut self.outdated) {
             // The lookup fails if the file was deleted. Ignore that, because the file's reservation will soon

@@ -78,16 +78,16 @@ pub(super) fn depends_on_one_disk(
     should_survive_disk_loss(geometry, live) && shards.iter().flatten().count() - most < geometry.k()
 }
 
-/// Whether so many disks of a standalone node have failed that a new stripe could not survive one more disk
-/// failure.
+/// Whether a standalone node has too few working disks left to protect a new stripe. Such a stripe could not
+/// survive one more disk failure.
 pub(crate) fn has_too_few_disks(policy: Policy, live: &PlacementView) -> bool {
     policy.class == Class::Disk
         && should_survive_disk_loss(policy.geometry, live)
         && !tolerates_a_loss(policy.geometry, live.disk)
 }
 
-/// Whether it is urgent to rewrite a stripe with a new policy. A rewrite is urgent if it applies a user's
-/// setting or adds fault tolerance. It is not urgent if it only saves space.
+/// Whether it is urgent to rewrite a stripe with a new storage policy. A rewrite is urgent if a user's
+/// setting requires it, or if it adds fault tolerance. It is not urgent if it only saves space.
 ///
 /// `stored` is the current policy, and `wanted` is the new one. `domains` is the number of nodes or disks
 /// over which stripes are spread.
@@ -133,7 +133,8 @@ pub(super) fn is_rebuild_useless(
     if missing.is_empty() || !missing.iter().all(|&index| may_return(placement.node(index))) {
         return false;
     }
-    // The number of shards on each node before and after the rebuild.
+    // Simulate the rebuild. Each node gets a pair of shard counts: (before the rebuild, after it). `targets`
+    // holds the nodes that can receive shards, and `others` holds the rest.
     let (mut targets, mut others) = (Vec::new(), Vec::new());
     for (node, held) in per_node(good) {
         let is_out = |node| live.unreachable.contains(&node) || live.drained.contains(&node);
@@ -145,10 +146,13 @@ pub(super) fn is_rebuild_useless(
             *after += 1;
         }
     }
-    // The rebuild is useful if some combination of node failures would destroy the stripe now, but not after
-    // the rebuild. Finding one is a knapsack problem. A node's weight is its shard count after the rebuild,
-    // and its value is its shard count now. `most[n]` is the highest total value of any set of nodes with a
-    // total weight of at most `n`.
+    // Look for a set of nodes whose failure would destroy the stripe now, but not after the rebuild. The
+    // rebuild is useful only if such a set exists.
+    //
+    // The search is a knapsack problem:
+    // - A node's weight is its shard count after the rebuild.
+    // - A node's value is its shard count now.
+    // - `most[n]` is the highest total value that fits within a total weight of `n`.
     let mut most = vec![0; geometry.m() + 1];
     for (before, after) in targets.into_iter().chain(others) {
         for lost in (after..most.len()).rev() {

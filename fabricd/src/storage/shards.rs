@@ -24,9 +24,11 @@ use crate::metadata::db::MetadataStore;
 /// Nominal capacity of the cache of shard headers and checksum tables. The cache can hold up to twice this
 /// many entries. An entry for a full-size shard takes about 1 KiB.
 const CACHED: usize = 16 << 10;
-/// The prefix byte of every key in the shard index. It is followed by the stripe ID and the shard's number
-/// within the stripe. The prefix is lowercase, so it cannot collide with the keys of `kos_core`, which start
-/// with capital letters.
+/// The first byte of every database key in the shard index. The rest of the key is the stripe ID and the
+/// shard's number within the stripe.
+///
+/// The crate `kos_core` uses the same database. Its keys start with capital letters, so this lowercase prefix
+/// cannot collide with them.
 const TABLE: u8 = b's';
 /// The number of index entries deleted per database write.
 const DELETE_BATCH: usize = 8192;
@@ -101,7 +103,7 @@ pub(crate) fn spillable_stripes(db: &MetadataStore) -> Result<BTreeSet<StripeId>
     Ok(ids)
 }
 
-/// Whether the index has any shard in the given shard directories of the disk tier.
+/// Whether any of the given disk directories still holds a shard, according to the shard index.
 pub(crate) fn any_in(db: &MetadataStore, shard_dirs: &[usize]) -> Result<bool> {
     let mut found = false;
     db.each(&[TABLE], |_, value| {
@@ -112,7 +114,8 @@ pub(crate) fn any_in(db: &MetadataStore, shard_dirs: &[usize]) -> Result<bool> {
     Ok(found)
 }
 
-/// Filters `nodes`, keeping only the nodes that store no shard according to the stripes' metadata.
+/// Finds out which of the given nodes hold no shards, and returns them. The answer comes from the stripes'
+/// metadata, not from the nodes.
 pub(crate) fn unreferenced_nodes(
     db: &MetadataStore,
     mut nodes: BTreeSet<NodeId>,
@@ -177,8 +180,9 @@ impl Shards {
         self.locate_with(id, index, || read::stripe(&*self.db, id))
     }
 
-    /// Returns a shard's location. The local index is checked first. If the shard is not there, the callback
-    /// supplies the stripe's record, which names the node that stores the shard.
+    /// Returns a shard's location. This checks the local shard index first. If the shard is not local, this
+    /// calls the `record` callback to get the stripe's metadata. That metadata names the node that stores the
+    /// shard.
     pub(crate) fn locate_with(
         &self,
         id: StripeId,

@@ -20,7 +20,8 @@ pub(crate) struct AutoSnapshotState {
     pub(crate) reclaimable_bytes: AtomicU64,
     /// Held while snapshots are being deleted to free space. Other writers that need space wait on this lock.
     ///
-    /// The value prevents useless scans. When a scan finds nothing to free, it stores the current commit
-    /// sequence number here. No further scan runs until there is a newer commit.
+    /// The value inside the mutex prevents useless scans for snapshots to delete. A scan that finds nothing
+    /// to free stores the current commit sequence number here. No further scan runs until there is a newer
+    /// commit.
     pub(crate) reclaim_lock: Mutex<Option<Seq>>,
 }

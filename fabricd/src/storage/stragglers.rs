@@ -13,8 +13,8 @@ const STRAGGLER_GRACE: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct Stragglers {
     waited: Duration,
-    /// The time at which the sync stopped needing the slow nodes, because enough shards were durable on other
-    /// nodes. It is measured from the start of the sync. `None` while the slow nodes are still needed.
+    /// How long the sync had been running when it stopped needing the slow nodes. It stops needing them once
+    /// enough shards are durable on other nodes. `None` until then.
     dispensable_since: Option<Duration>,
 }
 
@@ -25,9 +25,11 @@ impl Stragglers {
         self.dispensable_since = dispensable.then(|| self.dispensable_since.unwrap_or(waited));
     }
 
-    /// Whether the grace period for slow nodes has expired. The period lasts `STRAGGLER_GRACE`, and starts
-    /// once the sync could succeed without those nodes. If it has expired, later syncs should not wait for
-    /// them.
+    /// Whether the slow nodes have taken so long that they count as stalled. Later syncs should not wait for
+    /// stalled nodes.
+    ///
+    /// A timer starts once this sync could succeed without the slow nodes. They count as stalled when that
+    /// timer reaches `STRAGGLER_GRACE`.
     pub(super) fn have_stalled(&self) -> bool {
         self.dispensable_since.is_some_and(|since| self.waited >= since + STRAGGLER_GRACE)
     }

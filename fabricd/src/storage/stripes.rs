@@ -31,8 +31,8 @@ const CACHED: usize = 64 << 10;
 /// The number of parity buffers that are kept for reuse. It is enough for all stripes that a typical machine
 /// encodes at once.
 ///
-/// The next constant is the maximum size of such a buffer. It fits the parity of a full 4+2 stripe. Only rare
-/// erasure codes need more.
+/// `BUFFER_BYTES_MAX` is the maximum size of a kept buffer. That size fits the parity of a full 4+2 stripe.
+/// Only rarely used erasure codes need more.
 const BUFFERS: usize = 8;
 const BUFFER_BYTES_MAX: usize = 2 << 20;
 
@@ -149,9 +149,9 @@ impl Stripes {
                     let why = format!("read: stripe {:#x} needs shards of nodes that stay unreachable", id.0);
                     return Err(Error::new(Kind::Io, why));
                 }
-                // Too many nodes timed out, so the stripe could not be decoded. Try again, because the nodes
-                // may only be slow. Their timeouts are deliberately short, since parity can normally replace
-                // a slow node's shard.
+                // Retry the read, because the nodes that timed out may only be slow. Read timeouts are
+                // deliberately short, since parity can normally replace a slow node's shard. This time, too
+                // many nodes timed out for that to work.
                 Err(e) if e.kind() == Kind::TimedOut && self.may_wait(begun) => {
                     thread::sleep(READ_RETRY_PAUSE)
                 }
@@ -193,9 +193,9 @@ impl Stripes {
         out: &mut [u8],
     ) -> std::result::Result<(), (u8, Error)> {
         let (geometry, user_len) = (record.policy.geometry, record.len as usize);
-        // Choose a shard whose header will tell how the stripe was compressed. Any shard would do. Take the
-        // one that would contain offset `at` without compression, because the read probably needs that shard
-        // anyway.
+        // The read must first learn how the stripe was compressed. Every shard's header says that, so choose
+        // a shard that the read probably needs anyway. The best guess is the shard that would hold offset
+        // `at` if the stripe were uncompressed.
         let mut at_fault =
             stripe::locate(geometry, user_len, at, 1).next().map_or(0, |piece| piece.shard as u8);
         let layout = self.layout(id, geometry, at_fault).map_err(|e| (at_fault, e))?;
@@ -292,9 +292,8 @@ impl Stripes {
             write(records)?;
         }
         for (_, id, record) in dead {
-            // The order of these calls matters. Another thread may be in `reassess`, which records the
-            // stripe's memory usage. `forget` waits for that thread to finish. Only then is it safe to clear
-            // the usage.
+            // Call `forget` before clearing the stripe's memory usage. Another thread may be running
+            // `reassess`, which would record the usage again. `forget` waits for that thread to finish.
             self.defects.forget(*id);
             self.account_memory(*id, record.policy, &[]);
             self.lru.remove(*id);

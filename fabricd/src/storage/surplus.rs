@@ -35,9 +35,11 @@ impl Stripes {
         })
     }
 
-    /// Confirms that the stripe has full redundancy without the extra copy of a shard. This bypasses the
-    /// cache and asks the nodes. The regular copy of that shard must be intact, and all other shards must
-    /// exist.
+    /// Confirms that an extra copy of a shard is not needed for redundancy. Two things must hold:
+    /// - The regular copy, which the metadata references, is intact.
+    /// - All other shards of the stripe exist.
+    ///
+    /// This asks the nodes directly, and does not trust cached information.
     fn confirm_redundancy(&self, (id, index): ShardName, stripe: &record::Stripe) -> Result<bool> {
         for other in (0..).take(stripe.policy.geometry.n()) {
             self.shards.invalidate(id, other);
@@ -56,8 +58,8 @@ impl Stripes {
         Ok(true)
     }
 
-    /// Prepares the change that makes the stripe use the extra copy of a shard on `node`. Returns `None` if
-    /// that copy is damaged or the node is slow.
+    /// Prepares to put an extra copy of a shard back into use. Returns a change that points the stripe's
+    /// metadata at the copy on the given node. Returns `None` if that copy is damaged or the node is slow.
     pub(super) fn adoption(
         &self,
         node: NodeId,

@@ -18,8 +18,8 @@ use super::nodes::RemoteNodes;
 
 /// Disk space that is kept free for metadata, so that deletes and commits still work when the pool is full.
 const RESERVE_BYTES: u64 = 64 << 20;
-/// Writing a shard fails once it has timed out in this many shard directories. Two timeouts suggest a shared
-/// cause, so trying more directories would only add delay.
+/// The maximum number of timeouts while writing one shard. After a timeout, the write tries another
+/// directory. Two timeouts suggest a shared cause, so trying more directories would only add delay.
 const TIMEOUTS_MAX: u32 = 2;
 
 /// The status and usage of one shard directory on disk.
@@ -41,7 +41,8 @@ pub struct ShardDirUsage {
 pub(crate) struct VolatileStorage(Option<RamDir>);
 
 impl VolatileStorage {
-    /// Mounts the memory tier below the first data directory, or reuses the existing mount.
+    /// Mounts the memory tier, or reuses the existing mount. The mount point is the subdirectory `ram` of the
+    /// node's first data directory.
     pub(crate) fn attach(first: &Path, ram_bytes: u64) -> Result<Self> {
         RamDir::attach(&first.join("ram"), ram_bytes).map(Self)
     }
@@ -140,9 +141,9 @@ impl Tiers {
         shard_dirs.iter().all(|&shard_dir| self.disk.remove(shard_dir))
     }
 
-    /// Stops writing shards to this process's own disk tier. The leader does this because such shards would
-    /// become unavailable after a failover. The leader's machine also runs a separate node for storing
-    /// shards, which receives them instead.
+    /// Stops this process from writing shards to its own disks. The leader calls this, because its own shards
+    /// would become unavailable after a failover. The shards go to a separate storage node on the leader's
+    /// machine instead.
     pub(crate) fn disable_disk_writes(&mut self) {
         self.accepts_disk_shards = false;
     }
@@ -292,7 +293,7 @@ impl Tiers {
         }
     }
 
-    /// Returns the local shard directories that accept shards for `target`.
+    /// Returns the local directories that can store a new shard, given the tier that the shard is meant for.
     pub(crate) fn local_destinations(&self, target: TargetTier) -> impl Iterator<Item = Destination> {
         // Unpinned shards can overflow from memory to disk.
         let tiers = [Some(target.tier()), (target == TargetTier::Memory).then_some(TierId::Disk)];
@@ -332,8 +333,10 @@ impl Tiers {
     }
 
     /// Returns the default erasure code, taking current outages into account. This is normally
-    /// [`Self::geometry`]. It is 2+2 if the cluster has three or more nodes, but no more than two currently
-    /// accept shards.
+    /// [`Self::geometry`].
+    ///
+    /// The exception is a cluster of three or more nodes in which at most two nodes currently accept shards.
+    /// The result is then 2+2.
     pub(crate) fn geometry_now(&self) -> Geometry {
         let is_reduced = self.nodes.spread_width() > 2 && self.placement_view().nodes() <= 2;
         if is_reduced { Geometry::FOR_TWO_DIRS } else { self.geometry() }
@@ -415,8 +418,8 @@ impl Tiers {
             .fold(self.ram_usage()?, |(used, total), other| (used + other.ram_used, total + other.ram_total)))
     }
 
-    /// Returns the raw bytes that new stripes can still occupy in memory. In a cluster, each stripe is spread
-    /// evenly over the nodes, so the node with the least free memory sets the limit.
+    /// Returns how much memory is left for new stripes, in bytes after erasure coding. In a cluster, each
+    /// stripe is spread evenly over the nodes. The node with the least free memory therefore sets the limit.
     pub(crate) fn ram_for_stripes(&self) -> Result<u64> {
         if !self.nodes.remote_only() {
             return self.ram_free();

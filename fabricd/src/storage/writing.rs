@@ -84,12 +84,12 @@ pub(crate) struct DurableStripes {
     /// The stripes that are missing shards or are unevenly spread. They are queued for repair after the
     /// commit.
     defective: Vec<StripeId>,
-    /// Whether the stripe's metadata must mark each missing shard explicitly, with `NodeId::NONE`.
+    /// Whether a stripe's metadata must mark each missing shard with `NodeId::NONE`. This is true if node 1
+    /// is a remote node.
     ///
-    /// Without the mark, a shard is assumed to be on node 1 (`NodeId::FIRST`).
-    /// - If node 1 is remote, this is true. An unmarked shard would wrongly appear to exist there.
-    /// - If node 1 is the local node, this is false. The local shard index already shows that the shard is
-    ///   missing.
+    /// An unmarked shard defaults to node 1 (`NodeId::FIRST`), so a missing shard would appear to exist
+    /// there. That is harmless if node 1 is the local node, because the local shard index shows that the
+    /// shard is missing.
     marks_missing: bool,
 }
 
@@ -160,15 +160,18 @@ impl Stripes {
     pub(super) fn target(&self, policy: Policy, bytes: u64) -> Result<TargetTier> {
         let tiers = self.tiers();
         let target = policy.into();
-        // Redirect the stripe to disk if the file's share of the memory tier is over its limit. Data is then
-        // arriving faster than it can be spilled. The stripe still goes to memory in two cases:
+        // Redirect the stripe to disk if its memory share is over the limit. A share is a named portion of
+        // the memory tier. It exceeds its limit when data arrives faster than it can be spilled.
+        //
+        // The stripe still goes to memory in two cases:
         // - It is pinned, so memory has been reserved for it.
         // - The disks are full. The write has already been accepted, so it must be stored somewhere.
         let is_late = target == TargetTier::Memory && !tiers.shares.has_space(policy.share, 0);
         Ok(if is_late && tiers.usage()?.bytes_free > bytes { TargetTier::Disk } else { target })
     }
 
-    /// Writes all shards of a new stripe. If any shard cannot be written, frees the others.
+    /// Writes all shards of a new stripe. If one shard cannot be written, this frees the shards that were
+    /// already written.
     fn append_all(
         &self,
         id: StripeId,

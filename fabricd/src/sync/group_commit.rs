@@ -50,8 +50,8 @@ impl<T, R> Drop for Turn<'_, T, R> {
         let mut state = lock(&self.0.state);
         state.is_running = false;
         while let Some(next) = state.waiting.pop_front() {
-            // Wake the first queued caller to run the next batch. It cannot be a caller that has timed out,
-            // because such callers remove themselves from the queue.
+            // Wake the first queued caller to run the next batch. That caller is certain to be waiting still,
+            // because a caller that times out removes itself from the queue.
             if next.sender.send(Wakeup::RunBatch(next.items)).is_ok() {
                 state.is_running = true;
                 return;
@@ -126,8 +126,8 @@ impl<T, R> GroupCommit<T, R> {
             }
             if let Err(e) = check_wait(began, &health_check) {
                 let mut state = lock(&self.state);
-                // Give up only if this caller is still in the queue. Otherwise its items are already being
-                // processed, so it must keep waiting.
+                // Return the error only if this caller is still in the queue. If it has left the queue, its
+                // items are already being processed, so it must wait for their results.
                 if let Some(at) = state.waiting.iter().position(|one| one.number == number) {
                     state.waiting.remove(at);
                     return Err(e);

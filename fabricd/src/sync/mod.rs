@@ -1,9 +1,12 @@
 //! Thread synchronization primitives. This is the daemon's lowest layer, and depends on none of its other
-//! modules.
+//! modules. The submodules are:
+//! - `thread`, which runs background workers.
+//! - `change_counter`, which tells waiting threads that something has changed.
+//! - `group_commit`, which combines the work of concurrent callers into batches.
+//! - `timed_lock`, a mutex with a timeout.
 //!
-//! `thread` runs background workers, `change_counter` notifies waiters, `group_commit` implements group
-//! commit, and `timed_lock` is a mutex with a timeout. The last two let queued threads give up, so that a
-//! thread stuck on a hung disk does not block the others forever.
+//! In `group_commit` and `timed_lock`, waiting threads can give up. A thread that is stuck on a hung disk
+//! therefore does not block the others forever.
 
 pub(crate) mod change_counter;
 pub(crate) mod group_commit;

@@ -49,8 +49,8 @@ fn batch_replies_are_in_order_and_changes_survive_restart() {
         match reply {
             Ok(Reply::Attr(attr)) => assert_eq!(first.lookup(ROOT, name.as_bytes()), Ok(attr.clone())),
             other => {
-                // Every seventh create uses the same name as the previous create, and only these may fail.
-                // The duplicate name must be detected even if the two creates are in different group commits.
+                // Only every seventh create may fail, because it reuses the name of the previous create. The
+                // duplicate name must be detected even if the two creates are in different group commits.
                 assert_eq!(i % 7, 6, "{other:?}");
                 assert_eq!(other.as_ref().map_err(kos_types::Error::kind), Err(Kind::Exists));
             }

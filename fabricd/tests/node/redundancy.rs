@@ -167,8 +167,8 @@ fn shards_on(stripe: &StripeLocations, node: u16) -> usize {
 fn a_write_that_one_node_cannot_take_is_degraded_and_recoded_later() {
     let mut trio = Trio::start();
     trio.stop_third();
-    // Write three files, so that each node gets the first shard of one stripe. The node for the first shard
-    // rotates with the stripe ID.
+    // Write three files of one stripe each. Shard placement rotates with the stripe ID, so each file's first
+    // shard lands on a different node.
     let files = ["a", "b", "c"].map(|name| trio.write(name, Policy::default()));
     for file in files {
         let stripe = trio.stripe(file);
@@ -225,8 +225,8 @@ fn draining_node_with_unmounted_disk_is_not_removable() {
     wait_for("the missing shard", || trio.leader.redundancy().lost == 1);
     assert_eq!(trio.client(NodeId(3)).list(None, 1, TIMEOUT), Ok(Vec::new()));
 
-    // Check that the drain of node 3 does not finish. The drain of node 2 serves as a timer, because node 2
-    // has more shards to move. If node 3 could finish, it would do so before node 2.
+    // Check that the drain of node 3 does not finish. To know how long to wait, also drain node 2, which has
+    // more shards to move. If node 3 were able to finish, it would do so before node 2.
     [3, 2].into_iter().for_each(|node| trio.leader.drain(NodeId(node), true).expect("drains"));
     wait_for("the drain of node 2", || trio.is_removable(2));
     assert!(!trio.is_removable(3));

@@ -15,7 +15,7 @@ use crate::batches::create;
 use crate::redundancy::{commit, data, first_segments, stripe_id, write};
 use crate::{node, wait_for};
 
-/// Starts a node in `state`, calls `act` and stops the node.
+/// Starts a node, passes it to the callback, and then stops the node. `state` is the node's data directory.
 fn run<T>(state: &Path, act: impl FnOnce(&MetadataServer) -> T) -> T {
     let server = Arc::into_inner(node(state)).expect("the only reference");
     let result = act(&server);

@@ -111,7 +111,8 @@ struct TestShardNode {
 }
 
 impl TestShardNode {
-    /// Starts a shard node. It is given the leader's address only if `knows` is set.
+    /// Starts a node that stores shards. The argument `knows` says whether the node is given the leader's
+    /// address.
     fn new(leader: &TestLeader, id: u16, knows: bool) -> Self {
         let (id, state) = (NodeId(id), leader.dir.path().join(id.to_string()));
         leader.authority.issue_credentials(id, &state).expect("signs");

@@ -96,8 +96,9 @@ fn disconnected_session_is_retained_then_deleted() {
     assert_eq!(records(state.path()), 0);
 }
 
-/// After the daemon restarts, a mount may still be reading a cached copy that it got from the previous
-/// daemon. Unsealing must therefore fail until the mounts have reported which copies they hold.
+/// After a daemon restart, unsealing a file (making it writable again) must fail at first. A mount may still
+/// be reading a cached copy of the file that it got from the previous daemon. The new daemon must wait for
+/// the mounts to report which copies they use.
 #[test]
 fn unseal_after_restart_fails_until_mounts_report_their_loans() {
     let state = tempfile::tempdir().expect("temporary directory");
@@ -133,7 +134,8 @@ fn unseal_after_restart_fails_until_mounts_report_their_loans() {
     Arc::into_inner(second).expect("the only one").close().expect("close");
 }
 
-/// A mount caches a sealed file's contents while it has the file open, so unsealing must fail.
+/// A sealed (immutable) file cannot be unsealed while a mount has it open. The mount caches the file's
+/// contents during that time.
 #[test]
 fn a_seal_stays_while_a_mount_has_the_file_open() {
     let state = tempfile::tempdir().expect("temporary directory");
@@ -268,7 +270,7 @@ fn sessions_beyond_retention_limit_end_early() {
     let state = tempfile::tempdir().expect("temporary directory");
     let node = node(state.path());
     let sessions = Sessions::new(Arc::clone(&node)).expect("hub");
-    // The node retains `MOUNTS_MAX` + 256 sessions, so this is four too many.
+    // Open four more sessions than the node retains. Its limit is `MOUNTS_MAX` + 256.
     let claims: Vec<_> = (0..MOUNTS_MAX + 260).map(|_| join(&sessions, None).claim()).collect();
     sessions.expire(Instant::now()).expect("expire");
     let left: Vec<_> = node.sessions().expect("sessions").into_iter().map(|(id, ..)| id).collect();
@@ -347,9 +349,9 @@ fn client_with_expired_session_gets_new_session() {
     client.propose(mkdir("b")).expect("made in another session");
     assert_ne!(node.sessions().expect("sessions"), before);
 
-    // Once a client uses leases, its changes must fail with `Fenced` after its session expires. It must not
-    // silently continue in a new session, because other mounts may now hold the leases that protected its
-    // buffered writes.
+    // This client uses leases, so its changes must fail with `Fenced` after its session expires. The client
+    // must not silently continue in a new session. Its buffered writes depended on its old leases, which
+    // other mounts may now hold.
     let create = Op::Create {
         parent: ROOT,
         name: b"log".to_vec(),

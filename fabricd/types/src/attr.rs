@@ -99,7 +99,8 @@ impl Attr {
         }
     }
 
-    /// Checks that the inode may be opened with `access`, and returns the attributes unchanged.
+    /// Checks that the inode may be opened in the given access mode. On success, returns the attributes
+    /// unchanged.
     ///
     /// # Errors
     /// `NotPermitted` for writing to a sealed or immutable file.

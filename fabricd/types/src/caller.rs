@@ -8,9 +8,10 @@ use std::cell::Cell;
 use std::fs;
 use std::time::Duration;
 
-/// The minimum time that a request waits for the leader, even if the calling program has been killed. A
-/// request that gives up cannot know whether its change was applied. To make that rare, this time is long
-/// enough for a failover to finish.
+/// The minimum time that a request waits for the leader, even if the calling program has been killed. It is
+/// long enough for a failover to finish.
+///
+/// Requests should rarely give up, because it then remains unknown whether their change was applied.
 pub const KILLED_WAIT: Duration = Duration::from_secs(5);
 const SIGKILL: u32 = 9;
 /// The index of the `exit_code` field in `/proc/TID/stat`. Counting starts after the command name.

@@ -37,8 +37,8 @@ pub struct Origin {
     pub seq: u64,
     /// The client has received the replies to all of its commands up to this sequence number.
     pub answered: u64,
-    /// A key for detecting duplicate requests from the mount that runs inside the daemon. That mount may
-    /// repeat a request after the daemon is killed and restarted.
+    /// A key for detecting duplicate requests. It is used by the mount that runs inside the daemon's own
+    /// process. That mount may repeat a request after the daemon is killed and restarted.
     pub idempotency_key: Option<IdempotencyKey>,
 }
 
@@ -47,8 +47,8 @@ pub struct Origin {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct IdempotencyKey {
-    /// The number of the metadata record (slot) that stores this request's reply. Once the request has been
-    /// answered, a later request may reuse the slot and overwrite the reply.
+    /// Selects where this request's reply is stored. The metadata has numbered slots for such replies. Once
+    /// the request has been answered, a later request may reuse the slot and overwrite the reply.
     pub slot: u32,
     /// The ID of the requesting mount, which is never reused.
     pub mount: u64,
@@ -176,8 +176,8 @@ pub enum Op {
         /// The owner of the new file. If the directory is setgid, its group is used instead of this one.
         cred: Cred,
     },
-    /// Adds a hard link. This can also give an `O_TMPFILE` file its first name. Replies `Attr`. Fails with
-    /// `NotFound` if the inode once had names and all of them have been removed.
+    /// Adds a hard link, and replies `Attr`. Fails with `NotFound` if the inode's last link has been removed.
+    /// An `O_TMPFILE` file that has never had a name can be linked.
     Link {
         /// The inode to link, which must not be a directory.
         ino: Ino,
@@ -271,8 +271,10 @@ pub enum Op {
         /// The maximum number of records to scan.
         max: u32,
     },
-    /// Reserves the next range of stripe IDs, called a batch. From then on, a new stripe can be committed
-    /// only if its ID is in this batch or the previous one. Replies `Batch`.
+    /// Reserves the next range of stripe IDs. Such a range is called a batch. Replies `Batch`.
+    ///
+    /// Commits accept new stripes only from the two newest batches. This operation therefore invalidates the
+    /// uncommitted IDs of all older batches.
     OpenBatch,
     /// Records that garbage collection has freed the shards of these unreferenced stripes. Replies `Done`.
     Collected {
@@ -286,8 +288,8 @@ pub enum Op {
     },
     /// Changes a job or the scheduler's settings.
     Job(JobOp),
-    /// Moves inline data, which is stored in the metadata, to a stripe. The new stripe already holds a copy
-    /// of the data. File contents and timestamps do not change.
+    /// Switches file extents from inline storage (inside the metadata) to a stripe. The caller must already
+    /// have copied their data into that stripe. File contents and timestamps do not change.
     ///
     /// An extent is skipped if it has changed since it was copied. Replies `Done`; fails with `Busy` if every
     /// extent has changed.

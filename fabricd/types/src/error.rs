@@ -134,8 +134,8 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Print a message of several words as it is. A one-word message is only the name of the failed
-        // operation, so append the error kind to it.
+        // A one-word message only names the failed operation, so append the error kind to it. Print a longer
+        // message unchanged.
         if self.step.contains(' ') {
             f.write_str(&self.step)
         } else {

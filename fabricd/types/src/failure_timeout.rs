@@ -27,11 +27,11 @@ impl Default for FailureTimeout {
 }
 
 impl FailureTimeout {
-    /// The minimum and default, in seconds. The failure-detection timeouts in the code assume this value, and
-    /// are scaled up for larger settings.
+    /// The smallest allowed failure timeout, in seconds. It is also the default. The code's timeout constants
+    /// for failure detection are chosen for this value. A larger setting scales them up.
     const MIN_SECS: u32 = 3;
-    /// The largest allowed failure timeout, in seconds. After twice this time, the cluster starts to rebuild
-    /// an unreachable machine's data.
+    /// The largest allowed failure timeout, in seconds. It is half of the time that the cluster waits before
+    /// it rebuilds an unreachable machine's data.
     const MAX_SECS: u32 = 30;
 
     /// The value that this process has loaded, or the default.

@@ -34,8 +34,10 @@ impl Ino {
 /// The root directory of the users' files. Inode 1 is the FUSE root, which holds the control files.
 pub const ROOT: Ino = Ino(2);
 
-/// A stripe's ID. IDs are allocated in ranges called batches: the low 20 bits count within a batch, and the
-/// next 28 bits are the batch number. The top 16 bits are reserved for dividing the metadata into groups.
+/// A stripe's ID. IDs are allocated in ranges called batches. An ID has three parts:
+/// - The top 16 bits are reserved for dividing the metadata into groups.
+/// - The next 28 bits are the batch number.
+/// - The low 20 bits are the position within the batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct StripeId(pub u64);

@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::{Ino, Time};
 
-/// The directory of the jobs' tree, `/kos/jobs`.
+/// The inode of `/kos/jobs`, the top directory for jobs.
 pub const JOBS: Ino = Ino(8);
 /// The directory `/kos/jobs/by-name`. It holds symbolic links that are named after submitted job files. Each
 /// link points to the newest job that was submitted under that name.
@@ -180,8 +180,8 @@ pub struct Job {
     pub after: Vec<JobId>,
     /// The attempt number of the most recently started task.
     pub attempt: u32,
-    /// The highest exit status of any task, where a signal counts as 128 plus its number. `None` until the
-    /// job ends.
+    /// The highest exit status of any task, or `None` until the job ends. A task that was killed by signal N
+    /// has the status 128 + N.
     pub exit: Option<i32>,
     /// A human-readable explanation of why the job ended, or empty.
     pub reason: String,
@@ -205,7 +205,8 @@ pub struct Job {
 }
 
 impl Job {
-    /// Returns a task's job ID. Each task of a Slurm array job has its own ID; other tasks use the job's ID.
+    /// Returns the job ID that identifies a task. In a Slurm array job, each task has a separate job ID. In
+    /// any other job, all tasks share the job's own ID.
     #[must_use]
     pub const fn task_job_id(&self, task: u32) -> JobId {
         if task < self.reserved_ids { JobId(self.id.0 + 1 + task as u64) } else { self.id }
@@ -253,8 +254,8 @@ pub enum EndCause {
     Preempted,
 }
 
-/// A change to a job or to the scheduler's settings. `Open`, `Policy` and `Quotas` reply `Done`; all other
-/// operations reply `Job`.
+/// A change to a job or to the scheduler's settings. Most variants are answered with `Reply::Job`. The
+/// variants `Open`, `Policy` and `Quotas` are answered with `Reply::Done`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum JobOp {
@@ -275,8 +276,8 @@ pub enum JobOp {
         mode: u32,
         /// The job specification, as written to the job file.
         text: Vec<u8>,
-        /// Set if an earlier version of the same job file has already created a job. That job is then
-        /// updated, and no new job is created.
+        /// The existing job to update, or `None` to create a new job. This is set if an earlier version of
+        /// the same job file has already created a job.
         again: Option<JobId>,
     },
     /// Deletes a job whose submission did not complete. This happens if the job file is removed, or if its

@@ -14,7 +14,8 @@ use crate::{Ino, Result, SessionId};
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Epoch(pub u64);
 
-/// Identifies a lease request. The client chooses the ID, which is unique within the session's epoch.
+/// Identifies a lease request. The client chooses the ID. It must not reuse an ID while its session keeps the
+/// same epoch (fencing token).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct RequestId(pub u64);
@@ -108,9 +109,8 @@ pub const TREE: Ino = Ino(0);
 /// part of a Python environment.
 pub const READ_LEASES_MAX: usize = 16_384;
 
-/// A pseudo-inode for leasing quotas and inherited settings. A mount that has a read lease on it may cache
-/// all quotas. It may also cache all settings that inodes inherit from their directories. No stored inode has
-/// this number.
+/// A pseudo-inode that stands for all quotas and all settings that inodes inherit from directories. A mount
+/// may cache those values while it has a read lease on this pseudo-inode. No stored inode has this number.
 pub const POLICIES: Ino = Ino(1);
 
 /// A callback that is invoked when an inode's read lease ends.
@@ -143,16 +143,19 @@ impl LeaseSpec {
     /// Builds a request for a read lease, which lets a mount cache the leader's responses about an inode. No
     /// other lease may be requested together with it.
     ///
-    /// Caching is safe only if the leader takes the lease back before each change. Leaders that run an older
-    /// release do not do that. To detect them, the request asks for a range of just one byte:
-    /// - A leader that supports read leases recognizes this, and grants the full [`Self::attr`] lease.
+    /// Caching is safe only if the leader takes the lease back before each change. Older releases do not do
+    /// that, so the mount must find out which kind of leader it has. For that purpose, the request names a
+    /// range of just one byte:
+    /// - A leader that supports read leases treats this range as a marker. It grants the full [`Self::attr`]
+    ///   lease.
     /// - An older leader grants only that byte. The mount must then cache nothing.
     #[must_use]
     pub const fn read_lease(ino: Ino) -> Self {
         Self { ino, lane: Lane::Attr, span: Span { start: 0, end: 1 }, mode: Mode::Shared }
     }
 
-    /// Returns the inode if `wants` is a request for a [read lease](Self::read_lease).
+    /// Checks whether the given list requests exactly one [read lease](Self::read_lease). If so, returns that
+    /// lease's inode.
     #[must_use]
     pub fn read_lease_inode(wants: &[Self]) -> Option<Ino> {
         wants.first().map(|want| want.ino).filter(|&ino| wants == [Self::read_lease(ino)])
@@ -184,8 +187,8 @@ pub struct LeaseHandoff {
     pub epoch: Epoch,
     /// The leader's term.
     pub term: u64,
-    /// The time at which the session was last renewed, in microseconds of `CLOCK_BOOTTIME`. This is when the
-    /// mount sent the renewal. Only renewals that the leader has acknowledged count.
+    /// When the mount sent its latest successful session renewal, in microseconds of `CLOCK_BOOTTIME`. A
+    /// renewal is successful once the leader has acknowledged it.
     pub renewed: u64,
     /// All leases that the mount holds. This includes leases that the leader is recalling (has asked to have
     /// back). The leader sends those recalls again to the new mount process.
@@ -249,8 +252,8 @@ impl ToLeader {
 
 /// The time at which a client sent a message, on the client's clock.
 ///
-/// The leader compares this clock with its own. If its own clock has advanced less, the leader's machine may
-/// have been paused. The leader must then confirm that it is still the leader before it answers.
+/// The leader uses it to detect that the leader's machine was paused. It suspects a pause if the client's
+/// clock has advanced further than its own. Before answering, it then confirms that it is still the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientClock {
     /// Identifies the client whose clock was read.
@@ -314,12 +317,13 @@ pub enum HeldPages {
     /// The request ties up the pages of this range: the kernel cannot evict them until the request is
     /// answered. The whole range is within one lease.
     Pages(Span),
-    /// A write request ties up the page-cache pages of this range until it is answered. Most of those pages
-    /// can still be read in the meantime.
+    /// The request is a write to this range. The kernel cannot evict the range's cached pages until the
+    /// request is answered. Programs can still read most of those pages in the meantime.
     Written(Span),
-    /// The request ties up pages in a range that needs several leases. Two mounts could deadlock if each had
-    /// some of those leases and waited for the rest. To prevent that, the request fails if it would keep the
-    /// mount from giving a lease back.
+    /// The request keeps cached pages from being evicted, and needs several leases to cover their range.
+    ///
+    /// This could cause a deadlock: two mounts could each hold some of the leases and wait for the rest. The
+    /// request therefore fails if it keeps its mount from giving a lease back.
     AcrossLeases(Span),
 }
 
@@ -333,8 +337,8 @@ impl HeldPages {
     /// Returns the byte range that programs cannot read until this request is answered. Returns `None` if the
     /// request blocks no reads.
     ///
-    /// `Span::ALL` is a special case that marks a change of the file's size. Such a request blocks only
-    /// writes, so the result is `None`.
+    /// A request that changes the file's size is recorded with the range `Span::ALL`. It blocks only writes,
+    /// so this returns `None` for it.
     #[must_use]
     pub fn unreadable(self) -> Option<Span> {
         match self {
@@ -351,11 +355,12 @@ pub type LeaseCallback = Box<dyn FnOnce(Result<Box<dyn LeaseGuard>>) + Send>;
 /// A guard that keeps leases from being given back to the leader while a request uses them. Dropping the
 /// guard ends that protection.
 pub trait LeaseGuard: Send {
-    /// Checks whether this request uses a lease that the leader has already asked to have back. If so,
-    /// returns the leased inode. Such a request runs only because [`Leases::admit`] allowed it.
+    /// Returns the leased inode if this request runs under a lease that is being recalled. A recall means
+    /// that the leader has asked to have the lease back. Only [`Leases::admit`] lets a request start during a
+    /// recall.
     ///
-    /// The request may add data to the kernel's caches. The mount must invalidate that data before it gives
-    /// the lease back.
+    /// Such a request may add data to the kernel's caches. The mount must invalidate that data before it
+    /// gives the lease back.
     fn admitted(&self) -> Option<Ino>;
 
     /// Ends the request. Call this after the reply has been sent to the kernel.
@@ -393,8 +398,8 @@ pub trait Leases: Send + Sync {
 /// The methods may wait for running requests. That is safe because they are never called on a thread that
 /// serves requests.
 pub trait LeasedCache: Send + Sync {
-    /// Whether the mount needs a lease on this whole file, and cannot use a lease on only a part. In that
-    /// case, when the leader asks for any part back, the mount gives back all leases on the file's contents.
+    /// Whether the mount can use a lease on this file only if it covers the whole file. If so, the mount
+    /// gives up the whole file as soon as the leader asks for any range back.
     fn needs_whole_file_lease(&self, ino: Ino) -> bool;
 
     /// Commits the buffered writes in the range. Writes that cannot be committed are discarded, and the error
@@ -410,8 +415,8 @@ pub trait LeasedCache: Send + Sync {
     /// may have expired.
     fn freeze(&self);
 
-    /// Empties all caches after the mount's session was lost. The mount must not commit its buffered writes
-    /// until `resume` has reclaimed them in a new session.
+    /// Empties all caches after the mount's session was lost. Buffered writes are kept, but must not be
+    /// committed yet. The `resume` method must first reclaim them in a new session.
     fn abandon(&self);
 
     /// Reclaims the locks and buffered writes of a lost session. Called after a new session opens, before any

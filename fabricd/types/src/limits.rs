@@ -46,11 +46,11 @@ pub const LIST_ENTRIES_MAX: usize = 1024;
 /// The maximum size of a job specification: enough for any reasonable script, and small enough for one
 /// database record.
 pub const JOB_SPEC_BYTES_MAX: usize = 1 << 20;
-/// The maximum total size of the environment variables of a submitted job. On HPC systems, the `module` tool
-/// and its shell functions take up tens of kilobytes.
+/// The maximum total size of the environment variables of a submitted job. The limit is generous because HPC
+/// systems use the `module` tool. Its variables and shell functions take up tens of kilobytes.
 pub const JOB_ENV_BYTES_MAX: usize = 256 << 10;
-/// The maximum number of stored jobs, including finished jobs. It keeps job records and directories a small
-/// part of the metadata.
+/// The maximum number of stored jobs, including finished jobs. The limit ensures that job records and job
+/// directories remain a small part of the metadata.
 pub const JOBS_MAX: u64 = 100_000;
 /// The maximum number of times that a task may lose its worker. Without this limit, a job that crashes its
 /// worker would be retried forever.
@@ -65,14 +65,16 @@ pub const JOB_TASKS_MAX: u32 = 100_000;
 pub const JOB_AFTER_MAX: usize = 1024;
 /// The maximum number of extents in one response.
 pub const EXTENTS_MAX: usize = 4096;
-/// The maximum number of extended attributes per inode. Programs set far fewer, and a listing of typical
-/// names stays below the VFS's limit of 64 KiB.
+/// The maximum number of extended attributes per inode. Real programs set far fewer. With names of typical
+/// length, a list of this many still fits the kernel's 64 KiB limit for listxattr(2).
 pub const XATTRS_MAX: usize = 1024;
 /// The maximum number of stored replies per session. The leader stores each reply until the client
 /// acknowledges it, so that a retry gets the same answer. A client has far fewer requests in flight than
 /// this.
 pub const STORED_REPLIES_MAX: u64 = 4096;
-/// All commit sequence numbers are below this value, so their first byte in big-endian order is zero. Some
-/// database keys end in a file name followed by a sequence number. They need that zero byte to sort
-/// correctly.
+/// The exclusive upper limit on commit sequence numbers. It ensures that a sequence number's first byte is
+/// zero in big-endian order.
+///
+/// Some database keys end in a file name followed by a sequence number. The zero byte terminates the name, so
+/// that these keys sort correctly.
 pub const SEQ_MAX: u64 = 1 << 56;

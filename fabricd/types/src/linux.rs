@@ -11,8 +11,8 @@ pub fn linux_since(version: (u32, u32)) -> bool {
     numbers.next().zip(numbers.next()).is_some_and(|found| found >= version)
 }
 
-/// Whether the running kernel is older than `version`. Tests call this to skip themselves on such a kernel,
-/// so a true result also logs a notice.
+/// Whether the running kernel is older than `version`. If so, this also logs a notice. Tests use this to skip
+/// themselves on old kernels.
 #[must_use]
 pub fn lacks_linux(version: (u32, u32)) -> bool {
     let lacks = !linux_since(version);

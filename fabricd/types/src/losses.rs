@@ -21,8 +21,10 @@ pub struct Loss {
 /// The files whose buffered writes one mount has discarded.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Losses {
-    /// How many times the mount has recently discarded a file's buffered writes. The count covers all losses
-    /// since the latest sync. It also includes the losses reported by that sync itself.
+    /// How many times the mount has recently discarded a file's buffered writes. This is the sum of two
+    /// counts:
+    /// - The losses that the latest sync reported.
+    /// - The losses that have occurred since that sync.
     pub since_sync: u64,
     /// The files whose writes were discarded most recently, oldest first. The list is bounded, and may
     /// include files that an earlier sync reported.

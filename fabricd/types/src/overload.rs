@@ -2,9 +2,10 @@
 //!
 //! During an overload, this module also raises the priority of the daemon's Unix session (see setsid(2)).
 //! Raising only the heartbeat threads' priority is not enough. With autogroup scheduling, Linux first divides
-//! the CPUs among sessions, so a thread's priority counts only within its own session.
+//! the CPUs among sessions. A thread's priority therefore counts only within its own session.
 //!
-//! The session's priority is not raised permanently, because it favours bulk transfers as much as heartbeats.
+//! The raise is only temporary, because it favours all of the daemon's work. Bulk transfers gain as much as
+//! heartbeats.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;

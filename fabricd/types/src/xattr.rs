@@ -11,8 +11,8 @@ pub const COMPRESS: &[u8] = b"user.kos.compress";
 pub const TYPE: &[u8] = b"user.kos.type";
 /// Pins a file's data in the memory tier.
 pub const PIN: &[u8] = b"user.kos.pin";
-/// On a file, seals it (makes it immutable). On a directory, causes the files in it to be sealed when they
-/// are closed.
+/// The attribute that seals files, which makes them immutable. Setting it on a file seals that file. If it is
+/// set on a directory, each file in the directory is sealed when it is closed.
 pub const SEAL: &[u8] = b"user.kos.seal";
 /// Sets the consistency mode, which determines what mounts may cache.
 pub const CONSISTENCY: &[u8] = b"user.kos.consistency";
@@ -20,7 +20,8 @@ pub const CONSISTENCY: &[u8] = b"user.kos.consistency";
 /// Requests that sealed files are also cached in GPU memory.
 pub const TIER: &[u8] = b"user.kos.tier";
 
-/// Selects the nodes that cache a sealed (immutable) file. They cache it even if no program on them reads it.
+/// Selects the nodes that should cache a sealed (immutable) file. These nodes cache the file even if none of
+/// their programs has read it.
 pub const NEAR: &[u8] = b"user.kos.near";
 
 /// Sets the chattr(1) flags `i` (immutable) and `a` (append-only). Hidden from listxattr(2).

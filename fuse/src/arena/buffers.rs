@@ -20,11 +20,11 @@ use super::{Arena, ArenaSlot, BUFFERS, HEADERS, PAGE_BYTES, SlotTable, TableLayo
 /// that are touched use memory.
 pub(super) const CLASSES: usize = 8;
 const SMALLEST: usize = 256;
-/// The limit on the total capacity of allocated buffers. The data in them is limited separately, by
-/// `DIRTY_BYTES_MAX`. This limit is four times higher, because a buffer may be only a quarter full.
+/// The limit on the total capacity of allocated buffers, including their unused space. It is four times the
+/// limit on buffered data (`DIRTY_BYTES_MAX`), because a buffer may be only a quarter full.
 ///
-/// Tiny scattered writes fill their buffers even less. They therefore reach this limit first, and must be
-/// flushed earlier.
+/// A tiny write can fill less than a quarter of the smallest buffer. Many scattered tiny writes therefore
+/// reach the capacity limit before the data limit, and must be flushed earlier.
 const ALLOCATED_BYTES_MAX: usize = 4 * DIRTY_BYTES_MAX;
 /// Space reserved for FUSE request buffers, in addition to `ALLOCATED_BYTES_MAX`. Each serving thread needs
 /// one such buffer. After a restart, the buffers of the previous process's threads must fit too.
@@ -35,10 +35,11 @@ pub(super) const REGION_BYTES: usize = ALLOCATED_BYTES_MAX + (64 << 20) + REQUES
 /// The pseudo-inode that marks a buffer as holding a FUSE request instead of file data.
 const REQUESTS: Ino = Ino(u64::MAX);
 /// The maximum amount of memory that free buffers keep for reuse. Reuse avoids page faults, which cost more
-/// than copying the data. The limit is as much as the mount buffers when one file is written at full speed.
+/// than copying the data. This amount is enough to buffer one file that is written at full speed.
 const CACHED_BYTES_MAX: usize = 64 << 20;
-/// The threshold for releasing the memory of buffers that are smaller than a page. `trim` handles all buffers
-/// of one size together. It leaves them alone if they occupy fewer bytes than this.
+/// The minimum amount of memory that is worth releasing from small buffers. A buffer is small if it is
+/// shorter than a page. The `trim` method compares this threshold with the total memory of all buffers of one
+/// size.
 const SMALL_BYTES_CACHED: usize = 1 << 20;
 
 /// Length of a buffer header in 64-bit words. The following constants are indices into the header.
@@ -59,8 +60,8 @@ const _: () =
     assert!(size_of(CLASSES - 1) == STRIPE_BYTES_MAX && REGION_BYTES.is_multiple_of(STRIPE_BYTES_MAX));
 const _: () = assert!(PAGE_BYTES.is_multiple_of(SMALLEST));
 
-/// Computes the positions of the tables of buffer headers. There is one table for each buffer size. They are
-/// placed one after another, following the given table.
+/// Computes where the buffer headers are stored in shared memory. Each buffer size has its own table of
+/// headers. These tables are consecutive, and start at the end of the table that is passed in.
 pub(super) const fn headers(after: TableLayout) -> [TableLayout; CLASSES] {
     let mut tables = [after; CLASSES];
     let (mut last, mut class) = (after, 0);
@@ -238,9 +239,9 @@ impl BufferPool {
     pub(crate) fn trim(&self) {
         for (class, headers) in HEADERS.iter().enumerate() {
             if size_of(class) < PAGE_BYTES {
-                // Release the memory only if all buffers of this size are free, because small buffers share
-                // pages. That typically happens after a flush. Until then their memory usage does not shrink,
-                // but it is bounded by the limit on buffered data.
+                // Small buffers share pages, so release their memory only when all buffers of this size are
+                // free. They are typically all free after a flush. Until then, the limit on buffered data
+                // bounds their memory usage.
                 let least = SMALL_BYTES_CACHED / size_of(class);
                 self.classes[class].reset_if_empty(least, |used| {
                     self.punch(headers.offset, used * WORDS * WORD_BYTES);
@@ -402,8 +403,8 @@ impl ArenaBuf {
     pub(crate) fn truncate(&mut self, len: usize) {
         assert!(len <= self.len, "truncate cannot grow a buffer");
         self.set_len(len);
-        // Move the remaining data to a smaller buffer. Otherwise, when a buffered range is split, each
-        // fragment would keep a buffer large enough for the whole range.
+        // Move the remaining data to a smaller buffer, if it fits. This saves space when a buffered range is
+        // split. Each fragment would otherwise keep a buffer large enough for the whole range.
         if class_of(len) < self.class
             && let Ok(smaller) = Self::with_header(&self.buffers, self.header(), self, len)
         {

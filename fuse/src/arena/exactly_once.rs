@@ -86,9 +86,9 @@ impl RequestTracker {
     fn take(&self, request: u64) -> Option<ArenaSlot> {
         let words = [request, 0];
         let slot = self.slots.insert(words).or_else(|| {
-            // The table is full, so free the unclaimed slots that crashed processes left behind. They belong
-            // to requests that were answered just before a crash, and are no longer needed. All unanswered
-            // requests have been replayed by now, and have claimed their slots.
+            // The table is full, so free the records that crashed processes left behind. This is safe because
+            // replay has finished by now, and each replayed request has taken over its record. The remaining
+            // records belong to requests that were answered just before a crash.
             self.inherited().drain().for_each(|(_, slot)| self.slots.remove(slot));
             self.slots.insert(words)
         });
@@ -149,11 +149,11 @@ pub(crate) fn append_at(end: u64) -> u64 {
     with_current(decide).unwrap_or(end)
 }
 
-/// Clears the recorded offset after an append that wrote nothing. The retry must choose a new offset, because
-/// other appends may extend the file first.
+/// Forgets the file offset that was chosen for the current append request. Call this if the append wrote
+/// nothing. A retry must choose a new offset, because other appends may extend the file first.
 ///
-/// A request that is replayed after a crash keeps its offset, because the previous process may already have
-/// written the data there.
+/// This does nothing if the request is being replayed after a crash. The previous process may already have
+/// written the data at the recorded offset.
 pub(crate) fn append_failed() {
     with_current(|tracked| {
         if !tracked.is_replay {

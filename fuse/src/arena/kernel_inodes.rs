@@ -40,11 +40,11 @@ struct KernelInode {
     /// True if the kernel already knew this inode before the mount process restarted. The `lookups` count may
     /// then be too low, because it omits the lookups from before the restart.
     inherited: bool,
-    /// A lower bound on the file size that the kernel has cached.
+    /// A lower bound on the file size that the kernel has cached, or `None` if no bound is needed.
     ///
-    /// This starts as `None`, because the kernel normally accepts the size in every reply. After a cache
-    /// invalidation or a restart, the kernel may ignore a reply and keep an older size. The bound is tracked
-    /// from then on.
+    /// No bound is needed at first, because the kernel accepts the size in every reply. That changes after a
+    /// cache invalidation or a restart of the mount process. The kernel may then ignore a reply and keep an
+    /// older size.
     size_min: Option<u64>,
     pages: CachedPages,
 }
@@ -84,21 +84,22 @@ impl KernelInodes {
         self.shard(ino).entry(ino).or_insert_with(|| self.new_entry(ino)).lookups += 1;
     }
 
-    /// Marks the lookup count of a newly created inode as exact.
+    /// Marks the lookup count of a newly created inode as exact, by clearing its `inherited` flag.
     ///
-    /// This matters when a create request is replayed after a crash. The crashed process may already have
-    /// recorded the inode. Such inodes normally have an uncertain count, because lookups from before the
-    /// crash are not saved. Here there were no such lookups, because the crashed process never replied to the
-    /// create.
+    /// The flag may be set if the create request is being replayed after a crash. It warns that the count
+    /// omits lookups from before the crash. A new inode has no such lookups, because the crashed process
+    /// never replied to the create.
     pub(crate) fn mark_created(&self, ino: Ino) {
         if let Some(inode) = self.shard(ino).get_mut(&ino) {
             inode.inherited = false;
         }
     }
 
-    /// Records that the kernel is using the inode, and adds an entry if there is none. The entry can be
-    /// missing after a restart: lookup counts are then inexact, so a delayed FORGET can remove an entry too
-    /// early.
+    /// Adds the inode to the table if it is missing. Call this when a request shows that the kernel is using
+    /// the inode.
+    ///
+    /// An entry can go missing after the mount process restarts. Lookup counts are then inexact, so a delayed
+    /// FORGET can remove the entry too early.
     pub(crate) fn mark_in_use(&self, ino: Ino) {
         self.shard(ino).entry(ino).or_insert_with(|| KernelInode {
             lookups: 1,
@@ -126,15 +127,16 @@ impl KernelInodes {
         let mut shard = self.shard(ino);
         let Entry::Occupied(mut entry) = shard.entry(ino) else { return false };
         let inode = entry.get_mut();
-        // Keep the entry if the inode was cached before a restart and may still be cached. Even a count of
-        // zero does not prove an eviction, because `lookups` omits the lookups from before the restart.
+        // This handles an inode that the kernel cached before the mount process restarted. Its `lookups`
+        // count omits the lookups from before the restart. A count of zero therefore does not prove that the
+        // kernel has evicted the inode.
         //
         // The kernel sends FORGET in two cases:
         // - It could not use a reply. The FORGET undoes that one lookup.
         // - It evicted the inode. The FORGET undoes all lookups, including those from before the restart.
         //
-        // An eviction is therefore certain only if the FORGET undoes more lookups than this process has
-        // counted.
+        // An eviction is certain only if the FORGET undoes more lookups than this process has counted.
+        // Otherwise, keep the entry.
         if inode.inherited && times <= inode.lookups {
             inode.lookups -= times;
             return false;
@@ -176,9 +178,9 @@ impl KernelInodes {
         }
     }
 
-    /// Records that the inode's pages or attributes were invalidated. The kernel ignores the attributes in
-    /// any reply that overlaps with an invalidation. From now on, the mount therefore cannot be sure which
-    /// file size the kernel has cached.
+    /// Records that the inode's cached pages or attributes were invalidated. From now on, the mount cannot be
+    /// sure which file size the kernel has cached. The reason is that the kernel ignores a reply's attributes
+    /// if an invalidation happened while the request was pending.
     pub(crate) fn invalidated(&self, ino: Ino) {
         if let Some(inode) = self.shard(ino).get_mut(&ino) {
             inode.size_min.get_or_insert(0);
@@ -207,10 +209,11 @@ impl KernelInodes {
     }
 
     /// Whether the page cache may hold stale pages of a file that is being opened. If so, the caller must
-    /// invalidate them. If not, the file's current version is recorded for the next check.
+    /// invalidate them.
     ///
-    /// The argument `seal` is that version. Only sealed (immutable) files have one. Pass `None` if the file
-    /// is not sealed, or if no other mounts exist.
+    /// The argument `seal` is the file's current version. Only sealed (immutable) files have a version. Pass
+    /// `None` if the file is not sealed, or if no other mounts exist. If no page is stale, the version is
+    /// recorded for the next check.
     pub(crate) fn has_stale_pages(&self, ino: Ino, seal: Option<Seal>) -> bool {
         let mut shard = self.shard(ino);
         let Some(inode) = shard.get_mut(&ino) else { return seal.is_some() };

@@ -66,8 +66,8 @@ impl LockRecords {
         changed: &FileLock,
         answer: &Result<LockOutcome>,
     ) {
-        // A refused lock changes nothing. An unlock is recorded even if it failed, so that the lock is not
-        // reacquired after a restart.
+        // Return if a lock was requested but not granted, because there is nothing to record. Never skip an
+        // unlock, even a failed one. A restarted process would otherwise reacquire the lock.
         if changed.kind.is_some() && !matches!(answer, Ok(LockOutcome::Granted)) {
             return;
         }

@@ -43,8 +43,8 @@ const MAGIC_AT: usize = 0;
 const NONCE_AT: usize = 1;
 /// Header word that holds the expiry time of the mount's session with the leader.
 const VALID_AT: usize = 2;
-/// The index of the header word that counts calls of `Arena::adopt`. A process calls `adopt` to map this
-/// shared memory, either to take over the mount or to act as its watchdog.
+/// The index of the header word that counts how often another process has mapped this shared memory (see
+/// `Arena::adopt`). Such a process is either taking over the mount or acting as the mount's watchdog.
 const GENERATION_AT: usize = 3;
 /// The index of the header word that identifies the process serving the mount. The high 32 bits are its PID,
 /// and the low 32 bits are the FUSE connection number. The word is 0 if they are unknown.
@@ -65,8 +65,8 @@ struct TableLayout {
     /// Slot size in 64-bit words.
     words: usize,
     slots: usize,
-    /// The number of this table. The header page has an array that counts each table's used slots, and this
-    /// is the index into that array.
+    /// This table's index in the array of usage counters. That array is in the header page, and counts the
+    /// used slots of each table.
     index: usize,
 }
 

@@ -116,8 +116,9 @@ impl<const N: usize> SlotTable<N> {
         self.free().list.iter().copied().map(ArenaSlot::at).collect()
     }
 
-    /// Resets an empty table so that its memory can be released. Does nothing if any slot is occupied. Also
-    /// does nothing if only a few slots were ever used; the argument `least` is the minimum.
+    /// Resets the table so that its memory can be released. This happens only if both conditions hold:
+    /// - All slots are free.
+    /// - Enough slots have been used to make it worthwhile. The argument `least` is the minimum number.
     ///
     /// After a reset, the callback receives the number of slots that were used. It can safely release their
     /// memory, because no slot can be allocated while it runs.

@@ -1,8 +1,11 @@
-//! The fallback FUSE backend, built on the `fuser` crate.
+//! The fallback FUSE backend, built on the `fuser` crate. It forwards fuser's callbacks to `RequestHandler`
+//! and contains no filesystem logic. Its submodules are:
+//! - `convert`, which translates types and replies.
+//! - `caches`, which sends cache invalidations to the kernel.
+//! - `timeout`, which fails hung requests.
 //!
-//! It forwards fuser's callbacks to `RequestHandler` and contains no filesystem logic. `convert` translates types
-//! and replies, `caches` sends invalidations, and `timeout` times out hung requests. This backend sees neither
-//! interrupts nor flock(2) locks, and its connection cannot be taken over by another process.
+//! This backend receives neither interrupts nor flock(2) locks. Another process cannot take over its
+//! connection.
 
 mod caches;
 mod convert;
@@ -266,7 +269,8 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
         lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        // The kernel sends a lock owner for direct reads, but not for reads that fill the page cache.
+        // A missing lock owner means that this read fills the page cache. The kernel sends a lock owner only
+        // for direct reads.
         self.0.read((ino(node), fh.0), (offset, size), lock_owner.is_none(), context(req), reply);
     }
 

@@ -18,11 +18,11 @@ pub struct OpEffects {
     /// True if only the leader itself may issue the operation. Clients are refused, because they could use
     /// the operation to destroy other clients' data or state.
     pub is_internal: bool,
-    /// True if the calling thread may write this change to the database directly. Otherwise the thread passes
-    /// the write to the disk queue.
+    /// True if the calling thread may write this change to the database itself. If false, the write goes
+    /// through the disk queue.
     ///
-    /// A direct write can block. It is therefore not allowed if the thread holds a lock that would stall
-    /// other threads for long.
+    /// Writing to the database can block. This must therefore be false if the caller holds a lock that other
+    /// threads cannot wait long for.
     pub may_block: bool,
 }
 
@@ -35,8 +35,8 @@ pub enum PolicyChange {
     New(Ino),
     /// Only the policy of this inode may change. The inode has no descendants.
     Of(Ino),
-    /// The affected inodes are known only from the operation's reply. The policy may change for each inode in
-    /// that reply. If a directory was moved, the policy may also change for everything below it.
+    /// The storage policy may change for each inode that the operation's reply names. These inodes are not
+    /// known in advance. If a directory was moved, the policy may also change for everything below it.
     OfReply,
     /// The policy of any inode may change.
     All,
@@ -48,7 +48,8 @@ pub enum JobChange {
     Unchanged,
     /// The records of individual jobs change.
     Records,
-    /// The operation changes the job quotas, and how the memory tier is divided into shares.
+    /// The operation changes the quota settings. They limit the resources of jobs, and also divide the memory
+    /// tier into named shares.
     Quotas,
 }
 
@@ -67,8 +68,8 @@ impl OpEffects {
         Self { inodes: [Some(ino), None], ..Self::NOTHING }
     }
 
-    /// Builds the effects of a quick operation on names, attributes or extents. This sets `may_block`, which
-    /// lets the calling thread write the change to the database directly.
+    /// Returns the effects of a quick operation, such as a change to names, attributes or extents. The
+    /// calling thread may write such a change to the database itself, so the `may_block` field is set.
     const fn short(ino: Ino, policies: PolicyChange) -> Self {
         Self { policies, may_block: true, ..Self::inode(ino) }
     }
@@ -78,8 +79,8 @@ impl OpEffects {
         let seal = (name == xattr::SEAL).then_some((ino, seals));
         let policies = match seal {
             _ if !xattr::is_policy(name) => PolicyChange::Unchanged,
-            // Sealing affects only this inode, because only files can be sealed and a file has no
-            // descendants.
+            // Sealing a file (making it immutable) changes the policy of that file only. Directories cannot
+            // be sealed, so no other inode inherits the change.
             Some((_, true)) => PolicyChange::Of(ino),
             _ => PolicyChange::All,
         };
@@ -102,9 +103,9 @@ impl OpEffects {
             | JobOp::Policy(_) => (JobChange::Records, true),
             JobOp::Quotas(_) => (JobChange::Quotas, true),
         };
-        // A change to `sched/quotas` can affect any inode's storage policy. Besides quotas, that file defines
-        // the memory types. A file selects a type with `user.kos.type`, and gets its policy defaults from
-        // that type.
+        // A change to the control file `sched/quotas` can affect any inode's storage policy. That control
+        // file also defines the memory types, which are named groups of policy defaults. Any inode may select
+        // one of them with the attribute `user.kos.type`.
         let policies =
             if matches!(jobs, JobChange::Quotas) { PolicyChange::All } else { PolicyChange::Unchanged };
         Self { policies, jobs, is_internal, ..Self::NOTHING }
@@ -147,8 +148,8 @@ impl Op {
             Self::SetXattr { ino, name, value, .. } => OpEffects::xattr(*ino, name, Some(value)),
             Self::RemoveXattr { ino, name } => OpEffects::xattr(*ino, name, None),
             Self::Clone { to, .. } => OpEffects::inode(*to),
-            // Report a policy change for the deleted inode. It may be an unnamed (`O_TMPFILE`) file. Such a
-            // file inherits its directory's policy, and the deletion ends that inheritance.
+            // Treat the deletion as a change of the inode's storage policy. This matters for an unnamed
+            // (`O_TMPFILE`) file, which inherits its directory's policy until it is deleted.
             Self::Reap { ino } => OpEffects { policies: PolicyChange::Of(*ino), ..OpEffects::inode(*ino) },
             Self::Compact { ino, .. } => OpEffects { is_internal: true, ..OpEffects::inode(*ino) },
             Self::OpenBatch

@@ -77,8 +77,8 @@ pub trait Files: Send + Sync {
 
     /// Returns the consistency mode and sealing settings that new files in `dir` inherit.
     ///
-    /// This returns the same value as `sharing(dir)`, but is easier to cache: a client can keep the result
-    /// even when the directory's entries change.
+    /// The value is the same as that of `sharing(dir)`. This separate method exists so that a client can
+    /// cache the value for longer. The cached value stays valid even when the directory's entries change.
     ///
     /// # Errors
     /// `Stale` if the directory no longer exists.

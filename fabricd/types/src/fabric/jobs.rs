@@ -47,8 +47,8 @@ pub trait Jobs: Send + Sync {
         Ok(None)
     }
 
-    /// Waits until any job changes, and returns a counter of job changes. `seen` is the counter value that
-    /// the caller last saw. `wait` is the timeout.
+    /// Waits until any job changes. The backend counts job changes, and this returns the current count.
+    /// `seen` is the count that the caller last saw. `wait` is the timeout.
     ///
     /// # Errors
     /// `Io`.

@@ -65,16 +65,16 @@ pub enum Access {
     Write,
 }
 
-/// The reply to an operation on a directory entry. If the mount is remote, the reply also includes results
-/// that the mount would otherwise have to request next.
+/// The reply to an operation on a directory entry. For a remote mount, it includes extra results that save
+/// round trips, such as the directory's attributes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct DirOpReply {
     pub reply: Reply,
     /// The directory's attributes after the operation.
     pub dir: Option<Attr>,
-    /// The attributes of the newly created file. Present only if the caller asked for the file to be
-    /// [opened](Files::open) too, and the server did so.
+    /// The attributes of the new file, if the server [opened](Files::open) the file as well as creating it.
+    /// The server does that only on request.
     pub opened: Option<Attr>,
 }
 
@@ -155,8 +155,9 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
         None
     }
 
-    /// Asks the leader whether a file's contents are unchanged since the given session was fenced (cut off).
-    /// Returns false if a client has changed them, or if the leader cannot be sure.
+    /// Asks the leader whether a file's contents have stayed the same since this mount lost its session. The
+    /// first argument is that lost session. Returns false if a client has changed the contents, or if the
+    /// leader cannot be sure.
     ///
     /// # Errors
     /// `Io` if the leader does not answer.
@@ -192,11 +193,11 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
     /// thread that does.
     fn on_read_lease_end(&self, _callback: Option<crate::lease::OnReadLeaseEnd>) {}
 
-    /// Calls `act` if this mount has a read lease that covers the given attributes. A read lease is
-    /// permission to cache them. They stay current until the lease ends, which is reported through
-    /// `on_read_lease_end`.
+    /// Runs the callback only if this mount may cache the given attributes. That requires a read lease on the
+    /// inode. The attributes stay current until the lease ends. Use `on_read_lease_end` to learn when it
+    /// ends.
     ///
-    /// `act` receives the time left until the mount's session expires. It must not call this backend, or wait
-    /// for a thread that does.
+    /// The callback receives the time left until the mount's session expires. The callback must not call this
+    /// backend, or wait for a thread that does.
     fn with_read_lease(&self, _attr: &Attr, _act: &mut dyn FnMut(std::time::Duration)) {}
 }

@@ -7,9 +7,10 @@ use crate::{Ino, Seal};
 /// Access to the sealed cache, which holds complete copies of sealed (immutable) files that a mount can read
 /// directly. The default methods implement a backend without a cache.
 pub trait SealedCacheAccess: Send + Sync {
-    /// Returns a `Seal`, which identifies the immutable version of a sealed file. This mount must have the
-    /// file open for reading, and the version cannot change until the file is closed. Returns `None` if the
-    /// file is not sealed or its version is unknown.
+    /// Returns the version of a sealed (immutable) file. Returns `None` if the file is not sealed or its
+    /// version is unknown.
+    ///
+    /// This mount must have the file open for reading. The version cannot change until the file is closed.
     fn seal(&self, _ino: Ino) -> Option<Seal> {
         None
     }

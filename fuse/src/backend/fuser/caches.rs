@@ -14,7 +14,8 @@ use crate::kernel_cache::KernelCache;
 /// Sends cache invalidations to the kernel for one mount.
 pub(super) struct FuserNotifier {
     notifier: Notifier,
-    /// The FUSE descriptor, for notifications that `notifier` does not support.
+    /// The /dev/fuse descriptor. Notifications are written to it directly if the `fuser` crate does not
+    /// support them.
     device: Weak<OwnedFd>,
 }
 

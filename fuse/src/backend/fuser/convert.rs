@@ -120,8 +120,8 @@ pub(super) fn attributes(reply: ReplyAttr) -> impl ReplyFn<AttrReply> {
 
 pub(super) fn created(reply: ReplyCreate) -> impl ReplyFn<CreateReply> {
     move |answer: FuseResult<CreateReply>| match answer {
-        // Use the name's cache lifetime (TTL) for the attributes too, because the `fuser` crate accepts only
-        // one value.
+        // The directory entry and the attributes have separate cache lifetimes (TTLs), but the `fuser` crate
+        // accepts only one. Use the directory entry's TTL for both.
         Ok(CreateReply { found: AttrReply { attr, name_ttl, .. }, handle, caching }) => {
             let (handle, flags) = (FileHandle(handle), open_flags(&caching));
             reply.created(&name_ttl, &file_attr(&attr), Generation(0), handle, flags);

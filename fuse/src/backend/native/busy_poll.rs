@@ -1,8 +1,9 @@
 //! Busy polling. After a reply, one thread briefly polls for the next request instead of sleeping. This helps
 //! because waking an idle CPU takes longer than serving most requests.
 //!
-//! Polls become less frequent while they find nothing. Polling stops completely while several application
-//! threads send requests. Those threads already keep the CPUs awake, and they need the CPU time.
+//! If polls keep finding no request, the mount polls less often. It does not poll at all while several
+//! application threads are sending requests. Those threads already keep the CPUs awake, and they need the CPU
+//! time.
 
 use std::os::fd::AsFd;
 use std::sync::Mutex;
@@ -14,8 +15,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// How long to poll: enough for a program to wake up and send its next request.
 const LIMIT: Duration = Duration::from_micros(50);
-/// Limits the exponential backoff after polls that find no request. At this limit, the mount polls after only
-/// one in 2^6 replies. Unsuccessful polls then waste less than a microsecond per reply.
+/// The largest exponent of the polling backoff. The mount normally polls for a new request after each reply,
+/// and backs off if it finds none. At the maximum, it polls once per 64 (2^6) replies. Unsuccessful polls
+/// then waste less than a microsecond per reply.
 const BACKOFF_EXPONENT_MAX: u32 = 6;
 /// An application thread counts as the only active caller once it has sent this many requests in a row.
 const STREAK_MIN: u32 = 8;
@@ -29,8 +31,11 @@ struct CallerStreak {
 }
 
 impl CallerStreak {
-    /// Records a request, and returns whether `thread` is the only thread that has sent requests recently.
-    /// Thread ID 0 stands for the kernel or an unidentified caller, and does not count as another thread.
+    /// Records a request from an application thread. Returns true if all recent requests came from that
+    /// thread.
+    ///
+    /// Thread ID 0 stands for the kernel or an unidentified caller. Such a request does not end another
+    /// thread's streak.
     fn is_only_caller(&self, thread: u32) -> bool {
         let is_other = thread != 0 && self.thread.swap(thread, Ordering::Relaxed) != thread;
         let requests = if is_other { 0 } else { self.requests.load(Ordering::Relaxed) };

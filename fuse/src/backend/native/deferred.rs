@@ -50,8 +50,8 @@ struct DeferredState {
 pub(super) struct DeferredQueue {
     state: Mutex<DeferredState>,
     available: Condvar,
-    /// Records which combinations of inode and opcode were recently slow when served directly on an io_uring
-    /// thread.
+    /// Remembers which requests were recently slow on an io_uring thread, by inode and opcode. Similar
+    /// requests then go to the thread pool.
     pub(super) slow: SlowRequests,
 }
 

@@ -15,8 +15,8 @@ use super::unanswered::InheritedRequest;
 use crate::arena::InheritedBuffer;
 use crate::backend::protocol::{OutHeader, opcode};
 
-/// A flag bit in the request ID of a reply. If it is set, the reply answers the request's INTERRUPT message
-/// instead of the request itself.
+/// The bit that turns a request's ID into the ID of its INTERRUPT message. A reply with this bit set answers
+/// the INTERRUPT, not the original request.
 const INTERRUPT_BIT: u64 = 1;
 
 /// One /dev/fuse descriptor and its pending requests.
@@ -61,7 +61,7 @@ impl Channels {
         &self.primary
     }
 
-    /// Adds a channel by cloning the first descriptor.
+    /// Opens one more /dev/fuse descriptor for this connection, by cloning the primary descriptor.
     pub(super) fn add_clone(&self) -> io::Result<()> {
         self.add(ioctl::clone(&self.primary.device)?);
         Ok(())
@@ -75,7 +75,8 @@ impl Channels {
     /// Recovers the requests that the previous mount process left in shared memory. A request is queued for
     /// replay if the kernel still waits for its reply.
     ///
-    /// Returns the FORGET requests, which never get a reply. The caller must apply them.
+    /// FORGET requests never get a reply, so they are not queued. They are returned instead, and the caller
+    /// must apply them.
     pub(super) fn inherit(&self, buffers: Vec<InheritedBuffer>) -> Vec<InheritedRequest> {
         let all = self.all();
         // Deduplicate by ID, because a request can be both in a thread's read buffer and in a saved copy.
@@ -200,8 +201,9 @@ impl Channel {
     /// The check has a side effect: if the request was interrupted, the kernel sends its INTERRUPT message
     /// again.
     fn is_pending_in_kernel(&self, unique: u64) -> bool {
-        // Probe for the request by pretending to answer its INTERRUPT with EAGAIN. The kernel then looks the
-        // request up, but does not complete it. Two results mean that the request is pending:
+        // Ask the kernel whether the request is still pending. The trick is to send an EAGAIN reply to the
+        // request's INTERRUPT message, even if there was no such message. The kernel then looks the request
+        // up, but does not complete it. Two results mean that the request is pending:
         // - Success, if the request was interrupted.
         // - EINVAL, if it was not interrupted.
         let probe = OutHeader::error(unique | INTERRUPT_BIT, libc::EAGAIN).encode();

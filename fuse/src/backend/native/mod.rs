@@ -1,12 +1,15 @@
-//! kosfs's native FUSE backends: `dev`, which reads /dev/fuse, and `uring`, which uses io_uring.
+//! kosfs's two native FUSE backends, named `dev` and `uring`.
 //!
-//! With `dev`, a thread pool (`threads`, `serve`) reads requests directly into shared memory that survives a
-//! crash. A restarted process can therefore replay them (`unanswered`). With `uring`, one thread per CPU
-//! (`ring`) serves short requests and passes the others to a pool (`deferred`). If io_uring is unavailable,
-//! `uring` falls back to `dev`.
+//! The `dev` backend reads /dev/fuse with a thread pool. It reads requests directly into shared memory that
+//! survives a crash, so a restarted process can replay them. See the modules `threads`, `serve` and
+//! `unanswered`.
 //!
-//! Both backends decode requests in `dispatch`. Each request gets at most one reply. If a handler drops a
-//! request without replying, the request fails with EIO (`reply`).
+//! The `uring` backend uses io_uring. One thread per CPU serves short requests, and passes the others to a
+//! thread pool. See the modules `ring` and `deferred`. If io_uring is unavailable, this backend falls back to
+//! `dev`.
+//!
+//! Both backends decode requests in the `dispatch` module, and answer them in the `reply` module. Each
+//! request gets at most one reply. If a handler drops a request without replying, the request fails with EIO.
 
 mod busy_poll;
 mod caches;
@@ -138,8 +141,8 @@ fn prepare<F: Fabric + 'static>(wanted: &InitConfig, router: &Arc<RingRouter<F>>
 /// Reads the kernel's INIT request, replies, and returns the negotiated parameters.
 fn handshake(device: &OwnedFd, wanted: &InitConfig) -> io::Result<Negotiated> {
     let mut buffer = vec![0; HANDSHAKE_BYTES];
-    // Allow two rounds. A kernel with a newer major protocol version learns the supported version from the
-    // first reply, and then sends INIT again.
+    // The kernel may send INIT twice. That happens if its major protocol version is newer than kosfs's. The
+    // first reply tells it which version kosfs supports, and it then tries again.
     for _ in 0..2 {
         let mut polled = [PollFd::new(device, PollFlags::IN)];
         let limit = Timespec { tv_sec: HANDSHAKE_SECONDS, tv_nsec: 0 };
@@ -176,7 +179,8 @@ fn handshake(device: &OwnedFd, wanted: &InitConfig) -> io::Result<Negotiated> {
 
 impl<F: Fabric + 'static, const RING: bool> FuseBackend<F> for NativeBackend<F, RING> {
     fn before_mount() {
-        // An error is ignored here, because it is logged when the rings are created.
+        // Try to enable the kernel's io_uring support for FUSE. Ignore a failure here, because it is logged
+        // later, when the io_uring queues are created.
         if RING && enable_uring().unwrap_or(false) {
             kos_types::log!(
                 "kos-fuse: enabled io_uring for FUSE; this applies to all new FUSE mounts on this machine"

@@ -21,11 +21,12 @@ use crate::arena::kill;
 use crate::arena::{Arena, ArenaSlot, SlotTable};
 use crate::kernel_cache::Backing;
 
-/// A flag in a backing file's shared-memory record. It means that the file is still being registered, so its
-/// ID is not known yet.
+/// A flag in a backing file's shared-memory record. It means that the kernel has not returned the file's ID
+/// yet.
 ///
-/// The low 32 bits of such a record hold the ID of an earlier backing file. IDs increase, so this tells crash
-/// recovery where to start searching for the unknown ID.
+/// After a crash, recovery must search for that ID. The low 32 bits of the record say where to start: they
+/// hold an ID that the kernel assigned earlier. This works because the kernel assigns IDs in increasing
+/// order.
 const PENDING: u64 = 1 << 32;
 
 /// The passthrough backing files of one connection.

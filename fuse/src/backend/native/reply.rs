@@ -47,7 +47,8 @@ enum ReplyTransport {
     Shared(SharedReply),
 }
 
-/// The pending reply to a request. Dropping it unsent replies with EIO, so that the caller does not hang.
+/// A handle for replying to a request. If it is dropped without a reply, it sends EIO, so that the calling
+/// program does not hang.
 #[derive(Debug)]
 pub(super) struct NativeReply {
     unique: u64,

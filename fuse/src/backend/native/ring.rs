@@ -165,9 +165,9 @@ impl Ring {
                 let result = catch_unwind(AssertUnwindSafe(run));
                 let result = result.unwrap_or_else(|_| Err(io::Error::other("a queue's thread panicked")));
                 if result.is_ok() {
-                    // The connection has ended, so stop the other queues too. The kernel reports a disconnect
-                    // through a free queue entry. A queue whose entries are all busy would therefore not
-                    // notice.
+                    // The connection has ended, so stop the other queues too. They may not notice by
+                    // themselves. The kernel needs a free queue entry to report a disconnect, and a busy
+                    // queue may have none.
                     all.iter().for_each(|mailbox| mailbox.end());
                 }
                 // The send fails only if the ring was dropped.
@@ -225,8 +225,8 @@ impl PreparedRing {
         }
         drop(reporting);
         for e in reports.into_iter().filter_map(Result::err) {
-            // Do not let EOPNOTSUPP replace another error. Once the kernel has rejected one queue, the others
-            // may fail with EOPNOTSUPP, which would hide the real cause.
+            // Prefer any other error to EOPNOTSUPP. Once the kernel has rejected one queue, the others may
+            // fail with EOPNOTSUPP. Reporting that error would hide the real cause.
             if failed.is_none() || e.raw_os_error() != Some(libc::EOPNOTSUPP) {
                 failed = Some(e);
             }

@@ -27,8 +27,8 @@ pub(super) fn serve_device<F: Fabric + 'static>(
 ) -> io::Result<()> {
     let (all, dispatch, channels) = (channels.all(), Arc::clone(dispatch), Arc::clone(channels));
     let (threads, busy_poll) = (threads.max(all.len()), Arc::new(BusyPoll::new()));
-    // Threads that the pool adds later share the existing descriptors. They must not open new descriptors,
-    // because a process that takes over the mount needs every descriptor of the connection.
+    // Threads that the pool adds later share the existing /dev/fuse descriptors. The set of descriptors must
+    // stay fixed, because all of them must be passed to any process that takes over the mount.
     let serve = move |worker: &mut PoolWorker| {
         serve_channel(&all[worker.number() % all.len()], (&channels, &busy_poll), &dispatch, worker)
     };
@@ -107,9 +107,9 @@ fn serve_channel<F: Fabric + 'static>(
 /// the handover.
 fn is_replay_safe(header: &InHeader, request: &[u8], negotiated: &Negotiated) -> bool {
     match header.opcode {
-        // A write counts as safe only if the kernel is writing back pages of a memory mapping. Such a write
-        // must keep running while the mount is handed over to a new process, because lease recalls wait for
-        // the write.
+        // Only the write-back of memory-mapped pages counts as a replay-safe write. It must not be paused
+        // while the mount is handed over to a new process. The mount cannot give a lease back to the leader
+        // until the write-back has finished.
         opcode::WRITE => {
             split(header.opcode, &request[HEADER_BYTES..], negotiated).is_ok_and(|(args, payload)| {
                 matches!(decode(header, args, payload, negotiated), Ok(Operation::Write { cache: true, .. }))

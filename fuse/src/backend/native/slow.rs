@@ -12,8 +12,8 @@ use crate::backend::protocol::InHeader;
 /// A request that takes this long counts as slow. The value is longer than any in-memory operation, and
 /// shorter than the latency of most disks.
 const SLOW: Duration = Duration::from_millis(1);
-/// After a slow request, requests with the same inode and opcode run on the thread pool. They return to the
-/// io_uring thread once this many in a row have been fast.
+/// The number of consecutive fast requests after which an inode and opcode stop counting as slow. Until then,
+/// their requests run on the thread pool instead of the io_uring thread.
 const FAST_STREAK: u8 = 8;
 /// The number of slots in the hash table. Different requests can hash to the same slot. If one is slow, all
 /// are then treated as slow.

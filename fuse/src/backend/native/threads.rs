@@ -150,8 +150,8 @@ impl ThreadPool {
     /// Checks whether the pool must grow. If all threads have been blocked since the last check, returns a
     /// free slot for a new thread.
     ///
-    /// If nothing has changed since the last check and no thread will be added, this suspends the periodic
-    /// checks. They resume when the next request starts.
+    /// This may also suspend the periodic checks until the next request starts. It does so if no thread has
+    /// made progress and no thread will be added.
     fn check_blocked(&self, seen: &mut Vec<u64>) -> Option<usize> {
         let now = self.counts();
         let before = std::mem::replace(seen, now);
@@ -159,8 +159,11 @@ impl ThreadPool {
             return None;
         }
         let (permanent, extra) = seen.split_at(self.permanent);
-        // A permanent thread that has exited does not count as blocked. It exits only when the connection
-        // ends, and the pool must not grow then.
+        // Grow the pool only if all permanent threads are busy and no extra thread is idle. An odd counter
+        // means busy.
+        //
+        // A permanent thread that has exited does not count as busy, so it prevents growth. That is intended,
+        // because such a thread exits only when the connection ends.
         let all_blocked =
             permanent.iter().all(|count| count % 2 == 1) && !extra.iter().any(|&count| is_idle(count));
         let slot = extra.iter().position(|&count| count == 0).filter(|_| all_blocked);

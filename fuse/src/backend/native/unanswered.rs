@@ -1,5 +1,6 @@
 //! Keeps unanswered FUSE requests in shared memory that survives a crash, so a restarted process can replay
-//! them. The kernel does not resend these requests. It can only be asked which of them are still pending.
+//! them. This is needed because the kernel does not resend them. The kernel can only tell the new process
+//! which requests are still pending.
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
@@ -39,9 +40,9 @@ impl RequestBuffer {
         // slower to an unaligned destination.
         let head = HEADER_BYTES + args_bytes(opcode::WRITE, negotiated);
         let offset = head.wrapping_neg() % PAGE_BYTES;
-        // Write to every page of the buffer now, so that no page fault is needed later. While this process is
-        // being killed, its page faults fail. If the kernel hit such a fault while copying a request into the
-        // buffer, it would fail the request.
+        // Touch every page of the buffer now, so that the kernel can copy requests into it without a page
+        // fault. Page faults fail while this process is being killed. A request that arrived at that moment
+        // would fail too, instead of being replayed after the restart.
         let pages = vec![0; offset + negotiated.buffer_bytes()];
         Ok(Self { buf: ArenaBuf::for_request(buffers, offset, &pages)?, offset })
     }

@@ -7,8 +7,8 @@ use super::cursor::{Cursor, Fault, Malformed};
 const HEAD_BYTES: u32 = 8;
 /// The size of each extension is a multiple of this.
 const ALIGNMENT: u32 = 8;
-/// The type code of the extension that lists supplementary groups. The codes 0 to 31 are taken by security
-/// contexts: code N means a list of N contexts.
+/// The type code of the extension that lists supplementary groups. It is 32 because the codes 0 to 31 are
+/// used for lists of security contexts. In that range, the code is the number of contexts.
 const GROUPS: u32 = 32;
 
 /// Removes the extensions from the end of `payload` and parses them. The `bytes` argument is their total

@@ -249,8 +249,8 @@ pub(crate) fn negotiate(
     Ok((negotiated, encode_reply(&negotiated, wanted)))
 }
 
-/// Returns the flags that are both offered and requested. [`flag::INIT_EXT`] is always accepted, because it
-/// only enables the upper 32 bits.
+/// Returns the flags that the kernel offers and the filesystem requests. [`flag::INIT_EXT`] does not have to
+/// be requested. It is not a feature itself, and only makes the upper 32 flag bits usable.
 const fn common_flags(offered: u64, wanted: &InitConfig) -> u64 {
     let mut flags = offered & (wanted.flags | flag::INIT_EXT) & !flag::INIT_RESERVED;
     if offered & flag::INIT_EXT == 0 {

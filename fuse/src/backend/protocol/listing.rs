@@ -42,8 +42,8 @@ impl<'b> DirentWriter<'b> {
 
     /// Adds a READDIRPLUS entry and returns false. If the buffer is full, adds nothing and returns true.
     ///
-    /// If `entry` is `None`, only the name is sent. Otherwise the kernel increments the inode's lookup count,
-    /// except for "." and "..".
+    /// The argument `entry` holds the inode's attributes. If it is `None`, only the name is sent. Sending
+    /// attributes makes the kernel increment the inode's lookup count, except for "." and "..".
     #[must_use]
     pub(crate) fn add_plus(&mut self, name: &FuseDirent<'_>, entry: Option<&EntryOut>) -> bool {
         let mut head = FixedReply::new();

@@ -7,7 +7,7 @@ use super::init::{Negotiated, flag};
 pub(crate) const HEADER_BYTES: usize = 40;
 /// The bit in [`InHeader::unique`] that marks a resent request, which may already have been executed.
 pub(crate) const UNIQUE_RESEND: u64 = 1 << 63;
-/// The unit, in bytes, in which the header gives the length of the extensions.
+/// A request's header gives the length of its extensions in units of this many bytes.
 const EXTENSION_UNIT: u32 = 8;
 
 /// The header of every request (`struct fuse_in_header`).

@@ -11,7 +11,8 @@ pub(crate) const IN_OUT_AT: usize = 0;
 /// The offset of the request's fixed arguments in the header buffer. Replies do not use this area, because
 /// their whole body goes into the payload buffer.
 pub(crate) const OP_IN_AT: usize = 128;
-/// The size of each of the areas at `IN_OUT_AT` and `OP_IN_AT`.
+/// The size of one area in the header buffer. The FUSE header (at `IN_OUT_AT`) and the fixed arguments (at
+/// `OP_IN_AT`) each have such an area.
 pub(crate) const PART_BYTES: usize = 128;
 /// Offset of the [`RingEntryHeader`] in the header buffer.
 pub(crate) const ENTRY_AT: usize = 256;

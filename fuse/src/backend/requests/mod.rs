@@ -187,9 +187,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let want = || vec![whole_file(node, Mode::Shared)];
         self.fs.with_leases(want, move |fs, leased| {
             match leased.and_then(|()| fs.attr(node)) {
-                // The request failed, possibly because the leader has just become unreachable. Fall back to
-                // locally saved attributes. These exist only for a sealed (immutable) file that is open in
-                // passthrough mode.
+                // The request failed, possibly because the leader has just become unreachable. Use locally
+                // saved attributes if there are any. The mount saves them only for sealed (immutable) files
+                // that are open with FUSE passthrough.
                 Err(e) => {
                     reply_with_size(fs, attributes(fs, fs.attr_while_disconnected(node).ok_or(e)), reply)
                 }
@@ -273,8 +273,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         });
     }
 
-    /// Handles READ. `pages` is true if the kernel is reading into the page cache. It then keeps the pages
-    /// locked until the mount replies.
+    /// Handles READ. The argument `pages` is true if the kernel is reading into the page cache. In that case,
+    /// the kernel keeps those pages locked until the mount replies.
     pub(crate) fn read(
         &self,
         (node, handle): (Ino, u64),
@@ -299,8 +299,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
                 let wanted = out.len();
                 let read = map_errno(leased.and_then(|()| fs.read(node, handle, off, out)))?;
                 if read.len() < wanted {
-                    // The kernel treats a short read as the end of the file. Record the file size that it
-                    // will infer.
+                    // Record the file size that the kernel will infer from this reply. The kernel treats a
+                    // short read as the end of the file.
                     fs.kernel_inodes.note_size(node, off + read.len() as u64);
                 }
                 Ok(read)
@@ -459,8 +459,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let timeout = self.start_timeout(context);
         if !InodeDomain::of(node).is_stored() {
             let fs = Arc::clone(&self.fs);
-            // Syncing a virtual directory flushes all mounts, so do it on a separate thread. If the spawn
-            // fails, `reply` is dropped, which sends EIO.
+            // An fsync of a virtual directory (one that is not stored in the metadata) flushes all mounts.
+            // That can be slow, so do it on a separate thread. If the thread cannot be started, `reply` is
+            // dropped, which sends EIO.
             let flush = move || {
                 let _timeout = timeout;
                 reply(map_errno(fs.fsync_dir(node)));
@@ -526,11 +527,11 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         };
         let (timeout, once) = (self.start_timeout(context), self.exactly_once(context));
         let (name, value) = (name.to_vec(), value.to_vec());
-        // Take the lease on directory entries, in case the inode is a directory. Setting an ACL can change a
-        // directory's mode, and other mounts cache the mode under that lease.
+        // Setting an ACL can change a directory's mode. Other mounts may cache that mode while they hold a
+        // lease on the directory's entries. The inode may be a directory, so take that lease exclusively.
         //
-        // When sealing a file, take the lease on its contents too. This makes other mounts commit their
-        // buffered writes first.
+        // If the attribute seals a file (makes it immutable), also take the lease on the file's contents.
+        // This makes other mounts commit their buffered writes first.
         let mut want = vec![LeaseSpec::names(node, Mode::Exclusive)];
         want.extend((name == xattr::SEAL).then(|| whole_file(node, Mode::Exclusive)));
         let is_quota = xattr::is_quota(&name);
@@ -544,9 +545,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         if !is_quota {
             return run(&self.fs);
         }
-        // Flush all mounts before setting a quota. Data that was written earlier then counts towards the
-        // quota. It is also already committed, so a later fsync(2) of that data cannot fail because of the
-        // quota.
+        // Flush all mounts before setting a quota, so that earlier writes are committed first. Those writes
+        // then count towards the quota, but the quota cannot make their fsync(2) fail.
         //
         // Flush errors can be ignored here, because they are recorded for the affected files. If the thread
         // cannot be started, `reply` is dropped, which sends EIO.
@@ -701,15 +701,17 @@ fn with_attribute_leases<F: Fabric + 'static>(fs: &Arc<Fs<F>>, node: Ino, resize
     }
     let mut wants = vec![whole_file(node, Mode::Exclusive)];
     let holds = if resizes {
-        // Allow this request to fail with EINTR if it blocks a lease recall. Programs retry after EINTR.
+        // Let this size change fail with EINTR if it keeps the mount from giving a lease back. Programs retry
+        // after EINTR.
         //
-        // This prevents a deadlock when two mounts with dirty pages resize the same file. Each mount waits
-        // for the other's lease. A mount returns its lease only after writing back its dirty pages. Neither
-        // mount can do that, because the kernel suspends write-back during a size change.
+        // Otherwise two mounts with dirty pages could deadlock by resizing the same file:
+        // - Each mount waits for the other to give up its lease.
+        // - A mount must write back its dirty pages before it gives up its lease.
+        // - The kernel suspends write-back during a size change, so neither mount can proceed.
         HeldPages::AcrossLeases(Span::ALL)
     } else {
-        // The inode may be a directory. Mounts cache a directory's attributes under the lease on its entries,
-        // so take that lease too.
+        // Also take the lease on the inode's directory entries, in case it is a directory. That lease is what
+        // allows other mounts to cache a directory's attributes.
         wants.push(LeaseSpec::names(node, Mode::Exclusive));
         HeldPages::Nothing
     };

@@ -24,8 +24,8 @@ const SHIPPED: Rules = Rules { surplus: decide_surplus, is_rebuild_useless };
 enum Violation {
     /// `kos rescue` could not read the stripe after the loss of one disk.
     OneFailureLosesStripe,
-    /// A shard was freed too early. With only the shards on reachable nodes, the stripe could not survive one
-    /// more node failure.
+    /// A shard was freed while the stripe still needed it for redundancy. The stripe's shards on reachable
+    /// nodes were not enough to survive one more node failure.
     FreedWithoutRedundancy,
     /// A rebuild started although it adds no fault tolerance.
     UselessRebuild,
@@ -91,8 +91,8 @@ impl Simulation {
         }
     }
 
-    /// Performs one repair step, unless the rules under test postpone it. If `always` is true, the step is
-    /// never postponed, which is how release 0.1.0 behaves.
+    /// Performs one repair step, unless the rules under test postpone it. Setting the argument `always`
+    /// forces the step to run. That simulates release 0.1.0, which never postpones a repair.
     fn repair(&mut self, always: bool) -> Result<(), Violation> {
         if !self.is_readable(0) {
             return Ok(());

@@ -22,9 +22,9 @@ const PAGE_BYTES: usize = 4096;
 /// The offset of the payload buffer in an entry's memory. The headers occupy the first page, and the payload
 /// starts in the middle of the second page.
 ///
-/// Starting mid-page keeps copies fast. A CPU copies at half speed if the destination's page offset is
-/// slightly higher than the source's. Application buffers have a page offset near zero. The two offsets
-/// therefore differ by about half a page, whichever way the data is copied.
+/// Starting mid-page keeps copies fast. Copy speed depends on where the source and destination start within
+/// their pages. It halves if the destination starts slightly later than the source. Application buffers start
+/// near the beginning of a page, so a mid-page payload avoids the slow case in both directions.
 const PAYLOAD_AT: usize = PAGE_BYTES + PAGE_BYTES / 2;
 
 /// The header and payload buffers of one io_uring queue entry. They hold a request first, and are then reused
@@ -92,8 +92,9 @@ impl EntryBuffers {
     /// Returns the request that the entry currently holds.
     ///
     /// # Safety
-    /// This process must own the entry, and no reply may be written to the entry while the returned value is
-    /// alive. As an exception, the payload buffer may be written if the request has no payload.
+    /// This process must own the entry. The returned value borrows the entry's buffers, so no reply may be
+    /// written to them while it is alive. There is one exception: if the request has no payload, the payload
+    /// buffer may be written.
     #[expect(unsafe_code, reason = "only the caller knows who owns the entry")]
     pub(super) unsafe fn request(&self) -> RingRequest<'_> {
         // SAFETY: The slice is inside the mapping, which lives as long as `self`, and any byte value is

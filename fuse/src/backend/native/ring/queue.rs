@@ -12,21 +12,23 @@ use super::reply::{Mailbox, ReplySlot};
 use super::submission::{self, QueueUring, RingEvent, RingWait};
 use super::{RingConfig, RingHandler};
 
-/// The number of queue entries to keep free while any request is waiting for a delayed reply.
+/// The number of queue entries to keep free while any request is waiting for a delayed reply. The kernel
+/// needs a free entry to deliver a new request.
 ///
-/// The kernel needs a free entry to deliver a new request, and the delayed reply may depend on new requests.
-/// For example, the reply may have to wait until the mount has given a lease back. That in turn requires the
-/// kernel's write-back requests to arrive.
+/// Running out could cause a deadlock, because the delayed reply may depend on a new request. For example,
+/// the reply may wait for the mount to give a lease back. Before the mount can do that, it must receive the
+/// kernel's write-back requests.
 const FREE_ENTRIES_MIN: usize = 16;
-/// The number of queue entries reserved for requests that are answered immediately. A queue may reach its
-/// maximum size, with all other entries waiting for delayed replies. This reserve lets it keep serving.
+/// The number of queue entries reserved for requests that are answered immediately. Without this reserve,
+/// requests that wait for delayed replies could occupy every entry. A queue at its maximum size would then
+/// stop serving.
 const RESERVE: usize = 2;
-/// The maximum number of unanswered requests that [`RingQueue::nudge`] examines. That function triggers a
-/// dummy request, which must name a file in the kernel's cache. It looks for such a file among the unanswered
-/// requests.
+/// The maximum number of unanswered requests whose files [`RingQueue::nudge`] tries. That function restarts a
+/// stuck queue by triggering a dummy request. The dummy request needs a file that the kernel has cached, so
+/// it borrows the file of an unanswered request.
 const TRIES: usize = 8;
-/// When the queue is idle, it releases a payload buffer's memory only if more than this many bytes of the
-/// buffer were used.
+/// The threshold for releasing a payload buffer's memory when the queue is idle. The memory is released only
+/// if more than this many bytes of the buffer were used.
 const TOUCHED_BYTES: usize = 64 << 10;
 /// After a queue has been idle for this long, it releases buffer memory. This affects only the extra entries
 /// that were added under load.
@@ -41,19 +43,20 @@ pub(super) struct RingQueue<H> {
     entries: Vec<QueueEntry>,
     /// The number of free entries, which the kernel can fill with new requests.
     free: usize,
-    /// The number of entries that carried a reply to the kernel and have stayed free since. If this is
+    /// The number of free entries for which the kernel has looked for a request and found none. If this is
     /// nonzero, no request is waiting in the kernel.
     ///
-    /// The reason is that the kernel checks for waiting requests on each reply, and refills the entry at
-    /// once. It makes no such check when an entry is added to a running queue, so those entries are not
-    /// counted.
+    /// The kernel looks for a waiting request each time an entry carries a reply to it. It does not look when
+    /// an entry is added to a running queue, so such entries are not counted.
     fetching: usize,
-    /// The number of dummy requests that [`Self::nudge`] has triggered, to make the kernel deliver waiting
-    /// requests. The next field, `nudged`, is set at each trigger and cleared when any request arrives.
+    /// The number of dummy requests triggered so far. [`Self::nudge`] triggers them to make the kernel
+    /// deliver waiting requests.
+    ///
+    /// The `nudged` field below is true from each trigger until the next request arrives.
     nudges: u64,
     nudged: bool,
-    /// The inode of a regular file that was recently read or written. [`Self::nudge`] triggers dummy
-    /// requests, which must name a file in the kernel's cache. It uses this file if it finds no other.
+    /// The inode of a regular file that was recently read or written. It is a fallback for [`Self::nudge`],
+    /// which needs a file in the kernel's cache to trigger a dummy request.
     file: Option<u64>,
     /// Number of entries whose request will be answered later.
     parked: usize,
@@ -79,7 +82,8 @@ struct QueueEntry {
     commit_id: u64,
     /// The inode of the entry's latest request.
     node: u64,
-    /// Whether this entry is counted in [`RingQueue::fetching`].
+    /// True if this entry is free, and the kernel has found no waiting request to put in it.
+    /// [`RingQueue::fetching`] counts such entries.
     fetching: bool,
     touched: bool,
 }
@@ -136,8 +140,8 @@ impl<H: RingHandler> RingQueue<H> {
     pub(super) fn register(&mut self, device: Arc<OwnedFd>) -> io::Result<()> {
         self.submission.open(&device, self.mailbox.wake_fd())?;
         self.device = Some(device);
-        // Count the first entry in `fetching`. A nonzero count tells the queue that no request is waiting in
-        // the kernel, and none can be waiting yet.
+        // Record that no request is waiting in the kernel, which is always true at startup. A nonzero
+        // `fetching` count expresses that, so count the first entry.
         self.entries[0].fetching = true;
         self.fetching += 1;
         self.register_entry(0)?;
@@ -213,8 +217,8 @@ impl<H: RingHandler> RingQueue<H> {
         }
         // Keep the empty vector for reuse.
         //
-        // More completions may have arrived during the loop, because a full submission queue is submitted
-        // immediately. Those completions are collected after the next `io_uring_enter`.
+        // The loop above may have caused new completions, because it submits commands whenever the submission
+        // queue fills up. Those completions are collected after the next `io_uring_enter`.
         self.events = events;
         Ok(())
     }
@@ -339,9 +343,10 @@ impl<H: RingHandler> RingQueue<H> {
         self.submission.submit()?;
         self.nudges += 1;
         self.nudged = true;
-        // Choose a file for the dummy request. The file must be in the kernel's cache. Also, this thread must
-        // avoid dropping the kernel's last reference to the inode. Prefer the file of an unanswered request,
-        // because that request keeps the file open.
+        // Choose a file for the dummy request. Prefer the file of an unanswered request, because that request
+        // keeps the file open. This matters for two reasons:
+        // - The file must be in the kernel's cache.
+        // - This thread must avoid dropping the kernel's last reference to the inode.
         let parked =
             self.entries.iter().filter(|entry| entry.owner == EntryOwner::Process).map(|entry| entry.node);
         let mut nodes = parked.take(TRIES).chain(self.file);

@@ -45,10 +45,11 @@ struct StoredReply {
 enum ReplyBody {
     /// An error reply, with a positive errno.
     Errno(i32),
-    /// The reply is this many bytes at the start of `small`.
+    /// A short reply, stored at the start of the inline buffer (the `small` field). The value is its length
+    /// in bytes.
     Small(usize),
     Owned(Vec<u8>),
-    /// The reply, of this many bytes, is already in the payload buffer.
+    /// The reply is already in the payload buffer. The value is its length in bytes.
     Filled(usize),
 }
 
@@ -211,7 +212,7 @@ impl fmt::Debug for RingReply {
 #[derive(Debug)]
 pub(super) struct Mailbox {
     answered: Mutex<Vec<u32>>,
-    /// Whether anything was posted since the queue's thread last checked.
+    /// True if a reply or a shutdown request has arrived since the queue's thread last checked.
     any: AtomicBool,
     /// Whether the queue's thread is sleeping in `io_uring_enter`, or is about to.
     asleep: AtomicBool,

@@ -155,7 +155,7 @@ impl QueueUring {
         Ok(())
     }
 
-    /// Submits the queued SQEs and waits for a completion, for at most `time` if that is given.
+    /// Submits the queued SQEs and waits for a completion. The argument is an optional timeout.
     ///
     /// # Errors
     /// Fails if the ring is broken.

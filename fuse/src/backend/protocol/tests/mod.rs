@@ -1,6 +1,8 @@
-//! Tests of the FUSE codec against bytes that are assembled field by field. The codec never encodes requests,
-//! so `samples` builds one of each kind. `requests` tests decoding, `replies` tests replies, and `negotiation`
-//! tests INIT, notifications and the io_uring layout.
+//! Tests of the FUSE codec against bytes that are assembled field by field. The submodules are:
+//! - `samples`, which builds one request of each kind. The codec itself cannot encode requests.
+//! - `requests`, which tests the decoding of requests.
+//! - `replies`, which tests the encoding of replies.
+//! - `negotiation`, which tests INIT, notifications and the io_uring layout.
 
 mod negotiation;
 mod replies;

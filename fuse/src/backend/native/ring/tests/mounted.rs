@@ -53,7 +53,8 @@ pub(super) fn processors() -> Vec<usize> {
     (0..CpuSet::MAX_CPU).filter(|processor| allowed.is_set(*processor)).collect()
 }
 
-/// Runs `run` on a thread pinned to `processor`, and returns a channel for its result.
+/// Runs the closure on a thread that is pinned to the given CPU. Returns a channel that receives the
+/// closure's result.
 pub(super) fn run_on_cpu<T: Send + 'static>(
     processor: usize,
     run: impl FnOnce() -> T + Send + 'static,
