@@ -1,14 +1,26 @@
-//! The server side of kosfs, as a library. [`MetadataServer`] answers the requests of mounts by implementing
-//! `trait Fabric`, and [`ShardNode`] stores shards on each machine of a cluster.
-//! Every metadata change passes through `committer`. It calls `kos_core` to compute the affected records, and
-//! writes them atomically to RocksDB (`metadata`). File data is stored as erasure-coded stripes (`storage`).
-//! Two rules order data and metadata:
-//! - Before the metadata refers to a stripe, the stripe is as durable as the file's durability class
-//!   requires.
-//! - A stripe is freed only after the commit that removed the last reference to it is durable.
+//! The server side of kosfs, as a library.
 //!
-//! `sessions` tracks each mount's open files, locks and leases, `maintenance` runs the background threads,
-//! `jobs` runs jobs, and `metrics` collects metrics. `rescue` and `restore` recover data offline.
+//! [`MetadataServer`] answers the requests of mounts by implementing `trait Fabric`. [`ShardNode`] stores
+//! shards on each machine of a cluster.
+//!
+//! The main modules are:
+//!
+//! - `committer`: applies every metadata change. It calls `kos_core` to compute the affected records, and
+//!   writes them atomically.
+//! - `metadata`: stores those records in RocksDB.
+//! - `storage`: stores file data as erasure-coded stripes.
+//! - `sessions`: tracks each mount's open files, locks and leases.
+//! - `maintenance`: runs the background threads.
+//! - `jobs`: runs jobs.
+//! - `metrics`: collects metrics.
+//! - `rescue` and `restore`: recover data offline.
+//!
+//! Two rules keep data and metadata consistent:
+//!
+//! - A stripe is first made as durable as the file's durability class requires. Only then may the metadata
+//!   refer to it.
+//! - When a commit removes the last reference to a stripe, that commit is first made durable. Only then is
+//!   the stripe freed.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod committer;

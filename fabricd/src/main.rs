@@ -133,8 +133,8 @@ fn resolve_data_dirs(given: &mut Vec<PathBuf>) -> Result<()> {
     }
     let disks = Disks::load(given).map_err(|e| Error::io("the list of data directories", &e))?;
     *given = disks.dirs();
-    // Skip a disk if it is marked for removal and its `PRIMARY_LINK` file is gone. There are two ways to
-    // reach that state:
+    // Skip disks whose removal is complete. Such a disk is marked for removal, and no longer has its
+    // `PRIMARY_LINK` file. There are two ways to reach that state:
     //
     // - The disk is already detached.
     // - The previous daemon emptied the disk, but was killed before it could update the list of disks.
@@ -181,7 +181,8 @@ fn exec_cluster_mount(args: &Args) -> Result<()> {
     Err(Error::io("kos go-on", &command.exec()))
 }
 
-/// Runs as the supervisor, which starts this executable as the daemon with the remaining arguments.
+/// Runs this process as the supervisor. The supervisor starts the same executable again as the daemon, and
+/// passes on the other command-line arguments.
 fn supervise(args: &Args, argv: Vec<OsString>) -> ExitCode {
     let program = match std::env::current_exe() {
         Ok(program) => program,

@@ -7,8 +7,8 @@
 //! - It rebuilds the shard index from the disks.
 //! - It renames the temporary directory into place.
 //!
-//! No data is deleted. The old metadata directory is kept under another name. If the backup does not
-//! reference a shard, `newer_shards` saves that shard so that `kos rescue` can still read it.
+//! No data is deleted. The old metadata directory is kept under another name. The `newer_shards` module saves
+//! any shards that the backup does not reference, so that `kos rescue` can still read them.
 
 mod newer_shards;
 
@@ -234,17 +234,20 @@ fn rebuild_shard_index(
     newer_shards::set_aside(tables, &found, state, report)
 }
 
-/// Restores the cluster files (such as the member list) and the Raft state from the backup into the replica
-/// directory `dir`. Newer versions in `dir` are kept, because the backup's versions could readmit a machine
-/// that has since been removed.
+/// Restores the cluster files (such as the member list) and the Raft state from the backup. They are written
+/// to the metadata replica's directory.
+///
+/// An existing file is kept if it is newer than the backup. Overwriting it could readmit a machine that has
+/// since been removed from the cluster.
 fn restore_cluster_files(dir: &Path, files: &[Pair], backup: Backup) -> io::Result<()> {
     let is_newer = |name: &&str| {
         let changed = fs::metadata(dir.join(name)).and_then(|about| about.modified()).ok();
         let secs = changed.and_then(|changed| changed.duration_since(UNIX_EPOCH).ok());
         secs.is_some_and(|secs| secs.as_secs().cast_signed() > backup.taken)
     };
-    // Detect whether this machine was the leader. A follower stores the cluster files in one archive,
-    // `CLUSTER_FILES`. A leader stores them as separate files, whose ages must be checked individually.
+    // Find out whether this machine was the leader, because that determines which files to compare with the
+    // backup's time. A follower stores the cluster files in one archive, `CLUSTER_FILES`. A leader stores
+    // them as separate files.
     let has_led = dir.join(RAFT_STATE_FILE).exists() && !dir.join(cluster_files::CLUSTER_FILES).exists();
     let has_cluster_files = is_newer(&cluster_files::CLUSTER_FILES)
         || has_led && cluster_files::WATCHED_PATHS.iter().any(is_newer);

@@ -58,8 +58,8 @@ pub(super) enum InstanceStopReason {
 
 /// The state of one service instance that persists between scheduling rounds.
 struct InstanceState {
-    /// The instance's health as its agent last reported it, or `None` if the health is unknown or the
-    /// instance is frozen. `since` is when this value last changed.
+    /// The instance's health, as its agent last reported it. It is `None` if the health is unknown or the
+    /// instance is frozen. The `since` field records when the health last changed.
     health: Option<InstanceHealth>,
     since: Instant,
     draining_since: Option<Instant>,
@@ -71,11 +71,10 @@ struct RollingUpdate {
     /// The minimum number of the old version's instances that must stay stopped. The new version needs the
     /// resources that they used.
     displaced: usize,
-    /// The number of healthy instances of the new version, recorded when old instances were last stopped to
-    /// free resources. The number of healthy new instances must exceed this value before more resources are
-    /// freed in that way.
+    /// How many instances of the new version were healthy when the update last stopped old instances to free
+    /// resources. The update frees no more resources until the number of healthy new instances has grown.
     healthy_at_last_drain: Option<usize>,
-    /// When the next instance of the new version began to wait for resources.
+    /// The time at which the update began to wait for enough free resources to start another new instance.
     since: Instant,
 }
 
@@ -92,7 +91,8 @@ pub(super) struct ServiceManager {
 /// all of them use the same service port.
 type ServiceVersions<'a> = Vec<(&'a ActiveJob, Vec<Instance>)>;
 
-/// Returns an instance's health and route according to its agent's last report, or `None` without a report.
+/// Returns an instance's health and routing state, as its agent last reported them. Returns `None` if there
+/// is no such report.
 fn reported_state(instance: &Instance, workers: &[Worker]) -> Option<(InstanceHealth, RouteState)> {
     let worker = workers.iter().find(|worker| Some(worker.id) == instance.worker)?;
     let serving = worker.service_report.as_ref()?;

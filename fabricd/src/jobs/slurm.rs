@@ -147,8 +147,8 @@ pub(super) fn output_wrapper(
     let steps = signal.map(|signal| signal.signal.to_string()).unwrap_or_default();
     let (output, error) = match (&spec.output, &spec.error) {
         (None, None) if steps.is_empty() => return Vec::new(),
-        // Use two spellings of `/dev/null`, because equal paths would make the wrapper merge stderr into
-        // stdout.
+        // The job has neither an output file nor an error file, so use `/dev/null` for both. Spell the two
+        // paths differently, because the wrapper merges stderr into stdout when they are equal.
         (None, None) => (&"/dev/null".to_owned(), &"/dev/./null".to_owned()),
         (Some(output), None) => (output, output),
         (None, Some(error)) => (&"/dev/null".to_owned(), error),
@@ -179,9 +179,11 @@ pub(super) fn output_wrapper(
     let other = PatternValues { id, task, ..of };
     let truncates =
         [output, error].map(|pattern| is_fresh && (is_alone || fill(pattern, &of) != fill(pattern, &other)));
-    // Let the job run even if its default output file cannot be created. `sbatch` may place that file in a
-    // directory that the sandbox cannot write. The user did not ask for the file, and the job's `stdout` file
-    // has the same text.
+    // If the job uses Slurm's default output file, treat the file as optional: the job runs even if the file
+    // cannot be created. That can happen when `sbatch` chooses a directory that is not writable in the
+    // sandbox.
+    //
+    // Nothing is lost. The user did not ask for this file, and the job's `stdout` file has the same text.
     let is_optional = output == error
         && ["slurm-%j.out", "slurm-%A_%a.out"].iter().any(|name| Path::new(output).ends_with(name));
     ["/bin/bash", "-pc", OUTPUT_WRAPPER, "printer"]

@@ -67,8 +67,8 @@ pub(super) fn build_task(
         path: path.into(),
         home: user.home(mount).0,
         program_at: spec.command.as_ref().is_some_and(Vec::is_empty).then_some(wrapper.len()),
-        // A job that specifies `command` starts in the container image's working directory. A job that is a
-        // script starts in `work/`.
+        // Choose where the program starts inside the container. If the job's specification has a `command`
+        // field, it starts in the image's working directory. If the job is a script, it starts in `work/`.
         begins_there: spec.command.is_some(),
     });
     let begins_steps = attempt.task > 0 && spec.ranks.as_ref().is_some_and(|ranks| ranks.has_steps);
@@ -220,7 +220,8 @@ fn environment(
         slurm.variables(spec, &mut set);
     }
     if let Some(ranks) = ranks {
-        // Set each variable of a distributed job only if the job's specification does not already define it.
+        // A distributed job gets additional environment variables. This closure sets one of them, unless the
+        // job's specification already defines it.
         let set = |name: &str, text| {
             if value(&spec.env, name).is_none() {
                 set(name, text);

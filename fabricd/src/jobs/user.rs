@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 /// A job's user, according to the leader's `/etc/passwd`.
 pub(super) struct JobUser {
-    /// The login name, or the UID as text if the user is not in `/etc/passwd`, as with LDAP users.
+    /// The user's login name. If the user is not in `/etc/passwd`, as with LDAP users, this holds the UID as
+    /// text.
     pub(super) name: String,
     /// The user's home directory if it is under the mount. Jobs cannot write to a home elsewhere.
     home: Option<PathBuf>,
@@ -22,8 +23,10 @@ impl JobUser {
         Self { name, home, uid }
     }
 
-    /// Returns the home directory for the user's jobs. This is the user's real home if that is under the
-    /// mount, and `home/<uid>` in the mount otherwise. The flag is true in the second case.
+    /// Returns the home directory for the user's jobs, and whether that directory is a substitute.
+    ///
+    /// The user's real home is used if it is inside the kosfs mount. Otherwise, the substitute is
+    /// `home/<uid>` in the mount.
     pub(super) fn home(&self, mount: &Path) -> (PathBuf, bool) {
         let made = || mount.join("home").join(self.uid.to_string());
         self.home.clone().map_or_else(|| (made(), true), |home| (home, false))

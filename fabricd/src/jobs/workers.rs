@@ -154,7 +154,7 @@ impl WorkerTable {
 }
 
 impl Workers {
-    /// Creates an empty registry, and loads the list of drained workers from `state`.
+    /// Creates an empty worker registry. Loads the list of drained workers from the given data directory.
     ///
     /// # Errors
     /// `Io` if that list cannot be read.
@@ -258,7 +258,7 @@ impl Workers {
         self.table().connected.values().filter(|worker| worker.info.has_services).cloned().collect()
     }
 
-    /// Reports that worker `id` has disconnected. `last_contact` is the time of the last contact.
+    /// Tells the job runner that a worker has disconnected, and when the worker was last heard from.
     pub(crate) fn disconnected(&self, id: u64, last_contact: Instant) {
         self.table().events.push(WorkerEvent::Disconnected(id, last_contact));
         self.jobs_changed.increase();
@@ -339,8 +339,8 @@ impl Workers {
         }
     }
 
-    /// Unregisters a worker. The worker is returned to the caller, so that it is dropped only after the
-    /// registry's mutex has been released.
+    /// Removes a worker from the registry, and returns it. Dropping a `Worker` sends a command to its agent.
+    /// Returning the value ensures that this happens after the registry's mutex is released.
     pub(crate) fn remove(&self, id: u64) -> Option<Worker> {
         let mut table = self.table();
         let name = table.connected.values().find(|worker| worker.id == id)?.info.name.clone();
@@ -379,12 +379,14 @@ impl Workers {
         drop(ended);
     }
 
-    /// Whether an agent on this machine, or any of its tasks, is still alive. The agent's lock file stays
-    /// locked for that long. Returns `None` if the agent has no lock file.
+    /// Whether the named agent on this machine, or any of its tasks, is still alive. This tests the agent's
+    /// lock file, which stays locked until all of those processes have exited. Returns `None` if the agent
+    /// has no lock file.
     pub(crate) fn is_alive(&self, name: &str) -> Option<bool> {
         agent_lock::is_held(&self.state, name).unwrap_or_else(|e| {
             kos_types::log!("fabricd: jobs: {e}");
-            // Assume that the agent is alive, so that tasks which may be running are not started twice.
+            // The agent's lock file could not be checked. Assume that the agent is alive. Otherwise, its
+            // tasks might be started a second time while they are still running.
             Some(true)
         })
     }
@@ -413,7 +415,8 @@ impl Workers {
         Ok(())
     }
 
-    /// Returns the status of all connected workers, and of colocated agents that are down.
+    /// Returns the status of all connected workers. The list also includes this machine's own agents while
+    /// they are down.
     #[must_use]
     pub fn status(&self) -> Vec<WorkerStatus> {
         let table = self.table();

@@ -36,8 +36,10 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long shutdown waits for the backup's I/O thread to notice that it was cancelled.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the data directory in which backups are stored. Normally that is the given path. On a cluster
-/// member, the given path may be the metadata replica's subdirectory. In that case, returns its parent.
+/// Returns the data directory in which backups are stored.
+///
+/// The argument is normally that data directory, and is returned unchanged. On a cluster member, the argument
+/// may instead be the subdirectory that holds the metadata replica. The parent directory is then returned.
 fn backup_root(state: &Path) -> &Path {
     state
         .parent()
@@ -116,10 +118,10 @@ impl BackupWorker {
             }
             match self.send(other, backup, stop) {
                 Err(e) if stop.is_set() => return Err(e),
-                // The next round tries this node again.
+                // Sending the backup timed out. Skip this node for now, and try again in the next round.
                 Err(e) if e.kind() == Kind::TimedOut => continue,
-                // The node's disk is full, or its version does not support backups. Skip it until the next
-                // backup.
+                // The node rejected the backup. Its disk is full, or it runs a kosfs version that does not
+                // support backups. Skip the node until there is a newer backup.
                 Err(e) if e.kind() != Kind::Exists => {
                     self.node
                         .events
@@ -139,8 +141,8 @@ impl BackupWorker {
         Ok(())
     }
 
-    /// Describes the backup that would be taken now. A backup is identified by the sequence number of the
-    /// last commit and by the time.
+    /// Returns the identifier for a new backup. It consists of the last commit's sequence number and the
+    /// current time.
     fn next(&self) -> Result<Backup> {
         Ok(Backup { seq: read::state(&*self.node.db)?.seq.0, taken: now().secs })
     }
@@ -178,8 +180,8 @@ impl BackupWorker {
     }
 }
 
-/// Reads as many bytes as fit in one message, starting at offset `at`. Also returns whether they are the end
-/// of the file.
+/// Reads one chunk of a backup file, starting at the given offset. The chunk has as many bytes as fit in one
+/// network message. The returned flag is true for the file's last chunk.
 fn read_chunk(path: &Path, at: u64) -> io::Result<(Vec<u8>, bool)> {
     let file = File::open(path)?;
     let left = file.metadata()?.len().saturating_sub(at);

@@ -68,18 +68,18 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
 struct ExtentRun {
     extents: Vec<ExtentPut>,
     bytes: u64,
-    /// True if these extents must be rewritten even when there is nothing to merge. It is set when any of
-    /// them needs a rewrite for a reason other than its small size.
+    /// True if these extents must be rewritten even when there is nothing to merge. For example, one of their
+    /// stripes is mostly unused, or no longer matches the file's storage policy.
     due: bool,
 }
 
 impl ExtentRun {
-    /// Offers the file's next extent to the current run. A run is a group of adjacent extents that will be
-    /// rewritten together. The extent is accepted if it is small, or if the caller sets the `due` flag to
-    /// force a rewrite.
+    /// Groups a file's extents into runs, one extent per call. A run is a group of adjacent extents that will
+    /// be rewritten together. An extent qualifies for a run if it is small, or if the caller forces its
+    /// rewrite with the `due` flag.
     ///
-    /// The run ends when an extent is not accepted, when there is a gap, or when the maximum stripe size is
-    /// reached. If this call ends a run that is worth rewriting, returns that run's extents.
+    /// The current run ends at an extent that does not qualify, at a gap in the file, or at the maximum
+    /// stripe size. If this call ends a run that is worth rewriting, it returns that run's extents.
     fn add(&mut self, put: ExtentPut, due: bool) -> Option<Vec<ExtentPut>> {
         let joins = self.extents.last().is_none_or(|last| last.off + last.len == put.off)
             && self.bytes + put.len <= STRIPE_BYTES_MAX as u64;
@@ -125,14 +125,15 @@ impl CompactionPass<'_> {
             }
             Ok(true)
         })?;
-        // First move inline extents into stripes. An inline extent is a small write that is stored in the
-        // metadata. It would keep the extents before and after it from being merged.
+        // Before merging, move inline extents into stripes. An inline extent is a small write that is stored
+        // in the metadata. While it stays inline, its two neighbors cannot be merged.
         //
-        // This also moves the inline extents that were written before the last restart, because the scan
-        // above has queued them.
+        // Only queued inline extents are moved, and a restart empties that queue. The scan above has
+        // therefore queued them again.
         destage(self.node, true);
-        // Data in a manual snapshot is not rewritten, because it would then be stored twice. Automatic
-        // snapshots are ignored here, because they are deleted when their space is needed.
+        // Find out which data belongs to a manual snapshot. Compaction skips that data, because the snapshot
+        // would keep the old copy and the data would be stored twice. Automatic snapshots do not prevent a
+        // rewrite, because they are deleted when their space is needed.
         let newest_snapshot = auto_snapshots::newest_manual(&*self.node.db)?;
         let is_in_snapshot = |birth| newest_snapshot.is_some_and(|newest| birth <= newest);
         let last_shared = self.node.stripes.last_shared_batch()?;
@@ -156,7 +157,8 @@ impl CompactionPass<'_> {
                 // adds fault tolerance.
                 let is_held = last_shared.is_some_and(|last| put.stripe.batch() <= last)
                     && !is_recoding_urgent(stripe.policy, policy, domains);
-                // Rewriting an extent that a snapshot references would store its data twice.
+                // Skip the extent if it is kept for `kos rescue`, or if a snapshot references it. The
+                // snapshot would keep the old copy, so a rewrite would store the data twice.
                 let ended = if is_held || is_in_snapshot(birth) {
                     run.end()
                 } else {

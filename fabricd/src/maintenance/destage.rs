@@ -123,8 +123,8 @@ impl StripeBuilder {
     }
 
     fn add(&mut self, policy: Policy, (ino, off): (Ino, u64), record: ExtentRecord) {
-        // Skip the extent if it is not inline. In that case, the inline data was replaced after this range
-        // was queued.
+        // Skip the extent if its data is no longer stored inline in the metadata. The data has then been
+        // replaced since it was queued for moving.
         let ExtentLocation::Inline(bytes) = record.location else { return };
         self.policy = policy;
         self.extents.push(StagedExtent {
@@ -149,8 +149,8 @@ impl StripeBuilder {
         let stripe = (id, policy, data.len() as u64);
         let op = Op::Destage { stripe, extents: extents.clone() };
         match node.commit(Origin::default(), op) {
-            // Newer writes have replaced all of these extents, so there is nothing left to move. Do not queue
-            // the ranges again, because the newer writes have already done so.
+            // Newer writes have replaced all of these extents, so there is nothing left to move. The ranges
+            // need no retry, because the newer writes have added their own entries to the queue.
             Err(e) if e.kind() == Kind::Busy => Ok(()),
             moved => moved.map(drop).inspect_err(|_| requeue(&extents)),
         }

@@ -120,8 +120,9 @@ struct DiskListWatcher<O> {
     queues: DiskQueues,
     /// The version of the disk list file that was read last.
     seen: Option<FileId>,
-    /// The time of the last full scan of the shard index that still found shards on a draining disk. It is
-    /// used to limit how often the scan is repeated.
+    /// Before a draining disk is removed, the whole shard index is scanned to check that the disk is empty.
+    /// This is when such a scan last found shards on the disk. It is used to limit how often the scan is
+    /// repeated.
     last_index_scan: Option<Instant>,
 }
 
@@ -209,7 +210,8 @@ impl<O: DiskOwner> DiskListWatcher<O> {
         let has_any = |place: &ShardDirUsage| {
             disk.shard_dirs.contains(&place.number) && place.failed.is_none() && place.bytes_shards > 0
         };
-        // A disk cannot be released while it holds shards or the metadata store that the node is using.
+        // Do not remove the disk yet if it still holds shards, or if it holds the node's active metadata
+        // database.
         let scanned_recently = self.last_index_scan.is_some_and(|scanned| scanned.elapsed() < RETRY);
         if scanned_recently || tiers.shard_dirs().iter().any(has_any) || db.dir().starts_with(&disk.dir) {
             return Ok(());

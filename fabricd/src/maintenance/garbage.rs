@@ -37,11 +37,12 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
             }
             // If the clock is before 1970, nothing is collected until the clock is set.
             let before = u64::try_from(now().secs).unwrap_or(0);
-            // If the clock was set back, scan from timestamp zero, because new garbage entries may have old
-            // timestamps.
+            // Choose the timestamp at which the garbage scan starts. Normally the scan resumes at the
+            // timestamp saved by the previous round. All older entries are already deleted, and scanning over
+            // deleted entries is slow.
             //
-            // Normally the scan starts at the timestamp in `swept`. All older entries are already deleted,
-            // and scanning over deleted entries is slow.
+            // If the clock was set back, start at zero instead, because new garbage entries may have old
+            // timestamps.
             swept = if before < swept { 0 } else { swept };
             match collect(&node, (swept, before)) {
                 Ok(()) => swept = before.saturating_sub(COMMIT_SECS_MAX),
@@ -66,7 +67,8 @@ fn reap(node: &NodeState) -> Result<()> {
 /// Deletes old versions of metadata records that no snapshot references. Does nothing unless the `node.prune`
 /// flag is set. The flag is set at startup and whenever a snapshot is deleted.
 pub(crate) fn prune(node: &NodeState) -> Result<()> {
-    // Take the lock before checking the flag, so that a concurrent caller waits until pruning has finished.
+    // Take the lock before checking the `prune` flag. If another thread has cleared the flag and is still
+    // pruning, this call then waits for that thread to finish.
     let _one_at_a_time = node.gc_lock.acquire(|| node.db.check())?;
     if !node.prune.swap(false, Ordering::Relaxed) {
         return Ok(());

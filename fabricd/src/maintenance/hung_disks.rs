@@ -64,15 +64,17 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-/// Returns the previous round's stall state for each directory in `statuses`. Directories are matched by
-/// path, because disks can be added and removed between rounds.
+/// Looks up the stall state that each current shard directory had in the previous round. Directories are
+/// matched by path, because disks can be added and removed between rounds.
 ///
-/// The first two arguments are parallel lists from the previous round: the directories' paths and their
-/// states.
+/// - `dirs`: the directories' paths in the previous round.
+/// - `all`: their stall states in that round, in the same order.
+/// - `statuses`: the current directories.
 fn carry_over(dirs: &[PathBuf], all: &[DirStallState], statuses: &[ShardDirStatus]) -> Vec<DirStallState> {
     let seen = |status: &ShardDirStatus| {
         let before = dirs.iter().position(|dir| *dir == status.dir).and_then(|at| all.get(at).copied());
-        // A lower stall count means that the directory was removed and added again, so reset its state.
+        // Reset the saved state if the directory's stall count has gone down. That means that the directory
+        // was removed and added again.
         before.filter(|seen| seen.stall_count <= status.stall_count).unwrap_or_default()
     };
     statuses.iter().map(seen).collect()

@@ -17,16 +17,16 @@ use crate::sync::thread::{Stop, Worker};
 
 /// Interval between status requests to a node.
 const PERIOD: Duration = Duration::from_millis(500);
-/// The time allowed for a new leader to load the list of drained nodes. During this time, a drained node may
-/// wrongly appear to be in normal use.
+/// How long a new leader may need after startup to load the list of drained nodes. Until the list is loaded,
+/// a drained node wrongly appears to be in normal use.
 const DRAIN_LIST_LOAD_TIME: Duration = Duration::from_secs(3);
 
 /// Interval between routine comparisons of a node's shards with the metadata. The comparison frees orphaned
 /// shards, such as a shard that a mount delivered after the leader had abandoned the write.
 const RECONCILE_INTERVAL: Duration = Duration::from_hours(24);
 
-/// While a node drains, the leader repeatedly scans for stripes that still have shards on it. To limit the
-/// cost, each scan is followed by a pause of the scan's duration multiplied by this factor.
+/// While a node drains, the leader repeatedly scans for stripes that still have shards on the node. To limit
+/// the cost, the leader pauses after each scan. The pause lasts this many times as long as the scan took.
 const SEARCH_PAUSE_TIMES: u32 = 10;
 
 /// Starts one monitor per remote node. `port` is where the leader accepts connections from other machines.
@@ -71,8 +71,8 @@ struct NodeMonitor<'a> {
     undecided: Vec<ShardName>,
     /// The set of usable nodes has changed, so the redundancy of all stripes must be reassessed.
     must_reassess: bool,
-    /// Set when the node becomes unreachable. It means that the stripes with shards on this node still have
-    /// to be counted as having reduced redundancy.
+    /// True if the node has become unreachable, and the redundancy counts do not reflect that yet. Every
+    /// stripe with a shard on this node must then be counted as having reduced redundancy.
     became_unreachable: bool,
     /// The earliest time of the next scan for stripes that reference the draining node.
     search_at: Instant,

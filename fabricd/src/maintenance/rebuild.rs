@@ -41,8 +41,8 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-/// Updates the reported number of lost stripes. A lost stripe is not counted if only automatic snapshots
-/// reference it. Its data was already deleted or overwritten, so no current file is affected.
+/// Updates the reported number of lost stripes. The count leaves out stripes that are referenced only by
+/// automatic snapshots. Such stripes hold deleted or overwritten data, so their loss affects no current file.
 fn recount_lost(node: &NodeState) -> Result<()> {
     if node.stripes.defects.has_lost() {
         let held = kos_core::auto_snapshots::reclaimable_space(&*node.db)?;

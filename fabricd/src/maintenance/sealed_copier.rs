@@ -22,8 +22,8 @@ use crate::sync::thread::{Stop, Worker};
 const PERIOD: Duration = Duration::from_millis(50);
 /// Pause between the steps of a copy. It is zero because the sleep call is used only to check for shutdown.
 const STEP: Duration = Duration::ZERO;
-/// If other machines are fetching a file, this node waits before it caches the same file. This is the longest
-/// such wait. Without the wait, the transfers would compete for the same shards and network links.
+/// The longest time for which this node delays caching a file while other machines are fetching that file.
+/// The delay keeps the transfers from competing for the same shards and network links.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// How many bytes of a cache file are memory-mapped at a time while it is filled. The value is a multiple of
 /// the huge page size. It is limited because mapped pages count towards the process's memory use.

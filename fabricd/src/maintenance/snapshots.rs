@@ -21,8 +21,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// Interval between checks for whether a snapshot is due.
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 const FIRST_CHECK_DELAY: Duration = Duration::from_mins(5);
-/// Minimum interval between measurements of the space that automatic snapshots use. After a slow measurement,
-/// the interval grows to `MEASURE_DIVISOR` times the measurement's duration.
+/// The minimum interval between measurements of the space that automatic snapshots use. If measuring is slow,
+/// the interval is longer: the duration of the last measurement multiplied by `MEASURE_DIVISOR`.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 const MEASURE_DIVISOR: u32 = 100;
 /// Automatic snapshots are deleted to make room when both of these are true:

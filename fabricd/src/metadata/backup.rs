@@ -145,10 +145,11 @@ pub(crate) fn unpack(backup: &Path, dir: &Path) -> Result<(DB, Vec<Pair>)> {
     Ok((tables, files))
 }
 
-/// Protects a restored database from being replaced by an old mirror whose disk reappears later.
+/// Gives a restored database a new, random epoch ID. At startup, epoch IDs show which metadata mirrors share
+/// a history.
 ///
-/// It does so by giving the database a new random ID, called an epoch ID. At startup, these IDs show which
-/// mirrors share a history. An old mirror lacks the new ID, so it counts as diverged.
+/// This protects the restored database if a disk with an old mirror reappears later. The old mirror lacks the
+/// new ID, so it counts as diverged and cannot replace the database.
 pub(crate) fn assign_new_epoch(dir: &Path) -> Result<()> {
     let mut epoch = [0; 8];
     getrandom(&mut epoch, GetRandomFlags::empty()).map_err(|e| Error::io("metadata: epoch", &e.into()))?;

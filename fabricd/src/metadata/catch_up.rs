@@ -73,8 +73,8 @@ mod tests {
     fn lagging_database_catches_up_from_mirror_log() {
         let [own, other] = [(); 2].map(|()| tempfile::tempdir().expect("directory"));
         let mut newest = MirrorDb::open(other.path()).expect("opens");
-        // Write two extra batches to the mirror, so that its sequence numbers are offset from the primary's.
-        // Creating a real mirror has the same effect.
+        // Write two extra batches to the mirror, so that the same change gets different sequence numbers in
+        // the mirror and in the primary database. The numbers of a real mirror differ in the same way.
         newest.write(&[change(100), change(101)]).expect("writes");
         newest.write(&(0..50).map(change).collect::<Vec<_>>()).expect("writes");
         // A mirror retains its log even after a flush.

@@ -55,8 +55,8 @@ pub(crate) struct PeerConnections {
     /// All IDs that this cluster has had, with the current ID first. Each `kos recover` gives the cluster a
     /// new ID. The list is read from disk at startup.
     clusters: Mutex<Vec<u64>>,
-    /// Set when a peer reports that `kos recover` has restarted the cluster under a new ID, without this
-    /// machine.
+    /// True if this machine is no longer part of the cluster. It is set when a peer reports that `kos
+    /// recover` restarted the cluster under a new ID and left this machine out.
     is_excluded: AtomicBool,
 }
 
@@ -208,8 +208,8 @@ fn discover_peers(peers: &Weak<PeerConnections>) {
     while let Some(peers) = peers.upgrade() {
         let cluster_state = peers.cluster_state();
         for (node, _) in cluster_state.iter().flat_map(|cluster_state| cluster_state.current_machines()) {
-            // The result is not needed. The call copies the node's address from the cluster state into the
-            // list of addresses to try.
+            // Call `address` only for its side effect. It copies the node's address from the cluster state
+            // into the list of addresses to try.
             _ = peers.address(node);
         }
         let candidates = lock(&peers.addresses).all().map(|(_, addr)| addr).collect::<BTreeSet<_>>();

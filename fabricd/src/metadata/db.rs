@@ -66,8 +66,8 @@ pub(crate) struct SyncPermit {
 /// Selects the thread that appends a change to the log. The append blocks if the disk hangs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WriteThread {
-    /// Append on the calling thread, because a thread switch costs more than a small append. If the disk has
-    /// been slow, `DiskQueue` is used instead.
+    /// Append on the calling thread, because switching threads costs more than a small append. If the disk
+    /// has been slow, this variant behaves like the `DiskQueue` variant.
     Caller,
     /// Append on one of the disk's I/O threads, so that the caller can stop waiting after a timeout.
     DiskQueue,
@@ -81,10 +81,11 @@ pub(crate) struct MetadataStore {
     /// Serializes writes to the database.
     write_lock: TimedLock,
     queues: DiskQueues,
-    /// The I/O queue for creating new mirrors. It is separate because a mirror's disk may hang while the
-    /// primary database's disk works.
+    /// The I/O queues used while creating a new mirror. They are separate from the primary database's queues,
+    /// so that a hung mirror disk does not block the primary.
     mirror_queues: DiskQueues,
-    /// Read options that fail instead of accessing the disk.
+    /// RocksDB options for reading only from memory. With these options, a read fails if it would need the
+    /// disk.
     in_memory: ReadOptions,
     /// Mirrors that were taken out of use after an error, each with that error. They stay in this list until
     /// they are reported in the event log.
@@ -151,8 +152,8 @@ impl MetadataStoreInner {
     fn append(&self, changes: Vec<Change>) -> Result<()> {
         let (mut batch, mut files) = (WriteBatch::default(), Vec::new());
         for (key, value) in &changes {
-            // Collect the inodes that the changes affect. The keys of one file are adjacent, so comparing
-            // with the previous inode is enough to avoid duplicates.
+            // Collect the inodes that the changes affect, without duplicates. All keys of one file are
+            // adjacent, so it is enough to compare each inode with the previous one.
             files.extend(keys::file_of(key).filter(|ino| files.last() != Some(ino)));
             match value {
                 Some(value) => batch.put(key, value),
@@ -456,8 +457,8 @@ impl MetadataStore {
             .map_or(Ok(()), |leader| leader.await_replication_for(clock, detection_time(CONFIRM_TIMEOUT)))
     }
 
-    /// Waits for confirmation that this machine was still the leader when a client sent its message. `clock`
-    /// gives the time of sending.
+    /// Waits for confirmation that this machine was still the leader when a client sent its request. The
+    /// `clock` argument says when the request was sent.
     ///
     /// # Errors
     /// `Io` or `TimedOut` if another machine may be the leader.
@@ -515,12 +516,14 @@ impl MetadataStore {
             .map_or(Ok(()), |leader| leader.await_replication(false, detection_time(CONFIRM_TIMEOUT)))
     }
 
-    /// Syncs directly, without sharing the sync with other callers through `GroupSync`.
+    /// Makes all earlier writes durable with a sync of its own. This bypasses `GroupSync`, which lets
+    /// concurrent callers share one sync.
     pub(crate) fn sync_now(&self) -> Result<()> {
         self.sync(self.begin_sync()?)
     }
 
-    /// Returns the directories of the in-sync mirrors, and the node names of the in-sync replicas.
+    /// Lists the metadata mirrors or replicas that are in sync. On a standalone node, the entries are the
+    /// mirrors' directories. In a cluster, they are the names of the nodes that hold the replicas.
     pub(crate) fn in_sync_copies(&self) -> Vec<PathBuf> {
         if let Some(record) = self.inner.leader.as_ref().and_then(|leader| leader.cluster_state()) {
             return record.in_sync.iter().map(|node| node.name().into()).collect();
@@ -528,7 +531,8 @@ impl MetadataStore {
         self.inner.mirrors.dirs()
     }
 
-    /// Returns the mirrors that were dropped since the last call, each with its error.
+    /// Returns the mirrors that were taken out of use since the last call. Each comes with the error that
+    /// caused its removal.
     pub(crate) fn take_dropped_mirrors(&self) -> Vec<(PathBuf, Error)> {
         std::mem::take(&mut lock(&self.dropped_mirrors))
     }
@@ -616,9 +620,10 @@ impl MetadataStore {
                     let last = mirror.drain(DISK_WRITE_TIMEOUT)?;
                     // Sync the primary database before marking the mirror as complete.
                     //
-                    // Normally, a primary that loses changes in a power cut recovers them from the mirror's
-                    // log. That is impossible for the changes made so far, because the two logs match only
-                    // from this point on.
+                    // If the primary loses unsynced changes in a power cut, it normally recovers them by
+                    // replaying the mirror's log. That works only for changes made after the mirror is
+                    // complete, because the two logs differ before then. All earlier changes must therefore
+                    // be durable in the primary.
                     self.inner.db.flush_wal(true).map_err(io("metadata: sync"))?;
                     self.inner.mirrors.complete(mirror, self.inner.db.latest_sequence_number(), last)?;
                     return Ok(true);

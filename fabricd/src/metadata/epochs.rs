@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 /// The epoch file. It is stored in the database directory, so that it moves with the database.
 const NAME: &str = "KOSFS-EPOCHS";
 /// The maximum length of a mirror's list of epoch IDs. A new ID is added whenever the set of in-sync mirrors
-/// changes, and the oldest IDs are dropped.
+/// changes. When the list is full, the oldest ID is dropped.
 ///
-/// A mirror that misses more epochs than this is treated as diverged, because the other mirrors have
-/// forgotten its last ID.
+/// If a mirror is offline for more epochs than this, its latest ID is no longer in the other mirrors' lists.
+/// It is then treated as diverged, rather than merely out of date.
 const EPOCHS_MAX: usize = 1024;
 
 /// The contents of a metadata mirror's epoch file. An epoch is a period during which the set of in-sync
@@ -34,8 +34,10 @@ pub(crate) struct Epochs {
     pub(crate) copies: u32,
     /// True while the mirror is still being created, and is therefore unusable.
     pub(crate) unfinished: bool,
-    /// The election term of the leader that wrote the database, in a cluster that does not use Raft yet. This
-    /// field and the next two are read only when such a cluster is migrated to Raft.
+    /// The election term of the leader that wrote the database.
+    ///
+    /// This field, `voters` and `before` belong to the replication protocol that older releases use. They are
+    /// read only when a cluster is migrated from that protocol to Raft.
     #[serde(default)]
     pub(crate) life: u64,
     /// The nodes that could vote in leader elections before the cluster was migrated to Raft.
@@ -84,9 +86,8 @@ impl Epochs {
         Self { all, ..self.clone() }
     }
 
-    /// Whether this mirror's history includes the other mirror's history. If so, the other mirror may be
-    /// behind, but it has not diverged. The test is whether this mirror's list contains the other mirror's
-    /// latest epoch ID.
+    /// Returns true if the other mirror has not diverged from this one. The other mirror may still be behind.
+    /// The test is whether its latest epoch ID appears in this mirror's list of epoch IDs.
     pub(crate) fn covers(&self, other: &Self) -> bool {
         other.all.last().is_none_or(|last| self.all.contains(last))
     }

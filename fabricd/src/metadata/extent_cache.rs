@@ -11,8 +11,8 @@ use kos_types::{Extent, ExtentMap, Ino, Result, Source, lock};
 
 use super::lookups::InFlightLookups;
 
-/// The cache stores one extent map per *window*, which is an aligned range of a file. These are the two
-/// window sizes. The smaller size is used where a large window would have too many extents.
+/// The two sizes of a cache window. A window is an aligned byte range of a file, and the cache stores one
+/// extent map per window. The smaller size is used where a large window would have too many extents.
 ///
 /// A window covers only a few stripes, so loading its map costs no more than a few reads.
 const WINDOW_BYTES: [u64; 2] = [64 << 20, 4 << 20];
@@ -34,10 +34,10 @@ type Window = (u64, u64);
 #[derive(Default)]
 struct ExtentCacheState {
     cached: HashMap<Ino, HashMap<Window, Arc<ExtentMap>>>,
-    /// File ranges that were found uncacheable, each with the number of further lookups that will bypass the
-    /// cache. Changes to the file do not reset the count.
+    /// File ranges whose extents could not be cached. The value is a countdown: that many more lookups skip
+    /// the cache before caching is tried again. Changes to the file do not reset the countdown.
     bypassed: HashMap<(Ino, Window), u32>,
-    /// The total size of `cached` and `bypassed`, measured in extents.
+    /// The combined size of the `cached` and `bypassed` fields, measured in extents.
     weight: usize,
     lookups: InFlightLookups,
 }
@@ -68,8 +68,8 @@ impl ExtentCacheState {
         };
     }
 
-    /// Returns true if this file range was recently found uncacheable, so that the lookup should skip the
-    /// cache. In that case, also decrements the range's count of remaining bypasses.
+    /// Returns true if a lookup should skip the cache, because caching this file range failed recently. Only
+    /// a limited number of lookups skip the cache, and this call counts as one of them.
     fn should_bypass(&mut self, ino: Ino, window: Window) -> bool {
         match self.bypassed.get_mut(&(ino, window)) {
             Some(left @ 1..) => {
@@ -90,8 +90,8 @@ impl ExtentCache {
         lock(&self.0)
     }
 
-    /// Returns the extents of `len` bytes at `off`, like [`kos_types::fabric::Files::extents`]. On a miss,
-    /// `look_up` reads a range of the file from the metadata store.
+    /// Returns the extents in a byte range of a file, like [`kos_types::fabric::Files::extents`]. On a cache
+    /// miss, the `look_up` callback reads the extents from the metadata store.
     ///
     /// # Errors
     /// The errors of `look_up`.
@@ -104,8 +104,9 @@ impl ExtentCache {
     ) -> Result<ExtentMap> {
         for bytes in WINDOW_BYTES {
             let window = (bytes, off / bytes);
-            // Files in snapshots are not cached, because they are rarely read, and vanish all at once when
-            // the snapshot is deleted.
+            // Skip the cache if the requested range does not fit in one cache window, or if the file is in a
+            // snapshot. Snapshot files are rarely read, and they all vanish at once when the snapshot is
+            // deleted.
             if len > bytes - off % bytes || ino.view() != 0 {
                 break;
             }
@@ -131,8 +132,8 @@ impl ExtentCache {
                 state.insert(ino, window, whole.clone());
             }
             drop(state);
-            // Use the loaded extent map only if it qualified for the cache. A map that did not qualify may be
-            // truncated, so it may not reach the requested offset.
+            // Answer from the extent map that was just loaded, but only if that map is cacheable. An
+            // uncacheable map may be truncated, so it may end before the requested offset.
             if let Some(map) = whole {
                 return Ok(cut(&map, off, off + len));
             }
@@ -157,7 +158,7 @@ impl ExtentCache {
     }
 }
 
-/// The part of a map from `off` to `end`.
+/// Returns the part of an extent map that lies between two file offsets.
 fn cut(map: &ExtentMap, off: u64, end: u64) -> ExtentMap {
     let first = map.extents.partition_point(|extent| extent.off + extent.len <= off);
     let inside = map.extents[first..].iter().take_while(|extent| off < end && extent.off < end);
@@ -298,7 +299,8 @@ mod tests {
     #[test]
     fn fragmented_file_uses_smaller_windows() {
         let (maps, loads) = (ExtentCache::default(), Cell::new(0));
-        // 1024 extents in a large window, and 64 in a small one.
+        // Give the file 64 KiB extents. A large cache window then has 1024 extents, which is too many to
+        // cache. A small window has only 64.
         let load = |off, len| {
             loads.set(loads.get() + 1);
             Ok(look_up(64 << 10, 1 << 30, off, len))

@@ -6,7 +6,7 @@ use kos_types::{Error, Kind, Result, lock};
 
 #[derive(Default)]
 struct State {
-    /// The numbers of flushes that have started and that have finished.
+    /// `begun` counts the log flushes that have started, and `ended` counts those that have finished.
     begun: u64,
     ended: u64,
     /// True while a thread is flushing, or is checking whether a flush may start.
@@ -54,7 +54,8 @@ impl GroupSync {
             }
             state.busy = true;
             drop(state);
-            // The lock is released here, because both `ready` and `flush` may block on the disk.
+            // Run the `ready` and `flush` callbacks without holding the lock, because both may block on the
+            // disk.
             let ready = ready();
             let begun = ready.is_ok();
             if begun {

@@ -48,9 +48,11 @@ fn open(dir: &Path) -> Result<DB> {
     }
     let db = DB::open_for_read_only(&options(), dir, false)
         .map_err(|e| Error::new(Kind::Io, format!("metadata: {at} is damaged: {e}")))?;
-    // Detect a damaged write-ahead log: if the database ends before the last recorded sync, synced changes
-    // are missing. RocksDB does not report this. It silently stops at the first bad log record, because such
-    // a record is normal after a power cut.
+    // Check for a damaged write-ahead log. Each sync records its sequence number in a marker file. If the
+    // database's last sequence number is lower, synced changes are missing.
+    //
+    // RocksDB does not report such damage. It silently stops at the first bad log record, because such a
+    // record is normal after a power cut.
     let (last, synced) = (db.latest_sequence_number(), SyncMarker::read(dir)?.unwrap_or(0));
     if last < synced {
         let missing = synced - last;

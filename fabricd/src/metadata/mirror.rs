@@ -43,8 +43,12 @@ struct MirrorShared {
 struct MirrorQueue {
     waiting: Vec<Vec<u8>>,
     bytes: usize,
-    /// The number of write batches that have been queued so far. The next three fields count how many of them
-    /// have reached each later stage: applied to the mirror, included in a sync request, and synced.
+    /// The number of write batches that have been queued so far. The next three fields count the batches that
+    /// have progressed further:
+    ///
+    /// - `applied`: written to the mirror.
+    /// - `sync_requested`: covered by a sync request.
+    /// - `synced`: durable on the mirror's disk.
     enqueued: u64,
     applied: u64,
     sync_requested: u64,

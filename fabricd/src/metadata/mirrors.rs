@@ -60,14 +60,16 @@ pub(crate) fn clear(dir: &Path, epochs: &Epochs) -> Result<()> {
     let io = |e| Error::io("metadata: cannot create a mirror", &e);
     match std::fs::remove_dir_all(dir) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => return Err(io(e)),
-        // Call `create_dir` first, because it fails if the parent directory is missing. That is intended: a
-        // missing parent indicates an unmounted disk. `make_dir` then makes the new directory durable.
+        // Create the directory in two steps. `create_dir` fails if the parent directory is missing. That
+        // failure is wanted, because it means that the disk is not mounted. `make_dir` then makes the new
+        // directory durable.
         _ => std::fs::create_dir(dir).and_then(|()| make_dir(dir)).map_err(io)?,
     }
     Epochs { unfinished: true, ..epochs.clone() }.write(dir)
 }
 
-/// The mirror syncs that are in progress, each with the position to wait for.
+/// The mirrors that are currently syncing. The number beside each mirror is the value to pass to
+/// `Mirror::await_sync`.
 pub(crate) type PendingSyncs = Vec<(Arc<Mirror>, u64)>;
 
 fn epoch() -> Result<u64> {
@@ -78,9 +80,12 @@ fn epoch() -> Result<u64> {
 }
 
 impl MirrorSet {
-    /// Creates the set of mirrors for a primary database. The first argument is the primary's directory. All
-    /// given mirrors must be up to date. The number next to each mirror is its `Epochs::offset`, which makes
-    /// its sequence numbers comparable with the others.
+    /// Creates the set of mirrors for a primary database.
+    ///
+    /// - `own` is the primary's directory.
+    /// - `mirrors` lists the mirrors, which must all be up to date. Each comes with an offset. Adding the
+    ///   offset to the mirror's sequence numbers makes them comparable between databases (see
+    ///   `Epochs::offset`).
     pub(crate) fn new(own: PathBuf, epochs: Epochs, mirrors: Vec<(Arc<Mirror>, i64)>) -> Self {
         Self {
             primary_dir: own,
@@ -98,7 +103,8 @@ impl MirrorSet {
         change(&mut self.mirrors.write().expect("nothing panics under this lock"));
     }
 
-    /// Returns the epochs of the primary database.
+    /// Returns the contents of the primary database's epoch file. That file is used to tell which mirrors are
+    /// up to date.
     pub(crate) fn epochs(&self) -> Epochs {
         lock(&self.epochs).clone()
     }
@@ -155,8 +161,8 @@ impl MirrorSet {
         Ok(())
     }
 
-    /// Drops the `lost` mirrors. The remaining databases record a new epoch ID, which marks the lost mirrors
-    /// as stale.
+    /// Stops using the given mirrors. A new epoch ID is written to the remaining databases. The removed
+    /// mirrors lack that ID, so they can later be recognized as stale.
     fn remove(&self, lost: Vec<(Arc<Mirror>, Error)>) -> Result<Vec<(PathBuf, Error)>> {
         if !lost.is_empty() {
             let _one_at_a_time = lock(&self.removal_lock);
@@ -189,8 +195,10 @@ impl MirrorSet {
         let current: Vec<_> =
             all.iter().filter(|(mirror, _)| mirror.is_in_sync() && !is_lost(mirror)).collect();
         *epochs = Epochs { copies: 1 + current.len() as u32, ..epochs.next(epoch()?) };
-        // Write the new epoch to the mirrors first, and to the primary last. After a crash in between, the
-        // next start can safely choose any mirror that has the new epoch.
+        // Write the new epoch ID to the mirrors first, and to the primary database last.
+        //
+        // If the node crashes in between, the next start makes a mirror with the new ID the primary. That is
+        // safe, because only in-sync mirrors receive the ID.
         for (mirror, offset) in current {
             if let Err(e) = (Epochs { offset: *offset, ..epochs.clone() }).write(&mirror.dir) {
                 mirror.fail(e);

@@ -1,16 +1,21 @@
 //! The metadata store: a node's RocksDB database, its caches, and its mirrors or replicas.
 //!
-//! `db` reads and writes the database. A standalone node mirrors it into each data directory, and a sync
-//! waits for all in-sync mirrors. A node refuses to start from metadata that lacks synced changes, unless the
-//! administrator accepts the loss.
+//! A standalone node keeps a mirror of the database in each data directory. A sync waits for all in-sync
+//! mirrors. If the metadata has lost synced changes, the node refuses to start unless the administrator
+//! accepts the loss.
 //!
-//! - Startup: `inspect` inspects each directory, `choose` picks the newest mirror by its `epochs`, and `open`
-//!   opens it.
-//! - Mirrors: `mirrors` keeps them in sync, and `monitor` creates missing ones.
-//! - Clusters: `cluster` starts replication, after the checks in `recovery`.
-//! - Caches: `record_cache`, `extent_cache`, `overwrite_cache` and `policy_cache`.
-//! - Last resorts: `salvage` reads what is left of a damaged database, and `backup` defines the backup
-//!   format.
+//! The main submodules are:
+//!
+//! - `db`: reads and writes the database.
+//! - `inspect`, `choose` and `open`: at startup, examine each mirror, pick the newest one and open it.
+//! - `epochs`: records which mirrors are up to date.
+//! - `mirrors`: keeps the mirrors in sync.
+//! - `monitor`: creates missing mirrors.
+//! - `recovery`: checks a cluster member's replica before replication starts.
+//! - `cluster`: starts replication.
+//! - `record_cache`, `extent_cache`, `overwrite_cache` and `policy_cache`: the caches.
+//! - `salvage`: reads what is left of a damaged database.
+//! - `backup`: defines the backup format.
 
 mod addresses;
 pub(crate) mod backup;

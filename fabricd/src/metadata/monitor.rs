@@ -26,8 +26,9 @@ const AGE_MIN: Duration = Duration::from_mins(1);
 /// The health of a node's metadata store, shared between the monitor thread and the daemon.
 #[derive(Debug, Default)]
 pub struct MetadataHealth {
-    /// Set once the node has started serving clients. New mirrors are created only after that. Until then the
-    /// start may still fail, and the node may be rolled back to an older version of kosfs.
+    /// True once the node has started serving clients. The monitor waits for this before it creates new
+    /// mirrors. The reason is that startup may still fail, and the node may then be rolled back to an older
+    /// version of kosfs.
     serving: AtomicBool,
     restart: AtomicBool,
     problem: Mutex<Option<String>>,
@@ -93,9 +94,11 @@ impl MetadataMonitor {
                 self.health.restart.store(true, Ordering::Relaxed);
             }
             if let Some(problem) = problem {
-                // Publish the problem, unless it is an ordinary "disk full" error. A full disk is reported
-                // elsewhere, and RocksDB normally recovers once there is space. The error is published if
-                // RocksDB keeps reporting it after the disk accepts writes again.
+                // Report the problem in the metadata store's health status.
+                //
+                // Leave out an ordinary "disk full" error. A full disk is reported elsewhere, and RocksDB
+                // normally recovers once there is space. Report that error only if it persists after the disk
+                // accepts writes again.
                 *lock(&self.health.problem) = Some(problem).filter(|text| lasts || !text.contains(DISK_FULL));
             } else if tried.is_none_or(|tried| tried.elapsed() >= scaled_timeout(RETRY)) {
                 let serves = self.health.is_serving();

@@ -92,8 +92,11 @@ pub(crate) fn open(state: &[PathBuf], accepts_loss: bool, report: impl Fn(&str))
     MetadataStore::open(primary, copies)
 }
 
-/// Inspects all metadata directories in parallel. If one of several directories times out because its disk
-/// hangs, it is treated as empty. The timeout is an error only if no other directory has metadata.
+/// Inspects all metadata directories in parallel.
+///
+/// If there are several directories, each inspection has a timeout, because a disk may hang. A directory that
+/// times out is treated as empty, as long as another directory has metadata. Otherwise the timeout is
+/// returned as an error.
 fn inspect_all(dirs: &[PathBuf]) -> Result<Vec<Option<InspectedMirror>>> {
     if let [only] = dirs {
         return Ok(vec![inspect(only.clone())]);

@@ -8,7 +8,8 @@ const CACHE_BYTES: usize = 64 << 20;
 const MIRROR_CACHE_BYTES: usize = 4 << 20;
 /// The size of one memtable.
 const WRITE_BUFFER_BYTES: usize = 32 << 20;
-/// The fraction of a memtable that its Bloom filter uses: about ten bits for each of 200,000 keys.
+/// The size of a memtable's Bloom filter, as a fraction of the memtable's size. With 200,000 keys in the
+/// memtable, this gives about ten bits per key.
 const FILTER_RATIO: f64 = 0.01;
 /// The maximum total size of the write-ahead logs, which bounds the replay at startup.
 const WAL_BYTES_MAX: u64 = 256 << 20;
@@ -21,10 +22,10 @@ const REPLICA_LOG_SECONDS: u64 = 2 * 3600;
 const REPLICA_LOG_MIB: u64 = 512;
 /// The maximum number of open SST files.
 const FILES_MAX: i32 = 256;
-/// The window size for compactions that are triggered by deletions. RocksDB compacts an SST file if any
-/// window of this many consecutive entries is at least half tombstones.
+/// RocksDB compacts an SST file if it finds a stretch of entries of which at least half are tombstones. This
+/// is the length of that stretch.
 ///
-/// This matters for key ranges that serve as queues. Without these compactions, a seek would scan every entry
+/// These compactions matter for key ranges that serve as queues. Without them, a seek would scan every entry
 /// that was ever deleted from the queue.
 const DELETIONS_WINDOW: usize = 1024;
 

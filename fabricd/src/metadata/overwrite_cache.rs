@@ -117,8 +117,8 @@ impl OverwriteCacheState {
     }
 }
 
-/// Holds the cached extents of the files that a database write is changing. The extents are kept here,
-/// outside the cache, until the write finishes. They already include the write's changes.
+/// Cache entries that are taken out of the cache while a database write changes their files. The write's
+/// changes are already applied to these entries. They go back into the cache if the write succeeds.
 pub(super) struct PendingExtents(HashMap<Ino, CachedExtents>);
 
 #[derive(Default)]
@@ -141,11 +141,11 @@ impl OverwriteCache {
         }
     }
 
-    /// Loads the extents of `ino` into the cache, and runs `look_up` on them. Returns `None` if the file has
-    /// too many extents or is being changed.
+    /// Loads a file's extents into the cache, and calls the `look_up` callback with them. Returns `None` if
+    /// the file has too many extents or is being changed.
     ///
-    /// `scan` reads the extents from the database. Its limit must be [`EXTENTS_MAX`] + 1, so that a file with
-    /// too many extents can be detected.
+    /// The `scan` callback reads the extents from the database. It must read up to [`EXTENTS_MAX`] + 1
+    /// extents. The extra extent shows whether the file has too many.
     ///
     /// # Errors
     /// The errors of `scan`.
@@ -173,7 +173,8 @@ impl OverwriteCache {
         Ok(found)
     }
 
-    /// Prepares a write: takes the entries of `files` out of the cache, and applies `changes` to them.
+    /// Called before a database write. Takes the given files' extents out of the cache, applies the write's
+    /// changes to those extents, and returns them.
     pub(super) fn begin_write(&self, files: &[Ino], changes: &[Change]) -> PendingExtents {
         let mut state = self.state();
         state.lookups.begin_change(files);

@@ -11,11 +11,11 @@ use kos_types::{
 
 /// The number of cache partitions, each with its own lock.
 const PARTITIONS: usize = 16;
-/// The number of inodes in one cache generation. Each partition of the cache keeps its entries in two sets,
-/// called the newer and the older generation.
+/// Sets the size of the policy cache. Each cache partition has two sets of entries, a newer and an older
+/// generation. Each generation holds up to this many inodes.
 ///
-/// With this value, the whole cache takes about 6 MiB. That is enough for all files that have buffered writes
-/// on a busy mount.
+/// The whole cache then takes about 6 MiB. That is enough for all files that have buffered writes on a busy
+/// mount.
 const GENERATION: usize = 4096;
 
 /// One independently locked partition of the policy cache.
@@ -109,8 +109,9 @@ impl PolicyCache {
                 }
             }
         }
-        // Walk back down, computing and caching each inode's policy. If an inode may have changed since it
-        // was read, cache neither that inode nor the inodes below it, which inherit from it.
+        // Walk back down the directory tree, and compute and cache each inode's policy. Stop caching at the
+        // first inode that may have changed since it was read. The inodes below inherit its policy, so their
+        // results may be stale too.
         let mut is_valid = true;
         for (ino, seen, own) in path.into_iter().rev() {
             above = own.or(above);

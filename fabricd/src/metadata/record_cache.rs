@@ -12,10 +12,10 @@ use kos_types::{GenerationalCache, Result, lock};
 /// The number of cache partitions, each with its own lock. Every command and lookup uses this cache, so a
 /// single lock would be contended.
 const PARTITIONS: usize = 16;
-/// The number of records in one cache generation. Each partition of the cache keeps its records in two sets,
-/// called the newer and the older generation. With this value, the whole cache needs about 8 MiB.
+/// Sets the size of the record cache. Each cache partition has two sets of entries, a newer and an older
+/// generation. Each generation holds up to this many records. The whole cache then takes about 8 MiB.
 const GENERATION: usize = 1024;
-/// The maximum size of a cached value, in bytes. The records that exceed it are those that hold file data.
+/// Values of more than this many bytes are not cached. Only records that contain file data are that large.
 const VALUE_MAX: usize = 512;
 
 /// A record's value, or `None` if the key does not exist.

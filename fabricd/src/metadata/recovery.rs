@@ -100,8 +100,9 @@ pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Re
             kos_types::log!(
                 "fabricd: the state of this machine was rolled back; following {name}, which is newer"
             );
-            // If the peers still regard this machine as the only voter, none of them can be elected. This
-            // machine must then restart the cluster from the newest replica, as `kos recover` does.
+            // This machine's disk was rolled back to an older state, so check whether a peer can lead
+            // instead. No peer can be elected if this machine is still the only Raft voter. In that case,
+            // restart the cluster from the newest replica, as `kos recover` does.
             if peer.position.voters == position.voters {
                 let own = replica.summary(cluster_state.clone())?;
                 let source = newest([&own].into_iter().chain(&peers)).unwrap_or(&own);
@@ -124,9 +125,9 @@ pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Re
         }
         // Stop using this replica if its history conflicts with the cluster's history.
         //
-        // A cluster that was rolled back can use an election term number for a second time. If this replica's
-        // last change is from that term, a different change in the cluster may have the same term and
-        // sequence number. The leader compares only those two numbers, so it would not notice the conflict.
+        // The leader identifies a change only by its election term and sequence number. After a rollback, the
+        // cluster may reuse both numbers for a different change. The leader would not notice that this
+        // replica holds the old change, so the conflict must be detected here.
         if peers.iter().any(ReplicaSummary::is_in_sync) {
             let own = replica.summary(cluster_state.clone())?;
             let conflicts = |peer: &ReplicaSummary| {
@@ -193,9 +194,11 @@ fn serve_request(replica: &OfflineReplica<'_>, own: &ReplicaSummary, peers: &[Re
         }
         return Err(Error::new(Kind::TimedOut, "`kos recover` was interrupted; run it again"));
     }
-    // `kos recover` has exited, so its request is normally dropped. The exception is when the command has
-    // already restored this replica from a backup, and no peer has a usable replica. Carrying out the request
-    // is then the only way to start the cluster. A restored replica is recognized by its term of 0.
+    // `kos recover` is no longer running, so its request would normally be dropped. Carry the request out
+    // anyway if there is no other way to start the cluster. That is the case when both of these are true:
+    //
+    // - The command has already restored this replica from a backup. Such a replica has term 0.
+    // - No peer has a usable replica.
     if own.is_usable() && own.last.term == 0 && newest(peers).is_none() {
         return commit(replica, own, own, peers);
     }
@@ -203,8 +206,10 @@ fn serve_request(replica: &OfflineReplica<'_>, own: &ReplicaSummary, peers: &[Re
     Ok(())
 }
 
-/// Returns the replica from which to recover. `kos recover` has already told the user which node's replica it
-/// will use, and `name` is that node's name. Fails if that replica is no longer the newest reachable one.
+/// Returns the metadata replica from which to recover the cluster.
+///
+/// `kos recover` has already chosen a node and shown it to the user. The `name` argument names that node.
+/// This function fails if that node no longer has the newest reachable replica.
 fn announced_source<'a>(
     name: &str,
     own: &'a ReplicaSummary,
@@ -248,11 +253,11 @@ fn commit(
     source: &ReplicaSummary,
     peers: &[ReplicaSummary],
 ) -> Result<()> {
-    // Choose the cluster state that has the complete list of earlier cluster IDs. Each `kos recover` gives
-    // the cluster a new ID, and a peer rejoins only if the ID that it knows is in that list.
+    // Base the new cluster state on the state of the machine that saw the most recent recovery. That may not
+    // be the machine that supplies the metadata.
     //
-    // The complete list is on the machine that has seen the most recent recovery. That machine is not
-    // necessarily `source`.
+    // Each recovery gives the cluster a new ID, so only this state lists all earlier IDs. The list must be
+    // complete, because a peer rejoins only if it finds its own cluster ID there.
     let latest = peers.iter().chain([source]).max_by_key(|one| one.cluster_state.term(0)).unwrap_or(source);
     let mut cluster_state = latest.cluster_state.clone();
     let terms = peers

@@ -14,11 +14,10 @@ use super::options::options;
 
 /// The size of the write batches in which records are copied.
 const BATCH_BYTES: usize = 4 << 20;
-/// The minimum length of a probe key. To find where a damaged database block ends, the salvage code generates
-/// probe keys and tries to seek to each one.
+/// To find where a damaged database block ends, the salvage code generates keys and tries to seek to each
+/// one. This is the minimum length of those keys.
 ///
-/// This length covers the leading fields of a metadata key: the table prefix, two numbers and the start of a
-/// name.
+/// It covers the leading fields of a metadata key: the table prefix, two numbers and the start of a name.
 const KEY_BYTES_MIN: usize = 24;
 
 /// Repairs the database in `dir` if it has unreadable records, by replacing it with a copy of the readable
@@ -119,7 +118,8 @@ fn copy_readable(tables: &DB, new: &Path) -> Result<u64> {
 /// The search considers only keys that are greater than `from` and exactly `len` bytes long.
 fn first_key_past(from: &[u8], len: usize, is_past: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
     let qualifies = |key: &[u8]| key > from && is_past(key);
-    // Binary search: start from the highest key, and clear each bit in turn if the result still qualifies.
+    // Binary search for the lowest key beyond the damaged block. Start from the highest possible key, and try
+    // to clear each bit in turn. Leave a bit cleared if the key is still beyond the block.
     let mut at = vec![0xff; len];
     for bit in 0..8 * len {
         let mask = 0x80 >> (bit % 8);

@@ -21,8 +21,9 @@ const RECORD_BYTES: u64 = 64;
 #[derive(Debug, Clone, Copy)]
 struct StagedRange {
     len: u64,
-    /// The round in which this range was last written. A new round begins each time the background task
-    /// starts moving inline data into stripes. `StagedState::round` is the current round.
+    /// Records when this range was last written, as the value of the counter `StagedState::round`. That
+    /// counter increases each time the background task starts moving inline data into stripes. The task uses
+    /// it to skip recently written ranges.
     round: u64,
 }
 
@@ -91,8 +92,9 @@ impl StagedState {
 }
 
 /// A batch of file data to move out of the metadata database and into stripes.
+///
 /// - `ranges` lists the data as (inode, offset, length), in sorted order.
-/// - `bytes` is how much of the limit on inline data (`BYTES_MAX`) the batch uses.
+/// - `bytes` is the batch's size. It counts towards `BYTES_MAX` until the move has finished.
 #[derive(Debug, Default)]
 pub(crate) struct DestageBatch {
     pub(crate) ranges: Vec<(Ino, u64, u64)>,
@@ -163,9 +165,11 @@ impl StagedBytes {
         batch
     }
 
-    /// Finishes a pass that [`Self::begin_destage`] started. The batch no longer counts against the limit on
-    /// inline data. If the caller could not move a range into a stripe, it must first register that range
-    /// again with `record`.
+    /// Finishes moving a batch of inline data into stripes. The batch comes from [`Self::begin_destage`], and
+    /// now stops counting against the limit on inline data.
+    ///
+    /// Before this call, the caller must pass any range that it could not move to the `record` method. That
+    /// queues the range again.
     pub(crate) fn end_destage(&self, batch: &DestageBatch) {
         self.state().bytes -= batch.bytes;
     }

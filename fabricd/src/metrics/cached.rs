@@ -13,9 +13,9 @@ const QUICK: Duration = Duration::from_millis(10);
 /// Limits the time spent on background refreshes. If computing a value took time `t`, the next refresh is due
 /// after `t * REFRESH_DIVISOR`.
 const REFRESH_DIVISOR: u32 = 20;
-/// Limits how stale a cached value may be. The background thread does not refresh values that nobody reads.
-/// If a refresh is overdue by more than this time, the next reader ignores the cached value and computes a
-/// new one.
+/// The longest time by which a cached value's refresh may be overdue. After that, the next reader ignores the
+/// cached value and computes a new one. A refresh can become overdue because the background thread skips
+/// values that nobody reads.
 const STALE_MAX: Duration = Duration::from_mins(1);
 
 struct CachedValue<T> {

@@ -35,7 +35,8 @@ struct HistoryInterval {
 }
 
 impl HistoryInterval {
-    /// Parses a row of [`CallHistory::history`]. Columns that a later release appends are ignored.
+    /// Parses one row of the table that [`CallHistory::history`] renders. Extra columns are ignored, because
+    /// a later release may add some.
     fn parse(row: &str) -> Option<Self> {
         let fields: Vec<_> = row.split('\t').collect();
         let [ended, read, written, calls, read_p99, write_p99, cores_busy, cores] = *fields.first_chunk()?;

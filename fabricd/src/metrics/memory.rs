@@ -14,9 +14,10 @@ use crate::storage::location::TierId;
 use crate::storage::reservations::coded;
 use crate::storage::shards;
 
-/// The bytes used by one share (a named part of the memory tier's capacity).
+/// The bytes used by one share. A share is a named part of the memory tier's capacity.
 ///
-/// All fields count shards, except `shared`. That field counts the cached copies of sealed (immutable) files.
+/// The `shared` field is the size of the cached copies of sealed (immutable) files. All other fields are
+/// sizes of shards.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ShareBytes {
     stored: u64,

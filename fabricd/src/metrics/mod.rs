@@ -1,9 +1,12 @@
 //! Metrics and listings for monitoring. They are only displayed, and never affect the behaviour of storage or
 //! scheduling.
 //!
-//! `ServerMetrics` holds the data in memory and renders the control files. A background thread samples the call
-//! history (`call_history`), updates the job index (`jobs`), and refreshes statistics that are too slow to compute on
-//! each read (`cached`). `table` defines the output format.
+//! `ServerMetrics` holds the data in memory and renders the control files. The `table` module defines the
+//! output format. A background thread keeps the data of three other modules up to date:
+//!
+//! - `call_history`: statistics of recent filesystem calls.
+//! - `jobs`: the job index.
+//! - `cached`: statistics that are too slow to compute on each read.
 
 mod cached;
 mod call_history;
@@ -114,7 +117,8 @@ impl ServerMetrics {
         self.call_history().slow()
     }
 
-    /// Renders the call, redundancy and rebuild metrics in the Prometheus text format.
+    /// Renders metrics in the Prometheus text format. They cover filesystem calls, stripe redundancy and
+    /// rebuild progress.
     pub(crate) fn metrics(&self, node: &NodeState) -> String {
         let mut text = self.call_history().metrics() + &metric_header("kos_stripes_by_spare", "gauge");
         let (by_spare, left) = node.stripes.defects.backlog();

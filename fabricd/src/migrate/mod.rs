@@ -6,11 +6,11 @@
 //!   instead of Raft.
 //!
 //! A legacy cluster has several metadata replicas. Only one is migrated, and it overwrites the others. The
-//! migration must therefore check that this replica is the newest. `peers` asks the other machines how recent
-//! their replicas are, and `verdict` compares the answers.
+//! migration must therefore check that this replica is the newest. The `peers` module asks the other machines
+//! how recent their replicas are. The `verdict` module compares the answers.
 //!
 //! Nothing changes on disk before that check, and every step can be repeated after a crash. On a standalone
-//! node, the migration becomes final when `kos` writes `joined.toml`.
+//! node, the migration becomes final when the `kos` command writes `joined.toml`.
 
 mod peers;
 mod verdict;
@@ -39,9 +39,10 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(200);
 
-/// Whether this machine was the leader of its pre-Raft cluster when it last ran. This covers only machines
-/// that joined the cluster, and not the machine that created it. The result is meaningless once the machine
-/// has migrated to Raft.
+/// Whether this machine was the leader of its pre-Raft cluster when it last ran.
+///
+/// The result is not meaningful on the machine that originally created the cluster, or on a machine that has
+/// already migrated to Raft.
 #[must_use]
 pub fn was_leader(state: &Path) -> bool {
     state.join(cluster_files::REPLICA_DIR).join(LEADER_MARKER).exists()
@@ -83,8 +84,9 @@ fn failed(e: io::Error) -> Error {
     Error::io("cannot migrate the metadata", &e)
 }
 
-/// Implements [`prepare`] for a machine that joined its pre-Raft cluster rather than creating it. This only
-/// prepares the metadata replica. The daemon starts the Raft cluster afterwards.
+/// Implements [`prepare`] for the members of a pre-Raft cluster, except for the machine that originally
+/// created the cluster. This function only prepares the metadata replica. The daemon starts the Raft cluster
+/// afterwards.
 fn prepare_joined(state: &Path, proof: Proof) -> Result<()> {
     let (dir, was_leader) = (state.join(cluster_files::REPLICA_DIR), was_leader(state));
     // Read the member list. A leader stores it as a separate file, whereas a follower has it in the archive
@@ -137,8 +139,9 @@ fn own_replica(dirs: &[PathBuf], accepts_loss: bool) -> Result<LegacyReplica> {
     Ok(LegacyReplica { epochs: mirror.epochs, position: mirror.position.unwrap_or(0), promise: 0 })
 }
 
-/// Polls the other machines until it is clear which has the newest metadata. Returns true if another machine
-/// has become the leader, and false if the metadata in `dirs` may start the Raft cluster.
+/// Checks whether another machine has replaced this one as the leader. Polls the other machines until it is
+/// clear which has the newest metadata. A result of false means that this machine may start the Raft cluster
+/// from its own metadata.
 fn is_replaced(state: &Path, dirs: &[PathBuf], members: &[MemberEntry], proof: Proof) -> Result<bool> {
     let (node, own, began) = (own_node(state)?, own_replica(dirs, proof == Proof::None)?, Instant::now());
     loop {

@@ -73,9 +73,11 @@ pub(super) fn decide(
         }
     }
     let term = own.epochs.life;
-    // If the user accepts data loss, ignore the peers' incomplete replicas. The local metadata may have been
-    // restored from a backup, and then has no election term. Any peer's replica would look newer, even an
-    // unusable one.
+    // Decide which of the peers' replicas to compare with the local metadata. If the user accepts data loss,
+    // leave out incomplete replicas.
+    //
+    // In that case the local metadata may come from a backup, which has no election term. Every peer's
+    // replica would look newer, even an unusable one.
     let counts = |replica: &LegacyReplica| proof != Proof::None || !replica.epochs.unfinished;
     if replicas.iter().any(|(_, replica)| replica.epochs.life > term && counts(replica)) {
         return Verdict::Replaced;
@@ -90,9 +92,9 @@ pub(super) fn decide(
     }
     let answers = |id: u16| id == node.0 || replicas.iter().any(|(peer, _)| peer.0 == id);
     let has_half = |voters: &[u16]| 2 * voters.iter().filter(|id| answers(**id)).count() >= voters.len();
-    // Check for elections that were held after the local replica's term. If a peer voted in such an election,
-    // the candidate may have won and become the leader. Only an answer from the candidate itself can rule
-    // that out.
+    // Check that no other machine was elected after the local replica was written. If a peer has voted in a
+    // later term, the candidate of that term may have won. Only that candidate can confirm that it lost, so
+    // it must be among the peers that answered.
     let is_settled =
         replicas.iter().all(|(_, replica)| replica.promise <= term || answers(candidate(replica.promise)));
     let has_quorum = has_half(&own.epochs.voters) && has_half(&own.epochs.before) && is_settled;

@@ -21,11 +21,12 @@ use crate::storage::reservations::coded;
 const USERS_MAX: usize = 100_000;
 
 impl MetadataServer {
-    /// Returns the version of the metadata that contains `ino`, and the inode number to look up there.
+    /// Works out where to look up an inode. Returns a view of the metadata, and the inode number to use in
+    /// that view.
     ///
-    /// For a live file, these are the current metadata and `ino` itself. For a file in a snapshot, the inode
-    /// number includes a tag that identifies the snapshot. The result is then the snapshot's metadata, and
-    /// the number without the tag.
+    /// - For a live file, returns the current metadata and the unchanged inode number.
+    /// - For a file in a snapshot, the inode number contains a tag that identifies the snapshot. Returns that
+    ///   snapshot's metadata, and the number without the tag.
     fn resolve_view(&self, ino: Ino) -> Result<(SnapshotView<'_, MetadataStore>, Ino)> {
         Ok((SnapshotView::for_inode(&*self.state.db, ino)?, ino.in_view(0)))
     }
@@ -40,9 +41,9 @@ impl MetadataServer {
         let tops = [(ROOT, "/mem"), (JOBS, "/jobs"), (HOMES, "/home"), (KERNELS, "/kernels")];
         let (dir, top) = tops.into_iter().find(|(dir, _)| read::is_below(db, ino, *dir) == Ok(true))?;
         let path = read::path(db, ino).ok()?;
-        // Prefix the path with the name of its top-level directory. The metadata does not store these names.
-        // `read::path` returns no prefix for files in `/mem`. For the other directories it returns the
-        // placeholder `/?`, which must be removed first.
+        // Add the name of the top-level directory, such as `/mem`, to the front of the path. `read::path`
+        // cannot do that, because the metadata does not store those names. Outside `/mem`, it starts the path
+        // with the placeholder `/?`, so remove that first.
         let path = if dir == ROOT { &path } else { path.strip_prefix(b"/?")? };
         Some(format!("{top}{}", String::from_utf8_lossy(path)))
     }

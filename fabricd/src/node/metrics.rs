@@ -31,7 +31,7 @@ impl MetadataServer {
         self.metrics.metrics(&self.state)
     }
 
-    /// Renders the throughput, p99 latency and busy cores of the last hour.
+    /// Renders a table of the last hour's activity: throughput, p99 latency and the number of busy cores.
     #[must_use]
     pub fn history(&self) -> String {
         self.metrics.history()

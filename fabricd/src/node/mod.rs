@@ -1,10 +1,12 @@
 //! The metadata server, which runs on a standalone node and on the leader of a cluster. It combines the
-//! metadata store, the committer, the stripe storage and the background threads.
+//! metadata store, the stripe storage, the background threads and the committer. The committer applies all
+//! metadata changes.
 //!
-//! `open` starts the server and recovers from a crash, and `fabric` implements the calls that mounts make.
-//! All changes go through the committer. In a cluster, a result may be sent to a client only once
-//! `MetadataServer::may_show` confirms that it would survive a failover. The other submodules provide status,
-//! administration and job functions for the daemon.
+//! The `open` module starts the server and recovers from a crash. The `fabric` module implements the calls
+//! that mounts make. The other submodules provide status, administration and job functions for the daemon.
+//!
+//! In a cluster, a client must not see a result that a failover could undo. `MetadataServer::may_show` checks
+//! this before a result is sent.
 
 mod accounts;
 mod cluster;
@@ -314,8 +316,8 @@ impl MetadataServer {
         self.has_lease() && self.state.db.await_visible(clock).is_ok()
     }
 
-    /// Whether this node was still the leader when a client sent a message. `clock` gives the time of
-    /// sending.
+    /// Whether this node was still the leader when a client sent its request. The `clock` argument says when
+    /// the request was sent.
     #[must_use]
     pub fn was_leader_at(&self, clock: ClientClock) -> bool {
         self.state.db.confirm_leadership_at(clock).is_ok()
@@ -357,8 +359,8 @@ impl MetadataServer {
         };
         let whole = spare(all);
         let old = stripes.defects.nodes_spare().map_or(whole, |spare| whole.min(spare.into()));
-        // Subtract the unreachable nodes from `old`, because they have already failed. `old` is the number of
-        // node failures that the existing stripes could survive if all nodes were up.
+        // The variable `old` is the number of node failures that the existing stripes could survive if all
+        // nodes were up. Each unreachable node already counts as one such failure, so subtract those nodes.
         Some(old.checked_sub(all.saturating_sub(live.remote_nodes))?.min(spare(live.remote_nodes)))
     }
 
@@ -441,8 +443,9 @@ impl MetadataServer {
         read::sessions(&*self.state.db)
     }
 
-    /// Returns the reply to an earlier request of a fenced (revoked) session, or `None` if the request was
-    /// not applied. `seq` is the request's sequence number. See [`kos_core::outcome_of_fenced`].
+    /// Looks up the outcome of a request that a mount sent before its session was fenced (revoked). The
+    /// request is identified by its sequence number. Returns its reply, or `None` if it was not applied. See
+    /// [`kos_core::outcome_of_fenced`].
     pub(crate) fn outcome_of_fenced(&self, session: (SessionId, u64), seq: u64) -> Result<Option<Reply>> {
         kos_core::outcome_of_fenced(&*self.state.db, session, seq)
     }

@@ -173,8 +173,9 @@ impl MetadataServer {
         for failed in tiers.failed() {
             events.add("failed", &failed.to_string());
         }
-        // Keep a cached copy left by the previous daemon if the file is still sealed (immutable). The copy
-        // cannot be outdated, because a file's cached copy is deleted before the file is unsealed.
+        // Decide which cached file copies to keep from the previous daemon process. A copy is kept if its
+        // file is still sealed (immutable). Such a copy cannot be outdated: changing the file requires
+        // unsealing it, which deletes the copy first.
         let retained_bytes = |ino, size| {
             let attr = options.resumes.then(|| read::inode(&*db, ino).ok())??.attr;
             (attr.sealed && attr.size == size).then(|| cache_footprint(&attr).0)
@@ -263,11 +264,11 @@ impl MetadataServer {
 
     /// Prepares existing metadata for use when the server starts.
     ///
-    /// If recent metadata changes may have been lost, this skips any IDs that they could have allocated, so
-    /// that no ID is issued twice.
+    /// Recent metadata changes may have been lost. In that case, this skips any IDs that they could have
+    /// allocated, so that no ID is issued twice.
     ///
-    /// Returns the shard index to use. That is `index`, or an empty list if `index` describes another
-    /// machine's disks.
+    /// Returns the shard index to use. Normally that is the index that was passed in. If that index describes
+    /// another machine's disks, the result is empty.
     fn resume(
         db: &MetadataStore,
         options: &NodeOptions,

@@ -20,9 +20,11 @@ impl MetadataServer {
     /// # Errors
     /// `Unsupported` if no other node stores shards, `Busy` or `Io`.
     pub fn assign_stripe(&self, policy: Policy) -> Result<StripeLocations> {
-        // Before choosing nodes, mark the nodes whose metadata replica has fallen behind. Such a node may
-        // have a hung disk, and may already have delayed the mount's last metadata commit. The mark keeps it
-        // from delaying the mount's shard writes too.
+        // Before choosing nodes, flag each node whose metadata replica has fallen behind. Shard writes wait
+        // only briefly for a flagged node.
+        //
+        // Such a node may have a hung disk. It may already have delayed the mount's last metadata commit, and
+        // should not delay the shard writes too.
         self.note_lagging_replicas();
         let (stripe, nodes) = self.state.assign_stripe(policy)?;
         let nodes = nodes.into_iter().map(|node| self.with_address(node)).collect();

@@ -46,8 +46,8 @@ impl MetadataServer {
 
     /// Registers the callback that commits the mounts' buffered writes before each automatic snapshot.
     pub(crate) fn flush_before_snapshots(&self, flush: FlushMounts) {
-        // Ignore the result. `set` fails only on a second call, and this function is called only once per
-        // server, by `Sessions`.
+        // Ignore the result, because `set` fails only if a callback is already registered. `Sessions`
+        // registers the callback only once per server.
         drop(self.state.snapshots.flush.set(flush));
     }
 

@@ -54,8 +54,8 @@ pub(super) struct RescueCopier<'a> {
     to: &'a Path,
     log: &'a dyn Fn(&str),
     report: BufWriter<File>,
-    /// For each inode with several hard links, the path to which it was first copied in full. The inode's
-    /// other names are created as links to that path.
+    /// Used to recreate hard links. Maps each inode with several names to the path of its first complete
+    /// copy. The inode's other names become hard links to that path.
     links: HashMap<Ino, PathBuf>,
     counts: RescueCounts,
     last_progress: Cell<Instant>,

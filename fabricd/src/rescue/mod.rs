@@ -2,8 +2,13 @@
 //! modifies those directories.
 //!
 //! Shard headers identify their stripes, so no shard index is needed. The directories may come from any
-//! machines, and some may be missing as long as enough shards remain. `offline_metadata` opens the newest metadata that
-//! it can find, `shards` scans the segment files and decodes stripes, and `files` writes the directory trees.
+//! machines, and some may be missing as long as enough shards remain.
+//!
+//! The main submodules are:
+//!
+//! - `offline_metadata`: opens the newest metadata that it can find.
+//! - `shards`: scans the segment files and decodes stripes.
+//! - `files`: writes the recovered directory trees.
 
 mod files;
 mod names;
@@ -118,9 +123,9 @@ fn copy(
     let newest = |dirs: &[PathBuf]| {
         if options.from_backup { Ok(None) } else { offline_metadata::newest(dirs, to, log) }
     };
-    // Use the replicas in `set_aside` only if there is no other metadata. The cluster has discarded these
-    // replicas. They may contain abandoned commits, so they could look newest if they were compared with the
-    // others by sequence number.
+    // The `set_aside` list holds metadata replicas that the cluster has discarded. Use them only if there is
+    // no other metadata. They may contain abandoned commits, which would wrongly make them look newer than
+    // the other replicas.
     let tables = match offline_metadata::or_backup(newest(&found.databases)?, found.backups, to, log)? {
         None => newest(&set_aside)?,
         current => current,

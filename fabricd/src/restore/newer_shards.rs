@@ -13,9 +13,11 @@ use crate::rescue::offline_metadata::OfflineMetadata;
 use crate::rescue::shards::ScannedShards;
 use crate::storage::shards;
 
-/// Saves the shards that exist on disk but are missing from the restored index. `found` is the result of
-/// scanning the disks. The shards are linked or copied into a subdirectory of `state`, where `kos rescue` can
-/// find them. Fails if a read error may have hidden a shard from the scan.
+/// Saves the shards that exist on disk but are missing from the restored index. The `found` argument is the
+/// result of scanning the disks.
+///
+/// The shards are linked or copied into a subdirectory of the data directory, where `kos rescue` can find
+/// them. Fails if the scan had a read error, because it may then have missed a shard.
 pub(super) fn set_aside(
     tables: &OfflineMetadata,
     found: &ScannedShards,
@@ -39,9 +41,9 @@ pub(super) fn set_aside(
         let mut names =
             (0_u64..).map(|number| dir.join(format!("seg-{number:016x}.kos"))).filter(|to| !to.exists());
         for ((segment, ranges), to) in unreferenced.iter().zip(&mut names) {
-            // If none of the segment's shards is still in use, hard-link the file, which takes no space. This
-            // is safe because the store will only unlink such a segment, and never modify it. Otherwise copy
-            // the shards.
+            // Save the shards of this segment file. If the restored metadata uses none of them, hard-link the
+            // whole file, which takes no space. That is safe because the store will unlink an unused segment
+            // without modifying it. If the segment is still in use or cannot be linked, copy the shards.
             if in_use.contains(segment) || fs::hard_link(segment, &to).is_err() {
                 copy(segment, ranges, &to)
                     .or_else(|e| kos_types::ignore_not_found(fs::remove_file(&to)).and(Err(e)))?;
@@ -68,9 +70,9 @@ fn copy(segment: &Path, ranges: &[(u64, u64)], to: &Path) -> io::Result<()> {
     let mut end = 0;
     for &(offset, len) in ranges {
         from.seek(SeekFrom::Start(offset))?;
-        // Seek to where this shard must start in the output file. A scan of that file finds each shard by
-        // skipping the length given in the previous shard's header. If the previous shard was truncated, the
-        // current file position would be too early.
+        // Seek to this shard's position explicitly, because the previous shard may have been truncated. That
+        // shard must still occupy its full length in the output file. A later scan uses the length in each
+        // shard's header to find the next shard.
         to.seek(SeekFrom::Start(end))?;
         io::copy(&mut (&from).take(len), &mut to)?;
         end += len;

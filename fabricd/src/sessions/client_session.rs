@@ -15,9 +15,9 @@ use kos_types::{
 
 use super::Session;
 
-/// Limits how often a session tells the lease server that the mount is still alive. The value is the minimum
-/// interval in microseconds. A report on every request would cause contention on the lease server's mutex,
-/// and would delay lease renewals.
+/// The minimum interval, in microseconds, at which a session tells the lease server that its mount is alive.
+/// Doing so on every request would cause contention on the lease server's mutex, and would delay lease
+/// renewals.
 const ACTIVITY_INTERVAL: u64 = 100_000;
 
 impl ClientSession for Session {
@@ -31,8 +31,9 @@ impl ClientSession for Session {
         if !self.leaving.swap(true, Ordering::Relaxed) {
             self.sessions.leaving.fetch_add(1, Ordering::SeqCst);
         }
-        // Let the session end when its last connection closes, as a local mount's session does. Until now,
-        // the reference in the `remote` map has kept the session alive even without a connection.
+        // Remove the session from the map of remote sessions. That map keeps a session alive even while it
+        // has no connection. The session will now end when its last connection closes, like the session of a
+        // local mount.
         let own = lock(&self.sessions.remote).remove(&self.origin.session);
         drop(own);
     }

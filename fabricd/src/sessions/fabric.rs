@@ -114,8 +114,8 @@ impl fabric::Files for Session {
             return self.sessions.node.list(dir, after, max);
         }
         let (mut after, mut seen) = (after, Vec::new());
-        // Keep reading until at least one entry is visible to the guest, because the caller would take an
-        // empty result for the end of the directory.
+        // Read more pages of the directory until there is an entry that this guest (restricted mount) may
+        // see. The caller would mistake an empty result for the end of the directory.
         while seen.is_empty() {
             let entries = self.sessions.node.list(dir, after, max)?;
             let Some(last) = entries.last() else { break };
@@ -136,8 +136,8 @@ impl fabric::Files for Session {
         if name != COPIES {
             return Ok(value);
         }
-        // The value lists the nodes that cache the file. Prefix it with the name of the caller's own node, so
-        // that the caller can find its machine in that list.
+        // This extended attribute lists the nodes that cache the file. Put the name of the caller's own node
+        // in front, so that the caller can find its machine in the list.
         let own = self.node().map_or_else(|| "-".to_owned(), NodeId::name);
         Ok([format!("at={own} ").as_bytes(), &value].concat())
     }
@@ -176,9 +176,9 @@ impl fabric::Files for Session {
             let mut table = lock(&self.sessions.table);
             *table.opens.entry(ino).or_default().entry(self.number).or_default().of(access) += 1;
         }
-        // Check the file's attributes only now, after the open has been registered. The registration prevents
-        // the inode from being freed. If the open is for writing, it also prevents the file from being sealed
-        // (made immutable). The check is therefore still valid when the mount gets the reply.
+        // Check the file's attributes only after recording the file as open, so that the check is still valid
+        // when the mount gets the reply. An open file cannot be freed. A file that is open for writing also
+        // cannot be sealed (made immutable).
         self.untrack_tmpfile(ino);
         let attr = self.sessions.node.attr(ino).and_then(|attr| attr.check_open(access));
         // Report a file that is being unsealed as not sealed, so that the mount does not cache it.

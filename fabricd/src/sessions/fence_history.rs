@@ -13,8 +13,8 @@ use super::RETAINED_SESSIONS_MAX;
 pub(super) struct FenceHistory {
     /// For each node, the last time that a mount on its machine was fenced.
     by_node: BTreeMap<NodeId, Instant>,
-    /// The time of the last fence that could not be attributed to a node. If a fenced mount never connected
-    /// to this leader, the leader does not know where the mount runs.
+    /// When the leader last fenced a mount (revoked its session) without knowing the mount's node. The node
+    /// is unknown if the mount never connected to this leader.
     last_unknown: Option<Instant>,
     /// Fenced sessions for which the leader does not know where the mount runs. A session is removed when its
     /// mount reconnects and so reveals its node.
@@ -36,18 +36,19 @@ impl FenceHistory {
         }
     }
 
-    /// Records that the mount of `session` has reconnected from `node`. The leader may have fenced the
-    /// session earlier without knowing where the mount ran. If so, it now records a fence for this node.
+    /// Called when a session's mount has reconnected, which reveals the mount's node. If the leader fenced
+    /// (revoked) that session while the node was unknown, this now records the fence for the node.
     pub(super) fn returned(&mut self, session: SessionId, node: Option<NodeId>, now: Instant) {
         if self.unknown.remove(&session) {
             self.add(node, now);
         }
     }
 
-    /// Whether a mount on `node` was recently fenced. `time` says how far back to look.
+    /// Whether the leader recently fenced a mount on the given node, which means that it revoked the mount's
+    /// session. The `time` argument says how far back to look.
     ///
-    /// The leader does not always know on which node a fenced mount ran. Such a mount is assumed to have run
-    /// on `node`, unless a mount is currently connected from there.
+    /// The leader may also have fenced a mount without knowing its node. Such a fence counts for every node
+    /// that currently has no connected mount.
     pub(super) fn was_fenced_within(
         &self,
         node: NodeId,

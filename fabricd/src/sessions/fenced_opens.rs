@@ -23,9 +23,9 @@ struct FencedSession {
     returned: Option<Instant>,
     /// The last time at which any machine in the cluster was unreachable.
     ///
-    /// This matters only if the leader does not know where the fenced mount runs. Any outage could then be
-    /// keeping the mount from reconnecting. The leader therefore measures its wait for the mount from the end
-    /// of the last outage.
+    /// This is used only if the leader does not know on which machine the fenced mount runs. The mount could
+    /// be on any unreachable machine. Its timeout for reconnecting therefore starts only when all machines
+    /// are reachable again.
     last_outage: Instant,
 }
 
@@ -61,11 +61,11 @@ impl FencedOpens {
         }
     }
 
-    /// Checks whether a newly connected mount replaces a fenced session. If so, the mount has
-    /// `REOPEN_TIMEOUT` from now to reopen that session's files.
+    /// Called when a mount connects. If the mount is returning after its session was fenced (revoked), it now
+    /// gets `REOPEN_TIMEOUT` to reopen that session's files.
     ///
-    /// A mount replaces a session if it presents the session's ID (`claimed`), or if it has the same machine
-    /// and mount point.
+    /// A mount counts as returning if it presents the fenced session's ID. It also counts if it has the same
+    /// machine and mount point as the fenced mount.
     pub(super) fn joined(&mut self, mount: &MountDescription, claimed: Option<SessionId>, now: Instant) {
         let is_same_machine = |other: &MountDescription| {
             let ip = |mount: &MountDescription| mount.addr.map(|addr| addr.ip());

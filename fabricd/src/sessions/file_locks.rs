@@ -17,7 +17,7 @@ use crate::sync::change_counter::ChangeCounter;
 pub(crate) struct FileLockManager {
     table: Mutex<LockTable>,
     /// Maps a mount's ID in the lock table to its persistent session id. It has an entry for each mount that
-    /// has requested a file lock. If both mutexes are needed, lock `table` before `holders`.
+    /// has requested a file lock. A thread that also needs the `table` mutex must lock that one first.
     holders: Mutex<HashMap<u64, SessionId>>,
     /// The history of recently granted file locks. When a fenced mount reconnects, this history determines
     /// whether the mount can get its locks back.
@@ -25,7 +25,7 @@ pub(crate) struct FileLockManager {
     /// Lock this mutex after `table`, so that grants and releases are recorded in the order in which they
     /// happened.
     reclaims: Mutex<Reclaims>,
-    /// The instant from which the times in `reclaims` are measured.
+    /// The zero point of the timestamps in the lock history (the `reclaims` field).
     started: Instant,
     /// Incremented whenever a waiting lock request may have been granted.
     granted: ChangeCounter,
@@ -67,7 +67,8 @@ impl FileLockManager {
         lock(&self.reclaims)
     }
 
-    /// Converts `time` to microseconds since this lock manager was created, the form that `reclaims` uses.
+    /// Converts an instant into a timestamp for the lock history. These timestamps count microseconds since
+    /// this lock manager was created.
     pub(crate) fn micros(&self, time: Instant) -> u64 {
         u64::try_from(time.saturating_duration_since(self.started).as_micros()).unwrap_or(u64::MAX)
     }
@@ -86,9 +87,9 @@ impl FileLockManager {
         if !self.reclaims().is_fenced(fenced) {
             return Ok(false);
         }
-        // First release any locks that the fenced session still holds. This can happen if the mount runs on
-        // the leader's machine. Such a mount's locks are released only when its last old connection closes,
-        // and not when it is fenced.
+        // First release any locks that the old, fenced session still holds. Fencing does not release the
+        // locks of a mount on the leader's own machine. Those locks stay until the session's last connection
+        // closes.
         let earlier: Vec<u64> =
             lock(&self.holders).iter().filter(|of| *of.1 == fenced).map(|of| *of.0).collect();
         earlier.into_iter().for_each(|earlier| self.release_all(&mut table, earlier));

@@ -15,9 +15,11 @@ use kos_types::{SetAttr, Source, StripeId, xattr};
 use super::Session;
 use crate::node::MetadataServer;
 
-/// For each guest mount, the leader remembers which stripes it may read and which stripes it has written.
-/// This is the capacity of each of the two sets. If a stripe is evicted from the readable set, the guest must
-/// fetch the file's extents again before it can read that stripe.
+/// The capacity of two sets that the leader keeps for each guest (restricted mount). One set lists the
+/// stripes that the guest may read. The other lists the stripes that the guest has written.
+///
+/// If a stripe is evicted from the first set, the guest must fetch the file's extents again before it can
+/// read that stripe.
 const STRIPES_MAX: usize = 32 << 10;
 /// The uid and gid that replace 0 when an untrusted root creates a file (root squash).
 const NOBODY: u32 = 65534;
@@ -69,7 +71,8 @@ impl GuestScope {
         if may { Ok(()) } else { Err(refused()) }
     }
 
-    /// Whether non-root users can traverse the directories from the guest's directory down to `ino`.
+    /// Whether a non-root user has search permission on the path to the given inode. The path starts at the
+    /// directory to which the guest mount is confined.
     fn is_traversable(&self, node: &MetadataServer, ino: Ino) -> Result<bool> {
         let mut at = ino;
         while at != self.dir {
@@ -232,7 +235,8 @@ impl Session {
         self.check_visible(dir).map(|()| false)
     }
 
-    /// Allows a guest to read the stripes that `map` refers to. Call this when sending `map` to the guest.
+    /// Allows a guest (restricted mount) to read the stripes that an extent map refers to. Call this when
+    /// sending the map to the guest.
     pub(super) fn allow_stripe_reads(&self, map: &ExtentMap) {
         let Some(scope) = &self.guest_scope else { return };
         for extent in &map.extents {
@@ -259,8 +263,10 @@ impl Session {
         self.guest_scope.as_ref().is_none_or(|scope| scope.written.get(stripe).is_some())
     }
 
-    /// Writes a stripe by calling `write`. If the session is a guest's, first checks that the guest may use
-    /// `policy`, and afterwards records that the guest wrote the stripe.
+    /// Runs the `write` callback, which writes a stripe.
+    ///
+    /// A guest (restricted mount) needs two more steps. Before the write, this checks that the guest may use
+    /// the storage policy. Afterwards, it records that the guest wrote the stripe.
     pub(super) fn write_stripe_checked(
         &self,
         policy: Policy,

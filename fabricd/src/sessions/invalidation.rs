@@ -1,9 +1,9 @@
-//! Keeps the mounts' metadata caches coherent. A mount may cache an inode while it holds a read lease on it.
-//! Before applying an operation, the leader works out which inodes will change, and recalls their read
+//! Keeps the mounts' metadata caches coherent. A mount may cache an inode while it holds a read lease on that
+//! inode. Before applying an operation, the leader works out which inodes will change, and recalls their read
 //! leases.
 //!
-//! The leader needs no help from the mount that sent the operation. This therefore works even if that mount
-//! runs an older version or holds no lease.
+//! The mount that sent the operation plays no part in this. The caches therefore stay coherent even if that
+//! mount runs an older kosfs version or holds no lease.
 
 use kos_lease::ChangeGuard;
 use kos_rpc::ClientSession as _;
@@ -14,9 +14,11 @@ use kos_types::{Attr, Error, Fabric as _, FileKind, Ino, JobId, JobOp, Kind, Op,
 
 use super::{RECALL_TIMEOUT, Session, Sessions};
 
-/// Limits how often the leader recalls read leases for one operation. One attempt is not always enough. While
-/// the leader waits for a recall, a file that the operation names may be replaced by another file. The leader
-/// must then recall the new file's leases too.
+/// The maximum number of rounds of read lease recalls for one operation.
+///
+/// One round is not always enough, because an operation may identify a file by name. While the leader waits
+/// for that file's leases, the name may come to refer to another file. The leader must then recall that
+/// file's leases too.
 const TRIES: usize = 4;
 
 /// Converts lookup errors such as `NotFound` into `None`. They can be ignored here, because the operation

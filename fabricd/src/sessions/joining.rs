@@ -22,19 +22,21 @@ use super::{MountDescription, PersistedSession, RETAINED_SESSIONS_MAX, Session, 
 const READER: SessionId = SessionId(u64::MAX);
 
 impl Sessions {
-    /// Registers a mount that has connected. First waits until the embedded mount (the mount inside this
-    /// process) has started using leases, so that the two mounts' caches stay coherent.
+    /// Registers a mount that has connected.
+    ///
+    /// The daemon's own mount uses no leases while it is the only mount. This call first waits until that
+    /// mount has started using leases, so that the two mounts' caches stay coherent.
     ///
     /// - `claim` is the new mount's previous session. That session is resumed if it is still valid. Otherwise
     ///   the mount gets a new session.
-    /// - `lent` lists sealed files. The mount has the node's cached copy of each of them open.
+    /// - `lent` lists the sealed (immutable) files that the mount has opened directly from this node's cache.
     /// - `locks` lists the mount's file locks.
     /// - `rights` is set if the mount is a guest.
     ///
-    /// The mount may have obtained its cached copies and locks before the daemon restarted.
+    /// The mount may have opened those files and taken those locks before the daemon restarted.
     ///
     /// # Errors
-    /// `Busy` if there are too many mounts; any error from flushing the embedded mount.
+    /// `Busy` if there are too many mounts; any error from flushing the daemon's own mount.
     pub fn join(
         self: &Arc<Self>,
         mount: MountDescription,
@@ -76,7 +78,8 @@ impl Sessions {
         // Restore the mount's locks only if it resumes its session. A mount that gets a new session must
         // reclaim its locks with a separate request.
         for (ino, held) in locks.iter().filter(|_| known.is_some()) {
-            // A refusal can be ignored here: the mount sends the lock again, and handles the refusal then.
+            // Ignore the result if the lock cannot be restored. The mount requests the lock again later, and
+            // handles a refusal then.
             drop(self.locks.set((lock_holder, session), *ino, held, None));
         }
         // Cancel the cleanup of the mount's unlinked files. Now that the mount has reconnected, it will free
@@ -85,8 +88,10 @@ impl Sessions {
         let was_resumed = std::mem::take(&mut persisted.awaited) && !persisted.ended;
         if is_rejoining {
             // Stop freeing unlinked files for a while, so that the reconnected mount has time to reopen them.
-            // The `Session` object from the mount's old connection may end first, which closes all its files.
-            // Without this pause, that would free unlinked files that applications are still using.
+            //
+            // When the leader cleans up the mount's old connection, it closes all files that were opened
+            // through it. That may happen before the mount has reopened them. Without the pause, unlinked
+            // files would then be freed while applications still use them.
             table.retain_orphans_for(RECONNECT_GRACE);
         }
         drop(table);
@@ -117,17 +122,17 @@ impl Sessions {
         !persisted.ended && !reclaims.is_fenced(session) && !has_lost_lock
     }
 
-    /// Makes the embedded mount start using leases. The mount first writes back the data that it cached
-    /// without leases.
+    /// Makes the daemon's own (embedded) mount start using leases, so that other mounts can join. While that
+    /// mount was alone, it cached data without leases. It writes that data back first.
     fn enter_shared_mode(&self) -> Result<()> {
         let local = lock(&self.embedded).clone();
         if !self.shared.swap(true, Ordering::SeqCst)
             && let Some(local) = local
             && let Err(e) = (local.write_back)()
         {
-            // The write-back failed, so switch the embedded mount back to caching without leases. It may
-            // already have cached some data under a lease. That data stays valid, because no other mount has
-            // joined that could change it.
+            // The daemon's own mount could not write back its data, so switch it back to caching without
+            // leases. Any data that it has meanwhile cached under a lease stays valid. No other mount has
+            // joined, so nothing else can have changed that data.
             self.shared.store(false, Ordering::SeqCst);
             return Err(e);
         }
@@ -145,8 +150,8 @@ impl Sessions {
         // Block joins, so that no mount resumes a session while it is being ended.
         let _no_joining = lock(&self.joining);
         self.reap_all_orphans(now)?;
-        // Ended and fenced sessions sort first, so that they are evicted before any live session if there are
-        // too many.
+        // List the disconnected sessions. If there are too many, some are deleted early. Ended and fenced
+        // sessions sort first, so that they are deleted before any session that is still valid.
         let mut disconnected: Vec<(bool, Instant, SessionId)> = {
             let table = lock(&self.table);
             let disconnected = table.persisted.iter().filter(|(_, persisted)| persisted.users == 0);
@@ -171,8 +176,9 @@ impl Sessions {
             self.node.propose(Op::ForgetSession { session })?;
             lock(&self.table).persisted.remove(&session);
         }
-        // Stop using leases only if no client mount remains and no failover is possible. After a failover,
-        // data that was cached without a lease would become stale.
+        // Decide whether the daemon's own mount can stop using leases. It must be the only remaining mount,
+        // and a failover must be impossible. After a failover, data that was cached without a lease would
+        // become stale.
         let is_alone = self.client_mounts.load(Ordering::SeqCst) == 0
             && !self.leases.has_other_sessions()
             && self.node.lease_remaining() == Duration::MAX;

@@ -12,8 +12,8 @@ use super::unnamed_files::RECONNECT_GRACE;
 use super::{RemoteSessions, SessionTable};
 use crate::node::MetadataServer;
 
-/// How long unlinked files are retained after a remote mount is fenced. The mount may only be partitioned,
-/// and its applications may still have those files open.
+/// How long unlinked files are kept after a remote mount's session is fenced (revoked). The mount may still
+/// be running behind a network partition, and its applications may have those files open.
 const UNLINKED_GRACE: Duration = Duration::from_secs(60);
 
 /// The epoch of a session that has been fenced once. A session starts at epoch 1, and each fence adds 1.
@@ -49,9 +49,11 @@ impl SessionStore for LeaseLog {
     fn fence(&self, session: SessionId) -> Result<Epoch> {
         match self.node.propose(Op::FenceSession { session }).and_then(Reply::into_session) {
             Ok((_, epoch)) => {
-                // Let the mount get its file locks back later, but only if the session has never been fenced
-                // before. If an earlier leader fenced it, other mounts may have taken those locks since then.
-                // This leader would have no record of that.
+                // If this is the first time that the session is fenced (revoked), allow its mount to reclaim
+                // its file locks later.
+                //
+                // That is unsafe if an earlier leader has already fenced the session. Other mounts may have
+                // taken the locks since then, and this leader would have no record of it.
                 if epoch == FIRST_FENCE {
                     self.locks.reclaims().fenced(self.locks.micros(Instant::now()), session);
                 }

@@ -1,18 +1,22 @@
-//! The leader's state for each mount: its open files, file locks, leases and space reservations.
+//! The leader's state for each mount: its open files, file locks, leases and space reservations. `Sessions`
+//! holds the state of all mounts, and a `Session` serves the requests of one mount.
 //!
-//! `Sessions` holds the state of all mounts, and a `Session` serves the requests of one mount. The *embedded*
-//! mount runs inside this process. *Client* mounts (`external` in identifiers) connect over the Unix socket
-//! or, if they are *remote*, over the network. The metadata stores only the session ids of client mounts. All
-//! other state is in memory, so mounts report their open files, locks and leases again after a restart or
-//! failover.
+//! These terms describe mounts:
+//! - The *embedded* mount runs inside this process.
+//! - A *client* mount runs in another process. On this machine, it connects over the Unix socket.
+//! - A *remote* mount is a client mount that connects over the network.
+//! - A *guest* is a mount with restricted rights.
+//!
+//! The metadata stores only the session ids of client mounts. All other state is in memory. After a restart
+//! or failover, mounts therefore report their open files, locks and leases again.
 //!
 //! Invariants:
 //! - The embedded mount works without leases only while it is the only mount. A joining mount waits until the
-//!   embedded mount has written back its cached data (`joining`).
-//! - The read leases on an inode are recalled before the inode changes (`invalidation`).
-//! - An unlinked file is freed only when no mount has it open or is still expected to reopen it
-//!   (`unnamed_files`, `fenced_opens`).
-//! - Every request of a guest is checked against the guest's access rights (`guest_scope`).
+//!   embedded mount has written back its cached data. See the `joining` module.
+//! - The read leases on an inode are recalled before the inode changes. See the `invalidation` module.
+//! - An unlinked file is kept while any mount has it open or is expected to reopen it. See the
+//!   `unnamed_files` and `fenced_opens` modules.
+//! - Every request of a guest is checked against the guest's access rights. See the `guest_scope` module.
 
 mod cache_loans;
 mod client_session;
@@ -68,8 +72,8 @@ const QUIESCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the leader keeps the session of a disconnected mount. The time counts from the disconnect. If the
 /// daemon has restarted since then, it counts from the restart.
 ///
-/// The session must outlast the mount's retries of a request. This value ensures that even with the largest
-/// value of the mount option `timeout=`.
+/// The session must still exist while the mount retries a request. The mount option `timeout=` limits those
+/// retries, so this time is longer than that option's maximum.
 pub const SESSION_RETENTION: Duration = Duration::from_secs(3660);
 /// Maximum number of sessions that are retained for disconnected clients. Beyond it, the sessions that have
 /// been disconnected longest end early.
@@ -92,9 +96,10 @@ pub struct MountDescription {
 
 /// Callbacks into the embedded mount, which runs inside this process.
 pub struct EmbeddedMountHooks {
-    /// Flushes the embedded mount's buffered writes, and invalidates its cached data. A mount needs no leases
-    /// while it is alone, so no lease protects that data. Called when another mount joins, after
-    /// [`Fabric::shared`] has become true.
+    /// Makes the daemon's own mount flush its buffered writes and invalidate its cached data.
+    ///
+    /// While that mount is the only one, it caches data without leases. This becomes unsafe when another
+    /// mount joins. The callback runs at that point, after [`Fabric::shared`] has become true.
     pub write_back: Box<dyn Fn() -> Result<()> + Send + Sync>,
     /// Flushes buffered writes without invalidating any cache.
     pub flush: Box<dyn Fn() -> Result<()> + Send + Sync>,
@@ -151,8 +156,7 @@ struct PersistedSession {
     users: u32,
     /// The mount's ID in the lock table. All `Session` objects with this session id share the ID.
     lock_holder: u64,
-    /// When the session expires. It applies only while no `Session` object uses the session (`users` is
-    /// zero).
+    /// When the session expires. A session does not expire while any `Session` object still uses it.
     expires_at: Instant,
     ended: bool,
     /// True if the session was fenced (revoked by the leader). A fenced session is kept even after it has
@@ -209,7 +213,8 @@ pub struct Sessions {
     /// - A disconnected client mount may return with its leases.
     /// - A failover to another leader is possible.
     shared: AtomicBool,
-    /// Serializes joins, because the first join switches the node to using leases.
+    /// Lets only one mount join at a time. This is needed because the first mount to join makes the node
+    /// start using leases.
     joining: Mutex<()>,
     embedded: Mutex<Option<Arc<EmbeddedMountHooks>>>,
     locks: Arc<FileLockManager>,
@@ -240,9 +245,10 @@ pub struct Session {
     /// The mount is on another machine.
     is_remote_mount: bool,
     leaving: AtomicBool,
-    /// True if the mount has resumed this session after a restart or failover. The mount can then keep using
-    /// its cached copies of sealed (immutable) files. Those files cannot have changed, because the leader
-    /// refuses to unseal any file while it waits for a mount to reconnect.
+    /// True if the mount has resumed this session after a restart or failover.
+    ///
+    /// Such a mount may keep using its cached copies of sealed (immutable) files. A file must be unsealed
+    /// before it can change, and the leader refuses all unsealing while it waits for a mount to reconnect.
     was_resumed: bool,
     /// The storage space reserved for a client mount's buffered writes, in bytes per inode. The space is
     /// released when the session ends.
@@ -398,8 +404,8 @@ impl Sessions {
         }
     }
 
-    /// Flushes all mounts. Unlike `flush_all`, this includes the embedded mount even if it is working without
-    /// leases.
+    /// Makes all mounts commit their buffered writes, including the daemon's own (embedded) mount.
+    /// `flush_all` alone works by recalling leases, so it misses that mount when leases are not in use.
     fn flush_all_and_embedded(&self) -> Result<()> {
         let local = lock(&self.embedded).clone();
         let (all, own) = (self.flush_all(), local.map_or(Ok(()), |local| (local.flush)()));

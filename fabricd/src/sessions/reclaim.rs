@@ -11,8 +11,8 @@ use super::{Session, Sessions};
 const REASON_BYTES_MAX: usize = 200;
 
 impl Sessions {
-    /// Returns the highest cluster version that this daemon and every connected mount support. The one with
-    /// the oldest software determines the result.
+    /// Returns the highest cluster version that is supported both by this daemon and by every connected
+    /// mount.
     #[must_use]
     pub fn oldest_mount_version(&self) -> u32 {
         let table = lock(&self.table);

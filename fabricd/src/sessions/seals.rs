@@ -10,7 +10,8 @@ use kos_types::{Error, Ino, Kind, NodeId, Reply, Result, lock};
 use super::Sessions;
 
 impl Sessions {
-    /// Seals the file if `seals` is set, and unseals it otherwise. `propose` commits the change.
+    /// Seals a file (makes it immutable), or unseals it if the `seals` flag is false. The `propose` callback
+    /// commits the change to the metadata.
     pub(super) fn seal(
         &self,
         ino: Ino,

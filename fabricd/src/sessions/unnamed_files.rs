@@ -53,8 +53,10 @@ impl Sessions {
         may_return
     }
 
-    /// Frees the unlinked inodes whose deletion was deferred. After a startup or a fence, such inodes are
-    /// kept for a while so that mounts can reopen them. Does nothing until that period is over.
+    /// Frees the unlinked inodes whose deletion was postponed.
+    ///
+    /// After the leader starts or revokes a session, it keeps unlinked inodes for a while so that mounts can
+    /// reopen them. This call does nothing until that period is over.
     pub(super) fn reap_deferred(&self, now: Instant) -> Result<()> {
         let is_any_machine_down =
             self.node.storage_nodes().iter().any(|other| !other.is_reachable && !other.is_drained);
@@ -99,10 +101,11 @@ impl Sessions {
         sessions.into_iter().try_for_each(|session| self.reap_orphans_of(session, before, now))
     }
 
-    /// Frees the unlinked files that a session had open when it disconnected.
+    /// Frees the unlinked files that a session had open when it disconnected. After an error, the next call
+    /// frees the remaining files.
     ///
-    /// A session can disconnect more than once, so each file has its own disconnect time. A file is kept if
-    /// that time is later than the cutoff, `before`. After an error, the next call frees the remaining files.
+    /// The `before` argument is a cutoff time. Files left by a later disconnect are kept. The time is checked
+    /// per file, because a session can disconnect more than once.
     pub(super) fn reap_orphans_of(&self, session: SessionId, before: Instant, now: Instant) -> Result<()> {
         let next = || {
             let table = lock(&self.table);
@@ -152,8 +155,8 @@ impl Session {
         self.end();
     }
 
-    /// Queues the unlinked files of a disconnected mount for later deletion. `held` lists its open files;
-    /// call this before closing them.
+    /// Queues the unlinked files of a disconnected mount for later deletion. The argument lists the files
+    /// that the mount has open. Call this before closing those files.
     pub(super) fn queue_orphans(&self, held: &[Ino]) {
         if !self.is_client_mount() {
             return;

@@ -40,8 +40,8 @@ pub(super) struct MigrationState {
     balance_checked_at: Option<Instant>,
     /// The shard directories whose loss has been signalled to the leader.
     lost: Vec<PathBuf>,
-    /// When the last attempt to drain a disk ended, if that attempt left unreadable shards behind. Otherwise
-    /// `None`.
+    /// Set if a disk's drain is stuck because some shards are unreadable. The value is the time at which the
+    /// last attempt ended.
     stuck_at: Option<Instant>,
 }
 
@@ -142,9 +142,9 @@ impl ShardNodeState {
             }
         }
         if is_list_changed {
-            // Tell the leader that the set of unreadable shards has changed. When the leader sees a new
-            // `generation`, it asks this node for a list of its shards. That list omits unreadable shards, so
-            // the leader rebuilds them.
+            // Tell the leader about the unreadable shards by incrementing the `generation` counter. When the
+            // leader sees a new value, it asks this node to list its shards. The list omits unreadable
+            // shards, so the leader rebuilds them.
             self.generation.fetch_add(1, Ordering::Relaxed);
         }
         let left = self.shards.move_to_disks(&batch, is_moved, allowed)?;

@@ -58,8 +58,9 @@ fn wait(limit: Duration, is_done: impl Fn() -> bool) {
     }
 }
 
-/// The generation number stored in each shard directory, keyed by directory number. Unreadable directories
-/// are omitted, which is safe because the store does not use them either.
+/// The generation number stored in each shard directory, keyed by directory number. These numbers are used to
+/// detect an outdated shard index. Unreadable directories are omitted. That is safe because the store does
+/// not use those directories.
 pub(super) struct DiskGenerations(BTreeMap<usize, u64>);
 
 impl DiskGenerations {
@@ -91,9 +92,8 @@ fn write(dir: &Path, generation: u64) -> io::Result<()> {
 
 /// Increments the generations of the shard directories while the node runs.
 pub(super) struct GenerationUpdater {
-    /// The baseline for detecting that a shard directory has been modified. It maps each directory to its
-    /// (write count, total shard bytes). The values are saved whenever the directory's generation number is
-    /// incremented.
+    /// Each shard directory's (write count, total shard bytes) at the time when its generation number was
+    /// last incremented. If the current values differ, the directory has been modified since.
     appended: BTreeMap<usize, (u64, u64)>,
     /// The threads that are still writing a generation file, at most one per directory.
     writes: BTreeMap<usize, JoinHandle<()>>,
@@ -105,7 +105,8 @@ const fn activity(usage: &ShardDirUsage) -> (u64, u64) {
 }
 
 impl GenerationUpdater {
-    /// Raises the generation of each directory that has changed. `sync` makes the index durable.
+    /// Increments the generation number of each shard directory that has been modified. The `sync` callback
+    /// must make the shard index durable.
     pub(super) fn raise(
         &mut self,
         db: &MetadataStore,
@@ -140,10 +141,11 @@ impl GenerationUpdater {
     }
 }
 
-/// Starts the worker that updates the generation numbers. It calls `raise` periodically and at shutdown.
+/// Starts the worker that increments the generation numbers of modified shard directories. The worker runs
+/// the `raise` callback periodically and at shutdown.
 ///
-/// `places` gives the initial usage counters of each shard directory. The worker detects changes by comparing
-/// against them, so they must be read before any shard is written.
+/// The `places` argument holds each directory's initial usage counters, which are the baseline for detecting
+/// modifications. The caller must read them before any shard is written.
 pub(super) fn start(
     places: &[ShardDirUsage],
     raise: impl Fn(&mut GenerationUpdater) -> Result<()> + Send + 'static,

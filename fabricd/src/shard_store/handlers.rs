@@ -194,8 +194,8 @@ impl ShardStore for ShardNodeState {
     }
 
     fn check_leader(&self, epoch: RemovalEpoch) -> Result<()> {
-        // Accept the request if this node has no Raft replica yet, as during the switch from the older
-        // protocol. There is then no cluster state to check the sender against.
+        // Check that the sender is the current leader. If this node has no Raft replica yet, it cannot tell
+        // who the leader is, and accepts the request. That happens while a cluster migrates to Raft.
         self.replica_and_peers()
             .map_or(Ok(()), |(member, _)| leader_check::check(epoch, member.cluster_state().as_deref()))
     }
@@ -250,9 +250,9 @@ impl ShardStore for ShardNodeState {
 
     fn exchange_peers(&self, peer: &PeerAnnouncement) -> Result<PeerAnnouncement> {
         self.replica_and_peers().map(|(_, peers)| peers.exchange_announcement(peer)).inspect_err(|_| {
-            // The exchange failed because this machine has no Raft replica yet. The peer's announcement is
-            // still useful: if it contains a cluster ID, the cluster has switched to Raft, so record that.
-            // Without an ID, the peer was only testing whether this node supports Raft.
+            // This machine has no Raft replica yet, so it could not answer the peer's announcement. Still,
+            // record whether the announcement contains a cluster ID. An ID means that the cluster has
+            // switched to Raft. Without an ID, the peer was only testing whether this node supports Raft.
             self.is_met.fetch_or(!peer.clusters.is_empty(), Ordering::Relaxed);
         })
     }

@@ -1,17 +1,20 @@
 //! The shard node: the part of a cluster member that stores and serves shards.
 //!
-//! It consists of the storage tiers and a local index that maps each shard to its location. It does not know
-//! which files the shards belong to: the leader decides which shards to store and to free. It also forwards
-//! replication messages to the machine's metadata replica.
+//! It consists of the storage tiers and a local index that maps each shard to its location. The node does not
+//! know which files the shards belong to. The leader decides which shards to store and to free. The node also
+//! forwards replication messages to the machine's metadata replica.
 //!
 //! Invariants:
 //! - A shard is reported as synced only when both its data and its index entry are durable.
 //! - When a shard moves to or between disks, its old copy is freed only after the updated index is durable.
-//! - A deposed leader cannot remove shards (`leader_check`).
+//! - A deposed leader cannot remove shards. The `leader_check` module enforces this.
 //!
-//! This file starts and stops the node, and `handlers` serves its requests.
-//! `index` and `generation` open and validate the index, `disks` and `spill` move shards within the node, and
-//! `sealed_cache` caches sealed files. `split` converts a standalone node into a cluster member.
+//! This file starts and stops the node. The main submodules are:
+//! - `handlers`: serves requests.
+//! - `index` and `generation`: open and validate the index.
+//! - `disks` and `spill`: move shards within the node.
+//! - `sealed_cache`: caches sealed (immutable) files.
+//! - `split`: converts a standalone node into a cluster member.
 
 mod disks;
 mod generation;
@@ -95,8 +98,8 @@ pub struct ShardNode {
     inner: Arc<ShardNodeState>,
     workers: Vec<Worker>,
     server: Option<ShardServer>,
-    /// Lets the leader share this node's network listener when both run in the same process. It passes the
-    /// leader's incoming connections on to the leader.
+    /// Forwards incoming connections that are meant for the cluster's leader. When this process is the
+    /// leader, its metadata server uses this to share the shard node's network listener.
     listener_dispatch: Arc<ListenerDispatch>,
 }
 

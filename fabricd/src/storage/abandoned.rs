@@ -29,30 +29,31 @@ use crate::metadata::db::MetadataStore;
 /// - The time of the recovery.
 /// - The ID of the recovered cluster.
 const LAST_BATCH: &[u8] = b"r";
-/// The database key under which the latest possible rollback of the metadata is recorded.
+/// The database key that records the latest precautionary skip of stripe IDs.
 ///
-/// A leader sometimes starts without proof that it has every acknowledged change. The missing changes may
-/// have allocated stripe IDs, so the leader skips ahead. Stripe IDs are allocated in numbered ranges, called
-/// batches.
+/// A leader sometimes starts without proof that it has every acknowledged metadata change. Missing changes
+/// may have allocated stripe IDs, so the leader skips ahead to avoid reusing them. Stripe IDs are allocated
+/// in numbered ranges, called batches.
 ///
 /// The value has four fields:
 /// - The last batch that the leader knew to be in use.
 /// - The last batch that it skipped.
 /// - The time of the skip.
-/// - An ID for the branch of metadata history that this leader began (see [`kos_replication::Lineage`]).
+/// - The ID of the [`kos_replication::Lineage`]. Each such start begins a new branch of the metadata's
+///   history, and this ID names the branch.
 const LINEAGE: &[u8] = b"v";
 /// The number of batches (ranges of stripe IDs) that are skipped after `kos recover`, so that no ID is used
 /// twice. For scale: a leader uses one batch when it starts, and one more per million stripes.
 const BATCHES_SKIPPED: u64 = 4096;
-/// How long the leader keeps shards that it finds on an unexpected node after `kos recover`, in seconds.
+/// For this many seconds after `kos recover`, the leader does not free a shard that it finds on an unexpected
+/// node. It saves the shard for `kos rescue` instead.
 ///
-/// The restored metadata may have an outdated location for a shard, because a rebuild may have moved the
-/// shard after the backup was taken. During this period, such a shard is saved for `kos rescue` instead of
-/// being freed.
+/// The shard may be valid, and the restored metadata outdated. A rebuild may have moved the shard after the
+/// backup was taken.
 const PLACEMENT_DOUBT_SECS: u64 = 7 * 24 * 3600;
-/// How long to wait for newer metadata to turn up after a possible rollback, in seconds. A machine or disk
-/// that is still offline may hold such metadata. During this time, compaction avoids rewriting stripes from
-/// before the rollback, because that metadata may reference them.
+/// For this many seconds after a possible metadata rollback, compaction avoids rewriting the stripes from
+/// before the rollback. A machine or disk that is still offline may return with newer metadata, which may
+/// reference those stripes.
 const RETURN_SECS: u64 = 7 * 24 * 3600;
 /// The maximum number of shards in one request to set shards aside. The receiving node copies each shard to
 /// keep it for `kos rescue`. Copying takes time, so the limit is low.
@@ -62,11 +63,11 @@ fn fields<const N: usize>(tables: &impl MetadataRead, key: &[u8]) -> Result<Opti
     Ok(tables.get(key)?.map(|value| std::array::from_fn(|nth| keys::field(&value, 8 * nth))))
 }
 
-/// Returns the metadata changes that skip ahead in the stripe IDs. The IDs are allocated in numbered ranges,
+/// Returns two metadata changes that skip a range of stripe IDs. The IDs are allocated in numbered ranges,
 /// called batches.
 ///
-/// One change marks all batches up to the given one as used. The other records the skip, by storing the
-/// fields in `note` under the given key.
+/// - One change marks all batches up to the given one as used.
+/// - The other stores a record of the skip. The `key` and `note` arguments are that record's key and value.
 fn skip_to(state: StateRecord, batch: u64, key: &[u8], note: &[u64]) -> Changes {
     let note = note.iter().flat_map(|field| field.to_be_bytes()).collect();
     Changes::from([
@@ -91,11 +92,12 @@ pub(crate) fn record_recovery(db: &MetadataStore) -> Result<bool> {
     let Some(record) = db.leadership().and_then(kos_replication::LeaderHandle::cluster_state) else {
         return Ok(false);
     };
-    // Check whether the cluster has been recovered with `kos recover`. A recovery made by release 0.1.0 does
-    // not count, because that release has already deleted the shards that need protection.
+    // Check whether the cluster has been recovered with `kos recover`. After a recovery, shards that only the
+    // discarded metadata references must be kept. Release 0.1.0 deleted such shards, so ignore its
+    // recoveries.
     //
-    // The election term tells the two cases apart. Later releases advance the term by `RECOVERY_TERMS` when
-    // they recover, so a lower term means release 0.1.0.
+    // Later releases advance the election term by `RECOVERY_TERMS` in a recovery. A lower term therefore
+    // identifies a recovery by release 0.1.0.
     let is_recovered = !record.before.is_empty() && record.term(0) >= RECOVERY_TERMS;
     if !is_recovered || fields(db, LAST_BATCH)?.is_some_and(|[_, _, cluster]| cluster == record.id) {
         return Ok(false);
@@ -130,8 +132,9 @@ pub(crate) fn record_lineage(db: &MetadataStore) -> Result<()> {
 /// Whether another machine may hold metadata changes that this leader lacks. That can happen if the leader's
 /// metadata was rolled back.
 ///
-/// `divergence` says whether any member has reported such changes. If that is still unknown, they are assumed
-/// to exist for `RETURN_SECS`. `age` is the time since the possible rollback, in seconds.
+/// The `divergence` argument says whether any member has reported such changes. While that is unknown, the
+/// result depends on `age`, the number of seconds since the possible rollback. It is true until `RETURN_SECS`
+/// have passed.
 const fn may_have_diverged(divergence: Divergence, age: u64) -> bool {
     match divergence {
         Divergence::None => false,

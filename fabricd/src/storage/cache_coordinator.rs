@@ -32,7 +32,8 @@ const LIST_PAGE: usize = 256;
 #[derive(Default)]
 struct CacheCoordinatorState {
     table: sealed_cache::SealedCachePlanner,
-    /// Incremented whenever the cache assignments in `table` change.
+    /// The version of the cache assignments, which say which node should cache which files. It is incremented
+    /// whenever they change.
     version: u64,
     /// The latest version of the assignments that each node has acknowledged.
     acknowledged: BTreeMap<NodeId, u64>,
@@ -168,8 +169,8 @@ impl CacheCoordinator {
         Ok(())
     }
 
-    /// Assigns one file to the caches of the nodes named by its `user.kos.near` attribute. The attribute may
-    /// be inherited from a directory.
+    /// Schedules one file to be cached on other nodes. The file's `user.kos.near` attribute names those
+    /// nodes. The attribute may be inherited from a directory.
     pub(crate) fn prefetch_file<T: MetadataRead>(
         &self,
         tables: &T,
@@ -263,8 +264,8 @@ impl CacheCoordinator {
         Ok(())
     }
 
-    /// Adds a file that `node` already caches to this leader's cache assignments. This is needed when the
-    /// node cached the file under an earlier leader.
+    /// Records that a node should keep a file that it has already cached. This is needed if an earlier leader
+    /// requested the caching, because this leader has no record of that request.
     fn adopt<T: MetadataRead>(&self, tables: &T, seal: Seal, node: NodeId) -> Result<()> {
         // Ignore the cache entry of a deleted file.
         let found = match Self::cacheable_file(tables, seal.ino) {
@@ -282,7 +283,7 @@ impl CacheCoordinator {
         Ok(())
     }
 
-    /// Removes an unreachable node from the cache plan.
+    /// Stops assigning files to the cache of a node that has become unreachable.
     pub(crate) fn remove_node(&self, node: NodeId) {
         let mut state = self.state();
         if state.acknowledged.remove(&node).is_some() {

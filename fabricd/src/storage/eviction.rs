@@ -16,9 +16,11 @@ use super::reservations::coded;
 use super::stripes::Stripes;
 use super::writing::placement_rotation;
 
-/// The memory usage, in percent, above which eviction starts. It applies to the whole memory tier and to each
-/// share (a named portion of the tier). Cached copies of sealed files are evicted first, and then stripes are
-/// spilled to disk.
+/// The high watermark: eviction starts when memory usage exceeds this percentage. Cached copies of sealed
+/// files are evicted first, and then stripes are moved to disk.
+///
+/// The threshold applies to the whole memory tier. It also applies separately to each share, which is a named
+/// portion of the tier.
 pub(crate) const HIGH_WATERMARK: u64 = 90;
 /// The low watermark, in percent. Eviction stops when usage has fallen to this level.
 pub(crate) const LOW_WATERMARK: u64 = 80;
@@ -110,8 +112,8 @@ impl Stripes {
         }
         drop(repairing);
         put?;
-        // If copying failed, exclude the last stripe in `locked`, because that is where the error occurred.
-        // That stripe stays in the LRU list, so that it is retried.
+        // Determine which stripes were handled. If copying failed, the error occurred in the last stripe that
+        // was locked, so leave that one out. It stays in the LRU list, and is retried later.
         let done = if gathered.is_ok() { &locked[..] } else { &locked[..locked.len() - 1] };
         if to == TargetTier::Disk {
             for &id in done {

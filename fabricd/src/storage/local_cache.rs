@@ -14,8 +14,10 @@ use super::mapped_file;
 
 /// Maximum number of cache entries. Each entry in use holds an open file in the kernel.
 const ENTRIES_MAX: usize = 4096;
-/// `QUEUE_MAX` limits the number of files that are waiting to be cached. `SEEN_MAX` limits how many first
-/// opens are remembered. They are tracked because a file is queued on its second open.
+/// `QUEUE_MAX` limits the number of files that are waiting to be cached.
+///
+/// A file is queued when it is opened for the second time. The cache therefore remembers the files that were
+/// opened once, and `SEEN_MAX` limits their number.
 const QUEUE_MAX: usize = 4096;
 const SEEN_MAX: usize = 4096;
 
@@ -38,8 +40,8 @@ struct LocalCacheEntry {
 struct LocalCacheState {
     entries: HashMap<Ino, LocalCacheEntry>,
     tick: u64,
-    /// The queue of files to cache. The flag is true if other entries may be evicted to make room for the
-    /// file.
+    /// The queue of files to cache. The boolean beside each inode says whether other cached files may be
+    /// evicted to make room for it.
     queue: VecDeque<(Ino, bool)>,
     /// Uncached files that have been opened once, oldest first. A second open queues them for caching.
     seen: VecDeque<Ino>,

@@ -12,10 +12,10 @@ use super::layout::DiskTopology;
 /// five bits of that byte hold the shard directory number.
 const MEMORY_BIT: u8 = 0x80;
 
-/// Marks a shard as pinned in memory. This bit is in the first byte of an encoded location.
+/// The bit that marks a shard as pinned in memory. It is in the first byte of an encoded location.
 ///
-/// The leader does not need the bit, because it can read the stripe's policy from the metadata. Nodes that
-/// only store shards cannot do that.
+/// The bit exists for nodes that only store shards. Unlike the leader, they cannot look up the stripe's
+/// storage policy in the metadata.
 const PINNED_BIT: u8 = 0x40;
 const SHARD_DIR_BITS: u8 = 0x1f;
 
@@ -195,8 +195,9 @@ impl PlacementView {
             TierId::Nodes if self.drained.iter().any(|node| usize::from(node.0) == place) => return 0,
             TierId::Nodes => return self.limit_of_node(geometry),
         };
-        // Divide the shards evenly, rounding up. If no directory accepts shards, return `usize::MAX`
-        // (unlimited), because excess shards could not be moved anywhere.
+        // The limit is the number of shards divided by the number of failure domains, rounded up. If no
+        // domain accepts shards, there is no limit (`usize::MAX`), because excess shards could not be moved
+        // anywhere.
         geometry.n().checked_div(places).map_or(usize::MAX, |_| geometry.n().div_ceil(places))
     }
 

@@ -105,7 +105,8 @@ pub(super) fn fetch(
                 cache.filled_len(partial)?;
                 max = 1;
                 stop.sleep(RETRY_DELAY);
-                // The repeated request queues behind the requests that are already in flight.
+                // Request the block again. The answer will arrive after the answers to the requests that are
+                // already in flight.
                 in_flight.push_back(request(at, len)?);
             }
             Err(e) => return Err(e),

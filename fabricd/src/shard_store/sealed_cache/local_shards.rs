@@ -19,8 +19,8 @@ impl<'a> LocalShardReader<'a> {
         Self { store, extents }
     }
 
-    /// Fills `out` from offset `at` of the file. Returns false if any of the range is not available locally;
-    /// the contents of `out` are then unspecified.
+    /// Reads file data into the buffer, starting at the given file offset. Returns false if any of that data
+    /// is not available on this node. The buffer's contents are then unspecified.
     pub(super) fn read(&self, at: u64, out: &mut [u8]) -> bool {
         let end = at + out.len() as u64;
         let first = self.extents.partition_point(|extent| extent.off + extent.len <= at);

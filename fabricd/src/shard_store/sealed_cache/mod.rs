@@ -1,13 +1,17 @@
-//! A shard node's cache of sealed files: complete copies in the memory tier, which local applications read
-//! directly.
+//! A shard node's cache of sealed (immutable) files. It holds complete copies in the memory tier, which local
+//! applications read directly.
 //!
-//! The leader sends a prioritized list of files to cache, and `table` decides what to fetch and evict.
-//! `copier` fetches each file either from another node's cache (`chain`) or from its shards (`from_shards`).
-//! The node serves cached blocks to other nodes, even from an incomplete entry. [`kos_rpc::sealed_cache_paths`] defines the
-//! file names.
+//! The leader sends a prioritized list of files to cache. The node also serves cached blocks to other nodes,
+//! even while it is still fetching the rest of the file.
 //!
-//! The cache uses at most half of the memory tier, and shrinks when shards need the memory. A complete entry
-//! that an application has open is not evicted.
+//! The cache uses at most half of the memory tier, and shrinks when shards need the memory. A complete copy
+//! is not evicted while an application has it open.
+//!
+//! [`kos_rpc::sealed_cache_paths`] defines the file names. The main submodules are:
+//! - `table`: decides what to fetch and what to evict.
+//! - `copier`: runs the fetches.
+//! - `chain`: fetches a file from another node's cache.
+//! - `from_shards`: fetches a file from its shards.
 
 mod chain;
 mod copier;
@@ -35,8 +39,8 @@ use crate::storage::mapped_file;
 
 /// Maximum number of files that the leader may assign to the cache.
 const LIST_MAX: usize = 4096;
-/// Another node may request a block that this node is still fetching. The request then waits up to this long
-/// for the block, which saves a retry. The value is half of the requester's timeout.
+/// How long this node holds another node's request for a block that it has not fetched yet. If the block
+/// arrives in that time, the requester needs no retry. The value is half of the requester's timeout.
 const BLOCK_WAIT: Duration = Duration::from_secs(1);
 /// Delay before a failed fetch is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(2);

@@ -46,8 +46,8 @@ impl PartialCacheEntry {
         Ok(Self { file, is_dense: is_dense(file.size, file.bytes), bytes, progress })
     }
 
-    /// Maps a range for writing. For a dense file this also allocates the memory; for a sparse file, the
-    /// caller must call [`populate`].
+    /// Memory-maps a byte range of the cached copy for writing. If the file has few holes (is dense), this
+    /// also allocates the memory. Otherwise the caller must allocate it with [`populate`] before writing.
     pub(super) fn map(&self, range: Range<u64>) -> Result<MmapMut> {
         let len = (range.end - range.start) as usize;
         let map = mapped_file::map(&self.bytes, range.start, len).map_err(|e| failed(&e))?;

@@ -60,11 +60,13 @@ pub(super) struct NodeCacheTable {
     /// The files that the leader wants cached, highest priority first. `None` until the first list arrives.
     list: Option<Vec<SealedCacheAssignment>>,
     pub(super) entries: BTreeMap<Seal, NodeCacheEntry>,
-    /// The cache entries to evict. The leader polls this node regularly, and tells it which files to cache.
-    /// An entry is added here when its file has been absent from that list for two polls in a row.
+    /// The cache entries that the leader no longer wants, and that should be evicted.
     ///
-    /// One poll is not enough. A new leader learns what this node has cached only from the response to its
-    /// first poll, so its first list may be incomplete.
+    /// The leader polls this node regularly with a list of files to cache. An entry is added here once its
+    /// file has been missing from the list in two consecutive polls.
+    ///
+    /// One poll is not enough, because a new leader's first list may be incomplete. That leader does not know
+    /// what this node has cached until the node answers the first poll.
     surplus: BTreeSet<Seal>,
     /// The list of files has changed since the fetch worker last checked it.
     pub(super) list_changed: bool,
@@ -165,7 +167,7 @@ impl NodeCacheTable {
         (self.memory_bytes(|seal| seal != file.seal) + file.bytes).saturating_sub(self.capacity(usage))
     }
 
-    /// Returns the entries that are not on the leader's list.
+    /// Returns the cached files that the leader has not asked this node to cache.
     fn unlisted(&self) -> Vec<Seal> {
         let Some(list) = &self.list else { return Vec::new() };
         let listed: BTreeSet<Seal> = list.iter().map(|file| file.seal).collect();
