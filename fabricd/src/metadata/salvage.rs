@@ -115,7 +115,7 @@ fn copy_readable(tables: &DB, new: &Path) -> Result<u64> {
 }
 
 /// Finds the first key after a damaged block. The `is_past` callback tests whether a key is beyond the block.
-/// The search considers only keys that are greater than `from` and exactly `len` bytes long.
+/// The search considers only keys that are greater than `from` and at most `len` bytes long.
 fn first_key_past(from: &[u8], len: usize, is_past: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
     let qualifies = |key: &[u8]| key > from && is_past(key);
     // Binary search for the lowest key beyond the damaged block. Start from the highest possible key, and try
@@ -128,6 +128,10 @@ fn first_key_past(from: &[u8], len: usize, is_past: impl Fn(&[u8]) -> bool) -> O
             at[bit / 8] |= mask;
         }
     }
+    // A shorter key sorts before its own zero-padded form, so the padding could skip a readable record.
+    while at.last() == Some(&0) && qualifies(&at[..at.len() - 1]) {
+        at.pop();
+    }
     qualifies(&at).then_some(at)
 }
 
@@ -139,8 +143,7 @@ mod tests {
     fn search_finds_first_key_after_the_damage() {
         for (from, end) in [(&b"E\0\0\x07"[..], &b"E\0\x01\x02\x03"[..]), (b"a", b"a\x01"), (b"", b"I")] {
             let found = first_key_past(from, KEY_BYTES_MIN, |key| key >= end).expect("something is readable");
-            assert!(found.as_slice() >= end && found.starts_with(end), "{found:?} for {end:?}");
-            assert!(found[end.len()..].iter().all(|&byte| byte == 0), "{found:?} for {end:?}");
+            assert_eq!(found, end);
         }
         assert_eq!(first_key_past(b"a", KEY_BYTES_MIN, |_| false), None);
     }
