@@ -89,7 +89,7 @@ impl SessionStore for LeaseLog {
                 self.node.events().add("fenced", &what);
                 Ok(Epoch(epoch))
             }
-            // The session has ended in the meantime.
+            // The session has already ended. Report the highest epoch, because no epoch of it is valid any more.
             Err(e) if e.kind() == Kind::NotFound => Ok(Epoch(u64::MAX)),
             Err(e) => Err(Error::new(Kind::Io, format!("cannot fence a session: {e}"))),
         }

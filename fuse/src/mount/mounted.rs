@@ -23,7 +23,8 @@ use crate::waiting::{JobWaiters, MountLocks, WaiterThread};
 /// A function that flushes all files. Its argument is an optional user ID. If an ID is given, the function
 /// reports errors only for that user's files.
 pub(super) type Flush = dyn Fn(Option<u32>) -> Result<()> + Send + Sync;
-/// The implementation of [`Mounted::hand_over`].
+/// Passes the mount to a new binary during an upgrade. The arguments are a timeout and a callback that replaces
+/// this process. Both functions return only if they fail. See [`Mounted::hand_over`].
 pub(super) type HandOver = dyn Fn(Duration, &dyn Fn(Inherited) -> Error) -> Error + Send + Sync;
 /// A function that adds virtual control files to the mount. It skips paths that already exist.
 pub type AddControl = dyn Fn(Vec<ControlFile>) + Send + Sync;

@@ -58,7 +58,7 @@ pub(crate) enum Round {
     /// Rolls back the disk of the machine that started the cluster. The disk image dates from when that
     /// machine was the only Raft voter.
     RestoreFounder,
-    /// Flips one bit near the start of a RocksDB table file. The number selects the bit.
+    /// Flips one bit near the start of a RocksDB table file. The `u64` is a random value that selects the bit.
     FlipBit(Target, u64),
     /// Starts a new cluster from an outdated follower alone, as `kos recover` does. The other machines then
     /// join the new cluster.
