@@ -95,6 +95,8 @@ pub(crate) struct Oracle {
     /// When the latest acknowledged read started.
     pub(crate) last_read: u64,
     violation: Option<Violation>,
+    /// An invariant that a planted fault breaks as a side effect. Its violations would hide the expected one.
+    pub(crate) side_effect: Option<Invariant>,
     pub(crate) stats: Stats,
 }
 
@@ -110,7 +112,9 @@ impl Oracle {
     }
 
     pub(crate) fn report(&mut self, invariant: Invariant, details: String) {
-        self.violation.get_or_insert(Violation { invariant, details });
+        if self.side_effect != Some(invariant) {
+            self.violation.get_or_insert(Violation { invariant, details });
+        }
     }
 
     pub(crate) fn elected(&mut self, node: NodeId, term: u64, is_lossy: bool) {

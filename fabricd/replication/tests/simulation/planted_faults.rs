@@ -94,6 +94,8 @@ fn changes_acknowledged_without_delivery_are_found() {
 fn isolated_leader_that_keeps_its_lease_is_found() {
     assert_found(&[Invariant::OneLeader], |cluster| {
         let leader = cluster.choose(Target::Leader);
+        // The forged acknowledgements also lose writes, and a new leader may notice that first.
+        cluster.oracle().side_effect = Some(Invariant::WritesSurvive);
         cluster.network().forger = Some(Forger::new(leader, true));
         cluster.separate(&[leader].into());
         cluster.poll(PATIENCE, |_| false).map(drop)
