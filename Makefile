@@ -48,6 +48,7 @@ TEST_DEPS += e2fsprogs# the disks of the chaos suite's machines
 TEST_DEPS += procps# pgrep finds the processes that the chaos suite stops
 TEST_DEPS += shellcheck# lints shell scripts
 TEST_DEPS += python3-venv# installs ruff and mypy, and the Python tools of the long suites
+TEST_DEPS += python3-pip python3-hatchling# build and install the Python package without a network
 TEST_DEPS += sudo# the tutorials run as an ordinary user
 TEST_DEPS += googletest# an example: a real C++ project to compile
 # For the long suites only: it is large, and brings a server of its own
@@ -56,6 +57,7 @@ SOAK_DEPS += systemd-container mmdebstrap# a Debian of its own that boots with t
 SOAK_DEPS += prometheus# scrapes the console, with the rules and the board's queries
 SOAK_DEPS += nfs-ganesha nfs-ganesha-vfs libnfs-utils# exports a mount, and reads that
 SOAK_DEPS += openmpi-bin libopenmpi-dev python3-torch# programs over several machines
+SOAK_DEPS += ffmpeg# an example: a video is transcoded in pieces
 # For the benchmark only
 BENCH_DEPS += task-spooler# a queue for programs of one machine
 BENCH_DEPS += slurm-wlm python3-distributed# what clusters start programs with; Ray too, if pip has installed it
@@ -171,6 +173,7 @@ test-own:
 test-others:
 	@$(STEP) machines $(TEST) --test cli -- --test-threads 2 machines::
 	@$(STEP) demo $(MACHINES) examples/serve/machines.sh
+	@$(STEP) python $(MACHINES) tests/python/run.sh
 	@$(STEP) tutorials $(TUTORIALS) docs/tutorials/{one-machine,three-machines}.md docs/{JOBS,KERNELS}.md docs/guides/{slurm,services,small-file-datasets}.md
 	@$(STEP) suites tests/suites/run.sh --skip stress
 	@$(STEP) suites-cluster tests/suites/run.sh --nodes 6 --lose pjdfstest fio fsx-two-mounts sqlite-two-mounts
@@ -238,6 +241,7 @@ soak-versions:
 soak-tools:
 	@$(STEP) workflows $(SUDO) env CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)" tests/slurm/workflows.py
 	@$(STEP) manifests tests/suites/manifests.sh
+	@$(STEP) python-video $(MACHINES) tests/python/run.sh --video
 	@$(STEP) parallel $(MACHINES) tests/slurm/parallel.sh
 	@$(STEP) tutorials $(TUTORIALS) docs/tutorials/{serve-a-model,distributed-training}.md docs/guides/{python-environments,huggingface-cache}.md
 

@@ -1,0 +1,270 @@
+#!/usr/bin/env python3
+"""Runs commands and Python functions as kosfs jobs.
+
+This module must import only the standard library, because users also copy it alone, as `kos_executor.py`.
+"""
+
+import errno
+import json
+import os
+import pickle
+import shutil
+import sys
+import time
+import uuid
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import datetime
+from functools import partial
+from itertools import chain, islice
+from multiprocessing import spawn
+from pathlib import Path
+from typing import Any, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+StrPath = str | os.PathLike[str]
+
+MOUNT = Path(os.environ.get("KOS_MOUNT", "/kos")).absolute()
+FINAL_STATES = ("done", "failed", "cancelled", "lost")
+POLL_SECONDS = 0.1
+# A JobError quotes at most this much of the end of the job's output.
+QUOTED_BYTES_MAX = 16 << 10
+
+# The program that runs a pickled call in a job. Its argument is a file that holds the result of `pickle_call`.
+RUNNER = """
+import os, pickle, sys, tempfile, traceback
+from multiprocessing import spawn
+with open(sys.argv[1], "rb") as call, tempfile.TemporaryDirectory() as directory:
+    setup, script, wants_answer = pickle.load(call)
+    if script is not None:
+        try:
+            open(setup["init_main_from_path"], "rb").close()
+        except OSError:  # The job cannot read the submitter's script, so use the copy that came with the call.
+            setup["init_main_from_path"] = os.path.join(directory, os.path.basename(setup["init_main_from_path"]))
+            with open(setup["init_main_from_path"], "wb") as copy:
+                copy.write(script)
+    os.environ["KOS_IMPORTING"] = "1"
+    spawn.prepare(setup)
+    function = pickle.load(call)
+    del os.environ["KOS_IMPORTING"]
+    if not wants_answer:
+        function()
+        sys.exit()
+    try:
+        answer = function(), None, ""
+    except Exception as error:
+        answer = None, error, traceback.format_exc()
+    with open(os.environ["KOS_RESULT"] + "/answer", "wb") as result:
+        pickle.dump(answer, result)
+"""
+
+
+class JobError(RuntimeError):
+    """A job failed, was cancelled or was lost."""
+
+
+@dataclass(frozen=True)
+class Job:
+    """A submitted job. `Job(ID)` refers to an existing job."""
+
+    id: int
+
+    @property
+    def path(self) -> Path:
+        """The job's directory, which contains `result/` and `work/`."""
+        return MOUNT / "jobs" / str(self.id)
+
+    def status(self) -> dict[str, Any]:
+        """Returns the fields of the job's `status` file, such as `state`, `exit` and `reason`."""
+        lines = (self.path / "status").read_bytes().splitlines()
+        fields = (line.decode(errors="replace").split(" = ", 1) for line in lines)
+        return {name: _status_value(value) for name, value in fields}
+
+    def wait(self, timeout: float | None = None, *, check: bool = False) -> int:
+        """Waits for the job to end, and returns its exit status. With `check`, raises JobError unless it succeeded.
+
+        After `timeout` seconds, raises TimeoutError and leaves the job as it is.
+        """
+        if timeout is not None:
+            deadline = time.monotonic() + timeout
+            while (state := self.status()["state"]) not in FINAL_STATES:
+                if time.monotonic() >= deadline:
+                    raise TimeoutError(f"job {self.id} is still {state} after {timeout} s")
+                time.sleep(POLL_SECONDS)
+        while True:
+            try:
+                exit_status = int((self.path / "wait").read_text())
+                break
+            except BlockingIOError:  # The mount limits the number of blocked readers.
+                time.sleep(POLL_SECONDS)
+        if check and (status := self.status())["state"] != "done":
+            reason = f" ({status['reason']})" if status["reason"] else ""
+            raise job_error(self, f"{status['state']} with exit status {exit_status}{reason}")
+        return exit_status
+
+    def logs(self, *, stderr: bool = False) -> str:
+        """Returns the job's standard output so far, or its standard error."""
+        return (self.path / ("stderr" if stderr else "stdout")).read_bytes().decode(errors="replace")
+
+    def cancel(self) -> None:
+        """Cancels the job without waiting for it to end. Does nothing if the job has already ended."""
+        try:
+            (self.path / "ctl").write_text("kill\n")
+        except OSError:
+            if self.status()["state"] not in FINAL_STATES:
+                raise
+
+    def remove(self) -> None:
+        """Cancels the job, waits for it to end, and deletes it with its output and results."""
+        if self.status()["state"] not in FINAL_STATES:
+            self.cancel()
+            self.wait()
+        shutil.rmtree(self.path)
+
+
+def submit(command: str | Sequence[StrPath] | None = None, **keys: object) -> Job:
+    """Submits a program with its arguments, or a string for the shell, with job keys such as cpus=4 or mem="2G".
+
+    Raises OSError with the reason if kosfs rejects the job.
+    """
+    spec = {key: _spec_value(key, value) for key, value in {"command": command, **keys}.items() if value is not None}
+    text = json.dumps(spec, ensure_ascii=False).encode()
+    jobs, name = _directory("jobs"), f"python-{uuid.uuid4().hex}"
+    try:
+        # kosfs refuses a job file that other users may write, so the mode must not depend on the umask alone.
+        with open(jobs / name, "xb", opener=partial(os.open, mode=0o644)) as file:
+            file.write(text)
+    except OSError as error:
+        reason = jobs / "rejected" / f"{name}.error"
+        if not reason.exists():
+            raise
+        raise OSError(error.errno, f"the job was rejected: {reason.read_text('utf-8').strip()}") from None
+    return Job(int((jobs / "by-name" / name).readlink().name))
+
+
+class Executor(ThreadPoolExecutor):
+    """Runs each call as a job. As with multiprocessing, the job imports the module that defines the function."""
+
+    def __init__(self, max_workers: int = 64, **keys: object) -> None:
+        """At most `max_workers` jobs exist at a time, each with these job keys. Other calls can still be cancelled."""
+        super().__init__(max_workers)
+        self._keys = keys
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        """Schedules a call. Raises at once if the function or its arguments cannot be pickled."""
+        return super().submit(self._run, pickle_call(partial(fn, *args, **kwargs), wants_answer=True))
+
+    def map(
+        self, fn: Callable[..., T], *iterables: Iterable[Any], timeout: float | None = None, chunksize: int = 1
+    ) -> Iterator[T]:
+        """Returns the results in order. Each job handles `chunksize` items, which makes short calls cheaper."""
+        if chunksize < 1:
+            raise ValueError(f"chunksize must be at least 1, not {chunksize}")
+        items = zip(*iterables, strict=False)
+        chunks = iter(lambda: list(islice(items, chunksize)), [])
+        return chain.from_iterable(super().map(partial(_call_each, fn), chunks, timeout=timeout))
+
+    def _run(self, call: bytes) -> Any:  # noqa: ANN401 (the type is the called function's)
+        with running_call(call, self._keys) as job:
+            job.wait(check=True)
+            if not (job.path / "result/answer").exists():
+                raise job_error(job, "exited before the function returned")
+            result, error, traceback = pickle.loads((job.path / "result/answer").read_bytes())
+        if error is not None:
+            raise error from JobError(f"job {job.id} raised an exception\n{traceback}")
+        return result
+
+
+# The executor's name in release 0.1.0.
+KosExecutor = Executor
+
+
+def pickle_call(function: Callable[[], object], *, wants_answer: bool) -> bytes:
+    """Serializes a call for a job. With `wants_answer`, the job stores the result or exception in `result/answer`."""
+    if "KOS_IMPORTING" in os.environ:  # Every job would submit another job, without end.
+        raise RuntimeError('a module submits calls when it is imported; put them under `if __name__ == "__main__":`')
+    # A job has its own working directory, and must not learn this process's authentication key.
+    setup = {key: value for key, value in spawn.get_preparation_data("job").items() if key not in ("authkey", "dir")}
+    script = None
+    if os.path.isfile(setup.get("init_main_from_path", "")):
+        script = Path(setup["init_main_from_path"]).read_bytes()
+    else:
+        setup.pop("init_main_from_path", None)  # A program on standard input has the path "<stdin>".
+    return pickle.dumps((setup, script, wants_answer)) + pickle.dumps(function)
+
+
+@contextmanager
+def running_call(
+    call: bytes, keys: Mapping[str, object], reads: Sequence[StrPath] = (), writes: Sequence[StrPath] = ()
+) -> Iterator[Job]:
+    """Submits a pickled call, and removes its job afterwards.
+
+    If `keys` restrict the job's access to files, the job may also use the paths in `reads` and `writes`.
+    """
+    path = _directory("mem") / f"call-{uuid.uuid4().hex}"
+    keys = {"name": path.name, **keys}
+    if keys.get("reads") or keys.get("writes"):
+        for key, needed in (("reads", [path, *reads]), ("writes", writes)):
+            given = _spec_value(key, keys.get(key) or [])
+            keys = {**keys, key: [*(given if isinstance(given, list) else [given]), *needed]}
+    path.touch(mode=0o600)
+    try:
+        path.write_bytes(call)
+        job = submit([sys.executable, "-c", RUNNER, path], **keys)
+        try:
+            yield job
+        finally:
+            job.remove()
+    finally:
+        path.unlink()
+
+
+def job_error(job: Job, problem: str) -> JobError:
+    """Returns an error that quotes the end of the job's stderr, or of its stdout if stderr is empty."""
+    path = job.path / ("stderr" if (job.path / "stderr").stat().st_size else "stdout")
+    with path.open("rb") as log:
+        log.seek(max(0, path.stat().st_size - QUOTED_BYTES_MAX))
+        return JobError(f"job {job.id}: {problem}\n{log.read(QUOTED_BYTES_MAX).decode(errors='replace')}".rstrip())
+
+
+def _directory(name: str) -> Path:
+    if not (MOUNT / "jobs/by-name").is_dir():
+        raise FileNotFoundError(errno.ENOENT, f"kosfs is not mounted at {MOUNT}; run `kos up`, or set KOS_MOUNT")
+    return MOUNT / name
+
+
+def _spec_value(key: str, value: object) -> object:
+    """Converts a key's value for a job file. Single values become strings, which every key accepts."""
+    if isinstance(value, Job):
+        return str(value.id)
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, bytes | os.PathLike):
+        return os.fsdecode(value)
+    if isinstance(value, Mapping):
+        return {name: _spec_value(key, item) for name, item in value.items()}
+    if isinstance(value, Iterable) and not isinstance(value, str):
+        return [_spec_value(key, item) for item in value]
+    if value is None or callable(value):
+        raise TypeError(f"{key}: a job file cannot contain {value!r}; to run a function, use Executor")
+    return str(value)
+
+
+def _status_value(text: str) -> object:
+    """Parses a TOML value of a `status` file. Python 3.10 has no TOML parser, but only the times differ from JSON."""
+    if text.endswith("Z"):
+        return datetime.strptime(text, "%Y-%m-%dT%H:%M:%S.%f%z")
+    return json.loads(text)
+
+
+def _call_each(fn: Callable[..., T], chunk: list[tuple[Any, ...]]) -> list[T]:
+    return [fn(*args) for args in chunk]
+
+
+if __name__ == "__main__":
+    with Executor(time="1m") as executor:
+        print(sum(executor.map(pow, range(100), [2] * 100, chunksize=25)))
+        print(repr(executor.submit(int, "x").exception()))

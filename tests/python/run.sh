@@ -1,0 +1,69 @@
+#!/usr/bin/env bash
+# Tests the Python package, as installed from its wheel, with the programs in $CARGO_TARGET_DIR/release. Needs root.
+# The tests run as an ordinary user on machines made of namespaces, and use no other network.
+#
+#   run.sh           tests on a standalone node with a simulated GPU, and on a cluster of three machines
+#   run.sh --video   also tests the transcoding example, which needs ffmpeg
+set -euo pipefail
+here=$(cd "$(dirname "$0")" && pwd)
+built=${CARGO_TARGET_DIR:?make sets it}/release
+cluster_tests=(test_cluster)
+case "$*" in
+'') ;;
+--video) cluster_tests+=(test_video) ;;
+*) echo "usage: $0 [--video]" >&2; exit 2 ;;
+esac
+
+CLUSTER=$(mktemp -d /var/tmp/kosfs-python.XXXXXX)
+# shellcheck source=../chaos/machines.sh
+. "$here/../chaos/machines.sh"
+trap 'set +e; end; rm -rf --one-file-system "$CLUSTER"' EXIT
+umask 022
+
+as_root() { # MACHINE COMMAND…
+    on "$1" timeout --verbose --kill-after=10 900 env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin LANG=C.UTF-8 "${@:2}"
+}
+
+as_user() { # MACHINE COMMAND…
+    as_root "$1" setpriv --reuid 4321 --regid 4321 --clear-groups env -C /srv HOME=/srv "${@:2}"
+}
+
+# Copies the sources to /srv, builds the wheel, and installs it into an environment that every job can use.
+install_package() { # MACHINE
+    as_root "$1" chown 4321:4321 /srv
+    tar -C "$here/../.." -c --exclude __pycache__ pyproject.toml Cargo.toml LICENSE {examples,tests}/python \
+        docs/reference/python.md | as_user "$1" tar -x
+    as_user "$1" /usr/bin/python3 -m venv --without-pip --system-site-packages /kos/mem/venv
+    as_user "$1" /usr/bin/python3 -m pip wheel --quiet --no-index --no-build-isolation .
+    as_user "$1" sh -c '/kos/mem/venv/bin/python -m pip install --quiet --no-index --ignore-installed kosfs-*.whl'
+}
+
+run_tests() { # MACHINE MODULE…
+    as_user "$1" cp -r tests/python /kos/mem/tests
+    as_user "$1" env -C /kos/mem/tests LD_LIBRARY_PATH=/mnt /kos/mem/venv/bin/python -m unittest "${@:2}"
+}
+
+machines 4
+
+# Machine 4 is the standalone node. It gets a private /dev, so that the host does not see the simulated GPU.
+as_root 4 sh -c 'cat > /mnt/libcuda.so.1' <"$built/libkos_stand_in.so"
+as_root 4 bash -e <<'SETUP'
+for name in libcuda.so libnvrtc.so libnvidia-ml.so.1; do cp /mnt/libcuda.so.1 /mnt/$name; done
+mkdir /run/dev
+mount -t tmpfs none /run/dev
+cp -a /dev/{null,zero,full,random,urandom,tty,fuse,fd} /run/dev
+mknod -m 666 /run/dev/nvidia0 c 1 3
+mount --move /run/dev /dev
+# A node ignores a kos-kernel that was written seconds ago, because its installation may be incomplete.
+touch --date='1 hour ago' /usr/local/bin/kos-kernel
+LD_LIBRARY_PATH=/mnt kos up --tier-ram 256M --tier-gpu 128M >/dev/null
+until grep -qs ^gpu /kos/nodes/*/gpus; do sleep 0.1; done
+SETUP
+install_package 4
+run_tests 4 test_install test_jobs test_files test_blocks test_gpu
+
+join=$(as_root 1 kos init --joins 2 --tier-ram 256M | sed -n 's/^ *sudo \(kos join\)/\1/p')
+for machine in 2 3; do as_root $machine sh -c "$join --tier-ram 256M" >/dev/null; done
+as_root 1 sh -c 'until kos status | grep -cE "^worker +[^ ]+ +up" | grep -qx 3; do sleep 0.2; done'
+install_package 1
+run_tests 1 "${cluster_tests[@]}"
