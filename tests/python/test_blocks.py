@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 from numpy.testing import assert_array_equal
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 from support import Case
 
 import kosfs
@@ -22,7 +22,11 @@ def fail_or_hang(block: NDArray[Any]) -> NDArray[Any]:
     raise ArithmeticError("bad block")
 
 
-def fail_once(block: NDArray[Any]) -> NDArray[Any]:
+def maps_source_file(block: NDArray[Any], other: NDArray[Any]) -> ArrayLike:
+    return np.full(block.shape, "/source" in Path("/proc/self/maps").read_text()) + other
+
+
+def fail_once(block: NDArray[Any]) -> ArrayLike:
     if os.environ["KOS_ATTEMPT"] == "1":
         raise ArithmeticError("first attempt")
     return block + int(os.environ["OMP_NUM_THREADS"])
@@ -68,6 +72,16 @@ class MapBlocksTest(Case):
         kosfs.map_blocks(np.add, view, self.out[1:4], rows=2, args=(view[0],), reads=[sys.prefix, Path.cwd()])
         assert_array_equal(self.out, [[0, 0, 0], *(view + view[0]), [0, 0, 0]])
 
+    def test_tasks_read_a_clone_only_of_writable_inputs(self) -> None:
+        assert_array_equal(kosfs.map_blocks(maps_source_file, self.source, self.out, args=(self.source,)), 0)
+        read_only = np.memmap(self.shared / "source", "float64", "r", shape=(5, 3))
+        assert_array_equal(kosfs.map_blocks(maps_source_file, self.source, self.out, args=(read_only,)), 1)
+
+    def test_array_can_be_reversed_in_place(self) -> None:
+        numbers = kosfs.array(self.shared / "numbers", 5, durability="scratch")
+        numbers[:] = range(5)
+        assert_array_equal(kosfs.map_blocks(np.copy, numbers[::-1], numbers, rows=1), [4, 3, 2, 1, 0])
+
     def test_failed_block_cancels_the_others(self) -> None:
         with self.assertRaisesRegex(kosfs.JobError, "ArithmeticError: bad block"):
             kosfs.map_blocks(fail_or_hang, self.source, self.out, rows=3)
@@ -91,8 +105,6 @@ class MapBlocksTest(Case):
             ("writable", {"out": np.memmap(self.shared / "out", mode="r", shape=5)}),
             ("contiguous", {"out": self.out[::-1]}),
             ("same number of rows", {"out": self.out[1:]}),
-            ("same file", {"array": self.out}),
-            ("same file", {"args": (self.out,)}),
             ("consistency=strong", {"array": self.out, "out": self.source}),
             ("must be a tuple", {"args": self.source}),
             ("at least 1", {"rows": 0}),

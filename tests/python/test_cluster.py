@@ -8,13 +8,13 @@ from typing import Any
 
 import numpy as np
 from numpy.testing import assert_array_equal
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 from support import EXAMPLES, Case, run
 
 import kosfs
 
 
-def double_on_three_machines(block: NDArray[Any], hosts: Path) -> NDArray[Any]:
+def double_on_three_machines(block: NDArray[Any], hosts: Path) -> ArrayLike:
     """Waits until tasks have started on three machines, so that all machines write at the same time."""
     (hosts / os.uname().nodename).touch()
     while len(os.listdir(hosts)) < 3:
@@ -26,7 +26,7 @@ class ClusterTest(Case):
     def test_all_machines_write_blocks_that_share_pages(self) -> None:
         cores = max(2, len(os.sched_getaffinity(0)))  # A machine offers at least two cores.
         source, out = (kosfs.array(self.shared / name, (3001, 7), "int64") for name in ("source", "out"))
-        # Each task reserves a whole machine. In the second round, every machine has outdated pages to discard.
+        # Each task reserves a whole machine. In the second round, every machine has already used `out`.
         for start in (0, 100):
             hosts = self.shared / f"hosts-{start}"
             hosts.mkdir()

@@ -11,12 +11,12 @@ import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from .jobs import FINAL_STATES, POLL_SECONDS, StrPath, job_error, pickle_call, running_call
+from .jobs import FINAL_STATES, POLL_SECONDS, StrPath, call_file, job_error, pickle_call, running_call
 
 if TYPE_CHECKING:
     import numpy as np
@@ -98,17 +98,18 @@ def map_blocks(
         raise ValueError("`out` must be writable and contiguous in C order")
     if _policy(target.path, "consistency") != "strong":
         raise ValueError(f"{target.path} needs consistency=strong, or `out` would miss the writes of other machines")
-    args = tuple(_share(arg) or arg for arg in args)
-    inputs = [arg.path for arg in (source, *args) if isinstance(arg, _ArrayReference)]
-    if any(target.path.samefile(path) for path in inputs):
-        raise ValueError("`out` must not be in the same file as an input: a restarted task would read its own output")
     if not len(array):
         return out
     rows, count = _divide(len(array), max(array.nbytes, out.nbytes), rows)
-    call = pickle_call(partial(_compute_block, function, source, target, rows, args), wants_answer=False)
     # Without this limit, numerical libraries would start a thread for every core of the machine in each task.
     env = {"OMP_NUM_THREADS": keys.get("cpus") or 1, **(env or {})}
-    with running_call(call, {"name": "map_blocks", **keys, "env": env, "array": count}, inputs, [target.path]) as job:
+    keys = {"name": "map_blocks", **keys, "env": env, "array": count}
+    with ExitStack() as cleanup:
+        source = _isolate(source, target, cleanup)
+        args = tuple(_isolate(shared, target, cleanup) if (shared := _share(arg)) else arg for arg in args)
+        inputs = [arg.path for arg in (source, *args) if isinstance(arg, _ArrayReference)]
+        call = pickle_call(partial(_compute_block, function, source, target, rows, args), wants_answer=False)
+        job = cleanup.enter_context(running_call(call, keys, inputs, [target.path]))
         while (status := job.status())["state"] not in FINAL_STATES:
             if status["tasks_failed"]:
                 raise job_error(job, f"a task failed\n{(job.path / 'tasks').read_text('utf-8').rstrip()}")
@@ -126,6 +127,7 @@ class _ArrayReference:
     shape: tuple[int, ...]
     strides: tuple[int, ...]
     dtype: np.dtype[Any]
+    is_mapped_writable: bool
 
     def map(self) -> NDArray[Any]:
         """Maps the array read-only."""
@@ -154,7 +156,24 @@ def _share(value: object) -> _ArrayReference | None:
         return None
     whole.flush()
     offset = whole.offset + value.ctypes.data - whole.ctypes.data
-    return _ArrayReference(path, offset, value.shape, value.strides, value.dtype)
+    return _ArrayReference(path, offset, value.shape, value.strides, value.dtype, whole.mode != "r")
+
+
+def _isolate(source: _ArrayReference, target: _ArrayReference, cleanup: ExitStack) -> _ArrayReference:
+    """Replaces an input that may change with a temporary clone, which shares the original's storage.
+
+    A machine that maps a file for writing takes exclusive leases even to read it, so tasks on different machines would
+    keep evicting each other's pages. The clone also keeps a restarted task from reading its own output.
+    """
+    if not source.is_mapped_writable and not source.path.samefile(target.path):
+        return source
+    path = cleanup.enter_context(call_file())
+    for name in ("durability", "ec", "compress"):
+        os.setxattr(path, f"user.kos.{name}", _policy(source.path, name).encode())
+    with source.path.open("rb") as original, path.open("wb") as clone:
+        while os.copy_file_range(original.fileno(), clone.fileno(), 1 << 30):
+            pass
+    return replace(source, path=path, is_mapped_writable=False)
 
 
 def _divide(length: int, size: int, rows: int | None) -> tuple[int, int]:

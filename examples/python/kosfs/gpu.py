@@ -89,7 +89,7 @@ class Array:
         max_version: tuple[int, int] | None = None,
         dl_device: tuple[int, int] | None = None,
         copy: bool | None = None,
-    ) -> object:
+    ) -> Any:  # noqa: ANN401 (capsules have no public type before Python 3.13)
         """Export the array without copying it. The capsule is unversioned, which every `max_version` allows."""
         import numpy as np
 

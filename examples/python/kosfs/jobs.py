@@ -204,20 +204,27 @@ def running_call(
 
     If `keys` restrict the job's access to files, the job may also use the paths in `reads` and `writes`.
     """
-    path = _directory("mem") / f"call-{uuid.uuid4().hex}"
-    keys = {"name": path.name, **keys}
-    if keys.get("reads") or keys.get("writes"):
-        for key, needed in (("reads", [path, *reads]), ("writes", writes)):
-            given = _spec_value(key, keys.get(key) or [])
-            keys = {**keys, key: [*(given if isinstance(given, list) else [given]), *needed]}
-    path.touch(mode=0o600)
-    try:
+    with call_file() as path:
+        keys = {"name": path.name, **keys}
+        if keys.get("reads") or keys.get("writes"):
+            for key, needed in (("reads", [path, *reads]), ("writes", writes)):
+                given = _spec_value(key, keys.get(key) or [])
+                keys = {**keys, key: [*(given if isinstance(given, list) else [given]), *needed]}
         path.write_bytes(call)
         job = submit([sys.executable, "-c", RUNNER, path], **keys)
         try:
             yield job
         finally:
             job.remove()
+
+
+@contextmanager
+def call_file() -> Iterator[Path]:
+    """Creates an empty private file that jobs on all machines can read, and deletes it afterwards."""
+    path = _directory("mem") / f"call-{uuid.uuid4().hex}"
+    path.touch(mode=0o600)
+    try:
+        yield path
     finally:
         path.unlink()
 
