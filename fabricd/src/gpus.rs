@@ -1,23 +1,52 @@
-//! Discovers this machine's GPUs. The device files in `/dev` determine which GPUs are available. Their
-//! details come from NVIDIA's NVML library or, without it, from `/proc`. The submodule `usage` reports their
-//! current usage.
+//! Discovers this machine's GPUs. For NVIDIA, the device files in `/dev` determine which GPUs are available.
+//! Their details come from the NVML library or, without it, from `/proc`.
+//!
+//! `sysfs` discovers AMD's and Intel's GPUs, `usage` reports current usage, `health` detects faults, and
+//! `drained` lists the GPUs that an administrator has taken out of service.
 
+mod drained;
+mod health;
+mod sysfs;
+mod timed_query;
 mod usage;
 
 use std::fs;
 use std::path::Path;
 
-use kos_kernels::Gpu;
+use kos_kernels::{Gpu, GpuVendor};
 use nvml_wrapper::Nvml;
 use nvml_wrapper::error::NvmlError;
 
 use crate::machine::{self, names};
 
-pub use usage::{drain, metrics, usage_text};
+pub use drained::{drain, drained};
+pub use health::{GpuFaults, GpuHealth};
+pub use usage::{metrics, usage_text};
 
 const PROC_GPUS: &str = "/proc/driver/nvidia/gpus";
 
-/// Returns the GPUs that can be assigned to jobs. Two kinds of GPU are left out:
+/// Returns the GPUs that the machine offers to jobs, which are all from one vendor. If no vendor is given, this
+/// is the first vendor with a GPU that is not integrated into the processor.
+#[must_use]
+pub fn offered(vendor: Option<GpuVendor>) -> Vec<Gpu> {
+    let of_vendor = |of| match of {
+        GpuVendor::Nvidia => find(),
+        GpuVendor::Amd => sysfs::amd(),
+        GpuVendor::Intel => sysfs::intel(),
+    };
+    if let Some(vendor) = vendor {
+        return of_vendor(vendor);
+    }
+    let discrete =
+        |of| of_vendor(of).into_iter().filter(|gpu| !sysfs::is_integrated(gpu)).collect::<Vec<_>>();
+    [GpuVendor::Nvidia, GpuVendor::Amd, GpuVendor::Intel]
+        .into_iter()
+        .map(discrete)
+        .find(|gpus| !gpus.is_empty())
+        .unwrap_or_default()
+}
+
+/// Returns the NVIDIA GPUs that can be assigned to jobs. Two kinds of GPU are left out:
 ///
 /// - GPUs without a device file `/dev/nvidia<N>`. In a container, the driver may list such GPUs.
 /// - GPUs that are partitioned with NVIDIA's Multi-Instance GPU (MIG) mode. They cannot be assigned whole.
@@ -52,6 +81,7 @@ fn query_nvml() -> Result<Vec<(Gpu, bool)>, NvmlError> {
         let device = library.device_by_index(index)?;
         let gpu = Gpu {
             minor: device.minor_number()?,
+            vendor: GpuVendor::Nvidia,
             uuid: device.uuid()?,
             model: device.name()?,
             mem_bytes: match device.memory_info() {
@@ -83,14 +113,14 @@ fn parse_proc_info(text: &str) -> Option<Gpu> {
     // Use the minor number if there is no valid UUID. The driver shows question marks as the UUID until the
     // GPU is first used.
     let uuid = if uuid.starts_with("GPU-") && !uuid.contains('?') { uuid.into() } else { minor.to_string() };
-    Some(Gpu { minor, uuid, model: machine::field(text, "Model").to_owned(), mem_bytes: 0 })
+    Some(Gpu { minor, uuid, model: machine::field(text, "Model").to_owned(), ..Gpu::default() })
 }
 
 fn pick(known: &[(Gpu, bool)], minor: u32) -> Option<Gpu> {
     match known.iter().find(|(gpu, _)| gpu.minor == minor) {
         Some((_, true)) => None,
         Some((gpu, false)) => Some(gpu.clone()),
-        None => Some(Gpu { minor, uuid: minor.to_string(), model: "unknown".into(), mem_bytes: 0 }),
+        None => Some(Gpu { minor, uuid: minor.to_string(), model: "unknown".into(), ..Gpu::default() }),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Renders this machine's hardware and current load for `/kos/nodes/<node>/{cpu,memory,disks,gpus}`.
+//! Renders this machine's hardware and current load for `/kos/nodes/<node>/{cpu,memory,disks,gpus,network}`.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -10,6 +10,7 @@ use kos_kernels::Gpu;
 use kos_types::Error;
 use rustix::fs::{major, minor, statvfs};
 
+use crate::jobs::agent_protocol::RdmaPort;
 use crate::jobs::workers::Workers;
 use crate::storage::memory_shares::ShareUsage;
 use crate::storage::tiers::ShardDirUsage;
@@ -172,9 +173,13 @@ pub fn gpus(workers: &Workers, includes_worker: impl Fn(&str) -> bool, usage: &s
     let mut usage: Vec<_> = usage.split_terminator("\n\n").filter_map(|one| one.split_once('\n')).collect();
     let selected = workers.status().into_iter().filter(|worker| includes_worker(&worker.name));
     for info in selected.filter_map(|worker| workers.info(&worker.name)) {
-        for Gpu { minor, uuid, model, mem_bytes } in &info.machine.gpus {
+        let devices = workers.devices(&info.name);
+        for Gpu { minor, vendor, uuid, model, mem_bytes } in &info.machine.gpus {
             let _ = writeln!(text, "gpu {minor}\nworker {}\nmodel {model}\nuuid {uuid}", info.name);
-            let _ = writeln!(text, "bytes_total {mem_bytes}");
+            let _ = writeln!(text, "bytes_total {mem_bytes}\nvendor {}", vendor.name());
+            if let Some(out) = devices.gpus_out.iter().find(|out| out.minor == *minor) {
+                let _ = writeln!(text, "out {}", out.reason());
+            }
             let is_it = |(name, _): &(&str, &str)| name.strip_prefix("gpu ") == Some(&minor.to_string());
             let used = usage
                 .iter()
@@ -187,6 +192,34 @@ pub fn gpus(workers: &Workers, includes_worker: impl Fn(&str) -> bool, usage: &s
         let _ = writeln!(text, "{name}\n{used}\n");
     }
     text
+}
+
+/// Lists the ports of this machine's RDMA adapters.
+#[must_use]
+pub fn rdma_ports() -> Vec<RdmaPort> {
+    const ADAPTERS: &str = "/sys/class/infiniband";
+    let mut ports = Vec::new();
+    for adapter in names(ADAPTERS) {
+        for (number, dir) in numbered_entries(&format!("{ADAPTERS}/{adapter}/ports"), "") {
+            let [state, rate, kind] = ["state", "rate", "link_layer"].map(|file| read_attribute(&dir, file));
+            // Linux shows the state with its number, as in `4: ACTIVE`.
+            let state = state.rsplit(' ').next().unwrap_or_default().to_lowercase();
+            ports.push(RdmaPort { name: format!("{adapter}/{number}"), state, rate, kind });
+        }
+    }
+    ports
+}
+
+/// Renders the `network` control file, with one paragraph per RDMA port. `includes_worker` selects the workers
+/// of one machine, which all report the same ports.
+#[must_use]
+pub fn network(workers: &Workers, includes_worker: impl Fn(&str) -> bool) -> String {
+    let worker = workers.status().into_iter().find(|worker| worker.pid != 0 && includes_worker(&worker.name));
+    let devices = worker.map(|worker| workers.devices(&worker.name)).unwrap_or_default();
+    let paragraph = |RdmaPort { name, state, rate, kind }: &RdmaPort| {
+        format!("port {name}\nstate {state}\nrate {rate}\nkind {kind}\n\n")
+    };
+    devices.ports.iter().map(paragraph).collect()
 }
 
 #[cfg(test)]

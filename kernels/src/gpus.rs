@@ -1,4 +1,4 @@
-//! Assigns GPUs to tasks for their exclusive use, and sets the environment variables that tell a task its
+//! Assigns whole or shared GPUs to tasks, and sets the environment variables that tell a task its
 //! GPUs. This runs in the launcher process, because only the launcher knows which tasks are still running.
 
 use std::cmp::Reverse;
@@ -19,12 +19,55 @@ const CONTROL_DEVICES: [&str; 3] = ["/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/n
 /// all jobs.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// The directory of the device files of AMD's and Intel's GPUs, which Linux calls render nodes.
+pub(crate) const RENDER_DIR: &str = "/dev/dri";
+
+/// The maker of a GPU, which determines its device files and its programming interfaces.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum GpuVendor {
+    /// NVIDIA, the only vendor that release 0.1.0 supports.
+    #[default]
+    Nvidia,
+    /// AMD.
+    Amd,
+    /// Intel.
+    Intel,
+}
+
+impl GpuVendor {
+    /// All vendors.
+    pub const ALL: [Self; 3] = [Self::Nvidia, Self::Amd, Self::Intel];
+
+    /// Returns the vendor's name as written in settings and labels.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Nvidia => "nvidia",
+            Self::Amd => "amd",
+            Self::Intel => "intel",
+        }
+    }
+}
+
+/// A task's fraction of a GPU.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GpuShare {
+    /// A number that the scheduler chose. A user's running tasks get the same GPU if they have the same number.
+    pub id: u32,
+    /// The fraction in thousandths.
+    pub milli: u32,
+}
+
 /// A GPU that a worker can assign to tasks.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gpu {
-    /// The minor device number, the N in `/dev/nvidia<N>`.
+    /// The minor device number, the N in `/dev/nvidia<N>` or `/dev/dri/renderD<N>`.
     pub minor: u32,
-    /// The GPU's identifier in `CUDA_VISIBLE_DEVICES`.
+    /// The GPU's maker.
+    #[serde(default)]
+    pub vendor: GpuVendor,
+    /// The GPU's identifier in `CUDA_VISIBLE_DEVICES`, or the PCI address of another vendor's GPU.
     pub uuid: String,
     /// The GPU's model name.
     pub model: String,
@@ -32,14 +75,25 @@ pub struct Gpu {
     pub mem_bytes: u64,
 }
 
+impl Gpu {
+    /// Returns the GPU's device file if it is in `/dev/dri`.
+    #[must_use]
+    pub fn render_node(&self) -> Option<PathBuf> {
+        matches!(self.vendor, GpuVendor::Amd | GpuVendor::Intel)
+            .then(|| format!("{RENDER_DIR}/renderD{}", self.minor).into())
+    }
+}
+
 /// Chooses free GPUs for a task. `task.gpus` lists the candidates before the call, and only the chosen GPUs
 /// afterwards. GPUs that already have the task's input files in memory are preferred. Also sets
-/// `CUDA_VISIBLE_DEVICES` and `KOS_GPU_MEMORY` for the task.
-///
-/// `taken` lists the minor device numbers of the GPUs that other tasks are using.
-pub(crate) fn assign(task: &mut Task, taken: &[u32], sandbox_config: &SandboxConfig) -> io::Result<()> {
+/// the environment variables that describe the GPUs to the task.
+pub(crate) fn assign(task: &mut Task, running: &[&Task], sandbox_config: &SandboxConfig) -> io::Result<()> {
     let wanted = task.gpu_count as usize;
-    task.gpus.retain(|gpu| !taken.contains(&gpu.minor));
+    let share = |task: &Task| task.gpu_share.map(|share| (task.uid, share.id));
+    match running.iter().find(|other| task.gpu_share.is_some() && share(other) == share(task)) {
+        Some(partner) => task.gpus.retain(|gpu| partner.gpus.contains(gpu)),
+        None => task.gpus.retain(|gpu| running.iter().all(|other| !other.gpus.contains(gpu))),
+    }
     if task.gpus.len() < wanted {
         return Err(io::Error::other(format!("it needs {wanted} GPUs, and {} are free", task.gpus.len())));
     }
@@ -57,7 +111,14 @@ pub(crate) fn assign(task: &mut Task, taken: &[u32], sandbox_config: &SandboxCon
         task.gpus.sort_by_cached_key(|gpu| Reverse(resident_bytes(gpu, &resident, is_named)));
     }
     task.gpus.truncate(wanted);
-    if wanted > 0 {
+    let Some(first) = task.gpus.first() else { return Ok(()) };
+    task.env.push(("KOS_GPU_VENDOR".to_owned(), first.vendor.name().to_owned()));
+    if let Some(bytes) = task.gpus.iter().map(|gpu| gpu.mem_bytes).min().filter(|&bytes| bytes > 0) {
+        let bytes = task.gpu_share.map_or(bytes, |share| bytes.saturating_mul(share.milli.into()) / 1000);
+        let ranks_per_gpu = task.local_ranks.len().div_ceil(wanted).max(1) as u64;
+        task.env.push(("KOS_GPU_MEM".to_owned(), (bytes / ranks_per_gpu).to_string()));
+    }
+    if first.vendor == GpuVendor::Nvidia {
         // Use UUIDs instead of indices, because CUDA numbers only the accessible GPUs, in its own order.
         let names: Vec<_> = task.gpus.iter().map(|gpu| gpu.uuid.as_str()).collect();
         task.env.push(("CUDA_VISIBLE_DEVICES".to_owned(), names.join(",")));
@@ -83,9 +144,16 @@ fn resident_bytes(gpu: &Gpu, resident: &[GpuMemoryStatus], matches: impl Fn(&Pat
 /// Returns the device nodes that a program needs to use these GPUs. Some of them may not exist on this
 /// machine.
 pub(crate) fn device_nodes(gpus: &[Gpu]) -> Vec<PathBuf> {
-    let own = gpus.iter().map(|gpu| format!("/dev/nvidia{}", gpu.minor).into());
-    let common = CONTROL_DEVICES.into_iter().filter(|_| !gpus.is_empty()).map(PathBuf::from);
-    own.chain(common).collect()
+    let mut nodes: Vec<_> = gpus.iter().filter_map(Gpu::render_node).collect();
+    match gpus.first().map(|gpu| gpu.vendor) {
+        Some(GpuVendor::Nvidia) => {
+            nodes.extend(gpus.iter().map(|gpu| format!("/dev/nvidia{}", gpu.minor).into()));
+            nodes.extend(CONTROL_DEVICES.map(PathBuf::from));
+        }
+        Some(GpuVendor::Amd) => nodes.push("/dev/kfd".into()),
+        Some(GpuVendor::Intel) | None => {}
+    }
+    nodes
 }
 
 #[cfg(test)]
@@ -103,7 +171,7 @@ mod tests {
         };
         let all = [resident(0, &["/kos/mem/a", "/kos/mem/b"]), resident(1, &["/kos/mem/b", "/kos/mem/c"])];
         let on = |minor| {
-            let gpu = Gpu { minor, uuid: String::new(), model: String::new(), mem_bytes: 0 };
+            let gpu = Gpu { minor, ..Gpu::default() };
             resident_bytes(&gpu, &all, |name| name != "/kos/mem/a")
         };
         assert_eq!([on(0), on(1), on(2)], [8, 16, 0]);

@@ -59,8 +59,9 @@ pub(crate) enum LauncherRequest {
 /// An event that the launcher sends to the agent.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum LauncherEvent {
-    /// An attempt has started. The number is the PID at the root of its process tree.
-    Began(Attempt, u32),
+    /// An attempt has started. The number is the PID at the root of its process tree. The list holds the
+    /// minor device numbers of its GPUs.
+    Began(Attempt, u32, Vec<u32>),
     Ended(Ended),
     /// The lease has expired, and all attempts are frozen.
     Lapsed,
@@ -235,7 +236,9 @@ impl Launcher {
             }
             LauncherRequest::Start(mut task) => match self.start(&mut task) {
                 Ok(process) => {
-                    let began = LauncherEvent::Began(task.attempt, process.pid.as_raw_pid().cast_unsigned());
+                    let gpus = task.gpus.iter().map(|gpu| gpu.minor).collect();
+                    let began =
+                        LauncherEvent::Began(task.attempt, process.pid.as_raw_pid().cast_unsigned(), gpus);
                     self.running.push(RunningAttempt { task, process, is_in_doubt: false });
                     send_event(events, &began)?;
                 }
@@ -262,8 +265,8 @@ impl Launcher {
     /// Assigns GPUs and starts an attempt. Returns without waiting for the sandbox setup, which may hang and
     /// must not block other jobs.
     fn start(&mut self, task: &mut Task) -> io::Result<SandboxProcess> {
-        let taken: Vec<_> = self.running.iter().flat_map(|job| &job.task.gpus).map(|gpu| gpu.minor).collect();
-        gpus::assign(task, &taken, self.sandboxes.config())?;
+        let running: Vec<_> = self.running.iter().map(|job| &*job.task).collect();
+        gpus::assign(task, &running, self.sandboxes.config())?;
         self.sandboxes.start(task)
     }
 
@@ -276,6 +279,8 @@ impl Launcher {
         let (mut exit, mut reason) = program::describe_exit(status);
         if reason.is_empty() {
             (&process.error_pipe).read_to_string(&mut reason)?;
+            // Several processes may have reported a failure. Each report ends with NUL, so keep only the first.
+            reason.truncate(reason.find('\0').unwrap_or(reason.len()));
         }
         let (mem_bytes, was_oom) = process.memory();
         usage.mem_bytes = mem_bytes.unwrap_or(usage.mem_bytes);

@@ -5,13 +5,14 @@
 //!
 //! `NativeExecutor` forwards each task to a separate launcher process. The main modules are:
 //! - `launch` implements the launcher.
-//! - `gpus` assigns GPUs to the task.
+//! - `gpus` assigns GPUs to the task, and `devices` lists its RDMA devices.
 //! - `sandbox` forks the task's sandbox, and `program` executes the program in it.
 //! - `image` unpacks container images.
 //! - `gpu_memory` keeps files in GPU memory between jobs.
 //!
 //! This crate knows nothing about job records or queues. The daemon decides when to start and stop each task.
 
+mod devices;
 pub mod gpu_memory;
 mod gpus;
 mod home;
@@ -21,6 +22,7 @@ mod live_usage;
 mod native;
 mod program;
 mod sandbox;
+mod settings;
 mod usage;
 
 use std::path::PathBuf;
@@ -28,10 +30,12 @@ use std::path::PathBuf;
 use kos_types::{Result, Usage};
 use serde::{Deserialize, Serialize};
 
-pub use gpus::Gpu;
+pub use devices::network_devices;
+pub use gpus::{Gpu, GpuShare, GpuVendor};
 pub use kos_types::Sandbox;
 pub use live_usage::{LiveUsage, RunningAttempts};
 pub use native::NativeExecutor;
+pub use settings::HardwareSettings;
 
 /// The name of the executable that runs compute kernels, as it appears in a task's `argv`. It is installed in
 /// the same directory as the launcher's executable. Jobs can run it even if they cannot access that
@@ -90,8 +94,11 @@ pub struct Task {
     pub writes: Vec<PathBuf>,
     /// Whether the task may use the machine's network. If not, it has at most a private loopback interface.
     pub network: bool,
-    /// The number of GPUs that the task needs for its exclusive use.
+    /// The number of GPUs that the task needs. No other task uses them, unless `gpu_share` is set.
     pub gpu_count: u32,
+    /// Set if the task needs only a fraction of its one GPU.
+    #[serde(default)]
+    pub gpu_share: Option<GpuShare>,
     /// All GPUs of the worker. The launcher narrows this list to the GPUs that it assigns to the task.
     pub gpus: Vec<Gpu>,
     /// The container image that replaces the machine's root filesystem, if any.
@@ -103,6 +110,14 @@ pub struct Task {
     /// The connection details, if the task is an instance of a service.
     #[serde(default)]
     pub service: Option<ServiceEndpoint>,
+    /// The RDMA and other device files that the task may open, as chosen by the agent. A task that has any may
+    /// also lock all of its memory.
+    #[serde(default)]
+    pub devices: Vec<PathBuf>,
+    /// If this list is not empty, the sandbox runs the program once for each entry. An entry holds the
+    /// environment variables that are added for that process.
+    #[serde(default)]
+    pub local_ranks: Vec<Vec<(String, String)>>,
 }
 
 /// The details needed to connect to a service instance and to check its health.

@@ -1,5 +1,6 @@
 //! The executor that runs programs on the local machine through a launcher process.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Write};
@@ -8,11 +9,11 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use kos_types::{Error, Kind, Result};
+use kos_types::{Error, Kind, Result, lock};
 
 use crate::launch::{LauncherEvent, LauncherRequest};
 use crate::{Attempt, AttemptCommand, Executor, ExecutorEvent, RunningAttempts, Task};
@@ -26,7 +27,11 @@ pub struct NativeExecutor {
     requests: Mutex<Option<UnixStream>>,
     reader: Option<JoinHandle<()>>,
     attempts: RunningAttempts,
+    gpus: Arc<Mutex<AssignedGpus>>,
 }
+
+/// The minor device numbers of the GPUs of each attempt that has any.
+type AssignedGpus = BTreeMap<Attempt, Vec<u32>>;
 
 impl fmt::Debug for NativeExecutor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -57,15 +62,24 @@ impl NativeExecutor {
         let events = launcher.stdout.take();
         let attempts = RunningAttempts::default();
         let running = attempts.clone();
+        let gpus = Arc::new(Mutex::default());
+        let assigned = Arc::clone(&gpus);
         let reader = move || {
             if let Some(events) = events {
-                read_events(events, &running, &report);
+                read_events(events, &running, &assigned, &report);
             }
             report(ExecutorEvent::Gone);
         };
         let reader = thread::Builder::new().name("launcher".into()).spawn(reader);
         let reader = Some(reader.map_err(|e| Error::io("cannot start the launcher's reader thread", &e))?);
-        Ok(Self { launcher, requests: Mutex::new(Some(requests)), reader, attempts })
+        Ok(Self { launcher, requests: Mutex::new(Some(requests)), reader, attempts, gpus })
+    }
+
+    /// Returns the minor device numbers of each attempt's GPUs. An attempt is listed until it is
+    /// [recorded](Executor::recorded).
+    #[must_use]
+    pub fn assigned_gpus(&self) -> AssignedGpus {
+        lock(&self.gpus).clone()
     }
 
     /// Returns a handle through which another thread can sample the running attempts' resource usage.
@@ -125,11 +139,21 @@ fn launcher_exited() -> Error {
     Error::new(Kind::Io, "the launcher has exited")
 }
 
-fn read_events(events: ChildStdout, attempts: &RunningAttempts, report: &impl Fn(ExecutorEvent)) {
+fn read_events(
+    events: ChildStdout,
+    attempts: &RunningAttempts,
+    assigned: &Mutex<AssignedGpus>,
+    report: &impl Fn(ExecutorEvent),
+) {
     for line in BufReader::new(events).lines() {
         let ended = line.map_err(|e| e.to_string());
         match ended.and_then(|line| serde_json::from_str(&line).map_err(|e| e.to_string())) {
-            Ok(LauncherEvent::Began(attempt, pid)) => attempts.started(attempt, pid),
+            Ok(LauncherEvent::Began(attempt, pid, gpus)) => {
+                attempts.started(attempt, pid);
+                if !gpus.is_empty() {
+                    lock(assigned).insert(attempt, gpus);
+                }
+            }
             Ok(LauncherEvent::Ended(ended)) => {
                 attempts.ended(ended.attempt);
                 report(ExecutorEvent::Ended(ended));
@@ -147,6 +171,10 @@ impl Executor for NativeExecutor {
 
     fn stop(&self, attempt: Attempt, how: AttemptCommand) -> Result<()> {
         self.send(&LauncherRequest::Stop(attempt, how))
+    }
+
+    fn recorded(&self, attempt: Attempt) {
+        lock(&self.gpus).remove(&attempt);
     }
 }
 

@@ -41,9 +41,15 @@ pub(crate) fn run(task: &Task, sandboxes: &SandboxFactory, is_full: bool, error_
         || failed.to_string(),
         |name| format!("its interpreter {name} does not exist, or is hidden by the job's sandbox"),
     );
-    // Ignore a write error, because there is no other way to report it.
-    let _ = write!(error_writer, "cannot start {program}: {why}");
+    report_failure(error_writer, &format!("cannot start {program}: {why}"));
     if is_missing { NOT_FOUND } else { CANNOT_RUN }
+}
+
+/// Tells the launcher why the task could not start. The report is a single write that ends with NUL, so that
+/// the launcher can separate the reports of several processes.
+pub(crate) fn report_failure(error_writer: &mut File, why: &str) {
+    // Ignore a write error, because there is no other way to report it.
+    let _ = error_writer.write_all(format!("{why}\0").as_bytes());
 }
 
 /// Checks whether a script's `#!` line names an interpreter that does not exist. If so, returns the
@@ -62,6 +68,13 @@ fn prepare_process(task: &Task, sandboxes: &SandboxFactory, is_full: bool) -> io
     rustix::process::setsid()?;
     limit(Resource::Core, 0)?;
     limit(Resource::Nofile, FILES_MAX)?;
+    // RDMA locks its buffers in memory. Tasks without RDMA devices may not exceed the launcher's soft limit.
+    let locked_bytes = if task.devices.is_empty() {
+        rustix::process::getrlimit(Resource::Memlock).current
+    } else {
+        task.mem_bytes
+    };
+    limit(Resource::Memlock, locked_bytes.unwrap_or(libc::RLIM_INFINITY))?;
     if let Some(bytes) = task.mem_bytes.filter(|_| !sandboxes.has_controller("memory", is_full)) {
         limit(Resource::As, bytes)?;
     }

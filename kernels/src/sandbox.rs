@@ -46,6 +46,7 @@ use rustix::io::Errno;
 use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions, kill_process, pidfd_open, waitpid};
 
+use crate::image::ImageConfig;
 use crate::{AttemptCommand, KERNEL, Sandbox, Task, gpu_memory, program};
 use cgroups::{JobCgroup, LauncherCgroups};
 use networks::{NetworkNamespace, NetworkNamespacePool};
@@ -258,6 +259,11 @@ impl SandboxFactory {
                 "a service needs the full sandbox, but this machine does not allow namespaces",
             ));
         }
+        if !task.local_ranks.is_empty() {
+            return Err(io::Error::other(
+                "`per_node` needs the full sandbox, but this machine does not allow namespaces",
+            ));
+        }
         self.refresh_shared_rules(task)?;
         self.fork_sandbox(task, SandboxResources::Light, None)
     }
@@ -413,28 +419,21 @@ impl SandboxFactory {
                 // Set the parent-death signal again, because switching to the submitter's filesystem IDs
                 // cleared it.
                 die_with_launcher(&error_writer)?;
-                match fork(0)? {
-                    Some(program) => {
-                        proxy.map_or(Ok(()), netns_proxy::spawn_helper)?;
-                        init::serve(program, &mut error_writer)
-                    }
-                    None => {
-                        let mut given = task_reader.map(spares::receive).transpose()?;
-                        if let Some((config, asked)) = config.zip(task.image.as_ref()) {
-                            let task = given.insert(task.clone());
-                            config.apply_defaults(asked, task)?;
-                            if !task.gpus.is_empty() {
-                                gpu_driver::extend_search_paths(&config, &mut task.env);
-                            }
-                        }
-                        Ok(program::run(given.as_ref().unwrap_or(task), self, true, &mut error_writer))
-                    }
+                let mut programs = Vec::new();
+                for rank in 0..task.local_ranks.len().max(1) {
+                    let Some(program) = fork(0)? else {
+                        let task = task_reader.map_or_else(|| Ok(task.clone()), spares::receive)?;
+                        let task = task_for_process(task, rank, config.as_ref())?;
+                        return Ok(program::run(&task, self, true, &mut error_writer));
+                    };
+                    programs.push(program);
                 }
+                proxy.map_or(Ok(()), netns_proxy::spawn_helper)?;
+                init::serve(programs, &mut error_writer)
             }
         });
         done.unwrap_or_else(|e| {
-            // Ignore a write error, because there is no other way to report it.
-            let _ = write!(error_writer, "cannot start: {e}");
+            program::report_failure(&mut error_writer, &format!("cannot start: {e}"));
             program::CANNOT_RUN
         })
     }
@@ -458,6 +457,18 @@ impl SandboxFactory {
         let denials = seccomp::ExtraDenials { sessions: !is_full, network: !is_full && !task.network };
         Ok(Restrictions { files, denials })
     }
+}
+
+/// Completes a task for one process of its sandbox, by adding the rank's variables and the image's defaults.
+fn task_for_process(mut task: Task, rank: usize, image: Option<&ImageConfig>) -> io::Result<Task> {
+    task.env.extend(task.local_ranks.get(rank).into_iter().flatten().cloned());
+    if let Some((config, asked)) = image.zip(task.image.clone()) {
+        config.apply_defaults(&asked, &mut task)?;
+        if gpu_driver::is_needed(&task) {
+            gpu_driver::extend_search_paths(config, &mut task.env);
+        }
+    }
+    Ok(task)
 }
 
 /// The Landlock and seccomp restrictions to apply just before the job's program is executed.

@@ -301,7 +301,10 @@ fn used(job: &JobDetails) -> Vec<UsageRow> {
     }
     if let Some(requested) = requested {
         let cores = requested.cpus.map(|cpus| counted(cpus.into(), "core"));
-        let gpus = (requested.gpus > 0).then(|| counted(requested.gpus.into(), "GPU"));
+        let gpus = (requested.gpus > 0).then(|| match requested.gpu_share_milli {
+            Some(milli) => format!("{} of a GPU", f64::from(milli) / 1000.0),
+            None => counted(requested.gpus.into(), "GPU"),
+        });
         let time = requested.time_secs.map(|secs| format!("time limit {}", format_span(secs)));
         let words: Vec<_> = [cores, gpus, time].into_iter().flatten().collect();
         if !words.is_empty() {

@@ -15,10 +15,10 @@ scrub    start verifying all shards; sys/events reports the result
 backup   start a backup of the metadata; sys/events reports the result
 ";
 
-/// The help text for the GPU commands, in which N is the number in `/dev/nvidia<N>`.
+/// The help text for the GPU commands, in which N is the GPU's number in the node's `gpus` file.
 const GPU_HELP: &str = "\
-drain-gpu N    evict all files from GPU N's memory and load no more, for example before a reset
-undrain-gpu N  load files into GPU N again
+drain-gpu N    start no new jobs on GPU N and evict all files from its memory, for example before a reset
+undrain-gpu N  use GPU N for jobs and files again
 ";
 
 /// The help text returned by reading an agent's `ctl` file.
@@ -47,7 +47,7 @@ fn run_gpu_command(line: &str, drain: impl FnOnce(u32, bool) -> Result<()>) -> O
         _ => return None,
     };
     let wrong =
-        |_| Error::new(Kind::Invalid, format!("{gpu:?}: expected a GPU number, the N in /dev/nvidia<N>"));
+        |_| Error::new(Kind::Invalid, format!("{gpu:?}: expected a GPU number from the node's gpus file"));
     Some(gpu.trim().parse().map_err(wrong).and_then(|minor| drain(minor, drains)))
 }
 

@@ -220,6 +220,7 @@ impl DaemonView {
             remarks: [
                 problems,
                 self.draining_disk_remarks(),
+                self.workers.gpu_remarks(|out| out.fault.is_none()),
                 drain_remarks(&drained_nodes).collect(),
                 self.cluster_remarks(),
             ]
@@ -308,6 +309,7 @@ impl DaemonView {
         }
         why.extend(self.unreachable_nodes_remark());
         why.extend(self.stalled_disks_remark());
+        why.extend(self.workers.gpu_remarks(|out| out.fault.is_some()));
         if self.node.has_unchecked_node() {
             why.push("a node came back and is being checked for missing shards".to_owned());
         }
@@ -441,14 +443,20 @@ impl DaemonView {
 
     /// Renders a storage node's `gpus` file. The GPUs are known only if the node's machine runs an agent.
     fn storage_node_gpus(&self, id: NodeId) -> String {
-        let name = id.name();
+        let has_agent = self.workers.status().iter().any(|worker| self.is_on_node(&worker.name, id));
         // Errors are ignored, because a node that runs an older version does not report GPU usage.
-        let now = self.workers.info(&name).and_then(|_| self.node.describe(id, MachinePart::Gpus).ok());
-        machine::gpus(&self.workers, |worker| worker == name, &now.unwrap_or_default())
+        let now = has_agent.then(|| self.node.describe(id, MachinePart::Gpus).ok()).flatten();
+        machine::gpus(&self.workers, |worker| self.is_on_node(worker, id), &now.unwrap_or_default())
+    }
+
+    /// Returns true if the named worker is connected and runs on the given storage node's machine.
+    fn is_on_node(&self, worker: &str, id: NodeId) -> bool {
+        let node = id.name();
+        self.workers.info(worker).is_some_and(|info| worker == node || info.labels.get("node") == Some(&node))
     }
 
     /// Returns a storage node's control files, under `nodes/<dir>`.
-    fn storage_node_files(self: &Arc<Self>, id: NodeId, dir: &str) -> [ControlFile; 6] {
+    fn storage_node_files(self: &Arc<Self>, id: NodeId, dir: &str) -> [ControlFile; 7] {
         let file = |name: &str, make: Box<dyn Fn(&Self) -> String + Send + Sync>| {
             let view = Arc::clone(self);
             let read = Box::new(move || make(&view).into_bytes());
@@ -469,6 +477,10 @@ impl DaemonView {
             part("memory", MachinePart::Memory),
             part("disks", MachinePart::Disks),
             file("gpus", Box::new(move |view| view.storage_node_gpus(id))),
+            file(
+                "network",
+                Box::new(move |view| machine::network(&view.workers, |worker| view.is_on_node(worker, id))),
+            ),
             ControlFile {
                 write: Some(WriteControl::Commands(ctl)),
                 ..file("ctl", Box::new(|_| commands::help(true)))
@@ -630,6 +642,11 @@ impl DaemonView {
                     |worker| others.iter().all(|other| other.id.name() != worker),
                     &now,
                 )
+            }),
+            file(own("network"), |view| {
+                machine::network(&view.workers, |worker| {
+                    view.workers.expected().iter().any(|own| own == worker)
+                })
             }),
             ControlFile {
                 path: own("ctl"),

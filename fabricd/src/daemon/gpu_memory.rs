@@ -78,9 +78,17 @@ fn serve(args: &Args, failed: impl Fn(io::Error) -> Error) -> Result<()> {
     let gpus = gpus::find();
     if gpus.is_empty() {
         listener.close().map_err(&failed)?;
-        return Err(Error::new(Kind::Unsupported, "GPU memory: no usable GPU was found"));
+        return Err(Error::new(
+            Kind::Unsupported,
+            "GPU memory: no usable GPU was found; only NVIDIA's GPUs can hold files",
+        ));
     }
+    let drained = gpus::drained(&args.state)?;
+    let drained: Vec<_> = gpus.iter().map(|gpu| gpu.minor).filter(|minor| drained.contains(minor)).collect();
     listener.serve(gpus, args.tier_gpu).map_err(&failed)?;
+    for minor in drained {
+        gpus::drain(&args.state, minor, true)?;
+    }
     // Wait for a signal. `recv` cannot fail, because the thread that forwards signals keeps its end of the
     // channel open.
     _ = ended.recv();

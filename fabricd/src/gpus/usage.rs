@@ -5,20 +5,18 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Mutex;
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
-use std::thread;
-use std::time::Duration;
 
 use kos_kernels::gpu_memory::{self, socket};
-use kos_types::{Error, Kind, Result, lock};
+use kos_types::lock;
 use nvml_wrapper::enum_wrappers::device::{EccCounter, MemoryError, TemperatureSensor};
 use nvml_wrapper::enums::device::UsedGpuMemory;
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device, Nvml};
+
+use super::timed_query::{QUERY_TIMEOUT, TimedQuery};
 
 /// The current usage of one GPU. Values that are unavailable are omitted.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -31,37 +29,12 @@ struct GpuUsageReport {
 /// The usage of each GPU, keyed by the N in `/dev/nvidia<N>`.
 type UsageByGpu = BTreeMap<u32, GpuUsageReport>;
 
-/// The timeout for queries to NVML and to the GPU memory process. While an NVML query hangs, no second query
-/// is started.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-static PENDING_QUERY: Mutex<Option<Receiver<UsageByGpu>>> = Mutex::new(None);
-
-/// Queries NVML with a timeout, because the calling thread also serves other requests. Returns an empty map
-/// on failure.
-fn query_nvml_with_timeout() -> UsageByGpu {
-    let mut pending = lock(&PENDING_QUERY);
-    let receiver = pending.take().unwrap_or_else(|| {
-        let (sender, receiver) = mpsc::channel();
-        // Run the query on a detached thread. Nothing joins the thread, because a late result needs no
-        // handling. If the thread cannot start, the channel closes and the result is empty.
-        drop(
-            thread::Builder::new()
-                .name("nvml".into())
-                .spawn(move || sender.send(query_nvml().unwrap_or_default())),
-        );
-        receiver
-    });
-    let received = receiver.recv_timeout(QUERY_TIMEOUT);
-    if received == Err(RecvTimeoutError::Timeout) {
-        *pending = Some(receiver);
-    }
-    received.unwrap_or_default()
-}
+static NVML_QUERY: Mutex<TimedQuery<UsageByGpu>> = Mutex::new(TimedQuery::new());
 
 /// Collects GPU usage from NVML and from this node's `fabricd gpu-memory` process. `state` is the node's data
 /// directory.
 fn collect_usage(state: &Path) -> UsageByGpu {
-    let mut all = query_nvml_with_timeout();
+    let mut all = lock(&NVML_QUERY).run(|| query_nvml().unwrap_or_default()).unwrap_or_default();
     let tier = socket(state).ok().filter(|socket| socket.exists());
     match tier.map_or_else(|| Ok(Vec::new()), |socket| gpu_memory::status(&socket, QUERY_TIMEOUT)) {
         Ok(tier) => tier.into_iter().for_each(|gpu| add(&mut all, gpu)),
@@ -84,7 +57,7 @@ fn add(all: &mut UsageByGpu, gpu: gpu_memory::GpuMemoryStatus) {
     usage.lines.extend(users.into_iter().map(line));
 }
 
-fn query_nvml() -> std::result::Result<UsageByGpu, NvmlError> {
+fn query_nvml() -> Result<UsageByGpu, NvmlError> {
     let library = Nvml::init()?;
     // Skip a GPU that does not respond, so that the others are still reported.
     let devices = (0..library.device_count()?).filter_map(|index| library.device_by_index(index).ok());
@@ -112,24 +85,6 @@ fn device_usage(device: &Device<'_>) -> GpuUsageReport {
         format!("program {} user {user} bytes {bytes}", program.pid)
     });
     GpuUsageReport { numbers, lines: divided.into_iter().chain(programs).collect() }
-}
-
-/// Drains a GPU if `drains` is true: evicts all files from the GPU's memory, and stops loading files into it.
-/// If `drains` is false, allows files to be loaded again. The GPU is identified by its minor device number.
-///
-/// # Errors
-/// `NotFound` if this machine runs no `fabricd gpu-memory` process. Errors from that process are passed on.
-pub fn drain(state: &Path, minor: u32, drains: bool) -> Result<()> {
-    let failed = |e: io::Error| Error::io("GPU memory", &e);
-    let socket = socket(state).map_err(failed)?;
-    if !socket.exists() {
-        return Err(Error::new(
-            Kind::NotFound,
-            "this machine has no GPU memory tier; enable it with `kos up --tier-gpu`",
-        ));
-    }
-    let order = if drains { "drain" } else { "undrain" };
-    gpu_memory::send_command(&socket, &format!("{order} {minor}")).map_err(failed)
 }
 
 /// Renders the current usage as one paragraph per GPU, each starting with `gpu N`.

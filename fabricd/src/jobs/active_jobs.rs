@@ -17,6 +17,7 @@ use kos_kernels::KERNEL;
 use kos_types::{Error, Job, JobId, JobState, JobTask, Kind, Result, Time, limits};
 
 use super::changes::JobRecordKey;
+use super::hardware::{GPU_SHARING, PER_NODE, normalize_label};
 use super::workers::{IMAGES, RANKS, SERVICES};
 
 /// The number of job records read from the metadata store per batch.
@@ -228,7 +229,7 @@ pub(super) fn millis(time: Time) -> u64 {
 pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: &Quotas) -> SchedRequest {
     let of_type = spec.job_type.as_deref().unwrap_or(DEFAULT_JOB_TYPE);
     let (avoid, mut labels): (Vec<_>, Vec<_>) =
-        spec.on.iter().cloned().partition(|label| label.starts_with('!'));
+        spec.on.iter().map(|label| normalize_label(label)).partition(|label| label.starts_with('!'));
     if spec.kernel.is_some() || spec.is_wasm {
         labels.push(KERNEL.to_owned());
     }
@@ -238,6 +239,9 @@ pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: 
     if spec.ranks.is_some() {
         labels.push(RANKS.to_owned());
     }
+    labels.extend(spec.per_node.map(|_| PER_NODE.to_owned()));
+    labels.extend(spec.gpu_share_milli.map(|_| GPU_SHARING.to_owned()));
+    let gpu_type = spec.slurm.as_ref().and_then(|slurm| slurm.gpu_type.as_ref()).filter(|_| spec.gpus > 0);
     let is_service = spec.service.is_some();
     if is_service {
         labels.push(SERVICES.to_owned());
@@ -263,7 +267,7 @@ pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: 
             // requests.
             cpus: spec.cores().unwrap_or_else(|| u32::from(!spec.is_long_running())),
             mem_bytes: requested.and_then(|requested| requested.mem_bytes).or(spec.mem_bytes).unwrap_or(0),
-            gpus: spec.gpus,
+            gpu_milli: spec.gpu_milli(),
         },
         priority: spec.priority.or_else(|| quotas.priority(of_type)).unwrap_or(DEFAULT_PRIORITY),
         submitted_ms: millis(job.submitted),
@@ -272,6 +276,7 @@ pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: 
         preempt: spec.preempt,
         constraints: PlacementConstraints {
             labels,
+            label_if_known: gpu_type.map(|model| normalize_label(&format!("gpu={model}"))),
             avoid: avoid.iter().map(|label| label[1..].to_owned()).collect(),
             together,
             apart,

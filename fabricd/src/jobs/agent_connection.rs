@@ -55,6 +55,7 @@ pub fn serve(
             AgentMessage::Gone => workers.report(id, ExecutorEvent::Gone),
             AgentMessage::Serving(serving) => workers.set_service_report(id, serving),
             AgentMessage::InUse(in_use) => workers.set_usage(id, in_use),
+            AgentMessage::Devices(devices) => workers.set_devices(id, devices),
         }
     });
     // Close the queue of outgoing messages first. The agent must receive no more commands once its tasks can
@@ -85,8 +86,12 @@ fn register(workers: &Workers, connection: &AgentConnection, lease: Duration) ->
     }
     let outbox = connection.outbox()?;
     let (is_remote, measures) = (connection.is_remote(), info.measures);
+    let reports_devices = info.devices.is_some();
     let id = workers.register(info, is_remote, connection.endpoints(), || {
         outbox.send(Json(Ok(LeaderMessage::Welcome(lease))));
+        if reports_devices {
+            outbox.send(Json(Ok(LeaderMessage::WatchDevices)));
+        }
         if measures {
             outbox.send(Json(Ok(LeaderMessage::Measure)));
         }

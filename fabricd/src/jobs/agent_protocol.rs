@@ -21,6 +21,9 @@ pub const EXIT_LOST: i32 = 128 + 9;
 /// If some of a task's output may be lost, the agent reports an exit reason that starts with this text.
 pub const OUTPUT_LOST: &str = "its output may be incomplete";
 
+/// If a task failed because its GPU is faulty, the agent reports an exit reason that starts with this text.
+pub const GPU_LOST: &str = "its GPU is out of service";
+
 /// The interval at which an agent renews its lease.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// An agent starts stopping its tasks this long before its lease expires.
@@ -121,6 +124,13 @@ pub struct AgentInfo {
     /// writes before it reports that the task has exited.
     #[serde(default)]
     pub verifies_output: bool,
+    /// The state of the machine's devices at registration. Agents of release 0.1.0 send none. Those agents also
+    /// cannot share a GPU among tasks, or run several ranks in one sandbox.
+    #[serde(default)]
+    pub devices: Option<DeviceStatus>,
+    /// The attempts that have a fraction of a GPU, each with the ID that the scheduler gave to that GPU.
+    #[serde(default)]
+    pub shared_gpus: Vec<(Attempt, u32)>,
     /// The agent's attempts (task executions), each with the total time for which it has been frozen. A
     /// finished attempt stays in this list until the leader has acknowledged its result.
     pub running: Vec<(Attempt, Duration)>,
@@ -139,6 +149,53 @@ pub struct WorkerResources {
     pub gpus: Vec<Gpu>,
 }
 
+/// The current state of a worker's GPUs and RDMA ports.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceStatus {
+    /// The GPUs that must get no new tasks.
+    pub gpus_out: Vec<GpuOutage>,
+    /// The machine's RDMA ports.
+    pub ports: Vec<RdmaPort>,
+    /// True if an RDMA port is active and jobs may use it.
+    pub has_rdma: bool,
+    /// True if the agent is not permitted to lift the limit on locked memory.
+    pub is_memlock_limited: bool,
+}
+
+/// A GPU that is faulty or drained.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GpuOutage {
+    /// The GPU's minor device number.
+    pub minor: u32,
+    /// The GPU's fault, or `None` if the GPU is only drained.
+    pub fault: Option<String>,
+    /// The attempts that still occupy the GPU.
+    pub attempts: Vec<Attempt>,
+}
+
+impl GpuOutage {
+    pub(crate) fn reason(&self) -> &str {
+        self.fault.as_deref().unwrap_or("it is drained")
+    }
+
+    pub(crate) fn describe(&self, worker: &str) -> String {
+        format!("GPU {} of {worker} takes no jobs: {}", self.minor, self.reason())
+    }
+}
+
+/// One port of an RDMA adapter.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RdmaPort {
+    /// The adapter's name and the port's number, such as `mlx5_0/1`.
+    pub name: String,
+    /// The link's state, such as `active` or `down`.
+    pub state: String,
+    /// The link's speed, as Linux shows it.
+    pub rate: String,
+    /// `InfiniBand` or `Ethernet`.
+    pub kind: String,
+}
+
 /// A message from an agent to the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AgentMessage {
@@ -153,6 +210,8 @@ pub enum AgentMessage {
     Serving(Serving),
     /// The current resource usage of each job on this agent. Sent only after `LeaderMessage::Measure`.
     InUse(Vec<(u64, LiveUsage)>),
+    /// The state of the machine's devices has changed. Sent only after `LeaderMessage::WatchDevices`.
+    Devices(DeviceStatus),
 }
 
 /// An agent's report on its service instances and proxy ports.
@@ -232,6 +291,8 @@ pub enum LeaderMessage {
     Services(Routes),
     /// Asks the agent to report the resource usage of its jobs from now on.
     Measure,
+    /// Asks the agent to report changes of its devices from now on. Sent only if `AgentInfo::devices` is set.
+    WatchDevices,
 }
 
 #[cfg(test)]

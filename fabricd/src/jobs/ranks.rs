@@ -14,10 +14,12 @@ use super::workers::Worker;
 const PORTS: std::ops::Range<u64> = 20_000..32_000;
 const PORTS_OF_JOB: u64 = 8;
 
-/// Describes where the processes (ranks) of a distributed job run. Holds each rank's address and host name,
-/// in rank order. Also holds the port on which the ranks first contact each other.
+/// Describes where the processes (ranks) of a distributed job run. Holds each task's address and host name,
+/// in task order. Also holds the port on which the ranks first contact each other.
 pub(super) struct Ranks {
     members: Vec<(IpAddr, String)>,
+    /// The number of ranks that each task runs.
+    per_node: u32,
     /// The attempt number. Each attempt has its own port and its own directory for `srun` steps.
     attempt: u32,
     port: u64,
@@ -25,14 +27,19 @@ pub(super) struct Ranks {
 
 impl Ranks {
     /// Describes a job whose ranks run on `workers`, in that order.
-    pub(super) fn new(job: &Job, attempt: u32, workers: &[Worker]) -> Self {
+    pub(super) fn new(job: &Job, spec: &Spec, attempt: u32, workers: &[Worker]) -> Self {
         // The address at which the other machines reach this machine.
         let local = workers.iter().find_map(|worker| worker.endpoints).map(|(local, _)| local);
         let local = local.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
         let part =
             |worker: &Worker| (worker.endpoints.map_or(local, |(_, peer)| peer), worker.host().to_owned());
         let port = (job.id.0 * PORTS_OF_JOB + u64::from(attempt)) % (PORTS.end - PORTS.start);
-        Self { members: workers.iter().map(part).collect(), attempt, port: PORTS.start + port }
+        Self {
+            members: workers.iter().map(part).collect(),
+            per_node: spec.per_node.unwrap_or(1),
+            attempt,
+            port: PORTS.start + port,
+        }
     }
 
     /// Returns an `/etc/hosts` line for each rank.
@@ -43,7 +50,9 @@ impl Ranks {
         let line = |(rank, (address, host)): (usize, &(IpAddr, String))| {
             format!("{address} {host}{}", pod(rank).unwrap_or_default())
         };
-        self.members.iter().enumerate().map(line).collect()
+        let ranks =
+            self.members.iter().flat_map(|member| std::iter::repeat_n(member, self.per_node as usize));
+        ranks.enumerate().map(line).collect()
     }
 
     /// Sets the variables for a multi-node Slurm script, which starts its own tasks with `srun`.
@@ -61,21 +70,29 @@ impl Ranks {
         self.common(set);
     }
 
-    /// Sets the PyTorch and Slurm environment variables for one process (rank) of a distributed job. Each
-    /// rank sees only its own GPUs. The variables therefore present each rank as a separate node, even if
-    /// several ranks share a machine.
-    pub(super) fn variables(&self, job: &Job, rank: u32, mut set: impl FnMut(&str, String)) {
-        let count = self.members.len();
+    /// Returns the variables that differ among the ranks of one task. `local` is the rank's index in the task.
+    pub(super) fn rank_variables(&self, task: u32, local: u32) -> [(&'static str, u32); 4] {
+        let rank = task * self.per_node + local;
+        [("RANK", rank), ("SLURM_PROCID", rank), ("LOCAL_RANK", local), ("SLURM_LOCALID", local)]
+    }
+
+    /// Sets the PyTorch and Slurm environment variables for the first rank of a task. Each task sees only its own
+    /// GPUs. The variables therefore present each task as a separate node, even if several tasks share a machine.
+    pub(super) fn variables(&self, job: &Job, task: u32, mut set: impl FnMut(&str, String)) {
+        let (count, per_node) = (self.members.len(), self.per_node as usize);
+        for (name, value) in self.rank_variables(task, 0) {
+            set(name, value.to_string());
+        }
         let mut all = |names: &[&str], value: &dyn ToString| {
             names.iter().for_each(|name| set(name, value.to_string()));
         };
-        all(&["RANK", "NODE_RANK", "PET_NODE_RANK", "SLURM_PROCID", "SLURM_NODEID"], &rank);
-        all(&["WORLD_SIZE", "PET_NNODES", "SLURM_NTASKS", "SLURM_NPROCS"], &count);
-        all(&["LOCAL_RANK", "SLURM_LOCALID"], &0);
-        all(&["LOCAL_WORLD_SIZE", "SLURM_NTASKS_PER_NODE"], &1);
-        all(&["SLURM_TASKS_PER_NODE"], &format!("1(x{count})"));
+        all(&["NODE_RANK", "PET_NODE_RANK", "SLURM_NODEID"], &task);
+        all(&["PET_NNODES"], &count);
+        all(&["WORLD_SIZE", "SLURM_NTASKS", "SLURM_NPROCS"], &(count * per_node));
+        all(&["LOCAL_WORLD_SIZE", "SLURM_NTASKS_PER_NODE"], &per_node);
+        all(&["SLURM_TASKS_PER_NODE"], &format!("{per_node}(x{count})"));
         all(&["SLURM_JOB_ID", "SLURM_JOBID"], &job.id.0);
-        if let Some((_, host)) = self.members.get(rank as usize) {
+        if let Some((_, host)) = self.members.get(task as usize) {
             all(&["SLURMD_NODENAME"], host);
         }
         self.common(set);

@@ -1,6 +1,8 @@
 //! The job runner's scheduling round: records the results that workers have reported, calls the scheduler,
 //! and starts the tasks that it has placed.
 
+mod gpus;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::thread;
@@ -9,7 +11,7 @@ use std::time::{Duration, Instant};
 use kos_core::job;
 use kos_core::job::plan::{ActiveAttempt, AttemptAction};
 use kos_core::job::sched::{CachedInput, QueueOrder, SchedAction, SchedRequest, SchedState};
-use kos_kernels::{Attempt, AttemptCommand, Ended, ExecutorEvent};
+use kos_kernels::{Attempt, AttemptCommand, Ended, ExecutorEvent, GpuShare};
 use kos_types::{EndCause, Job, JobId, JobOp, JobState, Kind, NodeId, Op, Reply, Result, Usage, limits};
 
 use super::active_jobs::{ActiveJob, ActiveJobs, millis, or_default};
@@ -19,7 +21,7 @@ use super::schedule::ScheduledTask;
 use super::services::{Instance, ServiceManager};
 use super::{PERIOD, RunnerOptions, task::build_task};
 use crate::committer::NodeState;
-use crate::jobs::agent_protocol::{EXIT_LOST, OUTPUT_LOST, idle_timeout, takeover_wait};
+use crate::jobs::agent_protocol::{EXIT_LOST, GPU_LOST, OUTPUT_LOST, idle_timeout, takeover_wait};
 use crate::jobs::workers::{Worker, WorkerEvent, Workers};
 
 /// The longest time for which a mount buffers a write before committing it.
@@ -45,10 +47,15 @@ const QUEUE_LOOKAHEAD: usize = 8;
 /// Identifies a task by its job and its index.
 type TaskKey = (JobId, u32);
 
+/// A decision of the scheduler: the task, the action, and the ID of the shared GPU on which the task starts.
+type TaskDecision = (TaskKey, SchedAction, Option<u32>);
+
 /// An attempt that is assigned to a connected worker.
 struct RunningAttempt {
     run: ActiveAttempt,
     worker: u64,
+    /// The scheduler's ID for the GPU of which the attempt has a fraction.
+    shared_gpu: Option<u32>,
 }
 
 /// An attempt (one execution of a task) that may still be running on a worker that is not connected. The
@@ -173,6 +180,7 @@ impl RunnerState {
                 // Nothing to do: an agent whose lease has expired registers again by itself.
                 WorkerEvent::Event(_, ExecutorEvent::Lapsed) => {}
                 WorkerEvent::Disconnected(id, last_contact) => self.on_worker_disconnected(id, last_contact),
+                WorkerEvent::Devices(id, old, new) => self.log_gpu_changes(id, &old, &new),
             }
         }
         let poll_ms = self.expire_disconnected();
@@ -223,7 +231,9 @@ impl RunnerState {
                 // - The worker's lease had expired.
                 // - The attempt had to make room for another task, which has since ended.
                 let how = if run.since_ms.is_some() { AttemptCommand::Thaw } else { AttemptCommand::Freeze };
-                self.runs.insert(id(attempt), RunningAttempt { run, worker: worker_id });
+                let shared_gpu =
+                    worker.info.shared_gpus.iter().find(|(of, _)| *of == attempt).map(|(_, gpu)| *gpu);
+                self.runs.insert(id(attempt), RunningAttempt { run, worker: worker_id, shared_gpu });
                 self.workers().adjust_busy(worker_id, 1);
                 stop(&worker, attempt, how);
             } else {
@@ -423,6 +433,7 @@ impl RunnerState {
     fn schedule(&mut self) -> Result<Option<u64>> {
         let now_ms = self.now_ms();
         let (ids, mut nodes): (Vec<_>, Vec<_>) = self.workers().views().into_iter().unzip();
+        self.describe_gpus(&ids, &mut nodes);
         let mut tasks: Vec<ScheduledTask> = Vec::new();
         let (mut later, mut again_ms) = (BTreeMap::new(), None::<u64>);
         let cores: u32 = nodes.iter().map(|node| node.capacity.cpus).sum();
@@ -450,7 +461,7 @@ impl RunnerState {
                     let (mut need, capacity) = (entry.request.need, &mut nodes[node].capacity);
                     need.cpus = if run.paused { 0 } else { need.cpus };
                     capacity.mem_bytes = capacity.mem_bytes.saturating_sub(need.mem_bytes);
-                    capacity.gpus = capacity.gpus.saturating_sub(need.gpus);
+                    capacity.gpu_milli = capacity.gpu_milli.saturating_sub(need.exclusive().gpu_milli);
                     capacity.cpus = capacity.cpus.saturating_sub(need.cpus);
                     nodes[node].held.push((Arc::clone(&entry.request), need));
                     continue;
@@ -480,7 +491,7 @@ impl RunnerState {
                 schedule.round(now_ms, tasks, later, nodes, &|request| self.input_locality(request, &ids));
             let wanted = round.decisions.iter().map(|decision| {
                 let task = &schedule.tasks[decision.item];
-                ((task.request.job, task.index), decision.action)
+                ((task.request.job, task.index), decision.action, decision.shared_gpu)
             });
             (wanted.collect::<Vec<_>>(), round.next_round_ms)
         };
@@ -500,24 +511,19 @@ impl RunnerState {
         workers.iter().map(|&id| machine(id).map(held).unwrap_or_default()).collect()
     }
 
-    fn apply_decisions(
-        &mut self,
-        now_ms: u64,
-        wanted: Vec<(TaskKey, SchedAction)>,
-        workers: &[u64],
-    ) -> Result<()> {
+    fn apply_decisions(&mut self, now_ms: u64, wanted: Vec<TaskDecision>, workers: &[u64]) -> Result<()> {
         let (mut started, mut logged) = (Vec::new(), Ok(()));
-        for (id, _) in wanted.iter().filter(|(_, act)| *act == SchedAction::Requeue) {
+        for (id, ..) in wanted.iter().filter(|(_, act, _)| *act == SchedAction::Requeue) {
             if let Some(assigned) = self.runs.get_mut(id) {
                 assigned.run.is_preempted = true;
                 self.node.schedule().counters.switches += 1;
             }
         }
         let held_back = self.held_back(&wanted, workers);
-        for (id, act) in wanted {
+        for (id, act, shared_gpu) in wanted {
             match act {
                 SchedAction::Start { .. } if logged.is_err() || held_back.contains(&id) => {}
-                SchedAction::Start { node } => match self.record_start(id, workers[node]) {
+                SchedAction::Start { node } => match self.record_start(id, workers[node], shared_gpu) {
                     Ok(task) => started.extend(task),
                     Err(e) => logged = Err(e),
                 },
@@ -554,7 +560,7 @@ impl RunnerState {
     /// - tasks placed on the preempted attempt's worker;
     /// - the preempted task itself;
     /// - tasks that must start together with any of the above (a gang).
-    fn held_back(&self, wanted: &[(TaskKey, SchedAction)], workers: &[u64]) -> BTreeSet<TaskKey> {
+    fn held_back(&self, wanted: &[TaskDecision], workers: &[u64]) -> BTreeSet<TaskKey> {
         let preempting: BTreeSet<u64> = self
             .runs
             .values()
@@ -562,7 +568,7 @@ impl RunnerState {
             .map(|assigned| assigned.worker)
             .collect();
         let starts = || {
-            wanted.iter().filter_map(|&(id, act)| match act {
+            wanted.iter().filter_map(|&(id, act, _)| match act {
                 SchedAction::Start { node } => Some((id, workers[node])),
                 SchedAction::Freeze | SchedAction::Thaw | SchedAction::Requeue => None,
             })
@@ -604,7 +610,12 @@ impl RunnerState {
         }
     }
 
-    fn record_start(&mut self, (id, index): TaskKey, worker: u64) -> Result<Option<(Job, u32, Worker)>> {
+    fn record_start(
+        &mut self,
+        (id, index): TaskKey,
+        worker: u64,
+        shared_gpu: Option<u32>,
+    ) -> Result<Option<(Job, u32, Worker)>> {
         let (Some(worker), Some(entry)) = (self.workers().get(worker), self.active.jobs.get(&id)) else {
             return Ok(None);
         };
@@ -626,7 +637,7 @@ impl RunnerState {
             entry.job = job.clone();
         }
         let run = ActiveAttempt { attempt: job.attempt, ..run };
-        self.runs.insert((id, index), RunningAttempt { run, worker: worker.id });
+        self.runs.insert((id, index), RunningAttempt { run, worker: worker.id, shared_gpu });
         self.workers().adjust_busy(worker.id, 1);
         self.node.schedule().counters.started += 1;
         Ok(Some((job, index, worker)))
@@ -648,9 +659,11 @@ impl RunnerState {
         let ranks = entry.spec.ranks.as_ref().map(|_| {
             let parts = || self.runs.range((job.id, 0)..=(job.id, u32::MAX)).map(|(_, part)| part);
             let workers: Vec<_> = parts().filter_map(|part| self.workers().get(part.worker)).collect();
-            Ranks::new(job, parts().map(|part| part.run.attempt).max().unwrap_or(1), &workers)
+            Ranks::new(job, &entry.spec, parts().map(|part| part.run.attempt).max().unwrap_or(1), &workers)
         });
-        let task = build_task(job, attempt, entry.spec.clone(), target, submitter_env, ranks.as_ref());
+        let mut task = build_task(job, attempt, entry.spec.clone(), target, submitter_env, ranks.as_ref());
+        let shared_gpu = self.runs.get(&id(attempt)).and_then(|assigned| assigned.shared_gpu);
+        task.gpu_share = shared_gpu.map(|id| GpuShare { id, milli: entry.request.need.gpu_milli });
         drop(worker.executor.start(&task));
     }
 
@@ -693,7 +706,9 @@ impl RunnerState {
             let time = Duration::from_millis(run.ran_by(self.now_ms())).min(WRITE_BUFFER_AGE_MAX);
             let is_lost = remote_node.is_some_and(|node| (self.options.was_fenced)(node, time));
             let (exit, cause, reason) = match flushed {
-                _ if reason.starts_with(OUTPUT_LOST) && run.terminate_sent_ms.is_none() => {
+                _ if (reason.starts_with(OUTPUT_LOST) || reason.starts_with(GPU_LOST))
+                    && run.terminate_sent_ms.is_none() =>
+                {
                     (exit, EndCause::Lost, reason)
                 }
                 // Override the exit status, because the program may not have noticed that its writes were

@@ -13,6 +13,7 @@ use kos_core::job::{spec, why_kind};
 use kos_types::{Job, JobId, JobState};
 
 use super::active_jobs::{millis, request};
+use super::hardware;
 use crate::committer::now;
 
 /// The maximum number of waiting jobs listed in `sched/queue`.
@@ -162,6 +163,22 @@ impl Schedule {
         let next = self.tasks.iter().position(waits).filter(|_| job.state == JobState::Running);
         let why = next.and_then(|at| self.why_at(at));
         status.clone() + &why.map(|why| format!("\na replica is waiting: {why}")).unwrap_or_default()
+    }
+
+    /// Returns warnings about the hardware on which a job is running. `spec` is the text of its specification.
+    pub(crate) fn hardware_warnings(&self, job: &Job, spec: &[u8]) -> String {
+        if job.state != JobState::Running {
+            return String::new();
+        }
+        let tasks = || self.tasks.iter().filter(|task| task.request.job == job.id);
+        let (Some(first), Ok(spec)) = (tasks().next(), spec::parse(spec)) else { return String::new() };
+        let used = tasks().filter_map(|task| match task.state {
+            SchedState::Running { node, .. } | SchedState::Frozen { node } => Some(&self.nodes[node]),
+            SchedState::Queued => None,
+        });
+        // A Slurm job that was too large for one machine is distributed, although its script does not say so.
+        let has_ranks = spec.ranks.is_some() || first.request.constraints.spread;
+        hardware::warnings(&first.request, &used.collect::<Vec<_>>(), has_ranks, has_ranks || spec.network)
     }
 
     /// Explains why `job` is waiting. Returns `None` if it was not part of the last round.

@@ -59,6 +59,7 @@ pub(super) fn build_task(
     let submitter_env = with_home(submitter_env, &user, &user_home);
     let env = environment(&spec, (job, attempt, slurm), (&dir, mount), submitter_env, ranks);
     let hosts = ranks.map(|ranks| ranks.hosts(job, &spec)).unwrap_or_default();
+    let local_ranks = ranks.map(|ranks| local_ranks(&spec, ranks, attempt.task)).unwrap_or_default();
     let wrapper = output_wrapper(&spec, attempt, job, (&dir, &worker.name, &user.name));
     let cwd = start_dir.join(spec.slurm.as_ref().and_then(|slurm| slurm.chdir.as_deref()).unwrap_or(""));
     let is_program = spec.kernel.is_none() && !spec.is_wasm;
@@ -102,11 +103,14 @@ pub(super) fn build_task(
         sandbox: spec.sandbox,
         cpu_milli: spec.cpus.map(|cpus| cpus.saturating_mul(1000)),
         mem_bytes: spec.mem_bytes,
-        pids: Some(spec.pids.unwrap_or(DEFAULT_PIDS_MAX)),
+        pids: Some(spec.pids.unwrap_or_else(|| DEFAULT_PIDS_MAX * spec.per_node.unwrap_or(1))),
         reads: spec.reads.into_iter().map(PathBuf::from).chain(kernels).chain(programs).collect(),
         writes,
         network: spec.network,
         gpu_count: spec.gpus,
+        gpu_share: None,
+        devices: Vec::new(),
+        local_ranks,
         gpus: worker.machine.gpus.clone(),
         image,
         hosts,
@@ -116,6 +120,18 @@ pub(super) fn build_task(
             door: String::new(),
         }),
     }
+}
+
+/// Returns the additional variables for each rank in a task. The result is empty unless the job sets `per_node`.
+fn local_ranks(spec: &Spec, ranks: &Ranks, task: u32) -> Vec<Variables> {
+    let variables = |local| {
+        let unset = ranks
+            .rank_variables(task, local)
+            .into_iter()
+            .filter(|(name, _)| value(&spec.env, name).is_none());
+        unset.map(|(name, number)| (name.to_owned(), number.to_string())).collect()
+    };
+    (0..spec.per_node.unwrap_or(0)).map(variables).collect()
 }
 
 /// Whether a job can use `dir` as its working directory. The path is relative to the mount. It must be in
@@ -189,12 +205,13 @@ fn environment(
     if let Some(service) = spec.service.as_ref().filter(|_| value(&spec.env, "PORT").is_none()) {
         set("PORT", service.port.to_string());
     }
-    set("KOS_CPUS", spec.cores().unwrap_or(1).to_string());
+    let per_node = spec.per_node.unwrap_or(1);
+    set("KOS_CPUS", (spec.cores().unwrap_or(1) / per_node).to_string());
     if let Some(kernel) = &spec.kernel {
         set("KOS_DEVICE", kernel.device.name().to_owned());
     }
     if let Some(bytes) = spec.mem_bytes {
-        set("KOS_MEM", bytes.to_string());
+        set("KOS_MEM", (bytes / u64::from(per_node)).to_string());
     }
     if let Some(fuel) = spec.fuel {
         set("KOS_FUEL", fuel.to_string());

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use kos_core::job::sched::{NodeView, Resources, add_host_aliases};
+use kos_core::job::sched::{NodeView, Resources, WHOLE_GPU, add_host_aliases};
 use kos_kernels::{Attempt, Executor, ExecutorEvent, KERNEL, LiveUsage};
 use kos_rpc::cluster_files::DRAINED;
 use kos_rpc::limits::NODES_MAX;
@@ -20,7 +20,8 @@ use kos_types::{Error, JobId, Kind, NodeId, Result, lock};
 use serde::Serialize;
 
 use crate::jobs::agent_lock;
-use crate::jobs::agent_protocol::{AgentInfo, Routes, Serving};
+use crate::jobs::agent_protocol::{AgentInfo, DeviceStatus, GpuOutage, Routes, Serving};
+use crate::jobs::hardware::{self, GPU_SHARING, PER_NODE, normalize_label};
 use crate::sync::change_counter::ChangeCounter;
 
 /// The scheduler label of workers that support container images.
@@ -53,6 +54,8 @@ pub(crate) enum WorkerEvent {
     Event(u64, ExecutorEvent),
     /// The worker has disconnected, and may reconnect. Carries the time of the last contact.
     Disconnected(u64, Instant),
+    /// The worker's devices have changed. Carries the previous and the new state.
+    Devices(u64, Arc<DeviceStatus>, Arc<DeviceStatus>),
 }
 
 /// A connected agent to which attempts can be assigned.
@@ -70,6 +73,8 @@ pub(crate) struct Worker {
     pub(crate) executor: Arc<dyn WorkerExecutor>,
     /// The worker's latest report on its service instances.
     pub(crate) service_report: Option<Arc<Serving>>,
+    /// The worker's latest report on its GPUs and RDMA ports.
+    devices: Arc<DeviceStatus>,
     /// The worker's latest report of the resource usage of each job.
     in_use: Arc<[(u64, LiveUsage)]>,
     /// The number of unfinished attempts assigned to the worker.
@@ -204,6 +209,8 @@ impl Workers {
         table.last += 1;
         let (id, name, running) = (table.last, info.name.clone(), info.running.clone());
         let is_outdated = !is_remote && runs_other_binary(info.pid);
+        let devices = Arc::new(info.devices.clone().unwrap_or_default());
+        table.events.push(WorkerEvent::Devices(id, Arc::default(), Arc::clone(&devices)));
         let (info, executor) = (Arc::new(info), make());
         let worker = Worker {
             id,
@@ -213,6 +220,7 @@ impl Workers {
             is_outdated,
             executor,
             service_report: None,
+            devices,
             in_use: Arc::default(),
             busy: 0,
         };
@@ -235,6 +243,33 @@ impl Workers {
             worker.service_report = Some(Arc::new(serving));
         }
         self.jobs_changed.increase();
+    }
+
+    /// Stores a worker's report on its devices, and wakes the job runner.
+    pub(crate) fn set_devices(&self, id: u64, devices: DeviceStatus) {
+        let (mut table, devices) = (self.table(), Arc::new(devices));
+        let Some(worker) = table.connected.values_mut().find(|worker| worker.id == id) else { return };
+        let previous = std::mem::replace(&mut worker.devices, Arc::clone(&devices));
+        table.events.push(WorkerEvent::Devices(id, previous, devices));
+        drop(table);
+        self.jobs_changed.increase();
+    }
+
+    /// Returns the named worker's latest report on its devices, which is empty if the worker is not connected.
+    pub(crate) fn devices(&self, name: &str) -> Arc<DeviceStatus> {
+        self.table().connected.get(name).map(|worker| Arc::clone(&worker.devices)).unwrap_or_default()
+    }
+
+    /// Returns a status line for each GPU that is out of service and matches the predicate.
+    #[must_use]
+    pub fn gpu_remarks(&self, includes: impl Fn(&GpuOutage) -> bool) -> Vec<String> {
+        let mut remarks = Vec::new();
+        for (name, worker) in &self.table().connected {
+            remarks.extend(
+                worker.devices.gpus_out.iter().filter(|out| includes(out)).map(|out| out.describe(name)),
+            );
+        }
+        remarks
     }
 
     /// Stores a worker's report of its jobs' resource usage.
@@ -282,21 +317,34 @@ impl Workers {
             let capacity = Resources {
                 cpus: u32::try_from(worker.slots()).unwrap_or(u32::MAX),
                 mem_bytes: machine.mem_bytes,
-                gpus: u32::try_from(machine.gpus.len()).unwrap_or(u32::MAX),
+                gpu_milli: u32::try_from(machine.gpus.len()).unwrap_or(u32::MAX).saturating_mul(WHOLE_GPU),
             };
-            let labels = labels.iter().map(|(key, value)| format!("{key}={value}"));
+            let labels = labels.iter().map(|(key, value)| normalize_label(&format!("{key}={value}")));
             let has_kernels = if worker.is_remote { worker.info.has_kernels } else { has_kernels };
             let capabilities = [
                 (has_kernels, KERNEL),
                 (worker.info.has_images, IMAGES),
                 (worker.info.has_ranks, RANKS),
                 (worker.info.has_services, SERVICES),
+                (worker.info.devices.is_some(), PER_NODE),
+                (worker.info.devices.is_some(), GPU_SHARING),
             ];
             let capabilities =
                 capabilities.into_iter().filter(|(has, _)| *has).map(|(_, label)| label.to_owned());
-            let labels = labels.chain(capabilities).collect();
+            let labels =
+                labels.chain(capabilities).chain(hardware::labels(&machine.gpus, &worker.devices)).collect();
             let draining = table.is_draining(worker);
-            (worker.id, NodeView { name: name.clone(), capacity, labels, draining, held: Vec::new() })
+            (
+                worker.id,
+                NodeView {
+                    name: name.clone(),
+                    capacity,
+                    labels,
+                    draining,
+                    held: Vec::new(),
+                    shared_gpus: Vec::new(),
+                },
+            )
         };
         // Skip a worker if the runner has not processed its `Joined` event yet. Until then, the runner does
         // not know which tasks the worker is already running.

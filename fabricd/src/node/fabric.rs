@@ -255,7 +255,8 @@ impl fabric::Jobs for MetadataServer {
         let text = job::text(&*self.state.db, id)?;
         let why = job::why(&job).unwrap_or_else(|| self.state.schedule().why(&job, &text));
         let service = self.state.schedule().service_status(&job);
-        Ok(why + &service + &job::spec_warnings(&*self.state.db, id, &text)?)
+        let hardware = self.state.schedule().hardware_warnings(&job, &text);
+        Ok(why + &service + &hardware + &job::spec_warnings(&*self.state.db, id, &text)?)
     }
 
     fn job_of(&self, dir: Ino) -> Result<Option<JobId>> {

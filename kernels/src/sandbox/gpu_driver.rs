@@ -8,6 +8,7 @@ use std::process::Command;
 
 use super::with_context;
 use crate::image::ImageConfig;
+use crate::{GpuVendor, Task};
 
 const LDCONFIG: &str = "/sbin/ldconfig";
 /// The name prefixes of the NVIDIA driver's libraries. The CUDA toolkit's libraries are not listed, because
@@ -22,6 +23,11 @@ const PROGRAM_DIR: &str = "/run/nvidia/bin";
 const LIBRARY_DIR: &str = "/run/nvidia/lib";
 /// The directory that the startup scripts of an Apptainer image add to `LD_LIBRARY_PATH`.
 const APPTAINER_LIBRARY_DIR: &str = "/.singularity.d/libs";
+
+/// Returns true if the task has an NVIDIA GPU. For other GPUs, the image provides all libraries.
+pub(super) fn is_needed(task: &Task) -> bool {
+    task.gpus.iter().any(|gpu| gpu.vendor == GpuVendor::Nvidia)
+}
 
 /// Returns the files to mount, each as its path in the sandbox and its path on the machine.
 pub(super) fn files(image: &ImageConfig) -> io::Result<Vec<(PathBuf, PathBuf)>> {

@@ -51,17 +51,21 @@ fn set_of(signals: &[Signal]) -> libc::sigset_t {
     unsafe { set.assume_init() }
 }
 
-/// Handles signals until the program exits. Returns its exit status, or 128 plus the number of the signal
-/// that killed it.
-pub(super) fn serve(program: Pid, error_writer: &mut File) -> io::Result<i32> {
+/// Handles signals until all programs have exited or one has failed. After SIGTERM, waits for all of them, so
+/// that each can shut down cleanly.
+///
+/// Returns 0, or the status of the first failure. For a signal, that is 128 plus the signal's number.
+pub(super) fn serve(mut programs: Vec<Pid>, error_writer: &mut File) -> io::Result<i32> {
     close_others(error_writer)?;
     let set = set_of(&SIGNALS);
+    let (mut outcome, mut is_terminating) = (ExitStatus::default(), false);
     loop {
         let mut info = MaybeUninit::<libc::siginfo_t>::zeroed();
         // SAFETY: `set` is initialized, and the `siginfo_t` buffer outlives the call.
         let signal = unsafe { libc::sigwaitinfo(&raw const set, info.as_mut_ptr()) };
         match Signal::from_named_raw(signal) {
             Some(Signal::TERM) => {
+                is_terminating = true;
                 signal_all(Signal::TERM);
                 signal_all(Signal::CONT);
             }
@@ -71,15 +75,22 @@ pub(super) fn serve(program: Pid, error_writer: &mut File) -> io::Result<i32> {
                 // the signal was sent without one.
                 let number = unsafe { info.assume_init().si_value() }.sival_ptr.addr();
                 if let Some(forwarded) = i32::try_from(number).ok().and_then(Signal::from_named_raw) {
-                    // Ignore errors. If the program has exited, SIGCHLD follows.
-                    let _ = kill_process(program, forwarded);
+                    for &program in &programs {
+                        // Ignore errors. If the program has exited, SIGCHLD follows.
+                        let _ = kill_process(program, forwarded);
+                    }
                 }
             }
             Some(THAW) => signal_all(Signal::CONT),
             _ => {
                 while let Some((pid, status)) = wait(WaitOptions::NOHANG)? {
-                    if pid == program {
-                        let (exit, reason) = program::describe_exit(ExitStatus::from_raw(status.as_raw()));
+                    let Some(at) = programs.iter().position(|&program| program == pid) else { continue };
+                    programs.swap_remove(at);
+                    if outcome.success() {
+                        outcome = ExitStatus::from_raw(status.as_raw());
+                    }
+                    if programs.is_empty() || !outcome.success() && !is_terminating {
+                        let (exit, reason) = program::describe_exit(outcome);
                         error_writer.write_all(reason.as_bytes())?;
                         return Ok(exit);
                     }

@@ -73,7 +73,10 @@ pub(super) fn runs_as_launcher_user(task: &Task) -> bool {
 
 /// Returns whether the task needs no rules of its own, and can therefore use a shared, cached ruleset.
 pub(super) fn can_share_rules(task: &Task, sandbox_config: &SandboxConfig) -> bool {
-    !task.has_path_restrictions() && task.gpus.is_empty() && task.home.starts_with(&sandbox_config.mount)
+    !task.has_path_restrictions()
+        && task.gpus.is_empty()
+        && task.devices.is_empty()
+        && task.home.starts_with(&sandbox_config.mount)
 }
 
 impl LandlockRuleset {
@@ -110,8 +113,8 @@ impl LandlockRuleset {
         for name in DEVICES {
             rules.allow_except(&Path::new("/dev").join(name), &[], rules.all)?;
         }
-        for path in gpus::device_nodes(&task.gpus) {
-            rules.allow_except(&path, &[], rules.all)?;
+        for path in gpus::device_nodes(&task.gpus).iter().chain(&task.devices) {
+            rules.allow_except(path, &[], rules.all)?;
         }
         rules.allow(&task.home, rules.all)?;
         let reads = task.reads.iter().map(|path| (path, READ));

@@ -22,6 +22,7 @@ use super::image::OpenedImage;
 use super::users::as_submitter;
 use super::{SandboxConfig, gpu_driver, hosts, readonly, root, with_context};
 use crate::Task;
+use crate::gpus::{Gpu, RENDER_DIR};
 
 /// The path at which jobs can always find kosfs, whatever its actual mount point.
 pub(super) const KOS: &str = "/kos";
@@ -65,7 +66,7 @@ pub(super) fn set_up(
     let mut preserved = preserved_mounts(sandbox_config, task, is_covered)?;
     let proc = with_context("/proc", new_procfs())?;
     if let Some((image, task)) = image.zip(task) {
-        if !task.gpus.is_empty() {
+        if gpu_driver::is_needed(task) {
             for (shown, path) in gpu_driver::files(&image.config)? {
                 preserved.push(DetachedMount::clone_from_path(&shown, &path, false)?);
             }
@@ -99,8 +100,21 @@ pub(super) fn set_up(
     }
     preserved.iter().try_for_each(DetachedMount::attach)?;
     task.map_or(Ok(()), hosts::install)?;
+    task.map_or(Ok(()), hide_other_render_nodes)?;
     with_context("/proc", move_mount(&proc, "", CWD, "/proc", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH))?;
     if task.is_some_and(needs_procfs_protection) { protect_procfs() } else { Ok(()) }
+}
+
+/// Replaces `/dev/dri` with a directory that contains only the task's own GPUs. AMD's runtime skips a GPU whose
+/// device file is missing, but fails to start if Landlock denies access to the file.
+fn hide_other_render_nodes(task: &Task) -> io::Result<()> {
+    let own = task.gpus.iter().filter_map(Gpu::render_node);
+    let own: Vec<_> =
+        own.map(|path| DetachedMount::clone_from_path(&path, &path, true)).collect::<io::Result<_>>()?;
+    if !own.is_empty() {
+        mount_tmpfs(RENDER_DIR.as_ref(), "mode=755,size=1m")?;
+    }
+    own.iter().try_for_each(DetachedMount::attach)
 }
 
 /// Returns whether the system settings in `/proc` must be mounted read-only for this task. This is needed for

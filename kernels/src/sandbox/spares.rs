@@ -41,7 +41,10 @@ impl SpareKind {
     /// sandbox bind-mounts specific files, and those files could change before the task starts.
     pub(super) fn of(task: &Task, sandbox_config: &SandboxConfig) -> Option<Self> {
         let Task { uid, cpu_milli, mem_bytes, pids, .. } = *task;
-        let is_plain = task.image.is_none() && task.service.is_none();
+        let is_plain = task.image.is_none()
+            && task.service.is_none()
+            && task.local_ranks.is_empty()
+            && task.gpus.iter().all(|gpu| gpu.render_node().is_none());
         let is_common =
             task.sandbox == Sandbox::Full && !task.network && !task.has_path_restrictions() && is_plain;
         let gpu_memory = || sandbox_config.gpu_memory().filter(|_| !task.gpus.is_empty());

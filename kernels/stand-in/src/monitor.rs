@@ -2,6 +2,7 @@
 
 use std::ffi::{CStr, c_char, c_int, c_uint, c_ulonglong, c_void};
 use std::fs;
+use std::path::PathBuf;
 
 use crate::driver::{NAME, free_bytes};
 use crate::{put, setting};
@@ -28,6 +29,11 @@ fn minors() -> Vec<c_uint> {
     let mut all: Vec<_> = entries.filter_map(minor).collect();
     all.sort_unstable();
     all
+}
+
+/// Returns whether a test has given the GPU this fault through the `faults` setting.
+fn has_fault(kind: &str, minor: usize) -> bool {
+    setting::<PathBuf>("faults").is_some_and(|dir| dir.join(format!("{kind}-{minor}")).exists())
 }
 
 fn write_string(text: &str, to: *mut c_char, bytes: c_uint) -> c_int {
@@ -68,7 +74,7 @@ extern "C" fn nvmlDeviceGetCount_v2(count: *mut c_uint) -> c_int {
 #[unsafe(no_mangle)]
 extern "C" fn nvmlDeviceGetHandleByIndex_v2(index: c_uint, device: *mut *mut c_void) -> c_int {
     let Some(minor) = minors().get(index as usize).copied() else { return NOT_FOUND };
-    if setting("lost_minor") == Some(minor) {
+    if setting("lost_minor") == Some(minor) || has_fault("lost", minor as usize) {
         return GPU_IS_LOST;
     }
     put(device, (minor as usize + 1) as *mut c_void);
@@ -134,12 +140,12 @@ extern "C" fn nvmlDeviceGetUtilizationRates(_device: *mut c_void, rates: *mut [c
 
 #[unsafe(no_mangle)]
 extern "C" fn nvmlDeviceGetTotalEccErrors(
-    _device: *mut c_void,
+    device: *mut c_void,
     _kind: c_uint,
     _since: c_uint,
     count: *mut c_ulonglong,
 ) -> c_int {
-    put(count, 0);
+    put(count, has_fault("ecc", minor(device)).into());
     SUCCESS
 }
 
@@ -148,5 +154,29 @@ extern "C" fn nvmlDeviceGetMigMode(_device: *mut c_void, now: *mut c_uint, next:
     let mode = setting("parts").unwrap_or(0);
     put(now, mode);
     put(next, mode);
+    SUCCESS
+}
+
+/// NVML's `nvmlFieldValue_t`, with an `unsigned int` as the value.
+#[repr(C)]
+struct FieldValue {
+    field: c_uint,
+    scope: c_uint,
+    times: [i64; 2],
+    value_type: c_uint,
+    result: c_int,
+    value: c_uint,
+}
+
+/// Reports whether rows of memory await remapping. All other fields are 0.
+#[unsafe(no_mangle)]
+extern "C" fn nvmlDeviceGetFieldValues(device: *mut c_void, count: c_uint, fields: *mut FieldValue) -> c_int {
+    const REMAPPED_PENDING: c_uint = 144;
+    const UNSIGNED_INT: c_uint = 1;
+    // SAFETY: the caller passes an array of `count` initialized fields.
+    for field in unsafe { std::slice::from_raw_parts_mut(fields, count as usize) } {
+        let is_set = field.field == REMAPPED_PENDING && has_fault("remap", minor(device));
+        (field.value_type, field.result, field.value) = (UNSIGNED_INT, SUCCESS, is_set.into());
+    }
     SUCCESS
 }

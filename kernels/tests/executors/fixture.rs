@@ -108,6 +108,9 @@ impl ExecutorFixture {
             image: None,
             hosts: Vec::new(),
             service: None,
+            gpu_share: None,
+            devices: Vec::new(),
+            local_ranks: Vec::new(),
         }
     }
 

@@ -69,7 +69,7 @@ pub(crate) fn temporary_files_are_bounded_and_private(fixture: &ExecutorFixture)
 
 /// This test needs no real GPU, because it only checks `CUDA_VISIBLE_DEVICES`.
 pub(crate) fn gpus_have_one_task_at_a_time(fixture: &ExecutorFixture) {
-    let gpu = |minor| Gpu { minor, uuid: format!("GPU-{minor}"), model: "none".to_owned(), mem_bytes: 0 };
+    let gpu = |minor| Gpu { minor, uuid: format!("GPU-{minor}"), ..Gpu::default() };
     let task = |gpu_count, then: &str| {
         let script = format!("echo $CUDA_VISIBLE_DEVICES; {then}");
         Task { gpu_count, gpus: vec![gpu(100), gpu(101)], ..fixture.script(&script) }
@@ -95,7 +95,7 @@ pub(crate) fn gpu_task_can_name_threads_but_not_change_settings(fixture: &Execut
     // applies only to the sandbox's IPC namespace.
     let script = "sh -c 'printf name > /proc/thread-self/comm' && echo named
         true >> /proc/sys/kernel/shmmax || echo protected";
-    let gpu = Gpu { minor: 100, uuid: "GPU-100".to_owned(), model: "none".to_owned(), mem_bytes: 0 };
+    let gpu = Gpu { minor: 100, uuid: "GPU-100".to_owned(), ..Gpu::default() };
     for uid in [crate::fixture::USER, 0] {
         // Run a task without a GPU first, so that the launcher prepares sandboxes for later tasks. Those
         // sandboxes do not mount the system settings in `/proc` read-only. A GPU task that runs as root must

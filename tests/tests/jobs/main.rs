@@ -6,6 +6,7 @@
 
 mod actors;
 mod agents;
+mod devices;
 mod examples;
 mod gpu_programs;
 mod gpus;

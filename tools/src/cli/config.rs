@@ -1,7 +1,7 @@
 //! Reads `/etc/kosfs.toml`, which provides defaults for the options of `kos up`. The command line takes
 //! precedence over the environment, which takes precedence over the file.
 
-use crate::cli::{Args, Failure, Outcome, Up, help};
+use crate::cli::{Args, Failure, Outcome, Up, hardware, help};
 use crate::slurm;
 use clap::builder::ValueHint;
 use clap::error::ErrorKind;
@@ -101,7 +101,10 @@ fn unset_options(name: &str, matches: &ArgMatches) -> Vec<String> {
     let finds = |arg: &Arg| arg.get_long().is_some_and(|key| NODE_SELECTORS.contains(&key));
     let completes = |arg: &&Arg| match name {
         "up" | "init" => arg.get_action().takes_values(),
-        "join" => finds(arg) || has_long_name(arg, "web") || has_long_name(arg, "failure-timeout"),
+        "join" => {
+            finds(arg)
+                || ["web", "failure-timeout"].iter().chain(&hardware::KEYS).any(|key| has_long_name(arg, key))
+        }
         "units" => finds(arg),
         _ => finds(arg) && !arg.get_default_values().is_empty(),
     };

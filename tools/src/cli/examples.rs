@@ -82,7 +82,7 @@ pub(super) const EXAMPLES: &[(&str, &str, &str)] = &[
     ("submit", "Submit a script", "kos submit train.sh"),
     ("submit", "Run a command in the current directory, which must be on kosfs", "kos submit --here -- python3 train.py"),
     ("submit", "Run a command on four cores and wait for it", "kos submit --wait --cpus 4 --mem 8G -- python3 /kos/mem/prepare.py"),
-    ("submit", "Train on eight GPUs, with up to three retries and one output file per rank", "kos submit --ranks 8 --gpus 1 --retries 3 --output %a.out -- python3 /kos/mem/train.py"),
+    ("submit", "Train on eight GPUs, four on each machine, with up to three retries", "kos submit --ranks 8 --per-node 4 --gpus 1 --retries 3 -- python3 /kos/mem/train.py"),
     ("ps", "List queued and running jobs", "kos ps"),
     ("ps", "List the failed jobs of one user", "kos ps --is failed,lost --user ann"),
     ("logs", "Follow the output of job 12", "kos logs -f 12"),

@@ -10,6 +10,7 @@
 pub(crate) mod config;
 mod examples;
 mod files;
+pub(crate) mod hardware;
 pub(crate) mod help;
 mod node;
 mod output;

@@ -1,5 +1,6 @@
 //! Options of the commands that start, stop and administer nodes.
 
+use super::hardware::HardwareArgs;
 use super::values::{parse_address, parse_size};
 use super::{Failure, MOUNT_DEFAULT, Outcome};
 use crate::cluster::rack;
@@ -37,6 +38,8 @@ pub(crate) struct Up {
     /// Memory to reserve on each GPU for caching sealed (immutable) files, such as 40G
     #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "0")]
     pub(crate) tier_gpu: u64,
+    #[command(flatten)]
+    pub(crate) hardware: HardwareArgs,
     /// Name of this machine's rack. With three or more racks, kosfs places data and metadata so that they survive the
     /// loss of one rack. Pass '' to remove the setting
     #[arg(long, value_name = "NAME", value_parser = rack::parse)]
@@ -116,6 +119,8 @@ pub(crate) struct Join {
     /// Memory to reserve on each GPU for caching sealed (immutable) files, such as 40G
     #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "0")]
     pub(crate) tier_gpu: u64,
+    #[command(flatten)]
+    pub(crate) hardware: HardwareArgs,
 }
 
 #[derive(Debug, clap::Args)]

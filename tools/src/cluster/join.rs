@@ -30,6 +30,7 @@ use crate::node::console;
 use crate::node::data_dir::{DataDir, DataDirCondition};
 use crate::node::fstab;
 use crate::node::gpu_memory;
+use crate::node::hardware;
 use crate::node::memory_tier;
 use crate::node::mount_point;
 use crate::node::nodes;
@@ -108,6 +109,7 @@ fn join_cluster(args: &cli::Join) -> Outcome {
             )));
         }
         let _lock = data_dir.lock()?;
+        hardware::store(&data_dir, &args.hardware)?;
         rack::store(&data_dir, args.rack.as_deref())?;
         failure_timeout::store(&data_dir, args.failure_timeout)?;
         return joined.set_cluster_address(&data_dir, host)?.up(&data_dir, args.tier_ram);
@@ -136,6 +138,7 @@ fn join_cluster(args: &cli::Join) -> Outcome {
     fstab::check_mounted(std::iter::once(&data_dir), data_dir.condition()? != DataDirCondition::Initialized)?;
     data_dir.create()?;
     let _lock = data_dir.lock()?;
+    hardware::store(&data_dir, &args.hardware)?;
     rack::store(&data_dir, args.rack.as_deref())?;
     failure_timeout::store(&data_dir, args.failure_timeout)?;
     let tier_ram = memory_tier::size(&data_dir, &[], args.tier_ram)?;
@@ -160,6 +163,7 @@ fn after_lost_leadership(data_dir: &DataDir, host: &str, args: &cli::Join) -> Ou
              and repeat this command"
         )));
     }
+    hardware::store(data_dir, &args.hardware)?;
     nodes::stop(nodes::local(data_dir)?)?;
     rejoin::run_at(data_dir, &mount, &resolve(host)?)?
         .start(data_dir, memory_tier::size(data_dir, &[], args.tier_ram)?)

@@ -73,7 +73,11 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
                 value: "SIZE",
                 help: "Memory limit per task, including its /tmp, such as 512M or 2G",
             },
-            JobOption { key: "gpus", value: "N", help: "GPUs per task, for its exclusive use [default: 0]" },
+            JobOption {
+                key: "gpus",
+                value: "N",
+                help: "GPUs per task, for its exclusive use, or a fraction of a shared GPU, such as 0.25 [default: 0]",
+            },
             JobOption {
                 key: "pids",
                 value: "N",
@@ -113,6 +117,11 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
                 value: "N",
                 help: "Run N ranks of a distributed program, with $RANK, $WORLD_SIZE and $MASTER_ADDR set \
                        as PyTorch expects. If one rank fails, all ranks stop",
+            },
+            JobOption {
+                key: "per-node",
+                value: "N",
+                help: "Run the ranks in groups of N that share a machine, a sandbox and their GPUs [default: 1]",
             },
         ],
     ),
@@ -263,7 +272,8 @@ mod tests {
         // kernels apply only to jobs without a command.
         let is_option = |key: &&str| !["command", "args"].contains(key) && !KERNEL_KEYS.contains(key);
         let mut keys: Vec<&str> = KEYS.split(", ").filter(is_option).collect();
-        let mut options: Vec<&str> = job_options().map(|(_, option)| option.key).collect();
+        let mut options: Vec<String> =
+            job_options().map(|(_, option)| option.key.replace('-', "_")).collect();
         keys.sort_unstable();
         options.sort_unstable();
         assert_eq!(options, keys);

@@ -14,6 +14,7 @@ pub(crate) mod down;
 pub(crate) mod flush;
 pub(crate) mod fstab;
 pub(crate) mod gpu_memory;
+pub(crate) mod hardware;
 pub(crate) mod memory_tier;
 pub(crate) mod mount_point;
 pub(crate) mod nodes;

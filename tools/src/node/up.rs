@@ -13,6 +13,7 @@ use crate::node::disk;
 use crate::node::down::clean_leftovers;
 use crate::node::fstab;
 use crate::node::gpu_memory;
+use crate::node::hardware;
 use crate::node::memory_tier;
 use crate::node::mount_point;
 use crate::node::nodes;
@@ -78,6 +79,7 @@ fn up(args: &cli::Up) -> Outcome {
                 "this machine is a member of a cluster; to restore a backup, run: kos recover --from-backup",
             ));
         }
+        hardware::store(&data_dirs[0], &args.hardware)?;
         rack::store(&data_dirs[0], args.rack.as_deref())?;
         failure_timeout::store(&data_dirs[0], args.failure_timeout)?;
         return LocalMembership::resume(&data_dirs[0], args)
@@ -90,6 +92,7 @@ fn up(args: &cli::Up) -> Outcome {
 
     let _lock = init_and_lock(&mut data_dirs, &mount)?;
     let node = &data_dirs[0];
+    hardware::store(node, &args.hardware)?;
     rack::store(node, args.rack.as_deref())?;
     failure_timeout::store(node, args.failure_timeout)?;
     let members = nodes::cluster(node)?.members.len();

@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 use kos_types::{Job, JobId, Result, Time, Usage, utc};
 
 use super::read;
+use super::sched::WHOLE_GPU;
 use super::spec::{self, Spec};
 use crate::record::RecordReader;
 use crate::txn::Txn;
@@ -45,8 +46,17 @@ pub(super) fn store_task_resources<T: MetadataRead>(txn: &mut Txn<'_, T>, id: Jo
     txn.tables.put(keys::job_need(id), encode(need(spec)));
 }
 
-fn need(spec: &Spec) -> [u64; 3] {
-    [spec.cores().unwrap_or(1).into(), spec.gpus.into(), spec.mem_bytes.unwrap_or(0)]
+/// Returns `[cores, whole GPUs, memory bytes, thousandths of a GPU]`. Release 0.1.0 uses only the first three.
+fn need(spec: &Spec) -> [u64; 4] {
+    [spec.cores().unwrap_or(1).into(), spec.gpus.into(), spec.mem_bytes.unwrap_or(0), spec.gpu_milli().into()]
+}
+
+fn decode_need(record: &[u8]) -> Result<[u64; 4]> {
+    if record.len() > size_of::<[u64; 3]>() {
+        return decode(record);
+    }
+    let [cores, gpus, mem_bytes] = decode(record)?;
+    Ok([cores, gpus, mem_bytes, gpus.saturating_mul(WHOLE_GPU.into())])
 }
 
 /// Adds one run (attempt) of a task to the usage totals of the job's owner. `began` is the time at which the
@@ -57,11 +67,11 @@ pub(super) fn charge_attempt<T: MetadataRead>(
     began: Time,
     usage: Usage,
 ) -> Result<()> {
-    let [cores, gpus, mem_bytes] = match txn.tables.get(&keys::job_need(job.id))? {
-        Some(record) => decode(&record)?,
+    let [cores, _, mem_bytes, gpu_milli] = match txn.tables.get(&keys::job_need(job.id))? {
+        Some(record) => decode_need(&record)?,
         // An older kosfs version accepted this job and stored no resource record. Parse the resources from
         // the job file instead.
-        None => spec::parse(&read::text(&txn.tables, job.id)?).map_or([1, 0, 0], |spec| need(&spec)),
+        None => spec::parse(&read::text(&txn.tables, job.id)?).map_or([1, 0, 0, 0], |spec| need(&spec)),
     };
     let millis = |time: Time| time.secs.saturating_mul(1000).saturating_add((time.nanos / 1_000_000).into());
     // If the clock went backwards, count the duration as zero.
@@ -69,7 +79,8 @@ pub(super) fn charge_attempt<T: MetadataRead>(
     let mib = if mem_bytes > 0 { mem_bytes } else { usage.mem_bytes } >> 20;
     let key = keys::job_usage(&utc(txn.now.secs)[..MONTH_LEN], job.submitter.uid, job.submitter.gid);
     let had = txn.tables.get(&key)?.map_or(Ok([0; 4]), |record| decode(&record))?;
-    let more = [1, cores.saturating_mul(ran_ms), gpus.saturating_mul(ran_ms), mib.saturating_mul(ran_ms)];
+    let gpu_ms = gpu_milli.saturating_mul(ran_ms) / u64::from(WHOLE_GPU);
+    let more = [1, cores.saturating_mul(ran_ms), gpu_ms, mib.saturating_mul(ran_ms)];
     let sums: [u64; 4] = core::array::from_fn(|at| had[at].saturating_add(more[at]));
     txn.tables.put(key, encode(sums));
     Ok(())
@@ -122,4 +133,16 @@ fn account(key: &[u8]) -> Option<(UsageAccount, Vec<u8>)> {
     let below =
         key[..below].iter().copied().chain([key[below] - 1]).chain(key[below + 1..].iter().map(|_| u8::MAX));
     Some((account, below.collect()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resource_records_count_fractions_and_older_records_whole_gpus() {
+        let spec = spec::parse(b"command = 'true'\ngpus = 0.25\n").expect("valid");
+        assert_eq!(decode_need(&encode(need(&spec))), Ok([1, 1, 0, 250]));
+        assert_eq!(decode_need(&encode([4, 2, 9])), Ok([4, 2, 9, 2000]));
+    }
 }

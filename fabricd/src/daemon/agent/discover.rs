@@ -7,6 +7,7 @@ use std::str::FromStr;
 
 use fabricd::agent_protocol::WorkerResources;
 use fabricd::{gpus, machine};
+use kos_kernels::{Gpu, HardwareSettings};
 use kos_types::{Error, Result};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
@@ -46,24 +47,34 @@ impl MachineSlice {
 
 /// Returns the resources that the agent offers to the scheduler. By default, that is the whole machine. If
 /// the agent is limited to a part of the machine, this also pins the process to that part's cores.
-pub(super) fn claim_resources(part: Option<MachineSlice>) -> Result<WorkerResources> {
-    let Some(part) = part else { return Ok(whole_machine()) };
+pub(super) fn claim_resources(
+    part: Option<MachineSlice>,
+    settings: &HardwareSettings,
+) -> Result<WorkerResources> {
+    let gpus = gpus::offered(settings.gpu_vendor);
+    if part.is_none() && settings.cpus.is_none() {
+        return Ok(whole_machine(gpus));
+    }
+    let part = part.unwrap_or(MachineSlice { number: 0, total: 1 });
     let failed = |e: rustix::io::Errno| Error::io("cores", &e.into());
     let usable = sched_getaffinity(None).map_err(failed)?;
-    let all: Vec<usize> = (0..CpuSet::MAX_CPU).filter(|&core| usable.is_set(core)).collect();
+    let all: Vec<usize> = (0..CpuSet::MAX_CPU)
+        .filter(|&core| usable.is_set(core))
+        .take(settings.cpus.map_or(usize::MAX, usize::from))
+        .collect();
     let cores = part.share(&all, true);
     let mut own = CpuSet::new();
     cores.iter().for_each(|&core| own.set(core));
     sched_setaffinity(None, &own).map_err(failed)?;
     let mem_bytes = memory() / part.total as u64;
-    Ok(WorkerResources { cores, mem_bytes, disks: disks(), gpus: part.share(&gpus::find(), false) })
+    Ok(WorkerResources { cores, mem_bytes, disks: disks(), gpus: part.share(&gpus, false) })
 }
 
 /// Returns the resources of the whole machine. Reports at least two cores, so that even a single-core machine
 /// runs two jobs at once.
-fn whole_machine() -> WorkerResources {
+fn whole_machine(gpus: Vec<Gpu>) -> WorkerResources {
     let cores = std::thread::available_parallelism().map_or(2, |cores| cores.get().max(2));
-    WorkerResources { cores: (0..cores).collect(), mem_bytes: memory(), disks: disks(), gpus: gpus::find() }
+    WorkerResources { cores: (0..cores).collect(), mem_bytes: memory(), disks: disks(), gpus }
 }
 
 /// Returns the labels that every worker has: its host name and CPU architecture.

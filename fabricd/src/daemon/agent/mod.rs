@@ -10,9 +10,11 @@
 //! - `colocated` supports agents that reach their daemon through a local socket.
 //! - `remote` supports agents that use the network.
 //! - `mount_probe` and `output` check the mount that jobs write to.
+//! - `devices` watches the GPUs and RDMA ports.
 //! - `services` proxies connections to service instances.
 
 mod colocated;
+mod devices;
 mod discover;
 mod measure;
 mod mount_probe;
@@ -38,16 +40,19 @@ use fabricd::agent_protocol::{
 };
 use kos_kernels::launch::now;
 use kos_kernels::{
-    Attempt, AttemptCommand, Ended, Executor as _, ExecutorEvent, KERNEL, LiveUsage, NativeExecutor,
+    Attempt, AttemptCommand, Ended, Executor as _, ExecutorEvent, HardwareSettings, KERNEL, LiveUsage,
+    NativeExecutor,
 };
 use kos_rpc::{Address, AgentConnection, ConnectError, Identity};
 use kos_types::{Error, FailureTimeout, Kind, Result, detection_time};
+use rustix::thread::{sched_getaffinity, sched_setaffinity};
 use signal_hook::consts::SIGTERM;
 use signal_hook::iterator::Signals;
 
 pub(crate) use supervisor::supervise;
 
 use colocated::ColocatedDaemon;
+use devices::{DeviceCheck, DeviceMonitor};
 use discover::MachineSlice;
 use mount_probe::MountMonitor;
 use services::ServiceProxy;
@@ -125,6 +130,7 @@ enum AgentEvent {
     /// A task has ended, and the check of its output has finished. The output is either committed or known to
     /// be lost.
     Verified(Ended),
+    DevicesChecked(DeviceCheck),
     Signal,
     /// The health of a local service instance has changed.
     ServicesChanged,
@@ -147,6 +153,8 @@ struct LeaderLink {
     serving: Option<Serving>,
     /// Whether the leader has asked for reports of the jobs' resource usage.
     wants_usage: bool,
+    /// Whether the leader has asked for reports on the GPUs and RDMA ports.
+    watches_devices: bool,
 }
 
 struct Agent {
@@ -156,6 +164,7 @@ struct Agent {
     about: AgentInfo,
     launcher: NativeExecutor,
     services: ServiceProxy,
+    devices: DeviceMonitor,
     events: Sender<AgentEvent>,
     link: Option<LeaderLink>,
     /// The time at which the agent began to wait for a leader. `None` while the agent is registered with a
@@ -178,6 +187,13 @@ enum DaemonLocation {
 }
 
 impl DaemonLocation {
+    fn data_dir(&self) -> &Path {
+        match self {
+            Self::Colocated(colocated) => colocated.state(),
+            Self::Remote(remote) => &remote.state,
+        }
+    }
+
     /// Whether the daemon is local and no other machine could take over from it.
     fn is_standalone(&self) -> bool {
         matches!(self, Self::Colocated(colocated) if colocated.is_standalone())
@@ -196,6 +212,9 @@ struct RemoteDaemon {
 struct AssignedAttempt {
     began: Option<Instant>,
     ended: Option<Ended>,
+    needs_gpus: bool,
+    /// The scheduler's ID for the GPU of which the attempt has a fraction.
+    shared_gpu: Option<u32>,
     /// The total time for which this task's processes have been frozen, excluding the current freeze. If the
     /// task is frozen now, the `frozen_since` field says when that began.
     frozen_for: Duration,
@@ -223,7 +242,11 @@ impl AssignedAttempt {
 pub(crate) fn run(args: Args) -> Result<()> {
     let (remote, next) = (args.remote_state_dir(), args.next.clone());
     let work = || {
+        let failed = |e: rustix::io::Errno| Error::io("cores", &e.into());
+        let cores = sched_getaffinity(None).map_err(failed)?;
         let ended = work(args);
+        // Restore the CPU affinity, so that an agent that replaces this process can choose from all cores again.
+        sched_setaffinity(None, &cores).map_err(failed)?;
         // The agent has stopped, so start its replacement if there is one. `kos` requests a replacement by
         // writing a command line to the file that `--next` names. To stop the agent for good, `kos` deletes
         // that file first.
@@ -236,8 +259,9 @@ pub(crate) fn run(args: Args) -> Result<()> {
     }
 }
 
-fn work(args: Args) -> Result<()> {
-    let (server, mut daemon) = match (&args.socket, &args.cluster, args.remote_state_dir()) {
+/// Returns the address of the leader, and how the agent reaches it.
+fn locate_daemon(args: &Args) -> Result<(Address, DaemonLocation)> {
+    Ok(match (&args.socket, &args.cluster, args.remote_state_dir()) {
         (Some(socket), ..) => (
             Address::local_node(socket.clone())?,
             DaemonLocation::Colocated(ColocatedDaemon::new(socket, args.mount.clone())),
@@ -251,10 +275,16 @@ fn work(args: Args) -> Result<()> {
         }
         // Not reached: clap requires either `--socket` or `--cluster`.
         _ => return Err(Error::new(Kind::Invalid, "agent: no node was specified")),
-    };
+    })
+}
+
+fn work(args: Args) -> Result<()> {
+    let (server, mut daemon) = locate_daemon(&args)?;
+    let settings =
+        HardwareSettings::load(daemon.data_dir()).map_err(|e| Error::io(HardwareSettings::FILE, &e))?;
     // `claim_resources` may set the CPU affinity. Call it before starting any thread, so that all threads and
     // child processes inherit the affinity.
-    let machine = discover::claim_resources(args.part)?;
+    let machine = discover::claim_resources(args.part, &settings)?;
     // Raise the open-file limit, because the service proxy needs many file descriptors. This does not affect
     // jobs, whose limit is set separately.
     if let Err(e) = super::process::raise_open_file_limit() {
@@ -274,6 +304,10 @@ fn work(args: Args) -> Result<()> {
             None
         }
     };
+    let checks = events.clone();
+    let checked = move |check| drop(checks.send(AgentEvent::DevicesChecked(check)));
+    let devices =
+        DeviceMonitor::start(daemon.data_dir().to_owned(), settings, machine.gpus.clone(), checked)?;
     let ends = events.clone();
     // The receiver may already be gone during shutdown.
     let report = move |event| drop(ends.send(AgentEvent::Launcher(event)));
@@ -301,6 +335,8 @@ fn work(args: Args) -> Result<()> {
         has_ranks,
         has_services,
         measures: true,
+        devices: None,
+        shared_gpus: Vec::new(),
         verifies_output: matches!(daemon, DaemonLocation::Remote(_)),
         running,
     };
@@ -315,6 +351,7 @@ fn work(args: Args) -> Result<()> {
         about,
         launcher,
         services,
+        devices,
         events,
         link: None,
         disconnected_since,
@@ -353,6 +390,8 @@ impl Agent {
             let rest = RENEWAL_INTERVAL.saturating_sub(self.renewed.elapsed());
             if rest.is_zero() {
                 self.renew()?;
+                self.devices.reload_drained()?;
+                self.report_devices();
                 self.services.update_listeners(|| self.daemon.is_standalone());
             }
             self.report_services();
@@ -369,7 +408,19 @@ impl Agent {
                 }
                 Ok(AgentEvent::Launcher(ExecutorEvent::Ended(ended))) => {
                     self.services.ended(ended.attempt);
-                    self.verify(ended)?;
+                    if ended.exit != 0
+                        && self.attempts.get(&ended.attempt).is_some_and(|assigned| assigned.needs_gpus)
+                    {
+                        self.devices.request_check(Some(ended))?;
+                    } else {
+                        self.verify(ended)?;
+                    }
+                }
+                Ok(AgentEvent::DevicesChecked(check)) => {
+                    let failed = self.devices.update(check, &self.launcher.assigned_gpus());
+                    // Report a faulty GPU before the attempts that failed on it, so that they restart elsewhere.
+                    self.report_devices();
+                    failed.into_iter().try_for_each(|ended| self.verify(ended))?;
                 }
                 Ok(AgentEvent::Verified(ended)) => {
                     // If the mount failed during the job, exit without reporting the result, so that the task
@@ -479,6 +530,12 @@ impl Agent {
         let (requested_at, awaiting_since) = (now(), Some(Instant::now()));
         self.about.running =
             self.attempts.iter().map(|(&attempt, assigned)| (attempt, assigned.frozen_for())).collect();
+        self.about.shared_gpus = self
+            .attempts
+            .iter()
+            .filter_map(|(&attempt, assigned)| Some((attempt, assigned.shared_gpu?)))
+            .collect();
+        self.about.devices = Some(self.devices.status(&self.launcher.assigned_gpus()));
         let connection = match AgentConnection::connect(
             &self.server,
             &Json(&self.about),
@@ -506,6 +563,7 @@ impl Agent {
             has_services: false,
             serving: None,
             wants_usage: false,
+            watches_devices: false,
         });
         Ok(())
     }
@@ -550,6 +608,17 @@ impl Agent {
         if link.serving.as_ref() != Some(&serving) {
             link.serving = Some(serving.clone());
             self.send(AgentMessage::Serving(serving));
+        }
+    }
+
+    /// Reports the state of the GPUs and RDMA ports to the leader if it has changed.
+    fn report_devices(&mut self) {
+        let status = self.devices.status(&self.launcher.assigned_gpus());
+        if self.link.as_ref().is_some_and(|link| link.watches_devices)
+            && self.about.devices.as_ref() != Some(&status)
+        {
+            self.about.devices = Some(status.clone());
+            self.send(AgentMessage::Devices(status));
         }
     }
 
@@ -614,12 +683,18 @@ impl Agent {
                 }
                 self.attempts.insert(
                     task.attempt,
-                    AssignedAttempt { began: Some(Instant::now()), ..AssignedAttempt::default() },
+                    AssignedAttempt {
+                        began: Some(Instant::now()),
+                        needs_gpus: task.gpu_count > 0,
+                        shared_gpu: task.gpu_share.map(|share| share.id),
+                        ..AssignedAttempt::default()
+                    },
                 );
                 if let Some(service) = &mut task.service {
                     self.services.start(task.attempt, service)?;
                     self.services.update_listeners(|| self.daemon.is_standalone());
                 }
+                self.devices.equip(&mut task, self.link.as_ref().is_some_and(|link| link.watches_devices))?;
                 self.launcher.start(&task)?;
             }
             LeaderMessage::Stop(attempt, how) => {
@@ -628,7 +703,11 @@ impl Agent {
                 }
                 self.launcher.stop(attempt, how)?;
             }
-            LeaderMessage::Recorded(attempt) => drop(self.attempts.remove(&attempt)),
+            LeaderMessage::Recorded(attempt) => {
+                self.attempts.remove(&attempt);
+                self.launcher.recorded(attempt);
+            }
+            LeaderMessage::WatchDevices => self.link.iter_mut().for_each(|link| link.watches_devices = true),
             LeaderMessage::Services(routes) => {
                 self.link.iter_mut().for_each(|link| link.has_services = true);
                 self.services.set_routes(routes);

@@ -5,9 +5,9 @@
 
 use alloc::collections::BTreeMap;
 use alloc::format;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 
-use super::resources::ResourceVector;
+use super::resources::{ResourceVector, WHOLE_GPU, format_gpus};
 use super::view::{NodeView, SchedRequest, SchedState, SchedTask};
 use crate::quotas::{QuotaOwner, QuotaVector, Quotas};
 
@@ -70,12 +70,16 @@ impl<'a> QuotaAccounts<'a> {
         let mut total = QuotaVector::default();
         let held = || nodes.iter().flat_map(|node| &node.held);
         let has = nodes.iter().map(|node| &node.capacity).chain(held().map(|(_, held)| held));
-        has.for_each(|has| add(&mut total, sum(has.amount(), 0)));
+        has.for_each(|has| add(&mut total, sum(has.exclusive().amount(), 0)));
+        // Quotas are set in whole GPUs, but usage is counted in thousandths.
+        total[2] /= i64::from(WHOLE_GPU);
+        let in_thousandths =
+            |[cpus, mem, gpus, tasks]: QuotaVector| [cpus, mem, gpus.saturating_mul(WHOLE_GPU.into()), tasks];
         let requests = items.iter().map(|item| item.request).chain(held().map(|(request, _)| &**request));
         for owner in requests.flat_map(owners) {
             if let Some(quota) = quotas.of(owner) {
                 let new = || QuotaAccount {
-                    limit: quota.limits(total),
+                    limit: in_thousandths(quota.limits(total)),
                     in_use: QuotaVector::default(),
                     reserved: QuotaVector::default(),
                 };
@@ -193,7 +197,7 @@ impl<'a> QuotaAccounts<'a> {
             };
             let unit = ["cpus", "MiB of memory", "gpus", "tasks"][at];
             let [limit, in_use, need] =
-                [account.limit, account.in_use, need].map(|sum| if at == 1 { sum[at] >> 20 } else { sum[at] });
+                [account.limit, account.in_use, need].map(|sum| match at { 1 => (sum[at] >> 20).to_string(), 2 => format_gpus(sum[at]), _ => sum[at].to_string(), });
             Some(format!(
                 "sched/quotas: {whose} may use {limit} {unit} at once; {in_use} are in use, and this job needs {need}"
             ))

@@ -15,7 +15,7 @@ use super::hosts::nodes_on_host;
 use super::memory::SchedulerMemory;
 use super::placement::NodeAllocator;
 use super::policy::SchedulingPolicy;
-use super::resources::ResourceVector;
+use super::resources::{ResourceVector, format_gpus};
 use super::view::{NodeView, SchedState, SchedTask};
 use super::{gang, order};
 
@@ -90,7 +90,7 @@ pub fn reasons(
             let until = utc(i64::try_from(until_ms.div_ceil(1000)).unwrap_or(i64::MAX));
             format!("it waits for {node}, which has cached its input data, until {until}Z at the latest")
         } else if let Some(best) = best {
-            let shortage = describe_shortage(item.missing(), allocator.free[best]);
+            let shortage = describe_shortage(item.missing(), allocator.free_for(item.request, best));
             let starts_ms = starts_ms.filter(|starts| *starts > now_ms);
             let runs_ms = memory.learned_ms(&item.request.workload);
             explain_queued(
@@ -142,7 +142,7 @@ fn explain_unschedulable(item: &SchedTask<'_>, nodes: &[NodeView]) -> String {
     let Some(largest) = nodes.iter().max_by_key(|node| node.capacity) else {
         return "there is no node".into();
     };
-    if item.request.need.gpus > 0 && nodes.iter().all(|node| node.capacity.gpus == 0) {
+    if item.request.need.gpu_milli > 0 && nodes.iter().all(|node| node.capacity.gpu_milli == 0) {
         return "it needs a GPU, and no node has one".into();
     }
     let is_nowhere = |label: &&String| !nodes.iter().any(|node| node.labels.contains(label));
@@ -179,7 +179,8 @@ fn describe_shortage(need: ResourceVector, free: ResourceVector) -> Option<Strin
     let (need, free) = (need.0[at], free.0[at].max(0));
     Some(match at {
         1 => format!("needs {} MiB, {} are free", (need + (1 << 20) - 1) >> 20, free >> 20),
-        _ => format!("needs {need} {}, {free} are free", ["cpus", "", "gpus"][at]),
+        2 => format!("needs {} gpus, {} are free", format_gpus(need), format_gpus(free)),
+        _ => format!("needs {need} cpus, {free} are free"),
     })
 }
 

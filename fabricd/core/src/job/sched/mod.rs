@@ -34,6 +34,7 @@ mod policy;
 mod priority;
 mod reserve;
 mod resources;
+mod shared_gpus;
 pub mod sim;
 mod swap;
 mod view;
@@ -54,7 +55,8 @@ pub use policy::{QueueOrder, SchedulingPolicy};
 pub use priority::PriorityConfig;
 pub use reserve::CpuReservation;
 pub(crate) use reserve::{NEEDS_END, NEEDS_RESOURCES};
-pub use resources::Resources;
+pub use resources::{Resources, WHOLE_GPU, format_gpus};
+pub use shared_gpus::SharedGpu;
 pub use view::{
     CachedInput, Decision, NodeView, PlacementConstraints, Preempt, Round, SchedAction, SchedRequest,
     SchedState, SchedTask,

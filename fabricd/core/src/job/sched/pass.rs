@@ -25,7 +25,7 @@ use super::view::{
 ///
 /// - the resources that it needs;
 /// - its time limit;
-/// - its user, but only if the policy reserves cores for some users;
+/// - its user, but only if the policy reserves cores for some users or the task shares a GPU;
 /// - its job, but only if the job has placement constraints or its tasks must start together.
 ///
 /// Data locality is not included, because it does not affect whether a task fits.
@@ -124,11 +124,12 @@ pub(super) fn run_pass<'a>(
     (pass.decisions, pass.locality.waits)
 }
 
-/// Returns the resources that preempting a task releases. A frozen task releases only its cores.
+/// Returns the resources that preempting a task releases. A frozen task releases only its cores. A fraction of a
+/// GPU is not counted, because other tasks may still be using that GPU.
 fn freed(request: &SchedRequest) -> ResourceVector {
     match request.preempt {
         Preempt::Freeze => request.need.amount().cpus(),
-        Preempt::Requeue | Preempt::Never => request.need.amount(),
+        Preempt::Requeue | Preempt::Never => request.need.exclusive().amount(),
     }
 }
 
@@ -139,7 +140,7 @@ impl SchedulingPass<'_> {
             (SchedAction::Thaw, SchedState::Frozen { node }) => self.frozen[node] -= 1,
             _ => {}
         }
-        self.decisions.push(Decision { item, action: act });
+        self.decisions.push(Decision { item, action: act, shared_gpu: None });
     }
 
     /// Returns true if a gang is only partly running. A gang is a job whose tasks must run together. If some
@@ -153,7 +154,8 @@ impl SchedulingPass<'_> {
         let rest = (0..self.items.len()).filter(|&at| {
             self.items[at].state != SchedState::Queued && self.is_broken(self.items[at].request)
         });
-        self.decisions = rest.map(|item| Decision { item, action: SchedAction::Requeue }).collect();
+        self.decisions =
+            rest.map(|item| Decision { item, action: SchedAction::Requeue, shared_gpu: None }).collect();
     }
 
     /// Decides whether a running task keeps running. Freezes the task if its owner's core quota is used up.
@@ -211,7 +213,7 @@ impl SchedulingPass<'_> {
         let tasks =
             self.gangs.get_mut(&request.job).map_or_else(|| vec![at], |gang| core::mem::take(&mut gang.0));
         let alone = tasks.len() == 1 && request.constraints == PlacementConstraints::default();
-        let uid = (!self.policy.reservations.is_empty()).then_some(request.uid);
+        let uid = (!self.policy.reservations.is_empty() || request.need.shares_gpu()).then_some(request.uid);
         let shape = (request.need.amount(), request.limit_ms, uid, (!alone).then_some(request.job));
         if tasks.is_empty()
             || self.started_early.contains(&at)
@@ -255,10 +257,9 @@ impl SchedulingPass<'_> {
     /// The caller must have checked that the task fits.
     pub(super) fn start_on(&mut self, at: usize, node: usize) {
         let request = self.items[at].request;
-        self.allocator.allocate(request, node, request.need.amount());
-        self.allocator.count_tasks(request, node, 1);
+        let shared_gpu = self.allocator.start(request, node);
         self.accounts.start(request, 1);
-        self.decide(at, SchedAction::Start { node });
+        self.decisions.push(Decision { item: at, action: SchedAction::Start { node }, shared_gpu });
     }
 
     /// Returns true if no reservation keeps the given task off the node. A node can be reserved for another
@@ -326,12 +327,13 @@ impl SchedulingPass<'_> {
     /// Rolls back the decisions in `self.decisions[before..]`. This is needed when a job's tasks must start
     /// together, but only some of them fit.
     fn undo(&mut self, before: usize) {
-        for Decision { item: at, action: act } in self.decisions.split_off(before).into_iter().rev() {
+        for Decision { item: at, action: act, shared_gpu } in
+            self.decisions.split_off(before).into_iter().rev()
+        {
             let request = self.items[at].request;
             let victim_node = match (act, self.items[at].state) {
                 (SchedAction::Start { node }, _) => {
-                    self.allocator.allocate(request, node, ResourceVector::default() - request.need.amount());
-                    self.allocator.count_tasks(request, node, -1);
+                    self.allocator.undo_start(request, node, shared_gpu);
                     self.accounts.start(request, -1);
                     continue;
                 }

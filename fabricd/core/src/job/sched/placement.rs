@@ -8,7 +8,8 @@ use kos_types::JobId;
 
 use super::policy::SchedulingPolicy;
 use super::reserve::PlacedReservation;
-use super::resources::ResourceVector;
+use super::resources::{ResourceVector, WHOLE_GPU};
+use super::shared_gpus::{self, SharedGpu};
 use super::view::{CachedInput, NodeView, SchedRequest, SchedState, SchedTask};
 
 /// The strategy for choosing among the nodes on which a task fits.
@@ -26,6 +27,7 @@ pub enum PlacementStrategy {
 /// The fixed-point value that represents 1.0 when nodes are scored. A node's score is a sum of fractions, one
 /// per resource.
 const SCALE: i64 = 1 << 20;
+const ONE_GPU: ResourceVector = ResourceVector([0, 0, WHOLE_GPU as i64]);
 
 /// Tracks each node's free resources while a scheduling round places tasks. Also counts the tasks on each
 /// node, for checking affinity rules.
@@ -34,7 +36,11 @@ pub(super) struct NodeAllocator<'a> {
     placement: PlacementStrategy,
     now_ms: u64,
     nodes: &'a [NodeView],
+    /// The free resources of each node. A GPU counts as free only if no task uses any part of it.
     pub(super) free: Vec<ResourceVector>,
+    shared_gpus: Vec<Vec<SharedGpu>>,
+    /// The labels of all nodes. Collected only if some job has a `label_if_known` constraint.
+    known_labels: BTreeSet<&'a str>,
     /// The nodes that have free cores, as `(score, node)` with the best first.
     ranked: BTreeSet<(i128, usize)>,
     largest: ResourceVector,
@@ -63,11 +69,15 @@ impl<'a> NodeAllocator<'a> {
         let constraints = |item: &SchedTask<'_>| {
             !item.request.constraints.together.is_empty() || !item.request.constraints.apart.is_empty()
         };
+        let unshared =
+            |node: &NodeView| node.shared_gpus.iter().fold(node.capacity.amount(), |free, _| free - ONE_GPU);
         let mut allocator = Self {
             placement: policy.placement,
             now_ms,
             nodes,
-            free: capacity().collect(),
+            free: nodes.iter().map(unshared).collect(),
+            shared_gpus: nodes.iter().map(|node| node.shared_gpus.clone()).collect(),
+            known_labels: BTreeSet::new(),
             ranked: BTreeSet::new(),
             largest: ResourceVector([largest(0), largest(1), largest(2)]),
             reservations: policy.reservations.iter().map(|of| PlacedReservation::new(of, nodes)).collect(),
@@ -77,8 +87,12 @@ impl<'a> NodeAllocator<'a> {
             spread: BTreeMap::new(),
         };
         allocator.ranked = (0..nodes.len()).map(|node| (allocator.score(node), node)).collect();
+        if items.iter().any(|item| item.request.constraints.label_if_known.is_some()) {
+            allocator.known_labels =
+                nodes.iter().flat_map(|node| &node.labels).map(|label| &**label).collect();
+        }
         for item in items {
-            let need = item.request.need.amount();
+            let need = item.request.need.exclusive().amount();
             match item.state {
                 SchedState::Queued => {}
                 SchedState::Running { node, .. } => {
@@ -115,6 +129,51 @@ impl<'a> NodeAllocator<'a> {
         }
     }
 
+    /// Allocates everything that a new task needs. If the task needs a fraction of a GPU, returns that GPU's ID.
+    pub(super) fn start(&mut self, request: &'a SchedRequest, node: usize) -> Option<u32> {
+        self.allocate(request, node, request.need.exclusive().amount());
+        self.count_tasks(request, node, 1);
+        if !request.need.shares_gpu() {
+            return None;
+        }
+        let id = self
+            .shared_gpu_for(request, node)
+            .unwrap_or_else(|| shared_gpus::unused_id(&self.shared_gpus[node]));
+        let share = SharedGpu { id, uid: request.uid, used_milli: request.need.gpu_milli };
+        if share.add_to(&mut self.shared_gpus[node]) {
+            self.allocate(request, node, ONE_GPU);
+        }
+        Some(id)
+    }
+
+    /// Reverses [`Self::start`]. `shared_gpu` is the value that the call returned.
+    pub(super) fn undo_start(&mut self, request: &'a SchedRequest, node: usize, shared_gpu: Option<u32>) {
+        let (mut released, shared) = (request.need.exclusive().amount(), &mut self.shared_gpus[node]);
+        if let Some(at) = shared.iter().position(|gpu| Some(gpu.id) == shared_gpu) {
+            shared[at].used_milli -= request.need.gpu_milli;
+            if shared[at].used_milli == 0 {
+                shared.remove(at);
+                released += ONE_GPU;
+            }
+        }
+        self.allocate(request, node, ResourceVector::default() - released);
+        self.count_tasks(request, node, -1);
+    }
+
+    /// Returns an already shared GPU on the node that has enough left for the task.
+    fn shared_gpu_for(&self, request: &SchedRequest, node: usize) -> Option<u32> {
+        shared_gpus::best_fit(&self.shared_gpus[node], request.uid, request.need.gpu_milli)
+    }
+
+    /// Returns the node's free resources, including the fraction of a shared GPU that the task could take.
+    pub(super) fn free_for(&self, request: &SchedRequest, node: usize) -> ResourceVector {
+        let mut free = self.free[node];
+        if self.shared_gpu_for(request, node).is_some() {
+            free.0[2] = free.0[2].max(request.need.gpu_milli.into());
+        }
+        free
+    }
+
     /// Updates the per-node task counts that the affinity rules use. `tasks` is the number of tasks added to
     /// the node, and is negative if tasks are removed.
     pub(super) fn count_tasks(&mut self, request: &'a SchedRequest, node: usize, tasks: i32) {
@@ -137,7 +196,7 @@ impl<'a> NodeAllocator<'a> {
         data: &[CachedInput],
         is_eligible: impl Fn(usize) -> bool,
     ) -> Option<usize> {
-        let need = request.need.amount();
+        let need = request.need.exclusive().amount();
         let suits = |node: &usize| {
             let free = self.free[*node];
             need.fits(&free) && is_eligible(*node) && self.admits(request, *node, free)
@@ -146,6 +205,16 @@ impl<'a> NodeAllocator<'a> {
             let own = |node| self.spread.get(&(request.job, node)).copied().unwrap_or(0);
             return (0..self.nodes.len()).filter(suits).min_by_key(|&node| {
                 (own(node), Reverse(self.affinity(request, data, node)), self.score(node))
+            });
+        }
+        if request.need.shares_gpu() {
+            // Fill a GPU that is already shared before taking a free GPU.
+            return (0..self.nodes.len()).filter(suits).min_by_key(|&node| {
+                (
+                    self.shared_gpu_for(request, node).is_none(),
+                    Reverse(self.affinity(request, data, node)),
+                    self.score(node),
+                )
             });
         }
         if need.0[0] == 0 {
@@ -179,7 +248,12 @@ impl<'a> NodeAllocator<'a> {
             .iter()
             .map(|reservation| reservation.withheld_from(request, node, self.now_ms))
             .sum();
-        request.need.amount() + ResourceVector([reserved, 0, 0])
+        let need = if self.shared_gpu_for(request, node).is_some() {
+            request.need.exclusive()
+        } else {
+            request.need
+        };
+        need.amount() + ResourceVector([reserved, 0, 0])
     }
 
     /// Returns true if the task can run on the node, given the free resources `free`. The task must fit, and
@@ -190,6 +264,10 @@ impl<'a> NodeAllocator<'a> {
             |counts: &BTreeMap<_, i32>, name| counts.get(&(name, node)).is_none_or(|count| *count == 0);
         self.needs(request, node).fits(&free)
             && constraints.labels.iter().all(|label| labels.contains(label))
+            && constraints
+                .label_if_known
+                .as_ref()
+                .is_none_or(|label| labels.contains(label) || !self.known_labels.contains(label.as_str()))
             && !constraints.avoid.iter().any(|label| labels.contains(label))
             && constraints.apart.iter().all(|name| none(&self.tasks_by_name, name))
             && none(&self.anti_affinity, &request.name)

@@ -1,6 +1,18 @@
 //! Quantities of cores, memory and GPUs, and arithmetic on them.
 
+use alloc::format;
+use alloc::string::String;
 use core::ops::{Add, AddAssign, Sub, SubAssign};
+
+/// One whole GPU, in thousandths.
+pub const WHOLE_GPU: u32 = 1000;
+
+/// Formats thousandths of a GPU as a decimal number, such as `2` or `0.25`.
+#[must_use]
+pub fn format_gpus(milli: i64) -> String {
+    let whole = i64::from(WHOLE_GPU);
+    format!("{}.{:03}", milli / whole, milli % whole).trim_end_matches('0').trim_end_matches('.').into()
+}
 
 /// The resources that a task needs or a node offers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -9,19 +21,32 @@ pub struct Resources {
     pub cpus: u32,
     /// Bytes of memory.
     pub mem_bytes: u64,
-    /// The number of GPUs.
-    pub gpus: u32,
+    /// Thousandths of a GPU. The value is either a fraction of one GPU or a multiple of [`WHOLE_GPU`].
+    pub gpu_milli: u32,
 }
 
 impl Resources {
+    /// Returns true if the amount includes a fraction of a GPU.
+    #[must_use]
+    pub const fn shares_gpu(self) -> bool {
+        !self.gpu_milli.is_multiple_of(WHOLE_GPU)
+    }
+
+    /// Returns the resources without any fraction of a GPU. Fractions are counted for each GPU instead, in
+    /// `NodeView::shared_gpus`.
+    #[must_use]
+    pub const fn exclusive(self) -> Self {
+        if self.shares_gpu() { Self { gpu_milli: 0, ..self } } else { self }
+    }
+
     pub(super) fn amount(self) -> ResourceVector {
         let mem = i64::try_from(self.mem_bytes).unwrap_or(i64::MAX / 2);
-        ResourceVector([self.cpus.into(), mem, self.gpus.into()])
+        ResourceVector([self.cpus.into(), mem, self.gpu_milli.into()])
     }
 }
 
-/// A signed vector of `[cores, memory bytes, GPUs]`. A node's free amount is negative if its capacity has
-/// shrunk below its usage.
+/// A signed vector of `[cores, memory bytes, thousandths of a GPU]`. A node's free amount is negative if its
+/// capacity has shrunk below its usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(super) struct ResourceVector(pub(super) [i64; 3]);
 
@@ -38,6 +63,11 @@ impl ResourceVector {
 
     /// Returns how many times this amount fits into the available one.
     pub(super) fn times_in(&self, available: &Self) -> usize {
+        let (mut available, whole) = (*available, i64::from(WHOLE_GPU));
+        if (1..whole).contains(&self.0[2]) {
+            // A fraction cannot span two GPUs, so the remainder of each GPU is unusable.
+            available.0[2] = available.0[2] / whole * (whole - whole % self.0[2]);
+        }
         let times = self
             .0
             .iter()

@@ -7,6 +7,7 @@ use super::memory::SchedulerMemory;
 use super::policy::SchedulingPolicy;
 use super::resources::Resources;
 use super::round;
+use super::shared_gpus::SharedGpu;
 use super::view::{NodeView, Round, SchedAction, SchedRequest, SchedState, SchedTask};
 
 /// The simulation gives up after this many idle rounds, and concludes that the queued tasks will never start.
@@ -33,6 +34,8 @@ pub struct SimTask {
     pub index: u32,
     /// Whether the task is queued, running or frozen.
     pub state: SchedState,
+    /// The ID of the GPU that the task was last given a fraction of.
+    pub shared_gpu: Option<u32>,
     /// The task's run time so far, not counting the time since its latest start or resume.
     pub ran_ms: u64,
     /// The time at which the task first started.
@@ -84,6 +87,7 @@ impl<'a> Sim<'a> {
             state: SchedState::Queued,
             ran_ms: 0,
             began_ms: None,
+            shared_gpu: None,
             ended_ms: None,
         };
         let mut tasks: Vec<_> = (0..)
@@ -158,6 +162,7 @@ impl<'a> Sim<'a> {
             }
         }
         self.active.retain(|&task| self.tasks[task].ended_ms.is_none());
+        self.update_shared_gpus();
         let item = |&task: &usize| {
             let SimTask { index, state, ran_ms, .. } = self.tasks[task];
             SchedTask { request: &self.load(task).request, index, state, ran_ms }
@@ -166,9 +171,25 @@ impl<'a> Sim<'a> {
         let round = decide(&mut self.memory, self.now_ms, &items, &self.nodes);
         self.next_round_ms = round.next_round_ms;
         for decision in round.decisions {
-            self.act(self.active[decision.item], decision.action);
+            let task = self.active[decision.item];
+            self.tasks[task].shared_gpu = decision.shared_gpu.or(self.tasks[task].shared_gpu);
+            self.act(task, decision.action);
         }
         true
+    }
+
+    /// Recomputes each node's shared GPUs from the tasks that are on the node.
+    fn update_shared_gpus(&mut self) {
+        self.nodes.iter_mut().for_each(|node| node.shared_gpus.clear());
+        for task in self.active.iter().map(|&task| &self.tasks[task]) {
+            if let (Some(id), SchedState::Running { node, .. } | SchedState::Frozen { node }) =
+                (task.shared_gpu, task.state)
+            {
+                let request = &self.loads[task.load].request;
+                SharedGpu { id, uid: request.uid, used_milli: request.need.gpu_milli }
+                    .add_to(&mut self.nodes[node].shared_gpus);
+            }
+        }
     }
 
     fn act(&mut self, task: usize, act: SchedAction) {

@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 use kos_types::JobId;
 
 use super::resources::{ResourceVector, Resources};
+use super::shared_gpus::SharedGpu;
 
 /// A job's scheduling requirements, which apply to each of its tasks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,6 +55,8 @@ pub enum Preempt {
 pub struct PlacementConstraints {
     /// Labels that a node must have.
     pub labels: Vec<String>,
+    /// A label that the chosen node must have only if some node has it. Slurm's GPU types work this way.
+    pub label_if_known: Option<String>,
     /// Labels that a node must not have.
     pub avoid: Vec<String>,
     /// Affinity: this job prefers the nodes on which the named jobs are running.
@@ -111,6 +114,8 @@ pub struct NodeView {
     /// subtracted from `capacity`. They are listed here because they still count against their owners'
     /// quotas.
     pub held: Vec<(Arc<SchedRequest>, Resources)>,
+    /// The GPUs that tasks currently share. They are included in `capacity`, even if the tasks are paused.
+    pub shared_gpus: Vec<SharedGpu>,
 }
 
 /// How much of a job's input data one node has cached or could cache.
@@ -138,6 +143,8 @@ pub struct Decision {
     /// The task's index in the round's input.
     pub item: usize,
     pub action: SchedAction,
+    /// If the decision starts a task on a fraction of a GPU, the [`SharedGpu::id`] of that GPU.
+    pub shared_gpu: Option<u32>,
 }
 
 /// An action that the scheduler can take on a task.

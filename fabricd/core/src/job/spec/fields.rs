@@ -11,7 +11,10 @@ use super::kubernetes::Kubernetes;
 use super::ranks::Ranks;
 use super::service::Service;
 use super::slurm::Slurm;
-use crate::job::sched::Preempt;
+use crate::job::sched::{Preempt, WHOLE_GPU};
+
+/// The largest limit on a task's processes that Linux accepts.
+pub(super) const PIDS_MAX: u32 = 1 << 22;
 
 /// A parsed job specification.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,6 +48,8 @@ pub struct Spec {
     pub mem_bytes: Option<u64>,
     /// The number of GPUs for each task.
     pub gpus: u32,
+    /// The thousandths of a GPU that each task needs, if it needs less than a whole GPU. `gpus` is then 1.
+    pub gpu_share_milli: Option<u32>,
     /// The priority, from 1 (lowest) to 10 (highest). It defaults to the priority of the job's type.
     pub priority: Option<u8>,
     /// The job's type. Each type can have its own quota.
@@ -55,6 +60,9 @@ pub struct Spec {
     pub gang: bool,
     /// Set if the job is one distributed program. Each task is then one process (rank) of that program.
     pub ranks: Option<Ranks>,
+    /// The number of ranks that each task runs in its one sandbox. `cpus`, `mem_bytes`, `gpus` and `pids` have
+    /// already been multiplied by this number.
+    pub per_node: Option<u32>,
     /// Set if the job is a service, whose tasks are long-running instances that listen on a port.
     pub service: Option<Service>,
     /// The maximum number of processes and threads in each task.
@@ -131,7 +139,13 @@ impl Spec {
     /// Kubernetes Job, `resources.requests` takes precedence over `resources.limits`.
     #[must_use]
     pub fn cores(&self) -> Option<u32> {
-        self.kubernetes.as_ref().and_then(|asked| asked.cpus).or(self.cpus)
+        self.kubernetes.as_ref().and_then(|asked| asked.cpus).or(self.cpus).or(self.per_node)
+    }
+
+    /// Returns the thousandths of a GPU that each task needs.
+    #[must_use]
+    pub fn gpu_milli(&self) -> u32 {
+        self.gpu_share_milli.unwrap_or_else(|| self.gpus.saturating_mul(WHOLE_GPU))
     }
 }
 

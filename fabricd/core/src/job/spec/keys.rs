@@ -10,21 +10,20 @@ use kos_types::{Sandbox, limits};
 
 use super::array::{self, Array};
 use super::error::{SpecError, spec_error};
-use super::fields::{Checkpoint, DependencyKind, Spec};
+use super::fields::{Checkpoint, DependencyKind, PIDS_MAX, Spec};
 use super::file_pattern;
 use super::kernel::{self, Device};
-use super::ranks::{RANKS_MAX, Ranks};
+use super::ranks::{PER_NODE_MAX, RANKS_MAX, Ranks};
 use super::service;
 use super::tree::{SpecItem, SpecValue};
 use crate::job::sched::Preempt;
 use crate::units;
 
 /// The names of all keys, for error messages and for tools that build a job from command-line options.
-pub const KEYS: &str = "name, command, args, image, env, time, cpus, mem, fuel, gpus, priority, type, array, batch, gang, ranks, after, afterok, \
+pub const KEYS: &str = "name, command, args, image, env, time, cpus, mem, fuel, gpus, priority, type, array, batch, gang, ranks, per_node, after, afterok, \
                                afternotok, retries, backoff, restart, checkpoint, preempt, on, with, apart, reads, writes, network, pids, sandbox, \
                                actor, port, health, copies, output, error, callback, kernel, grid, threads, block, device, parts";
 const CPUS_MAX: u32 = 4096;
-const PIDS_MAX: u32 = 1 << 22;
 const URL_BYTES_MAX: usize = 2048;
 /// The signals that can request a checkpoint. Their numbers are the same on all supported architectures.
 const SIGNALS: [(&str, i32); 5] = [("HUP", 1), ("INT", 2), ("USR1", 10), ("USR2", 12), ("TERM", 15)];
@@ -45,11 +44,13 @@ impl Default for Spec {
             cpus: None,
             mem_bytes: None,
             gpus: 0,
+            gpu_share_milli: None,
             priority: None,
             job_type: None,
             array: Array::ONE,
             gang: false,
             ranks: None,
+            per_node: None,
             service: None,
             pids: None,
             reads: Vec::new(),
@@ -134,7 +135,7 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &SpecItem) -> Result<(), Spe
             spec.fuel =
                 Some(fuel.ok_or_else(|| item.error("fuel: expected a positive number of instructions"))?);
         }
-        "gpus" => spec.gpus = item.as_number(0..=CPUS_MAX)?,
+        "gpus" => (spec.gpus, spec.gpu_share_milli) = gpus(item)?,
         // The cast is safe because the value is at most 10.
         "priority" => spec.priority = Some(item.as_number(1..=10)? as u8),
         "type" => spec.job_type = Some(name(item)?),
@@ -145,6 +146,7 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &SpecItem) -> Result<(), Spe
         "batch" => spec.array.batch = item.as_number(1..=limits::JOB_TASKS_MAX)?,
         "gang" => spec.gang = item.as_bool()?,
         "ranks" => spec.ranks = Some(Ranks { count: item.as_number(1..=RANKS_MAX)?, ..Ranks::default() }),
+        "per_node" | "per-node" => spec.per_node = Some(item.as_number(1..=PER_NODE_MAX)?),
         "after" => add_dependencies(spec, DependencyKind::End, item)?,
         "afterok" => add_dependencies(spec, DependencyKind::Done, item)?,
         "afternotok" => add_dependencies(spec, DependencyKind::NotDone, item)?,
@@ -189,6 +191,23 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &SpecItem) -> Result<(), Spe
         _ => return Err(item.error(format!("unknown key {key:?}; keys: {KEYS}"))),
     }
     Ok(())
+}
+
+/// Parses `gpus`. Returns the number of GPUs and, for a fraction of one GPU, the fraction in thousandths.
+fn gpus(item: &SpecItem) -> Result<(u32, Option<u32>), SpecError> {
+    let word = item.as_word()?;
+    let Some((whole, places)) = word.split_once('.') else {
+        return Ok((item.as_number(0..=CPUS_MAX)?, None));
+    };
+    let milli = units::digits(&format!("{places:0<3}")).filter(|_| (1..=3).contains(&places.len()));
+    match milli.and_then(|milli| u32::try_from(milli).ok()) {
+        Some(0) => Ok((SpecItem::text(item.line, whole).as_number(0..=CPUS_MAX)?, None)),
+        Some(milli) if matches!(whole, "" | "0") => Ok((1, Some(milli))),
+        _ => {
+            Err(item
+                .error(format!("gpus={word}: expected a whole number, or a fraction from 0.001 to 0.999")))
+        }
+    }
 }
 
 /// Parses `checkpoint`, which is either `SIGNAL:TIME` or a table with `signal` and `every`.

@@ -236,7 +236,9 @@ fn resources(spec: &mut Spec, table: &Table) -> Result<(), SpecError> {
                     let bytes = quantity::thousandths(item)?.div_ceil(1000);
                     *(if is_limit { &mut spec.mem_bytes } else { &mut options.mem_bytes }) = Some(bytes);
                 }
-                "nvidia.com/gpu" => keys::set(spec, "gpus", item)?,
+                "nvidia.com/gpu" => gpus(spec, "gpu=nvidia", item)?,
+                "amd.com/gpu" => gpus(spec, "gpu=amd", item)?,
+                "gpu.intel.com/i915" | "gpu.intel.com/xe" => gpus(spec, "gpu=intel", item)?,
                 _ => return Ok(false),
             }
             Ok(true)
@@ -244,6 +246,15 @@ fn resources(spec: &mut Spec, table: &Table) -> Result<(), SpecError> {
         Ok(true)
     })?;
     spec.kubernetes = Some(options);
+    Ok(())
+}
+
+/// Parses a number of GPUs, and restricts the job to the nodes that have the vendor's label.
+fn gpus(spec: &mut Spec, label: &str, item: &SpecItem) -> Result<(), SpecError> {
+    keys::set(spec, "gpus", item)?;
+    if spec.gpus > 0 {
+        spec.on.push(label.into());
+    }
     Ok(())
 }
 

@@ -95,6 +95,12 @@ pub fn parse(text: &[u8]) -> Result<Spec> {
             actors or WebAssembly";
         return Err(Error::new(Kind::Invalid, why));
     }
+    if spec.gpu_share_milli.is_some() && spec.gpus != 1 {
+        return Err(Error::new(
+            Kind::Invalid,
+            "set either a fraction in `gpus` or Slurm's GPU options, not both",
+        ));
+    }
     ranks::finalize(&mut spec)?;
     if spec.gang && spec.array.at_once < spec.array.batches() {
         return Err(Error::new(

@@ -7,17 +7,20 @@ use alloc::string::String;
 use kos_types::{Error, Kind, Result, Sandbox};
 
 use super::array::Array;
-use super::fields::Spec;
+use super::fields::{PIDS_MAX, Spec};
 use super::slurm::Slurm;
+use crate::job::sched::WHOLE_GPU;
 
 /// The maximum number of ranks (tasks) in a distributed job. The number is limited because each rank receives
 /// a list of all the other ranks.
 pub const RANKS_MAX: u32 = 1024;
+/// The maximum number of ranks that share one sandbox.
+pub(super) const PER_NODE_MAX: u32 = 256;
 
 /// The options of a distributed job.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Ranks {
-    /// The number of ranks.
+    /// The number of tasks. Each task runs one rank, unless the job sets `per_node`.
     pub count: u32,
     /// True for a multi-node Slurm job. Such a job has one task (rank) per machine. Rank 0 runs the batch
     /// script. The other ranks run the commands that the script starts with `srun`. Slurm calls those
@@ -31,6 +34,7 @@ pub struct Ranks {
 /// the `ranks` key or asks for several Slurm nodes. Such a job gets network access and one task per rank. All
 /// of its tasks start together.
 pub(super) fn finalize(spec: &mut Spec) -> Result<()> {
+    group_ranks(spec).map_err(|why| Error::new(Kind::Invalid, why))?;
     let nodes = spec.slurm.as_ref().map_or(1, Slurm::nodes);
     if spec.ranks.is_none() && nodes > 1 {
         spec.ranks = Some(Ranks { count: nodes, has_steps: true, ..Ranks::default() });
@@ -52,6 +56,30 @@ pub(super) fn finalize(spec: &mut Spec) -> Result<()> {
     }
     spec.array = Array { count, at_once: u32::MAX, ..Array::ONE };
     (spec.gang, spec.network) = (true, true);
+    Ok(())
+}
+
+/// Applies `per_node`: groups the ranks into tasks, and gives each task the resources of all its ranks.
+fn group_ranks(spec: &mut Spec) -> core::result::Result<(), String> {
+    let Some(per_node) = spec.per_node else { return Ok(()) };
+    if spec.slurm.is_some() {
+        return Err("`per_node` cannot be used with #SBATCH lines: use --ntasks-per-node and srun".into());
+    }
+    let gpu_milli = spec.gpu_milli().saturating_mul(per_node);
+    let ranks =
+        spec.ranks.as_mut().ok_or("`per_node` applies only to distributed jobs: add ranks = COUNT")?;
+    if !ranks.count.is_multiple_of(per_node) {
+        return Err(format!("ranks = {} must be a multiple of per_node = {per_node}", ranks.count));
+    }
+    if gpu_milli > WHOLE_GPU && !gpu_milli.is_multiple_of(WHOLE_GPU) {
+        return Err("`gpus` times `per_node` must be a whole number, or less than 1".into());
+    }
+    ranks.count /= per_node;
+    spec.gpus = gpu_milli.div_ceil(WHOLE_GPU);
+    spec.gpu_share_milli = Some(gpu_milli).filter(|milli| !milli.is_multiple_of(WHOLE_GPU));
+    spec.cpus = spec.cpus.map(|cpus| cpus.saturating_mul(per_node));
+    spec.pids = spec.pids.map(|pids| pids.saturating_mul(per_node).min(PIDS_MAX));
+    spec.mem_bytes = spec.mem_bytes.map(|bytes| bytes.saturating_mul(per_node.into()));
     Ok(())
 }
 

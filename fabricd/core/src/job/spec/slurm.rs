@@ -42,6 +42,8 @@ pub struct Slurm {
     /// The number of GPUs for each process. The `gpus` field below is the total across all machines.
     gpus_per_task: u32,
     gpus: Option<u32>,
+    /// The requested GPU model, such as `h100` in `--gres=gpu:h100:2`.
+    pub gpu_type: Option<String>,
     /// `--chdir`: the job's working directory. A relative path is resolved against the job's default working
     /// directory.
     pub chdir: Option<String>,
@@ -95,6 +97,7 @@ impl Default for Slurm {
             mem_per_cpu: None,
             gpus_per_task: 0,
             gpus: None,
+            gpu_type: None,
             chdir: None,
             appends: false,
             export: Export::All,
@@ -174,12 +177,12 @@ impl Slurm {
             }
             "gres" => match value.strip_prefix("gpu") {
                 Some("") => spec.gpus = 1,
-                Some(of) if of.starts_with(':') => spec.gpus = self.gpus_of(key, &of[1..], line)?,
+                Some(of) if of.starts_with(':') => spec.gpus = self.gpus_of(&of[1..], line)?,
                 _ => return no("the only supported generic resource is gpu, such as gres=gpu:1"),
             },
-            "gpus" | "G" => self.gpus = Some(self.gpus_of(key, value, line)?),
-            "gpus-per-node" => spec.gpus = self.gpus_of(key, value, line)?,
-            "gpus-per-task" => self.gpus_per_task = self.gpus_of(key, value, line)?,
+            "gpus" | "G" => self.gpus = Some(self.gpus_of(value, line)?),
+            "gpus-per-node" => spec.gpus = self.gpus_of(value, line)?,
+            "gpus-per-task" => self.gpus_per_task = self.gpus_of(value, line)?,
             "array" | "a" => {
                 let array = array::parse_list(value).map_err(error)?;
                 spec.array = array::Array { batch: spec.array.batch, ..array };
@@ -279,15 +282,13 @@ impl Slurm {
         self.ntasks().div_ceil(self.nodes())
     }
 
-    /// Parses a GPU count written as `N` or `TYPE:N`. The GPU type is ignored.
-    fn gpus_of(&mut self, key: &str, value: &str, line: usize) -> Result<u32, SpecError> {
+    /// Parses a GPU count written as `N` or `TYPE:N`. Stores the type, and returns the count.
+    fn gpus_of(&mut self, value: &str, line: usize) -> Result<u32, SpecError> {
         let (of_type, count) = match value.rsplit_once(':') {
             None if digits(value).is_none() => (value, "1"),
             found => found.unwrap_or(("", value)),
         };
-        if !of_type.is_empty() {
-            self.ignored.push(format!("{key}={of_type}"));
-        }
+        self.gpu_type = (!of_type.is_empty()).then(|| of_type.to_owned());
         SpecItem::text(line, count).as_number(0..=CPUS_MAX)
     }
 }

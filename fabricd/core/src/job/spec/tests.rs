@@ -334,3 +334,34 @@ fn yaml_aliases_are_expanded_within_limits() {
         assert!(parse(text.as_bytes()).is_err_and(|e| e.step().contains("the aliases expand")));
     }
 }
+
+#[test]
+fn gpus_are_whole_or_a_fraction_of_one() {
+    let milli = |gpus: &str| {
+        parse(format!("command = 'x'\ngpus = {gpus}\n").as_bytes()).ok().map(|spec| spec.gpu_milli())
+    };
+    assert_eq!(
+        ["0.25", "0.001", "'.5'", "2.0", "3", "0.0"].map(milli),
+        [250, 1, 500, 2000, 3000, 0].map(Some)
+    );
+    assert_eq!(["1.5", "0.0001", "-0.5", "'0.'", "'0.+5'", "nan"].map(milli), [None; 6]);
+    assert_eq!(good("command: x\ngpus: 0.5\n").gpu_share_milli, Some(500));
+}
+
+#[test]
+fn per_node_groups_ranks_and_multiplies_their_needs() {
+    let spec = good("command = 'x'\nranks = 16\nper_node = 8\ngpus = 1\nmem = '1G'\n");
+    assert_eq!(
+        (spec.array.count, spec.cores(), spec.gpu_milli(), spec.mem_bytes),
+        (2, Some(8), 8000, Some(8 << 30))
+    );
+    for (options, why) in [
+        ("", "add ranks"),
+        ("--ranks=4", "multiple"),
+        ("--ranks=3 --gpus=0.5", "whole number"),
+        ("--ranks=3\n#SBATCH -n 2", "srun"),
+    ] {
+        let error = parse(format!("#!/bin/sh\n#KOS --per_node=3 {options}\n").as_bytes()).expect_err(options);
+        assert!(error.step().contains(why), "{error}");
+    }
+}

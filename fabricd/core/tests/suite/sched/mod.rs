@@ -5,6 +5,7 @@
 //! finishes, and that no node or quota is overcommitted. The other modules test individual rules.
 
 mod cache_hits;
+mod gpus;
 mod hosts;
 mod locality;
 mod rules;

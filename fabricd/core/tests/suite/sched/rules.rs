@@ -383,7 +383,7 @@ fn explanation_names_shortage_and_estimate() {
     let nodes = [node("n1", 4), node("n2", 2)];
     let mut requests =
         [request(1, 3, 0), request(2, 4, 1), request(3, 2, 2), request(4, 9, 3), request(5, 1, 4)];
-    requests[4].need.gpus = 1;
+    requests[4].need.gpu_milli = 1000;
     let mut items = requests.each_ref().map(|request| SchedTask {
         request,
         index: 0,

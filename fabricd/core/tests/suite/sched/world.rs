@@ -72,7 +72,7 @@ pub(super) struct SchedulerSim {
 type Which = fn(&SchedRequest) -> bool;
 
 /// A quota that the simulation checks. The field `of` is a predicate that selects the jobs to which the quota
-/// applies. The field `most` limits the combined usage of those jobs, as `[cores, GPUs, tasks]`.
+/// applies. The field `most` limits the combined usage of those jobs, as `[cores, milli-GPUs, tasks]`.
 struct Limit {
     of: Which,
     most: [u32; 3],
@@ -93,15 +93,22 @@ fn quotas(rng: &mut Rng) -> (Quotas, Vec<Limit>) {
             let most = [rng.within(8..12) as u32, 2, rng.within(4..8) as u32];
             let [cpus, gpus, tasks] = most;
             text += &format!("[{name}]\ncpus = {cpus}\ngpus = {gpus}\nrunning = {tasks}\n");
-            limits.push(Limit { of, most });
+            limits.push(Limit { of, most: [cpus, gpus * 1000, tasks] });
         }
     }
     (Quotas::parse(&text).expect("quotas"), limits)
 }
 
 pub(super) fn node(name: &str, cpus: u32) -> NodeView {
-    let capacity = Resources { cpus, mem_bytes: u64::from(cpus) << 30, gpus: 0 };
-    NodeView { name: name.into(), capacity, labels: Vec::new(), draining: false, held: Vec::new() }
+    let capacity = Resources { cpus, mem_bytes: u64::from(cpus) << 30, gpu_milli: 0 };
+    NodeView {
+        name: name.into(),
+        capacity,
+        labels: Vec::new(),
+        draining: false,
+        held: Vec::new(),
+        shared_gpus: Vec::new(),
+    }
 }
 
 pub(super) fn cached_input(bytes: &[u64]) -> Vec<CachedInput> {
@@ -116,7 +123,7 @@ pub(crate) fn request(job: u64, cpus: u32, submitted_ms: u64) -> SchedRequest {
         uid: 1000,
         gid: 100,
         job_type: DEFAULT_JOB_TYPE.into(),
-        need: Resources { cpus, mem_bytes: 0, gpus: 0 },
+        need: Resources { cpus, mem_bytes: 0, gpu_milli: 0 },
         priority: 5,
         submitted_ms,
         limit_ms: None,
@@ -169,7 +176,13 @@ fn load(rng: &mut Rng, job: u64, submitted_ms: u64) -> SimJob {
         need: Resources {
             cpus,
             mem_bytes: rng.within(0..4) << 30,
-            gpus: u32::from(tasks < 3 && rng.one_in(15)),
+            gpu_milli: if tasks < 3 && rng.one_in(15) {
+                1000
+            } else if job.is_multiple_of(7) {
+                [250, 400, 500][job as usize % 3]
+            } else {
+                0
+            },
         },
         priority: rng.within(1..11) as u8,
         limit_ms: rng.one_in(2).then(|| run_ms * rng.within(1..4)),
@@ -186,7 +199,7 @@ impl SchedulerSim {
         let rng = &mut Rng::new(seed);
         // Node 0 is large enough for any job, so that every job can eventually run.
         let mut nodes = vec![node("n0", 16)];
-        nodes[0].capacity.gpus = 2;
+        nodes[0].capacity.gpu_milli = 2000;
         for at in 1..rng.within(2..8) {
             let mut node = node(&format!("n{at}"), rng.within(1..17) as u32);
             node.draining = rng.one_in(8);
@@ -380,7 +393,8 @@ impl SchedulerSim {
                     && plain(request)
                     && need.cpus <= begun.need.cpus
                     && need.mem_bytes <= begun.need.mem_bytes
-                    && need.gpus <= begun.need.gpus
+                    && need.gpu_milli <= begun.need.gpu_milli
+                    && (need.gpu_milli == 0 || !begun.need.shares_gpu() || request.uid == begun.uid)
             });
             let Some((_, passed)) = passed else { continue };
             // Overtaking is allowed in one case: with backfill enabled, a task that has a time limit may
@@ -397,6 +411,7 @@ impl SchedulerSim {
     fn check(&self, sim: &Sim<'_>) -> Result<(), String> {
         let mut used = vec![Resources::default(); sim.nodes.len()];
         let mut held = vec![[0; 3]; self.limits.len()];
+        let mut shared = BTreeMap::new();
         for &task in &sim.active {
             let task = &sim.tasks[task];
             let request = &self.loads[task.load].request;
@@ -408,9 +423,19 @@ impl SchedulerSim {
             };
             used[node].cpus += cpus;
             used[node].mem_bytes += need.mem_bytes;
-            used[node].gpus += need.gpus;
+            used[node].gpu_milli += need.exclusive().gpu_milli;
+            if need.shares_gpu() {
+                let (uid, milli) = shared.entry((node, task.shared_gpu)).or_insert_with(|| {
+                    used[node].gpu_milli += 1000;
+                    (request.uid, 0)
+                });
+                *milli += need.gpu_milli;
+                if *milli > 1000 || *uid != request.uid {
+                    return Err(format!("{milli} thousandths of a GPU of user {uid} are used: {request:?}"));
+                }
+            }
             for (limit, held) in self.limits.iter().zip(&mut held).filter(|(limit, _)| (limit.of)(request)) {
-                held.iter_mut().zip([cpus, need.gpus, 1]).for_each(|(held, more)| *held += more);
+                held.iter_mut().zip([cpus, need.gpu_milli, 1]).for_each(|(held, more)| *held += more);
                 if held.iter().zip(limit.most).any(|(held, most)| *held > most) {
                     return Err(format!("{held:?} cores, GPUs and tasks of {:?}: {request:?}", limit.most));
                 }
@@ -418,7 +443,7 @@ impl SchedulerSim {
         }
         for (used, node) in used.iter().zip(&sim.nodes) {
             let has = node.capacity;
-            if used.cpus > has.cpus || used.mem_bytes > has.mem_bytes || used.gpus > has.gpus {
+            if used.cpus > has.cpus || used.mem_bytes > has.mem_bytes || used.gpu_milli > has.gpu_milli {
                 return Err(format!("{used:?} is used of {node:?}"));
             }
         }

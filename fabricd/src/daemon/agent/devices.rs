@@ -1,0 +1,147 @@
+//! Tracks the state of the agent's GPUs and RDMA ports, and decides whether a task failed because of its GPU.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::thread;
+use std::time::Duration;
+
+use fabricd::agent_protocol::{DeviceStatus, GPU_LOST, GpuOutage, RdmaPort};
+use fabricd::gpus::{self, GpuFaults, GpuHealth};
+use fabricd::machine;
+use kos_kernels::{Attempt, Ended, Gpu, HardwareSettings, Task, network_devices};
+use kos_types::{Error, Kind, Result};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The minor device numbers of each attempt's GPUs.
+type AssignedGpus = BTreeMap<Attempt, Vec<u32>>;
+
+/// The result of one check of the devices.
+pub(super) struct DeviceCheck {
+    faults: GpuFaults,
+    ports: Vec<RdmaPort>,
+    /// The failed attempts that were waiting for this check.
+    failed: Vec<Ended>,
+}
+
+pub(super) struct DeviceMonitor {
+    data_dir: PathBuf,
+    settings: HardwareSettings,
+    gpus: Vec<Gpu>,
+    drained: BTreeSet<u32>,
+    latest: DeviceCheck,
+    is_memlock_limited: bool,
+    /// Requests an immediate check. The queue holds at most one entry for each attempt and each drain command.
+    requests: Sender<Option<Ended>>,
+}
+
+impl DeviceMonitor {
+    /// Checks the devices, and starts a thread that passes the results of later checks to `report`.
+    ///
+    /// Also lifts this process's hard limit on locked memory if that is permitted. Call this before starting the
+    /// launcher, which must inherit the limit.
+    pub(super) fn start(
+        data_dir: PathBuf,
+        settings: HardwareSettings,
+        gpus: Vec<Gpu>,
+        report: impl Fn(DeviceCheck) + Send + 'static,
+    ) -> Result<Self> {
+        let is_memlock_limited =
+            setrlimit(Resource::Memlock, Rlimit { maximum: None, ..getrlimit(Resource::Memlock) }).is_err();
+        let mut health = GpuHealth::new(gpus.clone());
+        let mut check =
+            move |failed| DeviceCheck { faults: health.check(), ports: machine::rdma_ports(), failed };
+        let latest = check(Vec::new());
+        let (requests, inbox) = mpsc::channel::<Option<Ended>>();
+        let check_loop = move || loop {
+            match inbox.recv_timeout(CHECK_INTERVAL) {
+                Err(RecvTimeoutError::Disconnected) => return,
+                first => report(check(first.into_iter().chain(inbox.try_iter()).flatten().collect())),
+            }
+        };
+        thread::Builder::new()
+            .name("devices".into())
+            .spawn(check_loop)
+            .map_err(|e| Error::io("thread", &e))?;
+        Ok(Self {
+            drained: gpus::drained(&data_dir)?,
+            data_dir,
+            settings,
+            gpus,
+            latest,
+            is_memlock_limited,
+            requests,
+        })
+    }
+
+    /// Requests a check of the devices. The attempt in `failed` comes back with the result.
+    pub(super) fn request_check(&self, failed: Option<Ended>) -> Result<()> {
+        self.requests
+            .send(failed)
+            .map_err(|_| Error::new(Kind::Io, "the thread that checks the GPUs has ended"))
+    }
+
+    /// Rereads the list of drained GPUs. A change triggers a check, because a GPU may have been reset.
+    pub(super) fn reload_drained(&mut self) -> Result<()> {
+        if self.gpus.is_empty() {
+            return Ok(());
+        }
+        let previous = std::mem::replace(&mut self.drained, gpus::drained(&self.data_dir)?);
+        if previous == self.drained { Ok(()) } else { self.request_check(None) }
+    }
+
+    /// Stores the result of a check, and returns the failed attempts that waited for it. If a GPU caused an attempt's
+    /// failure, the attempt's reason starts with [`GPU_LOST`].
+    pub(super) fn update(&mut self, check: DeviceCheck, assigned: &AssignedGpus) -> Vec<Ended> {
+        self.latest = check;
+        let mut failed = std::mem::take(&mut self.latest.failed);
+        for ended in &mut failed {
+            let fault = match assigned.get(&ended.attempt) {
+                Some(own) => own.iter().find_map(|minor| self.latest.faults.get(minor).copied()),
+                // The attempt got no GPU. The leader may have counted on a GPU that had just gone out of service.
+                None => self.gpus.iter().any(|gpu| self.is_out(gpu)).then_some(ended.reason.as_str()),
+            };
+            if let Some(fault) = fault {
+                ended.reason = format!("{GPU_LOST}: {fault}");
+            }
+        }
+        failed
+    }
+
+    fn is_out(&self, gpu: &Gpu) -> bool {
+        self.drained.contains(&gpu.minor) || self.latest.faults.contains_key(&gpu.minor)
+    }
+
+    /// Fills in the devices that a task may use. `skips_outages` is false under a leader of release 0.1.0, which
+    /// keeps scheduling tasks for all GPUs.
+    pub(super) fn equip(&mut self, task: &mut Task, skips_outages: bool) -> Result<()> {
+        if task.gpu_count > 0 {
+            self.reload_drained()?;
+        }
+        task.gpus = self.gpus.iter().filter(|gpu| !(skips_outages && self.is_out(gpu))).cloned().collect();
+        task.devices = network_devices(task, &self.settings);
+        Ok(())
+    }
+
+    /// Returns the report for the leader.
+    pub(super) fn status(&self, assigned: &AssignedGpus) -> DeviceStatus {
+        let outage = |gpu: &Gpu| GpuOutage {
+            minor: gpu.minor,
+            fault: self.latest.faults.get(&gpu.minor).map(|&fault| fault.to_owned()),
+            attempts: assigned
+                .iter()
+                .filter(|(_, own)| own.contains(&gpu.minor))
+                .map(|(attempt, _)| *attempt)
+                .collect(),
+        };
+        DeviceStatus {
+            gpus_out: self.gpus.iter().filter(|gpu| self.is_out(gpu)).map(outage).collect(),
+            ports: self.latest.ports.clone(),
+            has_rdma: !self.settings.is_rdma_off
+                && self.latest.ports.iter().any(|port| port.state == "active"),
+            is_memlock_limited: self.is_memlock_limited,
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! Tests of the cores, GPUs and RDMA devices that jobs get. Copies of `/dev/null` stand in for the devices, and a
+//! tmpfs stands in for `/sys/class`.
+
+use crate::gpus::run_with_fake_gpu;
+
+const HELPERS: &str = r#"
+mkdir /dev/shm /mnt/faults
+export STAND_IN='faults=/mnt/faults free=8000'
+await() { timeout 120 bash -c "until $1; do sleep 0.05; done" >&2 || { tail kos/jobs/*/why; echo "timed out: $1"; exit 1; }; }
+restart() { "$KOS" down --state state >&2; "$KOS" up --state state "$@" >&2; }
+device() { for name; do mkdir -p "$(dirname /dev/$name)"; mknod -m 666 /dev/$name c 1 3; done; }
+attribute() { mkdir -p "$(dirname /sys/class/$1)"; printf "$2\n" >/sys/class/$1; }
+# start SCRIPT OPTION...: submits a job and prints its directory.
+start() { echo kos/jobs/$("$KOS" submit "${@:2}" -- /bin/bash -c "$1"); }
+finish() { await "grep -Eq '^it is (done|failed|lost)' $1/why"; sort $1/stdout; cat $1/why $1/stderr >&2; }
+output() { finish $(start "$@"); }
+# openable FILES OPTION...: prints the device files that a job can open.
+openable() { output "cd /dev; echo opens \$(for file in $1; do true <>\$file && echo \${file##*/}; done)" "${@:2}"; }
+GPU='echo gpu ${CUDA_VISIBLE_DEVICES: -1} $KOS_GPU_MEM'
+HOLD='until [ -e /mnt/go ]; do sleep 0.05; done'
+"#;
+
+fn run(script: &str) -> Vec<String> {
+    run_with_fake_gpu(&[HELPERS, script].concat()).split_off(1)
+}
+
+#[test]
+fn only_jobs_with_network_get_rdma_devices_and_locked_memory() {
+    let lines = run(r#"
+device infiniband/{uverbs0,rdma_cm,umad0,issm0} gdrdrv extra
+mount -t tmpfs none /sys/class
+attribute infiniband/mlx5_0/ports/1/state '4: ACTIVE'
+attribute infiniband/mlx5_0/ports/1/rate '400 Gb/sec (4X NDR)'
+attribute infiniband/mlx5_0/ports/1/link_layer InfiniBand
+ulimit -Sl 16
+restart --devices /dev/extra
+files='infiniband/* gdrdrv extra'
+for sandbox in full light; do
+    for network in no yes no; do openable "$files" --sandbox=$sandbox --network=$network; done | xargs
+done
+openable "$files" --ranks=1 --gpus=1 --on=rdma=yes
+xargs <kos/nodes/*/network
+output 'ulimit -Hl'
+output '[ $(ulimit -l) -gt 16 ] && echo raised' --network=yes --mem=256M
+restart --rdma off
+openable "$files" --network=yes '--on=!rdma=yes'
+"#);
+    let with_network = "opens opens rdma_cm uverbs0 extra opens";
+    let port = "port mlx5_0/1 state active rate 400 Gb/sec (4X NDR) kind InfiniBand";
+    assert_eq!(
+        lines,
+        [with_network, with_network, "opens rdma_cm uverbs0 gdrdrv extra", port, "16", "raised", "opens"]
+    );
+}
+
+#[test]
+fn ranks_with_per_node_share_memory_and_gpus_and_fail_together() {
+    let lines = run(r#"
+device nvidia1
+restart
+job=$(start 'touch /dev/shm/$RANK; until [ -e /dev/shm/$((1 - RANK)) ]; do sleep 0.05; done
+    echo $RANK/$WORLD_SIZE $LOCAL_RANK/$LOCAL_WORLD_SIZE $(cat /dev/nvidia[01] && echo both)' --ranks=2 --per-node=2 --gpus=1)
+finish $job
+wc -l <$job/hosts
+job=$(start '[ $RANK = 0 ] || exit 7; sleep 600' --ranks=2 --per-node=2)
+finish $job
+cat $job/wait
+job=$(start "$HOLD" --ranks=2 --gpus=1)
+await "grep -q 'set per_node' $job/why"
+"#);
+    assert_eq!(lines, ["0/2 0/2 both", "1/2 1/2 both", "2", "7"]);
+}
+
+#[test]
+fn attempt_on_faulty_gpu_restarts_on_another_without_retries() {
+    let lines = run(r#"
+device nvidia1
+restart
+output "$GPU; exit 1" --gpus=1
+for fault in lost ecc remap; do
+    job=$(start "$GPU; until [ -e /mnt/faults/$fault-0 ]; do sleep 0.05; done; [ \$KOS_ATTEMPT = 2 ]" --gpus=1)
+    await "grep -q gpu $job/stdout"
+    touch /mnt/faults/$fault-0
+    echo $(finish $job; cat $job/wait; grep ^out kos/nodes/*/gpus)
+    grep -q 'degraded.*GPU 0 of' kos/sys/health
+    rm /mnt/faults/*
+    # A failed attempt triggers the next check.
+    output false --gpus=1
+done
+await "grep -q 'takes jobs again' kos/sys/events && ! grep GPU kos/sys/health"
+"#);
+    assert_eq!(lines[0], "gpu 0 8000", "a program's own failure is final");
+    let faults = [
+        "the driver has lost it",
+        "it has uncorrected memory errors",
+        "it has faulty memory that is not yet remapped",
+    ];
+    assert_eq!(lines[1..], faults.map(|fault| format!("gpu 0 8000 gpu 1 8000 0 out {fault}")));
+}
+
+#[test]
+fn fractions_share_a_gpu_until_it_is_drained() {
+    let lines = run(r#"
+device nvidia1
+restart
+first=$(start "$GPU; $HOLD" --gpus=0.25)
+await "grep -q gpu $first/stdout"
+output "$GPU" --gpus=0.75
+output "$GPU" --gpus=0.8
+output "$GPU" --gpus=1
+echo drain-gpu 0 >kos/nodes/*/ctl
+await "grep -q 'out it is drained' kos/nodes/*/gpus"
+output "$GPU" --gpus=0.5
+touch /mnt/go
+finish $first
+restart
+job=$(start 'echo attempt $KOS_ATTEMPT' --gpus=2)
+await "grep -q 'needs 2 gpus, 1 are free' $job/why"
+echo undrain-gpu 0 >kos/nodes/*/ctl
+finish $job
+"#);
+    assert_eq!(lines, ["gpu 0 6000", "gpu 1 6400", "gpu 1 8000", "gpu 1 4000", "gpu 0 2000", "attempt 1"]);
+}
+
+#[test]
+fn jobs_open_only_their_own_amd_or_intel_gpu() {
+    let lines = run(r#"
+device kfd dri/renderD{128,129,130}
+mount -t tmpfs none /sys/class
+attribute kfd/kfd/topology/nodes/0/properties 'simd_count 0\ndrm_render_minor 0'
+for minor in 128 129; do
+    attribute kfd/kfd/topology/nodes/$minor/properties "simd_count 416\ngfx_target_version 90010\ndrm_render_minor $minor"
+    attribute drm/renderD$minor/device/product_name 'Instinct MI210'
+done
+attribute drm/renderD130/device/vendor 0x8086
+attribute drm/renderD130/device/device 0x0bd5
+restart --gpu-vendor amd
+files='kfd dri/* nvidia0'
+openable "$files"
+for sandbox in full light; do openable "$files" --gpus=1 --on=gpu=MI210,gpu=amd,gpu=gfx90a --sandbox=$sandbox; done
+output 'echo /dev/dri/* $CUDA_VISIBLE_DEVICES' --gpus=1
+restart --gpu-vendor intel
+openable "$files" --gpus=1 --on=gpu=intel
+"#);
+    assert_eq!(
+        lines,
+        ["opens", "opens kfd renderD128", "opens kfd renderD128", "/dev/dri/renderD128", "opens renderD130"]
+    );
+}
+
+#[test]
+fn cpus_option_limits_jobs_and_is_remembered() {
+    let lines = run(r#"
+"$KOS" up --state state --cpus 1 | grep -c 'when the node restarts'
+for wrong in --cpus=0 --cpus=99999 --devices=/etc/passwd --devices=/dev --gpu-vendor=3dfx; do
+    "$KOS" up --state state $wrong >&2 && echo "accepted $wrong"
+done
+restart
+output nproc
+job=$(start 'echo ran' --cpus=2)
+await "grep -q 'needs 2 cpus, 1 are free' $job/why"
+restart --cpus all
+finish $job
+"#);
+    assert_eq!(lines, ["1", "1", "ran"]);
+}
