@@ -6,6 +6,7 @@
 
 mod drained;
 mod health;
+mod opencl_cpu;
 mod sysfs;
 mod timed_query;
 mod usage;
@@ -33,6 +34,7 @@ pub fn offered(vendor: Option<GpuVendor>) -> Vec<Gpu> {
         GpuVendor::Nvidia => find(),
         GpuVendor::Amd => sysfs::amd(),
         GpuVendor::Intel => sysfs::intel(),
+        GpuVendor::Cpu => opencl_cpu::find(),
     };
     if let Some(vendor) = vendor {
         return of_vendor(vendor);

@@ -33,11 +33,13 @@ pub enum GpuVendor {
     Amd,
     /// Intel.
     Intel,
+    /// The machine's processors, as an OpenCL device that is scheduled like a GPU.
+    Cpu,
 }
 
 impl GpuVendor {
     /// All vendors.
-    pub const ALL: [Self; 3] = [Self::Nvidia, Self::Amd, Self::Intel];
+    pub const ALL: [Self; 4] = [Self::Nvidia, Self::Amd, Self::Intel, Self::Cpu];
 
     /// Returns the vendor's name as written in settings and labels.
     #[must_use]
@@ -46,6 +48,7 @@ impl GpuVendor {
             Self::Nvidia => "nvidia",
             Self::Amd => "amd",
             Self::Intel => "intel",
+            Self::Cpu => "cpu",
         }
     }
 }
@@ -151,7 +154,7 @@ pub(crate) fn device_nodes(gpus: &[Gpu]) -> Vec<PathBuf> {
             nodes.extend(CONTROL_DEVICES.map(PathBuf::from));
         }
         Some(GpuVendor::Amd) => nodes.push("/dev/kfd".into()),
-        Some(GpuVendor::Intel) | None => {}
+        Some(GpuVendor::Intel | GpuVendor::Cpu) | None => {}
     }
     nodes
 }

@@ -13,7 +13,7 @@ pub(crate) const C_HEADERS: [&CStr; 8] =
     [c"cassert", c"cfloat", c"climits", c"cmath", c"cstddef", c"cstdint", c"cstdio", c"cstdlib"];
 
 /// The name prefixes of warp-level intrinsics, which CPUs cannot run.
-const WARP_INTRINSICS: [&str; 8] = [
+pub(crate) const WARP_INTRINSICS: [&str; 8] = [
     "__syncwarp",
     "__shfl_",
     "__ballot",

@@ -1,6 +1,7 @@
 //! Chooses whether a kernel runs on CPUs or on one of its job's GPUs.
 
 use super::KernelError;
+use super::manifest::Source;
 
 /// The device that the job requests through `KOS_DEVICE`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,9 +36,24 @@ pub(super) fn is_gpu(
         DevicePreference::Cpu => Ok(false),
         DevicePreference::Gpu if has_cuda => Ok(true),
         DevicePreference::Gpu => Err(KernelError::new(
-            "device = \"gpu\" needs CUDA C source, but this kernel runs only on CPUs: set device = \"auto\"",
+            "device = \"gpu\" needs CUDA C source or OpenCL source, but this kernel runs only on CPUs: set device = \"auto\"",
         )),
     }
+}
+
+/// Returns the vendor of the job's device if the kernel should run on that device through OpenCL. On NVIDIA's GPUs,
+/// CUDA is preferred.
+pub(super) fn opencl_vendor(source: &Source) -> Result<Option<String>, KernelError> {
+    let is_allowed = DevicePreference::from_env()? != DevicePreference::Cpu;
+    let is_suitable =
+        |vendor: &String| if source.cuda.is_some() { vendor != "nvidia" } else { source.opencl.is_some() };
+    let vendor = std::env::var("KOS_GPU_VENDOR").ok().filter(|vendor| is_allowed && is_suitable(vendor));
+    if vendor.is_none() && source.is_opencl_only() {
+        return Err(KernelError::new(
+            "this kernel has only OpenCL source, so its job needs a device: set device = \"gpu\"",
+        ));
+    }
+    Ok(vendor)
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 //! - `values` parses the arguments and maps their files.
 //! - `builtin` contains the built-in kernels.
 //! - `registry`, `manifest` and `signers` load and verify all other kernels from `/kos/kernels`.
-//! - `cpu`, `gpu` and `wasm` are the backends that run kernels.
+//! - `cpu`, `gpu` (CUDA), `opencl` and `wasm` are the backends that run kernels.
 //! - `partition` divides a kernel's grid of blocks among the tasks of a job.
 
 mod builtin;
@@ -18,6 +18,7 @@ mod device;
 mod faults;
 mod gpu;
 mod manifest;
+mod opencl;
 mod partition;
 mod registry;
 mod signers;
@@ -36,6 +37,7 @@ use values::KernelArguments;
 /// - `NAME GRID BLOCK ARGUMENT…` runs a kernel. Dimensions are written as `4096,1,1`, and `-` means no grid.
 /// - `--wasi MODULE ARGUMENT…` runs a WebAssembly program.
 /// - `--gpu-memory` serves one request from the GPU memory service.
+/// - `--opencl-cpu` prints the name of the OpenCL device that runs on the machine's processors.
 /// - Without arguments, it lists the available kernels.
 ///
 /// On failure, the last line on standard error gives the reason.
@@ -46,6 +48,7 @@ fn main() -> ExitCode {
         [] => registry::list().map(|()| ExitCode::SUCCESS),
         [first, args @ ..] if first == "--wasi" => wasm::run_program(args),
         [only] if only == "--gpu-memory" => gpu::move_memory().map(|()| ExitCode::SUCCESS),
+        [only] if only == "--opencl-cpu" => opencl::print_cpu_device().map(|()| ExitCode::SUCCESS),
         args => KernelLaunch::parse(args).and_then(|launch| launch.run()).map(|()| ExitCode::SUCCESS),
     };
     match done {
@@ -114,7 +117,11 @@ impl KernelLaunch {
         }
         let kernel = registry::resolve_for_job(&self.name)?;
         let values = KernelArguments::of(&kernel.manifest.arguments, &self.arguments)?;
-        if !gpu::run(self, &kernel, &values)? {
+        let has_run = match device::opencl_vendor(&kernel.manifest.source)? {
+            Some(vendor) => opencl::run(&vendor, self, &kernel, &values)?,
+            None => gpu::run(self, &kernel, &values)?,
+        };
+        if !has_run {
             cpu::run(self, &kernel, &values)?;
         }
         values.sync()

@@ -77,13 +77,19 @@ pub(crate) struct Source {
     pub(crate) cuda: Option<String>,
     pub(crate) c: Option<String>,
     pub(crate) wasm: Option<String>,
+    pub(crate) opencl: Option<String>,
 }
 
 impl Source {
+    /// Returns true if the kernel can run only on an OpenCL device.
+    pub(crate) fn is_opencl_only(&self) -> bool {
+        self.opencl.is_some() && self.files().count() == 1
+    }
+
     /// Returns all declared source files. The kernel's version and signature cover these files.
     pub(crate) fn files(&self) -> impl Iterator<Item = &str> {
-        let Self { cuda, c, wasm } = self;
-        [cuda, c, wasm].into_iter().flatten().map(String::as_str)
+        let Self { cuda, c, wasm, opencl } = self;
+        [cuda, c, wasm, opencl].into_iter().flatten().map(String::as_str)
     }
 }
 

@@ -164,3 +164,19 @@ finish $job
 "#);
     assert_eq!(lines, ["1", "1", "ran"]);
 }
+
+#[test]
+fn opencl_kernel_runs_in_parts_on_the_cpu_device() {
+    let lines = run(r#"
+restart --gpu-vendor cpu
+mkdir kos/kernels/count
+echo 'kernel void count(global float *x) { x[get_global_id(0)] = 1 + get_group_id(0); }' >kos/kernels/count/count.cl
+printf 'source.opencl = "count.cl"\nsplit = "x"\nargs = [{ name = "x", type = "f32", direction = "out" }]\n' >kos/kernels/count/kernel.toml
+truncate -s 16 kos/mem/x
+printf 'kernel = "count"\ngrid = 4\nblock = 1\nparts = 2\ndevice = "gpu"\nargs = ["/kos/mem/x"]\n' >count.toml
+finish kos/jobs/$("$KOS" submit count.toml)
+floats kos/mem/x 4
+grep ^model kos/nodes/*/gpus
+"#);
+    assert_eq!(lines, [" 1 2 3 4", "model OpenCL CPU"]);
+}

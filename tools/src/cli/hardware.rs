@@ -17,7 +17,8 @@ pub(crate) struct HardwareArgs {
     /// Number of this machine's cores that jobs may use, or `all` [default: the value that you last set, or all]
     #[arg(long, value_name = "N", value_parser = parse_cpus)]
     cpus: Option<OrDefault<NonZeroUsize>>,
-    /// Whose GPUs to offer to jobs: nvidia, amd, intel or auto [default: the value that you last set, or auto]
+    /// Whose GPUs to offer to jobs: nvidia, amd, intel or auto. The value cpu offers the processors as an OpenCL device
+    /// [default: the value that you last set, or auto]
     #[arg(long, value_name = "NAME", value_parser = parse_vendor)]
     gpu_vendor: Option<OrDefault<GpuVendor>>,
     /// Whether jobs with network access may use RDMA devices and those in `--devices`: on or off [default: the value

@@ -18,7 +18,7 @@ mod mover;
 mod nvrtc;
 mod packet;
 mod resident;
-mod stage;
+pub(crate) mod stage;
 mod transfer;
 
 use super::device::{self, DevicePreference};

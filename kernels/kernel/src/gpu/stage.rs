@@ -20,15 +20,15 @@ const PAGE_BYTES: usize = 4 << 10;
 
 /// A file that is passed to a compute kernel, as mapped in host memory. The fields determine which bytes must
 /// be copied to or from the GPU.
-struct HostFile<'a> {
+pub(crate) struct HostFile<'a> {
     file: &'a File,
     /// The address at which the file is mapped in this process.
-    host: usize,
-    bytes: usize,
+    pub(crate) host: usize,
+    pub(crate) bytes: usize,
     /// The length of the output-only region at the start of the file. The kernel never reads this region, so
     /// it is not uploaded.
     write_only_bytes: usize,
-    is_written: bool,
+    pub(crate) is_written: bool,
 }
 
 /// The GPU memory that holds a file argument.
@@ -215,7 +215,10 @@ fn acquire_resident(
 }
 
 /// Collects the distinct file arguments, keyed by device and inode number.
-fn files<'a>(parameters: &[Parameter], values: &'a KernelArguments) -> BTreeMap<(u64, u64), HostFile<'a>> {
+pub(crate) fn files<'a>(
+    parameters: &[Parameter],
+    values: &'a KernelArguments,
+) -> BTreeMap<(u64, u64), HostFile<'a>> {
     let mut all = BTreeMap::<_, HostFile<'_>>::new();
     for (at, argument) in values.arguments().enumerate() {
         let ArgumentView::MappedFile { id, file, host, bytes } = argument else { continue };
@@ -237,7 +240,7 @@ fn files<'a>(parameters: &[Parameter], values: &'a KernelArguments) -> BTreeMap<
 }
 
 /// Compares `new` with `old`, and copies each changed byte to the same offset in the destination `to`.
-fn copy_changes(new: &[u8], old: &[u8], to: *mut u8) {
+pub(crate) fn copy_changes(new: &[u8], old: &[u8], to: *mut u8) {
     // Compare whole pages first, which is faster because most pages are unchanged.
     for (page, (new, old)) in new.chunks(PAGE_BYTES).zip(old.chunks(PAGE_BYTES)).enumerate() {
         if new == old {

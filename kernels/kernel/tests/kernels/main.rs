@@ -10,6 +10,7 @@ mod gpu;
 mod gpu_memory;
 mod gpu_parts;
 mod gpu_stand_in;
+mod opencl;
 mod registry;
 mod speed;
 mod wasi;
