@@ -196,8 +196,11 @@ impl<'a> QuotaAccounts<'a> {
                 QuotaOwner::Type(name) => format!("all jobs of type {name}"),
             };
             let unit = ["cpus", "MiB of memory", "gpus", "tasks"][at];
-            let [limit, in_use, need] =
-                [account.limit, account.in_use, need].map(|sum| match at { 1 => (sum[at] >> 20).to_string(), 2 => format_gpus(sum[at]), _ => sum[at].to_string(), });
+            let [limit, in_use, need] = [account.limit, account.in_use, need].map(|sum| match at {
+                1 => (sum[at] >> 20).to_string(),
+                2 => format_gpus(sum[at]),
+                _ => sum[at].to_string(),
+            });
             Some(format!(
                 "sched/quotas: {whose} may use {limit} {unit} at once; {in_use} are in use, and this job needs {need}"
             ))
