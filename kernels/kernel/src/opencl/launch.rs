@@ -100,9 +100,10 @@ impl<'a> FileBuffer<'a> {
             )
         }?;
         match &self.original {
-            // SAFETY: OpenCL has mapped `bytes` bytes at this address.
             Some(original) => {
-                copy_changes(unsafe { std::slice::from_raw_parts(mapped.cast(), bytes) }, original, host)
+                // SAFETY: OpenCL has mapped `bytes` bytes at this address.
+                let result = unsafe { std::slice::from_raw_parts(mapped.cast(), bytes) };
+                copy_changes(result, original, host);
             }
             // The buffer is the file's own mapping, which OpenCL has just brought up to date.
             None if mapped.cast() == host => {}
