@@ -114,7 +114,10 @@ fn kubernetes_job_is_parsed() {
     assert_eq!(spec.kubernetes.as_ref().and_then(|asked| asked.deadline_secs), Some(60), "of all tasks");
     assert_eq!((spec.array.count, spec.array.at_once), (8, 2));
     assert_eq!((spec.cores(), spec.mem_bytes, spec.gpus), (Some(2), None, 1));
-    assert_eq!((spec.on, spec.env), (vec!["disk=ssd".into()], vec![("A".into(), "b".into())]));
+    assert_eq!(
+        (spec.on, spec.env),
+        (vec!["disk=ssd".into(), "gpu=nvidia".into()], vec![("A".into(), "b".into())])
+    );
     assert_eq!(spec.command, Some(vec!["perl".into(), "-e".into(), "print 1".into()]));
 }
 
