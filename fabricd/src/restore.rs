@@ -171,8 +171,7 @@ impl RestoreTarget {
 /// again. `age` is the backup's age in seconds.
 fn skip_numbers(tables: &OfflineMetadata, age: u64) -> Result<Changes> {
     let secs = age.saturating_add(SECS_MIN).min(SECS_MAX);
-    let state = read::state(tables)?;
-    tables.write(abandoned::recovery(state, secs, 0))?;
+    tables.write(abandoned::recovery(tables, secs, 0)?)?;
     id_counters::on_startup(tables, MetadataLoss::Any, secs / SECS_PER_START)
 }
 
@@ -193,9 +192,14 @@ fn rebuild_shard_index(
     for (shard_dir, dir) in
         disks.iter().flat_map(|disks| disks.all()).flat_map(kos_rpc::disks::Disk::shard_dirs)
     {
+        // A directory without its lock file may be the mount point of an unmounted disk.
+        if !dir.join("lock").exists() {
+            tables.write([shards::mark_absent(shard_dir)])?;
+        }
         let Ok(entries) = fs::read_dir(&dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) else {
             report(&format!("{} cannot be read; assuming that its shards have not moved", dir.display()));
             unread.push(shard_dir);
+            tables.write([shards::mark_absent(shard_dir)])?;
             continue;
         };
         let numbered =

@@ -3,12 +3,15 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use kos_types::limits::BLOCK_BYTES;
 use kos_types::{Error, Kind, Result};
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
 
 use crate::fd_cache::FdCache;
 use crate::group_sync::ShardDirSync;
@@ -36,6 +39,51 @@ pub(crate) struct SegmentInventory {
     /// The `(offset, length)` ranges that the shard index refers to, by segment number. This includes
     /// segments whose file is missing.
     pub(crate) live: BTreeMap<u64, Vec<(u64, u64)>>,
+}
+
+impl SegmentInventory {
+    /// Makes every range of the segments in `dir` live if it holds data. Syncs and returns the added ranges.
+    pub(crate) fn retain_unlisted(&mut self, dir: &Path) -> io::Result<Vec<Location>> {
+        let (mut retained, round_down) = (Vec::new(), |at: u64| at - at % BLOCK_BYTES as u64);
+        for (&segment, &end) in &self.files {
+            let (file, before) = (File::open(segment::path(dir, segment))?, retained.len());
+            let live = self.live.entry(segment).or_default();
+            for (start, len) in gaps(live.clone(), round_down(end)) {
+                let offset = match seek(&file, SeekFrom::Data(start)) {
+                    Err(Errno::NXIO) => break,
+                    // Not every filesystem supports `SEEK_DATA`.
+                    data => data.map_or(start, round_down),
+                };
+                let len = (start + len).min(round_down(end)).saturating_sub(offset);
+                if len > 0 {
+                    live.push((offset, len));
+                    retained.push(Location { segment, offset, len });
+                }
+            }
+            if retained.len() > before
+                && let Err(e) = file.sync_data()
+                && e.kind() != io::ErrorKind::ReadOnlyFilesystem
+            {
+                return Err(e);
+            }
+        }
+        self.live.retain(|_, ranges| !ranges.is_empty());
+        Ok(retained)
+    }
+}
+
+/// Returns the `(offset, length)` ranges between the `live` ranges of a segment that is `end` bytes long.
+fn gaps(mut live: Vec<(u64, u64)>, end: u64) -> Vec<(u64, u64)> {
+    live.sort_unstable();
+    live.push((end, 0));
+    let (mut at, mut gaps) = (0, Vec::new());
+    for (offset, len) in live {
+        if offset > at {
+            gaps.push((at, offset - at));
+        }
+        at = at.max(offset.saturating_add(len));
+    }
+    gaps
 }
 
 /// The segment files of one shard directory.
@@ -127,18 +175,13 @@ impl SegmentLog {
 
     /// Punches holes between the live ranges of a segment. This frees data that was appended but never
     /// recorded in the caller's index. Errors, such as from a read-only disk, are ignored.
-    fn punch_gaps(&self, number: u64, end: u64, mut live: Vec<(u64, u64)>) {
-        live.sort_unstable();
+    fn punch_gaps(&self, number: u64, end: u64, live: Vec<(u64, u64)>) {
         // Round the end of the file up to a whole block. After a torn write, the file may end in the middle
         // of a block. Punching a hole frees that block only if the hole covers all of it.
-        live.push((end.next_multiple_of(BLOCK_BYTES as u64), 0));
+        let end = end.next_multiple_of(BLOCK_BYTES as u64);
         let Ok(file) = File::options().write(true).open(segment::path(&self.dir, number)) else { return };
-        let mut at = 0;
-        for (offset, len) in live {
-            if offset > at {
-                let _ = segment::punch(&file, at, offset - at);
-            }
-            at = at.max(offset.saturating_add(len));
+        for (offset, len) in gaps(live, end) {
+            let _ = segment::punch(&file, offset, len);
         }
     }
 

@@ -12,8 +12,8 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 use crate::disk_queue::{DiskQueues, PendingIo};
-use crate::segment;
 use crate::segment_log::{SegmentInventory, SegmentLog};
+use crate::{Location, segment};
 
 /// The file that is locked while the store is open. It also records the shard directory's number.
 const LOCK: &str = "lock";
@@ -36,6 +36,8 @@ pub(crate) struct ShardDir {
     pub(crate) log: Result<Arc<SegmentLog>>,
     /// The I/O threads for the directory's disk. A directory in memory has none, and is accessed directly.
     pub(crate) queues: Option<DiskQueues>,
+    /// The ranges that were kept at startup although the caller's index did not list them.
+    pub(crate) retained: Vec<Location>,
 }
 
 /// A shard directory that has been locked and listed. Dropping this releases the lock.
@@ -83,7 +85,7 @@ impl OpeningShardDir {
     }
 
     /// Finishes opening the directory. `live` lists the byte ranges to keep in each segment, and all other
-    /// data is freed.
+    /// data is freed unless `retains` is true.
     ///
     /// This also returns `Ok` if the directory is broken or does not respond by the deadline. The returned
     /// directory is then marked as failed.
@@ -94,6 +96,7 @@ impl OpeningShardDir {
         self,
         until: Instant,
         live: BTreeMap<u64, Vec<(u64, u64)>>,
+        retains: bool,
         (segment_bytes, fds_max): (u64, usize),
     ) -> Result<ShardDir> {
         let Self { dir, mut queues, claim } = self;
@@ -107,21 +110,20 @@ impl OpeningShardDir {
                 Err(Error::new(Kind::Io, why))
             }),
         };
+        let mut retained = Vec::new();
         let opened = claimed.and_then(|LockedDir { dir: dir_file, lock, files }| {
-            SegmentLog::open(
-                dir.clone(),
-                (dir_file, lock),
-                &SegmentInventory { files, live },
-                segment_bytes,
-                fds_max,
-            )
+            let mut found = SegmentInventory { files, live };
+            if retains {
+                retained = found.retain_unlisted(&dir).map_err(|e| Error::io("look for old shards", &e))?;
+            }
+            SegmentLog::open(dir.clone(), (dir_file, lock), &found, segment_bytes, fds_max)
         });
         let log = match opened {
             Ok(log) => Ok(Arc::new(log)),
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::Invalid) => return Err(e),
             Err(e) => Err(Error::new(Kind::Io, format!("shard directory {} failed: {e}", dir.display()))),
         };
-        Ok(ShardDir { dir, log, queues })
+        Ok(ShardDir { dir, log, queues, retained })
     }
 }
 

@@ -104,7 +104,7 @@ impl Store {
         segment_bytes: u64,
     ) -> Result<Self> {
         let dirs: Vec<_> = dirs.iter().cloned().enumerate().collect();
-        Self::open_all(&dirs, live, medium, segment_bytes)
+        Self::open_all(&dirs, live, &[], medium, segment_bytes)
     }
 
     /// Opens a store. The caller gives each shard directory a number. A directory must keep its number for as
@@ -112,6 +112,9 @@ impl Store {
     ///
     /// The argument `live` must list every location in the caller's index, because all other data is deleted.
     /// If a listed shard is missing, opening still succeeds, but reading that shard fails.
+    ///
+    /// Nothing is deleted in the directories whose numbers are in `retaining`. Their unlisted data counts as
+    /// live until the caller frees it; see [`Self::retained`].
     ///
     /// A directory can become unusable in two ways:
     /// - It is *failed* if it is broken or does not respond within 30 s during this call. It then serves no
@@ -127,14 +130,16 @@ impl Store {
     pub fn open_numbered(
         dirs: &[(usize, PathBuf)],
         live: impl IntoIterator<Item = (usize, Location)>,
+        retaining: &[usize],
         medium: Medium,
     ) -> Result<Self> {
-        Self::open_all(dirs, live, medium, SEGMENT_BYTES)
+        Self::open_all(dirs, live, retaining, medium, SEGMENT_BYTES)
     }
 
     fn open_all(
         dirs: &[(usize, PathBuf)],
         live: impl IntoIterator<Item = (usize, Location)>,
+        retaining: &[usize],
         medium: Medium,
         segment_bytes: u64,
     ) -> Result<Self> {
@@ -169,7 +174,10 @@ impl Store {
         };
         let begun: Vec<_> = dirs.iter().map(begin).collect();
         let open = |(number, begun, live): (usize, OpeningShardDir, _)| {
-            Ok((number, Arc::new(begun.open(until, live, (segment_bytes, fds_max))?)))
+            Ok((
+                number,
+                Arc::new(begun.open(until, live, retaining.contains(&number), (segment_bytes, fds_max))?),
+            ))
         };
         let shard_dirs = RwLock::new(begun.into_iter().map(open).collect::<Result<_>>()?);
         Ok(Self { shard_dirs, medium, segment_bytes, buffers: BufferPool::new(BUFFERS, BUFFER_BYTES_MAX) })
@@ -189,7 +197,8 @@ impl Store {
         }
         let begun = OpeningShardDir::begin(dir, number, false, self.medium);
         let share = (self.segment_bytes, READ_FDS_MAX / SHARD_DIRS_MAX);
-        let shard_dir = begun.open(Instant::now() + scaled_timeout(OPEN_TIMEOUT), BTreeMap::new(), share)?;
+        let shard_dir =
+            begun.open(Instant::now() + scaled_timeout(OPEN_TIMEOUT), BTreeMap::new(), false, share)?;
         self.shard_dirs.write().unwrap_or_else(PoisonError::into_inner).insert(number, Arc::new(shard_dir));
         Ok(())
     }
@@ -336,6 +345,16 @@ impl Store {
             queues.writes.submit(move || (log.free(location), log), drop)?.wait_for(DISK_WRITE_TIMEOUT)?;
         drop(log);
         freed
+    }
+
+    /// Returns the ranges that held data when the store was opened, and that were kept although the caller did
+    /// not list them as live. Each comes with its directory's number, and may be freed in pieces.
+    #[must_use]
+    pub fn retained(&self) -> Vec<(usize, Location)> {
+        let ranges = |(number, dir): (usize, Arc<ShardDir>)| {
+            dir.retained.clone().into_iter().map(move |range| (number, range))
+        };
+        self.all().into_iter().flat_map(ranges).collect()
     }
 
     /// Whether a sync of the shard directory has failed.

@@ -1,7 +1,6 @@
 //! Operations for a machine on which replication is not running. They inspect or replace the local metadata
 //! replica, and query the replicas of other machines.
 
-use std::fs;
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
@@ -131,8 +130,7 @@ impl OfflineReplica<'_> {
     /// Takes a damaged local replica out of use, if one of `peers` has an intact replica. The damaged replica
     /// is moved away, and a resync later replaces it.
     ///
-    /// If no peer has a replacement, the damaged replica stays in use. Its damage marker is removed, and the
-    /// next scrub will find the damage again.
+    /// If no peer has a replacement, the damaged replica stays in use. It keeps its damage marker.
     ///
     /// # Errors
     /// `Io`.
@@ -149,10 +147,7 @@ impl OfflineReplica<'_> {
         if own.is_damaged && own.has_substitute(peers) {
             return self.set_aside("a damaged metadata replica");
         }
-        let removed = kos_types::ignore_not_found(fs::remove_file(
-            self.dir.join(METADATA_DIR).join(damage::DAMAGE_MARKER),
-        ));
-        removed.map_err(|e| Error::io(damage::DAMAGE_MARKER, &e))
+        Ok(())
     }
 
     /// Moves the machine's replica to a directory where it is kept for rescue. The machine then starts with

@@ -79,13 +79,22 @@ impl ReplicaDb {
         // Record that all changes up to `last` are durable. No sync is needed first. While opening the
         // database, RocksDB has replayed its write-ahead log and flushed the result to a table file.
         let sync_marker = SyncMarker::create(dir, last)?;
-        Ok(Self {
+        let replica = Self {
             dir: dir.to_owned(),
             db,
             sync_marker,
             recent: Mutex::default(),
             damaged_since: OnceLock::new(),
-        })
+        };
+        // A replica that was marked as damaged stays marked, unless all of it is readable again.
+        let marker = dir.join(damage::DAMAGE_MARKER);
+        if marker.exists() {
+            match replica.verify(&[], usize::MAX) {
+                Ok(_) => std::fs::remove_file(marker).map_err(|e| Error::io(damage::DAMAGE_MARKER, &e))?,
+                Err(_) => _ = replica.damaged_since.get_or_init(Instant::now),
+            }
+        }
+        Ok(replica)
     }
 
     /// Returns the position of the last change in the replica in `dir`. Also returns the replica's
@@ -380,5 +389,24 @@ mod tests {
                 && !history.contains(LogPosition { term: 4, number: 4 })
         );
         assert_eq!(history.last(), LogPosition { term: 6, number: 4 });
+    }
+
+    #[test]
+    fn damage_is_remembered_until_the_replica_is_readable() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let open = || ReplicaDb::open(dir.path(), &options()).expect("opens");
+        let tables = open();
+        tables.db.write(change(1)).expect("writes");
+        tables.flush().expect("flushes");
+        let table = dir.path().join(tables.db.live_files().expect("lists")[0].name.trim_start_matches('/'));
+        drop(tables);
+        damage::mark(dir.path(), "a bad block");
+        for is_damaged in [true, false] {
+            let mut bytes = std::fs::read(&table).expect("reads");
+            bytes[10] ^= 4;
+            std::fs::write(&table, bytes).expect("writes");
+            assert_eq!(open().is_damaged(), is_damaged);
+            assert_eq!(dir.path().join(damage::DAMAGE_MARKER).exists(), is_damaged);
+        }
     }
 }

@@ -88,9 +88,7 @@ impl ReplicaSummary {
     /// `kos recover` is run separately on two parts of one cluster. The parameter `own` is the local
     /// machine's cluster state.
     pub(crate) fn was_recovered_apart_from(&self, own: &ClusterState) -> bool {
-        let (ours, theirs) = (own.cluster_ids(), self.cluster_state.cluster_ids());
-        let is_related = ours.iter().any(|id| theirs.contains(id));
-        is_related && !theirs.contains(&own.id) && !ours.contains(&self.cluster_state.id)
+        are_rivals(&own.cluster_ids(), &self.cluster_state.cluster_ids())
     }
 
     /// Returns true if the local machine was provably rolled back, for example to an old disk image. `self`
@@ -123,6 +121,13 @@ impl ReplicaSummary {
             && self.position.voters == [self.node].into()
             && position.applied > self.position.last
     }
+}
+
+/// Whether two clusters come from separate recoveries of one cluster. Each argument lists a cluster's current
+/// ID, followed by its earlier IDs.
+#[must_use]
+pub fn are_rivals(ours: &[u64], theirs: &[u64]) -> bool {
+    ours.iter().any(|id| theirs.contains(id)) && !theirs.contains(&ours[0]) && !ours.contains(&theirs[0])
 }
 
 /// Returns the most up-to-date replica, ignoring replicas that are empty or damaged. On a tie, returns the

@@ -258,10 +258,23 @@ impl DaemonView {
     fn unreachable_nodes_remark(&self) -> Option<String> {
         let others = self.node.storage_nodes();
         let away = format_node_ids(
-            others.iter().filter(|one| !one.is_reachable && !one.is_removable).map(|one| one.id),
+            others
+                .iter()
+                .filter(|one| !one.is_reachable && !one.is_removable && !one.is_rival)
+                .map(|one| one.id),
         )?;
         let what = "reads and writes use the other nodes (run `kos up` there to restart stopped processes)";
         Some(format!("no answer from node {away}: {what}"))
+    }
+
+    /// Returns a message that names the nodes of a separately recovered cluster, if there are any.
+    fn rival_nodes_remark(&self) -> Option<String> {
+        let rivals =
+            format_node_ids(self.node.storage_nodes().iter().filter(|one| one.is_rival).map(|one| one.id))?;
+        Some(format!(
+            "node {rivals} and this cluster were recovered separately and hold different changes: on the \
+             side that you give up, copy out the files that you need, run `kos down --wipe` and join again"
+        ))
     }
 
     /// Returns a message that names the nodes with a stalled disk, if there are any.
@@ -307,6 +320,7 @@ impl DaemonView {
         if unresponsive > 0 {
             why.push(format!("{unresponsive} data directories do not answer (see the daemon's log)"));
         }
+        why.extend(self.rival_nodes_remark());
         why.extend(self.unreachable_nodes_remark());
         why.extend(self.stalled_disks_remark());
         why.extend(self.workers.gpu_remarks(|out| out.fault.is_some()));

@@ -25,3 +25,4 @@ pub(crate) mod sealed_copier;
 pub(crate) mod set_aside;
 pub(crate) mod snapshots;
 pub(crate) mod spill;
+pub(crate) mod strays;

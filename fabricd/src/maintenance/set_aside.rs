@@ -14,10 +14,10 @@ use std::{fs, io};
 
 use kos_replication::set_aside::{self, Expiry, SpaceLevel};
 use kos_types::{Error, Kind, Result};
-use rustix::fs::statvfs;
 
 use crate::committer::NodeState;
 use crate::events::EventLog;
+use crate::storage::set_aside::space;
 use crate::sync::thread::Worker;
 
 /// Interval between expiry checks of the data that is kept for `kos rescue`. The interval must be shorter
@@ -53,24 +53,16 @@ pub(crate) fn start(state: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-/// Classifies how much free space is left on the disk that holds `dir`.
-pub(crate) fn space(dir: &Path) -> io::Result<SpaceLevel> {
-    let disk = statvfs(dir)?;
-    Ok(SpaceLevel::of(
-        disk.f_bavail.saturating_mul(disk.f_frsize),
-        disk.f_blocks.saturating_mul(disk.f_frsize),
-    ))
-}
-
 /// On a standalone node, starts the worker that deletes old data left by a restore. When a backup is
 /// restored, the replaced data is kept for a while so that `kos rescue` can read it. The worker deletes that
 /// data when it expires.
 ///
-/// Returns `None` if there is no such data. Also returns `None` in a cluster, where each node starts its own
-/// worker.
+/// Returns `None` if there is no such data, and no disk has returned with shards that may be set aside. Also
+/// returns `None` in a cluster, where each node starts its own worker.
 pub(crate) fn start_expiry(state: &NodeState, dir: &Path) -> Result<Option<Worker>> {
     if state.db.is_elected()
-        || set_aside::list(dir).map_err(|e| Error::io("list set-aside data", &e))?.is_empty()
+        || state.stripes.tiers().retained().is_empty()
+            && set_aside::list(dir).map_err(|e| Error::io("list set-aside data", &e))?.is_empty()
     {
         return Ok(None);
     }

@@ -95,6 +95,11 @@ fn take_if_due(node: &NodeState, last: Option<Instant>) -> Result<bool> {
 fn maintain_free_space(node: &NodeState) -> Result<()> {
     let held: u64 = reclaimable_bytes(node, Pin::None)?.values().sum();
     node.snapshots.reclaimable_bytes.store(held, Ordering::Relaxed);
+    // A stalled disk or an unreachable node makes the pool look fuller than it is. Snapshots are then deleted
+    // only for a write that does not fit.
+    if node.stripes.tiers().is_capacity_reduced() {
+        return Ok(());
+    }
     let pool = node.stripes.tiers().usage()?;
     let low = pool.bytes_total / LOW_SPACE_DIVISOR;
     if pool.bytes_free < low && held >= (pool.bytes_total / MIN_GAIN_DIVISOR).max(1) {
@@ -143,7 +148,8 @@ pub(crate) fn reclaim_space(node: &NodeState, pin: Pin, bytes: u64) -> Result<bo
         (sum, count) = (sum + held, after);
     }
     if sum == 0 {
-        *nothing_at = Some(seq);
+        // Snapshots that hold no pinned data may still hold disk space.
+        *nothing_at = (pin == Pin::None).then_some(seq);
         return Ok(false);
     }
     for name in auto_snapshots::names(&*node.db)?.into_iter().take(count) {

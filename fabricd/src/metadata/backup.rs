@@ -111,19 +111,32 @@ fn read_block(from: &mut impl Read) -> io::Result<Vec<Pair>> {
     Ok(pairs)
 }
 
+/// Opens a backup. Returns a reader at its first block of records, and the extra files that it contains.
+fn open(backup: &Path) -> io::Result<(BufReader<File>, Vec<Pair>)> {
+    let (mut from, mut header) = (BufReader::new(File::open(backup)?), [0; HEADER.len()]);
+    from.read_exact(&mut header)?;
+    if header != HEADER {
+        return Err(io::Error::other("the backup is damaged, or was written by a later version of kosfs"));
+    }
+    read_block(&mut from).map(|files| (from, files))
+}
+
+/// Looks up one record in a backup without unpacking the backup.
+pub(crate) fn lookup(backup: &Path, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+    let (mut from, _) = open(backup)?;
+    loop {
+        let pairs = read_block(&mut from)?;
+        if pairs.last().is_none_or(|(last, _)| last.as_slice() >= key) {
+            return Ok(pairs.into_iter().find_map(|(found, value)| (found == key).then_some(value)));
+        }
+    }
+}
+
 /// Deletes the contents of `dir`, and restores a backup into a new database there. Returns the database and
 /// the extra files that the backup contains. The caller must flush the database.
 pub(crate) fn unpack(backup: &Path, dir: &Path) -> Result<(DB, Vec<Pair>)> {
     let failed = |e: io::Error| Error::io(&backup.display().to_string(), &e);
-    let mut from = BufReader::new(File::open(backup).map_err(failed)?);
-    let mut header = [0; HEADER.len()];
-    from.read_exact(&mut header).map_err(failed)?;
-    if header != HEADER {
-        return Err(failed(io::Error::other(
-            "the backup is damaged, or was written by a later version of kosfs",
-        )));
-    }
-    let files = read_block(&mut from).map_err(failed)?;
+    let (mut from, files) = open(backup).map_err(failed)?;
     ignore_not_found(fs::remove_dir_all(dir)).map_err(|e| Error::io(&dir.display().to_string(), &e))?;
     let tables = DB::open(&options(), dir).map_err(db::io("metadata: cannot restore the backup"))?;
     let mut unlogged = WriteOptions::default();

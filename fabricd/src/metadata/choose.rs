@@ -16,6 +16,9 @@ pub(crate) struct MirrorCandidate {
     /// with more changes has a higher position. RocksDB's own sequence numbers are not used, because they
     /// cannot be compared between mirrors.
     pub(crate) position: Result<u64>,
+    /// The number of the filesystem's last commit, if it can be read. It is the only evidence of the age of a
+    /// mirror that has lost its epoch file.
+    pub(crate) last_commit: Option<u64>,
 }
 
 /// Builds the error for damaged metadata, with advice on how to start without the lost data.
@@ -32,6 +35,25 @@ pub(crate) fn damaged(what: &str) -> Error {
 /// # Errors
 /// `Io` if starting would lose synced changes, or if two mirrors have diverged.
 pub(crate) fn newest(mirrors: &[Option<MirrorCandidate>], accepts_loss: bool) -> Result<Option<usize>> {
+    let Some(chosen) = newest_by_epochs(mirrors, accepts_loss)? else { return Ok(None) };
+    let Some(last) = mirrors[chosen].as_ref().and_then(|mirror| mirror.last_commit) else {
+        return Ok(Some(chosen));
+    };
+    let all = mirrors.iter().enumerate().filter_map(|(at, mirror)| Some((at, mirror.as_ref()?)));
+    let ahead =
+        all.filter(|(_, mirror)| mirror.epochs == Epochs::default() && mirror.last_commit > Some(last));
+    match ahead.max_by_key(|(_, mirror)| mirror.last_commit) {
+        None => Ok(Some(chosen)),
+        Some((at, _)) if accepts_loss => Ok(Some(at)),
+        Some((_, mirror)) => Err(damaged(&format!(
+            "metadata: {} has the newest changes, but its epoch file cannot be read",
+            mirror.dir.display()
+        ))),
+    }
+}
+
+/// Like [`newest`], but treats a mirror without a readable epoch file as older than all others.
+fn newest_by_epochs(mirrors: &[Option<MirrorCandidate>], accepts_loss: bool) -> Result<Option<usize>> {
     let all = || mirrors.iter().enumerate().filter_map(|(at, mirror)| Some((at, mirror.as_ref()?)));
     let complete: Vec<_> = all().filter(|(_, mirror)| !mirror.epochs.unfinished).collect();
     if complete.is_empty() {
@@ -85,7 +107,7 @@ mod tests {
     fn mirror(epochs: &[u64], position: Option<u64>) -> Option<MirrorCandidate> {
         let position = position.ok_or_else(|| Error::new(Kind::Io, "damaged"));
         let epochs = Epochs { all: epochs.to_vec(), ..Epochs::default() };
-        Some(MirrorCandidate { dir: format!("/{position:?}").into(), epochs, position })
+        Some(MirrorCandidate { dir: format!("/{position:?}").into(), epochs, position, last_commit: None })
     }
 
     fn chosen(mirrors: &[Option<MirrorCandidate>]) -> Option<Option<usize>> {

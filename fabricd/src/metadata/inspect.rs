@@ -2,7 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use kos_types::{Error, Kind, Result, ignore_not_found};
+use kos_core::{keys, record::StateRecord};
+use kos_types::{Error, Kind, Result};
 use rocksdb::DB;
 
 use super::choose::MirrorCandidate;
@@ -25,10 +26,10 @@ pub(crate) fn inspect(dir: PathBuf) -> Option<InspectedMirror> {
     if !dir.join("CURRENT").exists() && !dir.join("IDENTITY").exists() {
         return None;
     }
-    // Read the epoch file, which shows how up to date this mirror is. If the file is unreadable, treat the
-    // mirror as older than all others.
-    let epochs = Epochs::read(&dir).map(Option::unwrap_or_default);
-    let opened = epochs.as_ref().map_err(Clone::clone).and_then(|_| open(&dir));
+    let (epochs, opened) = (Epochs::read(&dir).map(Option::unwrap_or_default), open(&dir));
+    let state = opened.as_ref().ok().and_then(|db| db.get(keys::STATE).ok()?);
+    let last_commit = state.and_then(|state| Some(StateRecord::decode(&state).ok()?.seq.0));
+    let opened = epochs.as_ref().map_err(Clone::clone).and(opened);
     let epochs = epochs.unwrap_or_default();
     let (db, position) = match opened {
         Ok(db) => {
@@ -37,7 +38,7 @@ pub(crate) fn inspect(dir: PathBuf) -> Option<InspectedMirror> {
         }
         Err(e) => (None, Err(e)),
     };
-    Some(InspectedMirror { candidate: MirrorCandidate { dir, epochs, position }, db })
+    Some(InspectedMirror { candidate: MirrorCandidate { dir, epochs, position, last_commit }, db })
 }
 
 /// Opens the database read-only, and verifies that it contains all synced changes.
@@ -66,10 +67,4 @@ fn open(dir: &Path) -> Result<DB> {
 /// Marks the database in `dir` as damaged, so that the next start uses another mirror.
 pub(crate) fn mark_damaged(dir: &Path) -> Result<()> {
     std::fs::write(dir.join(DAMAGED), []).map_err(|e| Error::io("metadata: mark as damaged", &e))
-}
-
-/// Removes the damage marker from `dir`. Called before the database's readable records are salvaged.
-pub(super) fn unmark(dir: &Path) -> Result<()> {
-    ignore_not_found(std::fs::remove_file(dir.join(DAMAGED)))
-        .map_err(|e| Error::io("metadata: mark as damaged", &e))
 }

@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
+use std::time::Instant;
 
 use kos_store::disk_queue::DISK_SYNC_TIMEOUT;
 use kos_types::{Error, Kind, Result, lock, make_dir};
@@ -20,6 +21,8 @@ pub(crate) struct MirrorSet {
     mirrors: RwLock<Vec<(Arc<Mirror>, i64)>>,
     /// Serializes the removal of failed mirrors.
     removal_lock: Mutex<()>,
+    /// When all records of the primary were last read without an error.
+    pub(super) verified_at: Mutex<Option<Instant>>,
 }
 
 /// Empties `dir` to make room for a new mirror.
@@ -72,7 +75,8 @@ pub(crate) fn clear(dir: &Path, epochs: &Epochs) -> Result<()> {
 /// `Mirror::await_sync`.
 pub(crate) type PendingSyncs = Vec<(Arc<Mirror>, u64)>;
 
-fn epoch() -> Result<u64> {
+/// Generates a random epoch ID.
+pub(super) fn new_epoch() -> Result<u64> {
     let mut bytes = [0; 8];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
         .map_err(|e| Error::io("metadata: epoch", &e.into()))?;
@@ -92,6 +96,7 @@ impl MirrorSet {
             epochs: Mutex::new(epochs),
             mirrors: RwLock::new(mirrors),
             removal_lock: Mutex::default(),
+            verified_at: Mutex::default(),
         }
     }
 
@@ -194,7 +199,7 @@ impl MirrorSet {
         let all = self.all();
         let current: Vec<_> =
             all.iter().filter(|(mirror, _)| mirror.is_in_sync() && !is_lost(mirror)).collect();
-        *epochs = Epochs { copies: 1 + current.len() as u32, ..epochs.next(epoch()?) };
+        *epochs = Epochs { copies: 1 + current.len() as u32, ..epochs.next(new_epoch()?) };
         // Write the new epoch ID to the mirrors first, and to the primary database last.
         //
         // If the node crashes in between, the next start makes a mirror with the new ID the primary. That is

@@ -19,6 +19,7 @@
 
 mod addresses;
 pub(crate) mod backup;
+pub(crate) mod branch;
 mod catch_up;
 pub(crate) mod choose;
 pub(crate) mod cluster;

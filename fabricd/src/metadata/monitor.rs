@@ -102,7 +102,7 @@ impl MetadataMonitor {
                 *lock(&self.health.problem) = Some(problem).filter(|text| lasts || !text.contains(DISK_FULL));
             } else if tried.is_none_or(|tried| tried.elapsed() >= scaled_timeout(RETRY)) {
                 let serves = self.health.is_serving();
-                let made = if serves { self.create_mirrors(|| stop.sleep(Duration::ZERO)) } else { Ok(()) };
+                let made = if serves { self.create_mirrors(|| !stop.is_set()) } else { Ok(()) };
                 tried = made.is_err().then(Instant::now);
                 *lock(&self.health.problem) =
                     made.err().map(|e| format!("a metadata mirror is missing: {}", e.step()));

@@ -15,7 +15,7 @@ use super::db::MetadataStore;
 use super::epochs::Epochs;
 use super::inspect::{InspectedMirror, inspect};
 use super::mirror::{Mirror, MirrorDb};
-use super::mirrors::MirrorSet;
+use super::mirrors::{MirrorSet, new_epoch};
 use super::salvage;
 
 /// The timeout for inspecting one of several metadata directories. It allows for a disk that has to spin up.
@@ -40,7 +40,7 @@ pub(crate) fn open(state: &[PathBuf], accepts_loss: bool, report: impl Fn(&str))
         let primary = dirs.first().cloned().unwrap_or_default();
         return MetadataStore::open(&primary, MirrorSet::new(primary.clone(), Epochs::default(), Vec::new()));
     };
-    let (primary, epochs) =
+    let (primary, mut epochs) =
         (&dirs[at], copies[at].as_ref().map(|mirror| mirror.epochs.clone()).unwrap_or_default());
     for (dir, mirror) in dirs.iter().zip(&copies).filter(|(dir, _)| *dir != primary) {
         match mirror {
@@ -81,7 +81,17 @@ pub(crate) fn open(state: &[PathBuf], accepts_loss: bool, report: impl Fn(&str))
     }
     drop(tables);
     if accepts_loss {
-        salvage::salvage(primary, &report)?;
+        // A primary that has lost its epoch file continues the history of the other mirrors, so that they count
+        // as stale and not as diverged.
+        for other in copies.iter().flatten().map(|mirror| &mirror.epochs) {
+            if !epochs.covers(other) && other.covers(&epochs) {
+                epochs = other.clone();
+            }
+        }
+        if !epochs.all.is_empty() {
+            epochs = epochs.next(new_epoch()?);
+        }
+        salvage::salvage(primary, &epochs, &report)?;
     }
     let whole = 1 + replicas.len() as u32;
     let changed = epochs.copies > whole || (accepts_loss && epochs.copies > 0);
@@ -124,4 +134,61 @@ pub(crate) fn newest_mirror(state: &[PathBuf], accepts_loss: bool) -> Result<Opt
     let mut mirrors: Vec<_> =
         inspect_all(&dirs(state))?.into_iter().map(|found| Some(found?.candidate)).collect();
     Ok(newest(&mirrors, accepts_loss)?.and_then(|at| mirrors.swap_remove(at)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use kos_core::record::StateRecord;
+    use kos_core::{keys, read};
+    use kos_types::{Cred, Seq, Time};
+
+    use super::*;
+
+    /// Creates two data directories. The first has commit 99, and the second a mirror that lacks it.
+    fn with_stale_mirror(root: &tempfile::TempDir) -> [PathBuf; 2] {
+        let state = ["a", "b"].map(|name| root.path().join(name));
+        state.iter().for_each(|dir| fs::create_dir(dir).expect("creates"));
+        let (db, mirror) = (open(&state, false, |_| ()).expect("opens"), state[1].join(METADATA_DIR));
+        db.write(kos_core::initialise_for(Time::default(), Cred { uid: 0, gid: 0 })).expect("writes");
+        assert_eq!(db.create_mirror(&mirror, || true), Ok(true));
+        db.remove_mirror(&mirror).expect("drops it");
+        let record = StateRecord { seq: Seq(99), ..read::state(&db).expect("a state") };
+        db.write([(keys::STATE.to_vec(), Some(record.encode()))]).expect("writes");
+        db.close();
+        state
+    }
+
+    #[test]
+    fn stale_mirror_does_not_replace_one_that_lost_its_epoch_file() {
+        for is_deleted in [false, true] {
+            let root = tempfile::tempdir().expect("a directory");
+            let state = with_stale_mirror(&root);
+            let file = state[0].join("meta/KOSFS-EPOCHS");
+            if is_deleted { fs::remove_file(file) } else { fs::write(file, "?") }.expect("damages it");
+            assert!(open(&state, false, |_| ()).is_err_and(|e| e.step().contains("has the newest changes")));
+            for accepts_loss in [true, false] {
+                let db = open(&state, accepts_loss, |_| ()).expect("opens");
+                assert_eq!(read::state(&db).expect("a state").seq, Seq(99));
+            }
+        }
+    }
+
+    #[test]
+    fn mirror_is_not_wiped_if_its_source_is_damaged() {
+        let root = tempfile::tempdir().expect("a directory");
+        let state = with_stale_mirror(&root);
+        let [primary, mirror] = state.clone().map(|dir| dir.join(METADATA_DIR));
+        for path in fs::read_dir(primary).expect("lists").map(|entry| entry.expect("an entry").path()) {
+            if path.extension().is_some_and(|extension| extension == "sst") {
+                let mut bytes = fs::read(&path).expect("reads");
+                bytes[10] ^= 4;
+                fs::write(path, bytes).expect("writes");
+            }
+        }
+        let (db, before) = (open(&state, false, |_| ()).expect("opens"), Epochs::read(&mirror));
+        db.create_mirror(&mirror, || true).expect_err("the source is damaged");
+        assert_eq!(Epochs::read(&mirror), before);
+    }
 }

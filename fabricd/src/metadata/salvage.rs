@@ -3,13 +3,14 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
-use kos_types::{Error, Result};
-use rocksdb::{DB, ReadOptions, WriteBatch};
+use kos_types::{Error, Result, ignore_not_found};
+use rocksdb::{DB, IteratorMode, ReadOptions, WriteBatch};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
 use super::db::io;
-use super::inspect::unmark;
+use super::epochs::Epochs;
+use super::inspect::inspect;
 use super::options::options;
 
 /// The size of the write batches in which records are copied.
@@ -20,30 +21,71 @@ const BATCH_BYTES: usize = 4 << 20;
 /// It covers the leading fields of a metadata key: the table prefix, two numbers and the start of a name.
 const KEY_BYTES_MIN: usize = 24;
 
-/// Repairs the database in `dir` if it has unreadable records, by replacing it with a copy of the readable
-/// ones. The damaged original is kept as `meta.damaged`, with a number appended if that name is taken.
-pub(crate) fn salvage(dir: &Path, report: impl Fn(&str)) -> Result<()> {
-    unmark(dir)?;
-    let tables = match DB::open(&options(), dir) {
-        Ok(tables) => tables,
-        Err(e) => {
-            report(&format!("rebuilding the metadata in {} from its table files: {e}", dir.display()));
-            DB::repair(&options(), dir).map_err(io("metadata: repair"))?;
-            DB::open(&options(), dir).map_err(io("metadata: open"))?
-        }
-    };
-    let new = dir.with_extension("salvaged");
-    let made = copy_readable(&tables, &new)?;
-    drop(tables);
-    if made == 0 {
-        return fs::remove_dir_all(&new).map_err(|e| Error::io("metadata: salvage", &e));
+/// The extension of the directory in which RocksDB repairs a copy of a damaged database.
+pub(crate) const SCRATCH: &str = "repairing";
+
+fn failed(e: std::io::Error) -> Error {
+    Error::io("metadata: salvage", &e)
+}
+
+/// If the database in `dir` is damaged, replaces it with a copy of its readable records. The original is kept
+/// unchanged as `meta.damaged`, with a number appended if that name is taken.
+///
+/// The copy gets `epochs` before it is installed, so that a stale mirror cannot look newer after a crash.
+pub(super) fn salvage(dir: &Path, epochs: &Epochs, report: impl Fn(&str)) -> Result<()> {
+    let opened = inspect(dir.to_owned()).and_then(|found| found.db);
+    if opened.is_some_and(|db| db.iterator(IteratorMode::Start).all(|record| record.is_ok())) {
+        return Ok(());
     }
-    let old = install(&new, dir).map_err(|e| Error::io("metadata: salvage", &e))?;
-    let (old, dir) = (old.display(), dir.display());
+    let new = dir.with_extension("salvaged");
+    repair_copy(dir, &new, true, &report)?;
+    epochs.write(&new)?;
+    let old = install(&new, dir).map_err(failed)?;
     report(&format!(
-        "{made} parts of the metadata in {dir} could not be read and are lost; \
-         the damaged original is kept as {old}"
+        "repaired the metadata in {}; the damaged original is kept as {}",
+        dir.display(),
+        old.display()
     ));
+    Ok(())
+}
+
+/// Creates a database in `to` from the readable records of the one in `dir`, which stays unchanged. `may_link`
+/// permits temporary hard links to the original's table files, which saves space.
+pub(crate) fn repair_copy(dir: &Path, to: &Path, may_link: bool, report: &dyn Fn(&str)) -> Result<()> {
+    // Work on a copy, because RocksDB discards the rest of a damaged log when it opens a database for writing.
+    let scratch = to.with_extension(SCRATCH);
+    copy_files(dir, &scratch, may_link, report).map_err(failed)?;
+    let tables = DB::open(&options(), &scratch).or_else(|e| {
+        report(&format!("rebuilding the metadata in {} from its table files: {e}", dir.display()));
+        DB::repair(&options(), &scratch).map_err(io("metadata: repair"))?;
+        DB::open(&options(), &scratch).map_err(io("metadata: open"))
+    })?;
+    let lost = copy_readable(&tables, to)?;
+    drop(tables);
+    if lost > 0 {
+        report(&format!("{lost} parts of the metadata in {} could not be read and are lost", dir.display()));
+    }
+    fs::remove_dir_all(&scratch).map_err(failed)
+}
+
+/// Copies the files of a database, each up to its first unreadable sector.
+fn copy_files(dir: &Path, to: &Path, may_link: bool, report: &dyn Fn(&str)) -> std::io::Result<()> {
+    ignore_not_found(fs::remove_dir_all(to))?;
+    fs::create_dir_all(to)?;
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        let is_immutable = from.extension().is_some_and(|extension| extension == "sst");
+        if !entry.file_type()?.is_file() || may_link && is_immutable && fs::hard_link(&from, &to).is_ok() {
+            continue;
+        }
+        match fs::copy(&from, &to) {
+            Err(e) if Errno::from_io_error(&e) == Some(Errno::IO) => {
+                report(&format!("only part of {} could be copied: {e}", from.display()))
+            }
+            copied => _ = copied?,
+        }
+    }
     Ok(())
 }
 
@@ -79,7 +121,7 @@ fn damaged_block(error: &rocksdb::Error) -> &str {
 /// skipped.
 fn copy_readable(tables: &DB, new: &Path) -> Result<u64> {
     if new.exists() {
-        fs::remove_dir_all(new).map_err(|e| Error::io("metadata: salvage", &e))?;
+        fs::remove_dir_all(new).map_err(failed)?;
     }
     let to = DB::open(&options(), new).map_err(io("metadata: salvage"))?;
     let (mut from, mut damaged, mut batch) = (Vec::new(), 0, WriteBatch::default());
@@ -173,10 +215,34 @@ mod tests {
             };
             let before = readable();
             assert!((400..700).contains(&before), "{before}");
-            salvage(&dir, |_| ()).expect("salvages");
+            let epochs = Epochs::default().next(7);
+            salvage(&dir, &epochs, |_| ()).expect("salvages");
+            assert_eq!(Epochs::read(&dir), Ok(Some(epochs)));
             assert_eq!(readable(), before);
             assert!(root.path().join(original).join("CURRENT").exists());
             fs::remove_dir_all(&dir).expect("removes");
         }
+    }
+
+    #[test]
+    fn damaged_log_is_kept_unchanged() {
+        let root = tempfile::tempdir().expect("a directory");
+        let (dir, kept) = (root.path().join("meta"), root.path().join("meta.damaged"));
+        let db = DB::open(&options(), &dir).expect("opens");
+        (0..100).for_each(|key| db.put([key], [key; 100]).expect("writes"));
+        db.flush_wal(true).expect("syncs");
+        kos_replication::SyncMarker::create(&dir, 100).expect("a marker");
+        drop(db);
+        salvage(&dir, &Epochs::default(), |_| ()).expect("nothing to do");
+        assert!(!kept.exists());
+        let mut names = fs::read_dir(&dir).expect("lists").map(|entry| entry.expect("an entry").file_name());
+        let log = names.find(|name| name.to_string_lossy().ends_with(".log")).expect("a log");
+        let mut bytes = fs::read(dir.join(&log)).expect("reads");
+        bytes[5000] ^= 4;
+        fs::write(dir.join(&log), &bytes).expect("writes");
+        salvage(&dir, &Epochs::default(), |_| ()).expect("salvages");
+        assert!(fs::read(kept.join(&log)).expect("the original") == bytes);
+        let db = inspect(dir).and_then(|found| found.db).expect("usable");
+        assert_eq!([0, 99].map(|key| db.get([key]).expect("reads").is_some()), [true, false]);
     }
 }

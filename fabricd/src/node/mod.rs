@@ -89,6 +89,8 @@ pub struct StorageNodeInfo {
     pub rack: Option<String>,
     /// Whether the node responds to the leader.
     pub is_reachable: bool,
+    /// Whether the leader refuses the node, because it belongs to a separately recovered cluster.
+    pub is_rival: bool,
     /// When and why the node went down, or `None` if it is up.
     pub outage: Option<NodeOutage>,
     /// Whether the node responds, but its disk is stalled.
@@ -250,6 +252,7 @@ impl MetadataServer {
             host: node.host(),
             rack: node.rack().map(|rack| rack.to_string()),
             is_reachable: node.is_reachable(),
+            is_rival: node.is_rival.load(Ordering::Relaxed),
             outage: node.outage(),
             is_stalled: node.is_reachable() && node.is_disk_stalled(),
             is_drained: node.is_drained(),
@@ -348,7 +351,8 @@ impl MetadataServer {
         if tiers.nodes.has_unreconciled() || stripes.defects.counts().exposed > 0 {
             return None;
         }
-        let (live, geometry, all) = (tiers.placement_view(), tiers.geometry(), tiers.nodes.counted());
+        let (live, geometry, (all, unavailable)) =
+            (tiers.placement_view(), tiers.geometry(), tiers.nodes.counted());
         let spare = |others| {
             let shard_dirs = PlacementView {
                 remote_nodes: others,
@@ -361,7 +365,7 @@ impl MetadataServer {
         let old = stripes.defects.nodes_spare().map_or(whole, |spare| whole.min(spare.into()));
         // The variable `old` is the number of node failures that the existing stripes could survive if all
         // nodes were up. Each unreachable node already counts as one such failure, so subtract those nodes.
-        Some(old.checked_sub(all.saturating_sub(live.remote_nodes))?.min(spare(live.remote_nodes)))
+        Some(old.checked_sub(unavailable)?.min(spare(live.remote_nodes)))
     }
 
     /// Returns the bytes of the memory tier that cached sealed files occupy.

@@ -33,10 +33,10 @@ use crate::storage::cache_coordinator::CacheCoordinator;
 use crate::storage::local_cache::{LocalSealedCache, cache_footprint};
 use crate::storage::nodes::RemoteNodes;
 use crate::storage::reservations::Reservations;
-use crate::storage::shards;
 use crate::storage::snapshots::AutoSnapshotState;
 use crate::storage::stripes::{StripeIdAllocator, Stripes};
 use crate::storage::tiers::{Tiers, VolatileStorage};
+use crate::storage::{shards, strays};
 use crate::sync::group_commit::GroupCommit;
 use crate::sync::thread::Worker;
 use crate::sync::timed_lock::TimedLock;
@@ -151,22 +151,9 @@ impl MetadataServer {
         let index = shards::without_lost(&db, index, &volatile, events)?;
         let live: Vec<_> = index.iter().map(|&(_, _, location)| location).collect();
         let counters = Arc::new(Counters::default());
-        let nodes = match options.cluster.members.as_slice() {
-            [] => RemoteNodes::default(),
-            members => {
-                let cluster = db.leadership().and_then(|lead| Some(lead.cluster_state()?.id));
-                let leadership = cluster.zip(elected.map(|term_start| term_start.term));
-                RemoteNodes::new(
-                    members,
-                    data_dir,
-                    &Identity::load(data_dir)?,
-                    elected.and_then(|term_start| term_start.unreachable),
-                    leadership,
-                )?
-            }
-        };
+        let nodes = Self::connect_nodes(options, data_dir, &db, elected)?;
         nodes.write_off(&shards::unreferenced_nodes(&db, nodes.unreachable())?);
-        let mut tiers = Tiers::open(&disks, volatile, &live, nodes)?;
+        let mut tiers = Tiers::open(&disks, volatile, &live, &strays::marked_dirs(&db)?, nodes)?;
         if elected.is_some() {
             tiers.disable_disk_writes();
         }
@@ -240,8 +227,32 @@ impl MetadataServer {
         workers.extend(node_monitor::start(&state, options.cluster.listen.map(|listen| listen.port()))?);
         workers.extend(sealed_cache::start(&state)?);
         workers.extend(crate::maintenance::set_aside::start_expiry(&state, data_dir)?);
+        workers.push(crate::maintenance::strays::start(&state, data_dir)?);
         workers.extend([disks::start(&state, disks, mirror_dirs)?, backups::start(&state, data_dir)?]);
         Ok(Self { state, metrics, workers, unnamed, node_id: elected.map(|elected| elected.node_id) })
+    }
+
+    /// Connects to the other nodes that store shards.
+    fn connect_nodes(
+        options: &NodeOptions,
+        data_dir: &Path,
+        db: &MetadataStore,
+        elected: Option<TermStart>,
+    ) -> Result<RemoteNodes> {
+        if options.cluster.members.is_empty() {
+            return Ok(RemoteNodes::default());
+        }
+        let cluster_ids = db.cluster_state().map(|cluster| cluster.cluster_ids()).unwrap_or_default();
+        let leadership = cluster_ids.first().copied().zip(elected.map(|term_start| term_start.term));
+        let unreachable = elected.and_then(|term_start| term_start.unreachable);
+        RemoteNodes::new(
+            &options.cluster.members,
+            data_dir,
+            &Identity::load(data_dir)?,
+            unreachable,
+            leadership,
+            &cluster_ids,
+        )
     }
 
     /// Starts the maintenance threads that every metadata server runs.

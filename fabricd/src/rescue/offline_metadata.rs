@@ -1,7 +1,7 @@
 //! Finds the newest metadata in several data directories, and opens it read-only.
 
 use std::fs;
-use std::io;
+
 use std::path::{Path, PathBuf};
 
 use kos_core::record::StateRecord;
@@ -12,6 +12,7 @@ use kos_types::{Error, Kind, Result};
 use rocksdb::{DB, Options, ReadOptions, WriteBatch};
 use serde_json::Value;
 
+use crate::metadata::branch::{BRANCH, Branch};
 use crate::metadata::record_cache::Change;
 use crate::metadata::{backup, salvage};
 
@@ -59,6 +60,12 @@ impl OfflineMetadata {
         self.0.flush().map_err(failed)
     }
 
+    /// Returns a sort key that is higher for newer metadata, or `None` if this database is a shard index.
+    fn recency(&self) -> Result<Option<(Branch, u64)>> {
+        // If the branch record is damaged, the store may still be the best source of the other records.
+        Ok(self.state()?.map(|state| (Branch::read(self).unwrap_or_default(), state.seq.0)))
+    }
+
     /// Returns the record that holds the filesystem's global state. Returns `None` if this database is a
     /// shard index, which contains no filesystem metadata.
     fn state(&self) -> Result<Option<StateRecord>> {
@@ -81,12 +88,12 @@ pub(super) fn newest(
     scratch: &Path,
     log: &dyn Fn(&str),
 ) -> Result<Option<OfflineMetadata>> {
-    let (mut best, mut damaged) = (None::<((bool, u64), &Path, OfflineMetadata)>, Vec::new());
+    let (mut best, mut damaged) = (None::<((bool, (Branch, u64)), &Path, OfflineMetadata)>, Vec::new());
     for dir in dirs {
-        let opened = OfflineMetadata::open(dir).and_then(|tables| Ok((tables.state()?, tables)));
+        let opened = OfflineMetadata::open(dir).and_then(|tables| Ok((tables.recency()?, tables)));
         match opened {
-            Ok((Some(state), tables)) => {
-                let rank = (!is_unfinished(dir), state.seq.0);
+            Ok((Some(recency), tables)) => {
+                let rank = (!is_unfinished(dir), recency);
                 if best.as_ref().is_none_or(|(before, ..)| rank > *before) {
                     best = Some((rank, dir, tables));
                 }
@@ -120,14 +127,21 @@ pub(super) fn newest(
 /// unpacks it in the `scratch` directory and returns it. Otherwise returns the surviving metadata.
 pub(super) fn or_backup(
     surviving: Option<OfflineMetadata>,
-    mut backups: Vec<(Backup, PathBuf)>,
+    backups: Vec<(Backup, PathBuf)>,
     scratch: &Path,
     log: &dyn Fn(&str),
 ) -> Result<Option<OfflineMetadata>> {
-    let last = surviving.as_ref().map(OfflineMetadata::state).transpose()?.flatten().map(|state| state.seq.0);
-    backups.retain(|(backup, _)| Some(backup.seq) > last);
-    backups.sort();
-    for (backup, path) in backups.iter().rev() {
+    let last = surviving.as_ref().map(OfflineMetadata::recency).transpose()?.flatten();
+    let mut newer = Vec::new();
+    for (backup, path) in backups {
+        match backup::lookup(&path, BRANCH).map(|value| Branch::decode(value.as_deref())) {
+            Ok(branch) if Some((branch, backup.seq)) > last => newer.push((branch, backup, path)),
+            Ok(_) => {}
+            Err(e) => log(&format!("{}: {e}; skipping it", path.display())),
+        }
+    }
+    newer.sort();
+    for (_, backup, path) in newer.iter().rev() {
         match backup::unpack(path, &scratch.join(UNPACK_DIR)) {
             Ok((tables, _)) => {
                 log(&format!("restoring files as of {} from the backup {}", backup.time(), path.display()));
@@ -142,7 +156,7 @@ pub(super) fn or_backup(
 /// Deletes the temporary metadata stores that this rescue created in `scratch`.
 pub(super) fn remove_scratch_dirs(scratch: &Path) {
     let repaired = scratch.join(REPAIR_DIR);
-    for dir in [repaired.with_extension("damaged"), repaired, scratch.join(UNPACK_DIR)] {
+    for dir in [repaired.with_extension(salvage::SCRATCH), repaired, scratch.join(UNPACK_DIR)] {
         if dir.exists()
             && let Err(e) = fs::remove_dir_all(&dir)
         {
@@ -153,21 +167,7 @@ pub(super) fn remove_scratch_dirs(scratch: &Path) {
 
 /// Copies a damaged metadata store to `to`, repairs the copy and opens it.
 fn salvage_copy(dir: &Path, to: &Path, log: &dyn Fn(&str)) -> Result<Option<OfflineMetadata>> {
-    let copy = || {
-        match fs::remove_dir_all(to) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-            _ => fs::create_dir_all(to)?,
-        }
-        for entry in fs::read_dir(dir)? {
-            let entry = entry?;
-            if entry.file_type()?.is_file() {
-                fs::copy(entry.path(), to.join(entry.file_name()))?;
-            }
-        }
-        Ok(())
-    };
-    copy().map_err(|e: io::Error| Error::io("metadata: copy", &e))?;
-    salvage::salvage(to, log)?;
+    salvage::repair_copy(dir, to, false, log)?;
     let tables = OfflineMetadata::open(to)?;
     Ok(tables.state()?.map(|_| tables))
 }
@@ -198,5 +198,44 @@ impl MetadataRead for OfflineMetadata {
         iter.seek_for_prev(last);
         let found = iter.item().map(|(key, value)| (key.to_vec(), value.to_vec()));
         iter.status().map(|()| found).map_err(failed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kos_core::read;
+    use kos_types::{Cred, Seq, Time};
+
+    use super::*;
+    use crate::storage::abandoned;
+
+    #[test]
+    fn recovered_metadata_wins_over_abandoned_metadata_with_more_commits() {
+        let root = tempfile::tempdir().expect("a directory");
+        let [abandoned, current] = [(90, false), (50, true)].map(|(seq, is_recovered)| {
+            let dir = root.path().join(seq.to_string());
+            fs::create_dir(&dir).expect("creates");
+            let db = crate::metadata::open(std::slice::from_ref(&dir), false, |_| ()).expect("opens");
+            db.write(kos_core::initialise_for(Time::default(), Cred { uid: 0, gid: 0 })).expect("writes");
+            let state = StateRecord { seq: Seq(seq), ..read::state(&db).expect("a state") };
+            db.write([(keys::STATE.to_vec(), Some(state.encode()))]).expect("writes");
+            if is_recovered {
+                db.write(abandoned::recovery(&db, 1, 7).expect("changes")).expect("writes");
+            }
+            let path = dir.join("backup");
+            backup::write(&db, &[], |bytes, _| fs::write(&path, bytes).map_err(|e| Error::io("write", &e)))
+                .expect("a backup");
+            db.close();
+            (db.dir().to_owned(), (Backup { seq, taken: 0 }, path))
+        });
+        for (dirs, backups) in [
+            (vec![abandoned.0.clone(), current.0], vec![abandoned.1.clone()]),
+            (vec![abandoned.0], vec![abandoned.1, current.1]),
+        ] {
+            let surviving = newest(&dirs, root.path(), &|_| ()).expect("opens");
+            let chosen =
+                or_backup(surviving, backups, root.path(), &|_| ()).expect("opens").expect("metadata");
+            assert_eq!(read::state(&chosen).expect("a state").seq, Seq(50));
+        }
     }
 }

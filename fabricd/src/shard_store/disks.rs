@@ -13,7 +13,7 @@ use super::ShardNodeState;
 use crate::events::EventLog;
 use crate::maintenance::disks::DiskOwner;
 use crate::metadata::db::MetadataStore;
-use crate::storage::location::{Destination, ShardLocation, TierId};
+use crate::storage::location::{Destination, ShardLocation, TargetTier, TierId};
 use crate::storage::shards;
 use crate::storage::tiers::Tiers;
 use crate::sync::thread::Stop;
@@ -53,6 +53,7 @@ impl DiskOwner for ShardNodeState {
     fn redistribute(&self, stop: &Stop) -> Result<()> {
         let (mut migration, began) = (lock(&self.migration), Instant::now());
         self.signal_disk_changes(&mut migration);
+        self.free_replaced(Vec::new())?;
         while began.elapsed() < ROUND && !stop.is_set() {
             let Some((from, to)) = self.next_move(&mut migration)? else { break };
             let allowed = |(_, place): Destination| to.as_ref().is_none_or(|to| to.contains(&place));
@@ -147,13 +148,9 @@ impl ShardNodeState {
             // shards, so the leader rebuilds them.
             self.generation.fetch_add(1, Ordering::Relaxed);
         }
-        let left = self.shards.move_to_disks(&batch, is_moved, allowed)?;
+        let mut replaced = Vec::new();
+        let moved = self.shards.move_local(&batch, TargetTier::Disk, is_moved, allowed, &mut replaced);
         drop(exclusive);
-        if !left.is_empty() {
-            // Free the old copies only after the updated index is durable.
-            self.sync_index()?;
-            left.iter().try_for_each(|location| self.shards.tiers.free(location))?;
-        }
-        Ok(last)
+        moved.and(self.free_replaced(replaced)).map(|()| last)
     }
 }

@@ -83,7 +83,10 @@ impl ShardIo for ShardNodeState {
             self.shards.locate(name.0, name.1)?.is_some_and(|old| old.tier == TierId::Disk);
         if replaces_durable && new.tier == TierId::Disk {
             let synced = self.shards.tiers.sync(&BTreeSet::from([new.shard_dir]));
-            synced.into_iter().try_for_each(|(_, synced)| synced)?;
+            synced
+                .into_iter()
+                .try_for_each(|(_, synced)| synced)
+                .or_else(|e| self.shards.tiers.free(&new).and(Err(e)))?;
         }
         let old = {
             let _index_guard = lock(&self.index_lock);
@@ -97,9 +100,8 @@ impl ShardIo for ShardNodeState {
         self.shards.invalidate(name.0, name.1);
         self.unreadable.remove(name);
         if replaces_durable {
-            self.sync_index()?;
-        }
-        if let Some(old) = old {
+            self.free_replaced(Vec::from_iter(old))?;
+        } else if let Some(old) = old {
             self.shards.tiers.free(&old)?;
         }
         if new.tier == TierId::Memory && !is_pinned {

@@ -38,7 +38,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use kos_replication::{Replica, ReplicaRole};
 use kos_rpc::{Identity, ListenerDispatch, ShardName, ShardServer, ShardStore as _, serve_shards};
-use kos_types::{Error, Kind, NodeId, Result};
+use kos_types::{Error, Kind, NodeId, Result, lock};
 
 use crate::events::EventLog;
 use crate::maintenance;
@@ -47,7 +47,7 @@ use crate::metadata::db::{self, MetadataStore};
 use crate::metadata::group_sync::GroupSync;
 use crate::node::NodeOptions;
 use crate::status::DiskStatus;
-use crate::storage::location::TierId;
+use crate::storage::location::{ShardLocation, TierId};
 use crate::storage::lru::Lru;
 use crate::storage::nodes::RemoteNodes;
 use crate::storage::shards::{self, Shards};
@@ -75,6 +75,8 @@ struct ShardNodeState {
     /// request and its retry could both free the same location. The second free could destroy other shards.
     index_lock: Mutex<()>,
     owed: InFlightWrites,
+    /// The old copies of moved shards that wait for a successful sync of the index.
+    unfreed: Mutex<Vec<ShardLocation>>,
     unreadable: UnreadableShards,
     /// The stripes that can be spilled from memory to disk, in order of last use. A stripe is listed if it
     /// has unpinned shards in memory.
@@ -131,7 +133,7 @@ impl ShardNode {
             *last = location.location.segment.max(*last);
         }
         let disks = index::disk_list(options)?;
-        let tiers = Tiers::open(&disks, volatile, &live, RemoteNodes::default())?;
+        let tiers = Tiers::open(&disks, volatile, &live, &[], RemoteNodes::default())?;
         for failed in tiers.failed() {
             events.add("failed", &failed.to_string());
         }
@@ -152,6 +154,7 @@ impl ShardNode {
             move_lock: RwLock::default(),
             index_lock: Mutex::default(),
             owed: InFlightWrites::default(),
+            unfreed: Mutex::default(),
             unreadable: UnreadableShards::default(),
             lru,
             generation: AtomicU64::new(generation),
@@ -309,6 +312,17 @@ impl ShardNodeState {
 
     fn peer_connections(&self) -> Option<Arc<PeerConnections>> {
         self.replica_and_peers().ok().map(|(_, peers)| peers)
+    }
+
+    /// Frees the old copies of moved shards, once the updated index is durable. If the index cannot be synced, a
+    /// later call frees them.
+    fn free_replaced(&self, mut replaced: Vec<ShardLocation>) -> Result<()> {
+        replaced.append(&mut lock(&self.unfreed));
+        if replaced.is_empty() {
+            return Ok(());
+        }
+        self.sync_index().inspect_err(|_| lock(&self.unfreed).extend(&replaced))?;
+        replaced.iter().map(|location| self.shards.tiers.free(location)).fold(Ok(()), Result::and)
     }
 
     fn sync_index(&self) -> Result<()> {

@@ -7,6 +7,7 @@ use kos_types::Result;
 
 use super::ShardNodeState;
 use crate::storage::eviction::{HIGH_WATERMARK, LOW_WATERMARK};
+use crate::storage::location::{TargetTier, TierId};
 use crate::storage::shards;
 use crate::sync::thread::Worker;
 
@@ -49,11 +50,16 @@ fn round(store: &ShardNodeState) -> Result<()> {
         for &id in &ids {
             moving.extend(shards::of_stripe(&store.db, id)?);
         }
-        let old_locations = store.shards.to_disk(&moving)?;
+        let mut replaced = Vec::new();
+        let moved = store.shards.move_local(
+            &moving,
+            TargetTier::Disk,
+            |at| at.tier == TierId::Memory,
+            |_| true,
+            &mut replaced,
+        );
         drop(exclusive);
-        // Free the copies in memory only after the updated index is durable.
-        store.sync_index()?;
-        old_locations.iter().try_for_each(|location| store.shards.tiers.free(location))?;
+        moved.and(store.free_replaced(replaced))?;
         ids.iter().for_each(|&id| store.lru.remove(id));
         used = usage()?.0;
     }

@@ -10,6 +10,7 @@ use kos_types::{Class, Geometry, Pin, StripeId};
 use tempfile::TempDir;
 
 use super::*;
+use crate::storage::location::TargetTier;
 
 fn options(dir: &TempDir) -> NodeOptions {
     let state = vec![dir.path().to_owned()];
@@ -81,6 +82,7 @@ fn listing_continues_past_missing_shards() {
     std::fs::remove_file(options.shard_dirs()[1].join("lock")).expect("removes");
     let store = ShardNode::open(&options).expect("opens");
     assert_eq!(list(&store, None), names([0, 2]));
+    assert!(store.inner.shards.tiers.is_capacity_reduced());
     assert_eq!(list(&store, Some((StripeId(2), 0))), [(StripeId(3), 0)]);
     store.close().expect("closes");
 }
@@ -239,4 +241,22 @@ fn read_error_stops_an_index_rebuild() {
     let store = ShardNode::open(&options).expect("opens");
     store.inner.shards.check(StripeId(0), 0).expect("intact");
     store.close().expect("closes");
+}
+
+#[test]
+fn failed_move_leaves_one_copy_of_each_shard() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let options = options(&dir);
+    let store = ShardNode::open(&options).expect("opens");
+    put(&store, 0..2);
+    let (shards, mut replaced) = (&store.inner.shards, Vec::new());
+    let used = || shards.tiers.shard_dirs().iter().map(|dir| dir.bytes_shards).sum::<u64>();
+    let (before, index) = (used(), shards::all(&store.inner.db).expect("the index"));
+    std::fs::File::create(options.shard_dirs()[1].join("seg-0000000000000000.kos")).expect("truncates");
+    shards
+        .move_local(&index, TargetTier::Disk, |_| true, |_| true, &mut replaced)
+        .expect_err("the second shard is unreadable");
+    store.inner.free_replaced(replaced).expect("frees");
+    assert_eq!(used(), before);
+    shards.check(StripeId(0), 0).expect("intact");
 }

@@ -15,11 +15,12 @@ use kos_core::{Changes, MetadataRead, keys, read};
 use kos_replication::set_aside::now;
 use kos_replication::{Divergence, RECOVERY_TERMS};
 use kos_rpc::ShardName;
-use kos_types::{Kind, Result};
+use kos_types::{Kind, Result, StripeId};
 
 use super::nodes::RemoteNode;
 use super::reconcile::ReconcileOutcome;
 use super::stripes::Stripes;
+use crate::metadata::branch::Branch;
 use crate::metadata::db::MetadataStore;
 
 /// The database key under which the latest `kos recover` is recorded. A recovery can roll the metadata back
@@ -42,6 +43,7 @@ const LAST_BATCH: &[u8] = b"r";
 /// - The ID of the [`kos_replication::Lineage`]. Each such start begins a new branch of the metadata's
 ///   history, and this ID names the branch.
 const LINEAGE: &[u8] = b"v";
+
 /// The number of batches (ranges of stripe IDs) that are skipped after `kos recover`, so that no ID is used
 /// twice. For scale: a leader uses one batch when it starts, and one more per million stripes.
 const BATCHES_SKIPPED: u64 = 4096;
@@ -63,6 +65,11 @@ fn fields<const N: usize>(tables: &impl MetadataRead, key: &[u8]) -> Result<Opti
     Ok(tables.get(key)?.map(|value| std::array::from_fn(|nth| keys::field(&value, 8 * nth))))
 }
 
+/// Whether a stripe was written before the latest recovery, so that discarded metadata may reference it.
+pub(super) fn precedes_recovery(tables: &impl MetadataRead, id: StripeId) -> Result<bool> {
+    Ok(fields(tables, LAST_BATCH)?.is_some_and(|[last]| id.batch() <= last))
+}
+
 /// Returns two metadata changes that skip a range of stripe IDs. The IDs are allocated in numbered ranges,
 /// called batches.
 ///
@@ -81,9 +88,11 @@ fn skip_to(state: StateRecord, batch: u64, key: &[u8], note: &[u64]) -> Changes 
 /// The changes also skip ahead in the stripe IDs, because the discarded metadata may have used the next IDs
 /// already. Reusing them would overwrite its shards. `skipped` is the number of batches (ranges of stripe
 /// IDs) to skip.
-pub(crate) fn recovery(state: StateRecord, skipped: u64, cluster: u64) -> Changes {
+pub(crate) fn recovery(tables: &impl MetadataRead, skipped: u64, cluster: u64) -> Result<Changes> {
+    let (state, mut branch) = (read::state(tables)?, Branch::read(tables)?);
     let batch = state.batch + skipped;
-    skip_to(state, batch, LAST_BATCH, &[batch, now(), cluster])
+    branch.recovered = now().max(branch.recovered + 1);
+    Ok(branch.added_to(skip_to(state, batch, LAST_BATCH, &[batch, now(), cluster])))
 }
 
 /// Records in the metadata that this cluster was restored by `kos recover`. Returns false, and does nothing,
@@ -102,7 +111,7 @@ pub(crate) fn record_recovery(db: &MetadataStore) -> Result<bool> {
     if !is_recovered || fields(db, LAST_BATCH)?.is_some_and(|[_, _, cluster]| cluster == record.id) {
         return Ok(false);
     }
-    db.write(recovery(read::state(db)?, BATCHES_SKIPPED, record.id))?;
+    db.write(recovery(db, BATCHES_SKIPPED, record.id)?)?;
     Ok(true)
 }
 
@@ -126,7 +135,9 @@ pub(crate) fn record_lineage(db: &MetadataStore) -> Result<()> {
     }
     let state = read::state(db)?;
     let (opened, batch) = (state.batch, state.batch + now().abs_diff(time) % BATCHES_SKIPPED);
-    db.write(skip_to(state, batch, LINEAGE, &[opened, batch, now(), id]))
+    let mut branch = Branch::read(db)?;
+    branch.restarted = now().max(branch.restarted + 1);
+    db.write(branch.added_to(skip_to(state, batch, LINEAGE, &[opened, batch, now(), id])))
 }
 
 /// Whether another machine may hold metadata changes that this leader lacks. That can happen if the leader's

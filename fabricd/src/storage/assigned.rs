@@ -48,16 +48,15 @@ impl Stripes {
     pub(crate) fn assign(&self, id: StripeId, policy: Policy) -> Result<Vec<NodeId>> {
         self.require_cluster()?;
         let nodes = &self.tiers().nodes;
-        let order = nodes.placement_order((id, 0), &[]);
+        let (order, machines) = nodes.place_stripe(id, policy.geometry.n());
         // Refuse the direct write if too few nodes currently accept shards. The stripe would then not survive
         // a node failure. The mount falls back to writing through the leader, which can switch to the 2+2
         // erasure code.
-        if tolerates_a_loss(policy.geometry, nodes.members())
-            && !tolerates_a_loss(policy.geometry, order.len())
+        if tolerates_a_loss(policy.geometry, nodes.members()) && !tolerates_a_loss(policy.geometry, machines)
         {
             return Err(Error::new(Kind::Busy, "too few nodes take shards: stripes go through the leader"));
         }
-        let order: Vec<_> = order.into_iter().cycle().take(policy.geometry.n()).collect();
+
         // Refuse the direct write if a chosen node is slow. The mount would wait a long time for that node,
         // and then write through the leader anyway.
         if order.iter().flatten().any(|node| nodes.find(*node).is_ok_and(RemoteNode::is_lagging)) {

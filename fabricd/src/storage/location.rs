@@ -7,6 +7,7 @@ use kos_store::Location;
 use kos_types::{Class, Error, Geometry, Kind, NodeId, Pin, Policy, Result, StripeId};
 
 use super::layout::DiskTopology;
+use super::machines::Machines;
 
 /// Marks a shard as stored in the memory tier. This bit is in the first byte of an encoded location. The low
 /// five bits of that byte hold the shard directory number.
@@ -170,6 +171,8 @@ pub(crate) struct PlacementView {
     pub(crate) unreachable: Vec<NodeId>,
     /// The number of nodes that are meant to hold shards, whether they are reachable or not.
     pub(crate) members: usize,
+    /// The nodes that share a machine. They count as one node in this struct's numbers and limits.
+    pub(crate) machines: Machines,
 }
 
 impl PlacementView {
@@ -208,7 +211,11 @@ impl PlacementView {
         good: &[Option<ShardLocation>],
         (tier, place): Destination,
     ) -> usize {
-        let domain = |place| if tier == TierId::Disk { self.layout.failure_domain(place) } else { place };
+        let domain = |place| match tier {
+            TierId::Disk => self.layout.failure_domain(place),
+            TierId::Memory => place,
+            TierId::Nodes => self.machines.of(NodeId(place as u16)).0.into(),
+        };
         let is_in_domain =
             |shard: &&ShardLocation| shard.tier == tier && domain(shard.shard_dir) == domain(place);
         good.iter().flatten().filter(is_in_domain).count()

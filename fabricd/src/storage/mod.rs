@@ -13,7 +13,7 @@
 //! - Writing: `reservations`, `writing`, `assigned` and `degraded`.
 //! - Reading and freeing: `stripes` and `shards`.
 //! - Placement: `tiers`, `nodes`, `layout` and `location`.
-//! - Redundancy: `redundancy` and `safety` decide; `repair`, `reconcile` and `surplus` act.
+//! - Redundancy: `redundancy` and `safety` decide; `repair`, `reconcile`, `surplus` and `strays` act.
 //! - Memory: `memory_tier`, `memory_shares`, `lru` and `eviction`.
 //! - Caching of sealed files: `local_cache` on this node, and `cache_coordinator` on the others.
 
@@ -29,6 +29,7 @@ pub(crate) mod layout;
 pub(crate) mod local_cache;
 pub(crate) mod location;
 pub(crate) mod lru;
+mod machines;
 pub(crate) mod mapped_file;
 pub(crate) mod memory_shares;
 pub(crate) mod memory_tier;
@@ -39,9 +40,11 @@ pub(crate) mod redundancy;
 pub(crate) mod repair;
 pub(crate) mod reservations;
 pub(crate) mod safety;
+pub(crate) mod set_aside;
 pub(crate) mod shards;
 pub(crate) mod snapshots;
 mod stragglers;
+pub(crate) mod strays;
 pub(crate) mod stripes;
 mod surplus;
 pub(crate) mod tiers;

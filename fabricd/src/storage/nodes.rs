@@ -15,12 +15,13 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kos_rpc::{
-    ClusterTerm, Identity, MachinePart, MemberEntry, PendingShardResponse, ShardClient, ShardName,
-    ShardStatus, is_valid_rack, rack,
+    ClusterTerm, Identity, MachinePart, MemberEntry, PeerAnnouncement, PendingShardResponse, ShardClient,
+    ShardName, ShardStatus, is_valid_rack, rack,
 };
-use kos_types::{Class, Error, Kind, NodeId, Policy, Result, lock};
+use kos_types::{Class, Error, Kind, NodeId, Policy, Result, StripeId, lock};
 
 use super::location::{Destination, ShardLocation, TierId};
+use super::machines::Machines;
 use super::rebuild_delay;
 use super::stragglers::{SYNC_TIMEOUT, Stragglers};
 use crate::status::NodeOutage;
@@ -72,6 +73,10 @@ pub(crate) struct RemoteNode {
     pub(crate) device: Option<u64>,
     /// Whether the node runs on the leader's machine.
     pub(crate) is_local: bool,
+    /// The current ID of the leader's cluster, followed by its earlier IDs. Each recovery adds one.
+    cluster_ids: Vec<u64>,
+    /// True if the node was last seen in a cluster that was recovered separately from this one.
+    pub(crate) is_rival: AtomicBool,
     is_reachable: AtomicBool,
     /// True if the node has come back from an outage and has not been checked yet. The check compares its
     /// shards with the metadata, and then reassesses the redundancy of the stripes.
@@ -160,11 +165,18 @@ pub(crate) enum NodeHealthEvent {
 }
 
 impl RemoteNode {
-    fn new(member: &MemberEntry, identity: &Identity, leadership: Option<ClusterTerm>) -> Result<Self> {
+    fn new(
+        member: &MemberEntry,
+        identity: &Identity,
+        leadership: Option<ClusterTerm>,
+        cluster_ids: &[u64],
+    ) -> Result<Self> {
         Ok(Self {
             client: ShardClient::new(NodeId(member.id), member.addr, identity)?.with_leader(leadership),
             device: member.state.as_ref().and_then(|state| Some(fs::metadata(state).ok()?.dev())),
             is_local: member.state.is_some(),
+            cluster_ids: cluster_ids.to_vec(),
+            is_rival: AtomicBool::new(false),
             is_reachable: AtomicBool::new(false),
             is_unreconciled: AtomicBool::new(false),
             reconcile_requested: AtomicBool::new(false),
@@ -305,7 +317,7 @@ impl RemoteNode {
 
     fn poll_status(&self, limit: Duration) -> NodeHealthEvent {
         let sent = self.sent.load(Ordering::Relaxed);
-        match self.client.status(limit) {
+        match self.client.status(limit).and_then(|status| self.refuse_rival(status)) {
             Ok(status) => {
                 *lock(&self.last_response) = Instant::now();
                 *lock(&self.outage) = None;
@@ -345,6 +357,23 @@ impl RemoteNode {
                 }
             }
         }
+    }
+
+    /// Fails if a node that has just returned belongs to a separately recovered cluster. Both clusters may allocate
+    /// the same stripe IDs, so they would overwrite each other's shards.
+    fn refuse_rival(&self, status: ShardStatus) -> Result<ShardStatus> {
+        if self.cluster_ids.len() < 2
+            || self.is_reachable() && lock(&self.status).incarnation == status.incarnation
+        {
+            return Ok(status);
+        }
+        let is_rival = match self.client.exchange_peers(PeerAnnouncement::default(), SHORT_TIMEOUT) {
+            // The node has not joined any cluster yet.
+            Err(e) if matches!(e.kind(), Kind::Unsupported | Kind::Invalid) => false,
+            peer => kos_replication::are_rivals(&self.cluster_ids, &peer?.clusters),
+        };
+        self.is_rival.store(is_rival, Ordering::Relaxed);
+        if is_rival { Err(Error::new(Kind::Stale, "it was recovered separately")) } else { Ok(status) }
     }
 
     fn record_outage(&self, e: &Error) {
@@ -441,6 +470,7 @@ pub(crate) struct RemoteNodes {
     /// Determines what `NodeId::FIRST` means in a stripe record. If true, it is the ID of one of these remote
     /// nodes. If false, it stands for the leader's own disks and memory.
     first_id_is_remote: bool,
+    machines: Machines,
     /// The rack of this machine.
     rack: Rack,
 }
@@ -455,10 +485,11 @@ impl RemoteNodes {
         identity: &Identity,
         unreachable: Option<NodeId>,
         leadership: Option<ClusterTerm>,
+        cluster_ids: &[u64],
     ) -> Result<Self> {
         let nodes = members
             .iter()
-            .map(|member| RemoteNode::new(member, identity, leadership))
+            .map(|member| RemoteNode::new(member, identity, leadership, cluster_ids))
             .collect::<Result<Vec<_>>>()?;
         // Poll in parallel, so that the timeouts of nodes that are down do not add up. A node that misses
         // this short timeout is soon polled again by its monitor thread.
@@ -482,7 +513,8 @@ impl RemoteNodes {
             .any(|member| member.state.as_deref().is_some_and(|state| own.parent() == Some(state)));
         let first_id_is_remote = members.iter().any(|member| member.id == NodeId::FIRST.0);
         let rack = rack(own).map(Arc::from);
-        Ok(Self { all: nodes, is_colocated, first_id_is_remote, rack })
+        let machines = if is_colocated { Machines::new(members) } else { Machines::default() };
+        Ok(Self { all: nodes, machines, is_colocated, first_id_is_remote, rack })
     }
 
     /// Returns the nodes that are currently unreachable.
@@ -535,18 +567,25 @@ impl RemoteNodes {
         self.all.iter().any(|node| node.is_unreconciled.load(Ordering::SeqCst))
     }
 
-    /// The number of other nodes that the cluster still relies on. An unreachable node counts until the
-    /// leader gives up on it. A fully drained node does not count.
-    pub(crate) fn counted(&self) -> usize {
-        self.all
-            .iter()
-            .filter(|node| !node.is_written_off.load(Ordering::Relaxed) && !node.is_removable())
-            .count()
+    pub(crate) const fn machines(&self) -> &Machines {
+        &self.machines
     }
 
-    /// The number of other nodes that currently accept shards.
+    /// Counts the machines that have a node for which `selects` returns true.
+    fn count_machines(&self, selects: impl Fn(&RemoteNode) -> bool) -> usize {
+        self.machines.count(self.all.iter().filter(|node| selects(node)).map(|node| node.client.node()))
+    }
+
+    /// Returns the number of other machines that the cluster still relies on, and how many of those have a node that
+    /// accepts no shards. An unreachable node counts until the leader gives up on it. A drained node does not count.
+    pub(crate) fn counted(&self) -> (usize, usize) {
+        let counts = |node: &RemoteNode| !node.is_written_off.load(Ordering::Relaxed) && !node.is_removable();
+        (self.count_machines(counts), self.count_machines(|node| counts(node) && !node.accepts_shards()))
+    }
+
+    /// The number of other machines that currently accept shards.
     pub(crate) fn working(&self) -> usize {
-        self.all.iter().filter(|node| node.accepts_shards()).count()
+        self.count_machines(RemoteNode::accepts_shards)
     }
 
     /// Interprets a node ID from a stripe record. Returns the ID unchanged if it names a remote node. Returns
@@ -562,10 +601,10 @@ impl RemoteNodes {
         self.is_colocated
     }
 
-    /// The number of nodes that are meant to hold shards, whether they are reachable or not.
+    /// The number of machines that are meant to hold shards, whether they are reachable or not.
     pub(crate) fn members(&self) -> usize {
         let own = usize::from(!self.is_colocated);
-        own + self.all.iter().filter(|node| !node.is_drained()).count()
+        own + self.count_machines(|node| !node.is_drained())
     }
 
     /// Schedules a reconciliation of the node's shards with the metadata.
@@ -592,9 +631,9 @@ impl RemoteNodes {
         self.is_colocated && self.working() > 0
     }
 
-    /// The number of nodes across which stripes are spread, including the leader if it stores shards itself.
-    pub(crate) const fn spread_width(&self) -> usize {
-        self.all.len() + if self.is_colocated { 0 } else { 1 }
+    /// The number of machines across which stripes are spread, including the leader if it stores shards.
+    pub(crate) fn spread_width(&self) -> usize {
+        self.count_machines(|_| true) + if self.is_colocated { 0 } else { 1 }
     }
 
     /// Returns the nodes that are being drained.
@@ -602,26 +641,44 @@ impl RemoteNodes {
         self.all.iter().filter(|node| node.is_drained()).map(|node| node.client.node()).collect()
     }
 
-    /// Returns the nodes that could store a shard, best first. `None` stands for the local node.
+    /// Returns the nodes that could store a shard, grouped by machine, best first. `None` stands for the local node.
     ///
-    /// Nodes that hold the fewest shards of the same stripe come first. The next criterion is the number of
-    /// those shards in the node's rack. Remaining ties are broken round-robin, starting at a position derived
+    /// Machines that hold the fewest shards of the same stripe come first. The next criterion is the number of
+    /// those shards in the machine's rack. Remaining ties are broken round-robin, starting at a position derived
     /// from the stripe id and the shard number.
     pub(crate) fn placement_order(
         &self,
         (stripe, index): ShardName,
         siblings: &[ShardLocation],
-    ) -> Vec<Option<NodeId>> {
+    ) -> Vec<Vec<Option<NodeId>>> {
         let others = self.all.iter().filter(|node| node.accepts_shards());
         let others = others.map(|node| (Some(node.client.node()), node.rack()));
         let local = (!self.remote_only()).then(|| (None, self.rack.clone()));
-        let mut nodes: Vec<_> = local.into_iter().chain(others).collect();
-        let first =
-            (stripe.0 as usize).wrapping_add(usize::from(index)).checked_rem(nodes.len()).unwrap_or(0);
-        nodes.rotate_left(first);
+        let machine_of = |node: Option<NodeId>| node.map(|node| self.machines.of(node));
+        let (mut machines, mut groups) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+        for (node, rack) in local.into_iter().chain(others) {
+            let group = groups.entry(machine_of(node)).or_default();
+            if group.is_empty() {
+                machines.push((machine_of(node), rack));
+            }
+            group.push(node);
+        }
+        let (turn, count) = ((stripe.0 as usize).wrapping_add(usize::from(index)), machines.len().max(1));
+        machines.rotate_left(turn % count);
+        for group in groups.values_mut() {
+            let first = turn / count % group.len();
+            group.rotate_left(first);
+        }
         let have: Vec<_> =
-            siblings.iter().map(|location| location.as_remote().map(|(node, _)| node)).collect();
-        rank_nodes(nodes, &have)
+            siblings.iter().map(|location| machine_of(location.as_remote().map(|(node, _)| node))).collect();
+        rank_nodes(machines, &have).iter().filter_map(|machine| groups.remove(machine)).collect()
+    }
+
+    /// Chooses the node for each of a new stripe's shards, and also returns the number of available machines.
+    pub(crate) fn place_stripe(&self, id: StripeId, shards: usize) -> (Vec<Option<NodeId>>, usize) {
+        let machines = self.placement_order((id, 0), &[]);
+        let turns = machines.iter().cycle().take(shards).enumerate();
+        (turns.map(|(index, nodes)| nodes[index / machines.len() % nodes.len()]).collect(), machines.len())
     }
 
     /// Sends a shard to a node without waiting for the acknowledgement.

@@ -9,6 +9,7 @@ use kos_rpc::ShardName;
 use kos_types::{Kind, Result, StripeId};
 
 use super::StorageLog;
+use super::location::ShardLocation;
 use super::nodes::RemoteNode;
 use super::repair::ShardMove;
 use super::safety::SurplusDecision;
@@ -175,14 +176,16 @@ impl Stripes {
                 {
                     outcome.undecided.push(name);
                 }
-                Some(stripe) => match self.decide_surplus(holder, name, &stripe)? {
-                    SurplusDecision::Free => free.push(name),
-                    SurplusDecision::Adopt => match self.adoption(holder, name, &stripe)? {
-                        Some(adoption) => adopted.push(adoption),
-                        None => outcome.undecided.push(name),
-                    },
-                    SurplusDecision::Keep => outcome.undecided.push(name),
-                },
+                Some(stripe) => {
+                    match self.decide_surplus(ShardLocation::remote(holder, name), name, &stripe)? {
+                        SurplusDecision::Free => free.push(name),
+                        SurplusDecision::Adopt => match self.adoption(holder, name, &stripe)? {
+                            Some(adoption) => adopted.push(adoption),
+                            None => outcome.undecided.push(name),
+                        },
+                        SurplusDecision::Keep => outcome.undecided.push(name),
+                    }
+                }
             }
             // Unlock the stripe now if this shard needs no action. The lock is needed only to free the shard
             // or to put it back into use. Holding it any longer could delay a rebuild.

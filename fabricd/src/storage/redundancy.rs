@@ -66,7 +66,7 @@ pub(crate) fn assess(
     let exposed = geometry.m() > 0 && is_exposed(geometry, good, live);
     let unreachable = good.iter().flatten().filter(|shard| live.is_unreachable(shard)).count() as u8;
     (missing > 0 || unreachable > 0 || crowded || exposed).then(|| {
-        let nodes_spare = nodes_spare(good, spare);
+        let nodes_spare = nodes_spare(good, spare, live);
         Defect { missing, unreachable, is_postponed: false, spare, nodes_spare, crowded, exposed, damaged }
     })
 }
@@ -89,10 +89,10 @@ pub(crate) fn assess_committed(
 /// Returns how many remote nodes can fail without losing the stripe. This assumes the worst case, in which
 /// the nodes with the most shards fail first. `spare` is the number of shards that the stripe can afford to
 /// lose.
-fn nodes_spare(good: &[Option<ShardLocation>], spare: i8) -> u8 {
-    let remote = good.iter().flatten().filter(|shard| shard.tier == TierId::Nodes);
-    let nodes: BTreeSet<_> = remote.clone().map(|shard| shard.shard_dir).collect();
-    let of = |node| remote.clone().filter(|shard| shard.shard_dir == node).count();
+fn nodes_spare(good: &[Option<ShardLocation>], spare: i8, live: &PlacementView) -> u8 {
+    let remote = good.iter().flatten().filter_map(|shard| Some(live.machines.of(shard.as_remote()?.0)));
+    let nodes: BTreeSet<_> = remote.clone().collect();
+    let of = |node| remote.clone().filter(|other| *other == node).count();
     let mut held: Vec<_> = nodes.into_iter().map(of).collect();
     held.sort_unstable_by_key(|&held| Reverse(held));
     let mut spare = usize::try_from(spare).unwrap_or(0);

@@ -8,11 +8,11 @@ use kos_code::compress::Layout;
 use kos_code::{shard, stripe};
 use kos_core::{keys, read, record};
 use kos_rpc::ShardName;
-use kos_types::{Class, Error, Geometry, Kind, NodeId, Pin, Policy, Result, StripeId};
+use kos_types::{Class, Error, Geometry, Kind, NodeId, Pin, Policy, Result, StripeId, lock};
 
 use super::location::{Destination, ShardLocation, TierId};
 use super::redundancy::{self, can_place, excess};
-use super::shards::{self, ShardIndexEntry};
+use super::shards::{self, ShardIndexEntry, Stray};
 use super::stripes::Stripes;
 use super::{IndexChanges, StorageLog};
 
@@ -380,13 +380,18 @@ impl Stripes {
             new.into_iter().try_for_each(|location| self.retire(location))?;
             return Err(e);
         }
-        // If this fails, keep both the old and the new shards. The index update may or may not have been
-        // stored, and that is not known until a restart.
-        let dead = self.update_index(&moves, log)?;
-        // If the sync fails, return without freeing the old shards. The next startup frees them if they are
-        // unreferenced.
-        log.sync()?;
-        let mut replaced = Vec::new();
+        self.publish_moves(moves, log)
+    }
+
+    /// Points the metadata at new copies that are already durable, and then frees the old copies.
+    pub(super) fn publish_moves(&self, moves: Vec<ShardMove>, log: &dyn StorageLog) -> Result<()> {
+        let dead = {
+            let _collecting_waits = self.repairing();
+            self.update_index(&moves, log).inspect_err(|_| self.recover_failed_moves(&moves))?
+        };
+        log.sync()
+            .inspect_err(|_| moves.iter().for_each(|one| self.free_later(one, !dead.contains(&one.id))))?;
+        let (mut replaced, mut result) = (Vec::new(), Ok(()));
         for ShardMove { id, index, old, new, is_repair: repairs } in moves {
             if dead.contains(&id) {
                 self.free(&[new]);
@@ -399,24 +404,50 @@ impl Stripes {
             }
             let count = if repairs { &self.counters.shards_repaired } else { &self.counters.shards_moved };
             count.fetch_add(1, Ordering::Relaxed);
-            self.reassess(id, |damaged| damaged & !(1 << index))?;
+            result = result.and(self.reassess(id, |damaged| damaged & !(1 << index)));
         }
-        replaced.into_iter().try_for_each(|location| self.retire(location))
+        replaced.into_iter().map(|location| self.retire(location)).fold(result, Result::and)
+    }
+
+    /// Finds out which moves took effect although their commit failed, and queues the unused copies for freeing.
+    /// The caller must keep garbage collection from running.
+    fn recover_failed_moves(&self, moves: &[ShardMove]) {
+        for one in moves {
+            self.invalidate(one.id);
+            self.shards.invalidate(one.id, one.index);
+            // While a metadata write hangs, its outcome is unknown. Both copies then stay until the next start.
+            if let Ok(current) = self.db.check().and_then(|()| self.shards.locate(one.id, one.index)) {
+                self.free_later(one, current == Some(one.new));
+            }
+        }
+    }
+
+    /// Hands the unused copy of a moved shard to a background worker, which frees it once that is safe.
+    fn free_later(&self, one: &ShardMove, took_effect: bool) {
+        let Some(unused) = (if took_effect { one.old } else { Some(one.new) }) else { return };
+        match unused.as_remote() {
+            Some((node, _)) => self.tiers().nodes.request_reconcile(node),
+            None => lock(&self.strays).push_back(Stray::new((one.id, one.index), unused)),
+        }
     }
 
     /// Updates the shard index and the stripe records with the shards' new locations. Returns the stripes
-    /// that were skipped because they have been deleted.
+    /// that were skipped because they have been deleted. The caller must keep garbage collection from running.
     fn update_index(&self, moves: &[ShardMove], log: &dyn StorageLog) -> Result<BTreeSet<StripeId>> {
-        let _collecting_waits = self.repairing();
         let mut dead = BTreeSet::new();
         let mut records = Vec::with_capacity(moves.len());
         let mut to_nodes = Vec::new();
-        for ShardMove { id, index, new, .. } in moves {
+        for ShardMove { id, index, old, new, .. } in moves {
             let Some(record) = read::stripe(&*self.db, *id)? else {
                 dead.insert(*id);
                 continue;
             };
             records.push((shards::key(*id, *index), new.encode()));
+            // The old copy cannot be freed now if its disk is missing or stalled. It may return with the disk.
+            let is_absent = |old: &ShardLocation| {
+                old.tier == TierId::Disk && !self.tiers().holds(old) && !self.tiers().has_lost(old)
+            };
+            records.extend(old.filter(is_absent).map(|old| shards::mark_absent(old.shard_dir)));
             let node = new.as_remote().map_or(NodeId::FIRST, |(node, _)| node);
             if record.placement.node(*index) != node {
                 to_nodes.push((*id, *index, node));

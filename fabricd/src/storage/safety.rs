@@ -56,7 +56,7 @@ pub(super) fn is_needlessly_exposed(
 ) -> bool {
     let reachable: Vec<_> =
         shards.iter().map(|location| location.filter(|location| !live.is_unreachable(location))).collect();
-    let most = per_node(&reachable).into_values().max().unwrap_or(0);
+    let most = per_machine(&reachable, live).into_values().max().unwrap_or(0);
     tolerates_a_loss(geometry, live.members) && reachable.iter().flatten().count() - most < geometry.k()
 }
 
@@ -108,7 +108,7 @@ pub(super) fn needs_degraded_code(
     // data.
     (policy.geometry, policy.pin) == (Geometry::DEFAULT, Pin::None)
         && is_needlessly_exposed(policy.geometry, shards, live)
-        && per_node(shards).len() > 1
+        && per_machine(shards, live).len() > 1
 }
 
 /// Whether a stripe that is spread evenly over this many nodes survives the loss of any one.
@@ -136,7 +136,7 @@ pub(super) fn is_rebuild_useless(
     // Simulate the rebuild. Each node gets a pair of shard counts: (before the rebuild, after it). `targets`
     // holds the nodes that can receive shards, and `others` holds the rest.
     let (mut targets, mut others) = (Vec::new(), Vec::new());
-    for (node, held) in per_node(good) {
+    for (node, held) in per_machine(good, live) {
         let is_out = |node| live.unreachable.contains(&node) || live.drained.contains(&node);
         if node.map_or(live.remote_only, is_out) { &mut others } else { &mut targets }.push((held, held));
     }
@@ -162,11 +162,11 @@ pub(super) fn is_rebuild_useless(
     most[geometry.m()] <= spare
 }
 
-/// The number of shards on each node; `None` is the local node.
-fn per_node(shards: &[Option<ShardLocation>]) -> BTreeMap<Option<NodeId>, usize> {
+/// The number of shards on each machine, keyed by its first node; `None` is the local node.
+fn per_machine(shards: &[Option<ShardLocation>], live: &PlacementView) -> BTreeMap<Option<NodeId>, usize> {
     let mut held = BTreeMap::new();
     for location in shards.iter().flatten() {
-        *held.entry(location.as_remote().map(|(node, _)| node)).or_default() += 1;
+        *held.entry(location.as_remote().map(|(node, _)| live.machines.of(node))).or_default() += 1;
     }
     held
 }

@@ -2,7 +2,7 @@
 //! table that records where each local shard is stored.
 
 use std::collections::BTreeSet;
-use std::mem;
+
 use std::sync::Arc;
 
 use kos_code::compress::Layout;
@@ -14,7 +14,6 @@ use kos_store::fault;
 use kos_types::limits::BLOCK_BYTES;
 use kos_types::{Cache, Error, Kind, NodeId, Result, StripeId};
 
-use super::IndexChanges;
 use super::location::{Destination, ShardLocation, TargetTier, TierId};
 use super::tiers::{Tiers, VolatileStorage};
 use super::writing::placement_rotation;
@@ -30,6 +29,8 @@ const CACHED: usize = 16 << 10;
 /// The crate `kos_core` uses the same database. Its keys start with capital letters, so this lowercase prefix
 /// cannot collide with them.
 const TABLE: u8 = b's';
+/// The first byte of the database keys that [`mark_absent`] writes. A shard directory's number follows.
+pub(super) const ABSENT_DIRS: u8 = b'a';
 /// The number of index entries deleted per database write.
 const DELETE_BATCH: usize = 8192;
 /// The number of stripe records that a scan fetches at a time. It is small because the scan often ends after
@@ -66,6 +67,30 @@ pub(crate) fn key(id: StripeId, index: u8) -> Vec<u8> {
 
 /// An entry in the table of local shards: (stripe ID, shard number within the stripe, location).
 pub(crate) type ShardIndexEntry = (StripeId, u8, ShardLocation);
+
+/// A local copy of a shard that the shard index does not list.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Stray {
+    pub(super) name: ShardName,
+    pub(super) location: ShardLocation,
+    /// True if the copy follows a damaged region, so that it may be user data that only looks like a shard.
+    pub(super) is_doubtful: bool,
+    /// True until the copy has been examined once.
+    pub(super) is_new: bool,
+}
+
+impl Stray {
+    pub(super) const fn new(name: ShardName, location: ShardLocation) -> Self {
+        Self { name, location, is_doubtful: false, is_new: true }
+    }
+}
+
+/// Returns a record that stops startup from deleting the unlisted data in a shard directory that is missing now.
+///
+/// The record is permanent, because an empty mount point cannot be told from a disk that has returned empty.
+pub(crate) fn mark_absent(shard_dir: usize) -> (Vec<u8>, Option<Vec<u8>>) {
+    ([&[ABSENT_DIRS][..], &(shard_dir as u64).to_be_bytes()].concat(), Some(Vec::new()))
+}
 
 /// Returns all entries of the shard index, sorted by stripe id.
 pub(crate) fn all(db: &MetadataStore) -> Result<Vec<ShardIndexEntry>> {
@@ -392,49 +417,61 @@ impl Shards {
         })
     }
 
-    /// Moves the given shards from memory to disk and updates the index. Shards that are already on disk are
-    /// skipped. The list must be sorted by stripe. Returns the old locations for the caller to free.
-    pub(crate) fn to_disk(&self, shards: &[ShardIndexEntry]) -> Result<Vec<ShardLocation>> {
-        self.move_to_disks(shards, |location| location.tier == TierId::Memory, |_| true)
-    }
-
-    /// Moves shards to directories on disk and updates the index. The predicate `moved` selects the shards to
-    /// move. The predicate `allowed` selects the permitted destinations. Returns the old locations for the
-    /// caller to free.
-    pub(crate) fn move_to_disks(
+    /// Moves shards within this node, and updates the index. The list must be sorted by stripe.
+    ///
+    /// The predicate `moved` selects the shards to move, and `allowed` selects the permitted destinations. The old
+    /// locations are added to `replaced`, even if a later shard fails. The caller must sync the index and free them.
+    pub(crate) fn move_local(
         &self,
         shards: &[ShardIndexEntry],
+        to: TargetTier,
         moved: impl Fn(&ShardLocation) -> bool,
         allowed: impl Fn(Destination) -> bool,
-    ) -> Result<Vec<ShardLocation>> {
-        let mut records: IndexChanges = Vec::new();
-        let (mut shard_dirs, mut bytes, mut old_locations) = (BTreeSet::new(), 0, Vec::new());
-        for stripe in shards.chunk_by(|a, b| a.0 == b.0) {
-            let (moving, mut siblings): (Vec<_>, Vec<_>) =
-                stripe.iter().copied().partition(|shard| moved(&shard.2));
-            for (id, index, location) in moving {
-                let len = location.location.len;
+        replaced: &mut Vec<ShardLocation>,
+    ) -> Result<()> {
+        let (mut copies, mut bytes) = (Vec::new(), 0);
+        let copied = shards.chunk_by(|a, b| a.0 == b.0).try_for_each(|stripe| {
+            let mut siblings: Vec<_> = stripe.iter().map(|shard| shard.2).filter(|at| !moved(at)).collect();
+            for &(id, index, old) in stripe.iter().filter(|shard| moved(&shard.2)) {
                 // The buffer is bounded: a shard has at most 4 MiB plus its header and checksum table.
-                let mut data = vec![0; len as usize];
-                self.tiers.read(&location, 0, &mut data)?;
-                let others: Vec<ShardLocation> = siblings.iter().map(|shard| shard.2).collect();
-                let first = placement_rotation((id, index));
-                let moved = self.tiers.append_where(TargetTier::Disk, first, &others, &[&data], &allowed)?;
-                siblings.push((id, index, moved));
-                shard_dirs.insert(moved.shard_dir);
-                records.push((key(id, index), moved.encode()));
-                old_locations.push(location);
-                bytes += len;
+                let mut data = vec![0; old.location.len as usize];
+                self.tiers.read(&old, 0, &mut data)?;
+                let new = self.tiers.append_where(
+                    to,
+                    placement_rotation((id, index)),
+                    &siblings,
+                    &[&data],
+                    &allowed,
+                )?;
+                siblings.push(new);
+                copies.push(((id, index, old), new));
+                bytes += old.location.len;
             }
-            if bytes >= MOVE_BYTES {
-                self.sync_dirs(&mem::take(&mut shard_dirs))?;
-                self.db.write(mem::take(&mut records))?;
-                bytes = 0;
+            if bytes < MOVE_BYTES {
+                return Ok(());
             }
+            bytes = 0;
+            self.commit_copies(&std::mem::take(&mut copies), replaced)
+        });
+        copied.and(self.commit_copies(&copies, replaced))
+    }
+
+    /// Syncs new copies of shards, and points the index at them. Each item is (old entry, new location).
+    fn commit_copies(
+        &self,
+        copies: &[(ShardIndexEntry, ShardLocation)],
+        replaced: &mut Vec<ShardLocation>,
+    ) -> Result<()> {
+        let on_disk = copies.iter().filter(|(_, new)| new.tier == TierId::Disk).map(|(_, new)| new.shard_dir);
+        if let Err(e) = self.sync_dirs(&on_disk.collect()).and_then(|()| self.db.check_writable()) {
+            return copies.iter().map(|(_, new)| self.tiers.free(new)).fold(Err(e), Result::and);
         }
-        self.sync_dirs(&shard_dirs)?;
-        self.db.write(records)?;
-        Ok(old_locations)
+        self.db.write(copies.iter().map(|&((id, index, _), new)| (key(id, index), new.encode())))?;
+        for &((id, index, old), _) in copies {
+            self.invalidate(id, index);
+            replaced.push(old);
+        }
+        Ok(())
     }
 
     fn sync_dirs(&self, shard_dirs: &BTreeSet<usize>) -> Result<()> {
@@ -445,7 +482,13 @@ impl Shards {
     /// after a clean shutdown loses nothing.
     pub(crate) fn evacuate_memory(&mut self) -> Result<()> {
         fault::at(fault::MOVE).map_err(|e| Error::io("move to disk", &e))?;
-        self.to_disk(&all(&self.db)?)?;
+        self.move_local(
+            &all(&self.db)?,
+            TargetTier::Disk,
+            |at| at.tier == TierId::Memory,
+            |_| true,
+            &mut Vec::new(),
+        )?;
         self.db.sync_now()?;
         self.tiers.close_ram()
     }

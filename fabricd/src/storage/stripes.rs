@@ -1,7 +1,7 @@
 //! Reads stripes, reconstructing unavailable shards from parity. Also frees dead stripes and allocates stripe
 //! ids.
 
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
@@ -18,7 +18,7 @@ use super::IndexChanges;
 use super::location::ShardLocation;
 use super::lru::Lru;
 use super::redundancy::Defects;
-use super::shards::{self, Shards};
+use super::shards::{self, Shards, Stray};
 use super::tiers::Tiers;
 use super::writing::UncommittedStripes;
 use crate::counters::Counters;
@@ -55,6 +55,8 @@ pub(crate) struct Stripes {
     /// stops a repair from adding an index entry for a stripe that is being freed.
     repairing: Mutex<HashSet<StripeId>>,
     pub(crate) defects: Defects,
+    /// The local shards that the index does not list and that are not freed yet, with one entry per shard.
+    pub(crate) strays: Mutex<VecDeque<Stray>>,
     /// Which stripes are in memory, and when they were last used.
     pub(crate) lru: Lru,
     pub(crate) counters: Arc<Counters>,
@@ -76,6 +78,7 @@ impl Stripes {
             uncommitted: UncommittedStripes::default(),
             repairing: Mutex::default(),
             defects: Defects::default(),
+            strays: Mutex::default(),
             lru: Lru::default(),
             counters,
             events,

@@ -16,19 +16,19 @@ use super::safety::{self, SurplusDecision};
 use super::stripes::Stripes;
 
 impl Stripes {
-    /// Decides whether to free, use or keep an extra copy of a shard on `node`. The stripe's metadata does
-    /// not reference this copy.
+    /// Decides whether to free, use or keep an extra copy of a shard at `location`. The stripe's metadata
+    /// does not reference this copy.
     ///
     /// Before returning `Free`, this asks the stripe's nodes to confirm that all referenced shards exist.
     pub(super) fn decide_surplus(
         &self,
-        node: NodeId,
+        location: ShardLocation,
         name: ShardName,
         stripe: &record::Stripe,
     ) -> Result<SurplusDecision> {
         let ((id, index), geometry) = (name, stripe.policy.geometry);
         let good = self.intact_locations(id, geometry, self.defects.damaged(id))?;
-        let surplus = (index, ShardLocation::remote(node, name));
+        let surplus = (index, location);
         Ok(match safety::decide_surplus(geometry, &good, surplus, &self.tiers().placement_view()) {
             SurplusDecision::Free if !self.confirm_redundancy(name, stripe)? => SurplusDecision::Keep,
             decision => decision,
@@ -40,7 +40,7 @@ impl Stripes {
     /// - All other shards of the stripe exist.
     ///
     /// This asks the nodes directly, and does not trust cached information.
-    fn confirm_redundancy(&self, (id, index): ShardName, stripe: &record::Stripe) -> Result<bool> {
+    pub(super) fn confirm_redundancy(&self, (id, index): ShardName, stripe: &record::Stripe) -> Result<bool> {
         for other in (0..).take(stripe.policy.geometry.n()) {
             self.shards.invalidate(id, other);
             let found = if other == index {
@@ -95,7 +95,7 @@ impl Stripes {
         if let Some((node, name)) = location.as_remote()
             && let Some(stripe) = kos_core::read::stripe(&*self.db, name.0)?
             && (stripe.placement.node(name.1) == node
-                || self.decide_surplus(node, name, &stripe)? != SurplusDecision::Free)
+                || self.decide_surplus(location, name, &stripe)? != SurplusDecision::Free)
         {
             self.tiers().nodes.request_reconcile(node);
         } else {

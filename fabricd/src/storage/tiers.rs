@@ -1,7 +1,7 @@
 //! A node's storage tiers, which are its disks and a tmpfs of fixed size. Chooses the shard directory for
 //! each new shard, and reports space usage.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -76,7 +76,8 @@ pub(crate) struct Tiers {
 }
 
 impl Tiers {
-    /// Opens the disk and memory stores. `live` lists the locations of all shards in the shard index.
+    /// Opens the disk and memory stores. `live` lists the locations of all shards in the shard index. Other
+    /// data is deleted, except in the shard directories on disk that `retaining` lists.
     ///
     /// A disk is skipped if it is being drained and has no shards left, because it may already have been
     /// removed.
@@ -84,6 +85,7 @@ impl Tiers {
         disks: &Disks,
         volatile: VolatileStorage,
         live: &[ShardLocation],
+        retaining: &[usize],
         nodes: RemoteNodes,
     ) -> Result<Self> {
         let has_any = |shard_dir| live.iter().any(|shard| shard.destination() == (TierId::Disk, shard_dir));
@@ -102,7 +104,7 @@ impl Tiers {
             None => None,
         };
         let pinned_reservation = AtomicU64::new(0);
-        let disk = Store::open_numbered(&shard_dirs, of(TierId::Disk), Medium::Disk)?;
+        let disk = Store::open_numbered(&shard_dirs, of(TierId::Disk), retaining, Medium::Disk)?;
         let (layout, (shares, bytes_read)) =
             (RwLock::new(Arc::new(DiskTopology::of(disks))), Default::default());
         Ok(Self {
@@ -318,6 +320,7 @@ impl Tiers {
             drained: self.nodes.drained(),
             unreachable: self.nodes.unreachable().into_iter().collect(),
             members: self.nodes.members(),
+            machines: self.nodes.machines().clone(),
         }
     }
 
@@ -366,6 +369,18 @@ impl Tiers {
     /// Returns each tier's metric name and the shard bytes read from it since startup.
     pub(crate) fn bytes_read(&self) -> impl Iterator<Item = (&'static str, u64)> {
         TierId::ALL.iter().map(|&(tier, name)| (name, self.bytes_read[tier as usize].load(Ordering::Relaxed)))
+    }
+
+    /// Returns the ranges on disk that startup kept although the shard index did not list them.
+    pub(crate) fn retained(&self) -> Vec<ShardLocation> {
+        let on_disk = |(shard_dir, location)| ShardLocation { tier: TierId::Disk, shard_dir, location };
+        self.disk.retained().into_iter().map(on_disk).collect()
+    }
+
+    /// Whether [`Self::usage`] omits the free space of a disk or node that is failing or not responding.
+    pub(crate) fn is_capacity_reduced(&self) -> bool {
+        let mut nodes = self.nodes.all().iter().filter(|node| !node.is_drained());
+        !self.failed().is_empty() || nodes.any(|node| !node.accepts_shards() || node.status().failed_dirs > 0)
     }
 
     /// Frees a local shard.
@@ -419,14 +434,17 @@ impl Tiers {
     }
 
     /// Returns how much memory is left for new stripes, in bytes after erasure coding. In a cluster, each
-    /// stripe is spread evenly over the nodes. The node with the least free memory therefore sets the limit.
+    /// stripe is spread evenly over the machines. The one with the least free memory sets the limit.
     pub(crate) fn ram_for_stripes(&self) -> Result<u64> {
         if !self.nodes.remote_only() {
             return self.ram_free();
         }
-        let nodes = self.nodes.all().iter().filter(|node| node.accepts_shards()).map(|node| node.status());
-        let free: Vec<u64> = nodes.map(|node| node.ram_total.saturating_sub(node.ram_used)).collect();
-        Ok(free.iter().min().map_or(0, |least| least.saturating_mul(free.len() as u64)))
+        let mut free = BTreeMap::<_, u64>::new();
+        for node in self.nodes.all().iter().filter(|node| node.accepts_shards()) {
+            let (machine, status) = (self.nodes.machines().of(node.client.node()), node.status());
+            *free.entry(machine).or_default() += status.ram_total.saturating_sub(status.ram_used);
+        }
+        Ok(free.values().min().map_or(0, |least| least.saturating_mul(free.len() as u64)))
     }
 
     /// Returns the used bytes and the limit of a share, which is a named part of the memory tier. For

@@ -217,11 +217,11 @@ impl Stripes {
         sealed: &[stripe::FramedShard<'_>],
     ) -> Vec<Option<ShardLocation>> {
         let nodes = &self.tiers().nodes;
-        let order = nodes.placement_order((id, 0), &[]);
+        let (order, _) = nodes.place_stripe(id, sealed.len());
         let put = |(index, (shard, node)): (u8, (&stripe::FramedShard<'_>, &Option<NodeId>))| {
             nodes.put((*node)?, (id, index), policy, &[&shard.header, shard.payload, &shard.table]).ok()
         };
-        let in_flight: Vec<_> = (0..).zip(sealed.iter().zip(order.iter().cycle())).map(put).collect();
+        let in_flight: Vec<_> = (0..).zip(sealed.iter().zip(&order)).map(put).collect();
         let done = |(put, shard): (Option<PendingShardWrite<'_>>, &stripe::FramedShard<'_>)| {
             let location = put?.wait().ok()?;
             self.shards.cache_written(location, shard).ok().map(|()| location)
@@ -250,7 +250,7 @@ impl Stripes {
         }
         let mut last = Error::new(Kind::NoSpace, "write: no node accepts the shard");
         let last_resort = tiers.nodes.remote_only().then_some(None);
-        for node in tiers.nodes.placement_order(name, siblings).into_iter().chain(last_resort) {
+        for node in tiers.nodes.placement_order(name, siblings).into_iter().flatten().chain(last_resort) {
             let written = match node {
                 None if tiers.local_destinations(target).any(&allowed) => write_locally(),
                 Some(node) if allowed(RemoteNodes::destination(node)) => {

@@ -6,6 +6,7 @@ mod batches;
 mod clocks;
 mod redundancy;
 mod rescue;
+mod returning_disk;
 mod sealed_cache;
 mod sessions;
 

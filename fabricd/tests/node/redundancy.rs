@@ -20,7 +20,7 @@ use crate::wait_for;
 const TIMEOUT: Duration = Duration::from_secs(20);
 const LEN: u64 = 300_000;
 
-fn options(state: &Path, cluster: MemberList) -> NodeOptions {
+pub(crate) fn options(state: &Path, cluster: MemberList) -> NodeOptions {
     NodeOptions {
         data_dirs: vec![state.to_owned()],
         ram_bytes: 0,

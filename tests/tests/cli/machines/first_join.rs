@@ -107,9 +107,12 @@ fn machine_with_several_agents_and_nodes_becomes_a_member() {
             && status["leader_may_fail"] == true
     });
 
+    // Both nodes of the first machine stop together, so they may hold only two shards of a stripe between them.
+    second.write("spread", &data);
     first.kos(&["down"]);
     wait_for("all processes to exit", || first.processes().is_empty());
     third.write("meanwhile", b"words");
+    assert!(third.read("file") == data && third.read("spread") == data);
     first.kos(&["up"]);
     wait_for("the remembered agents and nodes", || agents_are("up") && second.status()["nodes_up"] == 4);
     assert!(third.read("file") == data && first.read("meanwhile") == b"words");

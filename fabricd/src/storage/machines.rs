@@ -1,0 +1,38 @@
+//! Groups the nodes that run on one machine, and therefore fail together. This module does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use kos_rpc::MemberEntry;
+use kos_types::NodeId;
+
+/// Maps each additional node of a machine (see `kos up --nodes`) to that machine's first node.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct Machines(Arc<BTreeMap<NodeId, NodeId>>);
+
+impl Machines {
+    /// Groups the members by IP address. A node counts as a machine of its own if it has a loopback address, or if
+    /// all members are on one machine, so that stripes still survive the failure of a node.
+    pub(crate) fn new(members: &[MemberEntry]) -> Self {
+        let (mut first_at, mut additional) = (BTreeMap::new(), BTreeMap::new());
+        for member in members.iter().filter(|member| !member.addr.ip().is_loopback()) {
+            let first = *first_at.entry(member.addr.ip()).or_insert(member.id);
+            additional.extend((first != member.id).then_some((NodeId(member.id), NodeId(first))));
+        }
+        if first_at.len() > 1 { Self(Arc::new(additional)) } else { Self::default() }
+    }
+
+    /// Returns the first node of the machine on which `node` runs.
+    pub(crate) fn of(&self, node: NodeId) -> NodeId {
+        self.0.get(&node).copied().unwrap_or(node)
+    }
+
+    /// Counts the machines on which the given distinct nodes run.
+    pub(crate) fn count(&self, nodes: impl Iterator<Item = NodeId>) -> usize {
+        if self.0.is_empty() {
+            nodes.count()
+        } else {
+            nodes.map(|node| self.of(node)).collect::<BTreeSet<_>>().len()
+        }
+    }
+}

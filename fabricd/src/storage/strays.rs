@@ -1,0 +1,141 @@
+//! Handles *stray* shards: copies in this node's own tiers that the shard index does not list.
+//!
+//! A disk returns with strays if its shards were rebuilt, or a backup was restored, while it was missing. A
+//! failed move leaves strays too. A stray may be the last good copy of its shard, so it is freed only under the
+//! rules for the surplus shards of other nodes.
+
+use std::path::Path;
+
+use kos_code::shard::{self, HEADER_BYTES};
+use kos_core::{keys, read};
+use kos_rpc::ShardName;
+use kos_store::Location;
+use kos_types::limits::BLOCK_BYTES;
+use kos_types::{Result, lock};
+
+use super::location::{ShardLocation, TierId};
+use super::repair::ShardMove;
+use super::safety::SurplusDecision;
+use super::set_aside::SetAsideSegment;
+use super::shards::{ABSENT_DIRS, Stray};
+use super::stripes::Stripes;
+use super::{StorageLog, abandoned};
+use crate::metadata::db::MetadataStore;
+
+/// The number of bytes read at a time while searching for the next shard header.
+const SEARCH_BYTES: u64 = 1 << 20;
+
+/// Returns the numbers of the shard directories that may hold strays, because they were once missing.
+pub(crate) fn marked_dirs(db: &MetadataStore) -> Result<Vec<usize>> {
+    let mut dirs = Vec::new();
+    db.each(&[ABSENT_DIRS], |key, _| {
+        dirs.push(keys::field(key, 1) as usize);
+        Ok(())
+    })?;
+    Ok(dirs)
+}
+
+impl Stripes {
+    /// Queues the shards in a range that the index does not list as strays, and frees the rest of the range.
+    /// Changes nothing if a read fails.
+    pub(crate) fn find_strays(&self, range: ShardLocation) -> Result<()> {
+        let Location { segment, offset, len: end } = range.location;
+        let part =
+            |at, len| ShardLocation { location: Location { segment, offset: offset + at, len }, ..range };
+        let (mut strays, mut unused, mut at, mut is_doubtful) = (Vec::new(), Vec::new(), 0, false);
+        while at < end {
+            let mut block = [0; HEADER_BYTES];
+            self.tiers().read(&range, at, &mut block)?;
+            if let Ok(header) = shard::decode_header(&block) {
+                let len = (shard::stored_len(header.payload_len as usize) as u64).min(end - at);
+                strays
+                    .push(Stray { is_doubtful, ..Stray::new((header.stripe, header.index), part(at, len)) });
+                at += len;
+                continue;
+            }
+            let mut bytes = vec![0; SEARCH_BYTES.min(end - at) as usize];
+            self.tiers().read(&range, at, &mut bytes)?;
+            let blocks = 1 + bytes
+                .chunks(BLOCK_BYTES)
+                .skip(1)
+                .take_while(|block| shard::decode_header(block).is_err())
+                .count();
+            is_doubtful |= bytes.chunks(BLOCK_BYTES).take(blocks).any(|block| block != [0; BLOCK_BYTES]);
+            let len = (blocks * BLOCK_BYTES) as u64;
+            unused.push(part(at, len));
+            at += len;
+        }
+        self.free(&unused);
+        lock(&self.strays).extend(strays);
+        Ok(())
+    }
+
+    /// Frees a stray, puts it back into use, or sets it aside below `data_dir`. Queues it again if its stripe
+    /// may need it later.
+    pub(crate) fn resolve_stray(&self, stray: Stray, data_dir: &Path, log: &dyn StorageLog) -> Result<()> {
+        let Stray { name: (id, index), location, .. } = stray;
+        if !self.repairing().insert(id) {
+            lock(&self.strays).push_back(stray);
+            return Ok(());
+        }
+        let decision = self.decide_stray(stray, data_dir).and_then(|decision| {
+            if decision == SurplusDecision::Free {
+                // A power cut must not undo the change that made this copy unnecessary.
+                self.db.check_writable().and_then(|()| log.sync())?;
+            }
+            Ok((decision, self.shards.locate(id, index)?))
+        });
+        let resolved = match decision {
+            // The commit of a move reported an error, but has taken effect after all.
+            Ok((_, current)) if current == Some(location) => Ok(()),
+            Ok((SurplusDecision::Free, _)) => {
+                self.free(&[location]);
+                Ok(())
+            }
+            Ok((SurplusDecision::Adopt, old)) => {
+                self.publish_moves(vec![ShardMove { id, index, old, new: location, is_repair: false }], log)
+            }
+            kept => {
+                lock(&self.strays).push_back(Stray { is_new: stray.is_new && kept.is_err(), ..stray });
+                kept.map(drop)
+            }
+        };
+        self.repairing().remove(&id);
+        resolved
+    }
+
+    /// Decides the fate of a stray. If only `kos rescue` can use it, copies it aside and returns `Free`.
+    fn decide_stray(&self, stray: Stray, data_dir: &Path) -> Result<SurplusDecision> {
+        let Stray { name, location, is_doubtful, is_new } = stray;
+        let Some(stripe) = read::stripe(&*self.db, name.0)? else {
+            if abandoned::precedes_recovery(&*self.db, name.0)? {
+                self.copy_aside(name, location, data_dir)?;
+            }
+            return Ok(SurplusDecision::Free);
+        };
+        let mut decision = self.decide_surplus(location, name, &stripe)?;
+        if decision == SurplusDecision::Keep && is_new {
+            // Look for damage that no read has found yet, because the stray may be able to repair it.
+            self.confirm_redundancy(name, &stripe)?;
+            decision = self.decide_surplus(location, name, &stripe)?;
+        }
+        let blocks_drain = location.tier == TierId::Disk && self.tiers().is_draining(location.shard_dir);
+        Ok(match decision {
+            SurplusDecision::Keep if blocks_drain && self.shards.check(name.0, name.1).is_ok() => {
+                SurplusDecision::Free
+            }
+            SurplusDecision::Adopt if is_doubtful || !self.shards.is_intact_at(name, location, &stripe) => {
+                SurplusDecision::Keep
+            }
+            decision => decision,
+        })
+    }
+
+    fn copy_aside(&self, name: ShardName, location: ShardLocation, data_dir: &Path) -> Result<()> {
+        let mut segment = SetAsideSegment::open(data_dir, name)?;
+        let mut bytes = vec![0; location.location.len as usize];
+        self.tiers().read(&location, 0, &mut bytes)?;
+        segment.append(&bytes)?;
+        segment.finish()
+    }
+}
