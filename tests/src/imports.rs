@@ -12,7 +12,7 @@ const CRATES: [&str; 3] = ["fabricd/src", "fabricd/core/src", "fuse/src"];
 /// - A crate's source directory.
 /// - The path prefix of the files to which the rule applies.
 /// - The path prefixes of the files that they must not import.
-const FORBIDDEN_IMPORTS: [(&str, &str, &[&str]); 7] = [
+const FORBIDDEN_IMPORTS: [(&str, &str, &[&str]); 17] = [
     ("fabricd/src", "storage/", &["committer", "maintenance/", "node/", "sessions/", "jobs/"]),
     ("fabricd/src", "metadata/", &["storage/", "committer", "maintenance/", "node/", "sessions/", "jobs/"]),
     (
@@ -24,6 +24,16 @@ const FORBIDDEN_IMPORTS: [(&str, &str, &[&str]); 7] = [
     ("fabricd/src", "jobs/", &["node/", "sessions/", "maintenance/"]),
     ("fabricd/src", "metrics/", &["node/", "sessions/", "maintenance/"]),
     ("fabricd/src", "node/", &["sessions/"]),
+    ("fabricd/rpc/src", "transport/", &["client/", "server/", "peer/", "discovery/", "statedir/"]),
+    ("fabricd/rpc/src", "statedir/", &["client/", "server/", "peer/", "discovery/", "transport/"]),
+    ("fabricd/rpc/src", "auth/", &["server/"]),
+    ("fabricd/rpc/src", "peer/", &["client/"]),
+    ("fabricd/rpc/src", "client/", &["server/"]),
+    ("fabricd/rpc/src", "server/", &["client/"]),
+    ("tools/src", "process/", &["cluster/", "files/", "jobs/", "slurm/"]),
+    ("tools/src", "files/", &["cluster/", "node/", "slurm/"]),
+    ("tools/src", "node/", &["files/", "slurm/"]),
+    ("tools/src", "slurm/", &["cluster/", "node/", "process/"]),
 ];
 
 /// Maximum number of files in an import cycle. Small cycles among related files are tolerated.

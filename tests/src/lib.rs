@@ -24,6 +24,8 @@ mod retired_names;
 pub mod seal;
 pub mod second_mount;
 pub mod tmpfile;
+#[cfg(test)]
+mod unused_variants;
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};

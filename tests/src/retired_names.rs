@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 /// Each line has the keywords that declare an item, a colon, and the names that such an item must not have.
 const RETIRED: &str = include_str!("retired_names.txt");
 
-fn rust_files(dir: &Path, found: &mut Vec<PathBuf>) {
+pub(crate) fn rust_files(dir: &Path, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(dir).expect("a source directory") {
         let path = entry.expect("an entry").path();
         if path.is_dir() && !path.ends_with("target") && !path.ends_with(".git") {
