@@ -16,4 +16,6 @@ if [ "$rocksdb" -ge 60 ]; then
     # shellcheck disable=SC2064 # the process that was just started
     trap "kill $!" EXIT
 fi
-cargo build --release --locked -p fabricd -p kos-tools
+# Select binaries, not packages. With -p, dependencies would get other features than in the full build, which would
+# then compile them again.
+cargo build --release --locked --workspace --bin fabricd --bin kos --bin mount-kosfs
