@@ -15,7 +15,7 @@
 mod peers;
 mod verdict;
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use kos_rpc::{Identity, MemberEntry, MemberList, cluster_files};
 use kos_types::state_files::{FORCE_TAKEOVER_MARKER, LEADER_MARKER, METADATA_DIR, NEW_CLUSTER};
-use kos_types::{Error, Kind, NodeId, Result, atomic_file, ignore_not_found, make_dir};
+use kos_types::{Error, Kind, NodeId, Result, atomic_file, ignore_not_found};
 
 pub use self::peers::enlist_peers;
 pub(crate) use self::peers::{describe_replica, node_with_replica};
@@ -105,25 +105,9 @@ fn prepare_joined(state: &Path, proof: Proof) -> Result<()> {
         let why = "another machine has continued with newer metadata; run `kos up` or `kos recover` there";
         return Err(Error::new(Kind::Stale, why));
     }
-    // Save a copy of this former leader's replica, because it may hold changes that the next leader never
-    // received. The copy stays until the user deletes it.
-    let saved = state.join(format!("{}{}-metadata", cluster_files::SUPERSEDED_PREFIX, own_node(state)?.0));
-    let (tables, draft) = (dir.join(METADATA_DIR), saved.join(METADATA_DIR));
-    let save = || {
-        ignore_not_found(fs::remove_dir_all(&draft))?;
-        make_dir(&draft)?;
-        for entry in fs::read_dir(&tables)? {
-            let entry = entry?;
-            if entry.file_type()?.is_file() {
-                let copy = draft.join(entry.file_name());
-                fs::copy(entry.path(), &copy)?;
-                File::open(copy)?.sync_all()?;
-            }
-        }
-        File::open(&draft)?.sync_all()?;
-        fs::remove_file(dir.join(LEADER_MARKER))
-    };
-    save().map_err(failed)
+    // This former leader's replica may hold changes that the next leader never received. It needs no copy here,
+    // because joining the Raft cluster sets it aside.
+    fs::remove_file(dir.join(LEADER_MARKER)).map_err(failed)
 }
 
 fn own_node(state: &Path) -> Result<NodeId> {
