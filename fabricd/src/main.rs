@@ -38,7 +38,7 @@ const UPGRADE: &str = "upgrade";
 
 /// The kosfs daemon; `kos up` starts it with the right arguments.
 #[derive(Debug, Parser)]
-#[command(version)]
+#[command(version = kos_rpc::version::text())]
 struct Args {
     /// A data directory. Repeat the option to spread shards over several disks.
     #[arg(long, required = true)]
@@ -67,6 +67,7 @@ struct Args {
 }
 
 pub(crate) fn main() -> ExitCode {
+    kos_rpc::version::set_commit(option_env!("KOS_COMMIT"));
     let args: Vec<OsString> = std::env::args_os().collect();
     if let [_, mode, mount, hidden @ ..] = &args[..]
         && mode == "launch"

@@ -132,6 +132,9 @@ pub struct NodeStatus {
     /// The node's rack, if one is configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rack: Option<String>,
+    /// The kosfs version and commit that the node last reported. Absent if the leader does not know them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
     /// The process ID of the node's daemon.
     pub pid: u32,
     /// `up`, `suspect`, `down` or `draining`.

@@ -2,5 +2,6 @@
 //! can share it.
 
 fn main() {
+    kos_rpc::version::set_commit(option_env!("KOS_COMMIT"));
     kos_tools::main()
 }

@@ -20,6 +20,7 @@ mod protocol;
 mod server;
 mod statedir;
 mod transport;
+pub mod version;
 
 pub use auth::allowlist::RevocationTarget;
 pub use auth::authority::CertificateAuthority;
@@ -36,7 +37,7 @@ pub use peer::client::{CacheChunkStream, PendingShardResponse, ShardClient};
 pub use peer::fence::ClusterTerm;
 pub use peer::message::{
     LegacyReplicaRequest, LegacyReplicaState, MachinePart, PeerAnnouncement, RemovalEpoch,
-    SealedCacheAssignment, SealedCacheStatus, ShardName, ShardStatus,
+    SealedCacheAssignment, SealedCacheStatus, ShardName, ShardStatus, TierBytes, TierMove,
 };
 pub use peer::server::{ShardIo, ShardServer, ShardStore, serve_shards};
 pub use protocol::agent_connection::{AgentConnection, AgentResponse, AgentSendQueue};

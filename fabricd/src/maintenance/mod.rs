@@ -19,6 +19,7 @@ pub(crate) mod garbage;
 pub(crate) mod hung_disks;
 pub(crate) mod node_monitor;
 pub(crate) mod rebuild;
+pub(crate) mod remote_memory;
 pub(crate) mod scrub;
 pub(crate) mod sealed_cache;
 pub(crate) mod sealed_copier;

@@ -3,6 +3,9 @@
 //! When the tier is nearly full, the least recently used stripes move to disk. The same applies within each
 //! *share*, which is a named portion of the tier. When memory is available again, pinned and recently read
 //! stripes move back.
+//!
+//! In a cluster, this worker only enforces the shares. Each node spills when its own tier is nearly full, and
+//! the module `remote_memory` moves stripes back.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -58,7 +61,7 @@ fn round(node: &NodeState, stop: &Stop, last_event: &mut Option<Instant>) -> Res
     });
     // Continue even if the spilling above failed. The cause may be a full disk, and moving stripes back into
     // memory frees disk space.
-    if !shrink(node, stop, last_event, Share::NONE, "memory")? {
+    if !node.stripes.tiers().nodes.is_colocated() && !shrink(node, stop, last_event, Share::NONE, "memory")? {
         promote(node, stop)?;
     }
     shares_result

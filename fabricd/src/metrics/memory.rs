@@ -71,9 +71,7 @@ pub(super) fn table(node: &NodeState, stored: &BytesByShare) -> Result<String> {
         (tiers.shares.all(), node.reservations.for_memory(), tiers.nodes.is_standalone());
     let mut table =
         TsvTable::new(["type", "total", "free", "used", "pinned", "dirty", "shared", "spilled", "stored"]);
-    // In a cluster, leave the `total`, `used` and `spilled` columns of each share empty, because no node can
-    // compute them. Only the node that stores a shard knows whether the shard is in memory. But that node
-    // does not know which share the shard counts towards.
+    // In a cluster, leave the `spilled` column empty. The leader tracks only the memory that each share uses.
     let if_standalone = |bytes| Some(bytes).filter(|_| is_standalone);
     let mut row = |name: &str, total: Option<u64>, used: Option<u64>, includes: &dyn Fn(Share) -> bool| {
         let sum = |of: fn(&ShareBytes) -> u64| -> u64 {
@@ -94,7 +92,10 @@ pub(super) fn table(node: &NodeState, stored: &BytesByShare) -> Result<String> {
         ]);
     };
     for (share, usage) in &shares {
-        row(&usage.name, if_standalone(usage.bytes_max), None, &|other| other == *share);
+        let used = tiers.nodes.is_colocated().then_some(usage.bytes_used);
+        row(&usage.name, (is_standalone || used.is_some()).then_some(usage.bytes_max), used, &|other| {
+            other == *share
+        });
     }
     row("other", None, None, &|other| shares.iter().all(|(share, _)| *share != other));
     let (used, total) = tiers.pool_ram_usage()?;

@@ -87,6 +87,8 @@ pub struct StorageNodeInfo {
     pub host: String,
     /// The node's rack, if it has reported one.
     pub rack: Option<String>,
+    /// The node's kosfs version and commit, if it has reported them.
+    pub version: Option<String>,
     /// Whether the node responds to the leader.
     pub is_reachable: bool,
     /// Whether the leader refuses the node, because it belongs to a separately recovered cluster.
@@ -250,6 +252,7 @@ impl MetadataServer {
             id: node.client.node(),
             addr: node.client.addr(),
             host: node.host(),
+            version: node.version(),
             rack: node.rack().map(|rack| rack.to_string()),
             is_reachable: node.is_reachable(),
             is_rival: node.is_rival.load(Ordering::Relaxed),
@@ -374,7 +377,7 @@ impl MetadataServer {
         self.state.sealed_cache.bytes()
     }
 
-    /// Returns the used and the total bytes of the local memory tier.
+    /// Returns the used and the total bytes of the memory tier that this server manages.
     ///
     /// # Errors
     /// `Io`.

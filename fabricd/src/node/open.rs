@@ -267,6 +267,7 @@ impl MetadataServer {
             scrub::start,
             hung_disks::start,
             spill::start,
+            crate::maintenance::remote_memory::start,
             snapshots::start,
             crate::maintenance::set_aside::start,
         ];

@@ -9,13 +9,13 @@ use kos_code::shard::{self, HEADER_BYTES};
 use kos_rpc::backups::{self, BackupChunk};
 use kos_rpc::{
     LegacyReplicaState, MachinePart, PeerAnnouncement, RemovalEpoch, SealedCacheAssignment,
-    SealedCacheStatus, ShardIo, ShardName, ShardStatus, ShardStore, rack, save_leader_addr,
-    saved_leader_addr,
+    SealedCacheStatus, ShardIo, ShardName, ShardStatus, ShardStore, TierBytes, TierMove, rack,
+    save_leader_addr, saved_leader_addr,
 };
 use kos_store::fault;
-use kos_types::{Class, Error, Kind, Pin, Result, Seal, lock};
+use kos_types::{Class, Error, Kind, Pin, Result, Seal, StripeId, lock};
 
-use super::{ShardNodeState, leader_check};
+use super::{ShardNodeState, leader_check, spill};
 use crate::gpus;
 use crate::machine;
 use crate::metadata::db::WriteThread;
@@ -170,6 +170,11 @@ impl ShardStore for ShardNodeState {
         self.move_aside(shards)
     }
 
+    fn move_to_tier(&self, stripes: &[StripeId], to: Option<TierMove>) -> Result<Vec<TierBytes>> {
+        to.map_or(Ok(()), |to| spill::move_stripes(self, stripes, to))?;
+        stripes.iter().map(|&id| spill::tier_bytes(self, id)).collect()
+    }
+
     fn list_set_aside(&self) -> Vec<String> {
         kos_replication::set_aside::describe_all(&self.state, kos_rpc::cluster_files::REPLICA_DIR)
     }
@@ -224,6 +229,7 @@ impl ShardStore for ShardNodeState {
     fn describe(&self, part: MachinePart) -> String {
         let tiers = &self.shards.tiers;
         match part {
+            MachinePart::Version => kos_rpc::version::text().to_owned(),
             MachinePart::Cpu => machine::cpu(),
             MachinePart::Memory => machine::memory(tiers.ram_usage(), Vec::new()),
             MachinePart::Disks => machine::disks(tiers.shard_dirs()),

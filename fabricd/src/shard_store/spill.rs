@@ -1,13 +1,16 @@
 //! Spills the least recently used shards of a shard node to disk when its memory tier is nearly full.
+//! Also moves shards in either direction when the leader asks for it.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use kos_types::Result;
+use kos_rpc::{TierBytes, TierMove};
+use kos_types::{Pin, Result, StripeId};
 
 use super::ShardNodeState;
 use crate::storage::eviction::{HIGH_WATERMARK, LOW_WATERMARK};
-use crate::storage::location::{TargetTier, TierId};
+use crate::storage::location::{ShardLocation, TargetTier, TierId};
 use crate::storage::shards;
 use crate::sync::thread::Worker;
 
@@ -40,28 +43,61 @@ fn round(store: &ShardNodeState) -> Result<()> {
         used = usage()?.0;
     }
     while used > total / 100 * LOW_WATERMARK {
-        let mut ids = store.lru.oldest(STRIPES_MAX, None);
+        let ids = store.lru.oldest(STRIPES_MAX, None);
         if ids.is_empty() {
             break;
         }
-        ids.sort_unstable();
-        let exclusive = store.move_lock.write().unwrap_or_else(PoisonError::into_inner);
-        let mut moving = Vec::new();
-        for &id in &ids {
+        move_stripes(store, &ids, TierMove::Disk)?;
+        used = usage()?.0;
+    }
+    Ok(())
+}
+
+/// Returns the size of this node's shards of a stripe in each tier.
+pub(super) fn tier_bytes(store: &ShardNodeState, id: StripeId) -> Result<TierBytes> {
+    let mut bytes = TierBytes::default();
+    for (.., shard) in shards::of_stripe(&store.db, id)? {
+        *(if shard.tier == TierId::Memory { &mut bytes.memory } else { &mut bytes.disk }) +=
+            shard.location.len;
+    }
+    Ok(bytes)
+}
+
+/// Moves this node's shards of the given stripes to a tier. A stripe stays on disk if it would fill the memory
+/// tier beyond the low watermark.
+pub(super) fn move_stripes(store: &ShardNodeState, ids: &[StripeId], to: TierMove) -> Result<()> {
+    let (from, target) = match to {
+        TierMove::Disk => (TierId::Memory, TargetTier::Disk),
+        TierMove::Memory(_) => (TierId::Disk, TargetTier::Pinned),
+    };
+    let exclusive = store.move_lock.write().unwrap_or_else(PoisonError::into_inner);
+    let ((mut used, total), mut moving, mut replaced) =
+        (store.shards.tiers.ram_usage()?, Vec::new(), Vec::new());
+    for &id in BTreeSet::from_iter(ids) {
+        let needed = tier_bytes(store, id)?.disk;
+        if to == TierMove::Disk || used + needed <= total / 100 * LOW_WATERMARK {
+            used += needed;
             moving.extend(shards::of_stripe(&store.db, id)?);
         }
-        let mut replaced = Vec::new();
-        let moved = store.shards.move_local(
-            &moving,
-            TargetTier::Disk,
-            |at| at.tier == TierId::Memory,
-            |_| true,
-            &mut replaced,
-        );
-        drop(exclusive);
-        moved.and(store.free_replaced(replaced))?;
-        ids.iter().for_each(|&id| store.lru.remove(id));
-        used = usage()?.0;
+    }
+    let is_moved = |at: &ShardLocation| at.tier == from && store.shards.tiers.holds(at);
+    let moved = store.shards.move_local(&moving, target, is_moved, |_| true, &mut replaced);
+    let tracked = ids.iter().try_for_each(|&id| track(store, id, to == TierMove::Memory(Pin::Ram)));
+    drop(exclusive);
+    moved.and(tracked).and(store.free_replaced(replaced))
+}
+
+/// Either pins a stripe's shards that are in memory, or lists the stripe for a later spill if it has such shards.
+fn track(store: &ShardNodeState, id: StripeId, pins: bool) -> Result<()> {
+    let mut in_memory = shards::of_stripe(&store.db, id)?;
+    in_memory.retain(|(.., at)| at.tier == TierId::Memory && store.shards.tiers.holds(at));
+    store.lru.remove(id);
+    match in_memory.as_slice() {
+        [] => {}
+        all if pins => {
+            store.db.write(all.iter().map(|(_, index, at)| (shards::key(id, *index), at.encode_pinned())))?
+        }
+        _ => store.lru.insert(id),
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use kos_code::{shard, stripe};
 use kos_core::record;
 use kos_rpc::ShardName;
-use kos_types::{Class, Error, Kind, NodeId, Pin, Policy, Result, StripeId, lock};
+use kos_types::{Error, Kind, NodeId, Policy, Result, StripeId, lock};
 
 use super::location::ShardLocation;
 use super::nodes::RemoteNode;
@@ -48,6 +48,12 @@ impl Stripes {
     pub(crate) fn assign(&self, id: StripeId, policy: Policy) -> Result<Vec<NodeId>> {
         self.require_cluster()?;
         let nodes = &self.tiers().nodes;
+        if self.exceeds_share(policy) {
+            return Err(Error::new(
+                Kind::Busy,
+                "the memory share is full, so the leader writes stripes to disk",
+            ));
+        }
         let (order, machines) = nodes.place_stripe(id, policy.geometry.n());
         // Refuse the direct write if too few nodes currently accept shards. The stripe would then not survive
         // a node failure. The mount falls back to writing through the leader, which can switch to the 2+2
@@ -128,7 +134,7 @@ impl Stripes {
             self.uncommitted.end(&self.tiers().nodes, id);
             return Err(Error::new(Kind::Invalid, "a shard of this stripe is missing"));
         }
-        self.account_memory(id, entry.policy, &delivered);
+        self.account_written(id, entry.policy, len, &delivered);
         let bytes = shard::stored_len(stripe::shard_len(entry.policy.geometry, len as usize));
         for (node, _) in delivered.iter().filter_map(ShardLocation::as_remote) {
             self.tiers().nodes.record_sent(node, bytes as u64);
@@ -168,9 +174,7 @@ impl Stripes {
     pub(crate) fn find(&self, id: StripeId) -> Result<record::Stripe> {
         self.require_cluster()?;
         let record = self.record(id)?;
-        if record.policy.class != Class::Disk && record.policy.pin == Pin::None {
-            self.lru.touch(id);
-        }
+        self.record_read(id, record.policy);
         Ok(record)
     }
 }

@@ -27,7 +27,7 @@ pub(crate) const LOW_WATERMARK: u64 = 80;
 /// Stripes are moved between tiers in batches, with one sync per batch. These constants limit the bytes and
 /// the number of stripes in a batch.
 pub(crate) const BYTES_MAX: u64 = 32 << 20;
-const STRIPES_MAX: usize = 256;
+pub(crate) const STRIPES_MAX: usize = 256;
 /// How long to wait before trying again to spill stripes to disk. A retry is needed if all candidate stripes
 /// are busy, because other threads are moving or repairing them.
 const CONTENTION_PAUSE: Duration = Duration::from_millis(5);
@@ -45,7 +45,11 @@ pub(crate) fn spill(
 ) -> Result<Option<u64>> {
     let of_share = (share != Share::NONE).then(|| stripes.tiers().shares.stripes(share));
     let ids = stripes.lru.oldest(STRIPES_MAX, of_share.as_deref());
-    let (moved, tried) = stripes.relocate(&ids, TargetTier::Disk, bytes.min(BYTES_MAX), log)?;
+    let (moved, tried) = if stripes.tiers().nodes.is_colocated() {
+        stripes.spill_remote(&ids, share, bytes.min(BYTES_MAX))?
+    } else {
+        stripes.relocate(&ids, TargetTier::Disk, bytes.min(BYTES_MAX), log)?
+    };
     stripes.counters.spilled_bytes.fetch_add(moved, Ordering::Relaxed);
     if tried == 0 && !ids.is_empty() {
         thread::sleep(CONTENTION_PAUSE);

@@ -62,12 +62,33 @@ impl Lru {
     /// Marks a stripe as the most recently used, if it is in memory. Unlike `touch`, this does nothing for a
     /// stripe on disk.
     ///
-    /// This is for nodes whose only role is to store shards. Such nodes never move shards back into memory.
+    /// This is for shard nodes, which move shards back into memory only when the leader asks them to.
     pub(crate) fn touch_in_memory(&self, id: StripeId) {
         let mut state = self.state();
         let tick = state.tick();
         if let Some(last) = state.used.get_mut(&id) {
             *last = tick;
+        }
+    }
+
+    /// Records a read of a stripe that other nodes store. The stripe is always queued for promotion, because those
+    /// nodes may have spilled it without telling the leader.
+    pub(crate) fn touch_remote(&self, id: StripeId) {
+        self.touch_in_memory(id);
+        let mut state = self.state();
+        if state.hot.len() < HOT_MAX {
+            state.hot.insert(id);
+        }
+    }
+
+    /// Records whether a stripe may be spilled, without changing when it was last used.
+    pub(crate) fn set_spillable(&self, id: StripeId, is_spillable: bool) {
+        let mut state = self.state();
+        let tick = state.tick();
+        if is_spillable {
+            state.used.entry(id).or_insert(tick);
+        } else {
+            state.used.remove(&id);
         }
     }
 

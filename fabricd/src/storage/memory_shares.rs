@@ -59,6 +59,11 @@ impl MemoryShares {
         account.used = account.used - before.unwrap_or(0) + bytes;
     }
 
+    /// Returns the bytes of memory for which a stripe is charged to `share`.
+    pub(crate) fn stripe_bytes(&self, share: Share, id: StripeId) -> u64 {
+        self.accounts().get(&share).and_then(|account| account.stripes.get(&id).copied()).unwrap_or(0)
+    }
+
     /// Updates a share's usage when a pinned file's reservation changes. `before` is the old size of the
     /// reservation, and `bytes` is the new size.
     pub(crate) fn update_reservation(&self, share: Share, before: u64, bytes: u64) {

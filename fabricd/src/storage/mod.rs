@@ -14,7 +14,7 @@
 //! - Reading and freeing: `stripes` and `shards`.
 //! - Placement: `tiers`, `nodes`, `layout` and `location`.
 //! - Redundancy: `redundancy` and `safety` decide; `repair`, `reconcile`, `surplus` and `strays` act.
-//! - Memory: `memory_tier`, `memory_shares`, `lru` and `eviction`.
+//! - Memory: `memory_tier`, `memory_shares`, `lru`, `eviction` and `remote_memory`.
 //! - Caching of sealed files: `local_cache` on this node, and `cache_coordinator` on the others.
 
 use kos_types::{NodeId, Result, StripeId};
@@ -37,6 +37,7 @@ pub(crate) mod nodes;
 mod rebuild_delay;
 pub(crate) mod reconcile;
 pub(crate) mod redundancy;
+mod remote_memory;
 pub(crate) mod repair;
 pub(crate) mod reservations;
 pub(crate) mod safety;

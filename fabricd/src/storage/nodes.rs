@@ -16,7 +16,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kos_rpc::{
     ClusterTerm, Identity, MachinePart, MemberEntry, PeerAnnouncement, PendingShardResponse, ShardClient,
-    ShardName, ShardStatus, is_valid_rack, rack,
+    ShardName, ShardStatus, TierBytes, TierMove, is_valid_rack, rack,
 };
 use kos_types::{Class, Error, Kind, NodeId, Policy, Result, StripeId, lock};
 
@@ -47,6 +47,8 @@ const STALL_CLEAR_THRESHOLD: Duration = Duration::from_millis(500);
 /// How long a node is treated as slow after it fails to answer a sync request in time. During this period,
 /// syncs do not wait for the node if the other nodes hold enough shards.
 const STRAGGLER_PERIOD: Duration = Duration::from_secs(10);
+/// The timeout for moving a batch of shards between a node's memory and its disks.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for small requests, such as status polls.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the first status poll of each node. It is short because the leader's startup waits for it.
@@ -117,6 +119,8 @@ pub(crate) struct RemoteNode {
     status: Mutex<ShardStatus>,
     /// The host name of the node's machine. Empty until the node has reported it.
     host: Mutex<String>,
+    /// The node's kosfs version and commit, if it has reported them.
+    version: Mutex<Option<String>>,
     /// The node's rack. Nodes in the same rack may fail together.
     rack: Mutex<Rack>,
     /// The shard bytes sent to the node since its last status report.
@@ -194,6 +198,7 @@ impl RemoteNode {
             read_latency_micros: AtomicU64::new(0),
             status: Mutex::default(),
             host: Mutex::default(),
+            version: Mutex::default(),
             rack: Mutex::default(),
             sent: AtomicU64::new(0),
         })
@@ -283,6 +288,11 @@ impl RemoteNode {
         lock(&self.host).clone()
     }
 
+    /// Returns the node's kosfs version and commit, if it has reported them.
+    pub(crate) fn version(&self) -> Option<String> {
+        lock(&self.version).clone()
+    }
+
     /// Returns the node's rack, if it has reported one.
     pub(crate) fn rack(&self) -> Rack {
         lock(&self.rack).clone()
@@ -336,6 +346,12 @@ impl RemoteNode {
                 if let Ok(rack) = self.client.describe(MachinePart::Rack, SHORT_TIMEOUT) {
                     *lock(&self.rack) = Some(rack).filter(|rack| is_valid_rack(rack)).map(Arc::from);
                 }
+                let version = match self.client.describe(MachinePart::Version, SHORT_TIMEOUT) {
+                    // Only release 0.1.0 does not know this request.
+                    Err(e) if e.kind() == Kind::Invalid => Some("0.1.0".to_owned()),
+                    version => version.ok(),
+                };
+                *lock(&self.version) = version;
                 self.is_unreferenced.store(false, Ordering::Relaxed);
                 // Set `is_unreconciled` before `is_reachable`. A thread that sees the node as reachable then
                 // also sees that the node's shards still need checking.
@@ -694,6 +710,28 @@ impl RemoteNodes {
         node.sent.fetch_add(bytes as u64, Ordering::Relaxed);
         let request = node.client.put(name, (policy.class, policy.pin), parts, PUT_TIMEOUT)?;
         Ok(PendingShardWrite { node, request, name, sent: Instant::now() })
+    }
+
+    /// Has the nodes move their shards of `ids` to the given tier, if any. Returns the bytes that each stripe then
+    /// occupies in each tier. Nodes that are unreachable or stalled, or that run release 0.1.0, are left out.
+    pub(super) fn move_to_tier(&self, ids: &[StripeId], to: Option<TierMove>) -> Result<Vec<TierBytes>> {
+        let nodes =
+            self.all.iter().filter(|node| !ids.is_empty() && node.is_reachable() && !node.is_disk_stalled());
+        let requests: Vec<_> =
+            nodes.map(|node| (node, node.client.move_to_tier(ids.to_vec(), to, MOVE_TIMEOUT))).collect();
+        let mut sums = vec![TierBytes::default(); ids.len()];
+        for (node, request) in requests {
+            let request = request?;
+            let found =
+                match node.await_response(&request, || MOVE_TIMEOUT).and_then(|()| request.tier_bytes()) {
+                    Err(e) if e.kind() == Kind::Invalid => continue,
+                    found => found?,
+                };
+            for (sum, bytes) in sums.iter_mut().zip(found) {
+                *sum = TierBytes { memory: sum.memory + bytes.memory, disk: sum.disk + bytes.disk };
+            }
+        }
+        Ok(sums)
     }
 
     /// Accounts for a shard that a mount has sent directly to `node`.

@@ -299,6 +299,11 @@ impl Defects {
         changed.iter().for_each(|(id, defect)| state.count(*id, defect, |count, by| *count += by));
     }
 
+    /// Whether any shard of the stripe is missing, damaged or unreachable.
+    pub(crate) fn lacks_shards(&self, id: StripeId) -> bool {
+        self.state().defects.get(&id).is_some_and(|defect| defect.missing + defect.unreachable > 0)
+    }
+
     /// Removes the entry of a deleted stripe.
     pub(crate) fn forget(&self, id: StripeId) {
         self.state().set(id, None);

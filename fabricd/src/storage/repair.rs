@@ -181,7 +181,12 @@ impl Stripes {
         policy: Policy,
         locations: impl IntoIterator<Item = &'a ShardLocation>,
     ) {
-        let in_memory = locations.into_iter().filter(|location| location.tier == TierId::Memory);
+        let mut locations = locations.into_iter().peekable();
+        // In a cluster, a location does not show the tier. `Stripes::move_remote` learns it from the nodes.
+        if self.tiers().nodes.is_colocated() && locations.peek().is_some() {
+            return;
+        }
+        let in_memory = locations.filter(|location| location.tier == TierId::Memory);
         self.tiers().shares.set_stripe_bytes(
             policy.share,
             id,

@@ -12,7 +12,7 @@ use kos_code::stripe;
 use kos_core::{read, record};
 use kos_store::{BufferPool, fault};
 use kos_types::limits::BLOCK_BYTES;
-use kos_types::{Cache, Class, Error, Geometry, Kind, NodeId, Pin, Result, StripeId, lock};
+use kos_types::{Cache, Class, Error, Geometry, Kind, NodeId, Pin, Policy, Result, StripeId, lock};
 
 use super::IndexChanges;
 use super::location::ShardLocation;
@@ -139,9 +139,7 @@ impl Stripes {
     /// Fills `out` with the stripe's user data, starting at offset `at`.
     pub(crate) fn read(&self, id: StripeId, at: u64, out: &mut [u8]) -> Result<()> {
         let record = self.record(id)?;
-        if record.policy.class != Class::Disk && record.policy.pin == Pin::None {
-            self.lru.touch(id);
-        }
+        self.record_read(id, record.policy);
         if at.checked_add(out.len() as u64).is_none_or(|end| end > record.len) {
             return Err(Error::new(Kind::Invalid, "read: outside the stripe"));
         }
@@ -163,6 +161,15 @@ impl Stripes {
         }
         self.counters.bytes_read.fetch_add(out.len() as u64, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Notes that an application is reading a stripe, so that the stripe stays in memory or returns there.
+    pub(super) fn record_read(&self, id: StripeId, policy: Policy) {
+        match (policy.class, policy.pin) {
+            (Class::Disk, _) | (_, Pin::Ram) => {}
+            _ if self.tiers().nodes.is_colocated() => self.lru.touch_remote(id),
+            _ => self.lru.touch(id),
+        }
     }
 
     /// Whether a read of this shard should stop retrying. It should if both of these are true:

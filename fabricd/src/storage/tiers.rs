@@ -419,8 +419,18 @@ impl Tiers {
         }))
     }
 
-    /// Returns the used and total bytes of the local memory tier.
+    /// Returns the used and total bytes of the memory tier that this process divides into shares. A cluster's leader
+    /// has no tier of its own, and uses the sum of what all nodes last reported.
     pub(crate) fn ram_usage(&self) -> Result<(u64, u64)> {
+        if !self.nodes.is_colocated() {
+            return self.local_ram_usage();
+        }
+        let nodes = self.nodes.all().iter().filter(|node| !node.is_removable()).map(|node| node.status());
+        Ok(nodes.fold((0, 0), |(used, total), node| (used + node.ram_used, total + node.ram_total)))
+    }
+
+    /// Returns the used and total bytes of the local memory tier.
+    fn local_ram_usage(&self) -> Result<(u64, u64)> {
         let Some((_, store)) = &self.ram else { return Ok((0, 0)) };
         let usage = store.usage()?;
         Ok((usage.bytes_total - usage.bytes_free, usage.bytes_total))
@@ -429,8 +439,9 @@ impl Tiers {
     /// Returns the used and total bytes of the memory tiers of this node and all reachable nodes.
     pub(crate) fn pool_ram_usage(&self) -> Result<(u64, u64)> {
         let others = self.nodes.all().iter().filter(|node| node.is_reachable()).map(|node| node.status());
-        Ok(others
-            .fold(self.ram_usage()?, |(used, total), other| (used + other.ram_used, total + other.ram_total)))
+        Ok(others.fold(self.local_ram_usage()?, |(used, total), other| {
+            (used + other.ram_used, total + other.ram_total)
+        }))
     }
 
     /// Returns how much memory is left for new stripes, in bytes after erasure coding. In a cluster, each
@@ -448,14 +459,14 @@ impl Tiers {
     }
 
     /// Returns the used bytes and the limit of a share, which is a named part of the memory tier. For
-    /// `Share::NONE`, returns the values of the whole tier.
+    /// `Share::NONE`, returns the values of the whole local tier.
     pub(crate) fn usage_of(&self, share: Share) -> Result<(u64, u64)> {
-        if share == Share::NONE { self.ram_usage() } else { Ok(self.shares.usage(share)) }
+        if share == Share::NONE { self.local_ram_usage() } else { Ok(self.shares.usage(share)) }
     }
 
     /// Bytes free in the memory tier.
     pub(crate) fn ram_free(&self) -> Result<u64> {
-        self.ram_usage().map(|(used, total)| total - used)
+        self.local_ram_usage().map(|(used, total)| total - used)
     }
 
     /// Returns the shard directories of the fullest and of the emptiest disk, if the two need rebalancing.

@@ -141,10 +141,13 @@ impl Stripes {
         self.uncommitted.begin(nodes, id);
         let mut scratch = self.buffers.take();
         let sealed = stripe::encode_framed(id, policy.geometry, &layout, &coded, &mut scratch);
-        let locations = sealed.and_then(|sealed| self.append_all(id, policy, &sealed));
+        // A node chooses the tier by the class that comes with the shard.
+        let stored =
+            if self.exceeds_share(policy) { Policy { class: Class::Disk, ..policy } } else { policy };
+        let locations = sealed.and_then(|sealed| self.append_all(id, stored, &sealed));
         self.buffers.recycle(scratch);
         let locations = locations.inspect_err(|_| self.uncommitted.end(nodes, id))?;
-        self.account_memory(id, policy, &locations);
+        self.account_written(id, stored, coded.len() as u64, &locations);
         let len = data.len() as u64;
         self.uncommitted
             .pending()
@@ -306,9 +309,9 @@ impl Stripes {
             let found = found.ok_or_else(|| {
                 Error::new(Kind::Stale, "commit: the stripe was never written, or has been deleted")
             })?;
-            if policy.pin == Pin::None
-                && found.locations.iter().any(|location| location.tier == TierId::Memory)
-            {
+            let is_in_memory = found.locations.iter().any(|location| location.tier == TierId::Memory)
+                || self.tiers().shares.stripe_bytes(policy.share, id) > 0;
+            if policy.pin == Pin::None && is_in_memory {
                 durable.in_ram.push(id);
             }
             let locations: Vec<_> = found.locations.into_iter().map(Some).collect();

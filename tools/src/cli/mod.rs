@@ -42,7 +42,7 @@ pub(crate) const MOUNT_DEFAULT: &str = "/kos";
 
 /// kosfs is a distributed POSIX filesystem with a built-in job scheduler.
 #[derive(Debug, Parser)]
-#[command(name = "kos", version)]
+#[command(name = "kos", version = kos_rpc::version::text())]
 pub(crate) struct Args {
     #[command(subcommand)]
     pub(crate) command: Command,

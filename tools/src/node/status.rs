@@ -21,6 +21,7 @@ use kos_fuse::probe::{self, ProbeOutcome};
 use kos_kernels::gpu_memory::{self, socket};
 use kos_rpc::JoinToken;
 use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -305,6 +306,19 @@ fn stopped_report(node: &DataDir) -> io::Result<StatusReport> {
     Ok(StatusReport { body, remarks })
 }
 
+/// Lists the versions that the nodes run, each with its nodes. Returns `None` if no version is known.
+fn version_line(body: &Value) -> Option<String> {
+    let mut nodes = BTreeMap::<_, Vec<_>>::new();
+    for node in body["nodes"].as_array()? {
+        if let Some(version) = node["version"].as_str() {
+            nodes.entry(version).or_default().push(display_value(&node["id"]));
+        }
+    }
+    let groups: Vec<_> =
+        nodes.iter().map(|(version, ids)| format!("{version} on node {}", ids.join(", "))).collect();
+    (!groups.is_empty()).then(|| format!("version  {}", groups.join("; ")))
+}
+
 fn as_text(body: &Value, remarks: &[String]) -> String {
     let mut lines = vec![format!("health   {}", display_value(&body["health"]))];
     for mount in body["mounts"].as_array().into_iter().flatten() {
@@ -329,6 +343,7 @@ fn as_text(body: &Value, remarks: &[String]) -> String {
         });
         lines.push(format!("node     {id}  {state}  ({at}pid {pid}){}", downtime.unwrap_or_default()));
     }
+    lines.extend(version_line(body));
     if let Some(count) = body["nodes_may_fail"].as_u64() {
         let which = if body["leader_may_fail"] == true {
             "of the nodes (leader included)"

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal, detection_time, lock};
+use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal, StripeId, detection_time, lock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, recv};
 
@@ -15,7 +15,7 @@ use super::fence::{ClusterTerm, RemovalEpochs};
 use super::message::{
     LegacyReplicaRequest, LegacyReplicaState, MOUNT_PROTOCOL, MachinePart, PROTOCOL, PeerAnnouncement,
     Removal, RemovalEpoch, SealedCacheAssignment, SealedCacheStatus, ShardName, ShardOutcome, ShardRequest,
-    ShardResponse, ShardStatus,
+    ShardResponse, ShardStatus, TierBytes, TierMove,
 };
 use crate::auth::tls::{ANY_NODE_ID, Identity, TlsConnector};
 use crate::discovery::hosts::is_valid_hostname;
@@ -308,6 +308,19 @@ impl ShardClient {
         self.send_request(&ShardRequest::Remove { epoch, how, shards: shards.to_vec() }, &[], timeout)?.done()
     }
 
+    /// Asks the node to move its shards of `stripes` to the given tier, if any, and to report where they are.
+    ///
+    /// # Errors
+    /// `TimedOut` if the request cannot be sent.
+    pub fn move_to_tier(
+        &self,
+        stripes: Vec<StripeId>,
+        to: Option<TierMove>,
+        timeout: Duration,
+    ) -> Result<PendingShardResponse<'_>> {
+        self.send_request(&ShardRequest::MoveToTier { stripes, to }, &[], timeout)
+    }
+
     /// Lists the unreadable shards on disks that the node is draining.
     ///
     /// # Errors
@@ -584,6 +597,17 @@ impl PendingShardResponse<'_> {
     pub fn bytes(self, out: &mut [u8]) -> Result<()> {
         match self.response(out)? {
             ShardResponse::Data => Ok(()),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Reads the response to [`ShardClient::move_to_tier`].
+    ///
+    /// # Errors
+    /// `TimedOut`; `Invalid` if the node runs release 0.1.0; or the error that the node returns.
+    pub fn tier_bytes(self) -> Result<Vec<TierBytes>> {
+        match self.response(&mut [])? {
+            ShardResponse::TierBytes(bytes) => Ok(bytes),
             other => Err(unexpected(&other)),
         }
     }

@@ -75,6 +75,24 @@ pub(crate) enum ShardRequest {
     /// Lists the unreadable shards on disks that are being drained. A `List` request omits these shards.
     /// Release 0.1.0 rejects this request.
     ListUnreadable,
+    /// Moves the node's shards of these stripes between memory and disk, or only looks them up if `to` is `None`.
+    /// The response says where they are afterwards. Release 0.1.0 rejects this request.
+    MoveToTier { stripes: Vec<StripeId>, to: Option<TierMove> },
+}
+
+/// Where a node should move the shards of a stripe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TierMove {
+    Disk,
+    /// Into memory, if there is enough room. The node never spills pinned shards by itself.
+    Memory(Pin),
+}
+
+/// The bytes that the shards of one stripe occupy in each tier.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct TierBytes {
+    pub memory: u64,
+    pub disk: u64,
 }
 
 /// What happens to the bytes of a removed shard.
@@ -197,6 +215,8 @@ pub enum MachinePart {
     Gpus,
     /// The machine's rack name, which is empty if none is configured.
     Rack,
+    /// The kosfs version and commit that the node runs. Release 0.1.0 rejects this part.
+    Version,
 }
 
 /// A storage node's response to a successful request.
@@ -218,6 +238,8 @@ pub(crate) enum ShardResponse {
     Peers(PeerAnnouncement),
     /// The age of the oldest unfinished shard write, in milliseconds.
     OldestWriteAge(u32),
+    /// One entry for each stripe of the request.
+    TierBytes(Vec<TierBytes>),
 }
 
 /// The capacity and health of a storage node.

@@ -10,14 +10,14 @@ use std::time::{Duration, Instant};
 
 use kos_code::shard::{self, HEADER_BYTES};
 use kos_types::limits::{BLOCK_BYTES, STRIPE_BYTES_MAX};
-use kos_types::{Class, Error, Kind, Pin, Result, Seal, lock};
+use kos_types::{Class, Error, Kind, Pin, Result, Seal, StripeId, lock};
 use rustix::net::shutdown;
 
 use super::fence::RemovalFence;
 use super::message::{
     LegacyReplicaRequest, LegacyReplicaState, MOUNT_PROTOCOL, MachinePart, PROTOCOL, PeerAnnouncement,
     Removal, RemovalEpoch, SealedCacheAssignment, SealedCacheStatus, ShardName, ShardOutcome, ShardRequest,
-    ShardResponse, ShardStatus,
+    ShardResponse, ShardStatus, TierBytes, TierMove,
 };
 use crate::auth::tls::{Identity, PeerRole, ServerConfig, has_role, is_node};
 use crate::discovery::hosts::local_hostname;
@@ -87,6 +87,14 @@ pub trait ShardStore: ShardIo {
     /// # Errors
     /// `Stale` if the sender belongs to another cluster or to an earlier term.
     fn check_leader(&self, epoch: RemovalEpoch) -> Result<()>;
+
+    /// Moves this node's shards of `stripes` to the given tier, if any. Returns where each stripe's shards are then.
+    ///
+    /// # Errors
+    /// `Unsupported`, `NoSpace` or `Io`. Some shards may have moved.
+    fn move_to_tier(&self, _stripes: &[StripeId], _to: Option<TierMove>) -> Result<Vec<TierBytes>> {
+        Err(Error::new(Kind::Unsupported, "this node has no storage tiers"))
+    }
 
     /// Lists the unreadable shards on disks that are being drained.
     fn list_unreadable(&self) -> Vec<ShardName> {
@@ -490,6 +498,12 @@ fn handle_node_request<H: ShardStore>(
                 None => remove()?,
             }
             ShardResponse::Done
+        }
+        ShardRequest::MoveToTier { stripes, .. } if stripes.len() > SHARDS_PER_MESSAGE_MAX => {
+            return Err(Error::new(Kind::TooLarge, "move: too many stripes in one request"));
+        }
+        ShardRequest::MoveToTier { stripes, to } => {
+            ShardResponse::TierBytes(store.move_to_tier(&stripes, to)?)
         }
         ShardRequest::ListUnreadable => ShardResponse::Shards(store.list_unreadable()),
         ShardRequest::ListSetAside => ShardResponse::Text(store.list_set_aside().join("\n")),

@@ -58,3 +58,45 @@ fn a_machine_remembers_the_size_of_its_tier_and_resizes_it() {
     wait_for("the member", || leader.status()["nodes_up"] == 3);
     await_total(2 * 64);
 }
+
+/// Returns the `total` and `used` columns of a share's row in `sys/memory`.
+fn share(machine: &Machine, name: &str) -> (u64, u64) {
+    let table = machine.expect(&["cat", "/kos/sys/memory"]);
+    let row: Vec<_> =
+        table.lines().find(|row| row.starts_with(name)).expect("the share").split('\t').collect();
+    (row[1].parse().expect("a total"), row[3].parse().expect("a usage"))
+}
+
+#[test]
+fn shares_are_enforced_and_data_returns_to_memory() {
+    let (machines, _switch) = cluster(3);
+    let [first, writer, reader] = &machines[..] else { panic!("three machines") };
+    let used = || usage(writer, "ram_bytes_used");
+    // The share `cache` has 10% of the three tiers.
+    wait_for("the share's limit", || share(writer, "cache").0 / MIB == 19);
+    writer.expect(&["mkdir", "/kos/mem/cache", "/kos/mem/pinned"]);
+    writer.kos(&["set", "/kos/mem/cache", "type=CACHE", "durability=memory"]);
+    writer.kos(&["set", "/kos/mem/pinned", "type=CACHE", "durability=memory", "pin=ram"]);
+    let data = Rng::new(6).bytes(4 << 20);
+    writer.write("cache/old", &data);
+    wait_for("the file in memory", || used() >= 4 * MIB);
+    writer.expect(&["sh", "-ec", "head -c 32M /dev/urandom >/kos/mem/cache/new"]);
+    wait_for("the spill", || share(writer, "cache").1 < 19 * MIB && used() < 19 * MIB);
+    writer.expect(&["rm", "/kos/mem/cache/new"]);
+    wait_for("only the spilled file to remain", || used() < MIB && share(writer, "cache").1 == 0);
+    assert!(reader.read("cache/old") == data);
+    wait_for("the file's return to memory", || used() >= 4 * MIB);
+
+    let (code, output) = writer.run(&["sh", "-c", "head -c 32M /dev/urandom 2>&1 >/kos/mem/pinned/large"]);
+    assert!(code == Some(1) && output.contains("No space left on device"), "{code:?}: {output}");
+    writer.expect(&["rm", "/kos/mem/pinned/large", "/kos/mem/cache/old"]);
+    wait_for("an empty share", || share(writer, "cache").1 == 0);
+    writer.write("pinned/file", &data);
+    // Stopping the leader moves its shards to disk, and makes another machine count the share's usage.
+    first.kos(&["down"]);
+    first.kos(&["up"]);
+    wait_for("the pinned file's return", || share(writer, "cache").1 >= 6 * MIB && used() >= 6 * MIB);
+    assert!(reader.read("pinned/file") == data);
+    let versions = writer.kos(&["--version"]).trim().replace("kos ", "version  ") + " on node 1, 2, 3";
+    wait_for("the versions", || writer.try_kos(&["status"]).1.contains(&versions));
+}

@@ -1,0 +1,73 @@
+//! Lets a cluster's leader manage the memory tiers of the nodes.
+//!
+//! Only the leader knows a stripe's storage policy, and only a node knows whether its shards are in memory. The
+//! leader charges a new stripe to its share by an estimate, and corrects the charge whenever it asks the nodes to
+//! move or to look up the stripe.
+
+use kos_core::read;
+use kos_rpc::{TierBytes, TierMove};
+use kos_types::{Class, Pin, Policy, Result, Share, StripeId};
+
+use super::location::{ShardLocation, TargetTier};
+use super::reservations::coded;
+use super::stripes::Stripes;
+
+impl Stripes {
+    /// Whether a cluster must write a new unpinned stripe to disk, because its share of the memory is over the limit.
+    /// If the disks are nearly full, the stripe goes to memory anyway, because the write was already accepted.
+    pub(super) fn exceeds_share(&self, policy: Policy) -> bool {
+        self.tiers().nodes.is_colocated()
+            && TargetTier::from(policy) == TargetTier::Memory
+            && !self.tiers().shares.has_space(policy.share, 0)
+            && self.has_headroom() == Ok(true)
+    }
+
+    /// Charges a new stripe with `len` bytes of data to its share of the memory.
+    pub(super) fn account_written(
+        &self,
+        id: StripeId,
+        policy: Policy,
+        len: u64,
+        locations: &[ShardLocation],
+    ) {
+        if self.tiers().nodes.is_colocated() && policy.class != Class::Disk {
+            self.tiers().shares.set_stripe_bytes(policy.share, id, coded(policy, len));
+        } else {
+            self.account_memory(id, policy, locations);
+        }
+    }
+
+    /// Spills the first stripes of `ids`, until their charges add up to `bytes_max`. Returns that sum and their number.
+    pub(super) fn spill_remote(
+        &self,
+        ids: &[StripeId],
+        share: Share,
+        bytes_max: u64,
+    ) -> Result<(u64, usize)> {
+        let (mut bytes, mut count) = (0, 0);
+        while let Some(&id) = ids.get(count).filter(|_| bytes < bytes_max) {
+            (bytes, count) = (bytes + self.tiers().shares.stripe_bytes(share, id), count + 1);
+        }
+        self.move_remote(&ids[..count], Some(TierMove::Disk))?;
+        ids[..count].iter().for_each(|&id| self.lru.set_spillable(id, false));
+        Ok((bytes, count))
+    }
+
+    /// Has the nodes move the given stripes to a tier, if any, and updates the stripes' charges. Returns the bytes
+    /// that the stripes occupy in each tier afterwards.
+    pub(crate) fn move_remote(&self, ids: &[StripeId], to: Option<TierMove>) -> Result<Vec<TierBytes>> {
+        let found = self.tiers().nodes.move_to_tier(ids, to)?;
+        // Keep garbage collection from running, so that a deleted stripe is not charged again.
+        let _collecting_waits = self.repairing();
+        for (&id, bytes) in ids.iter().zip(&found) {
+            if let Some(policy) = read::stripe(&*self.db, id)?
+                .map(|stripe| stripe.policy)
+                .filter(|policy| policy.share != Share::NONE)
+            {
+                self.tiers().shares.set_stripe_bytes(policy.share, id, bytes.memory);
+                self.lru.set_spillable(id, bytes.memory > 0 && policy.pin == Pin::None);
+            }
+        }
+        Ok(found)
+    }
+}
