@@ -1,0 +1,396 @@
+//! The leader's connection to one node that stores shards, and its view of that node's health.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use kos_rpc::{
+    ClusterTerm, Identity, MachinePart, MemberEntry, PeerAnnouncement, PendingShardResponse, ShardClient,
+    ShardStatus, is_valid_rack,
+};
+use kos_types::{Error, Kind, NodeId, Result, lock};
+
+use crate::status::NodeOutage;
+use crate::storage::rebuild_delay;
+
+/// A node counts as stalled once one of its shard writes has been running for this long. A stalled node gets
+/// no new shards.
+///
+/// The stuck write may have come directly from a mount. This threshold is low enough that the leader notices
+/// the stall before the mount's write times out.
+const STALL_THRESHOLD: Duration = Duration::from_secs(3);
+/// The threshold for deciding that a node's stalled disk has recovered. The disk counts as recovered when no
+/// pending shard write has been running for this long.
+const STALL_CLEAR_THRESHOLD: Duration = Duration::from_millis(500);
+/// How long a node is treated as slow after it fails to answer a sync request in time. During this period,
+/// syncs do not wait for the node if the other nodes hold enough shards.
+const STRAGGLER_PERIOD: Duration = Duration::from_secs(10);
+/// Timeout for small requests, such as status polls.
+pub(super) const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often to check that a node is still reachable while waiting for its response.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The timeout for reading from a node, as a multiple of that node's average read latency. The result is
+/// clamped to `SLOW_MIN..=SLOW_MAX`. After the timeout, the read uses other shards instead.
+const SLOW_TIMES: u32 = 32;
+const SLOW_MIN: Duration = Duration::from_millis(100);
+pub(super) const SLOW_MAX: Duration = Duration::from_secs(2);
+
+/// The connection to another node that stores shards, and the leader's view of its health.
+pub(crate) struct RemoteNode {
+    pub(crate) client: ShardClient,
+    /// The device number of the filesystem that holds the node's data directory. It is set only if the node
+    /// runs on this machine. The leader uses it to avoid counting a disk twice when nodes share that disk.
+    pub(crate) device: Option<u64>,
+    /// Whether the node runs on the leader's machine.
+    pub(crate) is_local: bool,
+    /// The current ID of the leader's cluster, followed by its earlier IDs. Each recovery adds one.
+    cluster_ids: Vec<u64>,
+    /// True if the node was last seen in a cluster that was recovered separately from this one.
+    pub(crate) is_rival: AtomicBool,
+    is_reachable: AtomicBool,
+    /// True if the node has come back from an outage and has not been checked yet. The check compares its
+    /// shards with the metadata, and then reassesses the redundancy of the stripes.
+    pub(super) is_unreconciled: AtomicBool,
+    /// True if the leader should compare this node's shards with the metadata. It is set when the node may be
+    /// storing shards that should have been freed.
+    pub(super) reconcile_requested: AtomicBool,
+    /// When a sync last gave up waiting for the node.
+    pub(super) straggled_at: Mutex<Option<Instant>>,
+    /// Whether the node's metadata replica is lagging behind the leader.
+    is_lagging: AtomicBool,
+    /// A shard write on the node has timed out, and may still be blocked on its disk.
+    pub(super) is_disk_stalled: AtomicBool,
+    /// The node has been unreachable for longer than the rebuild delay, so its shards count as missing.
+    pub(super) is_out: AtomicBool,
+    /// True once the leader has given up on this unreachable node. Nothing waits for the node after that.
+    ///
+    /// The leader gives up in three steps:
+    /// - It sets the `is_out` field, which makes the node's shards count as missing.
+    /// - It rechecks the redundancy of every stripe.
+    /// - It sets this flag.
+    pub(crate) is_written_off: AtomicBool,
+    /// The node is being drained: its shards move to other nodes, and it gets no new ones.
+    is_drained: AtomicBool,
+    /// The draining node has reported that it stores no shards.
+    is_empty: AtomicBool,
+    /// True if the metadata no longer references any shard on this node. The flag is set only while the node
+    /// accepts no new shards.
+    is_unreferenced: AtomicBool,
+    /// When the node last responded to a status poll. Until its first response, this is the time at which the
+    /// leader started.
+    pub(super) last_response: Mutex<Instant>,
+    /// The node's shards are rebuilt elsewhere after it has been unreachable for this long.
+    rebuild_delay: Duration,
+    outage: Mutex<Option<NodeOutage>>,
+    /// The moving average of the node's read latency, in microseconds.
+    pub(super) read_latency_micros: AtomicU64,
+    status: Mutex<ShardStatus>,
+    /// The host name of the node's machine. Empty until the node has reported it.
+    host: Mutex<String>,
+    /// The node's kosfs version and commit, if it has reported them.
+    version: Mutex<Option<String>>,
+    /// The node's rack. Nodes in the same rack may fail together.
+    rack: Mutex<Rack>,
+    /// The shard bytes sent to the node since its last status report.
+    pub(super) sent: AtomicU64,
+}
+
+/// The name of a node's rack, if one is configured.
+pub(super) type Rack = Option<Arc<str>>;
+
+/// The change in a node's health that a status poll has found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NodeHealthEvent {
+    /// The node's health has not changed.
+    None,
+    /// The node is reachable again, has recovered from a stalled disk, or has restarted.
+    Returned,
+    /// The node has become unreachable.
+    Unreachable,
+    /// The node has been unreachable for so long that its shards must be rebuilt.
+    Out,
+}
+
+impl RemoteNode {
+    pub(super) fn new(
+        member: &MemberEntry,
+        identity: &Identity,
+        leadership: Option<ClusterTerm>,
+        cluster_ids: &[u64],
+    ) -> Result<Self> {
+        Ok(Self {
+            client: ShardClient::new(NodeId(member.id), member.addr, identity)?.with_leader(leadership),
+            device: member.state.as_ref().and_then(|state| Some(fs::metadata(state).ok()?.dev())),
+            is_local: member.state.is_some(),
+            cluster_ids: cluster_ids.to_vec(),
+            is_rival: AtomicBool::new(false),
+            is_reachable: AtomicBool::new(false),
+            is_unreconciled: AtomicBool::new(false),
+            reconcile_requested: AtomicBool::new(false),
+            straggled_at: Mutex::default(),
+            is_lagging: AtomicBool::new(false),
+            is_disk_stalled: AtomicBool::new(false),
+            is_out: AtomicBool::new(false),
+            is_written_off: AtomicBool::new(false),
+            is_drained: AtomicBool::new(false),
+            is_empty: AtomicBool::new(false),
+            is_unreferenced: AtomicBool::new(false),
+            last_response: Mutex::new(Instant::now()),
+            rebuild_delay: rebuild_delay::configured()?,
+            outage: Mutex::default(),
+            read_latency_micros: AtomicU64::new(0),
+            status: Mutex::default(),
+            host: Mutex::default(),
+            version: Mutex::default(),
+            rack: Mutex::default(),
+            sent: AtomicU64::new(0),
+        })
+    }
+
+    pub(crate) fn is_reachable(&self) -> bool {
+        self.is_reachable.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether a comparison of this node's shards with the metadata has been requested, and clears
+    /// the request.
+    pub(crate) fn take_reconcile_request(&self) -> bool {
+        self.reconcile_requested.swap(false, Ordering::Relaxed)
+    }
+
+    /// Starts draining the node, or cancels the drain if `drains` is false.
+    pub(crate) fn drain(&self, drains: bool) {
+        self.is_drained.store(drains, Ordering::Relaxed);
+        self.is_empty.store(false, Ordering::Relaxed);
+        self.is_unreferenced.fetch_and(drains, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_drained(&self) -> bool {
+        self.is_drained.load(Ordering::Relaxed)
+    }
+
+    /// Whether the node's drain is complete, so that it can be removed without losing any shard.
+    pub(crate) fn is_removable(&self) -> bool {
+        self.is_drained() && self.seems_empty() && self.is_unreferenced.load(Ordering::Relaxed)
+    }
+
+    /// Whether the node appears to store no shards. This is true in two cases:
+    /// - The node has reported that it is empty.
+    /// - The leader has given up on the node after a long outage.
+    ///
+    /// This does not prove that the node can be removed. A node's report omits shards on a hung or unmounted
+    /// disk.
+    pub(crate) fn seems_empty(&self) -> bool {
+        self.is_empty.load(Ordering::Relaxed) || self.is_written_off.load(Ordering::Relaxed)
+    }
+
+    /// Records that the metadata no longer references any shard on this node.
+    pub(crate) fn set_unreferenced(&self) {
+        self.is_unreferenced.store(true, Ordering::Relaxed);
+    }
+
+    /// Asks a node that is being drained whether it still has shards, and records the answer.
+    pub(crate) fn check_empty(&self) -> Result<()> {
+        let is_empty = self.client.list(None, 1, SHORT_TIMEOUT)?.is_empty();
+        self.is_empty.store(is_empty, Ordering::Relaxed);
+        // Clear `is_unreferenced` if the node still stores shards. That flag says that the metadata
+        // references no shard on this node. This may stop being true, because the leader can put the
+        // remaining shards back into use.
+        self.is_unreferenced.fetch_and(is_empty, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Whether the node has a metadata replica that is lagging behind the leader.
+    pub(crate) fn is_lagging(&self) -> bool {
+        self.is_lagging.load(Ordering::Relaxed)
+    }
+
+    /// Records whether the node's metadata replica is lagging behind the leader.
+    pub(crate) fn set_lagging(&self, is_behind: bool) {
+        self.is_lagging.store(is_behind, Ordering::Relaxed);
+    }
+
+    /// Whether new shards may be placed on the node.
+    pub(crate) fn accepts_shards(&self) -> bool {
+        self.is_reachable() && !self.is_drained() && !self.is_disk_stalled()
+    }
+
+    /// Whether the node's disk is stalled, although the node itself responds.
+    pub(crate) fn is_disk_stalled(&self) -> bool {
+        self.is_disk_stalled.load(Ordering::Relaxed)
+    }
+
+    /// Returns the node's last reported status, with its free space reduced by the bytes sent since then.
+    pub(crate) fn status(&self) -> ShardStatus {
+        let status = *lock(&self.status);
+        let bytes_free = status.bytes_free.saturating_sub(self.sent.load(Ordering::Relaxed));
+        ShardStatus { bytes_free, ..status }
+    }
+
+    /// Returns the node's host name, or an empty string if it has not reported one.
+    pub(crate) fn host(&self) -> String {
+        lock(&self.host).clone()
+    }
+
+    /// Returns the node's kosfs version and commit, if it has reported them.
+    pub(crate) fn version(&self) -> Option<String> {
+        lock(&self.version).clone()
+    }
+
+    /// Returns the node's rack, if it has reported one.
+    pub(crate) fn rack(&self) -> Rack {
+        lock(&self.rack).clone()
+    }
+
+    /// Polls the node's status and disk, and returns how its health has changed.
+    pub(crate) fn poll(&self) -> NodeHealthEvent {
+        match self.poll_status(SHORT_TIMEOUT) {
+            NodeHealthEvent::None if self.is_reachable() => self.poll_disk(),
+            event => event,
+        }
+    }
+
+    fn poll_disk(&self) -> NodeHealthEvent {
+        let hung = self.is_disk_stalled();
+        let limit = if hung { STALL_CLEAR_THRESHOLD } else { STALL_THRESHOLD };
+        // Mark the disk as stalled if the node's oldest pending write has been running for too long.
+        //
+        // Older releases do not support this query. If it fails, treat the disk as healthy, so that the node
+        // gets shards again.
+        if self.client.oldest_write_age(SHORT_TIMEOUT).is_ok_and(|oldest_write| oldest_write >= limit) {
+            self.is_disk_stalled.store(true, Ordering::SeqCst);
+        } else if hung {
+            // Set `is_unreconciled` before clearing `is_disk_stalled`. A thread that sees the disk as
+            // recovered then also sees that the node's shards still need checking.
+            self.is_unreconciled.store(true, Ordering::SeqCst);
+            self.is_disk_stalled.store(false, Ordering::SeqCst);
+            return NodeHealthEvent::Returned;
+        }
+        NodeHealthEvent::None
+    }
+
+    pub(super) fn poll_status(&self, limit: Duration) -> NodeHealthEvent {
+        let sent = self.sent.load(Ordering::Relaxed);
+        match self.client.status(limit).and_then(|status| self.refuse_rival(status)) {
+            Ok(status) => {
+                *lock(&self.last_response) = Instant::now();
+                *lock(&self.outage) = None;
+                self.sent.fetch_sub(sent, Ordering::Relaxed);
+                let before = std::mem::replace(&mut *lock(&self.status), status);
+                let was_lost = self.is_out.swap(false, Ordering::Relaxed);
+                self.is_written_off.store(false, Ordering::Relaxed);
+                if self.is_reachable() && !was_lost && before.incarnation == status.incarnation {
+                    return NodeHealthEvent::None;
+                }
+                // Ignore errors here, because nodes that run older versions cannot report their host name or
+                // rack.
+                if let Ok(host) = self.client.hostname(SHORT_TIMEOUT) {
+                    *lock(&self.host) = host;
+                }
+                if let Ok(rack) = self.client.describe(MachinePart::Rack, SHORT_TIMEOUT) {
+                    *lock(&self.rack) = Some(rack).filter(|rack| is_valid_rack(rack)).map(Arc::from);
+                }
+                let version = match self.client.describe(MachinePart::Version, SHORT_TIMEOUT) {
+                    // Only release 0.1.0 does not know this request.
+                    Err(e) if e.kind() == Kind::Invalid => Some("0.1.0".to_owned()),
+                    version => version.ok(),
+                };
+                *lock(&self.version) = version;
+                self.is_unreferenced.store(false, Ordering::Relaxed);
+                // Set `is_unreconciled` before `is_reachable`. A thread that sees the node as reachable then
+                // also sees that the node's shards still need checking.
+                self.is_unreconciled.store(true, Ordering::SeqCst);
+                self.is_reachable.store(true, Ordering::SeqCst);
+                NodeHealthEvent::Returned
+            }
+            Err(e) => {
+                self.record_outage(&e);
+                let answered = self.is_reachable.swap(false, Ordering::Relaxed);
+                self.client.close_connections();
+                if lock(&self.last_response).elapsed() < self.rebuild_delay {
+                    return if answered { NodeHealthEvent::Unreachable } else { NodeHealthEvent::None };
+                }
+                if self.is_out.swap(true, Ordering::Relaxed) {
+                    NodeHealthEvent::None
+                } else {
+                    NodeHealthEvent::Out
+                }
+            }
+        }
+    }
+
+    /// Fails if a node that has just returned belongs to a separately recovered cluster. Both clusters may allocate
+    /// the same stripe IDs, so they would overwrite each other's shards.
+    fn refuse_rival(&self, status: ShardStatus) -> Result<ShardStatus> {
+        if self.cluster_ids.len() < 2
+            || self.is_reachable() && lock(&self.status).incarnation == status.incarnation
+        {
+            return Ok(status);
+        }
+        let is_rival = match self.client.exchange_peers(PeerAnnouncement::default(), SHORT_TIMEOUT) {
+            // The node has not joined any cluster yet.
+            Err(e) if matches!(e.kind(), Kind::Unsupported | Kind::Invalid) => false,
+            peer => kos_replication::are_rivals(&self.cluster_ids, &peer?.clusters),
+        };
+        self.is_rival.store(is_rival, Ordering::Relaxed);
+        if is_rival { Err(Error::new(Kind::Stale, "it was recovered separately")) } else { Ok(status) }
+    }
+
+    fn record_outage(&self, e: &Error) {
+        let mut outage = lock(&self.outage);
+        let now = || SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        let since = outage.as_ref().map_or_else(now, |outage| outage.since);
+        // Strip the node number and the failed step from the message, leaving only the cause.
+        let why = e.step().splitn(3, ": ").last().unwrap_or_default().to_owned();
+        *outage = Some(NodeOutage { since, why });
+    }
+
+    /// Returns since when and why the node is down, or `None` if it is reachable.
+    pub(crate) fn outage(&self) -> Option<NodeOutage> {
+        lock(&self.outage).clone()
+    }
+
+    /// Records that the leader has finished comparing the node's shards with the metadata. This comparison is
+    /// needed each time the node comes back from an outage.
+    pub(crate) fn mark_reconciled(&self) {
+        self.is_unreconciled.store(false, Ordering::SeqCst);
+    }
+
+    /// Gives up on this node if it has been unreachable for too long (see the `is_out` field). Nothing waits
+    /// for the node after that.
+    ///
+    /// When the node's health changes, the leader first rechecks the redundancy of all stripes, and then
+    /// calls this.
+    pub(crate) fn mark_reassessed(&self) {
+        self.is_written_off.store(self.is_out.load(Ordering::Relaxed), Ordering::Relaxed);
+    }
+
+    /// Waits until the node's response starts to arrive. The `limit` callback returns the current timeout.
+    /// Fails with `TimedOut` if that timeout expires or the node becomes unreachable.
+    pub(super) fn await_response(
+        &self,
+        request: &PendingShardResponse<'_>,
+        limit: impl Fn() -> Duration,
+    ) -> Result<()> {
+        let begun = Instant::now();
+        while !request.wait(CHECK_INTERVAL.min(limit())) {
+            if !self.is_reachable() || begun.elapsed() >= limit() {
+                return Err(Error::new(Kind::TimedOut, format!("node {}: no answer", self.client.node().0)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the node's disk is stalled or has recently delayed a sync.
+    pub(crate) fn is_straggler(&self) -> bool {
+        self.is_disk_stalled()
+            || lock(&self.straggled_at).is_some_and(|since| since.elapsed() < STRAGGLER_PERIOD)
+    }
+
+    /// Returns how long a read from this node may take before it falls back to other shards.
+    pub(super) fn read_timeout(&self) -> Duration {
+        (Duration::from_micros(self.read_latency_micros.load(Ordering::Relaxed)) * SLOW_TIMES)
+            .clamp(SLOW_MIN, SLOW_MAX)
+    }
+}

@@ -1,0 +1,225 @@
+//! The leader's view of the other nodes that store shards. This module tracks their health, chooses nodes for
+//! new shards, and sends requests to them.
+//!
+//! Reads and writes bypass an unreachable node immediately. The node's shards are not rebuilt at once,
+//! however, because it may come back. After a waiting period (the *rebuild delay*), the node is marked *out*,
+//! and its shards count as missing.
+
+mod health;
+mod placement;
+mod requests;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread;
+use std::time::Duration;
+
+use kos_rpc::{ClusterTerm, Identity, MachinePart, MemberEntry, rack};
+use kos_types::{Class, Error, Kind, NodeId, Result, lock};
+
+use self::health::{Rack, SHORT_TIMEOUT};
+use crate::storage::location::{Destination, TierId};
+use crate::storage::machines::Machines;
+
+pub(crate) use self::health::{NodeHealthEvent, RemoteNode};
+pub(crate) use self::requests::PendingShardWrite;
+
+/// Timeout for the first status poll of each node. It is short because the leader's startup waits for it.
+const FIRST_POLL_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for the first status poll of a node that is already known to be unreachable.
+const UNREACHABLE_POLL_TIMEOUT: Duration = Duration::from_millis(10);
+/// How long reads of `scratch` data wait for an unreachable node. This is enough for the node's process to
+/// restart.
+const SCRATCH_GRACE: Duration = Duration::from_secs(12);
+
+/// All other nodes that store shards, ordered by id. Empty on a standalone node.
+#[derive(Default)]
+pub(crate) struct RemoteNodes {
+    all: Vec<RemoteNode>,
+    /// True if the leader shares its storage with one of these nodes. That is the case if the leader's
+    /// directory is inside that node's data directory.
+    ///
+    /// The leader then stores no shards itself. Otherwise one failure would lose both the leader's shards and
+    /// that node's shards.
+    is_colocated: bool,
+    /// Determines what `NodeId::FIRST` means in a stripe record. If true, it is the ID of one of these remote
+    /// nodes. If false, it stands for the leader's own disks and memory.
+    first_id_is_remote: bool,
+    machines: Machines,
+    /// The rack of this machine.
+    rack: Rack,
+}
+
+impl RemoteNodes {
+    /// Creates a client for each cluster member, and polls each member's status once. The poll has a very
+    /// short timeout if the member is already known to be unreachable. The argument `own` is the leader's
+    /// data directory.
+    pub(crate) fn new(
+        members: &[MemberEntry],
+        own: &Path,
+        identity: &Identity,
+        unreachable: Option<NodeId>,
+        leadership: Option<ClusterTerm>,
+        cluster_ids: &[u64],
+    ) -> Result<Self> {
+        let nodes = members
+            .iter()
+            .map(|member| RemoteNode::new(member, identity, leadership, cluster_ids))
+            .collect::<Result<Vec<_>>>()?;
+        // Poll in parallel, so that the timeouts of nodes that are down do not add up. A node that misses
+        // this short timeout is soon polled again by its monitor thread.
+        thread::scope(|scope| {
+            for node in &nodes {
+                scope.spawn(|| {
+                    node.poll_status(if unreachable == Some(node.client.node()) {
+                        UNREACHABLE_POLL_TIMEOUT
+                    } else {
+                        FIRST_POLL_TIMEOUT
+                    });
+                    // Cancel the shard check that the poll has just requested. A first successful poll looks
+                    // like the end of an outage, so it requests a check of the node's shards. That is
+                    // unnecessary here, because startup checks all stripes anyway.
+                    node.mark_reconciled();
+                });
+            }
+        });
+        let is_colocated = members
+            .iter()
+            .any(|member| member.state.as_deref().is_some_and(|state| own.parent() == Some(state)));
+        let first_id_is_remote = members.iter().any(|member| member.id == NodeId::FIRST.0);
+        let rack = rack(own).map(Arc::from);
+        let machines = if is_colocated { Machines::new(members) } else { Machines::default() };
+        Ok(Self { all: nodes, machines, is_colocated, first_id_is_remote, rack })
+    }
+
+    /// Returns the nodes that are currently unreachable.
+    pub(crate) fn unreachable(&self) -> BTreeSet<NodeId> {
+        self.all.iter().filter(|node| !node.is_reachable()).map(|node| node.client.node()).collect()
+    }
+
+    /// Gives up on the given nodes immediately, instead of waiting for them to come back. The caller must
+    /// know that they hold no shards. An example is a node that was drained and then switched off.
+    pub(crate) fn write_off(&self, empty: &BTreeSet<NodeId>) {
+        for node in self.all.iter().filter(|node| empty.contains(&node.client.node())) {
+            node.is_out.store(true, Ordering::Relaxed);
+            node.set_unreferenced();
+            node.mark_reassessed();
+        }
+    }
+
+    pub(crate) const fn is_standalone(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    pub(crate) fn all(&self) -> &[RemoteNode] {
+        &self.all
+    }
+
+    pub(crate) fn find(&self, node: NodeId) -> Result<&RemoteNode> {
+        let found = self.all.iter().find(|other| other.client.node() == node);
+        found.ok_or_else(|| Error::new(Kind::TimedOut, format!("node {}: not a member", node.0)))
+    }
+
+    /// Returns the node with this id, or `TimedOut` if it is unreachable.
+    fn find_reachable(&self, node: NodeId) -> Result<&RemoteNode> {
+        let unreachable = || Error::new(Kind::TimedOut, format!("node {}: it does not answer", node.0));
+        Some(self.find(node)?).filter(|node| node.is_reachable()).ok_or_else(unreachable)
+    }
+
+    /// Asks a node to describe one part of its machine, such as its CPUs or disks.
+    pub(crate) fn describe(&self, node: NodeId, part: MachinePart) -> Result<String> {
+        self.find_reachable(node)?.client.describe(part, SHORT_TIMEOUT)
+    }
+
+    /// Asks a node to drain one of its GPUs, or to return the GPU to service.
+    pub(crate) fn drain_gpu(&self, node: NodeId, minor: u32, drains: bool) -> Result<()> {
+        self.find_reachable(node)?.client.drain_gpu(minor, drains, SHORT_TIMEOUT)
+    }
+
+    /// Whether any node is waiting to have its shards compared with the metadata. This check is needed after
+    /// a node comes back from an outage.
+    pub(crate) fn has_unreconciled(&self) -> bool {
+        self.all.iter().any(|node| node.is_unreconciled.load(Ordering::SeqCst))
+    }
+
+    pub(crate) const fn machines(&self) -> &Machines {
+        &self.machines
+    }
+
+    /// Counts the machines that have a node for which `selects` returns true.
+    fn count_machines(&self, selects: impl Fn(&RemoteNode) -> bool) -> usize {
+        self.machines.count(self.all.iter().filter(|node| selects(node)).map(|node| node.client.node()))
+    }
+
+    /// Returns the number of other machines that the cluster still relies on, and how many of those have a node that
+    /// accepts no shards. An unreachable node counts until the leader gives up on it. A drained node does not count.
+    pub(crate) fn counted(&self) -> (usize, usize) {
+        let counts = |node: &RemoteNode| !node.is_written_off.load(Ordering::Relaxed) && !node.is_removable();
+        (self.count_machines(counts), self.count_machines(|node| counts(node) && !node.accepts_shards()))
+    }
+
+    /// The number of other machines that currently accept shards.
+    pub(crate) fn working(&self) -> usize {
+        self.count_machines(RemoteNode::accepts_shards)
+    }
+
+    /// Interprets a node ID from a stripe record. Returns the ID unchanged if it names a remote node. Returns
+    /// `None` if it stands for the leader's own storage or marks a missing shard.
+    pub(crate) fn remote_id(&self, node: NodeId) -> Option<NodeId> {
+        (node != NodeId::NONE && (node != NodeId::FIRST || self.first_id_is_remote)).then_some(node)
+    }
+
+    /// Whether the leader shares its storage with another node on the same machine. That is the case if the
+    /// leader's directory is inside that node's data directory. The other node then stores all of this
+    /// machine's shards.
+    pub(crate) const fn is_colocated(&self) -> bool {
+        self.is_colocated
+    }
+
+    /// The number of machines that are meant to hold shards, whether they are reachable or not.
+    pub(crate) fn members(&self) -> usize {
+        let own = usize::from(!self.is_colocated);
+        own + self.count_machines(|node| !node.is_drained())
+    }
+
+    /// Schedules a reconciliation of the node's shards with the metadata.
+    pub(crate) fn request_reconcile(&self, node: NodeId) {
+        if let Ok(node) = self.find(node) {
+            node.reconcile_requested.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether a read should wait for the given node. This is always true for a reachable node.
+    ///
+    /// Reads also wait for an unreachable node, because it may just be restarting. They stop waiting once the
+    /// leader declares the node's shards missing. For data of the `scratch` storage class, reads wait at most
+    /// `SCRATCH_GRACE`.
+    pub(crate) fn is_awaited(&self, node: NodeId, class: Class) -> bool {
+        self.find(node).is_ok_and(|node| {
+            let may_return = class != Class::Scratch || lock(&node.last_response).elapsed() < SCRATCH_GRACE;
+            node.is_reachable() || may_return && !node.is_out.load(Ordering::Relaxed)
+        })
+    }
+
+    /// Whether new shards must go only to other nodes, and not to the leader's own tiers.
+    pub(crate) fn remote_only(&self) -> bool {
+        self.is_colocated && self.working() > 0
+    }
+
+    /// The number of machines across which stripes are spread, including the leader if it stores shards.
+    pub(crate) fn spread_width(&self) -> usize {
+        self.count_machines(|_| true) + if self.is_colocated { 0 } else { 1 }
+    }
+
+    /// Returns the nodes that are being drained.
+    pub(crate) fn drained(&self) -> Vec<NodeId> {
+        self.all.iter().filter(|node| node.is_drained()).map(|node| node.client.node()).collect()
+    }
+
+    /// Converts a node ID to a `Destination`, the type that says where a new shard is placed.
+    pub(crate) const fn destination(node: NodeId) -> Destination {
+        (TierId::Nodes, node.0 as usize)
+    }
+}
