@@ -347,8 +347,8 @@ impl Store {
         freed
     }
 
-    /// Returns the ranges that held data when the store was opened, and that were kept although the caller did
-    /// not list them as live. Each comes with its directory's number, and may be freed in pieces.
+    /// Returns the ranges that held data when the store was opened, and that were kept although the caller
+    /// did not list them as live. Each comes with its directory's number, and may be freed in pieces.
     #[must_use]
     pub fn retained(&self) -> Vec<(usize, Location)> {
         let ranges = |(number, dir): (usize, Arc<ShardDir>)| {

@@ -1,5 +1,5 @@
-//! Checks that shipped code constructs every kind of metadata operation and Raft entry. A variant that only tests
-//! construct makes a feature look tested although no user can reach it.
+//! Checks that shipped code constructs every kind of metadata operation and Raft entry. A variant that only
+//! tests construct makes a feature look tested although no user can reach it.
 
 use std::fs;
 
@@ -9,8 +9,8 @@ use crate::retired_names::rust_files;
 const ENUMS: [(&str, &str); 2] =
     [("Op", "fabricd/types/src/command.rs"), ("ClusterEntry", "fabricd/core/src/cluster/entry.rs")];
 
-/// The known exceptions. `Op::Fence` keeps the later operations' numbers on the wire. Join tokens and guests are
-/// stored in files beside the Raft log instead of in its entries.
+/// The known exceptions. `Op::Fence` keeps the later operations' numbers on the wire. Join tokens and guests
+/// are stored in files beside the Raft log instead of in its entries.
 const UNUSED: [&str; 4] = ["Op::Fence", "ClusterEntry::Token", "ClusterEntry::Join", "ClusterEntry::Forget"];
 
 fn is_word(c: char) -> bool {

@@ -1,7 +1,7 @@
 //! The version that this program shows to users and reports to other machines.
 //!
-//! Each binary supplies its commit at startup. If a library contained the commit, every commit would recompile
-//! all crates that depend on that library.
+//! Each binary supplies its commit at startup. If a library contained the commit, every commit would
+//! recompile all crates that depend on that library.
 
 use std::sync::OnceLock;
 

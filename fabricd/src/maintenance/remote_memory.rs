@@ -1,5 +1,5 @@
-//! Moves pinned and recently read stripes back into the memory of a cluster's nodes, and keeps the leader's record
-//! of each share's usage up to date. A share is a named portion of the memory tier.
+//! Moves pinned and recently read stripes back into the memory of a cluster's nodes, and keeps the leader's
+//! record of each share's usage up to date. A share is a named portion of the memory tier.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

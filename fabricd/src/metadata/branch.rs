@@ -6,8 +6,8 @@ use kos_types::Result;
 /// The database key of the [`Branch`].
 pub(crate) const BRANCH: &[u8] = b"w";
 
-/// Orders the histories into which rollbacks split the metadata. The current history has the highest value, even
-/// if an abandoned one has more commits.
+/// Orders the histories into which rollbacks split the metadata. The current history has the highest value,
+/// even if an abandoned one has more commits.
 ///
 /// The fields are times in seconds since 1970. They increase within a history even if the clock is set back.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]

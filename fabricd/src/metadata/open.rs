@@ -81,8 +81,8 @@ pub(crate) fn open(state: &[PathBuf], accepts_loss: bool, report: impl Fn(&str))
     }
     drop(tables);
     if accepts_loss {
-        // A primary that has lost its epoch file continues the history of the other mirrors, so that they count
-        // as stale and not as diverged.
+        // A primary that has lost its epoch file continues the history of the other mirrors, so that they
+        // count as stale and not as diverged.
         for other in copies.iter().flatten().map(|mirror| &mirror.epochs) {
             if !epochs.covers(other) && other.covers(&epochs) {
                 epochs = other.clone();

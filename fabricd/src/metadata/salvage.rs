@@ -49,10 +49,11 @@ pub(super) fn salvage(dir: &Path, epochs: &Epochs, report: impl Fn(&str)) -> Res
     Ok(())
 }
 
-/// Creates a database in `to` from the readable records of the one in `dir`, which stays unchanged. `may_link`
-/// permits temporary hard links to the original's table files, which saves space.
+/// Creates a database in `to` from the readable records of the one in `dir`, which stays unchanged.
+/// `may_link` permits temporary hard links to the original's table files, which saves space.
 pub(crate) fn repair_copy(dir: &Path, to: &Path, may_link: bool, report: &dyn Fn(&str)) -> Result<()> {
-    // Work on a copy, because RocksDB discards the rest of a damaged log when it opens a database for writing.
+    // Work on a copy, because RocksDB discards the rest of a damaged log when it opens a database for
+    // writing.
     let scratch = to.with_extension(SCRATCH);
     copy_files(dir, &scratch, may_link, report).map_err(failed)?;
     let tables = DB::open(&options(), &scratch).or_else(|e| {

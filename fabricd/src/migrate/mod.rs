@@ -105,8 +105,8 @@ fn prepare_joined(state: &Path, proof: Proof) -> Result<()> {
         let why = "another machine has continued with newer metadata; run `kos up` or `kos recover` there";
         return Err(Error::new(Kind::Stale, why));
     }
-    // This former leader's replica may hold changes that the next leader never received. It needs no copy here,
-    // because joining the Raft cluster sets it aside.
+    // This former leader's replica may hold changes that the next leader never received. It needs no copy
+    // here, because joining the Raft cluster sets it aside.
     fs::remove_file(dir.join(LEADER_MARKER)).map_err(failed)
 }
 

@@ -314,8 +314,8 @@ impl ShardNodeState {
         self.replica_and_peers().ok().map(|(_, peers)| peers)
     }
 
-    /// Frees the old copies of moved shards, once the updated index is durable. If the index cannot be synced, a
-    /// later call frees them.
+    /// Frees the old copies of moved shards, once the updated index is durable. If the index cannot be
+    /// synced, a later call frees them.
     fn free_replaced(&self, mut replaced: Vec<ShardLocation>) -> Result<()> {
         replaced.append(&mut lock(&self.unfreed));
         if replaced.is_empty() {

@@ -63,8 +63,8 @@ pub(super) fn tier_bytes(store: &ShardNodeState, id: StripeId) -> Result<TierByt
     Ok(bytes)
 }
 
-/// Moves this node's shards of the given stripes to a tier. A stripe stays on disk if it would fill the memory
-/// tier beyond the low watermark.
+/// Moves this node's shards of the given stripes to a tier. A stripe stays on disk if it would fill the
+/// memory tier beyond the low watermark.
 pub(super) fn move_stripes(store: &ShardNodeState, ids: &[StripeId], to: TierMove) -> Result<()> {
     let (from, target) = match to {
         TierMove::Disk => (TierId::Memory, TargetTier::Disk),
@@ -87,7 +87,8 @@ pub(super) fn move_stripes(store: &ShardNodeState, ids: &[StripeId], to: TierMov
     moved.and(tracked).and(store.free_replaced(replaced))
 }
 
-/// Either pins a stripe's shards that are in memory, or lists the stripe for a later spill if it has such shards.
+/// Either pins a stripe's shards that are in memory, or lists the stripe for a later spill if it has such
+/// shards.
 fn track(store: &ShardNodeState, id: StripeId, pins: bool) -> Result<()> {
     let mut in_memory = shards::of_stripe(&store.db, id)?;
     in_memory.retain(|(.., at)| at.tier == TierId::Memory && store.shards.tiers.holds(at));

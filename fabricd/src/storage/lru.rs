@@ -71,8 +71,8 @@ impl Lru {
         }
     }
 
-    /// Records a read of a stripe that other nodes store. The stripe is always queued for promotion, because those
-    /// nodes may have spilled it without telling the leader.
+    /// Records a read of a stripe that other nodes store. The stripe is always queued for promotion, because
+    /// those nodes may have spilled it without telling the leader.
     pub(crate) fn touch_remote(&self, id: StripeId) {
         self.touch_in_memory(id);
         let mut state = self.state();

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use kos_rpc::MemberEntry;
 use kos_types::NodeId;
 
-/// Maps each additional node of a machine (see `kos up --nodes`) to that machine's first node.
+/// Maps each additional node of a machine (see `kos up --nodes`) to that machine's lowest-numbered node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Machines(Arc<BTreeMap<NodeId, NodeId>>);
 
 impl Machines {
-    /// Groups the members by IP address. A node counts as a machine of its own if it has a loopback address, or if
-    /// all members are on one machine, so that stripes still survive the failure of a node.
+    /// Groups the members by IP address. A node counts as a machine of its own if it has a loopback address,
+    /// or if all members are on one machine, so that stripes still survive the failure of a node.
     pub(crate) fn new(members: &[MemberEntry]) -> Self {
         let (mut first_at, mut additional) = (BTreeMap::new(), BTreeMap::new());
         for member in members.iter().filter(|member| !member.addr.ip().is_loopback()) {
@@ -22,7 +22,7 @@ impl Machines {
         if first_at.len() > 1 { Self(Arc::new(additional)) } else { Self::default() }
     }
 
-    /// Returns the first node of the machine on which `node` runs.
+    /// Returns the lowest-numbered node of the machine on which `node` runs.
     pub(crate) fn of(&self, node: NodeId) -> NodeId {
         self.0.get(&node).copied().unwrap_or(node)
     }

@@ -1,8 +1,8 @@
 //! Lets a cluster's leader manage the memory tiers of the nodes.
 //!
-//! Only the leader knows a stripe's storage policy, and only a node knows whether its shards are in memory. The
-//! leader charges a new stripe to its share by an estimate, and corrects the charge whenever it asks the nodes to
-//! move or to look up the stripe.
+//! Only the leader knows a stripe's storage policy, and only a node knows whether its shards are in memory.
+//! The leader charges a new stripe to its share by an estimate, and corrects the charge whenever it asks the
+//! nodes to move or to look up the stripe.
 
 use kos_core::read;
 use kos_rpc::{TierBytes, TierMove};
@@ -13,8 +13,9 @@ use super::reservations::coded;
 use super::stripes::Stripes;
 
 impl Stripes {
-    /// Whether a cluster must write a new unpinned stripe to disk, because its share of the memory is over the limit.
-    /// If the disks are nearly full, the stripe goes to memory anyway, because the write was already accepted.
+    /// Whether a cluster must write a new unpinned stripe to disk, because its share of the memory is over
+    /// the limit. If the disks are nearly full, the stripe goes to memory anyway, because the write was
+    /// already accepted.
     pub(super) fn exceeds_share(&self, policy: Policy) -> bool {
         self.tiers().nodes.is_colocated()
             && TargetTier::from(policy) == TargetTier::Memory
@@ -37,7 +38,8 @@ impl Stripes {
         }
     }
 
-    /// Spills the first stripes of `ids`, until their charges add up to `bytes_max`. Returns that sum and their number.
+    /// Spills the first stripes of `ids`, until their charges add up to `bytes_max`. Returns that sum and
+    /// their number.
     pub(super) fn spill_remote(
         &self,
         ids: &[StripeId],
@@ -53,8 +55,8 @@ impl Stripes {
         Ok((bytes, count))
     }
 
-    /// Has the nodes move the given stripes to a tier, if any, and updates the stripes' charges. Returns the bytes
-    /// that the stripes occupy in each tier afterwards.
+    /// Has the nodes move the given stripes to a tier, if any, and updates the stripes' charges. Returns the
+    /// bytes that the stripes occupy in each tier afterwards.
     pub(crate) fn move_remote(&self, ids: &[StripeId], to: Option<TierMove>) -> Result<Vec<TierBytes>> {
         let found = self.tiers().nodes.move_to_tier(ids, to)?;
         // Keep garbage collection from running, so that a deleted stripe is not charged again.

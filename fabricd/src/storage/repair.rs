@@ -414,13 +414,14 @@ impl Stripes {
         replaced.into_iter().map(|location| self.retire(location)).fold(result, Result::and)
     }
 
-    /// Finds out which moves took effect although their commit failed, and queues the unused copies for freeing.
-    /// The caller must keep garbage collection from running.
+    /// Finds out which moves took effect although their commit failed, and queues the unused copies for
+    /// freeing. The caller must keep garbage collection from running.
     fn recover_failed_moves(&self, moves: &[ShardMove]) {
         for one in moves {
             self.invalidate(one.id);
             self.shards.invalidate(one.id, one.index);
-            // While a metadata write hangs, its outcome is unknown. Both copies then stay until the next start.
+            // While a metadata write hangs, its outcome is unknown. Both copies then stay until the next
+            // start.
             if let Ok(current) = self.db.check().and_then(|()| self.shards.locate(one.id, one.index)) {
                 self.free_later(one, current == Some(one.new));
             }
@@ -437,7 +438,8 @@ impl Stripes {
     }
 
     /// Updates the shard index and the stripe records with the shards' new locations. Returns the stripes
-    /// that were skipped because they have been deleted. The caller must keep garbage collection from running.
+    /// that were skipped because they have been deleted. The caller must keep garbage collection from
+    /// running.
     fn update_index(&self, moves: &[ShardMove], log: &dyn StorageLog) -> Result<BTreeSet<StripeId>> {
         let mut dead = BTreeSet::new();
         let mut records = Vec::with_capacity(moves.len());
@@ -448,7 +450,8 @@ impl Stripes {
                 continue;
             };
             records.push((shards::key(*id, *index), new.encode()));
-            // The old copy cannot be freed now if its disk is missing or stalled. It may return with the disk.
+            // The old copy cannot be freed now if its disk is missing or stalled. It may return with the
+            // disk.
             let is_absent = |old: &ShardLocation| {
                 old.tier == TierId::Disk && !self.tiers().holds(old) && !self.tiers().has_lost(old)
             };

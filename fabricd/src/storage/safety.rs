@@ -162,7 +162,7 @@ pub(super) fn is_rebuild_useless(
     most[geometry.m()] <= spare
 }
 
-/// The number of shards on each machine, keyed by its first node; `None` is the local node.
+/// The number of shards on each machine, keyed by its lowest-numbered node; `None` is the local node.
 fn per_machine(shards: &[Option<ShardLocation>], live: &PlacementView) -> BTreeMap<Option<NodeId>, usize> {
     let mut held = BTreeMap::new();
     for location in shards.iter().flatten() {

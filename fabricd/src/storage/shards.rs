@@ -85,7 +85,8 @@ impl Stray {
     }
 }
 
-/// Returns a record that stops startup from deleting the unlisted data in a shard directory that is missing now.
+/// Returns a record that stops startup from deleting the unlisted data in a shard directory that is missing
+/// now.
 ///
 /// The record is permanent, because an empty mount point cannot be told from a disk that has returned empty.
 pub(crate) fn mark_absent(shard_dir: usize) -> (Vec<u8>, Option<Vec<u8>>) {
@@ -419,8 +420,9 @@ impl Shards {
 
     /// Moves shards within this node, and updates the index. The list must be sorted by stripe.
     ///
-    /// The predicate `moved` selects the shards to move, and `allowed` selects the permitted destinations. The old
-    /// locations are added to `replaced`, even if a later shard fails. The caller must sync the index and free them.
+    /// The predicate `moved` selects the shards to move, and `allowed` selects the permitted destinations.
+    /// The old locations are added to `replaced`, even if a later shard fails. The caller must sync the index
+    /// and free them.
     pub(crate) fn move_local(
         &self,
         shards: &[ShardIndexEntry],

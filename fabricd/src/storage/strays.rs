@@ -1,8 +1,8 @@
 //! Handles *stray* shards: copies in this node's own tiers that the shard index does not list.
 //!
 //! A disk returns with strays if its shards were rebuilt, or a backup was restored, while it was missing. A
-//! failed move leaves strays too. A stray may be the last good copy of its shard, so it is freed only under the
-//! rules for the surplus shards of other nodes.
+//! failed move leaves strays too. A stray may be the last good copy of its shard, so it is freed only under
+//! the rules for the surplus shards of other nodes.
 
 use std::path::Path;
 

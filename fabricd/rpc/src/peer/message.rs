@@ -75,8 +75,8 @@ pub(crate) enum ShardRequest {
     /// Lists the unreadable shards on disks that are being drained. A `List` request omits these shards.
     /// Release 0.1.0 rejects this request.
     ListUnreadable,
-    /// Moves the node's shards of these stripes between memory and disk, or only looks them up if `to` is `None`.
-    /// The response says where they are afterwards. Release 0.1.0 rejects this request.
+    /// Moves the node's shards of these stripes between memory and disk, or only looks them up if `to` is
+    /// `None`. The response says where they are afterwards. Release 0.1.0 rejects this request.
     MoveToTier { stripes: Vec<StripeId>, to: Option<TierMove> },
 }
 

@@ -88,7 +88,8 @@ pub trait ShardStore: ShardIo {
     /// `Stale` if the sender belongs to another cluster or to an earlier term.
     fn check_leader(&self, epoch: RemovalEpoch) -> Result<()>;
 
-    /// Moves this node's shards of `stripes` to the given tier, if any. Returns where each stripe's shards are then.
+    /// Moves this node's shards of `stripes` to the given tier, if any. Returns where each stripe's shards
+    /// are then.
     ///
     /// # Errors
     /// `Unsupported`, `NoSpace` or `Io`. Some shards may have moved.

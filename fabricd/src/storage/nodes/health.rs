@@ -320,8 +320,8 @@ impl RemoteNode {
         }
     }
 
-    /// Fails if a node that has just returned belongs to a separately recovered cluster. Both clusters may allocate
-    /// the same stripe IDs, so they would overwrite each other's shards.
+    /// Fails if a node that has just returned belongs to a separately recovered cluster. Both clusters may
+    /// allocate the same stripe IDs, so they would overwrite each other's shards.
     fn refuse_rival(&self, status: ShardStatus) -> Result<ShardStatus> {
         if self.cluster_ids.len() < 2
             || self.is_reachable() && lock(&self.status).incarnation == status.incarnation

@@ -153,8 +153,9 @@ impl RemoteNodes {
         self.machines.count(self.all.iter().filter(|node| selects(node)).map(|node| node.client.node()))
     }
 
-    /// Returns the number of other machines that the cluster still relies on, and how many of those have a node that
-    /// accepts no shards. An unreachable node counts until the leader gives up on it. A drained node does not count.
+    /// Returns the number of other machines that the cluster still relies on, and how many of those have a
+    /// node that accepts no shards. An unreachable node counts until the leader gives up on it. A drained
+    /// node does not count.
     pub(crate) fn counted(&self) -> (usize, usize) {
         let counts = |node: &RemoteNode| !node.is_written_off.load(Ordering::Relaxed) && !node.is_removable();
         (self.count_machines(counts), self.count_machines(|node| counts(node) && !node.accepts_shards()))

@@ -36,11 +36,12 @@ fn rank_nodes(nodes: Vec<(Option<NodeId>, Rack)>, have: &[Option<NodeId>]) -> Ve
 }
 
 impl RemoteNodes {
-    /// Returns the nodes that could store a shard, grouped by machine, best first. `None` stands for the local node.
+    /// Returns the nodes that could store a shard, grouped by machine, best first. `None` stands for the
+    /// local node.
     ///
-    /// Machines that hold the fewest shards of the same stripe come first. The next criterion is the number of
-    /// those shards in the machine's rack. Remaining ties are broken round-robin, starting at a position derived
-    /// from the stripe id and the shard number.
+    /// Machines that hold the fewest shards of the same stripe come first. The next criterion is the number
+    /// of those shards in the machine's rack. Remaining ties are broken round-robin, starting at a position
+    /// derived from the stripe id and the shard number.
     pub(crate) fn placement_order(
         &self,
         (stripe, index): ShardName,

@@ -67,8 +67,9 @@ impl RemoteNodes {
         Ok(PendingShardWrite { node, request, name, sent: Instant::now() })
     }
 
-    /// Has the nodes move their shards of `ids` to the given tier, if any. Returns the bytes that each stripe then
-    /// occupies in each tier. Nodes that are unreachable or stalled, or that run release 0.1.0, are left out.
+    /// Has the nodes move their shards of `ids` to the given tier, if any. Returns the bytes that each stripe
+    /// then occupies in each tier. Nodes that are unreachable or stalled, or that run release 0.1.0, are left
+    /// out.
     pub(crate) fn move_to_tier(&self, ids: &[StripeId], to: Option<TierMove>) -> Result<Vec<TierBytes>> {
         let nodes =
             self.all.iter().filter(|node| !ids.is_empty() && node.is_reachable() && !node.is_disk_stalled());

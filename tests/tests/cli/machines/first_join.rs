@@ -107,7 +107,7 @@ fn machine_with_several_agents_and_nodes_becomes_a_member() {
             && status["leader_may_fail"] == true
     });
 
-    // Both nodes of the first machine stop together, so they may hold only two shards of a stripe between them.
+    // Nodes 1 and 2 stop together, so they may hold only two shards of a stripe between them.
     second.write("spread", &data);
     first.kos(&["down"]);
     wait_for("all processes to exit", || first.processes().is_empty());
