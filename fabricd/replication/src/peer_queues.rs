@@ -143,12 +143,14 @@ impl PeerQueues {
 }
 
 fn run(inner: &Weak<ReplicaInner>, node: NodeId, jobs: &Receiver<ReplicationJob>) {
+    let mut reported = None;
     for job in jobs {
         let Some(inner) = inner.upgrade() else { return };
         // Run the job, and log unexpected errors. Do not log that a peer is unreachable or has no replica
-        // yet, because those conditions are reported elsewhere.
+        // yet, because those conditions are reported elsewhere. Log a repeating error only once.
         if let Err(e) = inner.run_job(node, job)
             && !matches!(e.kind(), Kind::TimedOut | Kind::Busy | Kind::Unsupported)
+            && reported.replace(e.clone()).as_ref() != Some(&e)
         {
             kos_types::log!("kos-replication: cannot replicate to {}: {e}", node.name());
         }

@@ -62,8 +62,12 @@ fn a_machine_remembers_the_size_of_its_tier_and_resizes_it() {
 /// Returns the `total` and `used` columns of a share's row in `sys/memory`.
 fn share(machine: &Machine, name: &str) -> (u64, u64) {
     let table = machine.expect(&["cat", "/kos/sys/memory"]);
-    let row: Vec<_> =
-        table.lines().find(|row| row.starts_with(name)).expect("the share").split('\t').collect();
+    let row: Vec<_> = table
+        .lines()
+        .find(|row| row.starts_with(&format!("{name:?}")))
+        .expect("the share")
+        .split('\t')
+        .collect();
     (row[1].parse().expect("a total"), row[3].parse().expect("a usage"))
 }
 

@@ -357,11 +357,14 @@ fn elected_machine_without_the_clusters_keys_lets_another_one_lead() {
 
 #[test]
 fn separately_recovered_clusters_refuse_each_other_when_a_partition_heals() {
-    let (machines, switch) = cluster(2);
+    let (machines, _switch) = cluster(2);
     machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
-    switch.expect(&["ip", "link", "set", "port2", "nomaster"]);
-    machines.iter().for_each(|machine| drop(machine.kos(&["recover"])));
-    switch.expect(&["ip", "link", "set", "port2", "master", "lan"]);
+    for machine in &machines {
+        machine.shell("ip link set eth0 down");
+        machine.kos(&["recover"]);
+        machine.kos(&UP);
+    }
+    machines.iter().for_each(|machine| drop(machine.shell("ip link set eth0 up")));
     for machine in &machines {
         wait_for("the warning", || machine.try_kos(&["status"]).1.contains("were recovered separately"));
         assert_eq!(machine.status()["nodes_up"], 1);
