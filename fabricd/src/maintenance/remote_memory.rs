@@ -43,13 +43,17 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
             let current: Vec<_> = runs.chain([node.counters.rebuild_bytes.load(Ordering::Relaxed)]).collect();
             let began = Instant::now();
             if began >= next_survey {
-                if current == surveyed {
-                    result = result.and(recount_shares(&node, stop));
+                let checked = if current == surveyed {
+                    recount_shares(&node, stop)
                 } else {
-                    let is_complete = survey_all(&node, stop);
-                    surveyed = if is_complete == Ok(true) { current } else { Vec::new() };
-                    result = result.and(is_complete.map(drop));
-                }
+                    surveyed.clear();
+                    survey_all(&node, stop).map(|is_complete| {
+                        if is_complete {
+                            surveyed = current;
+                        }
+                    })
+                };
+                result = result.and(checked);
                 next_survey = Instant::now() + RETRY + (began.elapsed() * PAUSE_TIMES).min(PAUSE_MAX);
             }
             pause = result.map_or_else(

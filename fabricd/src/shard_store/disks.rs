@@ -151,6 +151,6 @@ impl ShardNodeState {
         let mut replaced = Vec::new();
         let moved = self.shards.move_local(&batch, TargetTier::Disk, is_moved, allowed, &mut replaced);
         drop(exclusive);
-        moved.and(self.free_replaced(replaced)).map(|()| last)
+        self.free_replaced(replaced).and(moved).map(|()| last)
     }
 }

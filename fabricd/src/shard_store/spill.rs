@@ -84,7 +84,7 @@ pub(super) fn move_stripes(store: &ShardNodeState, ids: &[StripeId], to: TierMov
     let moved = store.shards.move_local(&moving, target, is_moved, |_| true, &mut replaced);
     let tracked = ids.iter().try_for_each(|&id| track(store, id, to == TierMove::Memory(Pin::Ram)));
     drop(exclusive);
-    moved.and(tracked).and(store.free_replaced(replaced))
+    store.free_replaced(replaced).and(moved).and(tracked)
 }
 
 /// Either pins a stripe's shards that are in memory, or lists the stripe for a later spill if it has such

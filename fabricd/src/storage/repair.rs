@@ -409,7 +409,7 @@ impl Stripes {
             }
             let count = if repairs { &self.counters.shards_repaired } else { &self.counters.shards_moved };
             count.fetch_add(1, Ordering::Relaxed);
-            result = result.and(self.reassess(id, |damaged| damaged & !(1 << index)));
+            result = self.reassess(id, |damaged| damaged & !(1 << index)).and(result);
         }
         replaced.into_iter().map(|location| self.retire(location)).fold(result, Result::and)
     }

@@ -455,7 +455,7 @@ impl Shards {
             bytes = 0;
             self.commit_copies(&std::mem::take(&mut copies), replaced)
         });
-        copied.and(self.commit_copies(&copies, replaced))
+        self.commit_copies(&copies, replaced).and(copied)
     }
 
     /// Syncs new copies of shards, and points the index at them. Each item is (old entry, new location).
