@@ -680,7 +680,8 @@ impl DaemonView {
         // the whole machine needs no directory, because the node's own files describe it.
         let agents = self.workers.expected().iter().filter(|name| **name != host());
         files.extend(agents.flat_map(|name| self.agent_files(name)));
-        files.push(file("bin/srun".into(), |_| include_str!("../jobs/srun.sh").to_owned()));
+        let script = |name| file(format!("bin/{name}"), |_| fabricd::SLURM_COMMAND_SCRIPT.to_owned());
+        files.extend(fabricd::SLURM_COMMANDS.map(script));
         files
     }
 }

@@ -24,7 +24,7 @@ mod routes;
 mod runner;
 pub(crate) mod schedule;
 mod services;
-mod slurm;
+pub(crate) mod slurm;
 mod task;
 mod user;
 pub(crate) mod workers;

@@ -37,8 +37,8 @@ program=$!
 exec > /dev/null 2>&1 3>&- 4>&-
 for signal in HUP INT USR1 USR2 TERM; do trap "kill -$signal $program" $signal; done
 tell() {
-    for about in $(grep -lsz "^SLURM_STEP_NUM_TASKS=" $(grep -lsz "^SLURM_JOB_ID=$SLURM_JOB_ID\$" /proc/[0-9]*/environ)); do
-        about=${about#/proc/}; kill -"$kos_steps" "${about%/environ}"
+    for kos_step in "${KOS_STEPS:-$KOS_MOUNT/jobs/$KOS_JOB_ID/steps-$KOS_ATTEMPT.${KOS_TASK:-0}}"/running/*; do
+        [ ! -e "$kos_step" ] || echo "$kos_steps" >> "$kos_step"
     done
 }
 [ -z "$kos_steps" ] || trap tell "$kos_steps"
@@ -47,12 +47,16 @@ wait "$program"; status=$?
 for turn in {1..250}; do kill -0 "${kos_copies[@]}" || break; sleep 0.02; done
 exit "$status""#;
 
-/// An environment variable that defines `srun` as a bash function. The function calls `bin/srun` in the kosfs
-/// mount. Putting that directory first in `PATH` is not enough, because a login shell resets `PATH`.
-const SRUN_FUNCTION: (&str, &str) = ("BASH_FUNC_srun%%", r#"() { "$KOS_MOUNT"/bin/srun "$@"; }"#);
-/// The Slurm commands, besides `srun`, that are defined as bash functions in a job's environment. A bash
-/// script can therefore use them even if nobody has installed them with `kos slurm`.
-const COMMANDS: [&str; 6] = ["sbatch", "squeue", "sacct", "scancel", "sinfo", "scontrol"];
+/// The Slurm commands in the mount's `bin` directory.
+pub const SLURM_COMMANDS: [&str; 8] =
+    ["srun", "salloc", "sbatch", "squeue", "sacct", "scancel", "sinfo", "scontrol"];
+/// The script behind each of those commands. It runs `kos`, which the sandbox names in `KOS_PROGRAM`. In a
+/// container image, `KOS_LOADER` names the machine's dynamic loader, which is beside the machine's libraries.
+pub const SLURM_COMMAND_SCRIPT: &str = r#"#!/bin/bash -p
+set -- "${KOS_PROGRAM:-kos}" slurm-command --mount "${KOS_MOUNT:-${0%/*}/..}" "${0##*/}" -- "$@"
+[ -z "${KOS_LOADER:-}" ] || set -- "$KOS_LOADER" --library-path "${KOS_LOADER%/*}" "$@"
+exec "$@"
+"#;
 /// The name reported as both the Slurm cluster and its only partition.
 const CLUSTER: &str = "kos";
 
@@ -83,7 +87,9 @@ impl SlurmAttempt<'_> {
         all(&["SLURM_JOB_NAME"], &String::from_utf8_lossy(&job.name));
         all(&["SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NTASKS_PER_NODE", "SLURM_TASKS_PER_NODE"], &ntasks);
         all(&["SLURM_CPUS_PER_TASK"], &options.cpus_per_task);
-        all(&["SLURM_CPUS_ON_NODE", "SLURM_JOB_CPUS_PER_NODE"], &cpus);
+        all(&["SLURM_CPUS_ON_NODE"], &cpus);
+        let repeats = if options.nodes() > 1 { format!("(x{})", options.nodes()) } else { String::new() };
+        all(&["SLURM_JOB_CPUS_PER_NODE"], &format!("{cpus}{repeats}"));
         all(&["SLURM_NNODES", "SLURM_JOB_NUM_NODES"], &1);
         // Use the host name rather than the worker's name, because MPI looks for its own host in the node
         // list.
@@ -124,11 +130,9 @@ impl SlurmAttempt<'_> {
             all(&["SLURM_ARRAY_TASK_MAX"], &array.last(array.batches() - 1));
             all(&["SLURM_ARRAY_TASK_STEP"], &array.step);
         }
-        all(&[SRUN_FUNCTION.0], &SRUN_FUNCTION.1);
-        for name in COMMANDS {
-            let body = format!(
-                r#"() {{ if type -P {name} >/dev/null; then command {name} "$@"; else kos slurm-call {name} -- "$@"; fi; }}"#
-            );
+        // Define each command as a bash function too, because a login shell resets `PATH`.
+        for name in SLURM_COMMANDS {
+            let body = format!(r#"() {{ "$KOS_MOUNT"/bin/{name} "$@"; }}"#);
             all(&[&format!("BASH_FUNC_{name}%%")], &body);
         }
     }

@@ -22,6 +22,7 @@ mod services;
 mod slurm;
 mod slurm_clients;
 mod specs;
+mod steps;
 mod submission;
 
 use std::fs;

@@ -8,7 +8,10 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Back up and recover", &["snap", "history", "restore", "recover", "rescue"]),
     (
         "Run jobs",
-        &["submit", "ps", "logs", "wait", "cancel", "suspend", "resume", "rm", "usage", "kernels", "sched"],
+        &[
+            "submit", "shell", "ps", "logs", "wait", "cancel", "suspend", "resume", "rm", "usage", "kernels",
+            "sched",
+        ],
     ),
     ("Web console and integrations", &["login", "logout", "serve", "slurm", "csi"]),
 ];
@@ -88,7 +91,8 @@ pub(super) const EXAMPLES: &[(&str, &str, &str)] = &[
     ("logs", "Follow the output of job 12", "kos logs -f 12"),
     ("logs", "Print the last 20 lines of stderr of the job named `train`", "kos logs --err -n 20 train"),
     ("logs", "Follow stdout and stderr of all ranks, labelled by rank", "kos logs -f --merge --label 12"),
-    ("wait", "Wait for two jobs", "kos wait 12 13"),
+    ("shell", "Open a shell with one GPU", "kos shell --gpus=1"),
+("wait", "Wait for two jobs", "kos wait 12 13"),
     ("cancel", "Cancel job 12", "kos cancel 12"),
     ("cancel", "Cancel all of your jobs", "kos cancel --all"),
     ("suspend", "Pause job 12", "kos suspend 12"),

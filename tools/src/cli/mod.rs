@@ -220,13 +220,18 @@ pub(crate) enum Command {
     Csi(Csi),
     #[command(flatten)]
     Jobs(jobs::Command),
+    /// Open an interactive shell in a new job
+    ///
+    /// The shell runs on any machine that has the requested resources, with network access and with your environment
+    /// variables. The job ends when the shell exits.
+    Shell(slurm::Shell),
     /// Install sbatch, squeue and other Slurm-compatible commands
     ///
-    /// The command creates links named sbatch, squeue, sacct, scancel, sinfo, scontrol and srun in DIR. It never
-    /// replaces the programs of a real Slurm installation.
+    /// The command creates links named sbatch, squeue, sacct, scancel, sinfo, scontrol, salloc and srun in DIR. It
+    /// never replaces the programs of a real Slurm installation.
     Slurm(slurm::Install),
     /// Run a Slurm-compatible command (internal)
-    #[command(hide = true)]
+    #[command(hide = true, alias = "slurm-command")]
     SlurmCall(slurm::Call),
     /// Check whether a mount responds (internal)
     #[command(hide = true)]

@@ -207,7 +207,7 @@ fn create(path: &Path, mode: u32) -> io::Result<File> {
 }
 
 /// Closes a file and returns the error of close(2), which dropping the file would discard.
-fn close(file: File) -> io::Result<()> {
+pub(crate) fn close(file: File) -> io::Result<()> {
     #[expect(unsafe_code, reason = "the standard library hides the error of close")]
     // SAFETY: `into_raw_fd` gives up ownership of the descriptor, so nothing else closes it.
     let closed = unsafe { rustix::io::try_close(file.into_raw_fd()) };

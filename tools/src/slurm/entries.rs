@@ -1,7 +1,9 @@
 //! Lists jobs as Slurm does, with one entry per plain job and one per task of an array job.
 
 use super::state::SlurmState;
-use crate::cli::Outcome;
+use super::step::ledger::StepRecord;
+use super::step_entries;
+use crate::cli::{Failure, Outcome};
 use crate::jobs::find::{JobRef, find_task};
 use crate::jobs::status::StatusFields;
 use crate::jobs::tree::JobsDir;
@@ -68,8 +70,8 @@ fn label_of(script: &str, Label(short, long): Label) -> Option<&str> {
     found.map(|value| value.trim_matches(['"', '\'']))
 }
 
-/// One row of Slurm output: a plain job, or one task of an array job.
-#[derive(Debug)]
+/// One row of Slurm output: a plain job, one task of an array job, or a step of either.
+#[derive(Debug, Clone)]
 pub(super) struct SlurmEntry {
     pub(super) job: Rc<SlurmJob>,
     /// The unique numeric ID of this job or task.
@@ -80,13 +82,15 @@ pub(super) struct SlurmEntry {
     pub(super) exit: Option<u64>,
     /// The node on which the job or task runs or ran.
     pub(super) node: Option<String>,
+    pub(super) step: Option<StepRecord>,
 }
 
 impl SlurmEntry {
-    /// Returns the Slurm job ID: `12` for a job, or `12_3` for an array task.
+    /// Returns the Slurm job ID: `12` for a job, `12_3` for an array task, or `12.0` for a step.
     pub(super) fn id(&self) -> String {
         let id = self.job.status.count("id");
-        self.task.map_or_else(|| id.to_string(), |task| format!("{id}_{task}"))
+        let step = self.step.as_ref().map(|step| format!(".{}", step.id)).unwrap_or_default();
+        self.task.map_or_else(|| id.to_string(), |task| format!("{id}_{task}")) + &step
     }
 }
 
@@ -138,8 +142,18 @@ pub(super) fn find<'a>(tree: &JobsDir, filter: &SlurmFilter<'a>) -> Outcome<(Vec
         jobs.for_each(|job| entries.extend(job_entries(tree, job)));
     }
     for &id in &filter.jobs {
-        if id.contains('.') {
-            // kosfs keeps no records of job steps.
+        if let Some((job, step)) = id.split_once('.') {
+            // Slurm's named steps, such as `12.batch`, have no records.
+            let Ok(step) = step.parse() else { continue };
+            let (uids, names) = (filter.uids.clone(), filter.names.clone());
+            let of_job =
+                SlurmFilter { jobs: vec![job], uids, names, states: Vec::new(), includes_finished: true };
+            let before = entries.len();
+            for job in find(tree, &of_job)?.0 {
+                let found = step_entries::find(tree, &job, step);
+                entries.extend(found.map_err(|e| Failure::new(format!("cannot read step {id}: {e}")))?);
+            }
+            missing.extend((entries.len() == before).then_some(id));
             continue;
         }
         let is_number = id.bytes().all(|byte| byte.is_ascii_digit() || byte == b'_');
@@ -177,7 +191,15 @@ fn job_entries(tree: &JobsDir, status: StatusFields) -> Vec<SlurmEntry> {
     );
     let exit = status.0.get("exit").and_then(serde_json::Value::as_u64);
     let node = status.0.get("node").and_then(|node| Some(node.as_str()?.to_owned()));
-    vec![SlurmEntry { number: status.count("id"), task: None, state, exit, node, job: Rc::clone(&job) }]
+    vec![SlurmEntry {
+        number: status.count("id"),
+        step: None,
+        task: None,
+        state,
+        exit,
+        node,
+        job: Rc::clone(&job),
+    }]
 }
 
 /// Returns one entry for each task of an array job.
@@ -212,7 +234,15 @@ fn array_entries(tree: &JobsDir, job: &Rc<SlurmJob>, first: u64) -> Vec<SlurmEnt
         };
         let task = u32::try_from(index).unwrap_or(u32::MAX);
         let number = if *array == Array::ONE { task } else { array.number(task) };
-        SlurmEntry { job: Rc::clone(job), number: first + index, task: Some(number), state, exit, node }
+        SlurmEntry {
+            job: Rc::clone(job),
+            number: first + index,
+            task: Some(number),
+            step: None,
+            state,
+            exit,
+            node,
+        }
     };
     (0..status.count("tasks")).map(entry).collect()
 }

@@ -129,6 +129,20 @@ impl<'a> FieldFormatter<'a> {
     }
 
     pub(super) fn value(&self, entry: &SlurmEntry, field: Field) -> String {
+        let step_time = |secs: u64| format!("{}Z", kos_types::utc(secs.cast_signed()));
+        match (&entry.step, field) {
+            (Some(step), Field::Name) => step.name.clone(),
+            (Some(step), Field::NodeCount) => step.shares.len().to_string(),
+            (Some(step), Field::Cores) => {
+                step.shares.iter().map(|share| share.cores).sum::<u32>().to_string()
+            }
+            (Some(step), Field::Started) => step_time(step.started_secs),
+            (Some(_), Field::Ended) => timestamp(entry, "ended").map_or_else(|| time(""), step_time),
+            _ => self.job_value(entry, field),
+        }
+    }
+
+    fn job_value(&self, entry: &SlurmEntry, field: Field) -> String {
         let job = &entry.job.status;
         let spec = || entry.job.spec(self.tree);
         let text = |key: &str| job.0.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
@@ -201,9 +215,14 @@ impl<'a> FieldFormatter<'a> {
             && job.count("tasks") > 1
             && let Ok(ranks) = self.tree.job(job.count("id")).read("hosts")
         {
+            let is_used = |node| {
+                entry.step.as_ref().is_none_or(|step| step.shares.iter().any(|share| share.node == node))
+            };
             return ranks
                 .lines()
-                .filter_map(|line| line.split_whitespace().nth(1))
+                .enumerate()
+                .filter(|&(node, _)| is_used(node))
+                .filter_map(|(_, line)| line.split_whitespace().nth(1))
                 .map(str::to_owned)
                 .collect();
         }
@@ -220,7 +239,11 @@ impl<'a> FieldFormatter<'a> {
 /// Returns one of the job's timestamps, in seconds since the Unix epoch. `key` names the status field, such
 /// as `started`.
 pub(super) fn timestamp(entry: &SlurmEntry, key: &str) -> Option<u64> {
-    unix_seconds(entry.job.status.0.get(key)?.as_str()?)
+    match (&entry.step, key) {
+        (Some(step), "started") => Some(step.started_secs),
+        (Some(step), "ended") if step.end.is_some() => step.end.map(|(secs, _)| secs),
+        _ => unix_seconds(entry.job.status.0.get(key)?.as_str()?),
+    }
 }
 
 /// Reads the host name of each node from the `nodes` directory.

@@ -5,25 +5,33 @@
 //! - `options`: parses the arguments.
 //! - `entries` and `state`: translate jobs to Slurm's model.
 //! - `fields` and `cells`: format the output.
+//! - `step` and `interactive`: run job steps, and create the jobs of `srun`, `salloc` and `kos shell`.
 
 mod cells;
 mod entries;
 mod fields;
 mod hostlist;
 mod install;
+mod interactive;
 mod options;
 mod sacct;
+mod salloc;
 mod sbatch;
 mod scancel;
 mod scontrol;
 mod selection;
+mod shell;
 mod sinfo;
 mod squeue;
 mod srun;
+mod srun_options;
 mod state;
+mod step;
+mod step_entries;
 mod times;
 
 pub(crate) use install::{Install, run as install};
+pub(crate) use shell::{Shell, run as shell};
 
 use crate::cli::{Exit, Failure, Outcome, print_line};
 use crate::jobs::MountSelector;
@@ -40,8 +48,8 @@ const VERSION: &str = "slurm 22.05.8";
 const PARTITION: &str = "kos";
 
 /// The Slurm commands that `kos` emulates. The last two do nothing, because kosfs has no Slurm accounts.
-pub(crate) const NAMES: [&str; 9] =
-    ["sbatch", "squeue", "sacct", "scancel", "sinfo", "scontrol", "srun", "sacctmgr", "sshare"];
+pub(crate) const NAMES: [&str; 10] =
+    ["sbatch", "squeue", "sacct", "scancel", "sinfo", "scontrol", "srun", "salloc", "sacctmgr", "sshare"];
 
 /// An invocation of a Slurm command: its name and arguments.
 #[derive(Debug, clap::Args)]
@@ -81,6 +89,12 @@ impl From<Failure> for SlurmError {
     }
 }
 
+impl From<std::io::Error> for SlurmError {
+    fn from(error: std::io::Error) -> Self {
+        Self(format!("error: {error}"))
+    }
+}
+
 type SlurmResult<T = ()> = Result<T, SlurmError>;
 
 pub(crate) fn run(call: &Call) -> Outcome {
@@ -108,7 +122,8 @@ pub(crate) fn run(call: &Call) -> Outcome {
         "scancel" => scancel::run(&tree, words).map(|()| Exit::Done),
         "sinfo" => sinfo::run(&tree, words).map(|()| Exit::Done),
         "scontrol" => scontrol::run(&tree, words).map(|()| Exit::Done),
-        _ => srun::run(&tree, words),
+        "salloc" => salloc::run(&tree, words).map(Exit::Job),
+        _ => srun::run(&tree, words).map(Exit::Job),
     });
     Ok(done.unwrap_or_else(|SlurmError(why)| {
         print_slurm_error(&call.name, &why);
@@ -118,7 +133,7 @@ pub(crate) fn run(call: &Call) -> Outcome {
 
 /// Prints an error to stderr, prefixed with the command's name. Write errors are ignored.
 fn print_slurm_error(name: &str, why: &str) {
-    let _ignored = writeln!(std::io::stderr(), "{name}: {why}");
+    let _ignored = std::io::stderr().write_all(format!("{name}: {why}\n").as_bytes());
 }
 
 /// Resolves user names or numeric IDs to UIDs. If `me` is set, adds the current user.

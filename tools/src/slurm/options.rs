@@ -118,6 +118,11 @@ pub(super) fn parse(known: &str, words: &[String], stops: bool) -> Result<Parsed
     Ok(parsed)
 }
 
+/// Whether the space-separated option definitions include an option with this long name.
+pub(super) fn defines(known: &str, name: &str) -> bool {
+    known.split_whitespace().any(|text| parse_definition(text).name == name)
+}
+
 fn parse_definition(text: &str) -> OptionDefinition<'_> {
     let at = text.find([',', '=', ':']).unwrap_or(text.len());
     let mut rest = text[at..].chars();
@@ -129,6 +134,8 @@ fn parse_long<'a>(
     word: &str,
 ) -> Result<(OptionDefinition<'a>, Option<String>), String> {
     let (name, value) = word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
+    // Older Slurm versions spelled some options with underscores, such as `--cpu_bind`.
+    let name = &*name.replace('_', "-");
     let mut found = known.iter().filter(|option| option.name.starts_with(name));
     let whole = known.iter().find(|option| option.name == name);
     let option = match (whole, found.next(), found.next()) {

@@ -1,5 +1,4 @@
-//! `sacct`: lists jobs, including finished ones. kosfs keeps no records of job steps, so `-X`, which hides
-//! them, has no effect.
+//! `sacct`: lists jobs, including finished ones. A step is listed only if its ID is given.
 
 use super::cells::{Alignment, ColumnFormat};
 use super::entries::{SlurmFilter, find};
@@ -46,6 +45,7 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
     };
     let (mut entries, _missing) = find(tree, &filter)?;
     retain_selected(tree, &parsed, &mut entries)?;
+    entries.retain(|entry| entry.step.is_none() || !parsed.has("allocations"));
     let formatter = FieldFormatter::new(tree);
     if let Some(start) = parsed.value("starttime") {
         let start = parse_time(start, formatter.now)?;

@@ -18,7 +18,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The options that are recognized. Some are unsupported, and are listed so that the job parser can reject
 /// them with a reason.
-const OPTIONS: &str = "account=A acctg-freq= array=a batch= begin=b chdir=D clusters=M comment= constraint=C contiguous, \
+pub(super) const OPTIONS: &str = "account=A acctg-freq= array=a batch= begin=b chdir=D clusters=M comment= constraint=C contiguous, \
     core-spec=S cores-per-socket= cpu-freq= cpus-per-gpu= cpus-per-task=c deadline= delay-boot= dependency=d distribution=m \
     error=e exclude=x exclusive: export= get-user-env: gpu-bind= gpu-freq= gpus=G gpus-per-node= gpus-per-socket= \
     gpus-per-task= gres= gres-flags= hint= hold,H input=i job-name=J kill-on-invalid-dep= licenses=L mail-type= mail-user= mem= \
@@ -36,7 +36,7 @@ const VARIABLES: &str = "ACCOUNT ARRAY_INX=array CLUSTERS CONSTRAINT CPUS_PER_GP
 const LOCAL_OPTIONS: &[&str] = &["parsable", "quiet", "test-only", "verbose", "wait", "wrap"];
 /// The header line that `sbatch` adds to every script. It gives the job network access, as Slurm does. The
 /// trailing `# sbatch` marks the job for automatic removal.
-const MARK: &str = "#KOS --network=yes # sbatch";
+pub(super) const MARK: &str = "#KOS --network=yes # sbatch";
 /// How long finished `sbatch` jobs are kept. Slurm clients never remove their jobs, so `sbatch` removes the
 /// old ones. It does so whenever a new job's ID is a multiple of `CLEANUP_EVERY`.
 const RETENTION_SECS: u64 = 7 * 86_400;
@@ -59,9 +59,7 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult<Exit> {
     } else if !parsed.has("quiet") {
         print_line(format_args!("Submitted batch job {}", job.id));
     }
-    if job.id % CLEANUP_EVERY == 0 {
-        remove_old(tree)?;
-    }
+    remove_old_periodically(tree, job.id)?;
     if parsed.has("wait") { Ok(Exit::Job(wait::until_finished(&[job])?)) } else { Ok(Exit::Done) }
 }
 
@@ -103,7 +101,7 @@ fn read(from: impl Read) -> io::Result<Vec<u8>> {
 }
 
 /// Returns the canonical mount point, for comparison with the working directory.
-fn mount(tree: &JobsDir) -> PathBuf {
+pub(super) fn mount(tree: &JobsDir) -> PathBuf {
     let dir = tree.dir.parent().unwrap_or(&tree.dir);
     fs::canonicalize(dir).unwrap_or_else(|_unknown| dir.to_owned())
 }
@@ -112,12 +110,7 @@ fn mount(tree: &JobsDir) -> PathBuf {
 /// output file.
 fn with_options(script: &str, name: &str, parsed: &ParsedArgs, mount: &Path) -> SlurmResult<String> {
     let mut lines = vec![MARK.to_owned()];
-    for (option, value) in parsed.except(LOCAL_OPTIONS) {
-        lines.push(match value {
-            Some(value) => directive(&format!("{option}="), value)?,
-            None => format!("#SBATCH --{option}"),
-        });
-    }
+    lines.extend(directives(parsed.except(LOCAL_OPTIONS))?);
     for word in parsed.positional.iter().skip(1) {
         if word.contains(['"', '\n']) {
             return Err(format!(
@@ -160,6 +153,17 @@ fn output_files(requested: &Spec) -> Vec<(&'static str, &str)> {
     output.into_iter().chain(requested.error.as_deref().map(|error| ("error", error))).collect()
 }
 
+/// Formats options and their values as `#SBATCH` lines.
+pub(super) fn directives<'a>(
+    options: impl Iterator<Item = (&'a str, Option<&'a str>)>,
+) -> SlurmResult<Vec<String>> {
+    let line = |(option, value)| match value {
+        Some(value) => directive(&format!("{option}="), value),
+        None => Ok(format!("#SBATCH --{option}")),
+    };
+    options.map(line).collect()
+}
+
 /// Formats an option as a quoted `#SBATCH` line.
 fn directive(option: &str, value: &str) -> Result<String, SlurmError> {
     let quote = if value.contains('"') { '\'' } else { '"' };
@@ -190,7 +194,10 @@ fn job_file_name(name: &str) -> String {
 }
 
 /// Removes the current user's `sbatch` jobs that finished more than `RETENTION_SECS` ago.
-fn remove_old(tree: &JobsDir) -> SlurmResult {
+pub(super) fn remove_old_periodically(tree: &JobsDir, new_job: u64) -> SlurmResult {
+    if !new_job.is_multiple_of(CLEANUP_EVERY) {
+        return Ok(());
+    }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let mut ended = ps::owned_by(tree, geteuid().as_raw(), true)?;
     ended.sort_unstable();

@@ -1,20 +1,20 @@
-//! `scancel`: cancels jobs and array tasks. Cancelling a job that has already finished is not an error.
+//! `scancel`: cancels or signals jobs, array tasks and steps. Cancelling a finished job is not an error.
 
 use super::entries::{SlurmFilter, find};
 use super::hostlist::expand_hostlist;
 use super::options::{self, ParsedArgs};
 use super::selection::retain_selected;
 use super::state::SlurmState;
-use super::{SlurmResult, print_slurm_error, resolve_uids};
+use super::{SlurmResult, print_slurm_error, resolve_uids, step_entries};
 use crate::cli::print_line;
 use crate::jobs::CANCEL;
 use crate::jobs::tree::JobsDir;
+use signal_hook::consts::{SIGKILL, SIGTERM};
 
 const OPTIONS: &str = "account=A batch,b clusters=M ctld, full,f help, hurry,H interactive,i jobname=n name= me, nodelist=w \
     partition=p qos=q quiet,Q reservation=R signal=s state=t user=u verbose,v version,V wckey=";
 
-const USAGE: &str =
-    "Usage: scancel [-i] [-n NAME] [-p PARTITION] [-t STATE] [-u USER] [--me] [-w NODE,...] [JOB[_TASK]...]";
+const USAGE: &str = "Usage: scancel [-i] [-n NAME] [-p PARTITION] [-t STATE] [-u USER] [--me] [-w NODE,...] [-s SIGNAL] [JOB[_TASK][.STEP]...]";
 
 /// Fails if the user gave a job filter that kosfs does not support. Ignoring the filter would cancel too many
 /// jobs.
@@ -37,6 +37,15 @@ fn confirms(job: &str) -> SlurmResult<bool> {
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer).map_err(|e| format!("error: cannot read the answer: {e}"))?;
     Ok(["y", "yes"].contains(&answer.trim().to_ascii_lowercase().as_str()))
+}
+
+/// Parses a signal's number or name, such as `10`, `USR1` or `SIGUSR1`.
+fn signal_number(text: &str) -> Result<i32, String> {
+    let name = format!("SIG{}", text.to_ascii_uppercase().trim_start_matches("SIG"));
+    let matches = |&number: &i32| {
+        text.parse() == Ok(number) || signal_hook::low_level::signal_name(number) == Some(&name)
+    };
+    (1..32).find(matches).ok_or_else(|| format!("error: Unknown job signal: {text}"))
 }
 
 pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
@@ -71,15 +80,21 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
     let (mut entries, missing) = find(tree, &filter)?;
     retain_selected(tree, &parsed, &mut entries)?;
     entries.retain(|entry| nodes.is_empty() || entry.state == SlurmState::Running);
-    let signal = parsed.value("signal").map_or("TERM", |signal| signal.trim_start_matches("SIG"));
-    if !["TERM", "KILL", "15", "9"].contains(&signal) {
-        return Err(format!(
-            "error: --signal={signal} is not supported: scancel can only end jobs, with TERM and then KILL"
-        )
-        .into());
+    let signal = parsed.value("signal").map_or(Ok(SIGKILL), signal_number)?;
+    let ends_job = [SIGTERM, SIGKILL].contains(&signal);
+    if !ends_job {
+        parsed
+            .refuse("batch full")
+            .map_err(|why| format!("{why} with this signal, which can be sent only to steps"))?;
     }
     let mut sent = Vec::new();
     for entry in &entries {
+        if entry.step.is_some() || !ends_job {
+            if !parsed.has("interactive") || confirms(&entry.id())? {
+                step_entries::signal(tree, entry, signal)?;
+            }
+            continue;
+        }
         let id = entry.job.status.count("id");
         // Cancel a whole array with one command instead of one per task.
         let is_whole = filter.states.is_empty()

@@ -4,17 +4,18 @@ use super::cells::{Alignment, ColumnFormat, FormatPart, parse_format, unsupporte
 use super::entries::{SlurmEntry, SlurmFilter, find};
 use super::fields::{Field, FieldFormatter, by_letter, by_name, timestamp};
 use super::selection::retain_selected;
-use super::{SlurmResult, options, resolve_uids};
+use super::{SlurmResult, options, resolve_uids, step_entries};
 use crate::cli::print_line;
 use crate::jobs::tree::JobsDir;
 use std::cmp::Reverse;
 
 const OPTIONS: &str = "account=A all,a array,r array-unique, clusters=M cluster= Format=O format=o federation, help, hide, \
     iterate=i jobs=j licenses=L local, long,l me, name=n noconvert, noheader,h nodelist=w partition=p priority,P qos=q \
-    reservation=R sort=S start, state=t states=t steps=s user=u users=u verbose,v version,V";
+    reservation=R sort=S start, state=t states=t steps:s user=u users=u verbose,v version,V";
 const FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
+const STEP_FORMAT: &str = "%.15i %.8j %.9P %.8u %.9M %N";
 const LONG_FORMAT: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.10l %.6D %R";
-const UNSUPPORTED: &str = "help iterate licenses priority reservation start steps version";
+const UNSUPPORTED: &str = "help iterate licenses priority reservation start version";
 const VARIABLES: &str = "ACCOUNT LICENSES NAMES=name PARTITION PRIORITY QOS SORT";
 const WIDTH: usize = 20;
 /// How long a finished job remains visible to `squeue -t`.
@@ -43,7 +44,13 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
     let inherited = std::env::var("SQUEUE_FORMAT2")
         .ok()
         .filter(|names| !(names.is_empty() || parsed.has("format") || parsed.has("long")));
-    let usual = if parsed.has("long") { LONG_FORMAT } else { FORMAT };
+    let usual = if parsed.has("steps") {
+        STEP_FORMAT
+    } else if parsed.has("long") {
+        LONG_FORMAT
+    } else {
+        FORMAT
+    };
     let columns = match parsed.value("Format").or(inherited.as_deref()) {
         Some(names) => parse_long_format(names)?,
         None => parse_short_format(parsed.value("format").unwrap_or(usual))?,
@@ -53,7 +60,7 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
     let mut states = parsed.list("states");
     states.extend(parsed.list("state"));
     let filter = SlurmFilter {
-        jobs: parsed.list("jobs"),
+        jobs: [parsed.list("jobs"), parsed.list("steps")].concat(),
         uids: resolve_uids(&users, parsed.has("me"))?,
         names: parsed.list("name"),
         includes_finished: !states.is_empty(),
@@ -68,6 +75,15 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
         timestamp(entry, "ended")
             .is_none_or(|ended| formatter.now.saturating_sub(ended) <= FINISHED_VISIBLE_SECS)
     });
+    if parsed.has("steps") {
+        for job in std::mem::take(&mut entries) {
+            match step_entries::running(tree, &job) {
+                // Only a job's owner and root can see its steps.
+                Err(e) if e.kind() == std::io::ErrorKind::PermissionDenied => {}
+                steps => entries.extend(steps?),
+            }
+        }
+    }
     retain_selected(tree, &parsed, &mut entries)?;
     sort(&mut entries, &parsed.list("sort"), &formatter)?;
     if !parsed.has("noheader") {

@@ -1,13 +1,188 @@
-//! `srun`: executes the mount's `bin/srun` script, which starts job steps.
+//! `srun`: runs a program as a step of a job. Outside a job, it first creates one.
 
-use super::SlurmResult;
-use crate::cli::{Exit, Failure};
+use super::interactive::InteractiveJob;
+use super::srun_options::SrunOptions;
+use super::step::allocation::Allocation;
+use super::step::ledger::{RunningStep, StepRecord};
+use super::step::messages::{Input, Launch, TaskLaunch};
+use super::step::output::{Destination, OutputStyle, StepOutput};
+use super::step::placement::{GpuRequest, JobShape, StepPlan};
+use super::step::{environment, server, supervisor, terminal};
+use super::{SlurmResult, print_slurm_error, sbatch};
 use crate::jobs::tree::JobsDir;
-use std::os::unix::process::CommandExt;
-use std::process::Command;
+use kos_core::job::spec::file_pattern::{PatternValues, StepValues, fill_for_step};
+use std::io::{self, IsTerminal};
+use std::path::PathBuf;
+use std::{env, fs};
 
-pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult<Exit> {
-    let program = tree.dir.join("../bin/srun");
-    let error = Command::new(&program).args(words).exec();
-    Err(Failure::io("start", &program, &error).into())
+/// Returns the highest exit status of the tasks.
+pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult<u8> {
+    let current = Allocation::current(tree)?;
+    if let Some(job) = current.as_ref().filter(|_| words == ["--serve"]) {
+        return Ok(server::run(job)?);
+    }
+    let options = SrunOptions::parse(words)?;
+    let named = options.parsed.value("jobid").map(str::to_owned).or_else(|| env::var("SLURM_JOB_ID").ok());
+    let job = match (current, named) {
+        (Some(job), Some(id)) if id.parse() == Ok(job.slurm_id()) => Some(job),
+        (_, Some(id)) => Some(attach(tree, &id)?),
+        (current, None) => current,
+    };
+    for name in options.ineffective(job.is_none()) {
+        print_slurm_error("srun", &format!("warning: --{name} has no effect on a step"));
+    }
+    if let Some(job) = job {
+        return run_step(&job, &options);
+    }
+    let header =
+        sbatch::directives([("job-name", Some(step_name(&options)))].into_iter().chain(options.for_job()))?;
+    let (is_quiet, wait_max) = (options.parsed.has("quiet"), options.wait_max);
+    InteractiveJob { command: "srun", header, is_quiet, wait_max }.run(tree, |job| run_step(job, &options))
+}
+
+/// Finds an interactive job that another process has started.
+fn attach(tree: &JobsDir, id: &str) -> SlurmResult<Allocation> {
+    let job = id.parse().ok().map(|id| Allocation::published(tree.job(id))).transpose()?.flatten();
+    let job = job.ok_or_else(|| {
+        format!("error: job {id} is not a running interactive job; a batch job can start steps only from its script")
+    })?;
+    job.check_running().map_err(|why| format!("error: {why}"))?;
+    Ok(job)
+}
+
+fn step_name(options: &SrunOptions) -> &str {
+    let program = &options.parsed.positional[0];
+    options.parsed.value("job-name").or_else(|| program.rsplit('/').next()).unwrap_or(program)
+}
+
+pub(super) fn run_step(job: &Allocation, options: &SrunOptions) -> SlurmResult<u8> {
+    let parsed = &options.parsed;
+    let shape = JobShape {
+        hosts: &job.hosts,
+        cores: job.number("KOS_CPUS").unwrap_or(1),
+        gpus: job.number("SLURM_GPUS_ON_NODE").unwrap_or(0),
+        tasks: job.number("SLURM_NTASKS").unwrap_or(1),
+        cpus_per_task: job.number("SLURM_CPUS_PER_TASK").unwrap_or(1),
+    };
+    let plan = StepPlan::new(shape, &options.request).map_err(|why| format!("error: {why}"))?;
+    if let Some(mpi) = parsed.value("mpi").filter(|&mpi| mpi != "none" && plan.tasks > 1) {
+        return Err(format!("error: --mpi={mpi}: srun cannot launch MPI programs: use mpirun PROGRAM").into());
+    }
+    // A step inside another step must share resources, because it would otherwise wait for its parent forever.
+    let overlaps = job.text("SLURM_STEP_NUM_TASKS").is_some()
+        || ["overlap", "oversubscribe", "external-launcher", "interactive"]
+            .iter()
+            .any(|name| parsed.has(name));
+    let directory = env::current_dir()?.join(parsed.value("chdir").unwrap_or_default());
+    let running =
+        job.ledger.begin((step_name(options), overlaps), options.wait_max, |taken| plan.place(taken))?;
+    let status = PlacedStep { job, options, plan: &plan, record: &running.record, directory }.run(&running);
+    let finished = job.ledger.finish(running, *status.as_ref().unwrap_or(&1));
+    Ok(status.and_then(|status| finished.map(|()| status))?)
+}
+
+/// A step that has its ID and its nodes. A `position` is the index of a node within the step.
+struct PlacedStep<'a> {
+    job: &'a Allocation,
+    options: &'a SrunOptions,
+    plan: &'a StepPlan<'a>,
+    record: &'a StepRecord,
+    directory: PathBuf,
+}
+
+impl PlacedStep<'_> {
+    fn run(&self, running: &RunningStep) -> io::Result<u8> {
+        let parsed = &self.options.parsed;
+        let mut destinations = vec![[Destination::Stdout, Destination::Stderr]; self.plan.tasks as usize];
+        for (position, share) in self.record.shares.iter().enumerate() {
+            for &rank in &share.ranks {
+                let patterns =
+                    [parsed.value("output"), parsed.value("error").or_else(|| parsed.value("output"))];
+                for (destination, pattern) in destinations[rank as usize].iter_mut().zip(patterns) {
+                    if let Some(file) = self.redirection(pattern, position, rank) {
+                        *destination = Destination::File(self.directory.join(file));
+                    }
+                }
+            }
+        }
+        let style = OutputStyle {
+            appends: parsed.value("open-mode").is_some_and(|mode| mode.starts_with('a')),
+            labels: parsed.has("label"),
+            is_unbuffered: parsed.has("unbuffered") || parsed.has("pty"),
+        };
+        let output = StepOutput::open(&destinations, style)?;
+        let is_merged = output.is_merged();
+        let launches = (0..self.record.shares.len()).map(|position| self.launch(position, is_merged));
+        supervisor::run(self.job, running, launches.collect(), (output, self.options.limits))
+    }
+
+    /// Returns the file that the value of `--output`, `--error` or `--input` selects for a task. Returns
+    /// `None` if the task uses the stream of `srun`.
+    fn redirection(&self, pattern: Option<&str>, position: usize, rank: u32) -> Option<String> {
+        let (job, pattern) = (self.job, pattern.filter(|&pattern| pattern != "all")?);
+        let only_task = pattern.parse::<u32>().ok().filter(|&task| task < self.plan.tasks);
+        if pattern == "none" || only_task.is_some() {
+            return (only_task != Some(rank)).then(|| "/dev/null".to_owned());
+        }
+        let values = PatternValues {
+            job: job.job.id,
+            id: job.slurm_id(),
+            task: job.number("SLURM_ARRAY_TASK_ID"),
+            name: job.text("SLURM_JOB_NAME").unwrap_or_default(),
+            user: job.text("SLURM_JOB_USER").unwrap_or_default(),
+            node: &job.hosts[self.record.shares[position].node],
+        };
+        fill_for_step(
+            pattern,
+            &values,
+            Some(StepValues { step: self.record.id, node: position as u32, rank }),
+        )
+    }
+
+    fn input(&self, position: usize, rank: u32) -> Input {
+        let parsed = &self.options.parsed;
+        let is_local = self.job.local_node == Some(self.record.shares[position].node);
+        match self.redirection(parsed.value("input"), position, rank) {
+            Some(file) => Input::File(file),
+            None if parsed.has("pty") && rank == 0 => Input::Terminal(terminal::window_size()),
+            None if parsed.has("pty") => Input::Empty,
+            None if is_local && self.plan.tasks == 1 && !io::stdin().is_terminal() => Input::Inherited,
+            None if fs::read_link("/proc/self/fd/0").is_ok_and(|file| file.as_os_str() == "/dev/null") => {
+                Input::Empty
+            }
+            None => Input::Forwarded,
+        }
+    }
+
+    fn launch(&self, position: usize, merges_output: bool) -> Launch {
+        let (parsed, share) = (&self.options.parsed, &self.record.shares[position]);
+        let is_external = self.job.local_node.is_none();
+        let mut environment = environment::exported(&parsed.list("export"), is_external);
+        // An interactive shell takes the place of a batch script, so it gets only the job's variables.
+        let is_shell = parsed.has("interactive");
+        if !is_shell {
+            let (step, preserves_size) = ((self.plan, self.record), parsed.has("preserve-env"));
+            environment.extend(environment::node_variables(self.job, step, position, preserves_size));
+        }
+        let task = |(local, &rank): (u32, &u32)| TaskLaunch {
+            rank,
+            variables: if is_shell { Vec::new() } else { environment::task_variables(self.job, rank, local) },
+            gpus: self.plan.request.gpus.map(|request| match request {
+                GpuRequest::PerTask(count) => {
+                    share.gpus[(local * count) as usize..][..count as usize].to_vec()
+                }
+                GpuRequest::PerNode(_) | GpuRequest::Total(_) => share.gpus.clone(),
+            }),
+            input: self.input(position, rank),
+        };
+        Launch {
+            command: parsed.positional.clone(),
+            environment,
+            is_external,
+            directory: self.directory.clone().into(),
+            requires_directory: parsed.has("chdir"),
+            merges_output,
+            tasks: (0..).zip(&share.ranks).map(task).collect(),
+        }
+    }
 }

@@ -65,7 +65,9 @@ pub(super) fn store<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, spec: &Spe
     Ok(())
 }
 
-fn is_exportable(name: &str) -> bool {
+/// Whether `--export=ALL` passes this variable from the submitter to a job.
+#[must_use]
+pub fn is_exportable(name: &str) -> bool {
     !EXCLUDED_NAMES.contains(&format!(" {name} "))
         && !EXCLUDED_PREFIXES.iter().any(|begin| name.starts_with(begin))
 }

@@ -39,7 +39,7 @@ use kos_types::{JobId, JobOp, Reply, Result};
 
 pub use accounting::{UsageAccount, UsageTotals, monthly_usage};
 pub use address::{SERVICES_MAX, port};
-pub use environment::{Variables, environment};
+pub use environment::{Variables, environment, is_exportable};
 pub use explain::{NOT_YET_SCHEDULED, WHY_KINDS, spec_warnings, state_kind, why, why_kind};
 pub use filter::JobListFilter;
 pub use image::{find_image, missing_image_hint};

@@ -25,8 +25,22 @@ pub struct PatternValues<'a> {
     pub node: &'a str,
 }
 
+/// The additional values for a task that `srun` starts.
+#[derive(Debug, Clone, Copy)]
+pub struct StepValues {
+    /// The step's ID (`%s`).
+    pub step: u32,
+    /// The node's index within the step (`%n`).
+    pub node: u32,
+    /// The task's index within the step (`%t`).
+    pub rank: u32,
+}
+
 /// Checks that `file` is a valid file name and uses only known patterns.
-pub(super) fn check(file: &str) -> Result<(), String> {
+///
+/// # Errors
+/// The name and what is wrong with it.
+pub fn check(file: &str) -> Result<(), String> {
     if file.is_empty() || file.contains('\0') {
         return Err(format!("{file:?}: expected a file name"));
     }
@@ -37,6 +51,12 @@ pub(super) fn check(file: &str) -> Result<(), String> {
 /// Expands the patterns in `file` for one task. Returns `None` if a pattern is unknown.
 #[must_use]
 pub fn fill(file: &str, of: &PatternValues<'_>) -> Option<String> {
+    fill_for_step(file, of, None)
+}
+
+/// Like [`fill`], for a task of a step. Without `step`, the patterns describe the batch script.
+#[must_use]
+pub fn fill_for_step(file: &str, of: &PatternValues<'_>, step: Option<StepValues>) -> Option<String> {
     // A backslash anywhere turns patterns off.
     if file.contains('\\') {
         return Some(file.replace('\\', ""));
@@ -60,9 +80,11 @@ pub fn fill(file: &str, of: &PatternValues<'_>) -> Option<String> {
             'A' => out.push_str(&number(of.job)),
             'a' => out.push_str(&number(task.into())),
             'b' => out.push_str(&number((task % 10).into())),
-            'n' | 't' => out.push_str(&number(0)),
-            'J' => out.push_str(&of.id.to_string()),
-            's' => out.push_str("batch"),
+            'n' => out.push_str(&number(step.map_or(0, |step| step.node.into()))),
+            't' => out.push_str(&number(step.map_or(0, |step| step.rank.into()))),
+            'J' => out
+                .push_str(&step.map_or_else(|| of.id.to_string(), |step| format!("{}.{}", of.id, step.step))),
+            's' => out.push_str(&step.map_or_else(|| "batch".into(), |step| number(step.step.into()))),
             'x' => out.push_str(of.name),
             'u' => out.push_str(of.user),
             'N' => out.push_str(of.node),

@@ -41,7 +41,7 @@ pub use kubernetes::Kubernetes;
 pub use ranks::{RANKS_MAX, Ranks, split_across_machines};
 pub use references::expand;
 pub use service::{INSTANCES_MAX, Service};
-pub use slurm::{Export, Slurm, TimeLimitSignal};
+pub use slurm::{Export, Slurm, TimeLimitSignal, time_limit_secs};
 
 use error::{SpecError, spec_error};
 

@@ -163,7 +163,7 @@ impl Slurm {
         let error = |why: String| spec_error(line, format!("{key}={why}"));
         match key {
             "job-name" | "J" => keys::set(spec, "name", &item)?,
-            "time" | "t" => spec.time_secs = seconds(value).map_err(error)?,
+            "time" | "t" => spec.time_secs = time_limit_secs(value).map_err(error)?,
             "mem" if digits(value) == Some(0) => spec.mem_bytes = None,
             "mem" => spec.mem_bytes = Some(bytes(value).map_err(error)?),
             "mem-per-cpu" => self.mem_per_cpu = Some(bytes(value).map_err(error)?),
@@ -370,7 +370,10 @@ fn dependency(spec: &mut Spec, line: usize, value: &str) -> Result<(), SpecError
 
 /// Parses a time limit: `MINUTES`, `MINUTES:SECONDS`, `HH:MM:SS`, `DAYS-HH`, `DAYS-HH:MM` or `DAYS-HH:MM:SS`.
 /// Returns `None` for an unlimited time.
-fn seconds(value: &str) -> Result<Option<u64>, String> {
+///
+/// # Errors
+/// The value and the expected forms.
+pub fn time_limit_secs(value: &str) -> Result<Option<u64>, String> {
     if matches!(value, "0" | "UNLIMITED" | "INFINITE") {
         return Ok(None);
     }

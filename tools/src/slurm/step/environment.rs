@@ -1,0 +1,135 @@
+//! Builds the environment of a step's tasks.
+
+use super::allocation::{Allocation, is_job_variable};
+use super::ledger::StepRecord;
+use super::messages::{Environment, Launch};
+use super::placement::StepPlan;
+use kos_core::job::is_exportable;
+use std::env;
+use std::ffi::OsStr;
+
+/// The variables that list the GPUs which a program may use.
+pub(super) const GPU_LISTS: [&str; 2] = ["CUDA_VISIBLE_DEVICES", AMD_GPU_LIST];
+pub(super) const AMD_GPU_LIST: &str = "ROCR_VISIBLE_DEVICES";
+
+/// Returns the variables of this process that the items of `--export` select.
+pub(crate) fn exported(items: &[&str], is_external: bool) -> Environment {
+    let is_all = items.is_empty() || items.iter().any(|item| item.eq_ignore_ascii_case("ALL"));
+    let is_wanted = |name: &str| match is_external {
+        _ if items.contains(&name) => true,
+        true => is_all && is_exportable(name),
+        false => is_all || is_job_variable(name) || GPU_LISTS.contains(&name),
+    };
+    let assigned = items.iter().filter_map(|item| item.split_once('='));
+    env::vars_os()
+        .filter(|(name, _)| is_wanted(&name.to_string_lossy()))
+        .chain(assigned.map(|(name, value)| (name.into(), value.into())))
+        .collect()
+}
+
+/// Adapts an environment from another machine to this node. `own` is the job's environment on this node.
+pub(super) fn localize(launch: &mut Launch, own: Environment) {
+    for (name, mut value) in own {
+        let (text, given) = (name.to_string_lossy(), launch.environment.get(&name));
+        // A GPU's UUID is valid on only one machine. Keep a list of indexes, which the user must have set.
+        let names_other_gpus =
+            GPU_LISTS.contains(&&*text) && given.is_some_and(|list| list.to_string_lossy().contains("GPU-"));
+        if let Some(path) = given.filter(|_| launch.is_external && text == "PATH") {
+            // The job's `PATH` starts with the directory of the Slurm commands, which must stay first.
+            let commands = env::split_paths(&value).next().unwrap_or_default();
+            value = [commands.as_os_str(), path, &value].join(OsStr::new(":"));
+        } else if !(text.starts_with("KOS_") || names_other_gpus || launch.is_external && given.is_none()) {
+            continue;
+        }
+        launch.environment.insert(name, value);
+    }
+}
+
+/// Formats counts as Slurm does, such as `2(x3),1` for 2, 2, 2 and 1.
+fn run_lengths(counts: &[usize]) -> String {
+    let run = |run: &[usize]| {
+        if run.len() == 1 { run[0].to_string() } else { format!("{}(x{})", run[0], run.len()) }
+    };
+    counts.chunk_by(PartialEq::eq).map(run).collect::<Vec<_>>().join(",")
+}
+
+/// Returns the variables that all tasks on the step's node number `position` share. With `preserves_size`,
+/// the general variables for the number of tasks and nodes continue to describe the whole job.
+pub(crate) fn node_variables(
+    job: &Allocation,
+    (plan, step): (&StepPlan<'_>, &StepRecord),
+    position: usize,
+    preserves_size: bool,
+) -> Environment {
+    let (mut variables, share) = (Environment::new(), &step.shares[position]);
+    let mut set = |names: &str, value: &dyn ToString| {
+        variables.extend(names.split(' ').map(|name| (name.into(), value.to_string().into())));
+    };
+    let hosts: Vec<_> = step.shares.iter().map(|share| job.hosts[share.node].as_str()).collect();
+    let counts: Vec<_> = step.shares.iter().map(|share| share.ranks.len()).collect();
+    set("SLURM_JOB_ID SLURM_JOBID", &job.slurm_id());
+    set("SLURM_NODELIST SLURM_JOB_NODELIST", &job.hosts.join(","));
+    set("SLURM_JOB_NUM_NODES", &job.hosts.len());
+    set("SLURM_STEP_ID SLURM_STEPID", &step.id);
+    set("SLURM_STEP_NODELIST", &hosts.join(","));
+    set("SLURM_STEP_NUM_NODES", &hosts.len());
+    set("SLURM_STEP_NUM_TASKS", &plan.tasks);
+    set("SLURM_STEP_TASKS_PER_NODE", &run_lengths(&counts));
+    set("SLURM_NODEID", &position);
+    set("SLURMD_NODENAME SLURM_TOPOLOGY_ADDR", &hosts[position]);
+    set("SLURM_GTIDS", &share.ranks.iter().map(u32::to_string).collect::<Vec<_>>().join(","));
+    set("SLURM_CPUS_PER_TASK", &plan.cpus_per_task);
+    if !preserves_size {
+        set("SLURM_NNODES", &hosts.len());
+        set("SLURM_NTASKS SLURM_NPROCS", &plan.tasks);
+        set("SLURM_NTASKS_PER_NODE", &counts[0]);
+        set("SLURM_TASKS_PER_NODE", &run_lengths(&counts));
+    }
+    if plan.request.cpus_per_task.is_some() {
+        set("SLURM_CPUS_ON_NODE", &share.cores);
+    }
+    if plan.request.gpus.is_some() {
+        set("SLURM_GPUS_ON_NODE", &share.gpus.len());
+    }
+    if plan.tasks == 1 && env::var_os("OMPI_MCA_schizo").is_none() {
+        // Let a single Open MPI process start. It would otherwise abort, because `srun` offers no PMI service.
+        set("OMPI_MCA_schizo", &"^slurm");
+    }
+    if job.hosts.len() > 1 {
+        set("WORLD_SIZE", &plan.tasks);
+        set("LOCAL_WORLD_SIZE", &share.ranks.len());
+        set("PET_NNODES", &hosts.len());
+        set("PET_NODE_RANK", &position);
+    }
+    variables
+}
+
+/// Returns the variables that identify one task. A job with several nodes also gets PyTorch's names for them.
+pub(crate) fn task_variables(job: &Allocation, rank: u32, local: u32) -> Vec<(String, String)> {
+    let pytorch = [("RANK", rank), ("LOCAL_RANK", local)].into_iter().filter(|_| job.hosts.len() > 1);
+    let all = [("SLURM_PROCID", rank), ("SLURM_LOCALID", local)].into_iter().chain(pytorch);
+    all.map(|(name, value)| (name.to_owned(), value.to_string())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remote_task_gets_the_gpus_of_its_own_node() {
+        let of =
+            |pairs: &[(&str, &str)]| pairs.iter().map(|(name, value)| (name.into(), value.into())).collect();
+        let mut launch = Launch {
+            command: Vec::new(),
+            environment: of(&[("CUDA_VISIBLE_DEVICES", "GPU-a"), ("KOS_TASK", "0"), ("A", "new")]),
+            is_external: false,
+            directory: "/".into(),
+            requires_directory: false,
+            merges_output: false,
+            tasks: Vec::new(),
+        };
+        let own = [("CUDA_VISIBLE_DEVICES", "GPU-b"), ("KOS_TASK", "1"), ("A", "old"), ("UNSET", "old")];
+        localize(&mut launch, of(&own));
+        assert_eq!(launch.environment, of(&[own[0], own[1], ("A", "new")]));
+    }
+}

@@ -1,0 +1,252 @@
+//! The part of `srun` that runs while the tasks run. It connects to the step's nodes, forwards input, output
+//! and signals, and ends the step when a limit is reached.
+
+use super::allocation::Allocation;
+use super::ledger::{RunningStep, create_private_dir};
+use super::mailbox::{self, Mailbox};
+use super::messages::{CHUNK_BYTES, Control, EVENTS_MAX, Event, Input, Launch};
+use super::output::StepOutput;
+use super::terminal::{self, RawMode};
+use super::{spawn, tasks};
+use crate::slurm::print_slurm_error;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGWINCH};
+use signal_hook::iterator::SignalsInfo;
+use signal_hook::iterator::exfiltrator::WithRawSiginfo;
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender, SyncSender};
+use std::thread::{self, sleep};
+use std::time::{Duration, Instant};
+
+const TICK: Duration = Duration::from_millis(50);
+/// The files that control the step are read once in this many ticks.
+const TICKS_PER_CHECK: u64 = 5;
+/// A longer tick means that the job was suspended. The excess does not count as run time.
+const TICK_MAX: Duration = Duration::from_secs(1);
+/// The time between SIGTERM and SIGKILL when `srun` ends a step.
+const GRACE_MS: u64 = 5000;
+/// How many polls a node's server may take to accept a step. This is about two minutes.
+const START_POLLS_MAX: u32 = 1700;
+/// The most input, for each node, that has been sent but that some task has not read yet.
+const UNREAD_BYTES_MAX: usize = 16 << 20;
+
+/// The conditions under which `srun` ends a step early.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StepLimits {
+    pub(crate) time_secs: Option<u64>,
+    /// How long the other tasks may continue after the first task has exited.
+    pub(crate) wait_secs: Option<u64>,
+    pub(crate) ends_on_failure: bool,
+}
+
+struct Supervisor<'a> {
+    job: &'a Allocation,
+    step: &'a RunningStep,
+    limits: StepLimits,
+    nodes: Vec<Sender<Control>>,
+    unread_bytes: Arc<AtomicUsize>,
+    ran_ms: AtomicU64,
+    /// The run time at which the tasks are terminated.
+    deadline_ms: AtomicU64,
+    is_terminated: AtomicBool,
+}
+
+/// Runs a step, and returns the highest exit status of its tasks. `launches` has one entry for each node.
+pub(crate) fn run(
+    job: &Allocation,
+    step: &RunningStep,
+    launches: Vec<Launch>,
+    (output, limits): (StepOutput, StepLimits),
+) -> io::Result<u8> {
+    let signals = SignalsInfo::new([SIGHUP, SIGINT, SIGQUIT, SIGUSR1, SIGUSR2, SIGTERM, SIGWINCH])?;
+    let tasks = || launches.iter().flat_map(|launch| &launch.tasks);
+    let (count, has_terminal) =
+        (tasks().count(), tasks().any(|task| matches!(task.input, Input::Terminal(_))));
+    let _raw_mode = if has_terminal { RawMode::enter()? } else { None };
+    let ((event, events), mut nodes, mut readers) = (mpsc::sync_channel(EVENTS_MAX), Vec::new(), Vec::new());
+    for (share, launch) in step.record.shares.iter().zip(launches) {
+        let ((control, controls), event) = (mpsc::channel(), event.clone());
+        if launch.tasks.iter().any(|task| matches!(task.input, Input::Forwarded | Input::Terminal(_))) {
+            readers.push(control.clone());
+        }
+        nodes.push(control);
+        if job.local_node == Some(share.node) {
+            spawn(move || tasks::run(launch, &controls, event))?;
+        } else {
+            connect(job, (step.record.id, share.node), &launch, controls, event)?;
+        }
+    }
+    let unread_bytes = Arc::new(AtomicUsize::new(0));
+    if !readers.is_empty() {
+        let unread_bytes = Arc::clone(&unread_bytes);
+        spawn(move || forward_input(&readers, &unread_bytes))?;
+    }
+    let deadline_ms = AtomicU64::new(limits.time_secs.map_or(u64::MAX, |secs| secs * 1000));
+    let (ran_ms, is_terminated) = Default::default();
+    let supervisor =
+        &Supervisor { job, step, limits, nodes, unread_bytes, ran_ms, deadline_ms, is_terminated };
+    // Use two threads, so that signals and limits still work while a write of output blocks.
+    thread::scope(|scope| {
+        let (_running, finished) = mpsc::channel();
+        let control = move || report_failure(supervisor.control(signals, &finished), &event);
+        thread::Builder::new().spawn_scoped(scope, control)?;
+        supervisor.collect(events, output, count)
+    })
+}
+
+fn report_failure(result: io::Result<()>, events: &SyncSender<Event>) {
+    if let Err(e) = result {
+        // The channel is closed only if the step has already ended.
+        drop(events.send(Event::Failed(e.to_string())));
+    }
+}
+
+fn broadcast(nodes: &[Sender<Control>], message: &Control) {
+    // A node's channel is closed only after a failure, which arrives as an event.
+    nodes.iter().for_each(|node| drop(node.send(message.clone())));
+}
+
+/// Asks a node's server to start tasks, and starts the threads that exchange messages with it.
+fn connect(
+    job: &Allocation,
+    (step, node): (u32, usize),
+    launch: &Launch,
+    controls: Receiver<Control>,
+    events: SyncSender<Event>,
+) -> io::Result<()> {
+    let (messages, requests) = (job.ledger.messages_dir(step), job.ledger.requests_dir(node));
+    [&messages, &requests].into_iter().try_for_each(|dir| create_private_dir(dir))?;
+    let (request, host) = (requests.join(step.to_string()), job.hosts[node].clone());
+    mailbox::write(&request, launch)?;
+    let ((outgoing, mut incoming), failures) = (Mailbox::pair(&messages, node), events.clone());
+    spawn(move || report_failure(outgoing.send_all(&controls), &failures))?;
+    let mut receive = move |events: &SyncSender<Event>| {
+        let (mut idle_since, mut polls) = (Instant::now(), 0..START_POLLS_MAX);
+        while request.try_exists()? {
+            polls.next().ok_or_else(|| io::Error::other(format!("{host} did not start the step")))?;
+            mailbox::pause(idle_since);
+        }
+        loop {
+            for event in incoming.receive()? {
+                if events.send(event).is_err() {
+                    return Ok(());
+                }
+                idle_since = Instant::now();
+            }
+            mailbox::pause(idle_since);
+        }
+    };
+    spawn(move || report_failure(receive(&events), &events))
+}
+
+fn forward_input(nodes: &[Sender<Control>], unread_bytes: &AtomicUsize) {
+    let mut buffer = vec![0; CHUNK_BYTES];
+    loop {
+        while unread_bytes.load(SeqCst) >= UNREAD_BYTES_MAX * nodes.len() || terminal::is_in_background() {
+            sleep(TICK);
+        }
+        let read = io::stdin().read(&mut buffer);
+        let warn = |e: &io::Error| print_slurm_error("srun", &format!("error: cannot read the input: {e}"));
+        let Ok(len @ 1..) = read.inspect_err(warn) else { return broadcast(nodes, &Control::InputEnd) };
+        unread_bytes.fetch_add(len * nodes.len(), SeqCst);
+        broadcast(nodes, &Control::Input(buffer[..len].to_vec()));
+    }
+}
+
+impl Supervisor<'_> {
+    /// Handles the nodes' events until all tasks have exited.
+    fn collect(&self, events: Receiver<Event>, mut output: StepOutput, mut running: usize) -> io::Result<u8> {
+        let (mut highest, mut written) = (0, Ok(()));
+        while running > 0 {
+            match events.recv().map_err(io::Error::other)? {
+                Event::Output { rank, stream, bytes } => {
+                    written = written.and_then(|()| output.write(rank, stream, &bytes));
+                }
+                Event::InputConsumed(len) => drop(self.unread_bytes.fetch_sub(len, SeqCst)),
+                Event::Warning(_) if written.is_err() => {}
+                Event::Warning(why) => print_slurm_error("srun", &format!("error: {why}")),
+                Event::Failed(why) => return Err(io::Error::other(why)),
+                Event::Exited { rank, status } => {
+                    written = written.and_then(|()| output.finish(rank));
+                    (running, highest) = (running - 1, highest.max(status));
+                    let wait = if status != 0 && self.limits.ends_on_failure {
+                        Some(0)
+                    } else {
+                        self.limits.wait_secs
+                    };
+                    if let Some(secs) = wait.filter(|_| running > 0) {
+                        self.deadline_ms.fetch_min(self.ran_ms.load(SeqCst) + secs * 1000, SeqCst);
+                    }
+                }
+            }
+            if written.is_err() {
+                self.deadline_ms.store(0, SeqCst);
+            }
+        }
+        match written {
+            // Exit like any program whose reader has gone, as in `srun yes | head`.
+            Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Ok(128 + 13),
+            Err(e) => Err(io::Error::other(format!("cannot write the step's output: {e}"))),
+            Ok(()) => Ok(highest.max(self.is_terminated.load(SeqCst).into())),
+        }
+    }
+
+    fn signal(&self, signal: i32) {
+        broadcast(&self.nodes, &Control::Signal(signal));
+    }
+
+    /// Forwards signals and enforces the deadline, until the channel `finished` closes.
+    fn control(&self, mut signals: SignalsInfo<WithRawSiginfo>, finished: &Receiver<()>) -> io::Result<()> {
+        let (mut last, mut ticks, mut kill_ms) = (Instant::now(), 0_u64, None);
+        while finished.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
+            let tick_ms = last.elapsed().min(TICK_MAX).as_millis() as u64;
+            let ran_ms = self.ran_ms.fetch_add(tick_ms, SeqCst) + tick_ms;
+            (last, ticks) = (Instant::now(), ticks + 1);
+            signals.pending().for_each(|signal| self.forward(&signal));
+            if ran_ms >= self.deadline_ms.load(SeqCst) && !self.is_terminated.swap(true, SeqCst) {
+                self.signal(SIGTERM);
+                kill_ms = Some(ran_ms + GRACE_MS);
+                if self.limits.time_secs.is_some_and(|secs| ran_ms >= secs * 1000) {
+                    let (job, step) = (self.job.slurm_id(), self.step.record.id);
+                    print_slurm_error(
+                        "srun",
+                        &format!("error: STEP {job}.{step} CANCELLED DUE TO TIME LIMIT"),
+                    );
+                }
+            }
+            if kill_ms.take_if(|at| ran_ms >= *at).is_some() {
+                self.signal(SIGKILL);
+            }
+            if ticks % TICKS_PER_CHECK == 0 {
+                self.check_files()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn forward(&self, signal: &libc::siginfo_t) {
+        #[expect(unsafe_code, reason = "the sender of a signal is a field of a C union")]
+        // SAFETY: Linux initializes the whole structure, and every value of the field is a valid integer.
+        let is_from_init = unsafe { signal.si_pid() } == 1;
+        match signal.si_signo {
+            SIGWINCH => broadcast(&self.nodes, &Control::Resize(terminal::window_size())),
+            // When a job ends, its init process sends SIGTERM to all processes. Do not signal the tasks twice.
+            SIGTERM if is_from_init && self.job.local_node.is_some() => {}
+            number => self.signal(number),
+        }
+    }
+
+    /// Sends the signals that other processes have requested, and checks that the step can still finish.
+    fn check_files(&self) -> io::Result<()> {
+        if !self.job.ledger.lock_file(self.step.record.id).try_exists()? {
+            return Err(io::Error::other("the step was ended because its nodes lost contact with srun"));
+        }
+        let requests = io::read_to_string((&self.step.lock).take(CHUNK_BYTES as u64))?;
+        requests.lines().filter_map(|line| line.parse().ok()).for_each(|signal| self.signal(signal));
+        match self.job.local_node {
+            Some(_) => Ok(()),
+            None => self.job.check_running().map_err(io::Error::other),
+        }
+    }
+}
