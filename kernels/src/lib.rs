@@ -110,6 +110,9 @@ pub struct Task {
     /// The connection details, if the task is an instance of a service.
     #[serde(default)]
     pub service: Option<ServiceEndpoint>,
+    /// The paths at which to mount private, empty directories, each with an optional size limit in bytes.
+    #[serde(default)]
+    pub empty_dirs: Vec<(PathBuf, Option<u64>)>,
     /// The RDMA and other device files that the task may open, as chosen by the agent. A task that has any may
     /// also lock all of its memory.
     #[serde(default)]
@@ -127,6 +130,9 @@ pub struct ServiceEndpoint {
     pub port: u16,
     /// The HTTP path for health checks. Without it, the instance is healthy if it accepts connections.
     pub health: Option<String>,
+    /// How long the instance may take to answer a health check. Release 0.1.0 does not set it.
+    #[serde(default)]
+    pub health_timeout_secs: Option<u64>,
     /// The name of the abstract Unix socket that gives access to the instance's network namespace. The agent
     /// chooses an unguessable name.
     pub door: String,

@@ -33,7 +33,7 @@ pub(crate) fn run(task: &Task, sandboxes: &SandboxFactory, is_full: bool, error_
             .args(&task.argv[1..])
             .env_clear()
             .envs(task.env.iter().map(|(name, value)| (name, value)));
-        command.stdin(Stdio::null()).exec()
+        command.envs(sandboxes.config().slurm_commands.variables(task)).stdin(Stdio::null()).exec()
     });
     let is_missing = failed.kind() == io::ErrorKind::NotFound;
     let interpreter = if is_missing { missing_interpreter(&sandboxes.program(program)) } else { None };

@@ -16,6 +16,7 @@
 )]
 
 mod cgroups;
+mod empty_dirs;
 mod gpu_driver;
 mod hosts;
 mod image;
@@ -28,6 +29,7 @@ mod readonly;
 mod root;
 mod seccomp;
 mod session;
+mod slurm_commands;
 mod spares;
 mod users;
 mod write_scope;
@@ -50,6 +52,7 @@ use crate::image::ImageConfig;
 use crate::{AttemptCommand, KERNEL, Sandbox, Task, gpu_memory, program};
 use cgroups::{JobCgroup, LauncherCgroups};
 use networks::{NetworkNamespace, NetworkNamespacePool};
+use slurm_commands::SlurmCommands;
 use spares::{SPARES_MAX, SPARES_PER_KIND, SpareKind, SpareSandbox};
 
 pub(crate) use init::unblock_signals;
@@ -78,13 +81,14 @@ pub struct SandboxConfig {
     /// Whether the directory `/kos` exists. If it does, sandboxes can bind-mount kosfs there, in addition to
     /// the actual mount point.
     has_kos_dir: bool,
+    pub(crate) slurm_commands: SlurmCommands,
 }
 
 impl SandboxConfig {
     /// Creates the configuration from the node's mount point and the directories to hide.
     #[must_use]
     pub const fn new(mount: PathBuf, hidden: Vec<PathBuf>) -> Self {
-        Self { mount, hidden, has_kos_dir: false }
+        Self { mount, hidden, has_kos_dir: false, slurm_commands: SlurmCommands::NONE }
     }
 
     /// Returns the socket path of the node's GPU memory service, if the socket exists.
@@ -175,6 +179,7 @@ fn kernel_program() -> Option<File> {
 impl SandboxFactory {
     pub(crate) fn detect(mut sandbox_config: SandboxConfig) -> io::Result<Self> {
         init::block_signals()?;
+        sandbox_config.slurm_commands = SlurmCommands::locate()?;
         // Adopt the orphaned processes of light-sandbox jobs, so that they can be found and killed.
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         let groups =
@@ -262,6 +267,11 @@ impl SandboxFactory {
         if !task.local_ranks.is_empty() {
             return Err(io::Error::other(
                 "`per_node` needs the full sandbox, but this machine does not allow namespaces",
+            ));
+        }
+        if !task.empty_dirs.is_empty() {
+            return Err(io::Error::other(
+                "an emptyDir volume needs the full sandbox, but this machine does not allow namespaces",
             ));
         }
         self.refresh_shared_rules(task)?;

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Runs the commands in cases.txt against Debian's Slurm and against kosfs, and compares stdout and exit codes.
 
-Needs root and two cores. Both systems run in private network, mount and PID namespaces, so nothing outlives this script.
-An optional argument selects the cases that contain that text.
+Needs root and two cores. Both systems run in private network, mount and PID namespaces, so nothing outlives
+this script. An optional argument selects the cases that contain that text.
 """
 
 import os
@@ -126,7 +126,8 @@ def compare(directory: Path, nodes: int, selection: str) -> bool:
     cases = {command: differs for command, differs in read_cases().items() if selection in command}
     cases = {command: differs for command, differs in cases.items() if ("-N2" in command) == (nodes == 2)}
     # Slurm resolves addresses only if the machine has one besides 127.0.0.1.
-    System(directory, {"PATH": SYSTEM_PATH}).require("hostname localhost; ip link set lo up; ip addr add 127.0.0.2/8 dev lo")
+    network = "hostname localhost; ip link set lo up; ip addr add 127.0.0.2/8 dev lo"
+    System(directory, {"PATH": SYSTEM_PATH}).require(network)
     systems = [start_slurm(directory / "slurm", nodes), start_kosfs(directory / "kosfs", nodes)]
     failures = 0
     with ThreadPoolExecutor() as pool:
@@ -146,7 +147,8 @@ def compare(directory: Path, nodes: int, selection: str) -> bool:
 def compare_in_namespaces(nodes: int) -> int:
     with tempfile.TemporaryDirectory(prefix="kosfs-slurm.", dir="/var/tmp") as directory:
         # A shell is the namespace's init process, because the daemons need a parent that reaps them.
-        unshare = ["unshare", "--net", "--uts", "--pid", "--kill-child", "--mount-proc", "bash", "-c", '"$@"; exit', "-"]
+        init = ["bash", "-c", '"$@"; exit', "-"]
+        unshare = ["unshare", "--net", "--uts", "--pid", "--kill-child", "--mount-proc", *init]
         environment = {**os.environ, "COMPARE_DIR": directory, "COMPARE_NODES": str(nodes)}
         return subprocess.call([*unshare, sys.executable, *sys.argv], env=environment)
 

@@ -52,7 +52,7 @@ fn parse(text: &str) -> Result<Vec<RetentionRule>> {
     let mut rules: Vec<RetentionRule> = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
         let refused = |why: &str| Error::new(Kind::Invalid, format!("line {number}: {line:?}: {why}"));
-        let mut words = line.split_ascii_whitespace();
+        let mut words = line.split('#').next().unwrap_or_default().split_ascii_whitespace();
         let Some(name) = words.next() else { continue };
         let secs = PERIODS.iter().find(|(known, _)| *known == name).map(|(_, secs)| *secs);
         let keep = words.next().and_then(digits).and_then(|keep| usize::try_from(keep).ok());

@@ -11,11 +11,13 @@ use kos_core::job::sched::{
 };
 use kos_core::job::spec::{Device, Spec, split_across_machines};
 use kos_core::job::{
-    active, exceeded_limit, find_image, job, missing_image_hint, port, quotas, spec_of, task, tasks,
+    active, exceeded_limit, find_image, job, missing_image_hint, port, quotas, spec_of, stored_update, task,
+    tasks,
 };
 use kos_kernels::KERNEL;
 use kos_types::{Error, Job, JobId, JobState, JobTask, Kind, Result, Time, limits};
 
+use super::agent_protocol::{EMPTY_DIRS, SLURM_STEPS};
 use super::changes::JobRecordKey;
 use super::hardware::{GPU_SHARING, PER_NODE, normalize_label};
 use super::workers::{IMAGES, RANKS, SERVICES};
@@ -27,6 +29,8 @@ const SCAN: usize = 256;
 pub(super) struct ActiveJob {
     pub(super) job: Job,
     pub(super) spec: Spec,
+    /// The changes from `scontrol update` that `spec` includes.
+    update: Option<Vec<u8>>,
     /// Why the job cannot run. For example, another kosfs version may have accepted a job file that this
     /// version cannot parse. The job's tasks fail with this error when they start.
     pub(super) spec_error: Option<Error>,
@@ -143,7 +147,8 @@ impl ActiveJobs {
         if job.state == JobState::New {
             return Ok(());
         }
-        if let Some(entry) = self.jobs.get_mut(&job.id) {
+        let update = stored_update(tables, &job)?;
+        if let Some(entry) = self.jobs.get_mut(&job.id).filter(|entry| entry.update == update) {
             entry.job = job;
             return Ok(());
         }
@@ -172,8 +177,10 @@ impl ActiveJobs {
         });
         let request = Arc::new(request(&job, &spec, workload, &self.quotas));
         let port = if spec.service.is_some() { port(tables, job.id)? } else { None };
-        self.jobs
-            .insert(job.id, ActiveJob { job, spec, spec_error: refused, request, port, retries, cancelled });
+        self.jobs.insert(
+            job.id,
+            ActiveJob { job, spec, update, spec_error: refused, request, port, retries, cancelled },
+        );
         Ok(())
     }
 }
@@ -189,6 +196,13 @@ impl ActiveJob {
         let tasks = self.job.tasks;
         if !matches!(self.job.state, JobState::Ready | JobState::Running) || self.job.cancel {
             return (Vec::new(), None);
+        }
+        let begin_ms = self
+            .spec
+            .begin
+            .map(|begin| begin.unix_secs(millis(self.job.submitted) / 1000).saturating_mul(1000));
+        if begin_ms > Some(now_ms) {
+            return (Vec::new(), begin_ms);
         }
         let later = self.retries.values().copied().filter(|&at| at > now_ms).min();
         if self.spec.gang && later.is_some() {
@@ -242,6 +256,10 @@ pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: 
     labels.extend(spec.per_node.map(|_| PER_NODE.to_owned()));
     labels.extend(spec.gpu_share_milli.map(|_| GPU_SHARING.to_owned()));
     let gpu_type = spec.slurm.as_ref().and_then(|slurm| slurm.gpu_type.as_ref()).filter(|_| spec.gpus > 0);
+    labels.extend(spec.slurm.as_ref().map(|_| SLURM_STEPS.to_owned()));
+    if spec.kubernetes.as_ref().is_some_and(|options| !options.empty_dirs.is_empty()) {
+        labels.push(EMPTY_DIRS.to_owned());
+    }
     let is_service = spec.service.is_some();
     if is_service {
         labels.push(SERVICES.to_owned());

@@ -15,7 +15,8 @@ use kos_rpc::{AgentConnection, AgentSendQueue};
 use kos_types::{Error, Kind, Result};
 
 use super::agent_protocol::{
-    AgentInfo, AgentMessage, Json, LeaderMessage, LeaderMessageResult, Routes, idle_timeout, lease,
+    AgentInfo, AgentMessage, Json, LeaderMessage, LeaderMessageResult, PublicAddresses, Routes, idle_timeout,
+    lease,
 };
 use super::workers::{WorkerExecutor, Workers};
 
@@ -135,6 +136,10 @@ impl Executor for AgentExecutor {
 }
 
 impl WorkerExecutor for AgentExecutor {
+    fn send_public_addresses(&self, addresses: PublicAddresses) {
+        self.send(LeaderMessage::Listen(addresses));
+    }
+
     fn send_routes(&self, routes: Routes) {
         self.send(LeaderMessage::Services(routes));
     }

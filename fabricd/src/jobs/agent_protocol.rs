@@ -24,6 +24,15 @@ pub const OUTPUT_LOST: &str = "its output may be incomplete";
 /// If a task failed because its GPU is faulty, the agent reports an exit reason that starts with this text.
 pub const GPU_LOST: &str = "its GPU is out of service";
 
+/// The capability to give Slurm jobs the `kos` executable, which implements `srun`.
+pub const SLURM_STEPS: &str = "slurm-steps";
+/// The capability to mount Kubernetes `emptyDir` volumes.
+pub const EMPTY_DIRS: &str = "empty-dirs";
+/// The capability to handle [`LeaderMessage::Listen`].
+pub const PUBLIC_ADDRESSES: &str = "public-addresses";
+/// The named capabilities of this version's agents.
+pub const FEATURES: [&str; 3] = [SLURM_STEPS, EMPTY_DIRS, PUBLIC_ADDRESSES];
+
 /// The interval at which an agent renews its lease.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// An agent starts stopping its tasks this long before its lease expires.
@@ -116,6 +125,9 @@ pub struct AgentInfo {
     /// Whether the agent can run and proxy services. Only such agents are sent service routes.
     #[serde(default)]
     pub has_services: bool,
+    /// The further capabilities of the agent, out of [`FEATURES`]. The scheduler treats them as node labels.
+    #[serde(default)]
+    pub features: Vec<String>,
     /// Whether the agent can measure the resource usage of jobs. Only such agents are asked for usage
     /// reports.
     #[serde(default)]
@@ -225,6 +237,12 @@ pub struct Serving {
     pub copies: Vec<(Attempt, InstanceHealth, String)>,
     /// The service ports on which the agent failed to listen, each with the error.
     pub deaf: Vec<(u16, String)>,
+    /// The fingerprint of the gateway's TLS certificate. Gateways of release 0.1.0 have no TLS.
+    #[serde(default)]
+    pub fingerprint: Option<String>,
+    /// The instances whose latest health check has failed or is overdue, each with the problem.
+    #[serde(default)]
+    pub check_errors: Vec<(Attempt, String)>,
 }
 
 /// The health of a service instance.
@@ -247,6 +265,12 @@ pub struct InstanceRoute {
     pub attempt: Attempt,
     /// Whether and how the instance receives connections.
     pub way: RouteState,
+    /// The fingerprint of the TLS certificate of the instance's gateway, if the gateway has TLS.
+    #[serde(default)]
+    pub fingerprint: Option<String>,
+    /// True if the latest health check has failed or is overdue. Proxies then prefer other instances.
+    #[serde(default)]
+    pub is_suspect: bool,
 }
 
 /// Whether a service instance receives new connections.
@@ -265,6 +289,9 @@ pub enum RouteState {
 
 /// The port of each service, with the routes to its instances.
 pub type Routes = Vec<(u16, Vec<InstanceRoute>)>;
+
+/// The addresses from the services' `listen` keys, each with the port that identifies its service.
+pub type PublicAddresses = Vec<(SocketAddr, u16)>;
 
 /// What the leader sends to an agent. `Ok` holds a normal message. `Err` means that the leader has rejected
 /// the agent's registration.
@@ -291,6 +318,8 @@ pub enum LeaderMessage {
     Services(Routes),
     /// Asks the agent to report the resource usage of its jobs from now on.
     Measure,
+    /// Replaces the public addresses at which the agent accepts clients of services.
+    Listen(PublicAddresses),
     /// Asks the agent to report changes of its devices from now on. Sent only if `AgentInfo::devices` is set.
     WatchDevices,
 }

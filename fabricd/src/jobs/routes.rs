@@ -4,13 +4,14 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use super::agent_protocol::{RouteState, Routes};
+use super::agent_protocol::{PUBLIC_ADDRESSES, PublicAddresses, RouteState, Routes};
 use super::workers::Worker;
 
 /// The most recently sent routing table for services, and the workers that received it. The addresses in the
 /// table are as seen from this machine.
 #[derive(Default)]
 pub(super) struct PublishedRoutes {
+    addresses: PublicAddresses,
     routes: Routes,
     workers: BTreeSet<u64>,
 }
@@ -29,8 +30,8 @@ pub(super) fn gateway_addr(worker: &Worker, port: u16) -> SocketAddr {
 impl PublishedRoutes {
     /// Sends the routing table to all workers if it has changed, and otherwise only to newly connected
     /// workers. Even an empty table is sent, because a worker may still have routes from an earlier leader.
-    pub(super) fn publish(&mut self, routes: Routes, workers: &[Worker]) {
-        let is_new = routes != self.routes;
+    pub(super) fn publish(&mut self, routes: Routes, addresses: PublicAddresses, workers: &[Worker]) {
+        let is_new = routes != self.routes || addresses != self.addresses;
         for worker in workers.iter().filter(|worker| is_new || !self.workers.contains(&worker.id)) {
             let mut its = routes.clone();
             for route in its.iter_mut().flat_map(|(_, instances)| instances) {
@@ -41,8 +42,11 @@ impl PublishedRoutes {
                     gateway.set_ip(local);
                 }
             }
+            if worker.info.features.iter().any(|feature| feature == PUBLIC_ADDRESSES) {
+                worker.executor.send_public_addresses(addresses.clone());
+            }
             worker.executor.send_routes(its);
         }
-        *self = Self { routes, workers: workers.iter().map(|worker| worker.id).collect() };
+        *self = Self { addresses, routes, workers: workers.iter().map(|worker| worker.id).collect() };
     }
 }

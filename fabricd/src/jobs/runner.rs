@@ -10,14 +10,16 @@ use std::time::{Duration, Instant};
 
 use kos_core::job;
 use kos_core::job::plan::{ActiveAttempt, AttemptAction};
-use kos_core::job::sched::{CachedInput, QueueOrder, SchedAction, SchedRequest, SchedState};
+use kos_core::job::sched::{
+    CachedInput, QueueOrder, SchedAction, SchedRequest, SchedState, SchedulingPolicy,
+};
 use kos_kernels::{Attempt, AttemptCommand, Ended, ExecutorEvent, GpuShare};
 use kos_types::{EndCause, Job, JobId, JobOp, JobState, Kind, NodeId, Op, Reply, Result, Usage, limits};
 
 use super::active_jobs::{ActiveJob, ActiveJobs, millis, or_default};
 use super::inputs::InputLocator;
 use super::ranks::Ranks;
-use super::schedule::ScheduledTask;
+use super::schedule::{Delay, ScheduledTask};
 use super::services::{Instance, ServiceManager};
 use super::{PERIOD, RunnerOptions, task::build_task};
 use crate::committer::NodeState;
@@ -186,6 +188,9 @@ impl RunnerState {
         let poll_ms = self.expire_disconnected();
         self.record_outcomes()?;
         self.refresh_jobs()?;
+        // Load the policy first, because it determines the public addresses of services.
+        let policy = or_default(job::policy(&*self.node.db))?;
+        self.node.schedule().policy = SchedulingPolicy { quotas: Arc::clone(&self.active.quotas), ..policy };
         self.update_services()?;
         self.cancel_expired()?;
         self.control_attempts();
@@ -362,6 +367,9 @@ impl RunnerState {
         let now_ms = self.now_ms();
         for (id, assigned) in &mut self.runs {
             let (entry, run) = (self.active.jobs.get(&id.0), &mut assigned.run);
+            // `scontrol update` can shorten the time limit of a running job.
+            run.limit_ms =
+                run.limit_ms.into_iter().chain(entry.and_then(|entry| entry.request.limit_ms)).min();
             let is_cancelled = entry.is_some_and(|entry| entry.cancelled.contains(&id.1));
             let ends_alone = (is_cancelled || self.services.stop_reason(attempt(run)).is_some())
                 && run.terminate_sent_ms.is_none();
@@ -476,7 +484,13 @@ impl RunnerState {
             let (queued, at_ms) = entry.queued(now_ms, max);
             again_ms = again_ms.into_iter().chain(at_ms).min();
             if let Some(at_ms) = at_ms.filter(|_| queued.is_empty() && entry.job.state == JobState::Ready) {
-                later.insert(job, (Arc::clone(&entry.request), at_ms));
+                later.insert(
+                    job,
+                    (
+                        Arc::clone(&entry.request),
+                        Delay { until_ms: at_ms, is_retry: entry.job.started.is_some() },
+                    ),
+                );
             }
             tasks.extend(queued.into_iter().map(|index| task(index, SchedState::Queued, 0)));
         }
@@ -485,8 +499,6 @@ impl RunnerState {
             if let Some((bytes, took_ms)) = copied {
                 schedule.memory.record_transfer(bytes, took_ms);
             }
-            schedule.policy = or_default(job::policy(&*self.node.db))?;
-            schedule.policy.quotas = Arc::clone(&self.active.quotas);
             let round =
                 schedule.round(now_ms, tasks, later, nodes, &|request| self.input_locality(request, &ids));
             let wanted = round.decisions.iter().map(|decision| {

@@ -69,7 +69,7 @@ pub(crate) struct Schedule {
     now_ms: u64,
     pub(super) tasks: Vec<ScheduledTask>,
     /// Jobs that are backing off after a failed attempt, each with the earliest time for its retry.
-    retries: BTreeMap<JobId, (Arc<SchedRequest>, u64)>,
+    retries: BTreeMap<JobId, (Arc<SchedRequest>, Delay)>,
     pub(super) nodes: Vec<NodeView>,
     /// The status text of each service, which is appended to the job's `why` file.
     pub(super) services: BTreeMap<JobId, String>,
@@ -81,11 +81,24 @@ fn next_reason() -> String {
     "it is to be started next".to_owned()
 }
 
-fn retry_reason(at_ms: u64) -> String {
-    format!(
-        "its last attempt failed; the next one begins in {}",
-        sched::format_estimate(at_ms.saturating_sub(millis(now())))
-    )
+/// The time before which a job may not start, because of a retry's backoff or because of `--begin`.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Delay {
+    pub(super) until_ms: u64,
+    pub(super) is_retry: bool,
+}
+
+impl Delay {
+    fn reason(self) -> String {
+        if !self.is_retry {
+            return format!(
+                "it begins after {}Z, as requested",
+                kos_types::utc((self.until_ms / 1000).cast_signed())
+            );
+        }
+        let left = sched::format_estimate(self.until_ms.saturating_sub(millis(now())));
+        format!("its last attempt failed; the next one begins in {left}")
+    }
 }
 
 impl Schedule {
@@ -103,7 +116,7 @@ impl Schedule {
         &mut self,
         now_ms: u64,
         tasks: Vec<ScheduledTask>,
-        retries: BTreeMap<JobId, (Arc<SchedRequest>, u64)>,
+        retries: BTreeMap<JobId, (Arc<SchedRequest>, Delay)>,
         nodes: Vec<NodeView>,
         data: &LocalityLookup<'_>,
     ) -> Round {
@@ -126,6 +139,26 @@ impl Schedule {
         let mut starts =
             round.decisions.iter().filter(|decision| matches!(decision.action, SchedAction::Start { .. }));
         starts.any(|decision| items[decision.item].request.job == job)
+    }
+
+    /// Returns a running task of this job that, if restarted now, would move to a node with at least two fewer
+    /// of the job's tasks, without displacing any other task.
+    pub(super) fn task_to_spread(&self, job: JobId) -> Option<u32> {
+        let node_of = |task: &ScheduledTask| match task.state {
+            SchedState::Running { node, .. } if task.request.job == job => Some(node),
+            _ => None,
+        };
+        let mut counts = vec![0; self.nodes.len()];
+        self.tasks.iter().filter_map(node_of).for_each(|node| counts[node] += 1);
+        let crowding =
+            self.tasks.iter().enumerate().filter_map(|(at, task)| Some((counts[node_of(task)?], at)));
+        let (most, at) = crowding.max().filter(|&(most, _)| counts.iter().any(|count| count + 2 <= most))?;
+        let mut items = self.items();
+        items[at].state = SchedState::Queued;
+        let round = sched::round(&self.policy, &mut self.memory.clone(), self.now_ms, &items, &self.nodes);
+        let [decision] = &round.decisions[..] else { return None };
+        let improves = matches!(decision.action, SchedAction::Start { node } if counts[node] + 2 <= most);
+        (improves && decision.item == at).then_some(self.tasks[at].index)
     }
 
     /// Moves the scheduler's clock forward by `ms` milliseconds after a clock jump. The skipped time does not
@@ -183,8 +216,8 @@ impl Schedule {
 
     /// Explains why `job` is waiting. Returns `None` if it was not part of the last round.
     pub(crate) fn why_known(&self, job: JobId) -> Option<String> {
-        if let Some((_, at_ms)) = self.retries.get(&job) {
-            return Some(retry_reason(*at_ms));
+        if let Some((_, delay)) = self.retries.get(&job) {
+            return Some(delay.reason());
         }
         // `tasks` is sorted by job ID.
         let at = self.tasks.partition_point(|task| task.request.job < job);
@@ -259,7 +292,7 @@ impl Schedule {
         let waiting = self.tasks.iter().enumerate().filter(|(_, task)| waits(task));
         let jobs = waiting.filter(|(_, task)| last.replace(task.request.job) != Some(task.request.job));
         let turns = jobs.map(|(at, task)| (&task.request, self.why_at(at).unwrap_or_default()));
-        let retries = self.retries.values().map(|(request, at_ms)| (request, retry_reason(*at_ms)));
+        let retries = self.retries.values().map(|(request, delay)| (request, delay.reason()));
         turns
             .chain(retries)
             .take(LISTED_MAX)

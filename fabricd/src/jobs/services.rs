@@ -7,22 +7,20 @@ use std::time::{Duration, Instant};
 
 use kos_core::job::plan::ActiveAttempt;
 use kos_core::job::rollout::{RolloutHealth, RolloutInstance, RolloutVersion, plan_rollout};
+use kos_core::job::spec::Service;
 use kos_kernels::Attempt;
 use kos_types::{EndCause, JobId};
 
 use super::active_jobs::{ActiveJob, ActiveJobs};
-use super::agent_protocol::{InstanceHealth, InstanceRoute, RouteState};
+use super::agent_protocol::{InstanceHealth, InstanceRoute, RouteState, Serving};
 use super::routes::{PublishedRoutes, gateway_addr};
 use super::schedule::Schedule;
 use super::workers::Worker;
 
-/// How long a new instance has to pass its first health check. It may need to unpack an image and load a
-/// model.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// The interval at which one instance may be moved to a worker that runs fewer instances of its service.
+const REBALANCE_PERIOD: Duration = Duration::from_secs(10);
 /// How long a failing instance has to become healthy again before it is stopped.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a draining instance may keep its open connections before it is stopped.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// During a rolling update, how long an instance of the new version waits for free resources. After that,
 /// instances of the old version are drained to make room.
 const CAPACITY_WAIT: Duration = Duration::from_secs(3);
@@ -54,6 +52,7 @@ pub(super) enum InstanceStopReason {
     NeverHealthy,
     Unhealthy,
     Replaced,
+    Moved,
 }
 
 /// The state of one service instance that persists between scheduling rounds.
@@ -62,7 +61,10 @@ struct InstanceState {
     /// instance is frozen. The `since` field records when the health last changed.
     health: Option<InstanceHealth>,
     since: Instant,
-    draining_since: Option<Instant>,
+    /// Since when, and why, the instance has received no new connections.
+    draining_since: Option<(Instant, InstanceStopReason)>,
+    /// The problem with the latest health check.
+    check_error: Option<String>,
     stop_reason: Option<InstanceStopReason>,
 }
 
@@ -85,11 +87,27 @@ pub(super) struct ServiceManager {
     updates: BTreeMap<JobId, RollingUpdate>,
     may_start: BTreeMap<JobId, usize>,
     published: PublishedRoutes,
+    last_rebalance: Option<Instant>,
 }
 
 /// The versions of one service, oldest first, each with its instances. Each version is a separate job, and
 /// all of them use the same service port.
 type ServiceVersions<'a> = Vec<(&'a ActiveJob, Vec<Instance>)>;
+
+fn options(entry: &ActiveJob) -> &Service {
+    entry.spec.service.as_ref().unwrap_or(&Service::DEFAULT)
+}
+
+/// Returns the latest report of the agent that runs an instance.
+fn agent_report<'a>(instance: &Instance, workers: &'a [Worker]) -> Option<&'a Serving> {
+    let report = workers.iter().find(|worker| Some(worker.id) == instance.worker)?.service_report.as_ref()?;
+    Some(report)
+}
+
+fn check_error<'a>(instance: &Instance, workers: &'a [Worker]) -> Option<&'a String> {
+    let errors = &agent_report(instance, workers)?.check_errors;
+    errors.iter().find(|(attempt, _)| *attempt == instance.attempt).map(|(_, error)| error)
+}
 
 /// Returns an instance's health and routing state, as its agent last reported them. Returns `None` if there
 /// is no such report.
@@ -122,15 +140,21 @@ impl ServiceManager {
             services.entry(port).or_default().push((entry, instances(entry.job.id)));
         }
         let mut before = std::mem::take(&mut self.instances);
-        for instance in services.values().flatten().flat_map(|(_, instances)| instances) {
+        let versions = services.values().flatten();
+        for (entry, instance) in versions.flat_map(|(entry, all)| all.iter().map(move |one| (entry, one))) {
             let new = InstanceState {
                 health: None,
                 since: Instant::now(),
                 draining_since: None,
+                check_error: None,
                 stop_reason: None,
             };
             let mut watch = before.remove(&instance.attempt).unwrap_or(new);
+            if watch.stop_reason.is_none() {
+                watch.check_error = check_error(instance, workers).cloned();
+            }
             watch.observe(
+                options(entry),
                 reported_state(instance, workers).map(|(health, _)| health).filter(|_| !instance.is_frozen),
             );
             self.instances.insert(instance.attempt, watch);
@@ -138,18 +162,48 @@ impl ServiceManager {
         self.updates.retain(|id, _| active.jobs.contains_key(id));
         self.may_start.clear();
         schedule.services.clear();
-        let (mut replaced, mut routes) = (Vec::new(), Vec::new());
+        if self.last_rebalance.get_or_insert_with(Instant::now).elapsed() > REBALANCE_PERIOD {
+            self.last_rebalance = Some(Instant::now());
+            let movable =
+                services.values().find_map(|service| self.instance_to_move(service, workers, schedule));
+            if let Some(watch) = movable.and_then(|attempt| self.instances.get_mut(&attempt)) {
+                watch.draining_since = Some((Instant::now(), InstanceStopReason::Moved));
+            }
+        }
+        let (mut replaced, mut routes, mut addresses) = (Vec::new(), Vec::new(), Vec::new());
         for (&port, service) in &services {
+            let public = service.iter().filter_map(|(entry, _)| options(entry).listen);
+            addresses.extend(
+                public.filter(|at| schedule.policy.listen_ports.contains(&at.port())).map(|at| (at, port)),
+            );
             replaced.extend(self.roll(service, workers, schedule));
             self.describe(port, service, workers, schedule);
             let route = |instance: &Instance| InstanceRoute {
                 attempt: instance.attempt,
                 way: self.route_state(instance, workers),
+                fingerprint: agent_report(instance, workers).and_then(|report| report.fingerprint.clone()),
+                is_suspect: check_error(instance, workers).is_some(),
             };
             routes.push((port, service.iter().flat_map(|(_, instances)| instances).map(route).collect()));
         }
-        self.published.publish(routes, workers);
+        self.published.publish(routes, addresses, workers);
         replaced
+    }
+
+    /// Returns an instance whose restart would spread a service more evenly, for example after a failed
+    /// machine has returned. Only a service that is completely healthy and is not being updated qualifies.
+    fn instance_to_move(
+        &self,
+        service: &ServiceVersions<'_>,
+        workers: &[Worker],
+        schedule: &Schedule,
+    ) -> Option<Attempt> {
+        let [(entry, instances)] = &service[..] else { return None };
+        let version = self.version(entry, instances, workers);
+        let is_healthy = version.count(RolloutHealth::Healthy) == version.wanted
+            && instances.iter().all(|instance| check_error(instance, workers).is_none());
+        let task = is_healthy.then(|| schedule.task_to_spread(entry.job.id))??;
+        instances.iter().map(|instance| instance.attempt).find(|attempt| attempt.task == task)
     }
 
     fn route_state(&self, instance: &Instance, workers: &[Worker]) -> RouteState {
@@ -204,7 +258,7 @@ impl ServiceManager {
         }
         for instance in to_drain {
             if let Some(watch) = self.instances.get_mut(&instance.attempt) {
-                watch.draining_since.get_or_insert_with(Instant::now);
+                watch.draining_since.get_or_insert_with(|| (Instant::now(), InstanceStopReason::Replaced));
             }
         }
         over
@@ -271,9 +325,18 @@ impl ServiceManager {
                 _ => String::new(),
             };
             let (healthy, wanted) = (version.count(RolloutHealth::Healthy), version.wanted);
-            schedule
-                .services
-                .insert(id, format!("\n{healthy} of {wanted} replicas are healthy{others}{port_errors}"));
+            let mut text = format!("\n{healthy} of {wanted} replicas are healthy{others}{port_errors}");
+            for instance in instances {
+                if let Some(error) = check_error(instance, workers) {
+                    text += &format!("\nhealth check of replica {}: {error}", instance.attempt.task);
+                }
+            }
+            if let Some(at) =
+                options(entry).listen.filter(|at| !schedule.policy.listen_ports.contains(&at.port()))
+            {
+                text += &format!("\n{at} is closed: its port is no longer in listen_ports in sched/policy");
+            }
+            schedule.services.insert(id, text);
         }
     }
 
@@ -297,17 +360,21 @@ impl ServiceManager {
         (exit, reason): (i32, String),
     ) -> (EndCause, String) {
         let stays = entry.is_some_and(|entry| entry.port.is_some() && !entry.job.cancel);
+        let error = self.instances.get(&attempt).and_then(|watch| watch.check_error.as_ref());
+        let error = error.map(|error| format!(": {error}")).unwrap_or_default();
         match self.stop_reason(attempt) {
+            Some(InstanceStopReason::Moved) => {
+                (EndCause::Preempted, "it was moved to spread the replicas evenly".to_owned())
+            }
             Some(InstanceStopReason::Replaced) => {
                 (EndCause::Preempted, "it was replaced by a newer version of the service".to_owned())
             }
             Some(InstanceStopReason::Unhealthy) => {
-                (EndCause::Exited, "it stopped passing its health check".to_owned())
+                (EndCause::Exited, format!("it stopped passing its health check{error}"))
             }
-            Some(InstanceStopReason::NeverHealthy) => (
-                EndCause::Exited,
-                format!("it did not pass its health check within {} minutes", STARTUP_TIMEOUT.as_secs() / 60),
-            ),
+            Some(InstanceStopReason::NeverHealthy) => {
+                (EndCause::Exited, format!("it did not pass its health check within its startup time{error}"))
+            }
             // A service must keep running, so treat even exit status 0 as a failure. Returning a non-empty
             // reason marks the attempt as failed, and the instance is then restarted.
             None if stays && exit == 0 && reason.is_empty() => {
@@ -319,16 +386,16 @@ impl ServiceManager {
 }
 
 impl InstanceState {
-    fn observe(&mut self, health: Option<InstanceHealth>) {
+    fn observe(&mut self, options: &Service, health: Option<InstanceHealth>) {
         if self.health != health {
             (self.health, self.since) = (health, Instant::now());
         }
         let end = match (self.draining_since, health) {
-            (Some(_), Some(InstanceHealth::Idle)) => Some(InstanceStopReason::Replaced),
-            (Some(since), _) => (since.elapsed() > DRAIN_TIMEOUT).then_some(InstanceStopReason::Replaced),
-            (None, Some(InstanceHealth::Starting)) => {
-                (self.since.elapsed() > STARTUP_TIMEOUT).then_some(InstanceStopReason::NeverHealthy)
-            }
+            (Some((_, reason)), Some(InstanceHealth::Idle)) => Some(reason),
+            (Some((since, reason)), _) => (since.elapsed().as_secs() >= options.drain_secs).then_some(reason),
+            (None, Some(InstanceHealth::Starting)) => (self.since.elapsed().as_secs()
+                >= options.startup_secs)
+                .then_some(InstanceStopReason::NeverHealthy),
             (None, Some(InstanceHealth::Failing)) => {
                 (self.since.elapsed() > RECOVERY_TIMEOUT).then_some(InstanceStopReason::Unhealthy)
             }

@@ -56,12 +56,16 @@ pub(super) fn build_task(
     let slurm = spec.slurm.as_ref();
     let slurm =
         slurm.map(|options| SlurmAttempt { options, job, attempt, user: &user.name, worker, start_dir, now });
-    let submitter_env = with_home(submitter_env, &user, &user_home);
-    let env = environment(&spec, (job, attempt, slurm), (&dir, mount), submitter_env, ranks);
+    let mut submitter_env = with_home(submitter_env, &user, &user_home);
     let hosts = ranks.map(|ranks| ranks.hosts(job, &spec)).unwrap_or_default();
+    submitter_env.extend(spec.kubernetes.iter().flat_map(|_| pod_variables(job, attempt, worker, &hosts)));
+    let env = environment(&spec, (job, attempt, slurm), (&dir, mount), submitter_env, ranks);
     let local_ranks = ranks.map(|ranks| local_ranks(&spec, ranks, attempt.task)).unwrap_or_default();
     let wrapper = output_wrapper(&spec, attempt, job, (&dir, &worker.name, &user.name));
-    let cwd = start_dir.join(spec.slurm.as_ref().and_then(|slurm| slurm.chdir.as_deref()).unwrap_or(""));
+    let working_dir = spec.kubernetes.as_ref().and_then(|options| options.working_dir.as_deref());
+    let cwd = start_dir
+        .join(spec.slurm.as_ref().and_then(|slurm| slurm.chdir.as_deref()).or(working_dir).unwrap_or(""));
+    let empty_dirs = spec.kubernetes.iter().flat_map(|options| &options.empty_dirs);
     let is_program = spec.kernel.is_none() && !spec.is_wasm;
     let is_kubernetes = spec.kubernetes.is_some();
     let image = spec.image.as_ref().map(|path| Image {
@@ -70,7 +74,7 @@ pub(super) fn build_task(
         program_at: spec.command.as_ref().is_some_and(Vec::is_empty).then_some(wrapper.len()),
         // Choose where the program starts inside the container. If the job's specification has a `command`
         // field, it starts in the image's working directory. If the job is a script, it starts in `work/`.
-        begins_there: spec.command.is_some(),
+        begins_there: spec.command.is_some() && working_dir.is_none(),
     });
     let begins_steps = attempt.task > 0 && spec.ranks.as_ref().is_some_and(|ranks| ranks.has_steps);
     let argv = spec::kernel_argv(KERNEL, &spec).unwrap_or_else(|| {
@@ -114,9 +118,11 @@ pub(super) fn build_task(
         gpus: worker.machine.gpus.clone(),
         image,
         hosts,
+        empty_dirs: empty_dirs.map(|(dir, size)| (dir.into(), *size)).collect(),
         service: spec.service.map(|options| ServiceEndpoint {
             port: options.port,
             health: options.health,
+            health_timeout_secs: Some(options.health_timeout_secs),
             door: String::new(),
         }),
     }
@@ -132,6 +138,17 @@ fn local_ranks(spec: &Spec, ranks: &Ranks, task: u32) -> Vec<Variables> {
         unset.map(|(name, number)| (name.to_owned(), number.to_string())).collect()
     };
     (0..spec.per_node.unwrap_or(0)).map(variables).collect()
+}
+
+/// Returns the variables from which the `fieldRef` entries of a Kubernetes Job take their values.
+fn pod_variables(job: &Job, attempt: Attempt, worker: &AgentInfo, hosts: &[String]) -> [(String, String); 3] {
+    let address = hosts.get(attempt.task as usize).and_then(|line| line.split(' ').next());
+    [
+        ("KOS_JOB_NAME", &*String::from_utf8_lossy(&job.name)),
+        ("KOS_HOST", worker.labels.get("host").unwrap_or(&worker.name)),
+        ("KOS_ADDRESS", address.unwrap_or("127.0.0.1")),
+    ]
+    .map(|(name, value)| (name.to_owned(), value.to_owned()))
 }
 
 /// Whether a job can use `dir` as its working directory. The path is relative to the mount. It must be in

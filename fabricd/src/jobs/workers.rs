@@ -20,7 +20,7 @@ use kos_types::{Error, JobId, Kind, NodeId, Result, lock};
 use serde::Serialize;
 
 use crate::jobs::agent_lock;
-use crate::jobs::agent_protocol::{AgentInfo, DeviceStatus, GpuOutage, Routes, Serving};
+use crate::jobs::agent_protocol::{AgentInfo, DeviceStatus, GpuOutage, PublicAddresses, Routes, Serving};
 use crate::jobs::hardware::{self, GPU_SHARING, PER_NODE, normalize_label};
 use crate::sync::change_counter::ChangeCounter;
 
@@ -43,6 +43,9 @@ const INSTALL_SETTLE_TIME: Duration = Duration::from_secs(2);
 pub(crate) trait WorkerExecutor: Executor {
     /// Sends the worker the routes to all service instances.
     fn send_routes(&self, routes: Routes);
+
+    /// Replaces the public addresses at which the worker accepts clients of services.
+    fn send_public_addresses(&self, addresses: PublicAddresses);
 }
 
 /// An event for the job runner. The first field of each variant is the worker's ID.
@@ -331,8 +334,11 @@ impl Workers {
             ];
             let capabilities =
                 capabilities.into_iter().filter(|(has, _)| *has).map(|(_, label)| label.to_owned());
-            let labels =
-                labels.chain(capabilities).chain(hardware::labels(&machine.gpus, &worker.devices)).collect();
+            let labels = labels
+                .chain(capabilities)
+                .chain(worker.info.features.iter().cloned())
+                .chain(hardware::labels(&machine.gpus, &worker.devices))
+                .collect();
             let draining = table.is_draining(worker);
             (
                 worker.id,

@@ -327,6 +327,7 @@ fn task(argv: Vec<String>, env: Vec<(String, String)>) -> crate::Task {
         image: None,
         hosts: Vec::new(),
         service: None,
+        empty_dirs: Vec::new(),
     }
 }
 

@@ -12,7 +12,7 @@ use rustix::fs::{Mode, OFlags};
 
 use super::mounts::{self, SCRATCH};
 use super::users::as_submitter;
-use super::{SandboxConfig, with_context};
+use super::{SandboxConfig, empty_dirs, with_context};
 use crate::{Task, gpus};
 
 /// The `LANDLOCK_ACCESS_FS_*` bits for read-only access: execute, read a file and list a directory.
@@ -117,6 +117,7 @@ impl LandlockRuleset {
             rules.allow_except(path, &[], rules.all)?;
         }
         rules.allow(&task.home, rules.all)?;
+        empty_dirs::sources(task).try_for_each(|dir| rules.allow(&dir, rules.all))?;
         let reads = task.reads.iter().map(|path| (path, READ));
         for (path, rights) in reads.chain(task.writes.iter().map(|path| (path, rules.all))) {
             let mount_path = sandbox_config.mount_path(path)?;

@@ -20,7 +20,7 @@ use rustix::mount::{
 
 use super::image::OpenedImage;
 use super::users::as_submitter;
-use super::{SandboxConfig, gpu_driver, hosts, readonly, root, with_context};
+use super::{SandboxConfig, empty_dirs, gpu_driver, hosts, readonly, root, with_context};
 use crate::Task;
 use crate::gpus::{Gpu, RENDER_DIR};
 
@@ -83,6 +83,8 @@ pub(super) fn set_up(
         // mount point would replace that link with a directory.
         let is_etc_linked = readlinkat(&image.root, "etc", Vec::new()).is_ok();
         let hosts = (!is_etc_linked).then_some((Path::new(HOSTS), FileType::RegularFile));
+        let volumes = task.empty_dirs.iter().map(|(dir, _)| (dir.as_path(), FileType::Directory));
+        let own = own.chain(volumes.filter(|(dir, _)| !is_covered(dir)));
         root::pivot_to_image(&image.root, task, &own.chain(shown).chain(hosts).collect::<Vec<_>>())?;
         machine.iter().try_for_each(DetachedMount::attach)?;
     }
@@ -98,6 +100,7 @@ pub(super) fn set_up(
     for dir in SCRATCH[1..].iter().filter(|dir| Path::new(dir).exists()) {
         with_context(dir, mount_bind(SCRATCH[0], *dir))?;
     }
+    task.map_or(Ok(()), empty_dirs::mount_all)?;
     preserved.iter().try_for_each(DetachedMount::attach)?;
     task.map_or(Ok(()), hosts::install)?;
     task.map_or(Ok(()), hide_other_render_nodes)?;
@@ -196,6 +199,11 @@ fn preserved_mounts(
     {
         // Mount the socket's directory, because a restarted GPU memory service creates a new socket there.
         preserved.push(take(dir, false)?);
+    }
+    if let Some(task) = task.filter(|_| is_covered(RUN_DIR.as_ref())) {
+        for (shown, path) in sandbox_config.slurm_commands.files(task) {
+            preserved.push(take_as(&shown, path, false)?);
+        }
     }
     if task.is_some_and(|task| task.network) {
         let has_image = task.is_some_and(|task| task.image.is_some());

@@ -7,7 +7,7 @@
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::time::Duration;
 
@@ -72,8 +72,10 @@ pub(super) fn spawn_helper(listener: OwnedFd) -> io::Result<()> {
 
 fn send_socket(connection: &OwnedFd) -> io::Result<()> {
     check_peer(connection)?;
-    let inner = socket(AddressFamily::INET)?;
-    let (mut space, fds) = ([MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))], [inner.as_fd()]);
+    // The second socket is missing if the machine has no IPv6.
+    let sockets = [Some(socket(AddressFamily::INET)?), socket(AddressFamily::INET6).ok()];
+    let fds: Vec<_> = sockets.iter().flatten().map(OwnedFd::as_fd).collect();
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(&fds));
     sendmsg(connection, &[IoSlice::new(b"!")], &mut control, SendFlags::NOSIGNAL | SendFlags::DONTWAIT)?;
@@ -93,16 +95,23 @@ impl ServiceEndpoint {
         }
         connect(&connection, &SocketAddrUnix::new_abstract_name(self.door.as_bytes())?)?;
         check_peer(&connection)?;
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         recvmsg(&connection, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
-        let inner = control.drain().find_map(|message| match message {
-            RecvAncillaryMessage::ScmRights(mut fds) => fds.next(),
+        let sockets = control.drain().find_map(|message| match message {
+            RecvAncillaryMessage::ScmRights(fds) => Some(fds.collect::<Vec<_>>()),
             _ => None,
         });
-        let inner = inner.ok_or(io::ErrorKind::ConnectionAborted)?;
-        set_socket_timeout(&inner, Timeout::Send, Some(time_limit))?;
-        connect(&inner, &SocketAddr::from((Ipv4Addr::LOCALHOST, self.port)))?;
-        Ok(inner.into())
+        let loopbacks: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
+        let mut first_error = None;
+        for (inner, address) in sockets.into_iter().flatten().zip(loopbacks) {
+            set_socket_timeout(&inner, Timeout::Send, Some(time_limit))?;
+            match connect(&inner, &SocketAddr::new(address, self.port)) {
+                Ok(()) => return Ok(inner.into()),
+                Err(rustix::io::Errno::INPROGRESS) => return Err(io::ErrorKind::TimedOut.into()),
+                Err(e) => first_error = first_error.or(Some(e)),
+            }
+        }
+        Err(first_error.map_or_else(|| io::ErrorKind::ConnectionAborted.into(), io::Error::from))
     }
 }

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::pipe::{PipeFlags, pipe_with};
 
-use super::{SandboxConfig, SandboxProcess, mounts};
+use super::{SandboxConfig, SandboxProcess, mounts, slurm_commands};
 use crate::{Sandbox, Task};
 
 /// The maximum number of sandboxes that are prepared in advance. At most `SPARES_PER_KIND` of them have the
@@ -32,6 +32,7 @@ pub(super) struct SpareKind {
     /// The socket of the GPU memory service, if the task has a GPU.
     gpu_memory: Option<PathBuf>,
     protects_procfs: bool,
+    has_slurm_commands: bool,
 }
 
 impl SpareKind {
@@ -43,6 +44,7 @@ impl SpareKind {
         let Task { uid, cpu_milli, mem_bytes, pids, .. } = *task;
         let is_plain = task.image.is_none()
             && task.service.is_none()
+            && task.empty_dirs.is_empty()
             && task.local_ranks.is_empty()
             && task.gpus.iter().all(|gpu| gpu.render_node().is_none());
         let is_common =
@@ -51,7 +53,16 @@ impl SpareKind {
         is_common.then(|| {
             let (covered, gpu_memory) = (mounts::covered(), gpu_memory());
             let protects_procfs = mounts::needs_procfs_protection(task);
-            Self { uid, cpu_milli, mem_bytes, pids, covered, gpu_memory, protects_procfs }
+            Self {
+                uid,
+                cpu_milli,
+                mem_bytes,
+                pids,
+                covered,
+                gpu_memory,
+                protects_procfs,
+                has_slurm_commands: slurm_commands::is_needed(task),
+            }
         })
     }
 }

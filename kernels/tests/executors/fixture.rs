@@ -108,6 +108,7 @@ impl ExecutorFixture {
             image: None,
             hosts: Vec::new(),
             service: None,
+            empty_dirs: Vec::new(),
             gpu_share: None,
             devices: Vec::new(),
             local_ranks: Vec::new(),

@@ -69,3 +69,45 @@ fn an_image_is_the_root_of_a_jobs_files() {
     );
     daemon.stop();
 }
+
+#[test]
+fn image_jobs_get_steps_volumes_and_pod_fields() {
+    let mut daemon = Daemon::start();
+    let jobs = JobsDir::of(&daemon);
+    let build =
+        IMAGE.replace("/bin/cat /bin/ls", "/bin/cat /bin/bash") + "; mkdir images; mv root images/app";
+    assert!(sh(&build, &daemon.mem()).status.success());
+    let submit = |uid, text: &str| {
+        sh_as(uid, &format!("cat > job <<'JOB'\n{text}\nJOB\n"), &jobs.dir).status.success()
+    };
+    let output = || {
+        assert_eq!(jobs.wait("job"), "0\n", "{}{}", jobs.read("job", "why"), jobs.read("job", "stderr"));
+        jobs.read("job", "stdout")
+    };
+    assert!(submit(
+        4321,
+        "#!/bin/sh\n#SBATCH -n1\n#KOS --image=/kos/mem/images/app\nsrun -l cat /data/where"
+    ));
+    assert_eq!(output(), "0: inside\n");
+    let manifest = "apiVersion: batch/v1
+kind: Job
+metadata: {name: train, namespace: lab}
+spec:
+  backoffLimit: 0
+  template:
+    spec:
+      securityContext: {runAsNonRoot: true, runAsUser: 4321}
+      volumes: [{name: a, emptyDir: {}}, {name: b, emptyDir: {medium: Memory, sizeLimit: 4Ki}}]
+      containers:
+      - image: app
+        workingDir: /data/new
+        volumeMounts: [{name: a, mountPath: /data/new}, {name: b, mountPath: /dev/shm}]
+        env:
+        - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+        - {name: SPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+        command: [sh, -c, 'echo $POD $SPACE > f; cat f ../where; cat /bin/sh > /dev/shm/f || echo full']";
+    assert!(!submit(0, manifest) && jobs.why_rejected("job").contains("runAsUser, runAsNonRoot"));
+    assert!(submit(4321, manifest));
+    assert_eq!(output(), "train-0 lab\ninside\nfull\n");
+    daemon.stop();
+}

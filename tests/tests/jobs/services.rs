@@ -201,3 +201,77 @@ fn old_instances_free_resources_and_return_if_update_is_cancelled() {
     await_instances(&address, &["a-0-2", "a-1-2"]);
     daemon.stop();
 }
+
+#[test]
+fn public_address_needs_permission_and_limits_are_configurable() {
+    let mut daemon = Daemon::start();
+    let jobs = JobsDir::of(&daemon);
+    // Reserve a port on one loopback address, and give the service the same port on another.
+    let reserved = std::net::TcpListener::bind("127.0.0.1:0").expect("bind");
+    let port = reserved.local_addr().expect("address").port();
+    let (public, policy) = (format!("127.0.0.2:{port}"), daemon.mount().join("sched/policy"));
+    let refusal = || {
+        let submit = format!("printf '#!/bin/sh\\n#KOS --port=1 --listen={public}\\n' | cp /dev/stdin other");
+        assert!(!sh_as(USER, &submit, &jobs.dir).status.success());
+        jobs.why_rejected("other")
+    };
+    assert!(refusal().contains("listen_ports"));
+    fs::write(&policy, format!("listen_ports = [{port}]")).expect("policy");
+    fs::write(daemon.mem().join("sick-a"), "").expect("write");
+    let old = submit_version(&jobs, USER, "a", &format!("--listen={public} --drain=1s"));
+    assert!(refusal().contains("is used by job"));
+    await_why(
+        &jobs,
+        &old,
+        "health check of replica 0: localhost:8000: the answer begins with \"HTTP/1.0 503\"",
+    );
+    fs::remove_file(daemon.mem().join("sick-a")).expect("remove");
+    let mut open = connect(&public).expect("connects");
+    open.write_all(b"who\n").and_then(|()| open.read_exact(&mut [0; 5])).expect("an answer");
+    submit_version(&jobs, USER, "b", &format!("--listen={public}"));
+    assert_eq!(jobs.wait(&old), "143\n", "the open connection delays the update only for the drain time");
+    assert_eq!(responding_instance(&public), "b-0-1");
+    fs::write(&policy, "listen_ports = []").expect("policy");
+    wait_for("the port to close", || connect(&public).is_err());
+    fs::write(jobs.dir.join("slow"), "command = 'sleep 600'\nport = 1\nstartup = '1s'").expect("submit");
+    wait_for("the startup limit", || jobs.read("slow", "tasks").contains("within its startup time"));
+    daemon.stop();
+}
+
+#[test]
+fn busy_server_on_ipv6_loopback_stays_healthy_until_its_timeout() {
+    let mut daemon = Daemon::start();
+    let jobs = JobsDir::of(&daemon);
+    let has_ipv6 = std::net::TcpListener::bind("[::1]:0").is_ok();
+    let bind = if has_ipv6 { "('::1', 80), family=socket.AF_INET6" } else { "('127.0.0.1', 80)" };
+    // The server handles one connection at a time, so a silent client keeps it busy.
+    let program = format!(
+        "import socket\nserver = socket.create_server({bind})\nwhile True:\n  \
+        with server.accept()[0] as client: client.recv(999); client.send(b'HTTP/1.0 200')\n"
+    );
+    let clients = [("default", ""), ("strict", "--health_timeout=1s")].map(|(name, options)| {
+        let script = format!("#!/usr/bin/python3 -S\n#KOS --port=80 --health=/ {options}\n{program}");
+        fs::write(jobs.dir.join(name), script).expect("submit");
+        await_why(&jobs, name, "1 of 1 replicas are healthy");
+        connect(&jobs.read(name, "address")).expect("connects")
+    });
+    wait_for("the health timeout", || jobs.read("strict", "tasks").contains("no answer within 1 s"));
+    await_why(&jobs, "default", "1 of 1 replicas are healthy\nhealth check of replica 0: no answer yet");
+    assert_eq!(final_request(&clients[0], "done"), "HTTP/1.0 200");
+    daemon.stop();
+}
+
+#[test]
+fn replicas_spread_out_when_a_node_becomes_available() {
+    let mut daemon = Daemon::with_agents(2);
+    let jobs = JobsDir::of(&daemon);
+    fs::write(jobs.dir.join("blocker"), "#!/bin/sh\nsleep 600\n").expect("submit");
+    await_why(&jobs, "blocker", "it runs on");
+    let job = submit_version(&jobs, USER, "a", "--copies=2 --apart=blocker");
+    await_why(&jobs, &job, "2 of 2 replicas are healthy");
+    assert_eq!(jobs.read(&job, "nodes").lines().count(), 1);
+    fs::write(jobs.by_name("blocker").join("ctl"), "kill").expect("ctl");
+    wait_for("a replica on each node", || jobs.read(&job, "nodes").lines().count() == 2);
+    await_instances(&jobs.read(&job, "address"), &["a-0-1", "a-1-2"]);
+    daemon.stop();
+}

@@ -280,6 +280,7 @@ fn name_selects_the_callers_own_job_first() {
     assert!(sh_as(4321, "printf '#!/bin/sh\\nsleep 600\\n' > prep", &jobs.dir).status.success());
     wait_for("the other user's job", || jobs.status("prep", "state") == "\"running\"");
     assert_eq!(kos(&jobs, Path::new("/"), &[], &["logs", "prep"]).stdout, b"own\n");
+    assert!(kos(&jobs, Path::new("/"), &[], &["path", "prep"]).stdout.ends_with(b"/jobs/1\n"));
     let cancelled = combined_output(&kos(&jobs, Path::new("/"), &[], &["cancel", "prep"]));
     assert!(cancelled.contains("job 1 has already finished"), "{cancelled}");
     daemon.stop();

@@ -31,7 +31,7 @@ fn background_steps_share_out_nodes_and_wait_for_cores() {
     let script = r#"#!/bin/sh
 #SBATCH --nodes=2
 for sample in a b c; do
-    srun -n1 -o %J.log sh -c 'echo $SLURM_STEP_ID; touch on-$KOS_TASK; until [ -e go ]; do sleep 0.1; done' &
+    srun -n1 -o %J.log sh -c 'echo $SLURM_STEPID; touch on-$KOS_TASK; until [ -e go ]; do sleep 0.1; done' &
 done
 until [ -e on-0 ] && [ -e on-1 ]; do sleep 0.1; done
 srun -n1 --immediate=0 true || echo busy
@@ -69,7 +69,7 @@ fn commands_outside_a_job_create_one() {
     let mut daemon = Daemon::with_agents(2);
     let script = r#"echo in | word=w srun sh -c 'echo $SLURM_JOB_ID $word $(cat) ${PWD##*/}; exit 3'; echo $?
 salloc -N2 sh -c 'srun -l printenv SLURM_JOB_ID | sort'
-echo 'echo $KOS_MEM; srun printenv SLURM_STEP_ID' | SHELL=/bin/sh kos shell --mem=1G
+echo 'echo $KOS_MEM; srun printenv SLURM_STEPID' | SHELL=/bin/sh kos shell --mem=1G
 srun --immediate -C nowhere true; echo $?
 srun sh -c 'scancel $SLURM_JOB_ID; sleep 600' || echo ended
 sacct -nP -o State
@@ -107,5 +107,25 @@ fn interactive_job_ends_when_its_command_is_killed() {
     );
     assert_eq!(jobs.wait("srun"), "1\n");
     assert!(jobs.read("srun", "stderr").contains("is gone"));
+    daemon.stop();
+}
+
+#[test]
+fn job_waits_for_its_start_time_and_can_be_updated() {
+    let mut daemon = Daemon::start();
+    let script = r#"sbatch -Q --begin=2099-01-01 --time=5 --wrap 'touch ready; sleep 600'
+until grep 2099 ../jobs/1/why; do sleep 0.1; done
+scontrol update JobId=1 JobName=new TimeLimit=20
+scontrol update JobId=1 JobName=lost TimeLimit=x || squeue -ho '%j %r %l'
+scontrol update JobId=1 StartTime=now
+until [ -e ready ]; do sleep 0.1; done
+scontrol update JobId=1 TimeLimit=30 2>&1 | grep -o 'cannot get more time'
+scontrol update JobId=1 TimeLimit=0:01; kos wait 1; sacct -nPo State
+"#;
+    let waits = "it begins after 2099-01-01T00:00:00Z, as requested";
+    assert_eq!(
+        login(&daemon, script),
+        format!("{waits}\nnew BeginTime 00:20:00\ncannot get more time\nTIMEOUT\n")
+    );
     daemon.stop();
 }

@@ -9,8 +9,8 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     (
         "Run jobs",
         &[
-            "submit", "shell", "ps", "logs", "wait", "cancel", "suspend", "resume", "rm", "usage", "kernels",
-            "sched",
+            "submit", "shell", "ps", "logs", "path", "wait", "cancel", "suspend", "resume", "rm", "usage",
+            "kernels", "sched",
         ],
     ),
     ("Web console and integrations", &["login", "logout", "serve", "slurm", "csi"]),
@@ -92,6 +92,7 @@ pub(super) const EXAMPLES: &[(&str, &str, &str)] = &[
     ("logs", "Print the last 20 lines of stderr of the job named `train`", "kos logs --err -n 20 train"),
     ("logs", "Follow stdout and stderr of all ranks, labelled by rank", "kos logs -f --merge --label 12"),
     ("shell", "Open a shell with one GPU", "kos shell --gpus=1"),
+("path", "Print the directory of your job named `web`", "kos path web"),
 ("wait", "Wait for two jobs", "kos wait 12 13"),
     ("cancel", "Cancel job 12", "kos cancel 12"),
     ("cancel", "Cancel all of your jobs", "kos cancel --all"),

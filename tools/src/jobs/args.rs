@@ -29,6 +29,11 @@ pub(crate) enum Command {
     Ps(Ps),
     /// Print the output of a job
     Logs(Logs),
+    /// Print the directories of jobs
+    ///
+    /// A name means your own job, if you have one of that name. The links in /kos/jobs/by-name, in contrast, lead to
+    /// the newest job of any user.
+    Path(Jobs),
     /// Wait for jobs to finish
     ///
     /// If you press Ctrl-C, the command exits and the jobs keep running.

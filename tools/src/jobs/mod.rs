@@ -27,7 +27,7 @@ pub(crate) mod wait;
 
 pub(crate) use args::{Command, MountSelector};
 
-use crate::cli::{Exit, Failure, Outcome, print_error};
+use crate::cli::{Exit, Failure, Outcome, print_error, print_line};
 use crate::node::up;
 pub(crate) use kos_view::status;
 use rustix::process::geteuid;
@@ -47,6 +47,7 @@ pub(crate) fn run(command: &Command) -> Outcome {
         Command::Submit(args) => submit::run(args),
         Command::Ps(args) => ps::run(args),
         Command::Logs(args) => logs::run(args),
+        Command::Path(args) => print_paths(args),
         Command::Wait(args) => wait::run(args),
         Command::Cancel(args) if args.all => cancel_all(&args.place),
         Command::Cancel(args) => send_command(&args.place, &args.jobs, CANCEL),
@@ -56,6 +57,14 @@ pub(crate) fn run(command: &Command) -> Outcome {
         Command::Usage(args) => usage::run(args),
         Command::Kernels(place) => kernels(place),
     }
+}
+
+fn print_paths(args: &args::Jobs) -> Outcome {
+    let tree = JobsDir::open(&args.place)?;
+    Ok(for_each_job(args.jobs.iter().map(|name| find::find(&tree, name)), |job| {
+        print_line(job.dir.display());
+        Ok(())
+    }))
 }
 
 /// Lists the available compute kernels, which are functions that kosfs can run directly on files. The

@@ -251,6 +251,26 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
                 help: "Number of service replicas, up to 64 [default: 1]",
             },
             JobOption {
+                key: "listen",
+                value: "ADDRESS",
+                help: "Public address of the service, such as 0.0.0.0:8000. Root must allow its port",
+            },
+            JobOption {
+                key: "drain",
+                value: "TIME",
+                help: "How long a replaced replica may keep its open connections [default: 5m]",
+            },
+            JobOption {
+                key: "health_timeout",
+                value: "TIME",
+                help: "How long a replica may take to answer a health check [default: 5m]",
+            },
+            JobOption {
+                key: "startup",
+                value: "TIME",
+                help: "How long a new replica has to pass its first health check [default: 30m]",
+            },
+            JobOption {
                 key: "actor",
                 value: "PATH",
                 help: "Run the job as an actor, a program that handles messages and keeps its state in this \

@@ -4,6 +4,7 @@ use super::args::MountSelector;
 use super::status::StatusFields;
 use crate::cli::{Failure, Outcome};
 use kos_core::job::spec::{self, Spec};
+use rustix::io::Errno;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -79,7 +80,20 @@ impl JobHandle {
     pub(crate) fn spec(&self) -> Outcome<Spec> {
         let path = self.dir.join("spec");
         let text = fs::read(&path).map_err(|e| Failure::io("read", &path, &e))?;
-        spec::parse(&text).map_err(|e| Failure::new(format!("{}: {e}", path.display())))
+        let update = self.stored_update()?;
+        let spec = spec::parse(&text)
+            .and_then(|mut spec| spec::apply_update(&mut spec, update.as_bytes()).map(|()| spec));
+        spec.map_err(|e| Failure::new(format!("{}: {e}", path.display())))
+    }
+
+    /// Returns the changes that `scontrol update` has made to the job, one on each line.
+    pub(crate) fn stored_update(&self) -> Outcome<String> {
+        let mut value = vec![0; kos_types::limits::XATTR_VALUE_BYTES_MAX];
+        match rustix::fs::getxattr(&self.dir, spec::UPDATE_ATTRIBUTE, &mut value[..]) {
+            Ok(len) => Ok(String::from_utf8_lossy(&value[..len]).into_owned()),
+            Err(Errno::NODATA | Errno::NOTSUP) => Ok(String::new()),
+            Err(e) => Err(Failure::io("read the attributes of", &self.dir, &e.into())),
+        }
     }
 
     /// Blocks until the job has finished.

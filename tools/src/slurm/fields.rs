@@ -147,6 +147,7 @@ impl<'a> FieldFormatter<'a> {
         let spec = || entry.job.spec(self.tree);
         let text = |key: &str| job.0.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
         let label = |label| entry.job.label(self.tree, label);
+        let begins = || Some(spec().begin?.unix_secs(timestamp(entry, "submitted")?));
         let machines = || spec().ranks.as_ref().map_or(1, |ranks| ranks.count);
         match field {
             Field::Id => entry.id(),
@@ -165,6 +166,9 @@ impl<'a> FieldFormatter<'a> {
             Field::Reason if job.display("state") == "waiting" => "Dependency".to_owned(),
             Field::Reason if job.display("state") == "suspended" && entry.state == SlurmState::Pending => {
                 "JobHeldUser".to_owned()
+            }
+            Field::Reason if entry.state == SlurmState::Pending && begins() > Some(self.now) => {
+                "BeginTime".to_owned()
             }
             Field::Reason => entry.state.reason().to_owned(),
             Field::NodeOrReason if entry.state == SlurmState::Running => self.value(entry, Field::Nodes),

@@ -247,7 +247,7 @@ mod tests {
 
     #[test]
     fn invalid_options_are_refused_with_reason() {
-        assert!(text(SCRIPT, &["--nodelist=x", "x.sh"]).is_err_and(|why| why.contains("nodelist")));
+        assert!(text(SCRIPT, &["--nodelist=x,y", "x.sh"]).is_err_and(|why| why.contains("nodelist")));
         assert!(
             text(SCRIPT, &["-J", "a\nb", "x.sh"]).is_err_and(|why| why.contains("cannot contain a newline"))
         );

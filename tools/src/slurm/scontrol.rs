@@ -1,4 +1,4 @@
-//! `scontrol`: the queries that workflow tools use, and commands that suspend, resume and requeue jobs.
+//! `scontrol`: the queries that workflow tools use, and commands that update, pause and requeue jobs.
 
 use super::entries::{SlurmFilter, find};
 use super::fields::{Field, FieldFormatter};
@@ -6,6 +6,9 @@ use super::hostlist::expand_hostlist;
 use super::{PARTITION, SlurmResult, options, sinfo};
 use crate::cli::{Failure, print_line};
 use crate::jobs::tree::JobsDir;
+use kos_core::job::spec::{Begin, UPDATE_ATTRIBUTE, apply_update};
+use rustix::fs::{XattrFlags, setxattr};
+use rustix::io::Errno;
 
 const OPTIONS: &str =
     "all,a clusters=M details,d future,F help,h hide, oneliner,o quiet,Q uid=u verbose,v version,V";
@@ -34,6 +37,7 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
     let separator = if parsed.has("oneliner") { " " } else { "\n   " };
     let words: Vec<&str> = parsed.positional.iter().map(String::as_str).collect();
     match words[..] {
+        ["update", ref fields @ ..] => update(tree, fields)?,
         ["ping"] => print_line("Slurmctld(primary) is UP"),
         ["show", "config"] => print_line(format_args!("{CONFIG}\nClusterName             = {PARTITION}")),
         ["show", "hostname" | "hostnames"] => {
@@ -102,6 +106,50 @@ fn show_partition(tree: &JobsDir, name: &str, separator: &str) -> SlurmResult {
     );
     print_line(fields.replace(' ', separator));
     Ok(())
+}
+
+/// Changes a job's settings. Each word has the form `Field=value`, and one of the fields is `JobId`.
+fn update(tree: &JobsDir, words: &[&str]) -> SlurmResult {
+    let (mut id, mut lines) = (None, String::new());
+    for word in words {
+        let pair = word.split_once('=').filter(|_| !word.contains('\n'));
+        let (field, value) = pair.ok_or_else(|| format!("error: {word:?}: expected Field=value"))?;
+        match &*field.to_ascii_lowercase() {
+            "jobid" | "job" => id = value.parse().ok(),
+            "nodename" => {
+                return Err("error: use `kos drain` or `kos undrain` to change a node's state".into());
+            }
+            // Store an absolute time, because a relative time would count from the job's submission.
+            "starttime" => {
+                let begin = Begin::parse(value).map_err(|why| format!("error: {field}={why}"))?;
+                lines += &format!(
+                    "{field}={}\n",
+                    kos_types::utc(begin.unix_secs(FieldFormatter::new(tree).now).cast_signed())
+                );
+            }
+            _ => lines += &format!("{word}\n"),
+        }
+    }
+    let id = id
+        .filter(|_| !lines.is_empty())
+        .ok_or("error: usage: scontrol update JobId=NUMBER Field=value...")?;
+    let job = tree.job(id);
+    if job.status()?.has_ended() {
+        return Err(format!("error: job {id} has already finished").into());
+    }
+    // Validate here too, because the mount can return only an error number.
+    apply_update(&mut job.spec()?, lines.as_bytes()).map_err(|e| format!("error: {e}"))?;
+    match setxattr(
+        &job.dir,
+        UPDATE_ATTRIBUTE,
+        (job.stored_update()? + &lines).as_bytes(),
+        XattrFlags::empty(),
+    ) {
+        Err(Errno::PERM) => {
+            Err(format!("error: job {id} has started, so it cannot get more time or a new start time").into())
+        }
+        result => Ok(result.map_err(|e| Failure::io("update", &job.dir, &e.into()))?),
+    }
 }
 
 /// Sends a `ctl` command to a job or to one task of an array.

@@ -66,7 +66,7 @@ pub(super) fn login_shell() -> String {
     std::env::var("SHELL").ok().filter(|shell| !shell.is_empty()).unwrap_or_else(|| DEFAULT_SHELL.to_owned())
 }
 
-/// Runs `command` on the job's first node. The command gets a terminal if this process has one.
+/// Runs `command` on node 0 of the job. The command gets a terminal if this process has one.
 pub(super) fn open(job: &Allocation, command: &[String]) -> SlurmResult<u8> {
     let mode = if io::stdin().is_terminal() && io::stdout().is_terminal() { "--pty" } else { "--unbuffered" };
     let options = ["--interactive", "--ntasks=1", mode, "--"].map(str::to_owned);

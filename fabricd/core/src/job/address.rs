@@ -11,6 +11,7 @@ use core::ops::RangeInclusive;
 use kos_types::{Error, Job, JobId, Kind, Result};
 
 use super::read;
+use super::spec::Spec;
 use crate::record::RecordReader;
 use crate::txn::Txn;
 use crate::{MetadataRead, keys};
@@ -74,6 +75,27 @@ pub(super) fn assign_port<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job) -> R
     let port = inherited.or_else(|| free.next()).ok_or_else(full)?;
     txn.tables.put(keys::job_port(job.id), u32::from(port).to_le_bytes().into());
     Ok(port)
+}
+
+/// Checks that root has allowed the port in a service's `listen` key, and that no other service uses it.
+pub(super) fn check_listen<T: MetadataRead>(tables: &T, job: &Job, spec: &Spec) -> Result<()> {
+    let public_port = |spec: &Spec| Some(spec.service.as_ref()?.listen?.port());
+    let Some(port) = public_port(spec) else { return Ok(()) };
+    let refused = |why: &str| Err(Error::new(Kind::Invalid, format!("listen: port {port} {why}")));
+    if !read::policy(tables)?.listen_ports.contains(&port) {
+        return refused("is not allowed; ask root to add it to listen_ports in sched/policy");
+    }
+    for (id, _) in all(tables)? {
+        if !is_active(tables, id)? {
+            continue;
+        }
+        let other = read::job(tables, id)?;
+        let is_same_service = other.file_name == job.file_name && other.submitter.uid == job.submitter.uid;
+        if !is_same_service && read::spec(tables, &other).is_ok_and(|spec| public_port(&spec) == Some(port)) {
+            return refused(&format!("is used by job {}; choose another port", id.0));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the job that replaces the given service job, if there is one. If several newer versions are

@@ -34,6 +34,7 @@ pub mod spec;
 mod state;
 mod submit;
 mod tree;
+pub(crate) mod update;
 
 use kos_types::{JobId, JobOp, Reply, Result};
 
@@ -47,7 +48,8 @@ pub use inputs::{InputFinder, NAMES_MAX, SealedInputs, describe_cached_share};
 pub use job_limits::exceeded_limit;
 pub(crate) use read::skip_job_ids;
 pub use read::{
-    active, all, is_public, job, newest_public, of_dir, policy, spec as spec_of, task, tasks, text,
+    active, all, is_public, job, newest_public, of_dir, policy, spec as spec_of, stored_update, task, tasks,
+    text,
 };
 pub(crate) use record::{decode, encode};
 pub(crate) use remove::rmdir;

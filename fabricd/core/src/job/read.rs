@@ -49,8 +49,20 @@ pub fn text<T: MetadataRead>(tables: &T, id: JobId) -> Result<Vec<u8>> {
 /// `NotFound` if the job does not exist. `Invalid` if a different kosfs version accepted the specification
 /// and this version cannot parse it.
 pub fn spec<T: MetadataRead>(tables: &T, job: &Job) -> Result<Spec> {
-    let spec = spec::parse(&text(tables, job.id)?)?;
+    let mut spec = spec::parse(&text(tables, job.id)?)?;
+    spec::apply_update(&mut spec, &stored_update(tables, job)?.unwrap_or_default())?;
     Ok(spec::split_across_machines(&spec, job.tasks.total).unwrap_or(spec))
+}
+
+/// Returns the changes that were made to a job's settings after its submission.
+///
+/// # Errors
+/// `Io` if the metadata cannot be read.
+pub fn stored_update<T: MetadataRead>(tables: &T, job: &Job) -> Result<Option<Vec<u8>>> {
+    match read::xattr(tables, job.dir, spec::UPDATE_ATTRIBUTE) {
+        Err(e) if matches!(e.kind(), Kind::NoAttr | Kind::NotFound) => Ok(None),
+        value => value.map(Some),
+    }
 }
 
 /// Returns a task's record. A record exists only if the task is running, is waiting for a retry, has failed

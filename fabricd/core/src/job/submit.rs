@@ -138,6 +138,8 @@ fn apply_spec<T: MetadataRead>(
     job.pause |= spec.slurm.as_ref().is_some_and(|slurm| slurm.is_held);
     dependencies::register(txn, job, spec)?;
     admission::check_type(txn, spec)?;
+    address::check_listen(&txn.tables, job, spec)?;
+    spec.kubernetes.as_ref().map_or(Ok(()), |options| options.identity.check(&job.submitter))?;
     image::check(&txn.tables, spec, &job.submitter)?;
     environment::store(txn, job.id, spec, env)?;
     accounting::store_task_resources(txn, job.id, spec);

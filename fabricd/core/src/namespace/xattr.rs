@@ -6,6 +6,8 @@ use kos_types::{Error, Ino, Kind, Result, XattrMode, limits};
 
 use super::flags;
 use crate::acl::{self, Acl};
+use crate::job::spec::UPDATE_ATTRIBUTE;
+use crate::job::update::update;
 use crate::txn::Txn;
 use crate::{MetadataRead, attributes, keys, policy, quota, read};
 
@@ -25,7 +27,11 @@ pub(crate) fn set_xattr<T: MetadataRead>(
     if name == FLAGS {
         return flags::set(txn, ino, value);
     }
-    attributes::check(name, value)?;
+    if name == UPDATE_ATTRIBUTE {
+        update(txn, ino, value)?;
+    } else {
+        attributes::check(name, value)?;
+    }
     if name == policy::TYPE {
         policy::preset(&txn.tables, value)?;
     }
@@ -74,6 +80,9 @@ pub(crate) fn set_xattr<T: MetadataRead>(
 }
 
 pub(crate) fn remove_xattr<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, name: &[u8]) -> Result<()> {
+    if name == UPDATE_ATTRIBUTE {
+        update(txn, ino, &[])?;
+    }
     read::xattr(&txn.tables, ino, name)?;
     quota::set(txn, ino, name, None)?;
     txn.tables.delete(keys::xattr(ino, name));

@@ -69,17 +69,20 @@ impl Display for Millis {
     }
 }
 
-/// Parses a UTC timestamp such as `2026-12-24T08:00:00Z` into Unix milliseconds.
+/// Parses a timestamp such as `2026-12-24T08:00:00Z` or `2026-12-24T09:00:00+01:00` into Unix milliseconds.
 pub(crate) fn timestamp(key: &str, value: &DeValue<'_>) -> ParseResult<u64> {
-    let utc = value.as_datetime().filter(|moment| moment.to_string().ends_with('Z'));
-    let moment = utc.and_then(|moment| {
+    let moment = value.as_datetime().and_then(|moment| {
+        // The offset prints as `Z`, `+HH:MM` or `-HH:MM`. Without the colon, it is a decimal number.
+        let offset: i64 = moment.offset?.to_string().replace('Z', "0").replace(':', "").parse().ok()?;
         let (date, time) = (moment.date?, moment.time?);
         let (year, month, day) = (date.year.into(), date.month.into(), date.day.into());
         let second = time.second.unwrap_or(0).into();
         let secs = utc_secs([year, month, day, time.hour.into(), time.minute.into(), second]);
-        u64::try_from(secs * 1000).ok()
+        u64::try_from((secs - offset / 100 * 3600 - offset % 100 * 60) * 1000).ok()
     });
-    moment.ok_or_else(|| format!("{key}: expected a time in UTC, such as 2026-12-24T08:00:00Z"))
+    moment.ok_or_else(|| {
+        format!("{key}: expected a time in UTC or with an offset, such as 2026-12-24T08:00:00Z")
+    })
 }
 
 /// Displays Unix milliseconds in the format that [`timestamp`] parses.
@@ -88,5 +91,19 @@ pub(crate) struct UtcTimestamp(pub(crate) u64);
 impl Display for UtcTimestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}Z", utc((self.0 / 1000) as i64))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timestamp_needs_an_offset_and_applies_it() {
+        let at = |time| {
+            timestamp("from", DeValue::parse(&format!("1970-01-01T{time}")).expect("TOML").get_ref()).ok()
+        };
+        assert_eq!(["01:00:00Z", "06:30:00+05:30", "00:30:00-00:30"].map(at), [Some(3_600_000); 3]);
+        assert_eq!(at("01:00:00"), None);
     }
 }

@@ -49,7 +49,7 @@ fn default_schedule_keeps_two_daily_snapshots() {
 #[test]
 fn each_rule_keeps_the_newest_of_its_periods() {
     let mut fs = Fs::new();
-    rules(&mut fs, "hourly 3\n\ndaily 2\nweekly 2\n").expect("rules");
+    rules(&mut fs, "# Recent work\nhourly 3 # at least\n\ndaily 2\nweekly 2\n").expect("rules");
     take(&mut fs, "auto-2026-12-28-0000");
     for hour in 0..(9 * 24 + 5) {
         assert!(take_if_due(&mut fs, MONDAY + hour * HOUR));

@@ -334,6 +334,7 @@ fn work(args: Args) -> Result<()> {
         has_images,
         has_ranks,
         has_services,
+        features: fabricd::agent_protocol::FEATURES.map(str::to_owned).into(),
         measures: true,
         devices: None,
         shared_gpus: Vec::new(),
@@ -341,7 +342,7 @@ fn work(args: Args) -> Result<()> {
         running,
     };
     let changes = events.clone();
-    let services = ServiceProxy::new(move || drop(changes.send(AgentEvent::ServicesChanged)));
+    let services = ServiceProxy::new(move || drop(changes.send(AgentEvent::ServicesChanged)))?;
     let (disconnected_since, renewed, until) = (Some(Instant::now()), Instant::now(), Duration::ZERO);
     let attempts = BTreeMap::new();
     let mut agent = Agent {
@@ -713,6 +714,7 @@ impl Agent {
                 self.services.set_routes(routes);
                 self.services.update_listeners(|| self.daemon.is_standalone());
             }
+            LeaderMessage::Listen(addresses) => self.services.set_public_addresses(addresses),
             LeaderMessage::Measure => self.link.iter_mut().for_each(|link| link.wants_usage = true),
             // The event loop handles this message by exiting.
             LeaderMessage::Leave => {}

@@ -51,7 +51,10 @@ fn order(text: &str, separator: char, titles: &[CsvRow], first: usize) -> Result
     for CsvRow { line, cells } in titles {
         let found = order_from_header(cells.iter().map(String::as_str));
         let is_heading = cells.iter().filter(|cell| !cell.is_empty()).count() >= NEEDED;
-        if !is_heading || !is_other(&found) {
+        // The header may name further columns, such as a comment. They are skipped.
+        let has_extra = is_complete(&found)
+            && cells.iter().filter(|cell| !cell.is_empty()).count() > found.iter().flatten().count();
+        if !is_heading || !(is_other(&found) || has_extra) {
             continue;
         }
         if !is_complete(&found) {
@@ -81,10 +84,12 @@ impl Workload {
         let first = rows.iter().position(|row| row.numeric_cells() > 0).ok_or("the file contains no jobs")?;
         let (titles, rows) = rows.split_at(first);
         let order = order(text, separator, titles, rows[0].line)?;
+        let width = titles.iter().map(|row| row.cells.len()).fold(COLUMNS.len(), usize::max);
         let mut tasks = 0;
         // A spreadsheet may have put a comment into quotes.
         for CsvRow { line, cells } in rows.iter().filter(|row| !row.cells[0].starts_with('#')) {
-            let load = workload.load(cells, &order, cpus).map_err(|why| format!("line {line}: {why}"))?;
+            let load =
+                workload.load(cells, &order, width, cpus).map_err(|why| format!("line {line}: {why}"))?;
             tasks += load.tasks;
             if tasks > TASKS_MAX {
                 return Err(format!("line {line}: more than {TASKS_MAX} tasks"));
@@ -94,12 +99,18 @@ impl Workload {
         Ok(workload)
     }
 
-    fn load(&mut self, cells: &[String], order: &ColumnOrder, cpus_max: u32) -> Result<SimJob, String> {
+    fn load(
+        &mut self,
+        cells: &[String],
+        order: &ColumnOrder,
+        width: usize,
+        cpus_max: u32,
+    ) -> Result<SimJob, String> {
         if order[..NEEDED].iter().any(|at| at.is_none_or(|at| at >= cells.len())) {
             return Err(format!("too few fields: expected {LINE}"));
         }
         let fields = cells.iter().rposition(|cell| !cell.is_empty()).map_or(0, |last| last + 1);
-        if fields > COLUMNS.len() && order.iter().enumerate().all(|(usual, at)| *at == Some(usual)) {
+        if fields > width && order.iter().enumerate().all(|(usual, at)| *at == Some(usual)) {
             return Err(format!("too many fields ({fields}): the last two columns are tasks and limit"));
         }
         let cell = |column: &str| {
@@ -207,6 +218,10 @@ mod tests {
              train,ann,5,2,1.5,0,,150\n\"a, b\",ann,5,1,90,2,3\n",
         ] {
             assert_eq!(describe(text), wanted, "{text}");
+        }
+        for (header, cells) in [("note", "x"), ("tasks,limit,note", "1,,x")] {
+            let text = format!("submit,run,cpus,priority,owner,name,{header}\n0,1,1,1,a,b,{cells}");
+            assert_eq!(describe(&text), describe("0,1,1,1,a,b"));
         }
     }
 }

@@ -16,6 +16,7 @@ pub(super) const AMD_GPU_LIST: &str = "ROCR_VISIBLE_DEVICES";
 pub(crate) fn exported(items: &[&str], is_external: bool) -> Environment {
     let is_all = items.is_empty() || items.iter().any(|item| item.eq_ignore_ascii_case("ALL"));
     let is_wanted = |name: &str| match is_external {
+        _ if name == "SLURM_STEP_ID" => false,
         _ if items.contains(&name) => true,
         true => is_all && is_exportable(name),
         false => is_all || is_job_variable(name) || GPU_LISTS.contains(&name),
@@ -70,7 +71,7 @@ pub(crate) fn node_variables(
     set("SLURM_JOB_ID SLURM_JOBID", &job.slurm_id());
     set("SLURM_NODELIST SLURM_JOB_NODELIST", &job.hosts.join(","));
     set("SLURM_JOB_NUM_NODES", &job.hosts.len());
-    set("SLURM_STEP_ID SLURM_STEPID", &step.id);
+    set("SLURM_STEPID", &step.id);
     set("SLURM_STEP_NODELIST", &hosts.join(","));
     set("SLURM_STEP_NUM_NODES", &hosts.len());
     set("SLURM_STEP_NUM_TASKS", &plan.tasks);
@@ -91,9 +92,10 @@ pub(crate) fn node_variables(
     if plan.request.gpus.is_some() {
         set("SLURM_GPUS_ON_NODE", &share.gpus.len());
     }
-    if plan.tasks == 1 && env::var_os("OMPI_MCA_schizo").is_none() {
-        // Let a single Open MPI process start. It would otherwise abort, because `srun` offers no PMI service.
-        set("OMPI_MCA_schizo", &"^slurm");
+    // Open MPI aborts if it finds this variable, because it then expects `srun` to connect its processes. That
+    // is better than running several unconnected copies, but a single process must be able to start.
+    if plan.tasks > 1 {
+        set("SLURM_STEP_ID", &step.id);
     }
     if job.hosts.len() > 1 {
         set("WORLD_SIZE", &plan.tasks);

@@ -22,7 +22,7 @@ pub(crate) struct StepRequest {
     pub(crate) gpus: Option<GpuRequest>,
     pub(crate) required: Vec<String>,
     pub(crate) excluded: Vec<String>,
-    /// The index of the first node that the step may use.
+    /// The lowest index of a node that the step may use.
     pub(crate) first_node: usize,
     pub(crate) overcommits: bool,
     pub(crate) takes_whole_nodes: bool,

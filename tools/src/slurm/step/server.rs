@@ -51,7 +51,7 @@ pub(crate) fn run(job: &Allocation) -> io::Result<u8> {
     let node = job.local_node.unwrap_or(0);
     let requests = job.ledger.requests_dir(node);
     create_private_dir(&requests)?;
-    // The first node runs a server only in an interactive job, which has no batch script.
+    // Node 0 runs a server only in an interactive job, which has no batch script.
     let mut owner = (node == 0).then(|| LockWatch::new(job.job.dir.join(OWNER)));
     if owner.is_some() {
         job.publish()?;
@@ -79,7 +79,7 @@ pub(crate) fn run(job: &Allocation) -> io::Result<u8> {
             }
         } else if checked.elapsed() >= CHECK_PERIOD {
             checked = Instant::now();
-            // The job's `tasks` file lists the first node's task until that task has succeeded.
+            // The job's `tasks` file lists the task of node 0 until that task has succeeded.
             if job.job.read("tasks").is_ok_and(|tasks| !tasks.is_empty() && !tasks.contains("\n0\t")) {
                 return Ok(0);
             }

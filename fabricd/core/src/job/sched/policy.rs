@@ -32,6 +32,8 @@ pub struct SchedulingPolicy {
     /// How long a waiting gang may keep nodes reserved before other tasks get to use them. A gang is a job
     /// whose tasks must start together.
     pub gang_timeout_ms: u64,
+    /// The ports that services may open with their `listen` key.
+    pub listen_ports: Vec<u16>,
     /// Cores reserved for particular users.
     pub reservations: Vec<CpuReservation>,
     /// Limits on concurrent resource use. They come from a separate file, not from the policy's text.
@@ -60,6 +62,7 @@ impl Default for SchedulingPolicy {
             placement: PlacementStrategy::Spread,
             backfill: true,
             gang_timeout_ms: 300_000,
+            listen_ports: Vec::new(),
             reservations: Vec::new(),
             quotas: Arc::default(),
         }
@@ -67,7 +70,7 @@ impl Default for SchedulingPolicy {
 }
 
 const ORDERS: &str = "fifo, round-robin, priority, mlfq, fair, gang";
-const KEYS: &str = "policy, placement, backfill, gang_timeout, reservation; for round-robin quantum; for mlfq levels, \
+const KEYS: &str = "policy, placement, backfill, gang_timeout, listen_ports, reservation; for round-robin quantum; for mlfq levels, \
      quantum, boost, aging; for priority preemptive, aging; for fair half_life, shares";
 
 impl QueueOrder {
@@ -134,6 +137,11 @@ fn set(policy: &mut SchedulingPolicy, key: &str, value: &DeValue<'_>) -> ParseRe
         }
         ("backfill", _) => policy.backfill = boolean(key, value)?,
         ("gang_timeout", _) => policy.gang_timeout_ms = millis(key, value, 1)?,
+        ("listen_ports", _) => {
+            let ports = value.as_array().ok_or("listen_ports: expected a list, such as [8000, 8443]")?;
+            let ports = ports.iter().map(|port| Ok(number(key, port.get_ref(), 1..=u16::MAX.into())? as u16));
+            policy.listen_ports = ports.collect::<ParseResult<_>>()?;
+        }
         ("reservation", _) => {
             let tables =
                 value.as_array().ok_or("reservation: start each reservation with a [[reservation]] line")?;
@@ -190,6 +198,9 @@ impl fmt::Display for SchedulingPolicy {
         }
         writeln!(f, "placement = \"{placement}\"\nbackfill = {}", self.backfill)?;
         writeln!(f, "gang_timeout = {}", Millis(self.gang_timeout_ms))?;
+        if !self.listen_ports.is_empty() {
+            writeln!(f, "listen_ports = {:?}", self.listen_ports)?;
+        }
         // TOML requires tables to come after all top-level keys.
         if let QueueOrder::Fair(FairShare { shares, .. }) = &self.order
             && !shares.is_empty()

@@ -2,6 +2,10 @@
 
 use alloc::format;
 use alloc::string::String;
+use alloc::vec::Vec;
+
+/// The most errors that are reported for one script or table.
+pub(super) const ERRORS_MAX: usize = 20;
 
 /// An error in a job file, with its line number.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,6 +20,8 @@ pub(super) fn spec_error(line: usize, why: impl core::fmt::Display) -> SpecError
 
 /// Combines errors into one, with a line of text for each. Returns `Ok` if there are none.
 pub(super) fn combine(all: impl IntoIterator<Item = SpecError>) -> Result<(), SpecError> {
+    let mut all: Vec<_> = all.into_iter().take(ERRORS_MAX).collect();
+    all.sort_by_key(|error| error.line);
     let mut all = all.into_iter();
     let Some(first) = all.next() else { return Ok(()) };
     Err(all.fold(first, |first, SpecError { line, why }| SpecError {

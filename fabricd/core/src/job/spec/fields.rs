@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 use kos_types::Sandbox;
 
 use super::array::Array;
+use super::begin::Begin;
 use super::kernel::Kernel;
 use super::kubernetes::Kubernetes;
 use super::ranks::Ranks;
@@ -41,6 +42,8 @@ pub struct Spec {
     pub env: Vec<(String, String)>,
     /// The limit on each task's run time.
     pub time_secs: Option<u64>,
+    /// The earliest time at which the job may start.
+    pub begin: Option<Begin>,
     /// The maximum number of CPU cores for each task. If unset, the scheduler allocates one core to each
     /// task, but the task may also use idle cores.
     pub cpus: Option<u32>,

@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use kos_types::{Sandbox, limits};
 
 use super::array::{self, Array};
-use super::error::{SpecError, spec_error};
+use super::error::{SpecError, combine, spec_error};
 use super::fields::{Checkpoint, DependencyKind, PIDS_MAX, Spec};
 use super::file_pattern;
 use super::kernel::{self, Device};
@@ -22,7 +22,8 @@ use crate::units;
 /// The names of all keys, for error messages and for tools that build a job from command-line options.
 pub const KEYS: &str = "name, command, args, image, env, time, cpus, mem, fuel, gpus, priority, type, array, batch, gang, ranks, per_node, after, afterok, \
                                afternotok, retries, backoff, restart, checkpoint, preempt, on, with, apart, reads, writes, network, pids, sandbox, \
-                               actor, port, health, copies, output, error, callback, kernel, grid, threads, block, device, parts";
+                               actor, port, health, copies, listen, drain, health_timeout, startup, \
+     output, error, callback, kernel, grid, threads, block, device, parts";
 const CPUS_MAX: u32 = 4096;
 const URL_BYTES_MAX: usize = 2048;
 /// The signals that can request a checkpoint. Their numbers are the same on all supported architectures.
@@ -67,6 +68,7 @@ impl Default for Spec {
             error: None,
             checkpoint: None,
             preempt: Preempt::Freeze,
+            begin: None,
             on: Vec::new(),
             with: Vec::new(),
             apart: Vec::new(),
@@ -81,10 +83,8 @@ pub(super) fn set_all(spec: &mut Spec, table: &[(String, SpecItem)]) -> Result<(
     if let Some(kernel) = spec.kernel.as_ref().filter(|kernel| kernel.parts != Some(1)) {
         spec.array = Array { count: kernel.parts.unwrap_or(1), at_once: u32::MAX, ..Array::ONE };
     }
-    table
-        .iter()
-        .filter(|(key, _)| !kernel::KEYS.contains(&&**key))
-        .try_for_each(|(key, item)| set(spec, key, item))?;
+    let others = table.iter().filter(|(key, _)| !kernel::KEYS.contains(&&**key));
+    combine(others.filter_map(|(key, item)| set(spec, key, item).err()))?;
     if spec.kernel.as_ref().is_some_and(|kernel| kernel.device == Device::Gpu) {
         spec.gpus = spec.gpus.max(1);
     }

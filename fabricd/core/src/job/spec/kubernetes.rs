@@ -4,9 +4,11 @@
 use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;
+use alloc::vec::Vec;
 
 use super::error::SpecError;
 use super::fields::Spec;
+use super::pod::{Identity, Table, field, field_value, for_each_field, is_empty, volume_mounts, volumes};
 use super::tree::{SpecItem, SpecValue};
 use super::{keys, quantity, ranks};
 
@@ -44,37 +46,19 @@ pub struct Kubernetes {
     pub deadline_secs: Option<u64>,
     /// The name of the container image.
     pub image: Option<String>,
-}
-
-type Table = [(String, SpecItem)];
-
-/// Calls `set` for each entry of `table`, skipping null and empty values. If `set` returns false, the field
-/// is reported as unsupported.
-fn for_each_field(
-    table: &Table,
-    section: &str,
-    mut set: impl FnMut(&str, &SpecItem) -> Result<bool, SpecError>,
-) -> Result<(), SpecError> {
-    table.iter().filter(|(_, item)| !is_empty(item)).try_for_each(|(key, item)| match set(key, item)? {
-        true => Ok(()),
-        false => Err(item.error(format!(
-            "{section}{key}: this Kubernetes field is not supported; see docs/guides/containers.md"
-        ))),
-    })
-}
-
-fn is_empty(item: &SpecItem) -> bool {
-    match &item.value {
-        SpecValue::Null => true,
-        SpecValue::List(list) => list.is_empty(),
-        SpecValue::Table(table) => table.is_empty(),
-        SpecValue::Text(_) | SpecValue::Number(_) | SpecValue::Bool(_) => false,
-    }
+    /// The directory in which the program starts.
+    pub working_dir: Option<String>,
+    /// The mount path of each `emptyDir` volume, with its size limit in bytes.
+    pub empty_dirs: Vec<(String, Option<u64>)>,
+    pub(crate) identity: Identity,
+    namespace: Option<String>,
 }
 
 pub(super) fn set(spec: &mut Spec, job: &Table) -> Result<(), SpecError> {
     spec.retries = BACKOFF_LIMIT;
-    spec.kubernetes = Some(Kubernetes::default());
+    let namespace =
+        field(job, "metadata").and_then(|item| field(item.as_table().ok()?, "namespace")?.as_word().ok());
+    spec.kubernetes = Some(Kubernetes { namespace: namespace.map(str::to_owned), ..Kubernetes::default() });
     for_each_field(job, "", |key, item| {
         match key {
             "apiVersion" if item.as_text()? == "batch/v1" => (),
@@ -154,8 +138,10 @@ fn pod(spec: &mut Spec, table: &Table) -> Result<(), SpecError> {
                     spec.on.extend(node_label(label, value)?);
                 }
             }
+            "securityContext" => spec.kubernetes.get_or_insert_default().identity.add(item)?,
+            "volumes" => drop(volumes(table)?),
             "containers" => match item.as_list()? {
-                [one] => container(spec, one.as_table()?)?,
+                [one] => container(spec, one.as_table()?, table)?,
                 _ => return Err(item.error("a job must have exactly one container")),
             },
             _ if IGNORED_POD_FIELDS.contains(&key) => (),
@@ -181,7 +167,7 @@ fn node_label(label: &str, value: &SpecItem) -> Result<Option<String>, SpecError
     }))
 }
 
-fn container(spec: &mut Spec, table: &Table) -> Result<(), SpecError> {
+fn container(spec: &mut Spec, table: &Table, pod: &Table) -> Result<(), SpecError> {
     for_each_field(table, "container: ", |key, item| {
         match key {
             "image" => spec.kubernetes.get_or_insert_default().image = Some(reference(item)?),
@@ -191,6 +177,17 @@ fn container(spec: &mut Spec, table: &Table) -> Result<(), SpecError> {
             "env" => {
                 for variable in item.as_list()? {
                     environment(spec, variable)?;
+                }
+            }
+            "securityContext" => spec.kubernetes.get_or_insert_default().identity.add(item)?,
+            "workingDir" if item.as_text()?.starts_with('/') => {
+                spec.kubernetes.get_or_insert_default().working_dir = Some(item.as_text()?.to_owned())
+            }
+            "workingDir" => return Err(item.error("workingDir: expected an absolute path")),
+            "volumeMounts" => {
+                // An error in the volumes is reported at the pod's `volumes` field.
+                if let Ok(volumes) = volumes(pod) {
+                    spec.kubernetes.get_or_insert_default().empty_dirs = volume_mounts(item, volumes)?;
                 }
             }
             "resources" => resources(spec, item.as_table()?)?,
@@ -216,8 +213,15 @@ fn environment(spec: &mut Spec, item: &SpecItem) -> Result<(), SpecError> {
         [(name, what), (value, is)] | [(value, is), (name, what)] if name == "name" && value == "value" => {
             keys::variable(spec, what.as_text()?, is)
         }
+        [(name, what), (from, source)] | [(from, source), (name, what)]
+            if name == "name" && from == "valueFrom" =>
+        {
+            let namespace = spec.kubernetes.as_ref().and_then(|options| options.namespace.as_deref());
+            let value = SpecItem::text(item.line, field_value(source, namespace)?);
+            keys::variable(spec, what.as_text()?, &value)
+        }
         [(name, what)] if name == "name" => keys::variable(spec, what.as_text()?, &empty),
-        _ => Err(item.error("env: each entry needs a name and a literal value; valueFrom is not supported")),
+        _ => Err(item.error("env: each entry needs a name, and either value or valueFrom")),
     }
 }
 
@@ -340,6 +344,17 @@ mod tests {
         assert_eq!(spec.on, ["arch=x86_64", "host=n1", "disk=ssd"]);
         let refused = parse(text.replace("linux", "windows").as_bytes()).expect_err("no such node");
         assert!(refused.to_string().contains("linux"), "{refused}");
+    }
+
+    #[test]
+    fn all_problems_of_a_file_are_reported() {
+        let lines = |text: String| text.lines().map(|line| line[5..7].to_owned()).collect::<Vec<_>>();
+        let container = "        workingDir: here\n        securityContext: {privileged: true}\n        \
+    volumeMounts: [{name: v, mountPath: /proc/x}]\n      volumes: [{name: v, emptyDir: {}}]\n";
+        assert_eq!(lines(job("", container).expect_err("refused")), ["10", "11", "12"]);
+        for text in ["command = 'x'\nmem = 'x'\ncpus = 0", "#!/bin/sh\n#KOS --mem=x\n#SBATCH -c0"] {
+            assert_eq!(lines(parse(text.as_bytes()).expect_err(text).to_string()), ["2:", "3:"]);
+        }
     }
 
     #[test]

@@ -11,12 +11,14 @@
 //! Parsing depends only on the file's bytes. Errors in syntax or in a single key report their line number.
 
 mod array;
+mod begin;
 mod error;
 mod fields;
 pub mod file_pattern;
 mod kernel;
 mod keys;
 mod kubernetes;
+mod pod;
 mod program;
 mod quantity;
 mod ranks;
@@ -26,6 +28,7 @@ mod service;
 mod slurm;
 mod toml;
 mod tree;
+mod update;
 mod yaml;
 
 use alloc::borrow::Cow;
@@ -34,6 +37,7 @@ use alloc::format;
 use kos_types::{Error, Kind, Result, Sandbox, limits, plain_text};
 
 pub use array::Array;
+pub use begin::Begin;
 pub use fields::{Checkpoint, DependencyKind, Spec};
 pub use kernel::{Device, KEYS as KERNEL_KEYS, Kernel, kernel_argv};
 pub use keys::KEYS;
@@ -42,6 +46,7 @@ pub use ranks::{RANKS_MAX, Ranks, split_across_machines};
 pub use references::expand;
 pub use service::{INSTANCES_MAX, Service};
 pub use slurm::{Export, Slurm, TimeLimitSignal, time_limit_secs};
+pub use update::{UPDATE_ATTRIBUTE, apply_update};
 
 use error::{SpecError, spec_error};
 
@@ -163,7 +168,7 @@ fn is_yaml(text: &str) -> bool {
         let key = line.split_once(':').map(|(key, _)| key.trim_matches(['"', '\'']));
         line.starts_with(['{', '%'])
             || line == "---"
-            || key.is_some_and(|key| key.chars().all(char::is_alphanumeric))
+            || key.is_some_and(|key| key.chars().all(|c| c.is_alphanumeric() || c == '_'))
     })
 }
 

@@ -24,7 +24,7 @@ pub(super) fn parse(spec: &mut Spec, text: &[u8]) -> Result<(), SpecError> {
             return Err(spec_error(number, "#! needs the interpreter's absolute path, such as #!/bin/sh"));
         }
     }
-    let (mut batch, mut service_line, mut slurm_errors) = (None, None, Vec::new());
+    let (mut batch, mut service_line, mut errors) = (None, None, Vec::new());
     for (number, line) in lines {
         let line = line.trim_ascii();
         if !line.is_empty() && !line.starts_with(b"#") {
@@ -35,34 +35,39 @@ pub(super) fn parse(spec: &mut Spec, text: &[u8]) -> Result<(), SpecError> {
         else {
             continue;
         };
-        let options =
-            core::str::from_utf8(options).map_err(|_| spec_error(number, "the line is not UTF-8"))?;
-        let words = words(options, is_slurm).map_err(|why| spec_error(number, why))?;
+        let options = core::str::from_utf8(options).map_err(|_| "the line is not UTF-8".to_owned());
+        let words = options.and_then(|options| words(options, is_slurm)).unwrap_or_else(|why| {
+            errors.push(spec_error(number, why));
+            Vec::new()
+        });
         if is_slurm {
-            slurm::set(spec, number, &words, &mut slurm_errors);
+            slurm::set(spec, number, &words, &mut errors);
         } else {
-            set_kos_options(spec, number, &words)?;
+            errors.extend(
+                words
+                    .iter()
+                    .filter_map(|word| set_kos_option(spec, number, word).err())
+                    .take(error::ERRORS_MAX),
+            );
         }
+        errors.truncate(error::ERRORS_MAX);
         // Remember which line sets `--batch`, for error messages. The option is validated only after all
         // lines are read, because it requires `--array`, which may come later.
         batch = words.iter().any(|word| word.starts_with("--batch=")).then_some(number).or(batch);
         service_line = service_line.or_else(|| spec.service.as_ref().map(|_| number));
     }
-    slurm_errors.extend(slurm::check_cores(spec).err());
-    error::combine(slurm_errors)?;
+    errors.extend(slurm::check_cores(spec).err());
+    error::combine(errors)?;
     slurm::schedule_signal(spec);
     batch.map_or(Ok(()), |line| keys::check_batch(spec, line))?;
     service_line.map_or(Ok(()), |line| service::finalize(spec, line))
 }
 
-fn set_kos_options(spec: &mut Spec, line: usize, words: &[String]) -> Result<(), SpecError> {
-    words.iter().try_for_each(|word| {
-        let option = word.strip_prefix("--").and_then(|option| option.split_once('='));
-        let (key, value) = option.ok_or_else(|| {
-            spec_error(line, format!("{word:?}: write options as --key=value; keys: {KEYS}"))
-        })?;
-        keys::set(spec, key, &SpecItem::text(line, value))
-    })
+fn set_kos_option(spec: &mut Spec, line: usize, word: &str) -> Result<(), SpecError> {
+    let option = word.strip_prefix("--").and_then(|option| option.split_once('='));
+    let (key, value) = option
+        .ok_or_else(|| spec_error(line, format!("{word:?}: write options as --key=value; keys: {KEYS}")))?;
+    keys::set(spec, key, &SpecItem::text(line, value))
 }
 
 /// Splits a line into words at unquoted whitespace, stopping at a comment. Single quotes are recognized only

@@ -8,6 +8,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use super::begin::Begin;
 use super::error::{SpecError, spec_error};
 use super::fields::{Checkpoint, Spec};
 use super::ranks::RANKS_MAX;
@@ -164,6 +165,13 @@ impl Slurm {
         match key {
             "job-name" | "J" => keys::set(spec, "name", &item)?,
             "time" | "t" => spec.time_secs = time_limit_secs(value).map_err(error)?,
+            "begin" | "b" => spec.begin = Some(Begin::parse(value).map_err(error)?),
+            "nodelist" | "w" if plain_names(value).is_some_and(|names| names.eq([value])) => {
+                spec.on.push(format!("host={value}"))
+            }
+            "nodelist" | "w" => {
+                return no("only a single host name is supported; select several nodes with --constraint");
+            }
             "mem" if digits(value) == Some(0) => spec.mem_bytes = None,
             "mem" => spec.mem_bytes = Some(bytes(value).map_err(error)?),
             "mem-per-cpu" => self.mem_per_cpu = Some(bytes(value).map_err(error)?),
@@ -436,10 +444,10 @@ mod tests {
     #[test]
     fn unsupported_options_are_reported_together() {
         let text =
-            "#!/bin/sh\n#SBATCH --nodelist=a\n#SBATCH --mem=1G\n#SBATCH --begin=now --constraint=x|y\n";
+            "#!/bin/sh\n#SBATCH --nodelist=a,b\n#SBATCH --mem=1G\n#SBATCH --licenses=x --constraint=x|y\n";
         let error = parse(text.as_bytes()).expect_err("refused").to_string();
         let begins: Vec<_> = error.lines().map(|line| &line[..line.len().min(15)]).collect();
-        assert_eq!(begins, ["line 2: nodelis", "line 4: begin: ", "line 4: constra"], "{error}");
+        assert_eq!(begins, ["line 2: nodelis", "line 4: license", "line 4: constra"], "{error}");
     }
 
     #[test]

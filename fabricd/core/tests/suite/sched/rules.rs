@@ -448,7 +448,7 @@ fn refused_policies_name_line_and_key() {
         ("placement = 3", 1, "placement"),
         ("backfill = 1", 1, "backfill"),
         ("x", 1, ""),
-        ("[[reservation]]\ncpus = 1\nuntil = 2026-01-01T00:00:00+01:00", 1, "until"),
+        ("[[reservation]]\ncpus = 1\nuntil = 2026-01-01T00:00:00", 1, "until"),
         ("[[reservation]]\nuntil = 2026-01-01T00:00:00Z", 1, "cpus"),
     ] {
         let why = SchedulingPolicy::parse(text).expect_err(text).to_string();

@@ -1,29 +1,44 @@
 //! Periodic health checks of a running service instance.
 
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use fabricd::agent_protocol::InstanceHealth;
+use kos_core::job::spec::Service;
 use kos_kernels::ServiceEndpoint;
 
 /// The interval between health checks. The shorter `PERIOD_STARTING` applies until the first check passes.
 const PERIOD: Duration = Duration::from_secs(1);
 const PERIOD_STARTING: Duration = Duration::from_millis(250);
-/// The timeout for connecting to the instance, and for reading its response.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a check may take before it is reported as overdue, so that other instances get new connections.
+const OVERDUE: Duration = Duration::from_secs(5);
+/// Limits a check of a starting instance, which may accept a connection too early and never answer it.
+const STARTING_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of consecutive failed checks after which a healthy instance counts as failing.
 const MISSES_MAX: u32 = 3;
 /// The maximum number of bytes read from a health check's response.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
-/// Checks the instance repeatedly and passes its health to `report`, until `report` returns false.
-pub(super) fn watch(service: &ServiceEndpoint, report: impl Fn(InstanceHealth) -> bool) {
-    let (mut health, mut misses) = (InstanceHealth::Starting, 0_u32);
-    while report(health) {
-        thread::sleep(if health == InstanceHealth::Starting { PERIOD_STARTING } else { PERIOD });
-        // Any I/O error counts as a failed check.
-        misses = if check(service).unwrap_or(false) { 0 } else { misses.saturating_add(1) };
+/// Checks the instance repeatedly. Passes its health and any problem to `report`, until that returns false.
+pub(super) fn watch(service: &ServiceEndpoint, report: impl Fn(InstanceHealth, Option<&str>) -> bool) {
+    let timeout =
+        Duration::from_secs(service.health_timeout_secs.unwrap_or(Service::DEFAULT.health_timeout_secs));
+    let (mut health, mut misses, mut error) = (InstanceHealth::Starting, 0_u32, None::<String>);
+    while report(health, error.as_deref()) {
+        let (period, timeout) = match health {
+            InstanceHealth::Starting => (PERIOD_STARTING, timeout.min(STARTING_TIMEOUT)),
+            _ => (PERIOD, timeout),
+        };
+        thread::sleep(period);
+        let on_overdue = || report(health, Some("no answer yet; the replica may be busy"));
+        (misses, error) = match check(service, Instant::now() + timeout, on_overdue) {
+            Ok(()) => (0, None),
+            Err(e) if is_timeout(&e) => {
+                (MISSES_MAX, Some(format!("no answer within {} s", timeout.as_secs())))
+            }
+            Err(e) => (misses.saturating_add(1), Some(format!("localhost:{}: {e}", service.port))),
+        };
         health = match (health, misses) {
             (_, 0) => InstanceHealth::Healthy,
             (InstanceHealth::Healthy, MISSES_MAX..) => InstanceHealth::Failing,
@@ -32,13 +47,36 @@ pub(super) fn watch(service: &ServiceEndpoint, report: impl Fn(InstanceHealth) -
     }
 }
 
-fn check(service: &ServiceEndpoint) -> io::Result<bool> {
-    let mut instance = service.connect(CHECK_TIMEOUT)?;
-    let Some(path) = &service.health else { return Ok(true) };
+fn is_timeout(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock)
+}
+
+/// Repeats an operation, which takes its timeout as an argument, for as long as it times out before `until`.
+/// Calls `on_overdue` after each timeout, and gives up if that returns false.
+fn retry<T>(
+    until: Instant,
+    on_overdue: impl Fn() -> bool,
+    operation: impl Fn(Duration) -> io::Result<T>,
+) -> io::Result<T> {
+    loop {
+        let left = until.checked_duration_since(Instant::now()).ok_or(ErrorKind::TimedOut)?;
+        match operation(left.min(OVERDUE)) {
+            Err(e) if is_timeout(&e) && on_overdue() => {}
+            result => return result,
+        }
+    }
+}
+
+fn check(service: &ServiceEndpoint, until: Instant, on_overdue: impl Fn() -> bool) -> io::Result<()> {
+    let mut instance = retry(until, &on_overdue, |timeout| service.connect(timeout))?;
+    let Some(path) = &service.health else { return Ok(()) };
     let request =
         format!("GET {path} HTTP/1.1\r\nHost: localhost:{}\r\nConnection: close\r\n\r\n", service.port);
     instance.write_all(request.as_bytes())?;
-    let (until, mut response, mut len) = (Instant::now() + CHECK_TIMEOUT, vec![0; RESPONSE_BYTES_MAX], 0);
+    retry(until, &on_overdue, |timeout| {
+        instance.set_read_timeout(Some(timeout)).and_then(|()| instance.peek(&mut [0]))
+    })?;
+    let (until, mut response, mut len) = (Instant::now() + OVERDUE, vec![0; RESPONSE_BYTES_MAX], 0);
     // Read the whole response, because servers log an error if the client disconnects early. At the deadline,
     // evaluate what has arrived.
     while let Some(left) = until.checked_duration_since(Instant::now())
@@ -47,7 +85,11 @@ fn check(service: &ServiceEndpoint) -> io::Result<bool> {
     {
         len += read;
     }
-    Ok(is_success(&response[..len]))
+    if is_success(&response[..len]) {
+        return Ok(());
+    }
+    let status = &response[..len.min("HTTP/1.1 200".len())];
+    Err(io::Error::other(format!("the answer begins with \"{}\"", status.escape_ascii())))
 }
 
 /// Whether the HTTP response has a status from 200 to 399.

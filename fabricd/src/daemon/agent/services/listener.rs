@@ -11,9 +11,10 @@ use rustix::net::{
     AddressFamily, Shutdown, SocketFlags, SocketType, bind, listen, shutdown, socket_with, sockopt,
 };
 
-/// The maximum number of open connections. The limit applies separately to two groups:
+/// The maximum number of open connections. The limit applies separately to three groups:
 ///
 /// - connections from clients, summed over all service ports;
+/// - connections to public addresses;
 /// - connections from other agents.
 ///
 /// Further connections are closed immediately, because each connection costs a thread, two descriptors and

@@ -2,8 +2,8 @@
 //!
 //! The agent listens on two kinds of port:
 //!
-//! - A *frontend* is one service's port on the loopback address. Its connections are forwarded to a healthy
-//!   instance on any machine.
+//! - A *frontend* is one service's port on the loopback address, or its public address. Its connections are
+//!   forwarded to a healthy instance on any machine.
 //! - The *gateway* lets other agents reach the instances on this agent. They must present a secret token.
 //!
 //! The leader sends the routes to all instances. While there is no leader, the last routes stay in use.
@@ -12,10 +12,12 @@
 //! `relay` copies their data.
 
 mod health;
+mod link;
 mod listener;
 mod proxy;
 mod relay;
 mod table;
+mod tls;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,20 +26,24 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::thread;
 
-use fabricd::agent_protocol::{Routes, Serving};
+use fabricd::agent_protocol::{PublicAddresses, Routes, Serving};
 use kos_kernels::{Attempt, ServiceEndpoint};
-use kos_types::{Error, Result};
+use kos_types::{Error, Kind, Result};
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use listener::ServiceListener;
 use table::RoutingTable;
+use tls::GatewayIdentity;
 
 /// The agent's service proxy: its routing table and its listening ports.
 pub(super) struct ServiceProxy {
     table: Arc<RoutingTable>,
-    /// The listeners that accept clients of services on the loopback address, keyed by port. If a port could
-    /// not be opened, its entry holds the error.
-    frontends: BTreeMap<u16, io::Result<ServiceListener>>,
+    identity: GatewayIdentity,
+    public_addresses: PublicAddresses,
+    public_connections: Arc<AtomicUsize>,
+    /// The listeners that accept clients, keyed by their address and by the port that identifies their service.
+    /// If an address could not be opened, its entry holds the error.
+    frontends: BTreeMap<(SocketAddr, u16), io::Result<ServiceListener>>,
     /// The listener for connections from other agents. The flag is true if it is bound to loopback only.
     gateway: Option<(ServiceListener, bool)>,
     /// The number of open client connections on all service ports together. The next field counts the
@@ -57,15 +63,23 @@ fn random_token() -> Result<String> {
 impl ServiceProxy {
     /// Creates a proxy without routes. Background threads call `changed` whenever the result of
     /// [`Self::report`] may have changed.
-    pub(super) fn new(changed: impl Fn() + Send + Sync + 'static) -> Self {
-        let (frontend_connections, gateway_connections) = Default::default();
-        Self {
+    pub(super) fn new(changed: impl Fn() + Send + Sync + 'static) -> Result<Self> {
+        let failed =
+            |e| Error::new(Kind::Io, format!("agent: cannot create a certificate for services: {e}"));
+        Ok(Self {
             table: Arc::new(RoutingTable::new(changed)),
+            identity: GatewayIdentity::generate().map_err(failed)?,
+            public_addresses: Vec::new(),
+            public_connections: Arc::default(),
             frontends: BTreeMap::new(),
             gateway: None,
-            frontend_connections,
-            gateway_connections,
-        }
+            frontend_connections: Arc::default(),
+            gateway_connections: Arc::default(),
+        })
+    }
+
+    pub(super) fn set_public_addresses(&mut self, addresses: PublicAddresses) {
+        self.public_addresses = addresses;
     }
 
     /// Registers a service instance that is about to start on this agent, and starts its health checks.
@@ -76,7 +90,7 @@ impl ServiceProxy {
         service.door = format!("kosfs-{}", random_token()?);
         self.table.add(attempt, service.clone(), random_token()?);
         let (table, service) = (Arc::clone(&self.table), service.clone());
-        let watch = move || health::watch(&service, |health| table.set_health(attempt, health));
+        let watch = move || health::watch(&service, |health, error| table.set_health(attempt, health, error));
         thread::Builder::new()
             .name("health".into())
             .spawn(watch)
@@ -98,14 +112,15 @@ impl ServiceProxy {
     /// `is_standalone` returns true, because there are no other machines then.
     pub(super) fn update_listeners(&mut self, is_standalone: impl FnOnce() -> bool) {
         let ports = self.table.ports();
-        self.frontends.retain(|port, frontend| frontend.is_ok() && ports.contains(port));
-        for port in ports {
+        let public = self.public_addresses.iter().copied().filter(|(_, port)| ports.contains(port));
+        let addresses: PublicAddresses =
+            ports.iter().map(|&port| ((Ipv4Addr::LOCALHOST, port).into(), port)).chain(public).collect();
+        self.frontends.retain(|key, frontend| frontend.is_ok() && addresses.contains(key));
+        for (at, port) in addresses {
             let table = Arc::clone(&self.table);
             let serve = move |client: &TcpStream| proxy::serve_client(&table, port, client);
-            let open = || {
-                ServiceListener::open((Ipv4Addr::LOCALHOST, port).into(), &self.frontend_connections, serve)
-            };
-            self.frontends.entry(port).or_insert_with(open);
+            let count = if at.port() == port { &self.frontend_connections } else { &self.public_connections };
+            self.frontends.entry((at, port)).or_insert_with(|| ServiceListener::open(at, count, serve));
         }
         let wanted = self.table.has_local_instances().then(is_standalone);
         if wanted == self.gateway.as_ref().map(|(_, is_standalone)| *is_standalone) {
@@ -127,20 +142,25 @@ impl ServiceProxy {
     }
 
     fn open_gateway(&self, at: IpAddr) -> io::Result<ServiceListener> {
-        let table = Arc::clone(&self.table);
+        let (table, identity) = (Arc::clone(&self.table), self.identity.clone());
         ServiceListener::open(SocketAddr::new(at, 0), &self.gateway_connections, move |agent| {
-            proxy::serve_gateway(&table, agent)
+            proxy::serve_gateway(&table, &identity, agent)
         })
     }
 
     /// Builds the report for the leader: the gateway port, the local instances, and the ports that could not
     /// be opened.
     pub(super) fn report(&self) -> Serving {
-        let failed_ports = self
-            .frontends
-            .iter()
-            .filter_map(|(&port, frontend)| Some((port, frontend.as_ref().err()?.to_string())));
+        let failed_ports = self.frontends.iter().filter_map(|(&(at, port), frontend)| {
+            Some((port, format!("{at}: {}", frontend.as_ref().err()?)))
+        });
         let gateway = self.gateway.as_ref().map(|(gateway, _)| gateway.port());
-        Serving { gate: gateway, copies: self.table.local_instances(), deaf: failed_ports.collect() }
+        Serving {
+            gate: gateway,
+            copies: self.table.local_instances(),
+            deaf: failed_ports.collect(),
+            fingerprint: Some(self.identity.fingerprint.clone()),
+            check_errors: self.table.check_errors(),
+        }
     }
 }

@@ -3,24 +3,29 @@
 //!
 //! A connection to the gateway starts with a handshake:
 //!
+//! - The agents set up TLS, unless one of them or the leader still runs release 0.1.0.
 //! - The connecting agent sends the instance's secret token, which only agents know.
 //! - The gateway replies with one byte once the instance has accepted the connection.
 //!
 //! The connecting agent reads nothing from its client until that reply arrives. If the handshake fails, it
 //! can therefore still try another instance.
 
-use std::io::{self, Read as _, Write as _};
-use std::net::{SocketAddr, TcpStream};
+use std::io;
+use std::net::TcpStream;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::net::sockopt;
 
+use super::link::Link;
 use super::relay::relay;
 use super::table::{Backend, ConnectionGuard, RoutingTable};
+use super::tls::{self, GatewayIdentity};
 
 /// The length of an instance's secret token.
 pub(super) const TOKEN_BYTES: usize = 32;
+/// The first byte of every TLS connection. A token consists of hex digits, so it never starts with this byte.
+const TLS_HANDSHAKE: u8 = 22;
 /// How long a client's connection waits for a healthy instance.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// The delay between two attempts to reach an instance.
@@ -38,13 +43,19 @@ pub(super) fn serve_client(table: &RoutingTable, port: u16, client: &TcpStream) 
     while Instant::now() < until {
         match table.choose_backend(port) {
             Backend::Local(attempt, token) => match connect_local(table, token.as_bytes()) {
-                Ok((instance, _guard)) => return relay(client, &instance, || true),
+                Ok((instance, _guard)) => {
+                    return relay(Link::new(client, None)?, Link::new(&instance, None)?, || true);
+                }
                 Err(_) => table.mark_unreachable(attempt),
             },
-            Backend::Remote(attempt, gateway, token) => match connect_remote(gateway, &token) {
-                Ok(instance) => return relay(client, &instance, || table.has_route(port, attempt)),
-                Err(_) => table.mark_unreachable(attempt),
-            },
+            Backend::Remote(attempt, gateway, token, fingerprint) => {
+                if let Ok(socket) = TcpStream::connect_timeout(&gateway, CONNECT_TIMEOUT)
+                    && let Ok(instance) = greet_gateway(&socket, &token, fingerprint.as_deref())
+                {
+                    return relay(Link::new(client, None)?, instance, || table.has_route(port, attempt));
+                }
+                table.mark_unreachable(attempt);
+            }
             Backend::Unavailable => {}
             Backend::Ended => break,
         }
@@ -53,19 +64,22 @@ pub(super) fn serve_client(table: &RoutingTable, port: u16, client: &TcpStream) 
     Err(io::ErrorKind::ConnectionRefused.into())
 }
 
-pub(super) fn serve_gateway(table: &RoutingTable, mut agent: &TcpStream) -> io::Result<()> {
-    let (until, mut token, mut len) = (Instant::now() + HANDSHAKE_TIMEOUT, [0; TOKEN_BYTES], 0);
-    while len < TOKEN_BYTES {
-        let left = until.checked_duration_since(Instant::now()).ok_or(io::ErrorKind::TimedOut)?;
-        agent.set_read_timeout(Some(left))?;
-        len += Some(agent.read(&mut token[len..])?)
-            .filter(|&read| read > 0)
-            .ok_or(io::ErrorKind::UnexpectedEof)?;
-    }
+pub(super) fn serve_gateway(
+    table: &RoutingTable,
+    identity: &GatewayIdentity,
+    agent: &TcpStream,
+) -> io::Result<()> {
+    let (until, mut token, mut first) = (Instant::now() + HANDSHAKE_TIMEOUT, [0; TOKEN_BYTES], [0]);
+    agent.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
+    agent.peek(&mut first)?;
+    let session =
+        (first == [TLS_HANDSHAKE]).then(|| identity.accept()).transpose().map_err(io::Error::other)?;
+    let mut link = Link::new(agent, session)?;
+    link.exchange(&[], &mut token, until)?;
     let (instance, _guard) = connect_local(table, &token)?;
     keep_alive(agent)?;
-    agent.write_all(b"!")?;
-    relay(agent, &instance, || true)
+    link.exchange(b"!", &mut [], until)?;
+    relay(link, Link::new(&instance, None)?, || true)
 }
 
 fn connect_local<'a>(table: &'a RoutingTable, token: &[u8]) -> io::Result<(TcpStream, ConnectionGuard<'a>)> {
@@ -73,13 +87,13 @@ fn connect_local<'a>(table: &'a RoutingTable, token: &[u8]) -> io::Result<(TcpSt
     Ok((guard.service.connect(HANDSHAKE_TIMEOUT)?, guard))
 }
 
-fn connect_remote(gateway: SocketAddr, token: &str) -> io::Result<TcpStream> {
-    let mut instance = TcpStream::connect_timeout(&gateway, CONNECT_TIMEOUT)?;
-    instance.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
-    keep_alive(&instance)?;
-    instance.write_all(token.as_bytes())?;
-    instance.read_exact(&mut [0])?;
-    Ok(instance)
+fn greet_gateway<'a>(socket: &'a TcpStream, token: &str, fingerprint: Option<&str>) -> io::Result<Link<'a>> {
+    keep_alive(socket)?;
+    let gateway = socket.peer_addr()?.ip();
+    let session = fingerprint.map(|fingerprint| tls::connect(gateway, fingerprint)).transpose();
+    let mut link = Link::new(socket, session.map_err(io::Error::other)?)?;
+    link.exchange(token.as_bytes(), &mut [0], Instant::now() + HANDSHAKE_TIMEOUT)?;
+    Ok(link)
 }
 
 fn keep_alive(stream: &TcpStream) -> io::Result<()> {

@@ -31,6 +31,7 @@ struct RoutingState {
 struct LocalInstance {
     service: ServiceEndpoint,
     token: String,
+    check_error: Option<String>,
     health: InstanceHealth,
     connections: usize,
     is_draining: bool,
@@ -41,8 +42,8 @@ struct LocalInstance {
 pub(super) enum Backend {
     /// A local instance, with its secret token.
     Local(Attempt, String),
-    /// An instance on another agent, with that agent's gateway address and the instance's token.
-    Remote(Attempt, SocketAddr, String),
+    /// An instance on another agent, with the gateway's address, the instance's token and the TLS fingerprint.
+    Remote(Attempt, SocketAddr, String, Option<String>),
     /// The service has no healthy instance at the moment.
     Unavailable,
     /// The service has ended.
@@ -71,6 +72,7 @@ impl RoutingTable {
             token,
             health: InstanceHealth::Starting,
             connections: 0,
+            check_error: None,
             is_draining: false,
         };
         self.state().local_instances.insert(attempt, local);
@@ -81,16 +83,25 @@ impl RoutingTable {
     }
 
     /// Records the health of a local instance. Returns false if the instance has ended.
-    pub(super) fn set_health(&self, attempt: Attempt, health: InstanceHealth) -> bool {
-        let was = self
-            .state()
-            .local_instances
-            .get_mut(&attempt)
-            .map(|local| std::mem::replace(&mut local.health, health));
-        if was.is_some_and(|was| was != health) {
+    pub(super) fn set_health(&self, attempt: Attempt, health: InstanceHealth, error: Option<&str>) -> bool {
+        let was = self.state().local_instances.get_mut(&attempt).map(|local| {
+            (
+                std::mem::replace(&mut local.health, health),
+                std::mem::replace(&mut local.check_error, error.map(str::to_owned)),
+            )
+        });
+        if was.as_ref().is_some_and(|was| (was.0, was.1.as_deref()) != (health, error)) {
             (self.changed)();
         }
         was.is_some()
+    }
+
+    pub(super) fn check_errors(&self) -> Vec<(Attempt, String)> {
+        self.state()
+            .local_instances
+            .iter()
+            .filter_map(|(&attempt, local)| Some((attempt, local.check_error.clone()?)))
+            .collect()
     }
 
     pub(super) fn has_local_instances(&self) -> bool {
@@ -118,7 +129,7 @@ impl RoutingTable {
                 |instance: &InstanceRoute| before.iter().position(|old| old.attempt == instance.attempt);
             for instance in &mut instances {
                 if let Some(at) = old_position(instance).filter(|_| instance.way == RouteState::Unknown) {
-                    instance.way = before[at].way.clone();
+                    instance.clone_from(&before[at]);
                 }
                 if let Some(local) = state.local_instances.get_mut(&instance.attempt) {
                     local.is_draining = instance.way == RouteState::Leaving;
@@ -153,17 +164,17 @@ impl RoutingTable {
             RouteState::Open(gateway, token) => Some((at, instance.attempt, *gateway, token)),
             RouteState::Closed | RouteState::Leaving | RouteState::Unknown => None,
         });
-        let Some((at, attempt, gateway, token)) =
-            open.min_by_key(|(_, attempt, ..)| unreachable.get(attempt).copied())
+        let Some((at, attempt, gateway, token)) = open
+            .min_by_key(|(at, attempt, ..)| (unreachable.get(attempt).copied(), instances[*at].is_suspect))
         else {
             return Backend::Unavailable;
         };
-        let token = token.clone();
+        let (token, fingerprint) = (token.clone(), instances[at].fingerprint.clone());
         instances[at..].rotate_left(1);
         if local.contains_key(&attempt) {
             Backend::Local(attempt, token)
         } else {
-            Backend::Remote(attempt, gateway, token)
+            Backend::Remote(attempt, gateway, token, fingerprint)
         }
     }
 
@@ -217,8 +228,12 @@ mod tests {
     }
 
     fn set_routes(table: &RoutingTable, ways: &[RouteState]) {
-        let instances =
-            (0..).zip(ways).map(|(task, way)| InstanceRoute { attempt: attempt(task), way: way.clone() });
+        let instances = (0..).zip(ways).map(|(task, way)| InstanceRoute {
+            attempt: attempt(task),
+            way: way.clone(),
+            fingerprint: None,
+            is_suspect: false,
+        });
         table.set_routes(vec![(PORT, instances.collect())]);
     }
 
@@ -252,12 +267,31 @@ mod tests {
     }
 
     #[test]
+    fn suspect_instance_is_the_last_resort_and_failover_keeps_its_fingerprint() {
+        let table = RoutingTable::new(|| ());
+        let route = |task| InstanceRoute {
+            attempt: attempt(task),
+            way: open(),
+            fingerprint: Some("f".into()),
+            is_suspect: task == 0,
+        };
+        table.set_routes(vec![(PORT, vec![route(0), route(1)])]);
+        assert_eq!(turns(&table), [1, 1]);
+        set_routes(&table, &[RouteState::Unknown]);
+        assert!(matches!(table.choose_backend(PORT), Backend::Remote(.., Some(_))));
+    }
+
+    #[test]
     fn instance_requires_its_token_and_is_idle_once_drained() {
         let table = RoutingTable::new(|| ());
-        table.add(attempt(0), ServiceEndpoint { port: 80, health: None, door: String::new() }, "word".into());
+        table.add(
+            attempt(0),
+            ServiceEndpoint { port: 80, health: None, health_timeout_secs: None, door: String::new() },
+            "word".into(),
+        );
         assert!(
-            table.set_health(attempt(0), InstanceHealth::Healthy)
-                && !table.set_health(attempt(1), InstanceHealth::Healthy)
+            table.set_health(attempt(0), InstanceHealth::Healthy, None)
+                && !table.set_health(attempt(1), InstanceHealth::Healthy, None)
         );
         for wrong in ["", "wor", "worm", "words"] {
             assert!(table.admit(wrong.as_bytes()).is_none(), "{wrong}");

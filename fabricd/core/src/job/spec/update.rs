@@ -1,0 +1,51 @@
+//! Changes to a job's settings after its submission, as made by `scontrol update`. They are stored apart from
+//! the job file, because a running shell may still be reading that file.
+
+use alloc::format;
+use alloc::string::String;
+
+use kos_types::{Error, Kind, Result};
+
+use super::array::Array;
+use super::begin::Begin;
+use super::error::SpecError;
+use super::fields::Spec;
+use super::tree::SpecItem;
+use super::{keys, slurm};
+
+/// The extended attribute of a job's directory that holds the changes, as `Field=value` lines.
+pub const UPDATE_ATTRIBUTE: &[u8] = b"user.kos.update";
+
+/// Applies the lines of [`UPDATE_ATTRIBUTE`] to a job's specification.
+///
+/// # Errors
+/// `Invalid` for an unknown field or an invalid value.
+pub fn apply_update(spec: &mut Spec, text: &[u8]) -> Result<()> {
+    for line in String::from_utf8_lossy(text).lines() {
+        let (field, value) = line.split_once('=').unwrap_or((line, ""));
+        set(spec, field, &SpecItem::text(0, value))
+            .map_err(|e| Error::new(Kind::Invalid, format!("{field}: {}", e.why)))?;
+    }
+    slurm::schedule_signal(spec);
+    Ok(())
+}
+
+fn set(spec: &mut Spec, field: &str, item: &SpecItem) -> core::result::Result<(), SpecError> {
+    let (value, invalid) = (item.as_text()?, |why| item.error(why));
+    match &*field.to_ascii_lowercase() {
+        "jobname" | "name" => keys::set(spec, "name", item)?,
+        "timelimit" => spec.time_secs = slurm::time_limit_secs(value).map_err(invalid)?,
+        "starttime" => spec.begin = Some(Begin::parse(value).map_err(invalid)?),
+        "arraytaskthrottle" if spec.array == Array::ONE || spec.gang || spec.service.is_some() => {
+            return Err(item.error("the job is not an array of independent tasks"));
+        }
+        "arraytaskthrottle" => {
+            spec.array.at_once =
+                Some(item.as_number(0..=u32::MAX)?).filter(|&max| max > 0).unwrap_or(u32::MAX)
+        }
+        _ => {
+            return Err(item.error("only JobName, TimeLimit, StartTime and ArrayTaskThrottle can be changed"));
+        }
+    }
+    Ok(())
+}
