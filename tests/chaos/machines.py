@@ -44,6 +44,9 @@ class Machines:
                 text=True,
                 timeout=limit * self.patience,
                 stdin=subprocess.DEVNULL,
+                # Like a login. Linux divides the CPUs among sessions, and in an overload one session's share
+                # is too small for the commands and workloads of all machines together.
+                start_new_session=True,
             )
         except subprocess.TimeoutExpired:
             return subprocess.CompletedProcess(command, 124, "", f"no end after {limit} s")
@@ -53,7 +56,9 @@ class Machines:
 
     def start(self, machine: int, *words: str, out: IO[bytes], err: IO[bytes]) -> subprocess.Popen[bytes]:
         command = ["bash", str(SCRIPT), "on", str(machine), *words]
-        return subprocess.Popen(command, env=self.environment, stdin=subprocess.DEVNULL, stdout=out, stderr=err)
+        return subprocess.Popen(
+            command, env=self.environment, stdin=subprocess.DEVNULL, stdout=out, stderr=err, start_new_session=True
+        )
 
     def tree(self, machine: int) -> Path:
         """Its own files, as this machine has them."""
