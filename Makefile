@@ -50,6 +50,7 @@ TEST_DEPS += shellcheck# lints shell scripts
 TEST_DEPS += python3-venv# installs ruff and mypy, and the Python tools of the long suites
 TEST_DEPS += python3-pip python3-hatchling# build and install the Python package without a network
 TEST_DEPS += sudo# the tutorials run as an ordinary user
+TEST_DEPS += pocl-opencl-icd ocl-icd-libopencl1# an OpenCL device that needs no GPU
 TEST_DEPS += googletest# an example: a real C++ project to compile
 # For the long suites only: it is large, and brings a server of its own
 SOAK_DEPS += postgresql# initdb, pgbench, recovery and checksums
@@ -58,7 +59,9 @@ SOAK_DEPS += prometheus# scrapes the console, with the rules and the board's que
 SOAK_DEPS += nfs-ganesha nfs-ganesha-vfs libnfs-utils# exports a mount, and reads that
 SOAK_DEPS += openmpi-bin libopenmpi-dev python3-torch# programs over several machines
 SOAK_DEPS += ffmpeg# an example: a video is transcoded in pieces
+SOAK_DEPS += slurmctld slurmd slurm-client munge# the real Slurm, for comparison
 # For the benchmark only
+BENCH_DEPS += ocl-icd-opencl-dev# builds the reference OpenCL program
 BENCH_DEPS += task-spooler# a queue for programs of one machine
 BENCH_DEPS += slurm-wlm python3-distributed# what clusters start programs with; Ray too, if pip has installed it
 BENCH_DEPS += libopenblas0-pthread# numpy multiplies by it
@@ -185,7 +188,7 @@ test-fuzz:
 	@$(STEP) --aside fuzz tests/fuzz/run.sh 3
 
 # The long suites take many hours in all. Each part also runs alone, as in `make soak-seeds` (docs/TESTING.md).
-SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale failover chaos overload versions tools boot one-mount two-mounts nodes)
+SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale failover chaos overload versions tools rdma boot one-mount two-mounts nodes)
 .PHONY: soak-setup $(SOAK_PARTS)
 
 soak:
@@ -238,7 +241,12 @@ soak-versions:
 	@$(STEP) before tests/chaos/before.sh "$(CARGO_TARGET_DIR)/before"
 	@$(STEP) versions $(CHAOS) --before "$(CARGO_TARGET_DIR)/before/release" --faults upgrade,kill-daemon --minutes 4
 
+soak-rdma:
+	@tools/deps.sh qemu-system-x86 busybox-static kmod ibverbs-utils ibverbs-providers
+	@$(STEP) rdma $(SUDO) tests/gpu/rdma.sh "$(BIN)"
+
 soak-tools:
+	@$(STEP) slurm $(MACHINES) tests/slurm/compare.py
 	@$(STEP) workflows $(SUDO) env CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)" tests/slurm/workflows.py
 	@$(STEP) manifests tests/suites/manifests.sh
 	@$(STEP) python-video $(MACHINES) tests/python/run.sh --video
@@ -263,15 +271,14 @@ bench: test-deps build
 	@tools/deps.sh $(BENCH_DEPS) || echo "make: the benchmark goes on without"
 	@tests/suites/tools.sh
 	@$(STEP) bench $(AS_ROOT) $(foreach name,KOS_BENCH_ONLY KOS_BENCH_SCALE,$(if $($(name)),$(name)="$($(name))")) "$(BIN)/kos-bench"
+	@$(STEP) opencl $(SUDO) benches/opencl/compare.py "$(BIN)"
 
 gpu:
 	@nvidia-smi -L 2>/dev/null | grep -q '^GPU' || { echo "make: no GPU here: nvidia-smi, which comes with NVIDIA's driver, shows none" >&2; exit 1; }
 
-# What GPU memory rests on; those tests of compiled kernels that processors pass too; what both compute.
-gpu-test: gpu test-deps rocksdb
-	@$(STEP) gpu-memory tests/gpu/probe.py
-	@$(STEP) gpu env KOS_DEVICE=gpu $(TEST) --test kernels -- compiled:: --skip plain_c
-	@$(STEP) gpu-beside-cpu $(TEST) --test kernels -- gpu:: --ignored
+# Tests the GPUs of this machine, and writes gpu-report.txt.
+gpu-test: test-deps build
+	@$(STEP) gpu tests/gpu/run.sh "$(BIN)"
 
 gpu-bench: gpu build
 	@$(STEP) gpu-bench $(AS_ROOT) python3 tests/gpu/bench.py "$(BIN)"
