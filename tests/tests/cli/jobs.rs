@@ -328,6 +328,7 @@ fn submit_wait_shows_progress_on_a_terminal() {
         env.write("go", b"");
         waiting.join().expect("script")
     });
-    assert!(!waiting.contains("one"), "the job's output is not mixed in: {waiting}");
+    // The progress line may end with the state "done", which contains the job's output "one".
+    assert!(!waiting.replace(" done ", " ").contains("one"), "the job's output is not mixed in: {waiting}");
     env.kos(&["down"], 0);
 }
