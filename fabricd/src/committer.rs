@@ -316,13 +316,13 @@ impl NodeState {
     }
 
     pub(crate) fn commit(&self, origin: Origin, op: Op) -> Result<Reply> {
-        self.commit_all(origin, vec![op]).pop().unwrap_or_else(missing_reply)
+        self.commit_all(vec![(origin, op)]).pop().unwrap_or_else(missing_reply)
     }
 
     /// Commits `ops` as one group, after making each operation's new stripes durable.
-    pub(crate) fn commit_all(&self, origin: Origin, ops: Vec<Op>) -> Vec<Result<Reply>> {
+    pub(crate) fn commit_all(&self, ops: Vec<(Origin, Op)>) -> Vec<Result<Reply>> {
         let mut group = Vec::with_capacity(ops.len());
-        let take = |op: Op| {
+        let take = |(origin, op): (Origin, Op)| {
             let mut op = self.stripe_inline_data_if_full(op)?;
             self.stripes.correct_codes(&mut op);
             let durable = self.make_durable(origin, &op)?;

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use kos_core::lease::{LeaseAction, LeaseEvent, LeaseLimits, LeaseTable, Locality};
 use kos_types::lease::{Epoch, RequestId, ToClient, ToLeader};
+use kos_types::lease::{LeaseOffer, LeaseSpec};
 use kos_types::{Error, Ino, Kind, Result, SessionId, lock};
 
 use crate::{SLEEP_MAX, now, sleep_time};
@@ -324,6 +325,31 @@ impl LeaseServer {
         }
         drop(state);
         Ok(change)
+    }
+
+    /// Grants read leases in the response to a request; see [`LeaseTable::grant_read_leases`].
+    #[must_use]
+    pub fn grant_read_leases(&self, session: (SessionId, Epoch), inodes: Vec<Ino>) -> (Vec<Ino>, u64) {
+        lock(&self.shared.state).table.grant_read_leases(session, inodes)
+    }
+
+    /// Ends read leases that a mount gives up in a request; see [`LeaseTable::surrender_read_leases`].
+    pub fn surrender_read_leases(&self, session: SessionId, sent_at: u64, inodes: &[Ino]) {
+        let mut state = lock(&self.shared.state);
+        state.table.surrender_read_leases(session, sent_at, inodes);
+        if state.waiting_changes > 0 {
+            self.shared.stepped.notify_all();
+        }
+    }
+
+    /// Grants leases on file contents or directory entries in the response to a request; see
+    /// [`LeaseTable::offer`].
+    #[must_use]
+    pub fn offer(&self, session: (SessionId, Epoch), wants: &[LeaseSpec]) -> Option<LeaseOffer> {
+        let mut state = lock(&self.shared.state);
+        let offer = state.table.offer(self.shared.now(), session, wants);
+        self.shared.step(&mut state, LeaseEvent::Tick);
+        offer
     }
 
     /// Refuses a lease request without passing it to the lease table. Call this instead of [`Self::receive`].

@@ -43,6 +43,9 @@ pub use peer::server::{ShardIo, ShardServer, ShardStore, serve_shards};
 pub use protocol::agent_connection::{AgentConnection, AgentResponse, AgentSendQueue};
 pub use protocol::leases::{LeaseHandler, LeaseLink, LeaseOutbox};
 pub use protocol::message::{ControlInfo, DECODERS, Decoder, SessionClaim, StripeLocations};
+pub use protocol::trailer::{
+    DirMetadata, InheritedSettings, InodeMetadata, LeaseGrants, LeasePurpose, SpaceRule, SpareOpen,
+};
 pub use server::backend::{ClientSession, MountPeer, RpcBackend};
 pub use server::listener_dispatch::ListenerDispatch;
 pub use server::{NetworkListener, Remote, Server, serve};

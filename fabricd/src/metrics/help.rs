@@ -24,6 +24,7 @@ const DESCRIPTIONS: &[(&str, &str)] = &[
     ("kos_gpu_temperature_celsius", "GPU temperature, in degrees Celsius."),
     ("kos_gpu_tier_bytes_total", "Bytes of GPU memory reserved for files."),
     ("kos_gpu_tier_bytes_used", "Bytes of GPU memory that files occupy."),
+    ("kos_mount_requests_total", "Requests that client mounts sent to the leader."),
     ("kos_nodes_bytes_read_total", "Bytes of shards read from other nodes."),
     ("kos_place_silences_total", "Times that the disk of a shard directory stopped responding."),
     ("kos_places_failed", "Shard directories that no longer accept writes."),

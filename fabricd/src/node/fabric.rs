@@ -33,6 +33,28 @@ impl MetadataServer {
 }
 
 impl MetadataServer {
+    /// Applies changes in order, with one write of the metadata log for every `GROUP_MAX` changes.
+    pub(crate) fn propose_each(&self, mut ops: Vec<(Origin, Op)>) -> Vec<Result<Reply>> {
+        let mut replies = Vec::with_capacity(ops.len());
+        while !ops.is_empty() {
+            let rest = ops.split_off(ops.len().min(GROUP_MAX));
+            replies.extend(self.state.commit_all(ops));
+            ops = rest;
+        }
+        replies
+    }
+
+    /// Decides how a client mount must reserve space for its writes to a file.
+    pub(crate) fn space_rule(&self, ino: Ino) -> Result<kos_rpc::SpaceRule> {
+        let state = &self.state;
+        state.reservations.space_rule(&*state.db, state.stripes.tiers(), &state.policies, ino)
+    }
+
+    /// Sets space aside for one session's small writes, or frees that space again.
+    pub(crate) fn set_session_credit(&self, is_granted: bool) {
+        self.state.reservations.set_session_credit(is_granted);
+    }
+
     /// Returns a path of the file relative to the mount point, for use in messages. Returns `None` for an
     /// unlinked file.
     pub(crate) fn path_below_mount(&self, ino: Ino) -> Option<String> {
@@ -58,14 +80,8 @@ impl Fabric for MetadataServer {
         self.state.commit(Origin::default(), op)
     }
 
-    fn propose_all(&self, mut ops: Vec<Op>) -> Vec<Result<Reply>> {
-        let mut replies = Vec::with_capacity(ops.len());
-        while !ops.is_empty() {
-            let rest = ops.split_off(ops.len().min(GROUP_MAX));
-            replies.extend(self.state.commit_all(Origin::default(), ops));
-            ops = rest;
-        }
-        replies
+    fn propose_all(&self, ops: Vec<Op>) -> Vec<Result<Reply>> {
+        self.propose_each(ops.into_iter().map(|op| (Origin::default(), op)).collect())
     }
 
     fn sync(&self) -> Result<()> {
@@ -132,10 +148,10 @@ impl fabric::Files for MetadataServer {
     }
 
     fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
-        let (tables, ino) = self.resolve_view(ino)?;
         if name == COPIES && ino.view() == 0 {
             return self.cache_xattr(ino);
         }
+        let (tables, ino) = self.resolve_view(ino)?;
         if name == USAGE {
             let none = || Error::new(Kind::NoAttr, "neither this directory nor a parent has a quota");
             let state = &self.state;

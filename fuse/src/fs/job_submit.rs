@@ -328,7 +328,7 @@ impl<F: Fabric> Fs<F> {
     /// Unlinks a name on the mount's own initiative, without a request from the kernel.
     pub(super) fn unlink_internal(&self, (parent, name): Name<'_>) -> Result<()> {
         let removed = self.fabric.propose(Op::Unlink { parent, name: name.to_vec() });
-        self.leases.names.changed((parent, name), None);
+        self.leases.names.changed((parent, name), None, None);
         let attr = removed?.into_unlinked()?;
         self.unlinked(&attr);
         self.free_if_unused(&attr);

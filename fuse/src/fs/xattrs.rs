@@ -24,6 +24,15 @@ fn may_pin(name: &[u8], user: u32) -> Result<()> {
 }
 
 impl<F: Fabric> Fs<F> {
+    /// Restricts the calling job to changing the listed inodes. The caller is given as (user ID, process ID).
+    pub(crate) fn confine(&self, caller: (u32, u32), inodes: &[u8]) -> Result<()> {
+        self.confined.add(&*self.fabric, caller, inodes, !self.is_client_mount)?;
+        if self.is_client_mount {
+            self.confined.save_notes(&self.files.buffers);
+        }
+        Ok(())
+    }
+
     pub(crate) fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
         if ino == crate::control::MOUNT_ROOT && name == LOSSES {
             return Ok(kos_types::lock(&self.files.losses).report().to_string().into_bytes());
@@ -72,6 +81,7 @@ impl<F: Fabric> Fs<F> {
             // attributes. Report success, so that the tool does not fail.
             return Ok(());
         }
+        self.files.commit_attributes(ino)?;
         if name == SEAL {
             return self.set_seal(ino, value, mode);
         }
@@ -80,7 +90,7 @@ impl<F: Fabric> Fs<F> {
         }
         let op = Op::SetXattr { ino, name: name.to_vec(), value: value.to_vec(), mode };
         let set = self.fabric.propose_once(op, exactly_once::request_id());
-        self.leases.names.forget(ino);
+        self.leases.names.forget_attr(ino);
         if let Err(e) = set.as_ref()
             && e.kind() == Kind::Invalid
         {
@@ -104,7 +114,7 @@ impl<F: Fabric> Fs<F> {
         may_pin(name, uid)?;
         let remove = Op::RemoveXattr { ino, name: name.to_vec() };
         let removed = self.fabric.propose_once(remove, exactly_once::request_id());
-        self.leases.names.forget(ino);
+        self.leases.names.forget_attr(ino);
         removed.map(drop)
     }
 }

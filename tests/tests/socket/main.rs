@@ -11,6 +11,7 @@
 //! failures of the daemon, a mount or the network.
 
 mod coherence;
+mod crashes;
 mod fencing;
 mod idmap;
 mod kernel_cache;
@@ -21,12 +22,14 @@ mod mapped;
 mod mount_cache;
 mod names;
 mod network;
+mod one_kernel;
 mod passthrough;
 mod random;
 mod ranges;
 mod recall;
 mod refusals;
 mod relaxed;
+mod round_trips;
 mod seal;
 mod signals;
 mod tmpfile;

@@ -9,6 +9,7 @@ use kos_types::limits::LIST_ENTRIES_MAX;
 use kos_types::{Access, Error, Fabric as _, Ino, Kind, Reply, Result, StripeId};
 
 use crate::limits::{DATA_BYTES_MAX, FRAME_DEADLINE};
+use crate::protocol::message::to_wire;
 use crate::protocol::message::{MountRequest, MountResponse};
 use crate::server::backend::{ClientSession, RpcBackend};
 
@@ -29,12 +30,15 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
         MountRequest::ProposeIn { seq, answered, op, dir, opens } => {
             dir_op_response(session, session.propose_numbered(seq, answered, op)?, dir, opens)
         }
+        MountRequest::ProposeAll { seq, answered, ops, sync } => {
+            batch_response(session, session.propose_all_numbered(seq, answered, ops)?, sync)
+        }
+        MountRequest::Empty | MountRequest::Settle { .. } => MountResponse::Done,
+        MountRequest::OpenWriter(ino) => MountResponse::Opened(session.open_writer(ino)?, None),
         MountRequest::Lookup(parent, name) => MountResponse::Attr(session.lookup(parent, &name)?),
         MountRequest::Attr(ino) => MountResponse::Attr(session.attr(ino)?),
         MountRequest::Parent(dir) => MountResponse::Ino(session.parent(dir)?),
-        MountRequest::List { dir, after, max } => {
-            MountResponse::Entries(session.list(dir, after, page(max))?)
-        }
+        MountRequest::List { dir, after, max } => list(session, dir, after, max)?,
         MountRequest::Readlink(ino) => MountResponse::Bytes(session.readlink(ino)?),
         MountRequest::Xattr(ino, name) => MountResponse::Bytes(session.xattr(ino, &name)?),
         MountRequest::Xattrs(ino) => MountResponse::Names(session.xattrs(ino)?),
@@ -75,8 +79,8 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
         MountRequest::Snapshots => MountResponse::Snapshots(session.snapshots()?),
         MountRequest::Job(id) => MountResponse::Job(session.job(id)?),
         MountRequest::JobSpec(id) => MountResponse::Bytes(session.job_spec(id)?),
-        MountRequest::JobTasks(id, from, max) => {
-            MountResponse::JobTasks(session.job_tasks(id, from, page(max))?)
+        MountRequest::JobTasks(id, at, max) => {
+            MountResponse::JobTasks(session.job_tasks(id, at, page(max))?)
         }
         MountRequest::JobWhy(id) => MountResponse::Bytes(session.job_why(id)?.into_bytes()),
         MountRequest::JobOf(dir) => MountResponse::JobOf(session.job_of(dir)?),
@@ -112,8 +116,7 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
             session.leave();
             MountResponse::Done
         }
-        MountRequest::ControlFiles if session.is_guest() => MountResponse::ControlFiles(Vec::new()),
-        MountRequest::ControlFiles => MountResponse::ControlFiles(host.control_files()),
+        MountRequest::ControlFiles => control_files(host, session),
         MountRequest::Control(path) => MountResponse::Bytes(require_member(session, host)?.control(&path)?),
         MountRequest::WriteControl(path, bytes) => {
             require_member(session, host)?.write_control(&path, &bytes).map(done)?
@@ -125,6 +128,20 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
 /// limit.
 fn page(max: u32) -> usize {
     (max as usize).min(LIST_ENTRIES_MAX)
+}
+
+/// Builds the response to a batch of changes, after syncing the metadata log if the client asked for that.
+fn batch_response(session: &impl ClientSession, replies: Vec<Result<Reply>>, sync: bool) -> MountResponse {
+    let synced = if sync { session.sync() } else { Ok(()) };
+    MountResponse::Replies(replies.into_iter().map(to_wire).collect(), to_wire(synced))
+}
+
+fn control_files<H: RpcBackend>(host: &H, session: &H::Session) -> MountResponse {
+    MountResponse::ControlFiles(if session.is_guest() { Vec::new() } else { host.control_files() })
+}
+
+fn list(session: &impl ClientSession, dir: Ino, after: u64, max: u32) -> Result<MountResponse> {
+    session.list(dir, after, page(max)).map(MountResponse::Entries)
 }
 
 fn borrow_cached(session: &impl ClientSession, ino: Ino, cached_file: &mut Option<File>) -> MountResponse {

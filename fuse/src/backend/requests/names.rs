@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
+use kos_types::fabric::Prefetch;
 use kos_types::lease::{LeaseSpec, Mode};
 use kos_types::{Access, Attr, Error, Fabric, FileKind, Ino, Kind, RenameMode};
 
@@ -51,7 +52,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
                 None => {}
             }
         }
-        let found = by_handle.unwrap_or_else(|| self.fs.lookup((dir, name)));
+        let found = by_handle.unwrap_or_else(|| {
+            self.fs.lookup((dir, name)).map_err(|e| self.fs.error_in_dir(dir, e, Kind::NotFound))
+        });
         if sole_mount.is_some() {
             return reply(entry(&self.fs, dir, found));
         }
@@ -70,7 +73,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
                 Ok(fs::LookupOutcome::NeedsLease(want)) => {
                     reply_under_lease(fs, dir, Some((name, thread)), want, reply)
                 }
-                Err(e) => reply(Err(errno(&e))),
+                Err(e) => reply(Err(errno(&fs.error_in_dir(dir, e, Kind::NotFound)))),
             }
         });
     }
@@ -206,7 +209,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             let file = leased.and_then(|()| made.take().map_or_else(make, |attr| Ok((attr, false))));
             let opened = file.and_then(|(attr, is_open)| {
                 made.set(Some(attr.clone()));
-                open_created(fs, dir, flags, (attr, is_open))
+                open_created(fs, flags, (attr, is_open))
             });
             unless_fenced(opened, reply, |reply, opened| {
                 let created = created(fs, dir, flags, opened);
@@ -257,7 +260,7 @@ fn open_tmpfile<F: Fabric>(
     leased: Result<(), Error>,
 ) -> FuseResult<CreateReply> {
     let opened =
-        created(fs, dir, flags, leased.and_then(|()| open_created(fs, dir, flags, (made.clone(), false))));
+        created(fs, dir, flags, leased.and_then(|()| open_created(fs, flags, (made.clone(), false))));
     fs.unlinked(made);
     opened
 }
@@ -273,11 +276,10 @@ type OpenedFile = ((u64, CacheMode), Attr);
 /// open with the leader.
 fn open_created<F: Fabric>(
     fs: &Fs<F>,
-    dir: Ino,
     flags: i32,
     (made, is_open): (Attr, bool),
 ) -> Result<OpenedFile, Error> {
-    let consistency = fs.consistency_in(dir);
+    let consistency = fs.consistency_of(made.ino);
     if is_open && consistency.is_err() {
         fs.fabric.close(made.ino, access(flags));
     }
@@ -336,6 +338,9 @@ fn reply_under_lease<F: Fabric + 'static>(
     want: LeaseSpec,
     reply: impl ReplyFn<AttrReply>,
 ) {
+    if InodeDomain::of(want.ino).is_shared() && !fs.has_cached_attr(want.ino) {
+        fs.fabric.prefetch(want.ino, Prefetch::Attributes);
+    }
     fs.acquire(vec![want], move |fs, leased| {
         reply_with_size(
             fs,
