@@ -2,6 +2,7 @@
 //! and starts the tasks that it has placed.
 
 mod gpus;
+mod rank_failures;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use super::{PERIOD, RunnerOptions, task::build_task};
 use crate::committer::NodeState;
 use crate::jobs::agent_protocol::{EXIT_LOST, GPU_LOST, OUTPUT_LOST, idle_timeout, takeover_wait};
 use crate::jobs::workers::{Worker, WorkerEvent, Workers};
+use rank_failures::RankFailure;
 
 /// The longest time for which a mount buffers a write before committing it.
 ///
@@ -95,6 +97,7 @@ pub(super) struct RunnerState {
     disconnected: BTreeMap<TaskKey, DisconnectedAttempt>,
     /// The results that still have to be recorded in the metadata, oldest first.
     outcomes: VecDeque<AttemptOutcome>,
+    rank_failures: BTreeMap<JobId, RankFailure>,
     began: Instant,
     /// The wall-clock time that corresponds to the `began` field, in milliseconds since 1970. To get the
     /// current time, the runner adds `began.elapsed()` to this value. The runner's clock therefore never goes
@@ -138,6 +141,7 @@ impl RunnerState {
             runs,
             disconnected,
             outcomes: over,
+            rank_failures: BTreeMap::new(),
             began,
             began_ms,
         })
@@ -175,9 +179,7 @@ impl RunnerState {
         for event in self.workers().take_events() {
             match event {
                 WorkerEvent::Joined(id, running) => self.on_worker_joined(id, &running),
-                WorkerEvent::Event(id, ExecutorEvent::Ended(ended)) => {
-                    self.outcomes.push_back(AttemptOutcome::Ended(id, ended))
-                }
+                WorkerEvent::Event(id, ExecutorEvent::Ended(ended)) => self.on_attempt_ended(id, ended),
                 WorkerEvent::Event(id, ExecutorEvent::Gone) => self.on_worker_exited(id),
                 // Nothing to do: an agent whose lease has expired registers again by itself.
                 WorkerEvent::Event(_, ExecutorEvent::Lapsed) => {}
@@ -186,6 +188,7 @@ impl RunnerState {
             }
         }
         let poll_ms = self.expire_disconnected();
+        self.release_rank_failures();
         self.record_outcomes()?;
         self.refresh_jobs()?;
         // Load the policy first, because it determines the public addresses of services.
@@ -371,8 +374,11 @@ impl RunnerState {
             run.limit_ms =
                 run.limit_ms.into_iter().chain(entry.and_then(|entry| entry.request.limit_ms)).min();
             let is_cancelled = entry.is_some_and(|entry| entry.cancelled.contains(&id.1));
-            let ends_alone = (is_cancelled || self.services.stop_reason(attempt(run)).is_some())
-                && run.terminate_sent_ms.is_none();
+            let has_failed_peer =
+                self.rank_failures.get(&id.0).is_some_and(|failure| failure.awaited.contains(&attempt(run)));
+            let ends_alone =
+                (is_cancelled || has_failed_peer || self.services.stop_reason(attempt(run)).is_some())
+                    && run.terminate_sent_ms.is_none();
             let step = if ends_alone {
                 Some(AttemptAction::Terminate)
             } else {
