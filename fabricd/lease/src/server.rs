@@ -1,6 +1,8 @@
 //! The leader's lease server. It keeps the table of leases under a mutex, and sends lease messages to mounts.
 //! A background thread handles deadlines. That thread also fences sessions that have expired.
 
+mod own_leases;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};

@@ -98,12 +98,13 @@ impl Fabric for MetadataServer {
         // Compute the used space from the users' files rather than from the disks. Space that other software
         // occupies on the same disks thus counts as neither used nor free.
         let used: u64 = quota::users(&*self.state.db, USERS_MAX)?.iter().map(|(_, usage)| usage.bytes).sum();
+        let used = used.saturating_sub(self.cached_bytes()?);
         Ok(SpaceUsage { bytes_total: free.saturating_add(used), bytes_free: free, inodes_used })
     }
 
     fn bytes_free(&self) -> Result<u64> {
         let (_, free) = self.state.stripes.space()?;
-        Ok(free.saturating_add(self.automatic_snapshot_bytes()))
+        Ok(free.saturating_add(self.automatic_snapshot_bytes() + self.evictable_disk_bytes()))
     }
 }
 
@@ -228,7 +229,7 @@ impl fabric::Stripes for MetadataServer {
             }
             result => result,
         };
-        match reserved {
+        match reserved.or_else(|e| self.reserve_by_evicting(e, (ino, bytes), reserve)) {
             Err(e) if e.kind() == Kind::NoSpace => self.reserve_by_deleting_snapshots((ino, bytes), reserve),
             result => result,
         }

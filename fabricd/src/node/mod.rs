@@ -9,6 +9,7 @@
 //! this before a result is sent.
 
 mod accounts;
+mod cache_dirs;
 mod cluster;
 mod disks;
 mod drain;

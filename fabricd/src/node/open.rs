@@ -30,6 +30,7 @@ use crate::metadata::staged::StagedBytes;
 use crate::metadata::{self, MetadataMonitor};
 use crate::metrics::ServerMetrics;
 use crate::storage::cache_coordinator::CacheCoordinator;
+use crate::storage::cache_dirs::CacheDirState;
 use crate::storage::local_cache::{LocalSealedCache, cache_footprint};
 use crate::storage::nodes::RemoteNodes;
 use crate::storage::reservations::Reservations;
@@ -184,6 +185,7 @@ impl MetadataServer {
             policies: PolicyCache::new(geometry),
             staged: StagedBytes::default(),
             snapshots: AutoSnapshotState::default(),
+            cache_dirs: CacheDirState::default(),
             committer: GroupCommit::new(GROUP_MAX),
             sync: GroupSync::default(),
             ids: StripeIdAllocator::new(0),
@@ -259,6 +261,7 @@ impl MetadataServer {
     fn start_maintenance(state: &Arc<NodeState>) -> Result<Vec<Worker>> {
         let starts = [
             garbage::start,
+            crate::maintenance::cache_dirs::start,
             compaction::start,
             destage::start,
             sealed_copier::start,

@@ -207,6 +207,7 @@ impl Session {
             self.untrack_tmpfile(ino);
             return self.sessions.reap(ino, Instant::now());
         }
+        self.sessions.check_cache_support(&op)?;
         let touches = op.effects();
         if self.is_client_mount() && touches.is_internal {
             return Err(Error::new(Kind::NotPermitted, "only the node itself may make this change"));

@@ -169,6 +169,7 @@ impl fabric::Files for Session {
         // cannot be sealed (made immutable).
         self.untrack_tmpfile(ino);
         let attr = self.sessions.node.attr(ino).and_then(|attr| attr.check_open(access));
+        let attr = attr.and_then(|attr| self.sessions.check_cache_hit(attr, access));
         // Report a file that is being unsealed as not sealed, so that the mount does not cache it.
         let attr = attr
             .map(|attr| Attr { sealed: attr.sealed && !self.sessions.node.is_caching_blocked(ino), ..attr });
@@ -181,6 +182,10 @@ impl fabric::Files for Session {
             self.check_not_running(ino)?;
         }
         self.open(ino, Access::Write)
+    }
+
+    fn record_cache_opens(&self, opens: &[(Ino, u32)]) {
+        self.record_uses(opens);
     }
 
     fn close(&self, ino: Ino, access: Access) {

@@ -23,7 +23,7 @@ const TRIES: usize = 4;
 
 /// Converts lookup errors such as `NotFound` into `None`. They can be ignored here, because the operation
 /// fails with the same error when it is applied.
-fn found<T>(result: Result<T>) -> Result<Option<T>> {
+pub(super) fn found<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::NotDir | Kind::NameTooLong) => {
             Ok(None)

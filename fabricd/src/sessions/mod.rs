@@ -18,6 +18,7 @@
 //!   `unnamed_files` and `fenced_opens` modules.
 //! - Every request of a guest is checked against the guest's access rights. See the `guest_scope` module.
 
+mod cache_dirs;
 mod cache_loans;
 mod client_session;
 mod fabric;
@@ -368,8 +369,11 @@ impl Sessions {
 
     /// Starts the reconnect timeout for the mounts that were connected before the restart or failover. Call
     /// this once the daemon accepts connections.
-    pub fn listening(&self) {
+    ///
+    /// This also starts the eviction from cache directories.
+    pub fn listening(self: &Arc<Self>) {
         self.leases.listening();
+        self.enable_eviction();
     }
 
     /// Sets whether this machine's mount is recovering after its process was restarted. During recovery, the

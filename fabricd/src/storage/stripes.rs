@@ -185,7 +185,7 @@ impl Stripes {
             }
         };
         let awaited = (0..).take(policy.geometry.n()).filter(is_awaited).count();
-        Ok(!is_awaited(&shard) && awaited < policy.geometry.k())
+        Ok(!is_awaited(&shard) && awaited < policy.geometry.k() || self.defects.is_expendable(id))
     }
 
     /// Whether a read that started at `begun` should retry nodes that are slow or restarting.

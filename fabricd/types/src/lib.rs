@@ -41,12 +41,14 @@ mod timeout_scale;
 pub mod xattr;
 
 pub use atomic_file::ignore_not_found;
-pub use attr::{APPEND_ONLY, Attr, Dirent, FileKind, IMMUTABLE, Snapshot, SpaceUsage, Time};
+pub use attr::{
+    APPEND_ONLY, Attr, CACHE_ROOT, Dirent, EVICTABLE, FileKind, IMMUTABLE, Snapshot, SpaceUsage, Time,
+};
 pub use cache::{Cache, GenerationalCache};
 pub use calendar::{utc, utc_secs};
 pub use command::{
-    Command, Cred, ExtentPut, IdempotencyKey, JobChange, Op, OpEffects, Origin, PolicyChange, RenameMode,
-    Reply, SetAttr, SetSize, StagedExtent, TimeChange, XattrMode,
+    Command, Cred, EvictedName, ExtentPut, IdempotencyKey, JobChange, Op, OpEffects, Origin, PolicyChange,
+    RenameMode, Reply, SetAttr, SetSize, StagedExtent, TimeChange, XattrMode,
 };
 pub use dir::make_dir;
 pub use error::{Error, Kind, Result};

@@ -49,6 +49,7 @@ use deadline::{Deadline, TimedLock};
 use losses::LossLog;
 
 use crate::arena::{BufferOwner, BufferPool, exactly_once};
+use crate::eviction_wait;
 use crate::kernel_cache::Backing;
 pub(crate) use flusher::Flusher;
 use flusher::FlusherCommand;
@@ -480,7 +481,7 @@ impl<F: Fabric> FileTable<F> {
                 // Flush errors can be ignored here, because they are recorded for the affected files.
                 drop(self.flush_all(None));
                 let grows = off.map_or(Ok(bytes), |off| self.unmapped(ino, off, bytes))?;
-                self.fabric.reserve(ino, bytes, grows)
+                eviction_wait::retry(&*self.fabric, ino, || self.fabric.reserve(ino, bytes, grows))
             }
             result => result,
         }

@@ -200,6 +200,10 @@ impl<F: Fabric> Fs<F> {
         if attr.kind != FileKind::File && InodeDomain::of(attr.ino) == InodeDomain::Control {
             return TTL;
         }
+        // The leader evicts entries of cache directories without notifying a mount that uses no leases.
+        if attr.is_in_cache_tree() {
+            return Duration::ZERO;
+        }
         if self.has_volatile_attrs(attr) || self.fabric.shared() { Duration::ZERO } else { TTL }
     }
 

@@ -8,6 +8,7 @@ use kos_types::{Access, Attr, Error, Fabric, FileKind, Ino, Kind, Op, ROOT, Rena
 use super::domain::InodeDomain;
 use super::{Caller, Fs, Name};
 use crate::arena::exactly_once;
+use crate::eviction_wait;
 
 impl<F: Fabric> Fs<F> {
     pub(crate) fn lookup(&self, (parent, name): Name<'_>) -> Result<Attr> {
@@ -116,7 +117,8 @@ impl<F: Fabric> Fs<F> {
         InodeDomain::of(parent).check_stored()?;
         let mode = Self::check_job_tmpfile(parent, mode)?;
         let create = Op::CreateUnnamed { parent, mode, umask, cred: caller.cred };
-        let attr = self.files.propose(create)?.into_attr()?;
+        let attr = eviction_wait::retry(&*self.fabric, parent, || self.files.propose(create.clone()))?
+            .into_attr()?;
         self.kernel_inodes.mark_created(attr.ino);
         Ok(attr)
     }

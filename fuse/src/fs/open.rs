@@ -28,8 +28,11 @@ impl<F: Fabric> Fs<F> {
             InodeDomain::Stored | InodeDomain::Snapshot => {
                 self.job_before_open(ino)?;
                 self.kernel_inodes.mark_in_use(ino);
-                let opened = self.open_stored((ino, None), (flags, consistency), register);
-                return opened.map(|(opened, _)| opened);
+                let (opened, attr) = self.open_stored((ino, None), (flags, consistency), register)?;
+                if attr.is_evictable() {
+                    self.fabric.record_cache_opens(&[(ino, 1)]);
+                }
+                return Ok(opened);
             }
             InodeDomain::Control | InodeDomain::SnapshotDir => {
                 let file = self.control.file(ino)?;

@@ -1,7 +1,7 @@
 //! Extended attributes. The `user.kos.*` attributes control how a file, or the files below a directory, are
 //! stored.
 
-use kos_types::xattr::{COMPRESS, CONSISTENCY, DURABILITY, EC, LOSSES, PIN, SEAL, TIER, TYPE};
+use kos_types::xattr::{CACHE, COMPRESS, CONSISTENCY, DURABILITY, EC, LOSSES, PIN, SEAL, TIER, TYPE};
 use kos_types::{Error, Fabric, Ino, Kind, Op, Result, XattrMode};
 
 use super::domain::InodeDomain;
@@ -88,6 +88,7 @@ impl<F: Fabric> Fs<F> {
         if value != b"none" {
             may_pin(name, uid)?;
         }
+        self.check_cache_owner(ino, name, uid)?;
         let op = Op::SetXattr { ino, name: name.to_vec(), value: value.to_vec(), mode };
         let set = self.fabric.propose_once(op, exactly_once::request_id());
         self.leases.names.forget_attr(ino);
@@ -103,6 +104,18 @@ impl<F: Fabric> Fs<F> {
         set.map(drop)
     }
 
+    /// Checks that only a directory's owner or root changes `user.kos.cache`. The kernel would allow anyone
+    /// who may write to the directory.
+    fn check_cache_owner(&self, ino: Ino, name: &[u8], uid: u32) -> Result<()> {
+        if name == CACHE && !is_privileged(uid) && self.fabric.attr(ino)?.uid != uid {
+            return Err(Error::new(
+                Kind::NotPermitted,
+                "only the directory's owner can change user.kos.cache",
+            ));
+        }
+        Ok(())
+    }
+
     /// Removes an extended attribute. `uid` is the caller's user ID.
     pub(crate) fn remove_xattr(&self, ino: Ino, name: &[u8], uid: u32) -> Result<()> {
         InodeDomain::of(ino).check_stored()?;
@@ -112,6 +125,7 @@ impl<F: Fabric> Fs<F> {
         // Check the permission to pin files in memory. Even removing an attribute can pin a file, because the
         // file then inherits its directory's setting.
         may_pin(name, uid)?;
+        self.check_cache_owner(ino, name, uid)?;
         let remove = Op::RemoveXattr { ino, name: name.to_vec() };
         let removed = self.fabric.propose_once(remove, exactly_once::request_id());
         self.leases.names.forget_attr(ino);

@@ -10,6 +10,7 @@
 //! The modules cover file data, names, mappings, locks, caches and sealed (immutable) files, as well as
 //! failures of the daemon, a mount or the network.
 
+mod cache_dirs;
 mod coherence;
 mod crashes;
 mod fencing;

@@ -100,6 +100,8 @@ pub enum LeaseEvent {
     BeginChange(Vec<Ino>),
     /// A change that was announced with `LeaseEvent::BeginChange` has been applied or abandoned.
     EndChange(Vec<Ino>),
+    /// A session in the leader's own process gives up its leases on these inodes, and cancels its requests.
+    ReleaseInProcess(SessionId, Vec<Ino>),
     /// A timer has fired; see `LeaseTable::next_deadline`.
     Tick,
 }
@@ -352,6 +354,12 @@ impl LeaseTable {
             }
             LeaseEvent::BeginChange(inodes) => self.begin_change(now, &inodes),
             LeaseEvent::EndChange(inodes) => self.end_change(&inodes),
+            LeaseEvent::ReleaseInProcess(session, inodes) => {
+                self.cancel_pending(session);
+                for ino in inodes {
+                    self.update_ranges(session, ino, |ranges| ranges.retain(|range| range.owner != session));
+                }
+            }
             LeaseEvent::Tick => {}
         }
         self.process_queue(now);

@@ -156,6 +156,10 @@ impl fabric::Files for Client {
         self.open_file_for_writer(ino)
     }
 
+    fn record_cache_opens(&self, opens: &[(Ino, u32)]) {
+        lock(&self.cache_opens).add(opens);
+    }
+
     fn close(&self, ino: Ino, access: Access) {
         self.close_file(ino, access);
     }

@@ -22,6 +22,7 @@
 //! - `sealed_cache_reader` reads sealed (immutable) files from the local node's cache.
 
 pub(crate) mod borrowed_copies;
+mod cache_opens;
 mod crash;
 mod direct_io;
 mod fabric;
@@ -134,6 +135,7 @@ pub struct Client {
     read_ahead_turn: Mutex<()>,
     /// The reports of discarded buffers and unanswered requests that have not reached the leader yet.
     unsent_reports: Mutex<Vec<MountRequest>>,
+    cache_opens: Mutex<cache_opens::UnreportedOpens>,
     /// Receives the leases on file contents and directory entries that arrive in responses.
     pub(crate) lease_handler: OnceLock<Weak<dyn LeaseHandler>>,
 }
@@ -224,6 +226,7 @@ impl Client {
             journal: OnceLock::new(),
             read_ahead_turn: Mutex::default(),
             unsent_reports: Mutex::default(),
+            cache_opens: Mutex::default(),
             lease_handler: OnceLock::new(),
         }
     }

@@ -204,6 +204,7 @@ impl LeaseLinkShared {
     fn send_deferred_reports(&self) {
         while !self.stopping.load(Ordering::SeqCst) {
             self.client.resend_reports();
+            self.client.report_cache_opens();
             if self.client.metadata_cache.await_overdue_closes(DEFERRED_CLOSE_INTERVAL)
                 && let Err(e) = self.client.report_closes()
             {

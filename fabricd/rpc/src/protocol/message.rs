@@ -241,6 +241,8 @@ pub(crate) enum MountRequest {
         sent: u64,
         closes: Vec<(Ino, Access)>,
     },
+    /// Reports the files in cache directories that programs have opened, each as (file, number of opens).
+    CacheOpens(Vec<(Ino, u32)>),
 }
 
 impl MountRequest {

@@ -35,6 +35,7 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
         }
         MountRequest::Empty | MountRequest::Settle { .. } => MountResponse::Done,
         MountRequest::OpenWriter(ino) => MountResponse::Opened(session.open_writer(ino)?, None),
+        MountRequest::CacheOpens(opens) => acknowledge(|| session.record_cache_opens(&opens)),
         MountRequest::Lookup(parent, name) => MountResponse::Attr(session.lookup(parent, &name)?),
         MountRequest::Attr(ino) => MountResponse::Attr(session.attr(ino)?),
         MountRequest::Parent(dir) => MountResponse::Ino(session.parent(dir)?),
@@ -48,34 +49,19 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
         MountRequest::WriteStripe(policy) => MountResponse::Stripe(session.write_stripe(policy, data)?),
         MountRequest::AssignStripe(policy) => MountResponse::StripeLocations(session.assign_stripe(policy)?),
         MountRequest::ConfirmStripe { stripe, len } => session.confirm_stripe(stripe, len).map(done)?,
-        MountRequest::DropStripe(stripe) => {
-            session.drop_stripe(stripe);
-            MountResponse::Done
-        }
+        MountRequest::DropStripe(stripe) => acknowledge(|| session.drop_stripe(stripe)),
         MountRequest::FindStripe(stripe) => MountResponse::StripeLocations(session.find_stripe(stripe)?),
         MountRequest::ReadStripe { stripe, at, len } => read_stripe(session, stripe, (at, len), data)?,
         MountRequest::Reserve { ino, bytes, grows } => session.reserve(ino, bytes, grows).map(done)?,
-        MountRequest::Release { ino, bytes } => {
-            session.release(ino, bytes);
-            MountResponse::Done
-        }
+        MountRequest::Release { ino, bytes } => acknowledge(|| session.release(ino, bytes)),
         MountRequest::Leases => return Err(Error::new(Kind::Invalid, "leases need their own connection")),
         MountRequest::Sync => session.sync().map(done)?,
         MountRequest::Usage => MountResponse::Usage(session.usage()?),
         MountRequest::Open(ino, access, times) => open_repeatedly(session, ino, access, times)?,
-        MountRequest::Close(ino, access) => {
-            session.close(ino, access);
-            MountResponse::Done
-        }
-        MountRequest::PrefetchSealed(ino) => {
-            session.prefetch_sealed(ino);
-            MountResponse::Done
-        }
+        MountRequest::Close(ino, access) => acknowledge(|| session.close(ino, access)),
+        MountRequest::PrefetchSealed(ino) => acknowledge(|| session.prefetch_sealed(ino)),
         MountRequest::BorrowCached(ino) => borrow_cached(session, ino, cached_file),
-        MountRequest::ReturnCached(ino) => {
-            session.return_cached(ino);
-            MountResponse::Done
-        }
+        MountRequest::ReturnCached(ino) => acknowledge(|| session.return_cached(ino)),
         MountRequest::Snapshots => MountResponse::Snapshots(session.snapshots()?),
         MountRequest::Job(id) => MountResponse::Job(session.job(id)?),
         MountRequest::JobSpec(id) => MountResponse::Bytes(session.job_spec(id)?),
@@ -92,10 +78,7 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
             MountResponse::LockOutcome(session.set_lock(ino, &lock, wait)?)
         }
         MountRequest::RestoreLock(ino, lock) => MountResponse::LockOutcome(session.restore_lock(ino, &lock)?),
-        MountRequest::Version(version) => {
-            session.set_client_version(version);
-            MountResponse::Done
-        }
+        MountRequest::Version(version) => acknowledge(|| session.set_client_version(version)),
         MountRequest::ReclaimLocks(fenced, locks) => {
             MountResponse::Allowed(session.reclaim_locks_of(fenced, &locks)?)
         }
@@ -112,10 +95,7 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
         MountRequest::LocksChanged { seen, wait } => {
             MountResponse::Count(session.locks_changed(seen, wait.min(FRAME_DEADLINE))?)
         }
-        MountRequest::Leave => {
-            session.leave();
-            MountResponse::Done
-        }
+        MountRequest::Leave => acknowledge(|| session.leave()),
         MountRequest::ControlFiles => control_files(host, session),
         MountRequest::Control(path) => MountResponse::Bytes(require_member(session, host)?.control(&path)?),
         MountRequest::WriteControl(path, bytes) => {
@@ -128,6 +108,12 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
 /// limit.
 fn page(max: u32) -> usize {
     (max as usize).min(LIST_ENTRIES_MAX)
+}
+
+/// Runs a request that cannot fail and returns no value.
+fn acknowledge(run: impl FnOnce()) -> MountResponse {
+    run();
+    MountResponse::Done
 }
 
 /// Builds the response to a batch of changes, after syncing the metadata log if the client asked for that.

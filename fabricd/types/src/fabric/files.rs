@@ -125,6 +125,10 @@ pub trait Files: Send + Sync {
         self.open(ino, Access::Write)
     }
 
+    /// Reports that programs have opened files in cache directories, so that those files are evicted last.
+    /// Each item is (file, number of opens). A lost report affects only the order of eviction.
+    fn record_cache_opens(&self, _opens: &[(Ino, u32)]) {}
+
     /// Records that the inode has been closed. Each call undoes one call of [`Self::open`].
     fn close(&self, _ino: Ino, _access: Access) {}
 }

@@ -8,7 +8,7 @@ use kos_types::lease::{LeaseSpec, Mode};
 use kos_types::{Access, Attr, Error, Fabric, FileKind, Ino, Kind, RenameMode};
 
 use super::replies::{AttrReply, FuseResult, ReplyFn, entry, errno, map_errno, reply_with_size};
-use super::retrying::{name_leases, retrying, unless_fenced};
+use super::retrying::{name_leases, retrying, retrying_create, unless_fenced};
 use super::{RequestContext, RequestHandler};
 use crate::fs::{self, Fs, InodeDomain, Name};
 use crate::kernel_cache::{CacheMode, no_passthrough};
@@ -92,7 +92,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let (name, target) = (name.to_vec(), target.to_vec());
         let (timeout, once) = (self.start_timeout(context), self.exactly_once(context));
         let lease = name_leases((vec![dir], context.caller.pid), Vec::new());
-        retrying(&self.fs, lease, reply, move |fs, leased, reply| {
+        retrying_create(&self.fs, dir, lease, reply, move |fs, leased, reply| {
             let (_timeout, _current) = (&timeout, once.enter());
             let made = leased.and_then(|()| fs.create((dir, &name), kind, bits, context.caller, &target));
             unless_fenced(made, reply, |reply, made| reply(entry(fs, dir, made)))
@@ -195,7 +195,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         // Remember the new file across retries. The mount may lose its session after creating the file but
         // before opening it. The retry then repeats only the open.
         let made = Cell::new(None);
-        retrying(&self.fs, lease, reply, move |fs, leased, reply| {
+        retrying_create(&self.fs, dir, lease, reply, move |fs, leased, reply| {
             let (_timeout, _current) = (&timeout, once.enter());
             let make = || {
                 fs.create_and_open(
