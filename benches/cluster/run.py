@@ -14,6 +14,7 @@ import sys
 from fractions import Fraction
 from pathlib import Path
 
+import cache_dirs
 import large_files
 import small_files
 from testbed import BenchmarkError, three_machines
@@ -22,6 +23,7 @@ from testbed import BenchmarkError, three_machines
 BENCHMARKS = {
     "small-files": (small_files.run, ["ip", "bindfs", "git", "nft"]),
     "large-files": (large_files.run, ["ip", "cc", "setfattr"]),
+    "cache-dirs": (cache_dirs.run, ["ip", "setfattr"]),
 }
 
 
