@@ -24,6 +24,7 @@ pub mod version;
 
 pub use auth::allowlist::RevocationTarget;
 pub use auth::authority::CertificateAuthority;
+pub use auth::gateway::GatewayIdentity;
 pub use auth::joining::{announce, join, rejoin, request_token};
 pub use auth::revocation::revoke_machine;
 pub use auth::rights::GuestRights;
@@ -49,6 +50,7 @@ pub use protocol::trailer::{
 pub use server::backend::{ClientSession, MountPeer, RpcBackend};
 pub use server::listener_dispatch::ListenerDispatch;
 pub use server::{NetworkListener, Remote, Server, serve};
+pub use statedir::agent_command::AgentCommand;
 pub use statedir::backups;
 pub use statedir::cluster_files;
 pub use statedir::disks;
