@@ -680,7 +680,7 @@ impl DaemonView {
         // the whole machine needs no directory, because the node's own files describe it.
         let agents = self.workers.expected().iter().filter(|name| **name != host());
         files.extend(agents.flat_map(|name| self.agent_files(name)));
-        let script = |name| file(format!("bin/{name}"), |_| fabricd::SLURM_COMMAND_SCRIPT.to_owned());
+        let script = |name| file(format!("bin/{name}"), move |_| fabricd::slurm_script(name));
         files.extend(fabricd::SLURM_COMMANDS.map(script));
         files
     }

@@ -129,3 +129,18 @@ scontrol update JobId=1 TimeLimit=0:01; kos wait 1; sacct -nPo State
     );
     daemon.stop();
 }
+
+#[test]
+fn job_from_release_0_1_0_keeps_its_commands() {
+    let mut daemon = Daemon::start();
+    let script = r#"#!/bin/bash
+#SBATCH --ntasks=1
+ln -s "$KOS_PROGRAM" srun; ln -s /bin/echo squeue
+unset KOS_SRUN KOS_PROGRAM
+PATH=$KOS_MOUNT/bin:$PWD:/usr/bin:/bin
+srun -l echo mounted; ./srun -l echo linked; squeue installed
+! compgen -G '../steps-*'
+"#;
+    assert_eq!(batch(&JobsDir::of(&daemon), script), "0: mounted\n0: linked\ninstalled\n");
+    daemon.stop();
+}

@@ -299,6 +299,7 @@ fn job_runs_as_submitter_and_inherits_nothing() {
         format!("KOS_JOB_ID={id}"),
         format!("KOS_MOUNT={}", daemon.mount().display()),
         format!("KOS_RESULT={}", own.join("result").display()),
+        "KOS_SRUN=native".to_owned(),
         "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".to_owned(),
         format!("PWD={}", own.join("work").display()),
         "USER=4321".to_owned(),

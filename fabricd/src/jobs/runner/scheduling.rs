@@ -6,6 +6,7 @@ use std::sync::Arc;
 use kos_core::job;
 use kos_core::job::plan::ActiveAttempt;
 use kos_core::job::sched::{CachedInput, QueueOrder, SchedAction, SchedRequest, SchedState};
+use kos_core::job::spec::SLURM_STEPS;
 use kos_kernels::{Attempt, AttemptCommand, Ended, ExecutorEvent, GpuShare};
 use kos_types::{Job, JobId, JobOp, JobState, Result, Usage};
 
@@ -165,6 +166,9 @@ impl RunnerState {
         // Sync the metadata, which now records these attempts as started, before launching them. Otherwise a
         // power cut could erase the record of an attempt that has already run and had side effects.
         let synced = self.node.sync();
+        // Keep to the old `srun` while any machine runs release 0.1.0. That machine could become the leader,
+        // and would then serve the old script to all jobs.
+        let is_upgraded = self.workers().all_support(SLURM_STEPS);
         for (job, index, worker) in &started {
             let attempt = Attempt { job: job.id.0, task: *index, number: job.attempt };
             if synced.is_err() {
@@ -173,7 +177,7 @@ impl RunnerState {
                     "its start could not be recorded in the metadata",
                 ));
             } else {
-                self.dispatch(job, attempt, worker);
+                self.dispatch(job, attempt, worker, is_upgraded);
             }
         }
         logged.and(synced)
@@ -257,7 +261,7 @@ impl RunnerState {
         Ok(Some((job, index, worker)))
     }
 
-    fn dispatch(&self, job: &Job, attempt: Attempt, worker: &Worker) {
+    fn dispatch(&self, job: &Job, attempt: Attempt, worker: &Worker, is_upgraded: bool) {
         // The lookup cannot fail, because the job's start was recorded earlier in this round.
         let entry = &self.active.jobs[&job.id];
         let submitter_env = job::environment(&*self.node.db, job.id, &entry.spec);
@@ -275,7 +279,16 @@ impl RunnerState {
             let workers: Vec<_> = parts().filter_map(|part| self.workers().get(part.worker)).collect();
             Ranks::new(job, &entry.spec, parts().map(|part| part.run.attempt).max().unwrap_or(1), &workers)
         });
-        let mut task = build_task(job, attempt, entry.spec.clone(), target, submitter_env, ranks.as_ref());
+        let has_native_srun = is_upgraded || entry.spec.on.iter().any(|label| label == SLURM_STEPS);
+        let mut task = build_task(
+            job,
+            attempt,
+            entry.spec.clone(),
+            target,
+            submitter_env,
+            ranks.as_ref(),
+            has_native_srun,
+        );
         let shared_gpu = self.runs.get(&id(attempt)).and_then(|assigned| assigned.shared_gpu);
         task.gpu_share = shared_gpu.map(|id| GpuShare { id, milli: entry.request.need.gpu_milli });
         drop(worker.executor.start(&task));

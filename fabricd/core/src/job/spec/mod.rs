@@ -45,7 +45,7 @@ pub use kubernetes::Kubernetes;
 pub use ranks::{RANKS_MAX, Ranks, split_across_machines};
 pub use references::expand;
 pub use service::{INSTANCES_MAX, Service};
-pub use slurm::{Export, Slurm, TimeLimitSignal, time_limit_secs};
+pub use slurm::{Export, SLURM_STEPS, Slurm, TimeLimitSignal, time_limit_secs};
 pub use update::{UPDATE_ATTRIBUTE, apply_update};
 
 use error::{SpecError, spec_error};

@@ -26,6 +26,9 @@ const IGNORED_OPTIONS: &str = " partition p account A qos q mail-type mail-user 
 const IGNORED_FLAGS: &str = " exclusive nice oversubscribe s overcommit O contiguous spread-job use-min-nodes get-user-env parsable \
      verbose v quiet Q ";
 const CPUS_MAX: u32 = 4096;
+/// The label of agents that give jobs the `kos` executable, which implements `srun`.
+pub const SLURM_STEPS: &str = "slurm-steps";
+
 const SINGLETON: &str = "singleton";
 
 /// The Slurm options that have no equivalent field in `Spec`.
