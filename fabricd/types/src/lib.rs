@@ -57,8 +57,8 @@ pub use failure_timeout::{FailureTimeout, detection_time};
 pub use histogram::Histogram;
 pub use ids::{Ino, ROOT, Seal, Seq, SessionId, StripeId, VIEWS};
 pub use job::{
-    EndCause, HOMES, JOBS, JOBS_BY_NAME, JOBS_REJECTED, JOBS_VIEWS, Job, JobId, JobOp, JobState, JobTask,
-    KERNELS, Sandbox, Submitter, TaskCounts, Usage,
+    EndCause, HOMES, JOB_ID_XATTR, JOBS, JOBS_BY_NAME, JOBS_REJECTED, JOBS_VIEWS, Job, JobId, JobOp,
+    JobState, JobTask, KERNELS, Sandbox, Submitter, TaskCounts, Usage, displaced_link_name,
 };
 #[doc(hidden)]
 pub use linux::lacks_linux;

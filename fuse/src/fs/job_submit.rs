@@ -118,6 +118,14 @@ impl<F: Fabric> Fs<F> {
         self.submissions.await_closing(|_, _| true);
     }
 
+    /// Returns the ID of the job that was created from a job file which is still open.
+    pub(super) fn accepted_job(&self, ino: Ino) -> Result<JobId> {
+        match self.submissions.find(ino).as_ref().map(|submission| lock(submission)).as_deref() {
+            Some(PendingSubmission { verdict: SubmitVerdict::Accepted(id), .. }) => Ok(*id),
+            _ => Err(Error::new(Kind::NoAttr, "the file has not been accepted as a job")),
+        }
+    }
+
     pub(crate) fn job_written(&self, ino: Ino) {
         self.submissions.written(ino);
     }

@@ -47,6 +47,9 @@ impl<F: Fabric> Fs<F> {
             PIN => Ok(self.fabric.policy(ino)?.pin.to_string().into_bytes()),
             EC => Ok(self.fabric.policy(ino)?.geometry.to_string().into_bytes()),
             SEAL => self.seal_xattr(ino),
+            _ if name == kos_types::JOB_ID_XATTR.as_bytes() => {
+                Ok(self.accepted_job(ino)?.0.to_string().into_bytes())
+            }
             TIER if self.fabric.sharing(ino)?.on_gpu => Ok(b"gpu".to_vec()),
             TIER => Ok(b"none".to_vec()),
             CONSISTENCY => Ok(self.fabric.sharing(ino)?.consistency.to_string().into_bytes()),

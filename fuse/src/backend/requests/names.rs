@@ -32,6 +32,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         context: RequestContext,
         reply: impl ReplyFn<AttrReply>,
     ) {
+        if let Some(link) = self.fs.job_link((dir, name), context.caller) {
+            return reply(entry(&self.fs, dir, link));
+        }
         if let Some(job) = self.fs.job_before_lookup((dir, name), context.caller.pid) {
             return reply(entry(&self.fs, dir, Ok(job)));
         }
