@@ -128,7 +128,8 @@ impl ActiveJobs {
             let of = |count| {
                 let spread = split_across_machines(&entry.spec, count);
                 let spec = if count == 1 { Some(&entry.spec) } else { spread.as_ref() };
-                spec.map(|spec| request(&entry.job, spec, None, &self.quotas))
+                spec.filter(|spec| !spec.slurm.as_ref().is_some_and(|slurm| slurm.exceeds_tasks_per_node()))
+                    .map(|spec| request(&entry.job, spec, None, &self.quotas))
             };
             Some((entry.job.id, min_node_count(of, &nodes)?))
         };

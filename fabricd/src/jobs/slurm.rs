@@ -92,7 +92,13 @@ impl SlurmAttempt<'_> {
         let host = self.worker.labels.get("host").unwrap_or(&self.worker.name);
         all(&["SLURM_NODELIST", "SLURM_JOB_NODELIST", "SLURMD_NODENAME"], host);
         all(&["SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID", "SLURM_GTIDS"], &0);
-        all(&["SLURM_CLUSTER_NAME", "SLURM_JOB_PARTITION"], &CLUSTER);
+        all(&["SLURM_CLUSTER_NAME"], &CLUSTER);
+        all(
+            &["SLURM_JOB_PARTITION"],
+            &options.partition.as_ref().and_then(|list| list.split(',').next()).unwrap_or(CLUSTER),
+        );
+        options.account.iter().for_each(|account| all(&["SLURM_JOB_ACCOUNT"], account));
+        options.qos.iter().for_each(|qos| all(&["SLURM_JOB_QOS"], qos));
         all(&["SLURM_JOB_USER"], &self.user);
         all(&["SLURM_JOB_UID"], &job.submitter.uid);
         all(&["SLURM_JOB_GID"], &job.submitter.gid);

@@ -144,3 +144,13 @@ srun -l echo mounted; ./srun -l echo linked; squeue installed
     assert_eq!(batch(&JobsDir::of(&daemon), script), "0: mounted\n0: linked\ninstalled\n");
     daemon.stop();
 }
+
+#[test]
+fn options_size_and_label_a_job_or_cause_a_warning() {
+    let mut daemon = Daemon::with_agents(2);
+    let script = "sbatch -QW -o out -p gpu -A lab --mail-type=END -n2 --ntasks-per-node=1 --wrap \
+        'srun -n1 printenv SLURM_JOB_NUM_NODES SLURM_JOB_PARTITION SLURM_JOB_ACCOUNT SLURM_LAUNCH_NODE_IPADDR' 2>&1; cat out";
+    let expected = "sbatch: warning: these options have no effect: mail-type\n2\ngpu\nlab\n127.0.0.1\n";
+    assert_eq!(login(&daemon, script), expected);
+    daemon.stop();
+}
