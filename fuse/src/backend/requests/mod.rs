@@ -12,6 +12,7 @@
 
 mod names;
 mod replies;
+mod resizing;
 mod retrying;
 mod timeouts;
 mod writing;
@@ -21,7 +22,7 @@ use std::sync::Arc;
 use std::thread;
 
 use kos_types::fabric::Prefetch;
-use kos_types::lease::{HeldPages, LeaseSpec, Mode, Span};
+use kos_types::lease::{LeaseSpec, Mode};
 use kos_types::{
     APPEND_ONLY, Consistency, Cred, Error, Fabric, FileLock, IMMUTABLE, Ino, Kind, LockKind, SetAttr,
     SetSize, XattrMode, xattr,
@@ -697,8 +698,8 @@ fn set_attributes<F: Fabric + 'static>(
     timeout: TimeoutGuard,
     reply: impl ReplyFn<AttrReply>,
 ) {
-    let resizes = set.size.is_some();
-    let lease = move |fs: &Arc<Fs<F>>, run: LeasedWork<F>| with_attribute_leases(fs, node, resizes, run);
+    let size = set.size;
+    let lease = move |fs: &Arc<Fs<F>>, run: LeasedWork<F>| with_attribute_leases(fs, node, size, run);
     retrying(fs, lease, reply, move |fs, leased, reply| {
         let _timeout = &timeout;
         let allowed = leased.and_then(|()| fs.locks.check_process(thread));
@@ -707,36 +708,23 @@ fn set_attributes<F: Fabric + 'static>(
     });
 }
 
-fn with_attribute_leases<F: Fabric + 'static>(fs: &Arc<Fs<F>>, node: Ino, resizes: bool, run: LeasedWork<F>) {
+fn with_attribute_leases<F: Fabric + 'static>(
+    fs: &Arc<Fs<F>>,
+    node: Ino,
+    size: Option<SetSize>,
+    run: LeasedWork<F>,
+) {
     if let Some(_sole_mount) = fs.sole_mount() {
         return run(fs, Ok(()));
     }
+    if let Some(SetSize { size }) = size {
+        return resizing::acquire(fs, node, size, run);
+    }
     let mut wants = vec![whole_file(node, Mode::Exclusive)];
-    let holds = if resizes {
-        // Let this size change fail with EINTR if it keeps the mount from giving a lease back. Programs retry
-        // after EINTR.
-        //
-        // Otherwise two mounts with dirty pages could deadlock by resizing the same file:
-        // - Each mount waits for the other to give up its lease.
-        // - A mount must write back its dirty pages before it gives up its lease.
-        // - The kernel suspends write-back during a size change, so neither mount can proceed.
-        HeldPages::AcrossLeases(Span::ALL)
-    } else {
-        // Also take the lease on the inode's directory entries, in case it is a directory. That lease is what
-        // allows other mounts to cache a directory's attributes.
-        if !fs.files.find(node).is_some_and(|file| file.state().opens.any()) {
-            wants.push(LeaseSpec::names(node, Mode::Exclusive));
-        }
-        HeldPages::Nothing
-    };
-    fs.acquire_holding_pages(wants, holds, None, move |fs, leased| {
-        let again = |e: Error| match e.kind() {
-            Kind::Busy if resizes => Error::new(
-                Kind::Interrupted,
-                "another mount is changing the size of the file at the same time",
-            ),
-            _ => e,
-        };
-        run(fs, leased.map_err(again));
-    });
+    // Also take the lease on the inode's directory entries, in case it is a directory. That lease is what
+    // allows other mounts to cache a directory's attributes.
+    if !fs.files.find(node).is_some_and(|file| file.state().opens.any()) {
+        wants.push(LeaseSpec::names(node, Mode::Exclusive));
+    }
+    fs.acquire(wants, run);
 }
