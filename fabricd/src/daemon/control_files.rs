@@ -680,8 +680,26 @@ impl DaemonView {
         // the whole machine needs no directory, because the node's own files describe it.
         let agents = self.workers.expected().iter().filter(|name| **name != host());
         files.extend(agents.flat_map(|name| self.agent_files(name)));
-        let script = |name| file(format!("bin/{name}"), move |_| fabricd::slurm_script(name));
+        let script = |name| {
+            let read = Box::new(move || fabricd::slurm_script(name).into_bytes());
+            ControlFile { path: format!("bin/{name}"), read, live: false, write: None, query: None }
+        };
         files.extend(fabricd::SLURM_COMMANDS.map(script));
+        // A file's position determines its inode number, which open descriptors keep across an upgrade.
+        files.sort_by_key(|file| !is_in_first_release(&file.path));
         files
     }
+}
+
+/// Whether release 0.1.0 has this control file.
+fn is_in_first_release(path: &str) -> bool {
+    let names = match path.split('/').next() {
+        Some("sys") => {
+            "health status version config gpu-memory metrics usage events snapshots upgrade history slow memory held copies"
+        }
+        Some("nodes") => "status cpu memory disks gpus ctl",
+        Some("sched") => "policy quotas queue jobs usage metrics counts running help",
+        _ => "srun",
+    };
+    names.split(' ').any(|name| path.rsplit('/').next() == Some(name))
 }

@@ -46,6 +46,7 @@ impl InteractiveJob {
         sbatch::warn_about_ignored(
             self.command,
             &spec::parse(script.as_bytes()).map_err(|e| format!("error: {e}"))?,
+            false,
         );
         let mut signals = Signals::new([SIGHUP, SIGINT, SIGTERM])?;
         let job = submit::submit(tree, Path::new(self.command), script.as_bytes(), 0o666)?;

@@ -288,7 +288,7 @@ impl Slurm {
     /// Splits the job across several machines, and returns a specification with the resources per machine.
     /// `count` is the number of machines. Returns `None` in these cases:
     ///
-    /// - The script itself sets the number of machines, or the number of processes per machine.
+    /// - The script itself sets the number of machines, or does not set the total number of processes.
     /// - `count` is less than 2, or greater than the job's number of processes.
     pub(super) fn split_across_machines(&self, spec: &Spec, count: u32) -> Option<Spec> {
         let is_open = self.nodes.is_none() && self.ntasks.is_some() && (2..=self.ntasks()).contains(&count);
