@@ -50,6 +50,7 @@ pub use protocol::trailer::{
 pub use server::backend::{ClientSession, MountPeer, RpcBackend};
 pub use server::listener_dispatch::ListenerDispatch;
 pub use server::{NetworkListener, Remote, Server, serve};
+pub use statedir::access_records;
 pub use statedir::agent_command::AgentCommand;
 pub use statedir::backups;
 pub use statedir::cluster_files;

@@ -326,7 +326,9 @@ impl DaemonView {
         why.extend(self.unreachable_nodes_remark());
         why.extend(self.stalled_disks_remark());
         why.extend(self.workers.gpu_remarks(|out| out.fault.is_some()));
-        if self.node.has_unchecked_node() {
+        if self.node.has_member_changes() {
+            why.push("nodes were added or removed, and kosfs is checking which shards to move".to_owned());
+        } else if self.node.has_unchecked_node() {
             why.push("a node came back and is being checked for missing shards".to_owned());
         }
         if self.node.has_unchecked_disk() {
@@ -515,6 +517,12 @@ impl DaemonView {
         others.iter().map(|other| (other.id, other.id.name())).chain(hosts).collect()
     }
 
+    /// Returns the control files of the current storage nodes. An elected leader's [`Self::control_files`] omits
+    /// them, because its nodes can change.
+    pub(super) fn member_files(self: &Arc<Self>) -> Vec<ControlFile> {
+        self.directories().into_iter().flat_map(|(id, dir)| self.storage_node_files(id, &dir)).collect()
+    }
+
     fn agent_status(&self, name: &str) -> String {
         let mut text = String::new();
         for worker in self.workers.status().into_iter().filter(|worker| worker.name == name) {
@@ -672,8 +680,9 @@ impl DaemonView {
         ];
         if self.leader_id.is_some() {
             files.retain(|file| !file.path.starts_with("nodes/"));
+        } else {
+            files.extend(self.member_files());
         }
-        files.extend(self.directories().into_iter().flat_map(|(id, dir)| self.storage_node_files(id, &dir)));
         files.extend(self.sched_files());
         files.extend(metrics_files::all(&self.node, &self.workers));
         // If several agents share the machine, give each its own directory under `nodes/`. An agent that has

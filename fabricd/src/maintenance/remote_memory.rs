@@ -36,10 +36,9 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
             let mut result =
                 promote(&node, &node.stripes.lru.take_promotions(STRIPES_MAX), Pin::None, stop).map(drop);
             // A node's memory may have changed if it has restarted, or if it has received rebuilt shards.
-            let runs = nodes
-                .all()
-                .iter()
-                .map(|node| if node.accepts_shards() { node.status().incarnation } else { 0 });
+            let members = nodes.all();
+            let runs =
+                members.iter().map(|node| if node.accepts_shards() { node.status().incarnation } else { 0 });
             let current: Vec<_> = runs.chain([node.counters.rebuild_bytes.load(Ordering::Relaxed)]).collect();
             let began = Instant::now();
             if began >= next_survey {

@@ -249,7 +249,7 @@ impl MetadataServer {
     /// Returns the status of the storage nodes that this server reaches over the network.
     #[must_use]
     pub fn storage_nodes(&self) -> Vec<StorageNodeInfo> {
-        let other = |node: &RemoteNode| StorageNodeInfo {
+        let other = |node: &Arc<RemoteNode>| StorageNodeInfo {
             id: node.client.node(),
             addr: node.client.addr(),
             host: node.host(),

@@ -23,13 +23,14 @@ use crate::auth::renewal;
 use crate::auth::revocation;
 use crate::auth::rights::GuestRights;
 use crate::auth::tls::{ANY_NODE_ID, DIR, Identity, PeerRole, has_name, is_node, name_of};
-use crate::auth::token::{JoinToken, TOKEN_PART_BYTES, redeem, rejoin_secret};
+use crate::auth::token::{JoinToken, TOKEN_PART_BYTES, redeem, rejoin_secret, remove_expired};
 use crate::client::ConnectError;
 use crate::discovery::leader_locator::{CONNECT_TIMEOUT, LeaderLocator};
 use crate::discovery::leader_redirect;
 use crate::limits::{FRAME_DEADLINE, NODES_MAX};
 use crate::peer::client::ShardClient;
 use crate::protocol::message::{decode, encode};
+use crate::statedir::access_records;
 use crate::statedir::members::{MemberEntry, MemberList};
 use crate::transport::frame;
 use crate::transport::tls_stream::TlsStream;
@@ -95,11 +96,20 @@ impl PublicKeyData for PeerPublicKey {
 }
 
 /// Serves one request of the join protocol. Calls `on_new_node` if a node was added or changed its address.
-pub(crate) fn serve(tls: &TlsStream, state: &Path, on_new_node: impl FnOnce()) -> io::Result<()> {
+/// A request that changes the membership succeeds only after `commit` has replicated the change.
+pub(crate) fn serve(
+    tls: &TlsStream,
+    state: &Path,
+    commit: impl FnOnce() -> Result<()>,
+    on_new_node: impl FnOnce(),
+) -> io::Result<()> {
     let mut message = Vec::new();
     let Some(_) = frame::receive(tls, &mut message)? else { return Ok(()) };
-    let answer = decode(&message).and_then(|request| handle_request(tls, state, request));
+    let request = decode(&message);
+    let is_change = !matches!(request, Ok(JoinRequest::Allowlist | JoinRequest::Renew { .. }));
+    let answer = request.and_then(|request| handle_request(tls, state, request));
     let has_joined = answer == Ok(JoinResponse::NodeUpdated);
+    let answer = answer.and_then(|answer| if is_change { commit().map(|()| answer) } else { Ok(answer) });
     let answer: JoinOutcome = answer.map_err(|e| (e.kind(), e.to_string()));
     let sent = frame::send(tls, &encode(&answer).map_err(io::Error::other)?, b"");
     if has_joined {
@@ -113,6 +123,14 @@ fn handle_request(tls: &TlsStream, state: &Path, request: JoinRequest) -> Result
     static JOIN_LOCK: Mutex<()> = Mutex::new(());
     let _guard = lock(&JOIN_LOCK);
     let failed = |e: io::Error| Error::io("join", &e);
+    if matches!(request, JoinRequest::Token { .. }) {
+        remove_expired(state).map_err(failed)?;
+    }
+    if matches!(request, JoinRequest::Certificate { .. } | JoinRequest::Token { .. })
+        && !access_records::has_room(state).map_err(failed)?
+    {
+        return Err(Error::new(Kind::Busy, "the cluster's list of join tokens, guests and keys is full"));
+    }
     let mut cluster = MemberList::load(state)?;
     match request {
         JoinRequest::Certificate { secret, key, is_node } => {

@@ -264,6 +264,18 @@ impl Client {
         self.call_once(&MountRequest::WriteControl(kos_types::calls::REPORT.to_owned(), json)).map(drop)
     }
 
+    /// Lists the control files, without waiting for an unreachable leader. If `reconnects` is true, the request
+    /// uses a new connection, whose handshake updates the nodes' addresses and this machine's certificate.
+    ///
+    /// # Errors
+    /// `Io` if the leader is unreachable.
+    pub fn poll_control_files(&self, reconnects: bool) -> Result<Vec<ControlInfo>> {
+        if reconnects {
+            self.close_connections();
+        }
+        answer!(ControlFiles, self.call_once(&MountRequest::ControlFiles))
+    }
+
     /// Reads the recent metrics samples in `sys/history`, without waiting for an unreachable leader.
     ///
     /// # Errors

@@ -189,6 +189,15 @@ pub trait RpcBackend: Send + Sync + 'static {
         self.is_leader()
     }
 
+    /// Waits until the latest changes to the members, join tokens and guests are in effect and would survive a
+    /// failover. A standalone node has nothing to wait for.
+    ///
+    /// # Errors
+    /// If the changes cannot be replicated. They may still take effect.
+    fn commit_membership(&self) -> Result<()> {
+        Ok(())
+    }
+
     fn control_files(&self) -> Vec<ControlInfo>;
 
     /// Contents of a control file.

@@ -410,7 +410,7 @@ fn route_connection<H: RpcBackend>(
 ) -> io::Result<()> {
     match (stream, &shared.remote) {
         (Stream::Remote(tls), Some(remote)) if tls.protocol() == joining::PROTOCOL => {
-            joining::serve(tls, &remote.state, &remote.on_new_node)
+            joining::serve(tls, &remote.state, || shared.backend.commit_membership(), &remote.on_new_node)
         }
         (Stream::Remote(tls), _) if tls.peer().is_none() => {
             let why = Error::new(
