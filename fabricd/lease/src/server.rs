@@ -497,7 +497,9 @@ impl Drop for LeaseServer {
     fn drop(&mut self) {
         lock(&self.shared.state).stopping = true;
         self.shared.wake.notify_one();
-        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
+        // The server's own thread drops the last reference if it fences the last session. It cannot join itself.
+        let other = self.thread.take().filter(|thread| thread.thread().id() != thread::current().id());
+        if other.is_some_and(|thread| thread.join().is_err()) {
             kos_types::log!("kos-lease: the lease server's thread panicked");
         }
     }
@@ -521,6 +523,39 @@ mod tests {
         }
         let actions = table.step(lifetime + limits.recall, LeaseEvent::Tick);
         assert!(actions.contains(&LeaseAction::Fence { session, epoch }));
+    }
+
+    /// A store that drops the server when a session is fenced, and then reports that it is still running.
+    struct DroppingStore(Mutex<Option<(LeaseServer, std::sync::mpsc::Sender<()>)>>);
+
+    impl SessionStore for DroppingStore {
+        fn fence(&self, _: SessionId) -> Result<Epoch> {
+            let (server, done) = lock(&self.0).take().expect("the server");
+            drop(server);
+            done.send(()).expect("the test waits");
+            Ok(Epoch(2))
+        }
+
+        fn close(&self, _: SessionId) -> Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn server_can_be_dropped_by_its_own_thread() {
+        let (store, (sender, done)) = (Arc::new(DroppingStore(Mutex::default())), std::sync::mpsc::channel());
+        let mut slot = lock(&store.0);
+        let server = LeaseServer::start(
+            2,
+            LeaseLimits::DEFAULT,
+            [(SessionId(1), Epoch(1))],
+            Arc::<DroppingStore>::clone(&store),
+        )
+        .expect("starts");
+        server.listening();
+        *slot = Some((server, sender));
+        drop(slot);
+        done.recv().expect("the thread does not panic");
     }
 
     /// A paused leader cannot receive renewals, so the pause must not make sessions expire.

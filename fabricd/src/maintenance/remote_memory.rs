@@ -21,7 +21,7 @@ const RETRY: Duration = Duration::from_secs(5);
 /// The pause after a survey also lasts this many times as long as the survey did, up to `PAUSE_MAX`.
 const PAUSE_TIMES: u32 = 10;
 const PAUSE_MAX: Duration = Duration::from_mins(5);
-/// The number of stripes that one request moves. It is low because a node's writes wait during the move.
+/// The number of stripes that one request moves. It is low so that a slow disk finishes within the timeout.
 const MOVES_MAX: usize = 8;
 
 /// Starts the worker. It exits immediately on a standalone node.
