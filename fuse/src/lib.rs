@@ -22,7 +22,6 @@
 mod arena;
 mod backend;
 mod control;
-mod eviction_wait;
 mod file;
 mod fs;
 mod jobs;

@@ -161,19 +161,20 @@ impl Raft {
             core.initialize(members).await.map_err(|e| Error::new(Kind::Exists, e.to_string()))
         };
         self.runtime().block_on(begin)?;
-        self.propose_to_leader(change, REQUEST_TIMEOUT)
+        self.propose_to_leader(change, REQUEST_TIMEOUT).map(drop)
     }
 
-    /// Proposes `entry` through the current leader, and waits until it is committed.
+    /// Proposes `entry` through the current leader, and waits until it is committed. If the entry adds a
+    /// machine to the cluster, returns that machine's node ID.
     ///
     /// # Errors
     /// The reason why the entry was rejected, or `TimedOut`. After a timeout, the entry may still be
     /// committed.
-    pub fn propose(&self, entry: &ClusterEntry, limit: Duration) -> Result<()> {
+    pub fn propose(&self, entry: &ClusterEntry, limit: Duration) -> Result<Option<NodeId>> {
         self.propose_to_leader(RaftCommand::entry(entry)?, limit)
     }
 
-    fn propose_to_leader(&self, change: RaftCommand, limit: Duration) -> Result<()> {
+    fn propose_to_leader(&self, change: RaftCommand, limit: Duration) -> Result<Option<NodeId>> {
         let until = Instant::now() + limit;
         loop {
             let left = until.saturating_duration_since(Instant::now());

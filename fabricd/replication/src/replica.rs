@@ -219,12 +219,13 @@ impl Replica {
         self.0.raft().voters()
     }
 
-    /// Proposes a change to the cluster state, and waits until it is committed.
+    /// Proposes a change to the cluster state, and waits until it is committed. If the change adds a machine
+    /// to the cluster, returns that machine's node ID.
     ///
     /// # Errors
     /// The reason why the entry was rejected, or `TimedOut`. After a timeout, the entry may still be
     /// committed.
-    pub fn propose(&self, entry: &ClusterEntry, limit: Duration) -> Result<()> {
+    pub fn propose(&self, entry: &ClusterEntry, limit: Duration) -> Result<Option<NodeId>> {
         self.0.raft().propose(entry, limit)
     }
 

@@ -101,9 +101,7 @@ fn maintain_free_space(node: &NodeState) -> Result<()> {
         return Ok(());
     }
     let pool = node.stripes.tiers().usage()?;
-    // Count the space of cache directories as free, so that a growing cache does not displace snapshots.
-    let cached = node.cache_dirs.disk_bytes.load(Ordering::Relaxed);
-    let low = (pool.bytes_total / LOW_SPACE_DIVISOR).saturating_sub(cached);
+    let low = pool.bytes_total / LOW_SPACE_DIVISOR;
     if pool.bytes_free < low && held >= (pool.bytes_total / MIN_GAIN_DIVISOR).max(1) {
         reclaim_space(node, Pin::None, low - pool.bytes_free)?;
     }

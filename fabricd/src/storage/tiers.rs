@@ -320,7 +320,7 @@ impl Tiers {
             drained: self.nodes.drained(),
             unreachable: self.nodes.unreachable().into_iter().collect(),
             members: self.nodes.members(),
-            machines: self.nodes.machines(),
+            machines: self.nodes.machines().clone(),
         }
     }
 
@@ -379,8 +379,7 @@ impl Tiers {
 
     /// Whether [`Self::usage`] omits the free space of a disk or node that is failing or not responding.
     pub(crate) fn is_capacity_reduced(&self) -> bool {
-        let members = self.nodes.all();
-        let mut nodes = members.iter().filter(|node| !node.is_drained());
+        let mut nodes = self.nodes.all().iter().filter(|node| !node.is_drained());
         !self.failed().is_empty() || nodes.any(|node| !node.accepts_shards() || node.status().failed_dirs > 0)
     }
 
@@ -412,8 +411,7 @@ impl Tiers {
     pub(crate) fn usage(&self) -> Result<Usage> {
         let mut known: BTreeSet<u64> = self.disks()?.iter().map(|disk| disk.device).collect();
         let mut is_new = |device: Option<u64>| device.is_none_or(|device| known.insert(device));
-        let members = self.nodes.all();
-        let others = members.iter().filter(|node| node.accepts_shards() && is_new(node.device));
+        let others = self.nodes.all().iter().filter(|node| node.accepts_shards() && is_new(node.device));
         let others = others.map(|node| node.status());
         Ok(others.fold(self.local_usage()?, |all, other| Usage {
             bytes_total: all.bytes_total.saturating_add(other.bytes_total),
@@ -427,8 +425,7 @@ impl Tiers {
         if !self.nodes.is_colocated() {
             return self.local_ram_usage();
         }
-        let members = self.nodes.all();
-        let nodes = members.iter().filter(|node| !node.is_removable()).map(|node| node.status());
+        let nodes = self.nodes.all().iter().filter(|node| !node.is_removable()).map(|node| node.status());
         Ok(nodes.fold((0, 0), |(used, total), node| (used + node.ram_used, total + node.ram_total)))
     }
 
@@ -441,8 +438,7 @@ impl Tiers {
 
     /// Returns the used and total bytes of the memory tiers of this node and all reachable nodes.
     pub(crate) fn pool_ram_usage(&self) -> Result<(u64, u64)> {
-        let members = self.nodes.all();
-        let others = members.iter().filter(|node| node.is_reachable()).map(|node| node.status());
+        let others = self.nodes.all().iter().filter(|node| node.is_reachable()).map(|node| node.status());
         Ok(others.fold(self.local_ram_usage()?, |(used, total), other| {
             (used + other.ram_used, total + other.ram_total)
         }))

@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex};
 use kos_types::{Result, StripeId, lock};
 
 use super::ReadData;
-use super::read_ahead::ReadAhead;
 
 /// The cache capacity of one mount.
 const BYTES_MAX: u64 = 256 << 20;
@@ -86,7 +85,6 @@ pub(super) struct ReadCache {
     /// read again while it is listed here.
     seen: Mutex<RangeLru<()>>,
     cached: Mutex<RangeLru<Arc<[u8]>>>,
-    pub(super) ahead: Arc<ReadAhead>,
 }
 
 impl Default for ReadCache {
@@ -96,16 +94,8 @@ impl Default for ReadCache {
 }
 
 impl ReadCache {
-    fn new(bytes_max: u64) -> Self {
-        Self {
-            ahead: Arc::default(),
-            seen: Mutex::new(RangeLru::new(bytes_max)),
-            cached: Mutex::new(RangeLru::new(bytes_max)),
-        }
-    }
-
-    pub(super) fn contains(&self, position: StripeOffset, len: u64) -> bool {
-        lock(&self.cached).cover(position, len).is_some()
+    const fn new(bytes_max: u64) -> Self {
+        Self { seen: Mutex::new(RangeLru::new(bytes_max)), cached: Mutex::new(RangeLru::new(bytes_max)) }
     }
 
     /// Returns `len` bytes without copying them, if a single entry contains them all.

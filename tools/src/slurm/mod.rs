@@ -10,6 +10,7 @@
 mod cells;
 mod entries;
 mod fields;
+mod hostlist;
 mod install;
 mod interactive;
 mod options;

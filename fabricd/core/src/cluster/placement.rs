@@ -69,9 +69,7 @@ pub fn replicas(cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) -> BTree
     } else if is_ready {
         next
     } else {
-        // A removed machine cannot stay, because the cluster state rejects a set of replicas that includes one.
-        let is_current = |node: NodeId| cluster.current_machines().any(|(other, _)| other == node);
-        let stay = cluster.copies.iter().filter(|node| !unreachable.contains(node) && is_current(**node));
+        let stay = cluster.copies.iter().filter(|node| !unreachable.contains(node));
         next.iter().chain(stay).copied().collect()
     }
 }

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal, StripeId, detection_time, lock};
@@ -32,68 +32,14 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A client for one storage node, with a pool of connections to it.
 pub struct ShardClient {
-    endpoint: Arc<ShardEndpoint>,
+    node: NodeId,
     addr: SocketAddr,
     connector: TlsConnector,
+    idle: Mutex<Vec<IdleShardConnection>>,
     epochs: RemovalEpochs,
 }
 
-/// The part of a client that its pending responses share, so that they can outlive the client.
-#[derive(Debug)]
-struct ShardEndpoint {
-    node: NodeId,
-    /// The open connections on which no request is in progress.
-    idle: Mutex<Vec<IdleShardConnection>>,
-}
-
-impl ShardEndpoint {
-    /// Converts any transport error to `TimedOut`. That kind tells callers that the node is only unreachable,
-    /// and that its shards may still be intact.
-    fn transport_error(&self, step: &str, e: &io::Error) -> Error {
-        Error::new(Kind::TimedOut, format!("node {}: {step}: {e}", self.node.0))
-    }
-
-    /// Converts an error response from the node, adding the node's ID to the message.
-    fn remote_error(&self, (kind, step): (Kind, String)) -> Error {
-        Error::new(kind, format!("node {}: {step}", self.node.0))
-    }
-
-    /// Reads a response. The callback `buffer` is given the length of the response's payload, and returns the
-    /// slice to read the payload into. After an error, the connection must not be reused.
-    fn receive<'o>(
-        &self,
-        stream: &TlsStream,
-        until: Instant,
-        buffer: impl FnOnce(usize) -> &'o mut [u8],
-    ) -> Result<ShardOutcome> {
-        let mut message = Vec::new();
-        let header = frame::receive(stream, &mut message)
-            .and_then(|header| header.ok_or_else(|| ErrorKind::UnexpectedEof.into()))
-            .map_err(|e| {
-                if is_timeout(&e) {
-                    self.transport_error("no answer", &e)
-                } else {
-                    self.transport_error("answer", &e)
-                }
-            })?;
-        let outcome: ShardOutcome = decode(&message)?;
-        let has_bytes = matches!(
-            outcome,
-            Ok(ShardResponse::Data | ShardResponse::CacheChunk(_) | ShardResponse::Replica(_))
-        );
-        let out = if has_bytes { buffer(header.data) } else { &mut [] };
-        if header.data != out.len() {
-            return Err(Error::new(Kind::Io, "shards: the response has the wrong length"));
-        }
-        if header.data > 0 {
-            frame::read_exact_until(stream, out, until).map_err(|e| self.transport_error("answer", &e))?;
-        }
-        Ok(outcome)
-    }
-}
-
 /// An idle connection in the pool.
-#[derive(Debug)]
 struct IdleShardConnection {
     stream: TlsStream,
     /// The read and write timeout that is currently set on the socket.
@@ -104,7 +50,7 @@ struct IdleShardConnection {
 impl fmt::Debug for ShardClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ShardClient")
-            .field("node", &self.endpoint.node)
+            .field("node", &self.node)
             .field("addr", &self.addr)
             .finish_non_exhaustive()
     }
@@ -113,8 +59,8 @@ impl fmt::Debug for ShardClient {
 /// A request that has been sent, and whose response has not been read yet.
 #[derive(Debug)]
 #[must_use = "the response must be read"]
-pub struct PendingShardResponse {
-    endpoint: Arc<ShardEndpoint>,
+pub struct PendingShardResponse<'a> {
+    client: &'a ShardClient,
     stream: TlsStream,
     timeout: Duration,
     until: Instant,
@@ -158,9 +104,10 @@ impl ShardClient {
 
     fn with_protocol(protocol: &[u8], node: NodeId, addr: SocketAddr, identity: &Identity) -> Result<Self> {
         Ok(Self {
-            endpoint: Arc::new(ShardEndpoint { node, idle: Mutex::default() }),
+            node,
             addr,
             connector: TlsConnector::new(identity, protocol, node)?,
+            idle: Mutex::default(),
             epochs: RemovalEpochs::new(None),
         })
     }
@@ -174,8 +121,8 @@ impl ShardClient {
     }
 
     #[must_use]
-    pub fn node(&self) -> NodeId {
-        self.endpoint.node
+    pub const fn node(&self) -> NodeId {
+        self.node
     }
 
     #[must_use]
@@ -183,15 +130,59 @@ impl ShardClient {
         self.addr
     }
 
+    /// Converts any transport error to `TimedOut`. That kind tells callers that the node is only unreachable,
+    /// and that its shards may still be intact.
+    fn transport_error(&self, step: &str, e: &io::Error) -> Error {
+        Error::new(Kind::TimedOut, format!("node {}: {step}: {e}", self.node.0))
+    }
+
+    /// Converts an error response from the node, adding the node's ID to the message.
+    fn remote_error(&self, (kind, step): (Kind, String)) -> Error {
+        Error::new(kind, format!("node {}: {step}", self.node.0))
+    }
+
+    /// Reads a response. The callback `buffer` is given the length of the response's payload, and returns the
+    /// slice to read the payload into. After an error, the connection must not be reused.
+    fn receive<'o>(
+        &self,
+        stream: &TlsStream,
+        until: Instant,
+        buffer: impl FnOnce(usize) -> &'o mut [u8],
+    ) -> Result<ShardOutcome> {
+        let mut message = Vec::new();
+        let header = frame::receive(stream, &mut message)
+            .and_then(|header| header.ok_or_else(|| ErrorKind::UnexpectedEof.into()))
+            .map_err(|e| {
+                if is_timeout(&e) {
+                    self.transport_error("no answer", &e)
+                } else {
+                    self.transport_error("answer", &e)
+                }
+            })?;
+        let outcome: ShardOutcome = decode(&message)?;
+        let has_bytes = matches!(
+            outcome,
+            Ok(ShardResponse::Data | ShardResponse::CacheChunk(_) | ShardResponse::Replica(_))
+        );
+        let out = if has_bytes { buffer(header.data) } else { &mut [] };
+        if header.data != out.len() {
+            return Err(Error::new(Kind::Io, "shards: the response has the wrong length"));
+        }
+        if header.data > 0 {
+            frame::read_exact_until(stream, out, until).map_err(|e| self.transport_error("answer", &e))?;
+        }
+        Ok(outcome)
+    }
+
     /// Returns an idle connection that the peer has not closed, or opens a new connection.
     fn stream(&self, timeout: Duration) -> Result<TlsStream> {
         let (stream, before) = loop {
-            let idle = lock(&self.endpoint.idle).pop();
+            let idle = lock(&self.idle).pop();
             let Some(IdleShardConnection { stream, timeout: before, .. }) = idle else {
                 let limit = timeout.min(detection_time(HANDSHAKE_TIMEOUT));
                 let called =
                     self.connector.connect(self.addr, limit.min(detection_time(CONNECT_TIMEOUT)), limit);
-                break (called.map_err(|e| self.endpoint.transport_error("connect", &e))?, limit);
+                break (called.map_err(|e| self.transport_error("connect", &e))?, limit);
             };
             let peeked = recv(stream.socket(), &mut [0_u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT);
             if peeked.is_err_and(|e| e == rustix::io::Errno::AGAIN) {
@@ -202,7 +193,7 @@ impl ShardClient {
             let socket = stream.socket();
             let set = socket.set_read_timeout(Some(timeout));
             let set = set.and_then(|()| socket.set_write_timeout(Some(timeout)));
-            set.map_err(|e| self.endpoint.transport_error("send", &e))?;
+            set.map_err(|e| self.transport_error("send", &e))?;
         }
         Ok(stream)
     }
@@ -213,12 +204,12 @@ impl ShardClient {
         request: &ShardRequest,
         data: &[&[u8]],
         timeout: Duration,
-    ) -> Result<PendingShardResponse> {
+    ) -> Result<PendingShardResponse<'_>> {
         let (message, timeout) = (encode(request)?, detection_time(timeout));
         let until = Instant::now() + timeout;
         let stream = self.stream(timeout)?;
-        frame::send_parts(&stream, &message, data).map_err(|e| self.endpoint.transport_error("send", &e))?;
-        Ok(PendingShardResponse { endpoint: Arc::clone(&self.endpoint), stream, timeout, until })
+        frame::send_parts(&stream, &message, data).map_err(|e| self.transport_error("send", &e))?;
+        Ok(PendingShardResponse { client: self, stream, timeout, until })
     }
 
     /// Sends a shard for the node to store. `parts` holds the shard's bytes in at most three buffers.
@@ -231,7 +222,7 @@ impl ShardClient {
         (class, pin): (Class, Pin),
         parts: &[&[u8]],
         timeout: Duration,
-    ) -> Result<PendingShardResponse> {
+    ) -> Result<PendingShardResponse<'_>> {
         self.send_request(&ShardRequest::Put { shard, class, pin }, parts, timeout)
     }
 
@@ -239,7 +230,7 @@ impl ShardClient {
     ///
     /// # Errors
     /// `TimedOut` if the request cannot be sent.
-    pub fn sync(&self, shards: Vec<ShardName>, timeout: Duration) -> Result<PendingShardResponse> {
+    pub fn sync(&self, shards: Vec<ShardName>, timeout: Duration) -> Result<PendingShardResponse<'_>> {
         self.send_request(&ShardRequest::Sync(shards), &[], timeout)
     }
 
@@ -254,7 +245,7 @@ impl ShardClient {
         at: u64,
         len: usize,
         timeout: Duration,
-    ) -> Result<PendingShardResponse> {
+    ) -> Result<PendingShardResponse<'_>> {
         let len = u32::try_from(len).map_err(|_| Error::new(Kind::Invalid, "read: longer than a shard"))?;
         let pending = self.send_request(&ShardRequest::Read { shard, at, len }, &[], timeout)?;
         Ok(PendingShardResponse { until: Instant::now() + FRAME_DEADLINE, ..pending })
@@ -265,7 +256,7 @@ impl ShardClient {
     ///
     /// # Errors
     /// `TimedOut` if the request cannot be sent.
-    pub(crate) fn checksums(&self, shard: ShardName, timeout: Duration) -> Result<PendingShardResponse> {
+    pub(crate) fn checksums(&self, shard: ShardName, timeout: Duration) -> Result<PendingShardResponse<'_>> {
         self.send_request(&ShardRequest::Checksums(shard), &[], timeout)
     }
 
@@ -326,7 +317,7 @@ impl ShardClient {
         stripes: Vec<StripeId>,
         to: Option<TierMove>,
         timeout: Duration,
-    ) -> Result<PendingShardResponse> {
+    ) -> Result<PendingShardResponse<'_>> {
         self.send_request(&ShardRequest::MoveToTier { stripes, to }, &[], timeout)
     }
 
@@ -420,8 +411,7 @@ impl ShardClient {
     /// `TimedOut`, or the error that the node returns.
     pub fn announce_leader(&self, port: u16, timeout: Duration) -> Result<()> {
         let stream = self.stream(timeout)?;
-        let own =
-            stream.socket().local_addr().map_err(|e| self.endpoint.transport_error("own address", &e))?;
+        let own = stream.socket().local_addr().map_err(|e| self.transport_error("own address", &e))?;
         self.send_request(&ShardRequest::AnnounceLeader((own.ip(), port).into()), &[], timeout)?.done()
     }
 
@@ -487,7 +477,7 @@ impl ShardClient {
         &self,
         files: Option<Vec<SealedCacheAssignment>>,
         timeout: Duration,
-    ) -> Result<PendingShardResponse> {
+    ) -> Result<PendingShardResponse<'_>> {
         self.send_request(&ShardRequest::SealedCache(files), &[], timeout)
     }
 
@@ -510,12 +500,12 @@ impl ShardClient {
 
     /// Closes all idle connections, which may be stale after the node was down.
     pub fn close_connections(&self) {
-        lock(&self.endpoint.idle).clear();
+        lock(&self.idle).clear();
     }
 
     /// Closes the connections that have been idle for at least `age`.
     pub(crate) fn close_idle(&self, age: Duration) {
-        lock(&self.endpoint.idle).retain(|idle| idle.since.elapsed() < age);
+        lock(&self.idle).retain(|idle| idle.since.elapsed() < age);
     }
 }
 
@@ -531,8 +521,7 @@ impl CacheChunkStream<'_> {
     pub fn send_request(&self, seal: Seal, at: u64, len: usize) -> Result<()> {
         let len = u32::try_from(len).map_err(|_| Error::new(Kind::Invalid, "read: longer than a piece"))?;
         let message = encode(&ShardRequest::CacheChunk { seal, at, len })?;
-        frame::send_parts(&self.stream, &message, &[])
-            .map_err(|e| self.client.endpoint.transport_error("send", &e))
+        frame::send_parts(&self.stream, &message, &[]).map_err(|e| self.client.transport_error("send", &e))
     }
 
     /// Reads the next chunk into `out`, which must have the requested length. Returns the node's checksum of
@@ -541,15 +530,15 @@ impl CacheChunkStream<'_> {
     /// # Errors
     /// `TimedOut`, or the error that the node returns.
     pub fn receive(&self, out: &mut [u8]) -> Result<u32> {
-        match self.client.endpoint.receive(&self.stream, Instant::now() + FRAME_DEADLINE, |_| out)? {
+        match self.client.receive(&self.stream, Instant::now() + FRAME_DEADLINE, |_| out)? {
             Ok(ShardResponse::CacheChunk(sum)) => Ok(sum),
             Ok(other) => Err(unexpected(&other)),
-            Err(refused) => Err(self.client.endpoint.remote_error(refused)),
+            Err(refused) => Err(self.client.remote_error(refused)),
         }
     }
 }
 
-impl PendingShardResponse {
+impl PendingShardResponse<'_> {
     /// Waits for the response, for at most the given duration. Returns true if the response has started to
     /// arrive or the connection has closed.
     #[must_use]
@@ -569,9 +558,9 @@ impl PendingShardResponse {
     /// Reads a response whose payload length is not known in advance. The callback `buffer` is given that
     /// length, and returns the slice to read the payload into.
     fn response_with<'o>(self, buffer: impl FnOnce(usize) -> &'o mut [u8]) -> Result<ShardResponse> {
-        let endpoint = self.endpoint;
-        let outcome = endpoint.receive(&self.stream, self.until, buffer)?;
-        let mut idle = lock(&endpoint.idle);
+        let client = self.client;
+        let outcome = client.receive(&self.stream, self.until, buffer)?;
+        let mut idle = lock(&client.idle);
         if idle.len() < SHARD_CONNECTIONS_IDLE {
             idle.push(IdleShardConnection {
                 stream: self.stream,
@@ -580,7 +569,7 @@ impl PendingShardResponse {
             });
         }
         drop(idle);
-        outcome.map_err(|refused| endpoint.remote_error(refused))
+        outcome.map_err(|refused| client.remote_error(refused))
     }
 
     /// Waits for the node to acknowledge the request.
@@ -592,7 +581,7 @@ impl PendingShardResponse {
         // rather than one after another.
         while !self.wait(self.until.saturating_duration_since(Instant::now())) {
             if Instant::now() >= self.until {
-                return Err(self.endpoint.transport_error("no answer", &ErrorKind::TimedOut.into()));
+                return Err(self.client.transport_error("no answer", &ErrorKind::TimedOut.into()));
             }
         }
         match self.response(&mut [])? {

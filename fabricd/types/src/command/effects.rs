@@ -162,8 +162,6 @@ impl Op {
             | Self::Fence { .. }
             | Self::Prune { .. }
             | Self::Destage { .. }
-            | Self::Evict { .. }
-            | Self::SetAccessTimes { .. }
             | Self::TakeDueSnapshot
             | Self::ScheduleSnapshots { .. } => OpEffects::INTERNAL,
             Self::TakeSnapshot { .. } | Self::DropSnapshot { .. } => OpEffects::NOTHING,
