@@ -272,6 +272,10 @@ bench: test-deps build
 	@tests/suites/tools.sh
 	@$(STEP) bench $(AS_ROOT) $(foreach name,KOS_BENCH_ONLY KOS_BENCH_SCALE,$(if $($(name)),$(name)="$($(name))")) "$(BIN)/kos-bench"
 	@$(STEP) opencl $(SUDO) benches/opencl/compare.py "$(BIN)"
+	@for name in small-files large-files; do \
+		[[ $$name = *"$(KOS_BENCH_ONLY)"* ]] || continue; \
+		$(STEP) "$$name" $(MACHINES) benches/cluster/run.py "$$name" --scale "1/$(or $(KOS_BENCH_SCALE),1)"; \
+	done
 
 gpu:
 	@nvidia-smi -L 2>/dev/null | grep -q '^GPU' || { echo "make: no GPU here: nvidia-smi, which comes with NVIDIA's driver, shows none" >&2; exit 1; }

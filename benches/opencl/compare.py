@@ -25,9 +25,13 @@ args = [
 """
 # The name, the argument n, the number of elements, the grid, the block, and the result if all inputs are 1.
 KERNELS = [
+    ("saxpy", 1 << 23, 1 << 23, "32768,1,1", "256,1,1", 3),
     ("saxpy", 1 << 26, 1 << 26, "262144,1,1", "256,1,1", 3),
+    ("matrix_product", 384, 384 * 384, "24,24,1", "16,16,1", 384),
     ("matrix_product", 1024, 1 << 20, "64,64,1", "16,16,1", 1024),
 ]
+# Submits the job file $0 to the directory $1, and waits for the job to succeed.
+SUBMIT = 'cp "$0" "$1/job" && read -r status <"$1/by-name/job/wait" && exit "$status"'
 ONE = struct.pack("f", 1)
 
 
@@ -59,7 +63,7 @@ def compare(binaries: Path, root: Path) -> None:
     print("| Kernel | Run as | kosfs (ms) | Host program (ms) | Relative speed |\n|---|---|---|---|---|")
     for name, n, elements, grid, block, expected in KERNELS:
         kernel = mount / "kernels" / name
-        kernel.mkdir()
+        kernel.mkdir(exist_ok=True)
         source = shutil.copy(HERE / "kernels.cl", kernel)
         (kernel / "kernel.toml").write_text(MANIFEST)
         for how, data in (("kos-kernel", root), ("job", mount / "mem/data")):
@@ -70,10 +74,10 @@ def compare(binaries: Path, root: Path) -> None:
             if how == "job":
                 launch = f'grid = [{grid}]\nblock = [{block}]\nargs = ["{x}", "{y}", {n}]\n'
                 job.write_text(f'kernel = "{name}"\ndevice = "gpu"\n{launch}')
-                command = [binaries / "kos", "submit", "--wait", job]
+                command = ["sh", "-c", SUBMIT, job, mount / "jobs"]
             ours, bare = measure([command, [root / "host", source, name, x, y, str(n)]], y, expected)
             ranges = " | ".join(f"{min(times):.0f} to {max(times):.0f}" for times in (ours, bare))
-            print(f"| {name} | {how} | {ranges} | {min(bare) / min(ours):.2f} |", flush=True)
+            print(f"| {name}, n = {n} | {how} | {ranges} | {min(bare) / min(ours):.2f} |", flush=True)
             x.unlink()
             y.unlink()
 

@@ -26,6 +26,7 @@ use crate::metadata::group_sync::GroupSync;
 use crate::metadata::policy_cache::PolicyCache;
 use crate::metadata::staged::StagedBytes;
 use crate::storage::cache_coordinator::CacheCoordinator;
+use crate::storage::cache_dirs::CacheDirState;
 use crate::storage::eviction;
 use crate::storage::local_cache::LocalSealedCache;
 use crate::storage::reservations::{Reservations, coded};
@@ -57,6 +58,7 @@ pub(crate) struct NodeState {
     pub(crate) policies: PolicyCache,
     pub(crate) staged: StagedBytes,
     pub(crate) snapshots: AutoSnapshotState,
+    pub(crate) cache_dirs: CacheDirState,
     /// The cache of sealed files in this process's memory tier.
     pub(crate) sealed_cache: LocalSealedCache,
     /// Tracks which other nodes cache which sealed files.
@@ -220,6 +222,7 @@ impl NodeState {
         self.policies.applied(touches.policies, reply);
         self.reservations.applied(op, reply);
         self.staged.applied(op, reply);
+        self.cache_dirs.applied(op, reply);
         if matches!(op, Op::DropSnapshot { .. } | Op::TakeDueSnapshot) {
             self.prune.store(true, Ordering::Relaxed);
         }
@@ -245,6 +248,7 @@ impl NodeState {
     /// no longer known. This function therefore refreshes everything that they could have affected: the
     /// cached storage policies, the memory tier's quotas and the jobs.
     pub(crate) fn after_late_commit(&self) {
+        self.cache_dirs.request_reload();
         self.policies.invalidate_all();
         self.update_memory_shares();
         self.prune.store(true, Ordering::Relaxed);
@@ -316,13 +320,13 @@ impl NodeState {
     }
 
     pub(crate) fn commit(&self, origin: Origin, op: Op) -> Result<Reply> {
-        self.commit_all(origin, vec![op]).pop().unwrap_or_else(missing_reply)
+        self.commit_all(vec![(origin, op)]).pop().unwrap_or_else(missing_reply)
     }
 
     /// Commits `ops` as one group, after making each operation's new stripes durable.
-    pub(crate) fn commit_all(&self, origin: Origin, ops: Vec<Op>) -> Vec<Result<Reply>> {
+    pub(crate) fn commit_all(&self, ops: Vec<(Origin, Op)>) -> Vec<Result<Reply>> {
         let mut group = Vec::with_capacity(ops.len());
-        let take = |op: Op| {
+        let take = |(origin, op): (Origin, Op)| {
             let mut op = self.stripe_inline_data_if_full(op)?;
             self.stripes.correct_codes(&mut op);
             let durable = self.make_durable(origin, &op)?;

@@ -11,6 +11,8 @@ pub struct Counters {
     pub bytes_written: AtomicU64,
     /// The part of `bytes_written` that remote mounts encoded and sent directly to the nodes.
     pub bytes_by_mounts: AtomicU64,
+    /// Requests from client mounts, not counting session renewals and acknowledgements of recalls.
+    pub mount_requests: AtomicU64,
     /// User bytes saved by compression, measured before erasure coding.
     pub bytes_saved: AtomicU64,
     /// User bytes read from stripes.
@@ -63,12 +65,13 @@ pub struct Counters {
 impl Counters {
     /// Names and values, in the order of the metrics file.
     #[must_use]
-    pub fn list(&self) -> [(&'static str, u64); 25] {
+    pub fn list(&self) -> [(&'static str, u64); 26] {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
             ("kos_stripes_written_total", get(&self.stripes_written)),
             ("kos_bytes_written_total", get(&self.bytes_written)),
             ("kos_bytes_written_by_mounts_total", get(&self.bytes_by_mounts)),
+            ("kos_mount_requests_total", get(&self.mount_requests)),
             ("kos_bytes_saved_total", get(&self.bytes_saved)),
             ("kos_bytes_read_total", get(&self.bytes_read)),
             ("kos_spilled_bytes_total", get(&self.spilled_bytes)),

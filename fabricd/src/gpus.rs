@@ -19,12 +19,16 @@ use nvml_wrapper::Nvml;
 use nvml_wrapper::error::NvmlError;
 
 use crate::machine::{self, names};
+use timed_query::TimedQuery;
 
 pub use drained::{drain, drained};
 pub use health::{GpuFaults, GpuHealth};
 pub use usage::{metrics, usage_text};
 
 const PROC_GPUS: &str = "/proc/driver/nvidia/gpus";
+/// Discovery gives up after this many timeouts, which take a minute in total. The first query after boot can be
+/// slow, because the driver initializes every GPU.
+const DISCOVERY_TIMEOUTS_MAX: usize = 30;
 
 /// Returns the GPUs that the machine offers to jobs, which are all from one vendor. If no vendor is given, this
 /// is the first vendor with a GPU that is not integrated into the processor.
@@ -56,7 +60,13 @@ pub fn offered(vendor: Option<GpuVendor>) -> Vec<Gpu> {
 pub fn find() -> Vec<Gpu> {
     // Query NVIDIA's NVML library before listing `/dev`. The device files may be missing if nothing has used
     // the GPUs since boot, and the query creates them.
-    let queried = query_nvml();
+    let mut query = TimedQuery::new();
+    let Some(queried) = (0..DISCOVERY_TIMEOUTS_MAX).find_map(|_| query.run(query_nvml)) else {
+        kos_types::log!(
+            "fabricd: NVIDIA's driver does not answer, so its GPUs will not be used until kosfs restarts"
+        );
+        return Vec::new();
+    };
     let minors = names("/dev").into_iter().filter_map(|name| name.strip_prefix("nvidia")?.parse().ok());
     let mut minors: Vec<u32> = minors.collect();
     if minors.is_empty() {

@@ -44,7 +44,7 @@ mod sync;
 
 pub use counters::Counters;
 pub use events::EventLog;
-pub use jobs::slurm::{SLURM_COMMAND_SCRIPT, SLURM_COMMANDS};
+pub use jobs::slurm_scripts::{SLURM_COMMANDS, slurm_script};
 pub use jobs::workers::{AGENTS_MAX, WorkerStatus, Workers};
 pub use jobs::{Runner, RunnerOptions, agent_connection, agent_lock, agent_protocol};
 pub use metadata::MetadataHealth;

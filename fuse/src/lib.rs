@@ -22,6 +22,7 @@
 mod arena;
 mod backend;
 mod control;
+mod eviction_wait;
 mod file;
 mod fs;
 mod jobs;

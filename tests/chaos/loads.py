@@ -17,6 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import BinaryIO
 
+from cache_load import caches
 from history import body, tag_of
 from lock_gate import gated
 from oplog import HOME, STOP, Here, op
@@ -208,7 +209,7 @@ def jobs(here: Here) -> None:
 LOADS: dict[str, Callable[[Here], None]] = {
     load.__name__: load
     for load in (registers, looks, appends, locks, names, maps, large, jobs, journals, followers, guarded, results)
-}
+} | {"caches": caches}
 
 
 def main() -> None:

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+import cache_load
 import rules
 from history import Fault, Op, tag_of
 
@@ -72,6 +73,7 @@ class Check:
             self.names(), self.jobs(), self.programs(),
             rules.journals(self.ops, self.faults, self.files / "journals"),
             rules.results(self.ops, self.faults, self.files / "results"),
+            cache_load.violations(self.ops, self.faults),
         )  # fmt: skip
         return list(itertools.chain(*parts))
 
@@ -84,9 +86,9 @@ class Check:
             yield from linearizable(key, ops)
 
     def errors(self) -> Iterator[str]:
-        """Rules 2 and 5. `rules.journals` checks the errors of journals."""
+        """Rules 2 and 5. The errors of journals and caches have their own checks."""
         for op in self.ops:
-            if not op.answer.startswith("!") or op.kind.startswith("journal-"):
+            if not op.answer.startswith("!") or op.kind.startswith(("journal-", "cache-")):
                 continue
             is_due = op.answer in RACES.get(op.kind, ()) or self.is_of_killed_mount(op)
             rule = rules.error_rule(op.kind, op.machine, rules.during(self.faults, op.start, op.end))
@@ -191,6 +193,7 @@ GROUPS = {
     "files": ("read", "write", "append", "create", "sync", "rename", "link", "unlink"),
     "locks": ("count",),
     "maps": ("write",),
+    "caches": cache_load.KINDS,
 }
 
 

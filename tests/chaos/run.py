@@ -16,6 +16,7 @@ import tempfile
 import time
 from pathlib import Path
 
+import cache_load
 import lock_gate
 import overload
 import timeline
@@ -74,6 +75,8 @@ class Run:
             f" && for m in $(seq {len(self.machines.all)}); do mkdir seen$m && touch -d @0 seen$m/file; done"
             f" && for tag in {tags}; do yes $tag | head -c 120 >reg/${{tag%%:*}}; done && kos sync",
         )
+        if "caches" in self.loads and not made.returncode:
+            made = self.machines.on(first, f"{cache_load.SETUP} && kos sync")
         if made.returncode:
             raise RuntimeError(f"nothing can be written: {made.stderr}")
         self.machines.wait(self.machines.are_well, WELL)
@@ -200,6 +203,9 @@ def main() -> None:
     parser.add_argument("--logs", action="store_true", help="leave operations and logs, too, where all was kept")
     args = parser.parse_args()
     names, loads = chosen(list(CATALOG), args.faults), chosen(list(LOADS), args.loads)
+    if not args.loads:
+        # This workload runs only on request, because it loses data by design and needs a finished upgrade.
+        loads.remove("caches")
     if args.overload:
         names = [name for name in names if name != "overload"] or parser.error("--overload needs another fault")
     random.seed(args.seed)

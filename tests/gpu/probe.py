@@ -112,6 +112,13 @@ def compute(size: int, memory: int) -> None:
         raise Failed("another product")
 
 
+def has_gpu_torch() -> bool:
+    """Returns whether PyTorch is installed and was built for GPUs. Debian's package is not."""
+    script = "import sys, torch; sys.exit(not (torch.version.cuda or torch.version.hip))"
+    is_installed = importlib.util.find_spec("torch") is not None
+    return is_installed and subprocess.run([sys.executable, "-c", script], check=False).returncode == 0
+
+
 def keeps(size: int) -> int:
     """Have memory whose maker is dead, by its descriptor."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -202,10 +209,10 @@ def main(size: int) -> int:
     tell("1. a descriptor alone keeps memory", ends_well("read", size, memory))
     tell("2. a sandbox takes it", ends_well("read", size, memory, "unshare", "--user", "--map-root-user", "--mount"))
     tell("1. a process sees there what another one writes", ends_well("share", size, memory))
-    if importlib.util.find_spec("torch"):
+    if has_gpu_torch():
         tell("2. PyTorch computes in it", ends_well("compute", size, memory))
     else:
-        print("2. PyTorch is not here", flush=True)
+        print("2. PyTorch with GPU support is not installed", flush=True)
     os.close(memory)
     speeds(size)
     for node in nodes:

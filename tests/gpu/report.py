@@ -6,7 +6,6 @@ It starts a temporary node, so it needs root. A check is skipped if the machine 
 
 import argparse
 import array
-import importlib.util
 import os
 import platform
 import re
@@ -20,8 +19,12 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from probe import has_gpu_torch
+
 HERE = Path(__file__).resolve().parent
 REPOSITORY = HERE.parent.parent
+# `make gpu-test` installs pip, hatchling and NumPy for this interpreter.
+SYSTEM_PYTHON = "/usr/bin/python3"
 COMMAND_SECONDS_MAX = 3600
 WAIT_SECONDS_MAX = 300
 OUTPUT_CHARACTERS_MAX = 4000
@@ -29,6 +32,11 @@ VECTOR_ADD = """kernel void vector_add(global const float *a, global const float
     int i = get_global_id(0);
     if (i < n) c[i] = a[i] + b[i];
 }"""
+PACKAGE = """import os, kosfs
+job = kosfs.submit("echo $KOS_GPU_VENDOR", gpus=1)
+job.wait(check=True)
+print(job.logs(), kosfs.Executor(gpus=0.5).submit(os.getenv, "KOS_GPU_VENDOR").result())
+"""
 TENSORS = """import sys, torch
 from kosfs import gpu
 tensor = gpu.tensors(sys.argv[1])["x"]
@@ -73,6 +81,7 @@ class Checks:
 
     def __init__(self, kos: Path, mount: Path, kernel_tests: Path | None) -> None:
         self.kos, self.mount, self.kernel_tests = kos, mount, kernel_tests
+        self.packages = mount / "mem/python"
         self.node = next((mount / "nodes").iterdir())
         self.job("--", "true")  # The GPUs are listed once the agent runs jobs.
         text = (self.node / "gpus").read_text()
@@ -163,6 +172,7 @@ class Checks:
 
     def driver_in_image(self) -> str:
         require(self.vendor == "nvidia", "an NVIDIA GPU")
+        require(Path("/usr/bin/nvidia-smi").exists(), "/usr/bin/nvidia-smi")
         image = self.mount / "mem/image"
         libraries = re.findall(r"(/\S+) \(0x", run("ldd", "/bin/sh", "/usr/bin/nvidia-smi"))
         for file in ["/bin/sh", *libraries]:
@@ -178,15 +188,24 @@ class Checks:
         require(self.vendor == "nvidia", "an NVIDIA GPU")
         return run(sys.executable, "-B", HERE / "bench.py", self.kos.parent, "256")
 
+    def python_package(self) -> str:
+        """Builds and installs the package, and runs GPU jobs through it."""
+        options = ["--no-index", "--no-build-isolation", f"--target={self.packages}"]
+        run(SYSTEM_PYTHON, "-m", "pip", "install", *options, REPOSITORY)
+        vendors = run(SYSTEM_PYTHON, "-c", PACKAGE, PYTHONPATH=str(self.packages)).split()
+        if vendors != [self.vendor] * 2:
+            raise CheckError(f"the jobs got these GPUs: {vendors}")
+        example = shutil.copy(REPOSITORY / "examples/python/matmul.py", self.packages)
+        return run(SYSTEM_PYTHON, example, "--size=300", "--blocks=4")
+
     def python_tensors(self) -> str:
         require(self.vendor == "nvidia", "an NVIDIA GPU")
-        require(importlib.util.find_spec("torch"), "PyTorch")
+        require(has_gpu_torch(), "PyTorch with GPU support")
         run(self.kos, "up", "--web=off", "--tier-gpu=64M")
         file, header = self.mount / "mem/model", b'{"x": {"dtype": "F32", "shape": [2], "data_offsets": [0, 8]}}'
         file.write_bytes(len(header).to_bytes(8, "little") + header + array.array("f", [1, 2]).tobytes())
         os.setxattr(file, "user.kos.seal", b"1")
-        shutil.copytree(REPOSITORY / "examples/python/kosfs", self.mount / "mem/kosfs")
-        return self.job("--gpus=1", f"--env=PYTHONPATH={file.parent}", "--", sys.executable, "-c", TENSORS, file)
+        return self.job("--gpus=1", f"--env=PYTHONPATH={self.packages}", "--", sys.executable, "-c", TENSORS, file)
 
     def rdma_in_job(self) -> str:
         require("state active" in (self.node / "network").read_text(), "an active RDMA port")
@@ -195,7 +214,7 @@ class Checks:
 
     def all_reduce(self) -> str:
         require(self.vendor in ("nvidia", "amd") and len(self.gpus) > 1, "two GPUs from NVIDIA or AMD")
-        require(importlib.util.find_spec("torch"), "PyTorch")
+        require(has_gpu_torch(), "PyTorch with GPU support")
         count, script = len(self.gpus), shutil.copy(HERE / "all_reduce.py", self.mount / "mem")
         with socket.create_server(("127.0.0.1", 0)) as free:
             shared = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1]), "WORLD_SIZE": str(count)}
@@ -231,6 +250,7 @@ class Checks:
             self.drained_gpu,
             self.gpu_memory,
             self.files_in_gpu_memory,
+            self.python_package,
             self.python_tensors,
             self.rdma_in_job,
             self.all_reduce,

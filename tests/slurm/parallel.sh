@@ -15,7 +15,7 @@ for machine in 2 3; do
 done
 put() { on 1 sh -c "cat > /kos/mem/$1"; }
 
-# sums NAME: the job on the standard input has three ranks add their numbers up, each on another machine.
+# sums NAME: the job on the standard input computes the sum 6, and prints it once on each machine.
 sums() {
     local said
     put "$1"
@@ -70,6 +70,27 @@ sums srun-torchrun <<'JOB'
 #!/bin/sh
 #SBATCH --nodes=3
 PET_REDIRECTS=2 PET_TEE=1 srun torchrun /kos/mem/sum.py
+JOB
+
+# Six ranks, of which each pair shares a sandbox. One rank of a pair reports the sum that the other has received.
+put pairs.py <<'PYTHON'
+import os
+import torch
+import torch.distributed
+
+torch.distributed.init_process_group("gloo")
+number = torch.tensor(1)
+torch.distributed.all_reduce(number)
+torch.save(number, "/dev/shm/sum-" + os.environ["LOCAL_RANK"])
+torch.distributed.barrier()
+if os.environ["LOCAL_RANK"] == "0":
+    print(f"{os.uname().nodename} has the sum {torch.load('/dev/shm/sum-1').item()}")
+PYTHON
+sums per-node <<JOB
+command = ["/usr/bin/python3", "/kos/mem/pairs.py"]
+ranks = 6
+per_node = 2
+cpus = $(($(nproc) > 2 ? $(nproc) / 2 : 1))
 JOB
 
 tar -C "$here/../.." -c examples/cc | on 1 tar -C /srv -x

@@ -155,6 +155,29 @@ pub fn mount_pid_at(daemon: &Daemon, dir: &Path) -> Pid {
     Pid::from_raw(pid.expect("a process")).expect("a process")
 }
 
+/// Returns the supervisor of a mount's serving process, or `None` if the mount's FUSE backend has none.
+///
+/// # Panics
+/// If the process does not exist.
+#[must_use]
+pub fn supervisor_of(process: Pid) -> Option<Pid> {
+    let status = fs::read_to_string(format!("/proc/{}/status", process.as_raw_nonzero())).expect("status");
+    let parent: i32 = status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok())?;
+    let command = fs::read_to_string(format!("/proc/{parent}/cmdline")).ok()?;
+    Pid::from_raw(parent).filter(|_| command.contains("--supervise-mount"))
+}
+
+/// Kills a mount's serving process and its supervisor, so that the mount does not recover.
+///
+/// # Panics
+/// If the process does not exist.
+pub fn destroy_mount(process: Pid) {
+    supervisor_of(process)
+        .into_iter()
+        .chain([process])
+        .for_each(|pid| kill_process(pid, Signal::KILL).expect("kill"));
+}
+
 /// A guard that keeps a process suspended. It resumes the process on drop, so that a failing test does not
 /// hang.
 #[derive(Debug)]

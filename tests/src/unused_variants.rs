@@ -9,9 +9,8 @@ use crate::retired_names::rust_files;
 const ENUMS: [(&str, &str); 2] =
     [("Op", "fabricd/types/src/command.rs"), ("ClusterEntry", "fabricd/core/src/cluster/entry.rs")];
 
-/// The known exceptions. `Op::Fence` keeps the later operations' numbers on the wire. Join tokens and guests
-/// are stored in files beside the Raft log instead of in its entries.
-const UNUSED: [&str; 4] = ["Op::Fence", "ClusterEntry::Token", "ClusterEntry::Join", "ClusterEntry::Forget"];
+/// The known exception. `Op::Fence` keeps the later operations' numbers on the wire.
+const UNUSED: [&str; 1] = ["Op::Fence"];
 
 fn is_word(c: char) -> bool {
     c.is_alphanumeric() || c == '_'

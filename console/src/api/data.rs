@@ -234,6 +234,7 @@ impl Export {
             "sys/memory",
             "sys/held",
             "sys/copies",
+            "sys/caches",
         ];
         let mut files = Fields::new();
         for file in tables.into_iter().filter(|file| source.read_optional(file).is_some()) {

@@ -37,6 +37,8 @@ pub(crate) struct StoragePage {
     /// One row per node: its name, and the number and total size of the sealed (immutable) files that it
     /// caches.
     pub(crate) copies: Vec<[String; 3]>,
+    /// The largest cache directories. The cells are inodes, opens, evictions and the age at eviction.
+    pub(crate) caches: Vec<(LimitedUsage, [String; 4])>,
     pub(crate) calls: Vec<CallLatency>,
     /// One row per slow call: duration, operation, host, user and age.
     pub(crate) slow: Vec<[String; 5]>,
@@ -120,6 +122,7 @@ impl StoragePage {
             types: types_in_use(&source.rows("sys/memory")),
             held: held(&source.rows("sys/held")),
             copies: copies(&source.rows("sys/copies")),
+            caches: caches(&source.rows("sys/caches")),
             calls: metrics.calls(),
             slow: source.rows("sys/slow").iter().take(ROWS_MAX).map(|call| slow(call, &users)).collect(),
             quotas,
@@ -192,6 +195,29 @@ fn copies(rows: &[StatusFields]) -> Vec<[String; 3]> {
     let mut nodes: Vec<_> = nodes.into_iter().collect();
     nodes.sort_by_key(|(_, sum)| std::cmp::Reverse(*sum));
     nodes.into_iter().take(ROWS_MAX).map(|(node, (bytes, files))| [node, count(files), size(bytes)]).collect()
+}
+
+/// Builds the table of cache directories from the rows of `sys/caches`, largest first.
+fn caches(rows: &[StatusFields]) -> Vec<(LimitedUsage, [String; 4])> {
+    let cache = |row: &StatusFields| {
+        let usage = LimitedUsage {
+            name: truncated(&row.display("path"), 80),
+            used: row.count("bytes"),
+            most: integer(row, "bytes_max"),
+        };
+        let limit = integer(row, "inodes_max").map(|limit| format!(" of {}", count(limit)));
+        let inodes = count(row.count("inodes")) + &limit.unwrap_or_default();
+        let evicted = ["limit", "idle", "pool", "lost"].into_iter().filter_map(|reason| {
+            let files = row.count(&format!("evicted_{reason}"));
+            (files > 0).then(|| format!("{} ({reason})", count(files)))
+        });
+        let age = integer(row, "evicted_age_seconds").map(format_span).unwrap_or_default();
+        (usage, [inodes, count(row.count("opens")), evicted.collect::<Vec<_>>().join(", "), age])
+    };
+    let mut caches: Vec<_> = rows.iter().map(cache).collect();
+    caches.sort_by_key(|(usage, _)| std::cmp::Reverse(usage.used));
+    caches.truncate(ROWS_MAX);
+    caches
 }
 
 fn slow(call: &StatusFields, users: &HashMap<String, String>) -> [String; 5] {

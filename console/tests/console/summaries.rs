@@ -86,6 +86,16 @@ fn unused_memory_types_and_shares_are_hidden() {
 }
 
 #[test]
+fn cache_directories_are_listed_with_their_evictions() {
+    let caches = "path\tinodes\tinodes_max\tevicted_limit\tevicted_lost\n\"/mem/kv\"\t7\t90\t12\t3\n";
+    let _console = Staged::serve(&json!({}), &[("sys/caches", caches)]);
+    curl(&[], "/storage")
+        .assert_contains("/mem/kv")
+        .assert_contains("7 of 90")
+        .assert_contains("12 (limit), 3 (lost)");
+}
+
+#[test]
 fn empty_history_is_explained() {
     let _console = Staged::serve(&json!({}), &[("sys/history", "time\tcores\n")]);
     curl(&[], "/").assert_status(200).assert_contains("There are no samples yet.");

@@ -232,7 +232,6 @@ def tensors(path: str | os.PathLike[str], device: int = 0) -> dict[str, Any]:
         header = json.loads(file.read(length))
     header.pop("__metadata__", None)
     memory, torch = take(path, device), sys.modules.get("torch")
-    whole = torch.as_tensor(memory, device=f"cuda:{device}") if torch else None
     found: dict[str, Any] = {}
     for name, about in header.items():
         start, end = (8 + length + offset for offset in about["data_offsets"])
@@ -241,12 +240,16 @@ def tensors(path: str | os.PathLike[str], device: int = 0) -> dict[str, Any]:
         shape = stored_shape(kind, about["shape"])
         if not 8 + length <= start <= end <= memory.size or end - start != math.prod(shape) * int(KINDS[kind][2:]):
             raise ValueError(f"{path}: the data of {name} is outside the file, or does not match its shape")
-        if torch is None or whole is None:
+        if torch is None:
             found[name] = Array(memory.pointer + start, shape, KINDS[kind], memory, tensor_type=kind)
             continue
         word = kind.replace("F", "float").replace("I", "int").replace("U", "uint")
-        dtype, part = getattr(torch, TORCH.get(kind, word)), whole[start:end]
-        if (memory.pointer + start) % dtype.itemsize:
-            part = part.clone()  # kernels read whole words
-        found[name] = part.view(dtype).view(shape)
+        dtype = getattr(torch, TORCH.get(kind, word))
+        # Import each tensor separately. PyTorch cannot change the type of a slice that starts at an odd offset in
+        # the file, even if the slice's address is aligned.
+        address = memory.pointer + (start if start < end else 0)
+        part = torch.as_tensor(Array(address, [end - start], "|u1", memory), device=f"cuda:{device}")
+        if address % int(KINDS[kind][2:]):
+            part = part.clone()  # GPUs cannot read misaligned numbers.
+        found[name] = part.view(dtype).view(shape) if start < end else part.new_empty(shape, dtype=dtype)
     return found

@@ -117,6 +117,8 @@ fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
         }
         Op::Collected { stripes } => extents::forget_collected(txn, stripes).map(|()| Reply::Done),
         Op::Move { shards } => extents::move_shards(txn, shards).map(|()| Reply::Done),
+        Op::Evict { cache, names } => namespace::evict(txn, *cache, names).map(|()| Reply::Done),
+        Op::SetAccessTimes { files } => namespace::set_access_times(txn, files).map(|()| Reply::Done),
         Op::Job(op) => job::run(txn, op),
     }
 }

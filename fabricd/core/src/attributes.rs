@@ -102,11 +102,8 @@ pub(crate) fn cache_placement(value: &[u8]) -> Result<CachePlacement> {
     }
 }
 
-/// Validates the name and value of an attribute. The values of [`SEAL`] and [`TYPE`] are validated elsewhere,
-/// because those checks need the inode's kind and the list of types.
-///
-/// # Errors
-/// `Invalid` for an unknown `user.kos.` name or an invalid value.
+/// Validates the name and value of an attribute. The values of [`SEAL`], [`TYPE`] and [`xattr::CACHE`] are
+/// validated elsewhere, because those checks need to read the metadata.
 pub(crate) fn check(name: &[u8], value: &[u8]) -> Result<()> {
     match name {
         DURABILITY => class(value).map(drop),
@@ -116,7 +113,7 @@ pub(crate) fn check(name: &[u8], value: &[u8]) -> Result<()> {
         CONSISTENCY => consistency(value).map(drop),
         NEAR => cache_placement(value).map(drop),
         TIER => on_gpu(value).map(drop),
-        SEAL | TYPE => Ok(()),
+        SEAL | TYPE | xattr::CACHE => Ok(()),
         _ if xattr::is_policy(name) => Err(Error::new(
             Kind::Invalid,
             format!("{}: unknown attribute", alloc::string::String::from_utf8_lossy(name)),

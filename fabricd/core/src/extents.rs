@@ -326,6 +326,11 @@ pub(crate) fn clone<T: MetadataRead>(
     let source = read::inode(&SnapshotView::for_inode(&txn.tables, from)?, from.in_view(0))?;
     check_kind(&source)?;
     let mut inode = writable_file(txn, to)?;
+    // Refuse to share stripes with a file in a cache directory. The kernel then copies the data instead. A
+    // copy out of the cache thus gets its own redundancy, and a copy into the cache waits for room.
+    if source.attr.is_evictable() || inode.attr.is_evictable() {
+        return Err(Error::new(Kind::CrossDevice, "clone: a file is in a cache directory"));
+    }
     let from_end = end_of(from_off, len)?;
     let to_end = end_of(to_off, len)?;
     if from_end > source.attr.size {
@@ -394,7 +399,8 @@ pub(crate) fn unmap_range<T: MetadataRead>(
             // - the part after the unmapped range;
             // - the copy of the old extent that is kept for snapshots.
             let parts = u8::from(keeps_left) + u8::from(keeps_right);
-            match (parts, txn.is_in_snapshot(record.birth)) {
+            let is_preserved = txn.is_in_snapshot(record.birth) && !txn.inode(ino)?.attr.is_evictable();
+            match (parts, is_preserved) {
                 (2, false) | (1, true) => add_ref(txn, &record)?,
                 (2, true) => {
                     add_ref(txn, &record)?;

@@ -13,6 +13,7 @@ use alloc::vec::Vec;
 
 use kos_types::{Error, Kind, Result, Seq, Snapshot, VIEWS};
 
+use crate::cache_dir;
 use crate::record::{ExtentRecord, SnapshotRecord, birth};
 use crate::txn::Txn;
 use crate::{MetadataRead, extents, keys};
@@ -25,6 +26,7 @@ pub(crate) fn preserve_old_records<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Res
     for (key, _) in txn.tables.changed().filter(|(key, _)| keys::is_versioned(key)) {
         if let Some(old) = txn.tables.before(key)?
             && birth(&old)? <= newest
+            && !cache_dir::is_omitted_from_snapshots(txn.tables.base(), key, &old)?
         {
             preserved.push((keys::history(key, txn.seq()), old));
         }

@@ -298,6 +298,15 @@ pub fn job_need(id: JobId) -> Vec<u8> {
     key(b'Y', &[], &[&b"n"[..], &id.0.to_be_bytes()].concat())
 }
 
+/// The key prefix of the index of cache directories.
+pub const CACHE_DIRS: &[u8] = b"Yc";
+
+/// `Yc|dir`: the key that lists a cache directory. The value is a copy of its `user.kos.cache` attribute.
+#[must_use]
+pub fn cache_dir(dir: Ino) -> Vec<u8> {
+    [CACHE_DIRS, &dir.0.to_be_bytes()].concat()
+}
+
 /// The key prefix of all service port assignments.
 pub const PORTS: &[u8] = b"Yp";
 

@@ -8,6 +8,7 @@
 //! - `keys` and `record` define the stored format, and `read` implements queries.
 //! - `namespace`, `extents`, `quota`, `history` and `session` implement the commands.
 //! - `attributes` validates the `user.kos.*` attributes, and `policy` resolves their inheritance.
+//! - `cache_dir` defines cache directories, and `cache_eviction` decides what they evict.
 //! - `job` has the job lifecycle and the scheduler.
 //! - `lease` keeps the caches of mounts coherent.
 //! - `cluster` has the rules for replication and failover.
@@ -19,6 +20,8 @@ mod acl;
 mod apply;
 mod attributes;
 pub mod auto_snapshots;
+pub mod cache_dir;
+pub mod cache_eviction;
 pub mod cluster;
 mod extents;
 pub mod fences;

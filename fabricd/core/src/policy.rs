@@ -12,7 +12,9 @@ use crate::attributes::{ON_CLOSE, cache_placement, class, compress, consistency,
 use crate::quotas::{self, MemoryPreset};
 use crate::{MetadataRead, read};
 
-pub use kos_types::xattr::{COMPRESS, CONSISTENCY, DURABILITY, EC, NEAR, PIN, SEAL, SEALED, TIER, TYPE};
+pub use kos_types::xattr::{
+    CACHE, COMPRESS, CONSISTENCY, DURABILITY, EC, NEAR, PIN, SEAL, SEALED, TIER, TYPE,
+};
 
 /// The maximum number of ancestor directories that are searched for an inherited setting. No path that fits
 /// in `PATH_MAX` bytes is deeper than this.
@@ -58,7 +60,7 @@ impl PolicySettings {
         // `user.kos.type` names a set of defaults in `sched/quotas`. If the administrator has since removed
         // that type, use no defaults.
         let preset = setting(TYPE)?.and_then(|v| preset(tables, &v).ok()).unwrap_or_default();
-        Ok(Self {
+        let own = Self {
             class: setting(DURABILITY)?.map(|v| class(&v)).transpose()?.or(preset.class),
             geometry: setting(EC)?.map(|v| geometry(&v)).transpose()?,
             compress: setting(COMPRESS)?.map(|v| compress(&v)).transpose()?,
@@ -69,7 +71,17 @@ impl PolicySettings {
             seal_on_close: setting(SEAL)?.map(|v| v == ON_CLOSE),
             on_gpu: setting(TIER)?.map(|v| on_gpu(&v)).transpose()?,
             consistency: setting(CONSISTENCY)?.map(|v| consistency(&v)).transpose()?,
-        })
+        };
+        if setting(CACHE)?.is_none() {
+            return Ok(own);
+        }
+        // Apply the defaults of a cache directory. Each stripe is then one shard in the RAM of one machine.
+        Ok(own.or(Self {
+            class: Some(Class::Scratch),
+            geometry: Some(Geometry::new(1, 0)?),
+            compress: Some(Compress::None),
+            ..Self::default()
+        }))
     }
 
     /// Fills in the unset fields from `above`, the settings of an ancestor.

@@ -10,6 +10,7 @@ use alloc::vec::Vec;
 
 use kos_types::{Error, FileKind, Ino, Kind, ROOT, Result, limits};
 
+use crate::cache_dir;
 use crate::record::Inode;
 use crate::txn::Txn;
 use crate::units::{digits, with_unit};
@@ -87,7 +88,21 @@ pub(crate) fn set<T: MetadataRead>(
     if name != QUOTA {
         return Ok(false);
     }
-    let (bytes_max, inodes_max) = limit(value)?;
+    if txn.inode(ino)?.attr.is_in_cache_tree() {
+        return Err(Error::new(
+            Kind::Invalid,
+            "quota: not allowed in a cache directory; set it on the parent",
+        ));
+    }
+    limit_tree(txn, ino, limit(value)?).map(|()| true)
+}
+
+/// Sets the limits of the directory `ino`, and makes it a quota tree if it is not one yet.
+pub(crate) fn limit_tree<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    ino: Ino,
+    (bytes_max, inodes_max): (u64, u64),
+) -> Result<()> {
     // Do not enforce quotas for this command. Setting a limit must succeed even if the current usage already
     // exceeds that limit.
     txn.ignores_quotas = true;
@@ -105,7 +120,7 @@ pub(crate) fn set<T: MetadataRead>(
     let mut record = usage(&txn.tables, Account::Tree(ino))?.unwrap_or_default();
     (record.bytes_max, record.inodes_max) = (bytes_max, inodes_max);
     put(txn, Account::Tree(ino), &record);
-    Ok(true)
+    Ok(())
 }
 
 fn put<T: MetadataRead>(txn: &mut Txn<'_, T>, account: Account, usage: &QuotaUsage) {
@@ -194,7 +209,9 @@ fn reparent<T: MetadataRead>(txn: &mut Txn<'_, T>, dir: Ino, to: Ino) -> Result<
 /// Updates the quota accounting when an inode is renamed into the directory `parent`. From then on, the inode
 /// counts against the same directory quota as `parent`.
 pub(crate) fn move_into<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, parent: Ino) -> Result<()> {
-    let (inode, to) = (txn.inode(ino)?, txn.inode(parent)?.tree);
+    let (inode, dir) = (txn.inode(ino)?, txn.inode(parent)?);
+    cache_dir::check_boundary(&inode, &dir)?;
+    let to = dir.tree;
     let is_tree = inode.tree == ino;
     let from = match usage(&txn.tables, Account::Tree(ino))? {
         Some(own) if is_tree => own.parent,
@@ -271,7 +288,13 @@ fn charge_one<T: MetadataRead>(txn: &mut Txn<'_, T>, account: Account, charge: C
     record.bytes = u64::try_from(i128::from(record.bytes) + charge.bytes).map_err(wrong)?;
     record.inodes = u64::try_from(i128::from(record.inodes) + charge.inodes).map_err(wrong)?;
     let is_root = account == Account::User(0);
-    let over = charge.bytes > 0 && record.bytes > record.bytes_max
+    // A cache directory's byte limit is enforced only when a write reserves space. If the limit was lowered
+    // since then, accept the data, because eviction will correct the excess.
+    let is_cache = || match account {
+        Account::Tree(dir) => cache_dir::find(&txn.tables, dir).map(|cache| cache.is_some()),
+        Account::User(_) => Ok(false),
+    };
+    let over = charge.bytes > 0 && record.bytes > record.bytes_max && !is_cache()?
         || charge.inodes > 0 && record.inodes > record.inodes_max;
     if over && !is_root && !txn.ignores_quotas {
         return Err(Error::new(Kind::QuotaExceeded, format!("the quota of {account:?} is exceeded")));

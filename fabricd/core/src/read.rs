@@ -184,7 +184,7 @@ pub fn list<T: MetadataRead>(tables: &T, ino: Ino, after: u64, max: usize) -> Re
 }
 
 /// Decodes the inode number and name in a listing record.
-fn decode_listing(value: &[u8]) -> Result<(Ino, &[u8])> {
+pub(crate) fn decode_listing(value: &[u8]) -> Result<(Ino, &[u8])> {
     let short = || Error::new(Kind::Io, "listing record: too short");
     let (ino, name) = payload(value)?.split_first_chunk().ok_or_else(short)?;
     Ok((Ino(u64::from_le_bytes(*ino)), name))

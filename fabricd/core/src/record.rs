@@ -60,7 +60,7 @@ impl<'a> RecordReader<'a> {
         let kind = self.u8()?;
         let sealed = kind & SEALED != 0;
         let kind = *KINDS
-            .get(usize::from(kind & !SEALED))
+            .get(usize::from(kind & !(SEALED | IN_CACHE_TREE)))
             .ok_or_else(|| Error::new(Kind::Io, "inode record: unknown kind"))?;
         Ok(Attr {
             ino,
@@ -214,10 +214,15 @@ const KINDS: [FileKind; 7] = [
 /// The bit that marks a file as sealed. It is stored in the same byte as the file type.
 const SEALED: u8 = 0x80;
 
+/// The bit in the file type's byte that marks a cache directory and everything below it. Release 0.1.0
+/// cannot decode such an inode. After a rollback, it therefore cannot move evictable files out of a cache.
+const IN_CACHE_TREE: u8 = 0x40;
+
 /// Encodes all attributes except the inode number.
 pub(crate) fn put_attr(out: &mut Vec<u8>, a: &Attr) {
     // KINDS holds every kind, so the position exists and is below 7.
     let kind = KINDS.iter().position(|k| *k == a.kind).map_or(0, |i| i as u8);
+    let kind = kind | if a.is_in_cache_tree() { IN_CACHE_TREE } else { 0 };
     out.push(kind | if a.sealed { SEALED } else { 0 });
     for v in [a.mode, a.nlink, a.uid, a.gid, a.rdev] {
         out.extend_from_slice(&v.to_le_bytes());

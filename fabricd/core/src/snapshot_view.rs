@@ -7,7 +7,7 @@ use kos_types::{Error, Ino, Kind, Result, Seq, Time, limits};
 
 use crate::keys;
 use crate::metadata_store::{MetadataRead, Pair, predecessor};
-use crate::record::{SnapshotRecord, birth};
+use crate::record::{Inode, SnapshotRecord, birth};
 
 /// The number of records fetched per scan.
 const SCAN_BATCH: usize = 256;
@@ -52,6 +52,14 @@ impl<'a, T: MetadataRead + ?Sized> SnapshotView<'a, T> {
         self.seq.0 == u64::MAX
     }
 
+    /// Whether `key` is the key of an entry in a directory that was a cache when the snapshot was taken.
+    fn is_entry_of_cache(&self, key: &[u8]) -> Result<bool> {
+        let [b'D' | b'L', ..] = key else { return Ok(false) };
+        let dir = Ino(keys::field(key, 1));
+        let Some(record) = self.get(&keys::inode(dir))? else { return Ok(false) };
+        Ok(Inode::decode(dir, &record)?.attr.is_cache_root())
+    }
+
     /// Returns the value that `key` had when the snapshot was taken. Searches only the history table, which
     /// holds overwritten and deleted records.
     fn get_from_history(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
@@ -94,15 +102,24 @@ impl<T: MetadataRead + ?Sized> MetadataRead for SnapshotView<'_, T> {
         if self.is_live() || !keys::is_versioned(key) {
             return Ok(live);
         }
-        match live {
-            Some(value) if birth(&value)? <= self.seq => Ok(Some(value)),
-            _ => self.get_from_history(key),
+        let found = match live {
+            Some(value) if birth(&value)? <= self.seq => Some(value),
+            _ => self.get_from_history(key)?,
+        };
+        match found {
+            Some(value) if keys::is_inode(key) => without_cache_contents(Ino(keys::field(key, 1)), value),
+            Some(_) if self.is_entry_of_cache(key)? => Ok(None),
+            found => Ok(found),
         }
     }
 
     fn scan(&self, from: &[u8], to: &[u8], max: usize) -> Result<Vec<Pair>> {
         if self.is_live() || !keys::is_versioned(from) {
             return self.tables.scan(from, to, max);
+        }
+        // A scan of directory entries never spans two directories, so checking its first key is enough.
+        if self.is_entry_of_cache(from)? {
+            return Ok(Vec::new());
         }
         let mut out = Vec::new();
         let mut from = from.to_vec();
@@ -163,4 +180,15 @@ impl<T: MetadataRead + ?Sized> SnapshotView<'_, T> {
             }
         }
     }
+}
+
+/// Adjusts an inode record for a snapshot, in which cache directories are empty. An inode below a cache
+/// directory does not exist there, and the directory's link count includes no subdirectories.
+fn without_cache_contents(ino: Ino, record: Vec<u8>) -> Result<Option<Vec<u8>>> {
+    let mut inode = Inode::decode(ino, &record)?;
+    if inode.attr.is_cache_root() {
+        inode.attr.nlink = inode.attr.nlink.min(2);
+        return Ok(Some(inode.encode()));
+    }
+    Ok((!inode.attr.is_evictable()).then_some(record))
 }

@@ -11,6 +11,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use kos_core::lease::{LeaseInput, LeaseOutput, MountLeaseState};
+use kos_types::lease::LeaseOffer;
 use kos_types::lease::{
     Epoch, GrantId, HeldPages, Lane, LeaseCallback, LeaseGuard, LeaseHandoff, LeaseSpec, LeasedCache, Leases,
     Mode, RequestId, Span, ToClient, ToLeader,
@@ -274,6 +275,11 @@ impl LeaseClient {
     /// Reports a new connection to the leader of `term`.
     pub fn connected(&self, term: u64) {
         self.shared.step(LeaseInput::Connected { term });
+    }
+
+    /// Adopts leases that arrived in the response to a request, unless they have been recalled since.
+    pub fn accept_offer(&self, offer: LeaseOffer) {
+        self.shared.step(LeaseInput::Offered(offer));
     }
 
     /// Reports that the leader has replaced the current session with a new session.

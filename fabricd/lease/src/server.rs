@@ -1,6 +1,8 @@
 //! The leader's lease server. It keeps the table of leases under a mutex, and sends lease messages to mounts.
 //! A background thread handles deadlines. That thread also fences sessions that have expired.
 
+mod own_leases;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -9,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use kos_core::lease::{LeaseAction, LeaseEvent, LeaseLimits, LeaseTable, Locality};
 use kos_types::lease::{Epoch, RequestId, ToClient, ToLeader};
+use kos_types::lease::{LeaseOffer, LeaseSpec};
 use kos_types::{Error, Ino, Kind, Result, SessionId, lock};
 
 use crate::{SLEEP_MAX, now, sleep_time};
@@ -326,6 +329,31 @@ impl LeaseServer {
         Ok(change)
     }
 
+    /// Grants read leases in the response to a request; see [`LeaseTable::grant_read_leases`].
+    #[must_use]
+    pub fn grant_read_leases(&self, session: (SessionId, Epoch), inodes: Vec<Ino>) -> (Vec<Ino>, u64) {
+        lock(&self.shared.state).table.grant_read_leases(session, inodes)
+    }
+
+    /// Ends read leases that a mount gives up in a request; see [`LeaseTable::surrender_read_leases`].
+    pub fn surrender_read_leases(&self, session: SessionId, sent_at: u64, inodes: &[Ino]) {
+        let mut state = lock(&self.shared.state);
+        state.table.surrender_read_leases(session, sent_at, inodes);
+        if state.waiting_changes > 0 {
+            self.shared.stepped.notify_all();
+        }
+    }
+
+    /// Grants leases on file contents or directory entries in the response to a request; see
+    /// [`LeaseTable::offer`].
+    #[must_use]
+    pub fn offer(&self, session: (SessionId, Epoch), wants: &[LeaseSpec]) -> Option<LeaseOffer> {
+        let mut state = lock(&self.shared.state);
+        let offer = state.table.offer(self.shared.now(), session, wants);
+        self.shared.step(&mut state, LeaseEvent::Tick);
+        offer
+    }
+
     /// Refuses a lease request without passing it to the lease table. Call this instead of [`Self::receive`].
     pub fn refuse(&self, session: SessionId, epoch: Epoch, request: RequestId) {
         if let Some(outbox) = lock(&self.shared.state).outboxes.get_mut(&session) {
@@ -469,7 +497,9 @@ impl Drop for LeaseServer {
     fn drop(&mut self) {
         lock(&self.shared.state).stopping = true;
         self.shared.wake.notify_one();
-        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
+        // The server's own thread drops the last reference if it fences the last session. It cannot join itself.
+        let other = self.thread.take().filter(|thread| thread.thread().id() != thread::current().id());
+        if other.is_some_and(|thread| thread.join().is_err()) {
             kos_types::log!("kos-lease: the lease server's thread panicked");
         }
     }
@@ -493,6 +523,39 @@ mod tests {
         }
         let actions = table.step(lifetime + limits.recall, LeaseEvent::Tick);
         assert!(actions.contains(&LeaseAction::Fence { session, epoch }));
+    }
+
+    /// A store that drops the server when a session is fenced, and then reports that it is still running.
+    struct DroppingStore(Mutex<Option<(LeaseServer, std::sync::mpsc::Sender<()>)>>);
+
+    impl SessionStore for DroppingStore {
+        fn fence(&self, _: SessionId) -> Result<Epoch> {
+            let (server, done) = lock(&self.0).take().expect("the server");
+            drop(server);
+            done.send(()).expect("the test waits");
+            Ok(Epoch(2))
+        }
+
+        fn close(&self, _: SessionId) -> Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn server_can_be_dropped_by_its_own_thread() {
+        let (store, (sender, done)) = (Arc::new(DroppingStore(Mutex::default())), std::sync::mpsc::channel());
+        let mut slot = lock(&store.0);
+        let server = LeaseServer::start(
+            2,
+            LeaseLimits::DEFAULT,
+            [(SessionId(1), Epoch(1))],
+            Arc::<DroppingStore>::clone(&store),
+        )
+        .expect("starts");
+        server.listening();
+        *slot = Some((server, sender));
+        drop(slot);
+        done.recv().expect("the thread does not panic");
     }
 
     /// A paused leader cannot receive renewals, so the pause must not make sessions expire.

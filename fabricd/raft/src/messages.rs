@@ -3,7 +3,7 @@
 use std::fmt;
 
 use kos_core::cluster::{ClusterEntry, ClusterState};
-use kos_types::{Error, Kind, NodeId, Result};
+use kos_types::{Error, Kind, Result};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -39,9 +39,8 @@ impl RaftCommand {
     }
 }
 
-/// The result of applying an entry. If the entry added a machine to the cluster, `Ok` holds that machine's
-/// node ID. `Err` says why the entry was rejected.
-pub(crate) type ApplyOutcome = std::result::Result<Option<NodeId>, (Kind, String)>;
+/// The result of applying an entry. `Err` says why the entry was rejected.
+pub(crate) type ApplyOutcome = std::result::Result<(), (Kind, String)>;
 
 openraft::declare_raft_types!(
     /// The type configuration for openraft. `leader_id_std` allows at most one leader per term.

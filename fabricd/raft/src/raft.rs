@@ -161,20 +161,19 @@ impl Raft {
             core.initialize(members).await.map_err(|e| Error::new(Kind::Exists, e.to_string()))
         };
         self.runtime().block_on(begin)?;
-        self.propose_to_leader(change, REQUEST_TIMEOUT).map(drop)
+        self.propose_to_leader(change, REQUEST_TIMEOUT)
     }
 
-    /// Proposes `entry` through the current leader, and waits until it is committed. If the entry adds a
-    /// machine to the cluster, returns that machine's node ID.
+    /// Proposes `entry` through the current leader, and waits until it is committed.
     ///
     /// # Errors
     /// The reason why the entry was rejected, or `TimedOut`. After a timeout, the entry may still be
     /// committed.
-    pub fn propose(&self, entry: &ClusterEntry, limit: Duration) -> Result<Option<NodeId>> {
+    pub fn propose(&self, entry: &ClusterEntry, limit: Duration) -> Result<()> {
         self.propose_to_leader(RaftCommand::entry(entry)?, limit)
     }
 
-    fn propose_to_leader(&self, change: RaftCommand, limit: Duration) -> Result<Option<NodeId>> {
+    fn propose_to_leader(&self, change: RaftCommand, limit: Duration) -> Result<()> {
         let until = Instant::now() + limit;
         loop {
             let left = until.saturating_duration_since(Instant::now());

@@ -7,7 +7,7 @@ use std::sync::{Arc, RwLock, RwLockReadGuard};
 
 use futures_util::{Stream, StreamExt as _};
 use kos_core::cluster::{ClusterEntry, ClusterState};
-use kos_types::{Error, Kind, NodeId, Result};
+use kos_types::{Error, Kind, Result};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 
@@ -102,7 +102,7 @@ impl ClusterStateMachine {
         let entry = match change {
             RaftCommand::Begin(text) => {
                 self.publish(None, ClusterState::from_text(text)?);
-                return Ok(Ok(None));
+                return Ok(Ok(()));
             }
             RaftCommand::Entry(text) => ClusterEntry::from_text(text)?,
         };
@@ -154,11 +154,11 @@ impl RaftStateMachine<Types> for ClusterStateMachine {
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
             let outcome: ApplyOutcome = match &entry.payload {
-                EntryPayload::Blank => Ok(None::<NodeId>),
+                EntryPayload::Blank => Ok(()),
                 EntryPayload::Normal(change) => self.apply_command(change).map_err(failed)?,
                 EntryPayload::Membership(members) => {
                     self.membership = Membership::new(Some(entry.log_id), members.clone());
-                    Ok(None)
+                    Ok(())
                 }
             };
             self.applied = Some(entry.log_id);

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_core::cluster::{ClusterEntry, ClusterState, JoinTokenRecord, MachineDetails, MachineRole};
+use kos_core::cluster::{ClusterEntry, ClusterState, MachineDetails, MachineRole};
 use kos_raft::{Raft, RaftEvent, RaftTransport};
 use kos_types::{Error, Kind, NodeId, Result, lock};
 use tempfile::TempDir;
@@ -113,18 +113,20 @@ fn leader(machines: &mut [TestMachine], not: Option<usize>) -> usize {
     found.expect("a leader")
 }
 
-fn token(machine: &TestMachine, hash: &str) -> Result<Option<NodeId>> {
-    let token = JoinTokenRecord { ends: u64::MAX, joins: 1, mounts: false, guest: None };
-    machine.raft().propose(&ClusterEntry::Token { hash: hash.to_owned(), token }, LIMIT)
+fn token_entry(term: u64, hash: &str) -> ClusterEntry {
+    ClusterEntry::Access { term, remove: BTreeSet::new(), put: [(hash.to_owned(), String::new())].into() }
+}
+
+fn token(machine: &TestMachine, hash: &str) -> Result<()> {
+    machine.raft().propose(&token_entry(0, hash), LIMIT)
 }
 
 /// Starts a cluster of `count` machines, all of them voters.
 fn cluster(count: u16, switch: &Arc<Switch>) -> Vec<TestMachine> {
     let mut machines: Vec<_> = (1..=count).map(|number| TestMachine::new(number, switch)).collect();
-    machines[0]
-        .raft()
-        .bootstrap(&ClusterState::new(7, NodeId::FIRST, "key".to_owned(), about()))
-        .expect("begins");
+    let mut state = ClusterState::new(7, NodeId::FIRST, "key".to_owned(), about());
+    state.leader = Some((0, NodeId::FIRST));
+    machines[0].raft().bootstrap(&state).expect("begins");
     leader(&mut machines, None);
     let all: BTreeSet<NodeId> = machines.iter().map(|machine| machine.node).collect();
     wait("all to vote", || {
@@ -148,14 +150,12 @@ fn partitioned_leader_is_replaced_and_rejoins() {
     let mut machines = cluster(3, &switch);
     // Any machine accepts a proposal, and forwards it to the leader.
     for (number, machine) in machines.iter().enumerate() {
-        assert_eq!(token(machine, &format!("by {number}")), Ok(None));
+        assert_eq!(token(machine, &format!("by {number}")), Ok(()));
     }
-    let about = about();
-    let join = ClusterEntry::Join { hash: "by 0".to_owned(), key: "new".to_owned(), about, now: 5 };
-    assert_eq!(machines[2].raft().propose(&join, LIMIT), Ok(Some(NodeId(2))));
-    let again =
-        ClusterEntry::Join { hash: "by 0".to_owned(), key: "newer".to_owned(), about: self::about(), now: 5 };
-    assert_eq!(machines[1].raft().propose(&again, LIMIT).map_err(|e| e.kind()), Err(Kind::NotPermitted));
+    assert_eq!(
+        machines[1].raft().propose(&token_entry(9, "rejected"), LIMIT).map_err(|e| e.kind()),
+        Err(Kind::Stale)
+    );
     let mut first = leader(&mut machines, None);
     for round in 0..3 {
         lock(&switch.cut_off).insert(machines[first].node);
@@ -163,7 +163,7 @@ fn partitioned_leader_is_replaced_and_rejoins() {
         let next = leader(&mut machines, Some(first));
         assert!(machines[next].leader_term > machines[first].leader_term);
         eprintln!("failover took {:?}", began.elapsed());
-        assert_eq!(token(&machines[next], &format!("round {round}")), Ok(None));
+        assert_eq!(token(&machines[next], &format!("round {round}")), Ok(()));
         lock(&switch.cut_off).clear();
         wait("the old leader to step down", || {
             machines[first].poll_events();
@@ -172,7 +172,7 @@ fn partitioned_leader_is_replaced_and_rejoins() {
         assert_equal(&mut machines);
         first = leader(&mut machines, None);
     }
-    let tokens = machines[0].raft().cluster_state().expect("a record").tokens.len();
+    let tokens = machines[0].raft().cluster_state().expect("a record").access.len();
     assert_eq!(tokens, 6);
 }
 
@@ -181,7 +181,7 @@ fn committed_state_survives_restart_of_all_nodes() {
     let switch = Arc::default();
     let mut machines = cluster(3, &switch);
     for number in 0..40 {
-        assert_eq!(token(&machines[number % 3], &number.to_string()), Ok(None));
+        assert_eq!(token(&machines[number % 3], &number.to_string()), Ok(()));
     }
     assert_equal(&mut machines);
     let before = machines[0].raft().cluster_state();
@@ -235,9 +235,9 @@ fn leadership_transfer_elects_the_named_node() {
             machines.iter().any(|machine| machine.leader_term > term)
         };
         eprintln!("a new term began after {:?}", wait("another term", again));
-        assert_eq!(token(&machines[first], "after"), Ok(None));
+        assert_eq!(token(&machines[first], "after"), Ok(()));
         let gone = ClusterEntry::State { node: machines[0].node, state: MachineRole::Drained, now: 1 };
-        assert_eq!(machines[first].raft().propose(&gone, LIMIT), Ok(None));
+        assert_eq!(machines[first].raft().propose(&gone, LIMIT), Ok(()));
         assert_equal(&mut machines);
     }
 }
@@ -264,8 +264,7 @@ fn interrupted_membership_change_is_completed() {
     // Give the membership change time to reach the disk. To do so, propose a dummy entry and wait for that
     // proposal to time out. Log entries are written in order, so the membership change is written before the
     // dummy entry.
-    let token = JoinTokenRecord { ends: 1, joins: 1, mounts: false, guest: None };
-    let entry = ClusterEntry::Token { hash: "behind".to_owned(), token };
+    let entry = token_entry(0, "behind");
     assert!(machines[first].raft().propose(&entry, RETRY_AFTER).is_err());
     machines[first].raft = None;
     lock(&switch.cut_off).clear();
@@ -276,5 +275,5 @@ fn interrupted_membership_change_is_completed() {
     });
     lock(&switch.cut_off).extend(&own);
     let next = leader(&mut machines, Some(first));
-    assert_eq!(self::token(&machines[next], "without it"), Ok(None));
+    assert_eq!(token(&machines[next], "without it"), Ok(()));
 }

@@ -219,13 +219,12 @@ impl Replica {
         self.0.raft().voters()
     }
 
-    /// Proposes a change to the cluster state, and waits until it is committed. If the change adds a machine
-    /// to the cluster, returns that machine's node ID.
+    /// Proposes a change to the cluster state, and waits until it is committed.
     ///
     /// # Errors
     /// The reason why the entry was rejected, or `TimedOut`. After a timeout, the entry may still be
     /// committed.
-    pub fn propose(&self, entry: &ClusterEntry, limit: Duration) -> Result<Option<NodeId>> {
+    pub fn propose(&self, entry: &ClusterEntry, limit: Duration) -> Result<()> {
         self.0.raft().propose(entry, limit)
     }
 

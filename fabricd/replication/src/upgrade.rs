@@ -175,7 +175,7 @@ impl ReplicaInner {
                 self.cluster_state().and_then(|cluster_state| cluster_state.due_version_raise(unix_seconds()))
             }
         };
-        raise.map_or(Ok(()), |raise| self.raft().propose(&raise, COMMIT_TIMEOUT).map(drop))
+        raise.map_or(Ok(()), |raise| self.raft().propose(&raise, COMMIT_TIMEOUT))
     }
 
     /// Returns the newest version that a machine supports, or `None` if the machine does not answer.

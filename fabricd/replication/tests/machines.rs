@@ -286,7 +286,7 @@ fn two_machines_transfer_leadership_and_keep_synced_writes_across_restart() {
     let keys = machines[0].keys().expect("tables");
     assert!(keys.contains(&7777) && keys.contains(&8888));
     let gone = ClusterEntry::State { node: machines[0].node, state: MachineRole::Drained, now: 1 };
-    assert_eq!(machines[0].replica().propose(&gone, LIMIT), Ok(None), "any machine may propose");
+    assert_eq!(machines[0].replica().propose(&gone, LIMIT), Ok(()), "any machine may propose");
 }
 
 #[test]
@@ -300,7 +300,7 @@ fn late_joiner_gets_replica_and_vote() {
         about: MachineDetails { speaks: 1, ..MachineDetails::default() },
     };
     let joins = ClusterEntry::Machine { node: NodeId(3), machine };
-    assert_eq!(machines[0].replica().propose(&joins, LIMIT), Ok(None));
+    assert_eq!(machines[0].replica().propose(&joins, LIMIT), Ok(()));
     await_in_sync(&mut machines, 3);
 }
 
@@ -353,7 +353,7 @@ fn drained_leader_gives_up_its_replica_and_its_vote() {
     let first = leader(&mut machines, None);
     let node = machines[first].node;
     let drains = ClusterEntry::State { node, state: MachineRole::Drained, now: 1 };
-    assert_eq!(machines[first].replica().propose(&drains, LIMIT), Ok(None));
+    assert_eq!(machines[first].replica().propose(&drains, LIMIT), Ok(()));
     wait("a successor", || {
         machines[first].replica().send_cluster_files(b"cluster files");
         leader(&mut machines, None) != first

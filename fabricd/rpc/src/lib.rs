@@ -24,6 +24,7 @@ pub mod version;
 
 pub use auth::allowlist::RevocationTarget;
 pub use auth::authority::CertificateAuthority;
+pub use auth::gateway::GatewayIdentity;
 pub use auth::joining::{announce, join, rejoin, request_token};
 pub use auth::revocation::revoke_machine;
 pub use auth::rights::GuestRights;
@@ -43,9 +44,14 @@ pub use peer::server::{ShardIo, ShardServer, ShardStore, serve_shards};
 pub use protocol::agent_connection::{AgentConnection, AgentResponse, AgentSendQueue};
 pub use protocol::leases::{LeaseHandler, LeaseLink, LeaseOutbox};
 pub use protocol::message::{ControlInfo, DECODERS, Decoder, SessionClaim, StripeLocations};
+pub use protocol::trailer::{
+    DirMetadata, InheritedSettings, InodeMetadata, LeaseGrants, LeasePurpose, SpaceRule, SpareOpen,
+};
 pub use server::backend::{ClientSession, MountPeer, RpcBackend};
 pub use server::listener_dispatch::ListenerDispatch;
 pub use server::{NetworkListener, Remote, Server, serve};
+pub use statedir::access_records;
+pub use statedir::agent_command::AgentCommand;
 pub use statedir::backups;
 pub use statedir::cluster_files;
 pub use statedir::disks;

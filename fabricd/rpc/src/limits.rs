@@ -47,19 +47,28 @@ pub const RESPONSE_DEADLINE: Duration = Duration::from_secs(60);
 /// The maximum number of messages in a full-duplex connection's send queue. There is room for all of a
 /// client's pending lease requests, and for the leader's lease recalls.
 pub const SEND_QUEUE_MAX: usize = 4096;
-/// The maximum number of unanswered requests for read leases per client. It is enough to request a lease on
-/// every entry in two pages of a directory listing. It is also far below the capacity of the send queue.
-pub const READ_LEASE_REQUESTS_MAX: usize = 256;
+/// The maximum number of read leases that one request asks for.
+pub const READ_LEASES_PER_REQUEST_MAX: usize = 128;
+/// The maximum number of closed files that one request reports.
+pub const CLOSES_PER_REQUEST_MAX: usize = 1024;
+/// The space that a frame leaves for the trailer of a request.
+pub const TRAILER_BYTES_MAX: usize = 32 << 10;
+/// The largest file whose contents a mount fetches before a program reads them.
+pub const PREFETCH_FILE_BYTES_MAX: u64 = 120 << 10;
+/// The maximum total size of the file contents that one request fetches in advance.
+pub const PREFETCH_BYTES_MAX: u64 = 2 << 20;
+/// The number of bytes that a mount may buffer without reserving space for a particular file. The leader sets
+/// this much space aside for each session.
+pub const SESSION_CREDIT_BYTES: u64 = 4 << 20;
 /// The maximum size of a client's metadata cache. It allows a few kilobytes per inode. That is enough for a
 /// small file whose data is stored in its metadata.
 pub const METADATA_CACHE_BYTES_MAX: usize = 64 << 20;
 /// How many bytes a client must write to a file before it starts reserving space for future writes. The count
 /// restarts at each flush. Small files therefore reserve no extra space.
 pub const RESERVE_AHEAD_THRESHOLD: u64 = 64 << 10;
-/// The most space that a client reserves for future writes to one file. With this value, only one in 256
-/// writes of 4 KiB needs a reservation request. The cost is that other writers may run out of space this many
-/// bytes early.
-pub const RESERVE_AHEAD_MAX: u64 = 1 << 20;
+/// The most space that a client reserves for future writes to one file. A larger value saves reservation requests,
+/// but other writers may run out of space this many bytes early.
+pub const RESERVE_AHEAD_MAX: u64 = 16 << 20;
 /// The maximum combined length of the mount point and source name that a client reports.
 pub const MOUNT_INFO_BYTES_MAX: usize = 8192;
 /// The maximum number of cached copies of sealed (immutable) files that a client can hold open for direct

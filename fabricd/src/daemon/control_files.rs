@@ -326,7 +326,9 @@ impl DaemonView {
         why.extend(self.unreachable_nodes_remark());
         why.extend(self.stalled_disks_remark());
         why.extend(self.workers.gpu_remarks(|out| out.fault.is_some()));
-        if self.node.has_unchecked_node() {
+        if self.node.has_member_changes() {
+            why.push("nodes were added or removed, and kosfs is checking which shards to move".to_owned());
+        } else if self.node.has_unchecked_node() {
             why.push("a node came back and is being checked for missing shards".to_owned());
         }
         if self.node.has_unchecked_disk() {
@@ -515,6 +517,12 @@ impl DaemonView {
         others.iter().map(|other| (other.id, other.id.name())).chain(hosts).collect()
     }
 
+    /// Returns the control files of the current storage nodes. An elected leader's [`Self::control_files`] omits
+    /// them, because its nodes can change.
+    pub(super) fn member_files(self: &Arc<Self>) -> Vec<ControlFile> {
+        self.directories().into_iter().flat_map(|(id, dir)| self.storage_node_files(id, &dir)).collect()
+    }
+
     fn agent_status(&self, name: &str) -> String {
         let mut text = String::new();
         for worker in self.workers.status().into_iter().filter(|worker| worker.name == name) {
@@ -672,16 +680,35 @@ impl DaemonView {
         ];
         if self.leader_id.is_some() {
             files.retain(|file| !file.path.starts_with("nodes/"));
+        } else {
+            files.extend(self.member_files());
         }
-        files.extend(self.directories().into_iter().flat_map(|(id, dir)| self.storage_node_files(id, &dir)));
         files.extend(self.sched_files());
         files.extend(metrics_files::all(&self.node, &self.workers));
         // If several agents share the machine, give each its own directory under `nodes/`. An agent that has
         // the whole machine needs no directory, because the node's own files describe it.
         let agents = self.workers.expected().iter().filter(|name| **name != host());
         files.extend(agents.flat_map(|name| self.agent_files(name)));
-        let script = |name| file(format!("bin/{name}"), |_| fabricd::SLURM_COMMAND_SCRIPT.to_owned());
+        let script = |name| {
+            let read = Box::new(move || fabricd::slurm_script(name).into_bytes());
+            ControlFile { path: format!("bin/{name}"), read, live: false, write: None, query: None }
+        };
         files.extend(fabricd::SLURM_COMMANDS.map(script));
+        // A file's position determines its inode number, which open descriptors keep across an upgrade.
+        files.sort_by_key(|file| !is_in_first_release(&file.path));
         files
     }
+}
+
+/// Whether release 0.1.0 has this control file.
+fn is_in_first_release(path: &str) -> bool {
+    let names = match path.split('/').next() {
+        Some("sys") => {
+            "health status version config gpu-memory metrics usage events snapshots upgrade history slow memory held copies"
+        }
+        Some("nodes") => "status cpu memory disks gpus ctl",
+        Some("sched") => "policy quotas queue jobs usage metrics counts running help",
+        _ => "srun",
+    };
+    names.split(' ').any(|name| path.rsplit('/').next() == Some(name))
 }

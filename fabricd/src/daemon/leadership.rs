@@ -2,7 +2,8 @@
 //! for mounts, and the job runner. This is the daemon's part of a failover.
 //! Besides the metadata, a leader needs the *cluster files*, such as the TLS keys and the member list. The
 //! leader sends them as one bundle to the machines that hold replicas, so that any of those machines can take
-//! over.
+//! over. From cluster version 2, Raft also holds the members, join tokens, guests and allowed keys, and overrides
+//! the bundle.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,7 +11,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use fabricd::{
@@ -18,13 +19,15 @@ use fabricd::{
 };
 use kos_replication::Replica;
 use kos_rpc::{
-    CertificateAuthority, MemberEntry, MemberList, NetworkListener, Server, ShardIo, cluster_files,
+    CertificateAuthority, Identity, MemberEntry, MemberList, NetworkListener, Server, ShardIo,
+    access_records, cluster_files,
 };
 use kos_types::state_files::LEADER_MARKER;
 use kos_types::{Error, Kind, NodeId, Result, SessionId, atomic_file, ignore_not_found};
 
 use super::await_sole_owner;
 use super::control_files::DaemonView;
+use super::membership::{CommitWaiter, MembershipCommits, WAITERS_MAX};
 use super::predecessor::{self, Predecessor};
 use super::process::raise_open_file_limit;
 use super::published::{RUN, RunFile, publish};
@@ -53,8 +56,8 @@ pub(super) struct Leadership {
     view: Arc<DaemonView>,
     server: Option<Server>,
     runner: Option<Runner>,
-    /// Set when the member list changes. The metadata server must then restart to use the new set of nodes.
-    needs_restart: Arc<AtomicBool>,
+    /// The requests that wait for their membership changes to be committed. `None` while this leader stops.
+    waiters: Option<Receiver<CommitWaiter>>,
     began: Instant,
     last_published: Instant,
     /// The modification times of the cluster's key files and member list. They are recorded whenever the
@@ -63,7 +66,7 @@ pub(super) struct Leadership {
     /// The machines that held a metadata replica when the leader last distributed the cluster's keys and
     /// member list. If the set of replicas changes, the leader distributes those files again at once.
     replicas: BTreeSet<NodeId>,
-    /// The member list with which the metadata server was started.
+    /// The member list that the metadata server uses.
     cluster: MemberList,
     /// The previous leader, and the sessions of the mounts on its machine. Those mounts may still reconnect
     /// to this leader.
@@ -105,6 +108,14 @@ fn install_cluster_files(local: LocalNode<'_>, dir: &Path) -> io::Result<MemberL
         fs::copy(state.join(CERTIFICATES).join(name), dir.join(CERTIFICATES).join(name))?;
     }
     let mut cluster = MemberList::load(dir).map_err(io::Error::other)?;
+    // Prefer what Raft has committed, because this machine may have missed the last bundle.
+    if let Some(committed) = replica.cluster_state().filter(|committed| !committed.access.is_empty()) {
+        access_records::restore(&committed.access, dir)?;
+        let members = committed.current_machines().filter_map(|(node, machine)| {
+            Some(MemberEntry { id: node.0, addr: *machine.about.addresses.first()?, state: None })
+        });
+        cluster.members = members.collect();
+    }
     cluster.members.retain(|member| member.id != own.id);
     for member in &mut cluster.members {
         member.state = None;
@@ -181,17 +192,10 @@ impl Leadership {
             leader_id: Some(NodeId(own.id)),
             leader_handle: Some(replica.leader_handle(term_start.term)),
         });
-        let host = SocketHost {
-            sessions: Arc::clone(&view.sessions),
-            node: Arc::clone(&node),
-            workers: Arc::clone(&workers),
-            control: view.control_files(),
-        };
-        let needs_restart = Arc::<AtomicBool>::default();
-        let (joined, events) = (Arc::clone(&needs_restart), Arc::clone(node.events()));
+        let (commits, waiters) = MembershipCommits::new();
+        let (host, events) = (SocketHost::new(&view, Some(commits)), Arc::clone(node.events()));
         let has_new_node = Box::new(move || {
             events.add("joined", "a new node joined and receives shards from now on");
-            joined.store(true, Ordering::SeqCst);
         });
         let shard_io = Arc::clone(&node) as Arc<dyn ShardIo>;
         let remote = kos_rpc::Remote { state: dir.clone(), shard_io, on_new_node: has_new_node };
@@ -226,7 +230,7 @@ impl Leadership {
             view,
             server,
             runner: Some(runner),
-            needs_restart,
+            waiters: Some(waiters),
             began,
             last_published: Instant::now(),
             cluster_file_mtimes: Vec::new(),
@@ -264,8 +268,8 @@ impl Leadership {
         known.extend(now);
     }
 
-    /// Performs the leader's periodic work on sessions, status and cluster files. Returns true if the
-    /// metadata server must restart because the member list has changed.
+    /// Performs the leader's periodic work on sessions, status and membership. Returns true if the metadata server
+    /// must restart, which is how machines of release 0.1.0 learn that the members have changed.
     pub(super) fn poll(&mut self, replica: &Replica) -> bool {
         self.await_mount();
         self.previous_leader =
@@ -277,24 +281,60 @@ impl Leadership {
         let none = BTreeSet::new();
         let replicas = cluster_state.as_ref().map_or(&none, |cluster_state| &cluster_state.copies);
         self.view.node.note_lagging_replicas();
-        if self.last_published.elapsed() >= PERIOD
-            || now != self.cluster_file_mtimes
-            || *replicas != self.replicas
-        {
-            (self.last_published, self.cluster_file_mtimes, self.replicas) =
-                (Instant::now(), now, replicas.clone());
-            // Detect a member that was removed or has announced a new address.
-            let is_other = |now: MemberList| now.members != self.cluster.members;
-            if MemberList::load(&self.dir).is_ok_and(is_other) {
-                self.needs_restart.store(true, Ordering::SeqCst);
-            }
-            if let Err(e) =
-                self.view.sessions.expire(Instant::now()).and_then(|()| self.publish_state(replica))
-            {
-                kos_types::log!("fabricd: a periodic task of the leader failed: {e}; retrying");
-            }
+        // Take the waiting requests before reading any file, so that the commit includes all their changes.
+        let waiters: Vec<_> = self.waiters.iter().flat_map(Receiver::try_iter).take(WAITERS_MAX).collect();
+        let has_changed =
+            !waiters.is_empty() || now != self.cluster_file_mtimes || *replicas != self.replicas;
+        if !has_changed && self.last_published.elapsed() < PERIOD {
+            return false;
         }
-        self.needs_restart.load(Ordering::SeqCst)
+        (self.last_published, self.cluster_file_mtimes, self.replicas) =
+            (Instant::now(), now, replicas.clone());
+        let applied = self.apply_members();
+        let needs_restart =
+            applied == Ok(true) && cluster_state.is_some_and(|state| !state.has_live_membership());
+        let committed = applied.and_then(|_| self.commit_membership(replica));
+        let published = self.view.sessions.expire(Instant::now()).and_then(|()| self.publish_state(replica));
+        if !waiters.is_empty() && committed.is_ok() {
+            // A new signing key travels only in the bundle, and `kos recover` reads only the bundle.
+            self.deliver_cluster_files(replica);
+        }
+        // A send fails only if the request has timed out.
+        waiters.iter().for_each(|waiter| drop(waiter.send(committed.clone())));
+        if let Err(e) = committed.and(published)
+            && e.kind() != Kind::Stale
+        {
+            kos_types::log!("fabricd: a periodic task of the leader failed: {e}; retrying");
+        }
+        needs_restart
+    }
+
+    /// Passes the stored member list to the metadata server. Returns whether a member was added or removed, or has a
+    /// new address.
+    fn apply_members(&mut self) -> Result<bool> {
+        let cluster = MemberList::load(&self.dir)?;
+        if cluster.members.is_empty() {
+            return Err(Error::new(
+                Kind::Io,
+                format!("the member list in {} is missing", self.dir.display()),
+            ));
+        }
+        if cluster.members == self.cluster.members {
+            return Ok(false);
+        }
+        self.view.node.set_members(&cluster.members, &Identity::load(&self.dir)?)?;
+        self.cluster = cluster;
+        Ok(true)
+    }
+
+    /// Commits the members, join tokens, guests and allowed keys through Raft.
+    fn commit_membership(&self, replica: &Replica) -> Result<()> {
+        if !self.view.node.has_lease() {
+            return Err(Error::new(Kind::Stale, "this machine may no longer be the leader"));
+        }
+        let reported =
+            self.view.node.storage_nodes().into_iter().map(|other| (other.id, (other.host, other.rack)));
+        sync_membership(replica, self.term, &self.dir, &reported.collect())
     }
 
     /// Checks whether the local mount has been handed over to a new process. If so, the leader resumes
@@ -322,7 +362,6 @@ impl Leadership {
     ///
     /// - Writes the status file for `kos`.
     /// - Sends the cluster's keys and member list to the replicas.
-    /// - Updates the list of machines in the Raft state.
     fn publish_state(&self, replica: &Replica) -> Result<()> {
         let colocated = self.view.sessions.colocated().into_iter().map(|session| format!(" {}", session.0));
         let own = self.view.leader_id.map_or(0, |own| own.0);
@@ -335,9 +374,7 @@ impl Leadership {
         }
         publish(&self.dir.join("status.json"), &self.view.status())?;
         replica.send_cluster_files(&self.pack_cluster_files().map_err(|e| failed(&e))?);
-        let reported =
-            self.view.node.storage_nodes().into_iter().map(|other| (other.id, (other.host, other.rack)));
-        sync_membership(replica, &self.dir, &reported.collect())
+        Ok(())
     }
 
     /// Bundles what the next leader needs in addition to the metadata: the cluster files (keys and member
@@ -353,6 +390,11 @@ impl Leadership {
     /// - Sends the latest cluster files (keys and member list) to the replicas.
     pub(super) fn prepare_step_down(&self, replica: &Replica) {
         self.view.sessions.await_leaving(STEP_DOWN_TIMEOUT);
+        self.deliver_cluster_files(replica);
+    }
+
+    /// Sends the cluster files to the replicas, and waits briefly until the in-sync replicas have them.
+    fn deliver_cluster_files(&self, replica: &Replica) {
         match self.pack_cluster_files() {
             Ok(bytes) => replica.send_cluster_files_and_wait(&bytes, STEP_DOWN_TIMEOUT),
             Err(e) => kos_types::log!("fabricd: {}", failed(&e)),
@@ -375,7 +417,7 @@ impl Leadership {
         let left = [LEADER_MARKER, RUN]
             .into_iter()
             .try_for_each(|name| ignore_not_found(fs::remove_file(self.dir.join(name))));
-        drop(self.runner.take());
+        drop((self.waiters.take(), self.runner.take()));
         let stopped = self.server.take().map_or(Ok(()), Server::stop);
         self.view.sessions.detach_remote();
         let node = Arc::clone(&self.view.node);

@@ -15,6 +15,7 @@ pub(crate) mod control_files;
 pub(crate) mod gpu_memory;
 mod leadership;
 mod local_status;
+mod membership;
 mod metrics_files;
 pub(crate) mod migrate;
 mod predecessor;
@@ -105,12 +106,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     // Start the agents now, so that they initialize while the filesystem is being mounted.
     let agent_supervisor = agent::supervise(&agents, args.agents > 0, (state, &args.state, &dir))?;
     let mounted = mount(args, &view, &mut supervised, stop_sender.clone())?;
-    let socket_host = SocketHost {
-        sessions: Arc::clone(&view.sessions),
-        node: Arc::clone(&node),
-        workers: Arc::clone(&workers),
-        control: view.control_files(),
-    };
+    let socket_host = SocketHost::new(&view, None);
     let has_new_node = on_join(&view, stop_sender);
     let remote = remote.and_then(|addr| {
         let shard_io = Arc::clone(&node) as Arc<dyn ShardIo>;
@@ -265,7 +261,7 @@ fn listen(
     files: usize,
     socket_host: SocketHost,
 ) -> Option<Server> {
-    let events = Arc::clone(socket_host.node.events());
+    let events = Arc::clone(socket_host.view.node.events());
     let connections = CONNECTIONS_MAX.min(CONNECTIONS_MIN + files.saturating_sub(FILES_MIN as usize) / 2);
     let server = kos_rpc::serve(socket, remote, connections, socket_host);
     server

@@ -3,17 +3,24 @@
 
 use std::sync::Arc;
 
-use fabricd::{MetadataServer, MountDescription, Session, Sessions, Workers, agent_connection};
+use fabricd::{MountDescription, Session, agent_connection};
 use kos_fuse::{ControlFile, SettingsEdit, WriteControl};
 use kos_rpc::{AgentConnection, ControlInfo, MountPeer, RpcBackend, SessionClaim};
 use kos_types::lease::ClientClock;
 use kos_types::{Error, Fabric, Kind, Result, calls};
 
+use super::control_files::DaemonView;
+use super::membership::MembershipCommits;
+
+/// The directory of the nodes' control files.
+const NODES: &str = "nodes/";
+
 pub(crate) struct SocketHost {
-    pub(crate) sessions: Arc<Sessions>,
-    pub(crate) node: Arc<MetadataServer>,
-    pub(crate) workers: Arc<Workers>,
-    pub(crate) control: Vec<ControlFile>,
+    pub(super) view: Arc<DaemonView>,
+    /// The control files that exist for as long as the server runs.
+    control: Vec<ControlFile>,
+    /// Commits membership changes. `None` on a standalone node.
+    membership: Option<MembershipCommits>,
 }
 
 impl RpcBackend for SocketHost {
@@ -22,23 +29,27 @@ impl RpcBackend for SocketHost {
     fn open_session(&self, peer: &MountPeer, claim: Option<SessionClaim>) -> Result<Arc<Self::Session>> {
         let (pid, addr, node) = (peer.pid, peer.addr, peer.node);
         let client = MountDescription { pid, addr, node, dir: peer.dir.clone(), source: peer.source.clone() };
-        self.sessions.join(client, claim, (&peer.lent, &peer.locks), peer.rights.as_ref())
+        self.view.sessions.join(client, claim, (&peer.lent, &peer.locks), peer.rights.as_ref())
     }
 
     fn is_leader(&self) -> bool {
-        self.node.has_lease()
+        self.view.node.has_lease()
     }
 
     fn can_fail_over(&self) -> bool {
-        self.node.is_elected()
+        self.view.node.is_elected()
     }
 
     fn was_leader_at(&self, clock: ClientClock) -> bool {
-        self.node.was_leader_at(clock)
+        self.view.node.was_leader_at(clock)
     }
 
     fn may_serve_read(&self, clock: Option<ClientClock>) -> bool {
-        self.node.may_show(clock)
+        self.view.node.may_show(clock)
+    }
+
+    fn commit_membership(&self) -> Result<()> {
+        self.membership.as_ref().map_or(Ok(()), MembershipCommits::commit)
     }
 
     fn control_files(&self) -> Vec<ControlInfo> {
@@ -47,7 +58,7 @@ impl RpcBackend for SocketHost {
             live: file.live,
             writable: file.write.is_some(),
         };
-        self.control.iter().map(info).collect()
+        self.control.iter().chain(&self.member_files(NODES)).map(info).collect()
     }
 
     fn control(&self, path: &str) -> Result<Vec<u8>> {
@@ -57,28 +68,35 @@ impl RpcBackend for SocketHost {
                 |file: &&ControlFile| file.path.rsplit_once('/').is_some_and(|(own, _)| own == dir);
             Some(self.control.iter().filter(is_in_dir).find_map(|file| file.query.as_ref())?(name))
         };
-        self.file(path).map(|file| (file.read)()).or_else(|e| query().ok_or(e))
+        self.file(path, &self.member_files(path)).map(|file| (file.read)()).or_else(|e| query().ok_or(e))
     }
 
     fn serve_agent(&self, connection: &AgentConnection) -> Result<()> {
-        agent_connection::serve(&self.workers, connection, &|| self.node.lease_remaining())
+        agent_connection::serve(&self.view.workers, connection, &|| self.view.node.lease_remaining())
     }
 
     fn write_control(&self, path: &str, bytes: &[u8]) -> Result<()> {
         if path == calls::RESTORE_HISTORY {
-            return self.node.restore_history(&String::from_utf8_lossy(bytes));
+            return self.view.node.restore_history(&String::from_utf8_lossy(bytes));
         }
         if path == calls::REPORT {
             let calls = serde_json::from_slice(bytes)
                 .map_err(|e| Error::new(Kind::Invalid, format!("calls: {e}")))?;
-            self.node.count_calls(&calls);
+            self.view.node.count_calls(&calls);
             return Ok(());
         }
+        let members = self.member_files(path);
         let refused = || Error::new(Kind::NotPermitted, "this control file is read-only");
         let (file, edit) =
             SettingsEdit::from_path(path).map_or((path, None), |(file, edit)| (file, Some(edit)));
-        match (self.file(file)?.write.as_ref().ok_or_else(refused)?, edit) {
-            (WriteControl::Commands(run), None) => run(bytes, &|| self.node.sync()),
+        match (self.file(file, &members)?.write.as_ref().ok_or_else(refused)?, edit) {
+            (WriteControl::Commands(run), None) => {
+                run(bytes, &|| self.view.node.sync())?;
+                let drains = String::from_utf8_lossy(bytes)
+                    .lines()
+                    .any(|line| matches!(line.trim(), "drain" | "undrain"));
+                if drains { self.commit_membership() } else { Ok(()) }
+            }
             (WriteControl::Commands(_), Some(_)) => Err(refused()),
             (WriteControl::Settings(write), Some(edit)) => write(edit, bytes),
             // Mounts of release 0.1.0 do not say whether a write appends or replaces, so the edit mode is
@@ -95,8 +113,21 @@ impl RpcBackend for SocketHost {
 }
 
 impl SocketHost {
-    fn file(&self, path: &str) -> Result<&ControlFile> {
-        let found = self.control.iter().find(|file| file.path == path);
+    pub(super) fn new(view: &Arc<DaemonView>, membership: Option<MembershipCommits>) -> Self {
+        Self { view: Arc::clone(view), control: view.control_files(), membership }
+    }
+
+    /// Returns the control files of a cluster's current members, if `path` can be one of them.
+    fn member_files(&self, path: &str) -> Vec<ControlFile> {
+        if self.view.leader_id.is_some() && path.starts_with(NODES) {
+            self.view.member_files()
+        } else {
+            Vec::new()
+        }
+    }
+
+    fn file<'a>(&'a self, path: &str, members: &'a [ControlFile]) -> Result<&'a ControlFile> {
+        let found = self.control.iter().chain(members).find(|file| file.path == path);
         found.ok_or_else(|| Error::new(Kind::NotFound, "control file"))
     }
 }

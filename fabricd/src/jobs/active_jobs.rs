@@ -17,7 +17,7 @@ use kos_core::job::{
 use kos_kernels::KERNEL;
 use kos_types::{Error, Job, JobId, JobState, JobTask, Kind, Result, Time, limits};
 
-use super::agent_protocol::{EMPTY_DIRS, SLURM_STEPS};
+use super::agent_protocol::EMPTY_DIRS;
 use super::changes::JobRecordKey;
 use super::hardware::{GPU_SHARING, PER_NODE, normalize_label};
 use super::workers::{IMAGES, RANKS, SERVICES};
@@ -128,7 +128,8 @@ impl ActiveJobs {
             let of = |count| {
                 let spread = split_across_machines(&entry.spec, count);
                 let spec = if count == 1 { Some(&entry.spec) } else { spread.as_ref() };
-                spec.map(|spec| request(&entry.job, spec, None, &self.quotas))
+                spec.filter(|spec| !spec.slurm.as_ref().is_some_and(|slurm| slurm.exceeds_tasks_per_node()))
+                    .map(|spec| request(&entry.job, spec, None, &self.quotas))
             };
             Some((entry.job.id, min_node_count(of, &nodes)?))
         };
@@ -256,7 +257,6 @@ pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: 
     labels.extend(spec.per_node.map(|_| PER_NODE.to_owned()));
     labels.extend(spec.gpu_share_milli.map(|_| GPU_SHARING.to_owned()));
     let gpu_type = spec.slurm.as_ref().and_then(|slurm| slurm.gpu_type.as_ref()).filter(|_| spec.gpus > 0);
-    labels.extend(spec.slurm.as_ref().map(|_| SLURM_STEPS.to_owned()));
     if spec.kubernetes.as_ref().is_some_and(|options| !options.empty_dirs.is_empty()) {
         labels.push(EMPTY_DIRS.to_owned());
     }

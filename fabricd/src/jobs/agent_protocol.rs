@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use kos_core::job::spec::SLURM_STEPS;
 use kos_kernels::{Attempt, AttemptCommand, Ended, Gpu, LiveUsage, Task};
 use kos_types::detection_time;
 use serde::de::{DeserializeOwned, Error as _};
@@ -24,8 +25,6 @@ pub const OUTPUT_LOST: &str = "its output may be incomplete";
 /// If a task failed because its GPU is faulty, the agent reports an exit reason that starts with this text.
 pub const GPU_LOST: &str = "its GPU is out of service";
 
-/// The capability to give Slurm jobs the `kos` executable, which implements `srun`.
-pub const SLURM_STEPS: &str = "slurm-steps";
 /// The capability to mount Kubernetes `emptyDir` volumes.
 pub const EMPTY_DIRS: &str = "empty-dirs";
 /// The capability to handle [`LeaderMessage::Listen`].

@@ -17,8 +17,9 @@ const MEMLOCK_LIMITED: &str = "memlock=limited";
 
 /// Converts a `gpu=` label to lower case, so that model names match in any case. Other labels are unchanged.
 pub(super) fn normalize_label(label: &str) -> String {
+    let label = label.replace(char::is_control, "?");
     let lower = label.to_lowercase();
-    if lower.trim_start_matches('!').starts_with("gpu=") { lower } else { label.to_owned() }
+    if lower.trim_start_matches('!').starts_with("gpu=") { lower } else { label }
 }
 
 /// Returns the labels for a worker's devices. A word of a GPU's model becomes a label only if all of the worker's

@@ -209,9 +209,17 @@ impl InputLocator {
         !self.node.stripes.tiers().nodes.is_colocated()
     }
 
-    /// Returns how many more bytes fit into this process's cache of sealed files.
+    /// Returns how many more bytes of sealed files the leader's machine can cache.
     fn local_cache_free(&self) -> u64 {
         let tiers = self.node.stripes.tiers();
+        if !self.has_local_cache() {
+            let members = tiers.nodes.all();
+            let colocated = members.iter().filter(|node| node.is_local);
+            return colocated
+                .map(|node| self.node.remote_sealed_caches.free_capacity(node.client.node()))
+                .max()
+                .unwrap_or(0);
+        }
         let (used, total) = tiers.ram_usage().unwrap_or_default();
         let copies = (total / 2).saturating_sub(self.node.sealed_cache.bytes());
         copies.min((total / 100 * LOW_WATERMARK).saturating_sub(used + tiers.pinned_reservation()))
@@ -220,7 +228,8 @@ impl InputLocator {
     /// Maps a node ID to an ID for the node's machine. All nodes on the local machine map to `NodeId::FIRST`.
     /// Any other node maps to its own ID.
     pub(super) fn machine(&self, node: NodeId) -> NodeId {
-        let mut others = self.node.stripes.tiers().nodes.all().iter();
+        let members = self.node.stripes.tiers().nodes.all();
+        let mut others = members.iter();
         let is_local = others.any(|other| other.is_local && other.client.node() == node);
         if is_local { NodeId::FIRST } else { node }
     }

@@ -8,6 +8,7 @@ use kos_core::job::spec::{self, Array, Spec};
 use kos_kernels::Attempt;
 use kos_types::{Job, Time};
 
+use super::slurm_scripts::SLURM_COMMANDS;
 use crate::jobs::agent_protocol::AgentInfo;
 
 /// A bash wrapper that runs a program and copies its stdout and stderr to files. Its arguments are:
@@ -37,6 +38,9 @@ program=$!
 exec > /dev/null 2>&1 3>&- 4>&-
 for signal in HUP INT USR1 USR2 TERM; do trap "kill -$signal $program" $signal; done
 tell() {
+    [ "$KOS_SRUN" ] || for kos_task in $(grep -lsz "^SLURM_STEP_NUM_TASKS=" $(grep -lsz "^SLURM_JOB_ID=$SLURM_JOB_ID\$" /proc/[0-9]*/environ)); do
+        kill -"$kos_steps" "${kos_task//[^0-9]}"
+    done
     for kos_step in "${KOS_STEPS:-$KOS_MOUNT/jobs/$KOS_JOB_ID/steps-$KOS_ATTEMPT.${KOS_TASK:-0}}"/running/*; do
         [ ! -e "$kos_step" ] || echo "$kos_steps" >> "$kos_step"
     done
@@ -47,16 +51,6 @@ wait "$program"; status=$?
 for turn in {1..250}; do kill -0 "${kos_copies[@]}" || break; sleep 0.02; done
 exit "$status""#;
 
-/// The Slurm commands in the mount's `bin` directory.
-pub const SLURM_COMMANDS: [&str; 8] =
-    ["srun", "salloc", "sbatch", "squeue", "sacct", "scancel", "sinfo", "scontrol"];
-/// The script behind each of those commands. It runs `kos`, which the sandbox names in `KOS_PROGRAM`. In a
-/// container image, `KOS_LOADER` names the machine's dynamic loader, which is beside the machine's libraries.
-pub const SLURM_COMMAND_SCRIPT: &str = r#"#!/bin/bash -p
-set -- "${KOS_PROGRAM:-kos}" slurm-command --mount "${KOS_MOUNT:-${0%/*}/..}" "${0##*/}" -- "$@"
-[ -z "${KOS_LOADER:-}" ] || set -- "$KOS_LOADER" --library-path "${KOS_LOADER%/*}" "$@"
-exec "$@"
-"#;
 /// The name reported as both the Slurm cluster and its only partition.
 const CLUSTER: &str = "kos";
 
@@ -73,6 +67,8 @@ pub(super) struct SlurmAttempt<'a> {
     pub(super) start_dir: &'a Path,
     /// The attempt's start time.
     pub(super) now: Time,
+    /// False if the attempt uses the `srun` of release 0.1.0, whose mounts have no other Slurm command.
+    pub(super) has_native_srun: bool,
 }
 
 impl SlurmAttempt<'_> {
@@ -96,7 +92,13 @@ impl SlurmAttempt<'_> {
         let host = self.worker.labels.get("host").unwrap_or(&self.worker.name);
         all(&["SLURM_NODELIST", "SLURM_JOB_NODELIST", "SLURMD_NODENAME"], host);
         all(&["SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID", "SLURM_GTIDS"], &0);
-        all(&["SLURM_CLUSTER_NAME", "SLURM_JOB_PARTITION"], &CLUSTER);
+        all(&["SLURM_CLUSTER_NAME"], &CLUSTER);
+        all(
+            &["SLURM_JOB_PARTITION"],
+            &options.partition.as_ref().and_then(|list| list.split(',').next()).unwrap_or(CLUSTER),
+        );
+        options.account.iter().for_each(|account| all(&["SLURM_JOB_ACCOUNT"], account));
+        options.qos.iter().for_each(|qos| all(&["SLURM_JOB_QOS"], qos));
         all(&["SLURM_JOB_USER"], &self.user);
         all(&["SLURM_JOB_UID"], &job.submitter.uid);
         all(&["SLURM_JOB_GID"], &job.submitter.gid);
@@ -131,7 +133,7 @@ impl SlurmAttempt<'_> {
             all(&["SLURM_ARRAY_TASK_STEP"], &array.step);
         }
         // Define each command as a bash function too, because a login shell resets `PATH`.
-        for name in SLURM_COMMANDS {
+        for name in SLURM_COMMANDS.into_iter().filter(|&name| self.has_native_srun || name == "srun") {
             let body = format!(r#"() {{ "$KOS_MOUNT"/bin/{name} "$@"; }}"#);
             all(&[&format!("BASH_FUNC_{name}%%")], &body);
         }

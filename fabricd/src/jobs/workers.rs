@@ -291,6 +291,11 @@ impl Workers {
         all
     }
 
+    /// Whether every connected worker has this capability.
+    pub(crate) fn all_support(&self, feature: &str) -> bool {
+        self.table().connected.values().all(|worker| worker.info.features.iter().any(|own| own == feature))
+    }
+
     /// Returns the connected workers that can run and proxy services.
     pub(crate) fn with_services(&self) -> Vec<Worker> {
         self.table().connected.values().filter(|worker| worker.info.has_services).cloned().collect()

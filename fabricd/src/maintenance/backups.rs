@@ -111,7 +111,7 @@ impl BackupWorker {
             _ => self.create(stop)?,
         };
         let mut count = 0;
-        for other in self.node.stripes.tiers().nodes.all() {
+        for other in &*self.node.stripes.tiers().nodes.all() {
             let id = other.client.node();
             if !other.accepts_shards() || self.last_sent.get(&id) == Some(&backup) {
                 continue;

@@ -5,23 +5,25 @@
 //! mechanisms. Bulk I/O is rate-limited. A failed round is reported and retried. A shard is freed only after
 //! the metadata change that made it unnecessary is durable.
 //!
-//! - Space: `garbage`, `compaction`, `destage`, `spill` and `balance`.
-//! - Redundancy: `rebuild`, `scrub`, `hung_disks`, `disks` and `node_monitor`.
+//! - Space: `garbage`, `compaction`, `destage`, `spill`, `balance` and `cache_dirs`.
+//! - Redundancy: `rebuild`, `scrub`, `hung_disks`, `disks`, `members` and `node_monitor`.
 //! - Recovery: `snapshots`, `backups` and `set_aside`.
 //! - Caching of sealed files: `sealed_copier` for this node, and `sealed_cache` for the other nodes.
 
 pub(crate) mod backups;
 pub(crate) mod balance;
+pub(crate) mod cache_dirs;
 pub(crate) mod compaction;
 pub(crate) mod destage;
 pub(crate) mod disks;
 pub(crate) mod garbage;
 pub(crate) mod hung_disks;
-pub(crate) mod node_monitor;
+pub(crate) mod members;
+mod node_monitor;
 pub(crate) mod rebuild;
 pub(crate) mod remote_memory;
 pub(crate) mod scrub;
-pub(crate) mod sealed_cache;
+mod sealed_cache;
 pub(crate) mod sealed_copier;
 pub(crate) mod set_aside;
 pub(crate) mod snapshots;

@@ -29,26 +29,22 @@ const RECONCILE_INTERVAL: Duration = Duration::from_hours(24);
 /// the cost, the leader pauses after each scan. The pause lasts this many times as long as the scan took.
 const SEARCH_PAUSE_TIMES: u32 = 10;
 
-/// Starts one monitor per remote node. `port` is where the leader accepts connections from other machines.
-pub(crate) fn start(node: &Arc<NodeState>, port: Option<u16>) -> Result<Vec<Worker>> {
-    let watch = |nth: usize| {
-        let node = Arc::clone(node);
-        Worker::start("node-watch", move |stop| {
-            let mut watch = NodeMonitor::new(&node, nth);
-            // Run the first round without a delay, so that the node learns about the new leader immediately.
-            let mut pause = Duration::ZERO;
-            while stop.sleep(std::mem::replace(&mut pause, PERIOD)) {
-                watch.poll();
-                if let Some(port) = port {
-                    watch.announce_leader(port);
-                }
-                watch.reconcile(stop);
-                watch.reassess(stop);
-                watch.track_drain();
+/// Starts the monitor of a remote node. `port` is where the leader accepts connections from other machines.
+pub(super) fn start(state: Arc<NodeState>, node: Arc<RemoteNode>, port: Option<u16>) -> Result<Worker> {
+    Worker::start("node-watch", move |stop| {
+        let mut watch = NodeMonitor::new(&state, &node);
+        // Run the first round without a delay, so that the node learns about the new leader immediately.
+        let mut pause = Duration::ZERO;
+        while stop.sleep(std::mem::replace(&mut pause, PERIOD)) {
+            watch.poll();
+            if let Some(port) = port {
+                watch.announce_leader(port);
             }
-        })
-    };
-    (0..node.stripes.tiers().nodes.all().len()).map(watch).collect()
+            watch.reconcile(stop);
+            watch.reassess(stop);
+            watch.track_drain();
+        }
+    })
 }
 
 /// The leader's monitor of one remote node, with the work that is pending for that node.
@@ -79,8 +75,7 @@ struct NodeMonitor<'a> {
 }
 
 impl<'a> NodeMonitor<'a> {
-    fn new(state: &'a NodeState, nth: usize) -> Self {
-        let node = &state.stripes.tiers().nodes.all()[nth];
+    fn new(state: &'a NodeState, node: &'a RemoteNode) -> Self {
         Self {
             state,
             node,

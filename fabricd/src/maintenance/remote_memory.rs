@@ -21,7 +21,7 @@ const RETRY: Duration = Duration::from_secs(5);
 /// The pause after a survey also lasts this many times as long as the survey did, up to `PAUSE_MAX`.
 const PAUSE_TIMES: u32 = 10;
 const PAUSE_MAX: Duration = Duration::from_mins(5);
-/// The number of stripes that one request moves. It is low because a node's writes wait during the move.
+/// The number of stripes that one request moves. It is low so that a slow disk finishes within the timeout.
 const MOVES_MAX: usize = 8;
 
 /// Starts the worker. It exits immediately on a standalone node.
@@ -36,10 +36,9 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
             let mut result =
                 promote(&node, &node.stripes.lru.take_promotions(STRIPES_MAX), Pin::None, stop).map(drop);
             // A node's memory may have changed if it has restarted, or if it has received rebuilt shards.
-            let runs = nodes
-                .all()
-                .iter()
-                .map(|node| if node.accepts_shards() { node.status().incarnation } else { 0 });
+            let members = nodes.all();
+            let runs =
+                members.iter().map(|node| if node.accepts_shards() { node.status().incarnation } else { 0 });
             let current: Vec<_> = runs.chain([node.counters.rebuild_bytes.load(Ordering::Relaxed)]).collect();
             let began = Instant::now();
             if began >= next_survey {

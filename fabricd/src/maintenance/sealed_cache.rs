@@ -8,6 +8,7 @@ use kos_types::Result;
 
 use crate::committer::NodeState;
 use crate::storage::cache_coordinator::SentAssignments;
+use crate::storage::nodes::RemoteNode;
 use crate::sync::thread::Worker;
 
 /// Interval between checks for changes to the list of files that a node should cache.
@@ -22,64 +23,57 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 const SLOW_NODE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 const HOUR: Duration = Duration::from_hours(1);
 
-/// Starts one worker per remote node. Starts none if the cluster cannot have other machines.
-pub(crate) fn start(state: &Arc<NodeState>) -> Result<Vec<Worker>> {
-    if !state.remote_sealed_caches.is_enabled {
-        return Ok(Vec::new());
-    }
-    let start_worker = |nth: usize| {
-        let state = Arc::clone(state);
-        Worker::start("near", move |stop| {
-            let nodes = &state.stripes.tiers().nodes;
-            let node = &nodes.all()[nth];
-            let (mut sent, mut polled_at) = (SentAssignments::default(), None::<Instant>);
-            let (mut checked_at, mut halved) = (Instant::now(), Instant::now());
-            let mut failed = false;
-            while stop.sleep(PERIOD) {
-                let is_due = polled_at.is_none_or(|polled_at| polled_at.elapsed() >= STATUS_INTERVAL);
-                if !is_due && !state.remote_sealed_caches.needs_poll(&sent) {
-                    continue;
-                }
-                if nth == 0 && is_due {
-                    state.remote_sealed_caches.record_leader_entries(|ino| state.sealed_cache.contains(ino));
-                }
-                if nth == 0 && checked_at.elapsed() >= SLOW_NODE_CHECK_INTERVAL {
-                    state.remote_sealed_caches.check_slow_nodes();
-                    checked_at = Instant::now();
-                }
-                while nth == 0
-                    && let Some(ino) = state.remote_sealed_caches.next_prefetch()
-                {
-                    if let Err(e) =
-                        state.remote_sealed_caches.prefetch_tree(&*state.db, nodes, ino, || !stop.is_set())
-                    {
-                        kos_types::log!("fabricd: cannot cache the files under inode {}: {e}", ino.0);
-                    }
-                }
-                if nth == 0 && halved.elapsed() >= HOUR {
-                    state.remote_sealed_caches.decay_usage();
-                    halved = Instant::now();
-                }
-                polled_at = Some(Instant::now());
-                // Do not tell the node what to cache if it is unreachable, or if another machine may have
-                // become the leader.
-                if !node.is_reachable() || !state.db.has_lease() {
-                    sent = SentAssignments::default();
-                    state.remote_sealed_caches.remove_node(node.client.node());
-                    continue;
-                }
-                let exchanged = state.remote_sealed_caches.poll_node(&*state.db, (nodes, node), &mut sent);
-                if let Err(e) = &exchanged
-                    && !failed
-                {
-                    kos_types::log!(
-                        "fabricd: cannot update the cached copies on node {}: {e}; retrying",
-                        node.client.node().0
-                    );
-                }
-                failed = exchanged.is_err();
+/// Starts the worker of a remote node.
+pub(super) fn start(state: Arc<NodeState>, node: Arc<RemoteNode>) -> Result<Worker> {
+    Worker::start("near", move |stop| {
+        let nodes = &state.stripes.tiers().nodes;
+        let (mut sent, mut polled_at) = (SentAssignments::default(), None::<Instant>);
+        let (mut checked_at, mut halved) = (Instant::now(), Instant::now());
+        let mut failed = false;
+        while stop.sleep(PERIOD) {
+            let is_due = polled_at.is_none_or(|polled_at| polled_at.elapsed() >= STATUS_INTERVAL);
+            if !is_due && !state.remote_sealed_caches.needs_poll(&sent) {
+                continue;
             }
-        })
-    };
-    (0..state.stripes.tiers().nodes.all().len()).map(start_worker).collect()
+            // The worker of the lowest-numbered node also does the work that concerns all nodes.
+            let is_first = nodes.all().first().is_some_and(|first| Arc::ptr_eq(first, &node));
+            if is_first && is_due {
+                state.remote_sealed_caches.record_leader_entries(|ino| state.sealed_cache.contains(ino));
+            }
+            if is_first && checked_at.elapsed() >= SLOW_NODE_CHECK_INTERVAL {
+                state.remote_sealed_caches.check_slow_nodes();
+                checked_at = Instant::now();
+            }
+            while is_first && let Some(ino) = state.remote_sealed_caches.next_prefetch() {
+                if let Err(e) =
+                    state.remote_sealed_caches.prefetch_tree(&*state.db, nodes, ino, || !stop.is_set())
+                {
+                    kos_types::log!("fabricd: cannot cache the files under inode {}: {e}", ino.0);
+                }
+            }
+            if is_first && halved.elapsed() >= HOUR {
+                state.remote_sealed_caches.decay_usage();
+                halved = Instant::now();
+            }
+            polled_at = Some(Instant::now());
+            // Do not tell the node what to cache if it is unreachable, or if another machine may have
+            // become the leader.
+            if !node.is_reachable() || !state.db.has_lease() {
+                sent = SentAssignments::default();
+                state.remote_sealed_caches.remove_node(node.client.node());
+                continue;
+            }
+            let exchanged = state.remote_sealed_caches.poll_node(&*state.db, (nodes, &node), &mut sent);
+            if let Err(e) = &exchanged
+                && !failed
+            {
+                kos_types::log!(
+                    "fabricd: cannot update the cached copies on node {}: {e}; retrying",
+                    node.client.node().0
+                );
+            }
+            failed = exchanged.is_err();
+        }
+        state.remote_sealed_caches.remove_node(node.client.node());
+    })
 }

@@ -101,7 +101,9 @@ fn maintain_free_space(node: &NodeState) -> Result<()> {
         return Ok(());
     }
     let pool = node.stripes.tiers().usage()?;
-    let low = pool.bytes_total / LOW_SPACE_DIVISOR;
+    // Count the space of cache directories as free, so that a growing cache does not displace snapshots.
+    let cached = node.cache_dirs.disk_bytes.load(Ordering::Relaxed);
+    let low = (pool.bytes_total / LOW_SPACE_DIVISOR).saturating_sub(cached);
     if pool.bytes_free < low && held >= (pool.bytes_total / MIN_GAIN_DIVISOR).max(1) {
         reclaim_space(node, Pin::None, low - pool.bytes_free)?;
     }

@@ -22,9 +22,17 @@ pub(crate) fn start(node: &Arc<NodeState>, data_dir: &Path) -> Result<Worker> {
         let stripes = &node.stripes;
         let (mut ranges, mut pause, mut has_failed) = (stripes.tiers().retained(), Duration::ZERO, false);
         while stop.sleep(pause) {
-            let (began, mut failure) = (Instant::now(), None);
+            let (began, repairing) = (Instant::now(), stripes.repairing());
+            let mut failure = stripes.settle_moves().err();
+            drop(repairing);
             ranges.retain(|&range| {
-                stop.is_set() || stripes.find_strays(range).map_err(|e| failure = Some(e)).is_err()
+                stop.is_set()
+                    || stripes
+                        .shards
+                        .find_strays(range)
+                        .map(|found| lock(&stripes.strays).extend(found))
+                        .map_err(|e| failure = Some(e))
+                        .is_err()
             });
             let count = lock(&stripes.strays).len();
             for _ in (0..count).take_while(|_| !stop.is_set()) {

@@ -19,8 +19,8 @@ use kos_replication::{
 };
 use kos_rpc::cluster_files::BOOTSTRAP;
 use kos_rpc::{
-    Identity, MemberEntry, MemberList, PeerAnnouncement, ShardClient, cluster_files, local_hostname,
-    saved_leader_addr,
+    Identity, MemberEntry, MemberList, PeerAnnouncement, ShardClient, access_records, cluster_files,
+    local_hostname, saved_leader_addr,
 };
 use kos_types::state_files::NEW_CLUSTER;
 use kos_types::{Error, Kind, NodeId, Result, lock};
@@ -327,19 +327,22 @@ pub fn bootstrap(state: &Path, member: &Replica, own: &MemberEntry) -> Result<()
     fs::remove_file(&begins).map_err(|e| Error::io(BOOTSTRAP, &e))
 }
 
-/// Copies the leader's member list, which is stored in `dir`, into the replicated cluster state. The
-/// `reported` argument supplies each node's host name and rack.
+/// Commits the members and the access records (join tokens, guests and keys) to the replicated cluster state.
+/// They are read from `dir`, the directory of the leader of `term`. `reported` supplies each node's host name
+/// and rack.
 ///
 /// # Errors
-/// `TimedOut` without a quorum, or `Io`.
+/// `Stale` if another machine has become the leader; `TimedOut` without a quorum; `Io`.
 pub fn sync_membership(
     member: &Replica,
+    term: u64,
     dir: &Path,
     reported: &BTreeMap<NodeId, (String, Option<String>)>,
 ) -> Result<()> {
     let (cluster, Some(cluster_state)) = (MemberList::load(dir)?, member.cluster_state()) else {
         return Ok(());
     };
+    cluster_state.check_term(term)?;
     for one in &cluster.members {
         let node = NodeId(one.id);
         let known = cluster_state.machines.get(&node).filter(|known| known.state != MachineRole::Gone);
@@ -363,5 +366,11 @@ pub fn sync_membership(
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         member.propose(&ClusterEntry::State { node, state: MachineRole::Gone, now }, COMMIT_TIMEOUT)?;
     }
-    Ok(())
+    // Commit the access records last. Once they exist, a new leader also trusts the state's list of machines.
+    let records =
+        access_records::read(dir).map_err(|e| Error::io("read the join tokens, guests and keys", &e))?;
+    let Some(entry) = cluster_state.access_change(term, records) else { return Ok(()) };
+    // Try the entry on a copy first, so that the log does not fill up with an entry that is always rejected.
+    ClusterState::clone(&cluster_state).apply(entry.clone())?;
+    member.propose(&entry, COMMIT_TIMEOUT)
 }

@@ -16,7 +16,7 @@ use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kos_core::id_counters::UNSYNCED_MAX;
 use kos_core::{Changes, MetadataRead, keys};
@@ -606,18 +606,11 @@ impl MetadataStore {
 
     /// Checks that every record of the primary is readable. Returns false if the callback stopped the check.
     fn verify(&self, should_continue: impl Fn() -> bool) -> Result<bool> {
-        /// How long a result is reused, so that retries on a broken disk do not keep scanning the primary.
-        const VALIDITY: Duration = Duration::from_mins(10);
-        let mut verified_at = lock(&self.inner.mirrors.verified_at);
-        if verified_at.is_none_or(|at| at.elapsed() > VALIDITY) {
-            let stopped = || Error::new(Kind::Interrupted, "the node is stopping");
-            match self.each_in_snapshot(|_, _| should_continue().then_some(()).ok_or_else(stopped)) {
-                Err(e) if e.kind() == Kind::Interrupted => return Ok(false),
-                read => read?,
-            }
-            *verified_at = Some(Instant::now());
+        let stopped = || Error::new(Kind::Interrupted, "the node is stopping");
+        match self.each_in_snapshot(|_, _| should_continue().then_some(()).ok_or_else(stopped)) {
+            Err(e) if e.kind() == Kind::Interrupted => Ok(false),
+            read => read.map(|()| true),
         }
-        Ok(true)
     }
 
     /// Copies all records to a new mirror in batches. New writes are forwarded to the mirror at the same

@@ -4,7 +4,6 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
-use std::time::Instant;
 
 use kos_store::disk_queue::DISK_SYNC_TIMEOUT;
 use kos_types::{Error, Kind, Result, lock, make_dir};
@@ -21,8 +20,6 @@ pub(crate) struct MirrorSet {
     mirrors: RwLock<Vec<(Arc<Mirror>, i64)>>,
     /// Serializes the removal of failed mirrors.
     removal_lock: Mutex<()>,
-    /// When all records of the primary were last read without an error.
-    pub(super) verified_at: Mutex<Option<Instant>>,
 }
 
 /// Empties `dir` to make room for a new mirror.
@@ -96,7 +93,6 @@ impl MirrorSet {
             epochs: Mutex::new(epochs),
             mirrors: RwLock::new(mirrors),
             removal_lock: Mutex::default(),
-            verified_at: Mutex::default(),
         }
     }
 

@@ -15,7 +15,8 @@ use crate::sync::thread::{Stop, Worker};
 
 /// The interval between health checks of the metadata store.
 const PERIOD: Duration = Duration::from_secs(1);
-/// The delay before retrying after a mirror could not be created.
+/// The delay before retrying after a mirror could not be created. An attempt can read the whole primary database,
+/// so the delay lasts at least as long as the attempt did.
 const RETRY: Duration = Duration::from_secs(10);
 /// How long a problem must persist before a restart is requested. Transient errors clear sooner.
 const RESTART_AFTER: Duration = Duration::from_secs(10);
@@ -75,7 +76,7 @@ impl MetadataMonitor {
 
     fn run(&self, stop: &Stop) {
         let began = Instant::now();
-        let (mut since, mut tried) = (None, None::<Instant>);
+        let (mut since, mut retry_at) = (None, began);
         while stop.sleep(PERIOD) {
             for (dir, why) in self.db.take_dropped_mirrors() {
                 let text =
@@ -100,10 +101,13 @@ impl MetadataMonitor {
                 // normally recovers once there is space. Report that error only if it persists after the disk
                 // accepts writes again.
                 *lock(&self.health.problem) = Some(problem).filter(|text| lasts || !text.contains(DISK_FULL));
-            } else if tried.is_none_or(|tried| tried.elapsed() >= scaled_timeout(RETRY)) {
+            } else if Instant::now() >= retry_at {
+                let attempt = Instant::now();
                 let serves = self.health.is_serving();
                 let made = if serves { self.create_mirrors(|| !stop.is_set()) } else { Ok(()) };
-                tried = made.is_err().then(Instant::now);
+                if made.is_err() {
+                    retry_at = Instant::now() + scaled_timeout(RETRY).max(attempt.elapsed());
+                }
                 *lock(&self.health.problem) =
                     made.err().map(|e| format!("a metadata mirror is missing: {}", e.step()));
             }
@@ -161,4 +165,35 @@ pub(crate) fn abandon_damaged_primary(db: &MetadataStore) -> bool {
 /// Adds recovery advice to a startup error if the database is damaged.
 pub(crate) fn explain(db: &MetadataStore, e: Error) -> Error {
     if db.is_damaged() { choose::damaged(&format!("{}: {}", db.dir().display(), e.step())) } else { e }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_old_mirror_is_kept_until_the_primary_was_verified_for_it() {
+        let dirs = [(); 3].map(|()| tempfile::tempdir().expect("a directory"));
+        let db = open(&[dirs[0].path().to_owned()], false, |_| ()).expect("opens");
+        db.write([(b"key".to_vec(), Some(Vec::new()))]).expect("writes");
+        for (dir, finishes) in [(&dirs[1], true), (&dirs[2], false)] {
+            let current = dir.path().join("CURRENT");
+            std::fs::write(&current, "old").expect("writes");
+            assert_eq!(db.create_mirror(dir.path(), || finishes), Ok(finishes));
+            assert_eq!(std::fs::read(current).expect("reads") != b"old", finishes);
+        }
+        db.close();
+    }
+
+    #[test]
+    fn accepting_loss_clears_the_damage_marker_of_a_readable_database() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let open = |accepts_loss| open(&[dir.path().to_owned()], accepts_loss, |_| ());
+        let db = open(false).expect("opens");
+        inspect::mark_damaged(db.dir()).expect("marks");
+        drop(db);
+        assert!(open(false).is_err());
+        drop(open(true).expect("salvages"));
+        drop(open(false).expect("opens"));
+    }
 }

@@ -8,6 +8,7 @@
 //! - `jobs`: the job index.
 //! - `cached`: statistics that are too slow to compute on each read.
 
+pub(crate) mod cache_dirs;
 mod cached;
 mod call_history;
 mod help;

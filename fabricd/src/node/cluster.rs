@@ -1,9 +1,30 @@
-//! Decides whether a drained machine can be removed from the cluster.
+//! Changes the members of a running leader, and decides whether a drained machine can be removed.
+
+use kos_rpc::{Identity, MemberEntry};
+use kos_types::Result;
 
 use super::MetadataServer;
 use crate::storage::nodes::RemoteNode;
 
 impl MetadataServer {
+    /// Makes an elected leader use these storage nodes from now on. The shards of removed nodes are rebuilt in the
+    /// background. Calls must not overlap.
+    ///
+    /// # Errors
+    /// If `identity` cannot be used to connect to a new node. The members are then unchanged.
+    pub fn set_members(&self, members: &[MemberEntry], identity: &Identity) -> Result<()> {
+        self.nodes().set_members(members, identity)?;
+        self.state.policies.set_default_geometry(self.state.stripes.tiers().geometry_now());
+        self.state.update_memory_shares();
+        Ok(())
+    }
+
+    /// Whether the members have changed, and the leader is still finding out which shards to move or rebuild.
+    #[must_use]
+    pub fn has_member_changes(&self) -> bool {
+        self.nodes().has_unassessed_change()
+    }
+
     /// Returns true if a drained machine can be switched off: it stores no shards, holds no metadata replica,
     /// and does not vote in leader elections.
     pub(super) fn is_removable(&self, node: &RemoteNode) -> bool {

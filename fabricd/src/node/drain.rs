@@ -25,7 +25,7 @@ impl MetadataServer {
     /// so shard writes wait only briefly for it.
     pub fn note_lagging_replicas(&self) {
         let Some(cluster_state) = self.state.db.cluster_state() else { return };
-        for node in self.nodes().all() {
+        for node in &*self.nodes().all() {
             let id = node.client.node();
             node.set_lagging(cluster_state.copies.contains(&id) && !cluster_state.in_sync.contains(&id));
         }
@@ -34,7 +34,8 @@ impl MetadataServer {
     /// Returns the nodes that are set to drain. The flag is true if the node is ready to be removed.
     #[must_use]
     pub fn drained(&self) -> Vec<(NodeId, bool)> {
-        let others = self.nodes().all().iter().filter(|node| node.is_drained());
+        let members = self.nodes().all();
+        let others = members.iter().filter(|node| node.is_drained());
         others.map(|node| (node.client.node(), self.is_removable(node))).collect()
     }
 }

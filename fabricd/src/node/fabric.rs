@@ -33,6 +33,28 @@ impl MetadataServer {
 }
 
 impl MetadataServer {
+    /// Applies changes in order, with one write of the metadata log for every `GROUP_MAX` changes.
+    pub(crate) fn propose_each(&self, mut ops: Vec<(Origin, Op)>) -> Vec<Result<Reply>> {
+        let mut replies = Vec::with_capacity(ops.len());
+        while !ops.is_empty() {
+            let rest = ops.split_off(ops.len().min(GROUP_MAX));
+            replies.extend(self.state.commit_all(ops));
+            ops = rest;
+        }
+        replies
+    }
+
+    /// Decides how a client mount must reserve space for its writes to a file.
+    pub(crate) fn space_rule(&self, ino: Ino) -> Result<kos_rpc::SpaceRule> {
+        let state = &self.state;
+        state.reservations.space_rule(&*state.db, state.stripes.tiers(), &state.policies, ino)
+    }
+
+    /// Sets space aside for one session's small writes, or frees that space again.
+    pub(crate) fn set_session_credit(&self, is_granted: bool) {
+        self.state.reservations.set_session_credit(is_granted);
+    }
+
     /// Returns a path of the file relative to the mount point, for use in messages. Returns `None` for an
     /// unlinked file.
     pub(crate) fn path_below_mount(&self, ino: Ino) -> Option<String> {
@@ -58,14 +80,8 @@ impl Fabric for MetadataServer {
         self.state.commit(Origin::default(), op)
     }
 
-    fn propose_all(&self, mut ops: Vec<Op>) -> Vec<Result<Reply>> {
-        let mut replies = Vec::with_capacity(ops.len());
-        while !ops.is_empty() {
-            let rest = ops.split_off(ops.len().min(GROUP_MAX));
-            replies.extend(self.state.commit_all(Origin::default(), ops));
-            ops = rest;
-        }
-        replies
+    fn propose_all(&self, ops: Vec<Op>) -> Vec<Result<Reply>> {
+        self.propose_each(ops.into_iter().map(|op| (Origin::default(), op)).collect())
     }
 
     fn sync(&self) -> Result<()> {
@@ -82,12 +98,13 @@ impl Fabric for MetadataServer {
         // Compute the used space from the users' files rather than from the disks. Space that other software
         // occupies on the same disks thus counts as neither used nor free.
         let used: u64 = quota::users(&*self.state.db, USERS_MAX)?.iter().map(|(_, usage)| usage.bytes).sum();
+        let used = used.saturating_sub(self.cached_bytes()?);
         Ok(SpaceUsage { bytes_total: free.saturating_add(used), bytes_free: free, inodes_used })
     }
 
     fn bytes_free(&self) -> Result<u64> {
         let (_, free) = self.state.stripes.space()?;
-        Ok(free.saturating_add(self.automatic_snapshot_bytes()))
+        Ok(free.saturating_add(self.automatic_snapshot_bytes() + self.evictable_disk_bytes()))
     }
 }
 
@@ -132,10 +149,10 @@ impl fabric::Files for MetadataServer {
     }
 
     fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
-        let (tables, ino) = self.resolve_view(ino)?;
         if name == COPIES && ino.view() == 0 {
             return self.cache_xattr(ino);
         }
+        let (tables, ino) = self.resolve_view(ino)?;
         if name == USAGE {
             let none = || Error::new(Kind::NoAttr, "neither this directory nor a parent has a quota");
             let state = &self.state;
@@ -212,7 +229,7 @@ impl fabric::Stripes for MetadataServer {
             }
             result => result,
         };
-        match reserved {
+        match reserved.or_else(|e| self.reserve_by_evicting(e, (ino, bytes), reserve)) {
             Err(e) if e.kind() == Kind::NoSpace => self.reserve_by_deleting_snapshots((ino, bytes), reserve),
             result => result,
         }

@@ -28,7 +28,7 @@ impl MetadataServer {
     /// Renders call latency, stripe redundancy and rebuild progress in the Prometheus text format.
     #[must_use]
     pub fn prometheus_metrics(&self) -> String {
-        self.metrics.metrics(&self.state)
+        self.metrics.metrics(&self.state) + &or_error_comment(metrics::cache_dirs::prometheus(&self.state))
     }
 
     /// Renders a table of the last hour's activity: throughput, p99 latency and the number of busy cores.
@@ -62,6 +62,12 @@ impl MetadataServer {
     #[must_use]
     pub fn snapshot_usage(&self) -> String {
         or_error_comment(self.metrics.snapshot_usage(&self.state))
+    }
+
+    /// Renders `sys/caches`, which lists the cache directories.
+    #[must_use]
+    pub fn cache_dir_table(&self) -> String {
+        or_error_comment(metrics::cache_dirs::table(&self.state, |dir| self.path_below_mount(dir)))
     }
 
     /// Renders which nodes cache which sealed files in memory.

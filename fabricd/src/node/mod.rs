@@ -9,6 +9,7 @@
 //! this before a result is sent.
 
 mod accounts;
+mod cache_dirs;
 mod cluster;
 mod disks;
 mod drain;
@@ -248,7 +249,7 @@ impl MetadataServer {
     /// Returns the status of the storage nodes that this server reaches over the network.
     #[must_use]
     pub fn storage_nodes(&self) -> Vec<StorageNodeInfo> {
-        let other = |node: &RemoteNode| StorageNodeInfo {
+        let other = |node: &Arc<RemoteNode>| StorageNodeInfo {
             id: node.client.node(),
             addr: node.client.addr(),
             host: node.host(),

@@ -20,8 +20,8 @@ use crate::counters::Counters;
 use crate::events::EventLog;
 use crate::jobs::changes::ChangedJobs;
 use crate::maintenance::{
-    backups, balance, compaction, destage, disks, garbage, hung_disks, node_monitor, rebuild, scrub,
-    sealed_cache, sealed_copier, snapshots, spill,
+    backups, balance, compaction, destage, disks, garbage, hung_disks, members, rebuild, scrub,
+    sealed_copier, snapshots, spill,
 };
 use crate::metadata::db::MetadataStore;
 use crate::metadata::group_sync::GroupSync;
@@ -30,6 +30,7 @@ use crate::metadata::staged::StagedBytes;
 use crate::metadata::{self, MetadataMonitor};
 use crate::metrics::ServerMetrics;
 use crate::storage::cache_coordinator::CacheCoordinator;
+use crate::storage::cache_dirs::CacheDirState;
 use crate::storage::local_cache::{LocalSealedCache, cache_footprint};
 use crate::storage::nodes::RemoteNodes;
 use crate::storage::reservations::Reservations;
@@ -184,6 +185,7 @@ impl MetadataServer {
             policies: PolicyCache::new(geometry),
             staged: StagedBytes::default(),
             snapshots: AutoSnapshotState::default(),
+            cache_dirs: CacheDirState::default(),
             committer: GroupCommit::new(GROUP_MAX),
             sync: GroupSync::default(),
             ids: StripeIdAllocator::new(0),
@@ -224,8 +226,7 @@ impl MetadataServer {
         let (metrics, metrics_thread) = ServerMetrics::start(Arc::clone(&state))?;
         let mut workers = Self::start_maintenance(&state)?;
         workers.extend([metrics_thread, monitor.start()?]);
-        workers.extend(node_monitor::start(&state, options.cluster.listen.map(|listen| listen.port()))?);
-        workers.extend(sealed_cache::start(&state)?);
+        workers.extend(members::start(&state, options.cluster.listen.map(|listen| listen.port()))?);
         workers.extend(crate::maintenance::set_aside::start_expiry(&state, data_dir)?);
         workers.push(crate::maintenance::strays::start(&state, data_dir)?);
         workers.extend([disks::start(&state, disks, mirror_dirs)?, backups::start(&state, data_dir)?]);
@@ -259,6 +260,7 @@ impl MetadataServer {
     fn start_maintenance(state: &Arc<NodeState>) -> Result<Vec<Worker>> {
         let starts = [
             garbage::start,
+            crate::maintenance::cache_dirs::start,
             compaction::start,
             destage::start,
             sealed_copier::start,

@@ -128,6 +128,10 @@ impl<'a> RescueCopier<'a> {
             }
             make_dir(&path).map_err(path_error(&path))?;
             stack.push((ino, path.clone(), true));
+            if attr.is_cache_root() {
+                (self.log)(&format!("{}: left empty, because it is a cache directory", path.display()));
+                continue;
+            }
             let mut names = ReservedNames::default();
             for_each_entry(tables, ino, |name, _| {
                 names.reserve(name);

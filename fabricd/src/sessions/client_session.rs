@@ -7,8 +7,11 @@ use std::time::Instant;
 use kos_core::lease::Locality;
 use kos_lease::ChangeGuard;
 use kos_rpc::{ClientSession, LeaseOutbox, SessionClaim, StripeLocations};
+use kos_rpc::{LeaseGrants, LeasePurpose};
+use kos_types::Fabric as _;
 use kos_types::fabric::SealedCacheAccess as _;
 use kos_types::lease::{Epoch, LeaseSpec, ToLeader};
+use kos_types::limits::GROUP_MAX;
 use kos_types::{
     Error, FileLock, Ino, Kind, Op, Origin, Policy, Reply, Result, Seal, SessionId, StripeId, lock, xattr,
 };
@@ -57,6 +60,7 @@ impl ClientSession for Session {
     }
 
     fn record_activity(&self) {
+        self.count_request();
         let interval = self.sessions.locks.micros(Instant::now()) / ACTIVITY_INTERVAL;
         if self.last_active_interval.swap(interval, Ordering::Relaxed) != interval {
             self.sessions.leases.postpone_expiry(self.origin.session, Epoch(self.origin.epoch));
@@ -89,6 +93,9 @@ impl ClientSession for Session {
     }
 
     fn lease_message(&self, epoch: Epoch, message: ToLeader) {
+        if matches!(message, ToLeader::Acquire { .. }) {
+            self.count_request();
+        }
         if let ToLeader::Acquire { request, wants } = &message
             && LeaseSpec::read_lease_inode(wants).is_some()
             && !self.may_get_read_leases()
@@ -124,13 +131,37 @@ impl ClientSession for Session {
         self.sessions.node.seal(ino)
     }
 
-    fn prepare(&self, op: &Op, keep_waiting: &dyn Fn() -> bool) -> Result<Vec<ChangeGuard>> {
+    fn prepare(&self, ops: &[Op], keep_waiting: &dyn Fn() -> bool) -> Result<Vec<ChangeGuard>> {
         if self.is_guest() {
             // Check access rights before recalling leases. Otherwise a guest (a restricted mount) could
             // trigger recalls by sending an operation that it may not perform.
-            self.authorize(op.clone())?;
+            ops.iter().try_for_each(|op| self.authorize(op.clone()).map(drop))?;
         }
-        self.recall_read_leases(std::slice::from_ref(op), keep_waiting)
+        self.recall_read_leases(ops, keep_waiting)
+    }
+
+    fn surrender_read_leases(&self, sent_at: u64, inodes: &[Ino]) {
+        self.sessions.leases.surrender_read_leases(self.origin.session, sent_at, inodes);
+    }
+
+    fn grant_leases(&self, wanted: &[(Ino, LeasePurpose)]) -> LeaseGrants {
+        self.grant(wanted)
+    }
+
+    fn propose_all_numbered(&self, seq: u64, answered: u64, ops: Vec<Op>) -> Result<Vec<Result<Reply>>> {
+        let is_batchable = |op: &Op| {
+            matches!(
+                op,
+                Op::Commit { .. }
+                    | Op::SetAttr { set: kos_types::SetAttr { size: None, .. }, .. }
+                    | Op::Reap { .. }
+            )
+        };
+        if ops.len() > GROUP_MAX || !ops.iter().all(is_batchable) {
+            return Err(Error::new(Kind::Invalid, "these changes cannot be applied as one batch"));
+        }
+        let number = |(seq, op)| Ok((Origin { seq, answered, ..self.origin }, self.authorize(op)?));
+        Ok(self.propose_batch((seq..=u64::MAX).zip(ops).map(number).collect::<Result<_>>()?))
     }
 
     fn propose_numbered(&self, seq: u64, answered: u64, op: Op) -> Result<Reply> {
@@ -139,11 +170,44 @@ impl ClientSession for Session {
 }
 
 impl Session {
+    fn count_request(&self) {
+        self.sessions.node.counters().mount_requests.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Applies several changes together. An inode that is still open is not freed now, but at its last close.
+    pub(super) fn propose_batch(&self, ops: Vec<(Origin, Op)>) -> Vec<Result<Reply>> {
+        let is_reap = |(_, op): &(Origin, Op)| matches!(op, Op::Reap { .. });
+        if !ops.iter().any(is_reap) {
+            return self.sessions.node.propose_each(ops);
+        }
+        // Hold the lock until the inodes are freed, so that a concurrent open cannot succeed on an inode that
+        // is about to be freed.
+        let mut table = lock(&self.sessions.table);
+        let (mut now, mut later) = (Vec::with_capacity(ops.len()), Vec::new());
+        for (at, (origin, op)) in ops.into_iter().enumerate() {
+            let Op::Reap { ino } = op else {
+                now.push((origin, op));
+                continue;
+            };
+            self.untrack_tmpfile(ino);
+            if self.sessions.defer_reap(&mut table, ino, Instant::now()) {
+                later.push(at);
+            } else {
+                now.push((Origin::default(), op));
+            }
+        }
+        let mut replies = self.sessions.node.propose_each(now);
+        drop(table);
+        later.into_iter().for_each(|at| replies.insert(at, Ok(Reply::Done)));
+        replies
+    }
+
     pub(super) fn propose_as(&self, origin: Origin, op: Op) -> Result<Reply> {
         if let Op::Reap { ino } = op {
             self.untrack_tmpfile(ino);
             return self.sessions.reap(ino, Instant::now());
         }
+        self.sessions.check_cache_support(&op)?;
         let touches = op.effects();
         if self.is_client_mount() && touches.is_internal {
             return Err(Error::new(Kind::NotPermitted, "only the node itself may make this change"));
@@ -153,6 +217,12 @@ impl Session {
             // buffers.
             self.sessions.flush_all()?;
             self.sessions.node.destage();
+        }
+        if let Op::SetAttr { ino, set } = &op
+            && set.size.is_some()
+            && self.shared()
+        {
+            self.check_not_running(*ino)?;
         }
         let creates_unnamed = matches!(op, Op::CreateUnnamed { .. });
         let cache_policy_changed = match &op {

@@ -6,7 +6,7 @@
 
 use std::fs::File;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kos_core::rights::RequiredAccess;
 use kos_rpc::ClientSession as _;
@@ -17,6 +17,7 @@ use kos_types::{
     NodeId, Op, Origin, Policy, Reply, Result, Seal, SessionId, Sharing, Snapshot, SpaceUsage, StripeId,
     lock,
 };
+use kos_types::{Error, Kind};
 
 use super::Session;
 
@@ -38,23 +39,7 @@ impl Fabric for Session {
             Ok(changes) => changes,
             Err(e) => return vec![Err(e); ops.len()],
         };
-        // Hold the lock until the inodes are freed, so that a concurrent open cannot succeed on an inode that
-        // is about to be freed.
-        let mut table = lock(&self.sessions.table);
-        let (mut now, mut later) = (Vec::with_capacity(ops.len()), Vec::new());
-        for (at, op) in ops.into_iter().enumerate() {
-            match op {
-                Op::Reap { ino } if self.sessions.defer_reap(&mut table, ino, Instant::now()) => {
-                    later.push(at)
-                }
-                op => now.push(op),
-            }
-        }
-        let table = now.iter().any(|op| matches!(op, Op::Reap { .. })).then_some(table);
-        let mut replies = self.sessions.node.propose_all(now);
-        drop(table);
-        later.into_iter().for_each(|at| replies.insert(at, Ok(Reply::Done)));
-        replies
+        self.propose_batch(ops.into_iter().map(|op| (self.origin, op)).collect())
     }
 
     fn report(&self, kind: &'static str, text: &str) {
@@ -169,8 +154,11 @@ impl fabric::Files for Session {
     fn open(&self, ino: Ino, access: Access) -> Result<Attr> {
         self.check_access(
             ino,
-            if access == Access::Read { RequiredAccess::Read } else { RequiredAccess::Write },
+            if access == Access::Write { RequiredAccess::Write } else { RequiredAccess::Read },
         )?;
+        if access == Access::Execute && self.check_access(ino, RequiredAccess::Write).is_err() {
+            return Err(Error::new(Kind::Invalid, "a read-only guest cannot keep other mounts from writing"));
+        }
         {
             let _alive = self.alive_guard()?;
             let mut table = lock(&self.sessions.table);
@@ -181,10 +169,23 @@ impl fabric::Files for Session {
         // cannot be sealed (made immutable).
         self.untrack_tmpfile(ino);
         let attr = self.sessions.node.attr(ino).and_then(|attr| attr.check_open(access));
+        let attr = attr.and_then(|attr| self.sessions.check_cache_hit(attr, access));
         // Report a file that is being unsealed as not sealed, so that the mount does not cache it.
         let attr = attr
             .map(|attr| Attr { sealed: attr.sealed && !self.sessions.node.is_caching_blocked(ino), ..attr });
         attr.inspect_err(|_| self.sessions.close(self.number, ino, Some(access)))
+    }
+
+    fn open_writer(&self, ino: Ino) -> Result<Attr> {
+        if self.shared() {
+            self.check_access(ino, RequiredAccess::Write)?;
+            self.check_not_running(ino)?;
+        }
+        self.open(ino, Access::Write)
+    }
+
+    fn record_cache_opens(&self, opens: &[(Ino, u32)]) {
+        self.record_uses(opens);
     }
 
     fn close(&self, ino: Ino, access: Access) {

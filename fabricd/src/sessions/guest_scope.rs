@@ -122,7 +122,8 @@ impl GuestScope {
         // A file's capabilities are stored in a `security.*` attribute, and every write to the file removes
         // them. Anyone who may write the file must therefore be allowed to remove that attribute.
         let is_any = name.starts_with(b"user.") || name.starts_with(b"security.");
-        Ok(if is_any { RequiredAccess::Write } else { RequiredAccess::Own })
+        // The attribute that makes a directory a cache is an exception, and requires ownership.
+        Ok(if is_any && name != xattr::CACHE { RequiredAccess::Write } else { RequiredAccess::Own })
     }
 
     fn check_create(&self, kind: FileKind, cred: &mut Cred) -> Result<()> {
@@ -158,6 +159,8 @@ impl GuestScope {
             | Op::Compact { .. }
             | Op::Destage { .. }
             | Op::Prune { .. }
+            | Op::Evict { .. }
+            | Op::SetAccessTimes { .. }
             | Op::TakeDueSnapshot
             | Op::ScheduleSnapshots { .. } => return Err(refused()),
             Op::Create { kind, cred, .. } => self.check_create(*kind, cred)?,

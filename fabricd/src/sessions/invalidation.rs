@@ -12,7 +12,7 @@ use kos_types::lease::POLICIES;
 use kos_types::limits::LIST_ENTRIES_MAX;
 use kos_types::{Attr, Error, Fabric as _, FileKind, Ino, JobId, JobOp, Kind, Op, Result, xattr};
 
-use super::{RECALL_TIMEOUT, Session, Sessions};
+use super::{Session, Sessions, recall_timeout};
 
 /// The maximum number of rounds of read lease recalls for one operation.
 ///
@@ -23,7 +23,7 @@ const TRIES: usize = 4;
 
 /// Converts lookup errors such as `NotFound` into `None`. They can be ignored here, because the operation
 /// fails with the same error when it is applied.
-fn found<T>(result: Result<T>) -> Result<Option<T>> {
+pub(super) fn found<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::NotDir | Kind::NameTooLong) => {
             Ok(None)
@@ -100,7 +100,7 @@ impl Session {
         }
         let mut inodes = self.sessions.invalidated_by(ops)?;
         while !inodes.is_empty() {
-            let change = self.sessions.leases.begin_change(inodes.clone(), RECALL_TIMEOUT, keep_waiting)?;
+            let change = self.sessions.leases.begin_change(inodes.clone(), recall_timeout(), keep_waiting)?;
             let has_waited = change.has_waited();
             changes.push(change);
             // If the recall had to wait, look up the operation's file names again, because they may now refer

@@ -18,12 +18,14 @@
 //!   `unnamed_files` and `fenced_opens` modules.
 //! - Every request of a guest is checked against the guest's access rights. See the `guest_scope` module.
 
+mod cache_dirs;
 mod cache_loans;
 mod client_session;
 mod fabric;
 mod fence_history;
 mod fenced_opens;
 mod file_locks;
+mod grants;
 mod guest_scope;
 mod invalidation;
 mod joining;
@@ -66,6 +68,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How long to wait for all mounts to flush their buffered writes. The flush works by recalling their leases,
 /// so this is longer than any mount's deadline for answering a recall.
 const RECALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the leader waits for the report of a close, before it refuses a request because a file is open.
+const CLOSE_WAIT: Duration = Duration::from_millis(250);
+
 /// Timeout for flushing all mounts before the daemon is replaced. It is long enough for an unresponsive mount
 /// to be fenced, and shorter than the supervisor's timeout.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -78,6 +83,25 @@ pub const SESSION_RETENTION: Duration = Duration::from_secs(3660);
 /// Maximum number of sessions that are retained for disconnected clients. Beyond it, the sessions that have
 /// been disconnected longest end early.
 const RETAINED_SESSIONS_MAX: usize = MOUNTS_MAX + 256;
+
+/// Returns how long the leader waits for recalled leases. The wait grows during an overload, because the
+/// leader then also takes longer to fence an unresponsive mount.
+fn recall_timeout() -> Duration {
+    RECALL_TIMEOUT * kos_types::overload_factor()
+}
+
+/// Waits briefly until the callback `is_open` returns false, and returns whether it did. A mount reports a close
+/// with a short delay, so a file that counts as open may have been closed already.
+fn await_close(is_open: impl Fn() -> bool) -> bool {
+    let started = Instant::now();
+    while is_open() {
+        if started.elapsed() > CLOSE_WAIT * kos_types::overload_factor() {
+            return false;
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    true
+}
 
 /// Describes a connected mount, for status output.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -134,11 +158,12 @@ struct SessionTable {
     persisted: BTreeMap<SessionId, PersistedSession>,
 }
 
-/// The number of times that one session has an inode open for reading and for writing.
+/// The number of times that one session has an inode open in each access mode.
 #[derive(Default)]
 struct OpenCounts {
     reads: u32,
     writes: u32,
+    executes: u32,
 }
 
 impl OpenCounts {
@@ -146,6 +171,7 @@ impl OpenCounts {
         match access {
             Access::Read => &mut self.reads,
             Access::Write => &mut self.writes,
+            Access::Execute => &mut self.executes,
         }
     }
 }
@@ -253,6 +279,8 @@ pub struct Session {
     /// The storage space reserved for a client mount's buffered writes, in bytes per inode. The space is
     /// released when the session ends.
     reserved: Mutex<HashMap<Ino, u64>>,
+    /// True if the leader has set space aside for this mount's small writes.
+    has_credit: AtomicBool,
     /// Unnamed (`O_TMPFILE`) files that a client mount has created but not yet opened.
     unopened_tmpfiles: Mutex<HashSet<Ino>>,
     /// Whether the session has ended. An ended session cannot open files, take locks or reserve space.
@@ -341,8 +369,11 @@ impl Sessions {
 
     /// Starts the reconnect timeout for the mounts that were connected before the restart or failover. Call
     /// this once the daemon accepts connections.
-    pub fn listening(&self) {
+    ///
+    /// This also starts the eviction from cache directories.
+    pub fn listening(self: &Arc<Self>) {
         self.leases.listening();
+        self.enable_eviction();
     }
 
     /// Sets whether this machine's mount is recovering after its process was restarted. During recovery, the
@@ -377,6 +408,7 @@ impl Sessions {
             leaving: AtomicBool::new(false),
             was_resumed,
             reserved: Mutex::default(),
+            has_credit: AtomicBool::new(false),
             unopened_tmpfiles: Mutex::default(),
             ended: RwLock::new(false),
             guest_scope: None,
@@ -398,7 +430,7 @@ impl Sessions {
     /// `TimedOut`.
     pub fn flush_all(&self) -> Result<()> {
         if self.shared.load(Ordering::SeqCst) {
-            self.leases.recall_all(false, RECALL_TIMEOUT)
+            self.leases.recall_all(false, recall_timeout())
         } else {
             Ok(())
         }
@@ -431,7 +463,7 @@ impl Sessions {
     /// # Errors
     /// `TimedOut`.
     pub fn retire(&self) -> Result<()> {
-        self.leases.recall_all(true, RECALL_TIMEOUT)
+        self.leases.recall_all(true, recall_timeout())
     }
 
     /// Stops waiting for mounts to return recalled leases. Call this when another machine has become the
@@ -520,7 +552,7 @@ impl Sessions {
                 Some(access) => *own.of(access) = own.of(access).saturating_sub(1),
                 None => *own = OpenCounts::default(),
             }
-            if own.reads + own.writes == 0 {
+            if own.reads + own.writes + own.executes == 0 {
                 opens.remove(&session);
                 table.loans.closed(session, ino);
             }
@@ -580,6 +612,9 @@ impl Session {
             own.map(|(&ino, _)| ino).collect()
         };
         self.queue_orphans(&held);
+        if self.has_credit.load(Ordering::Relaxed) {
+            self.sessions.node.set_session_credit(false);
+        }
         for (ino, bytes) in lock(&self.reserved).drain() {
             self.sessions.node.release(ino, bytes);
         }
@@ -599,6 +634,25 @@ impl Session {
 
     const fn holder(&self) -> file_locks::LockingMount {
         (self.lock_holder, self.origin.session)
+    }
+
+    /// Fails with `InUse` (ETXTBSY) if the file is running as a program on another mount. The kernel itself makes
+    /// this check for programs on the same mount.
+    fn check_not_running(&self, ino: Ino) -> Result<()> {
+        let is_running = || {
+            let table = lock(&self.sessions.table);
+            table
+                .opens
+                .get(&ino)
+                .into_iter()
+                .flatten()
+                .any(|(&session, opens)| session != self.number && opens.executes > 0)
+        };
+        if await_close(is_running) {
+            Ok(())
+        } else {
+            Err(Error::new(Kind::InUse, "the file is running as a program on another mount"))
+        }
     }
 
     fn has_open(&self, ino: Ino) -> bool {

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use kos_types::fabric::Files as _;
 use kos_types::{Error, Ino, Kind, NodeId, Reply, Result, lock};
 
-use super::Sessions;
+use super::{OpenCounts, Sessions, await_close};
 
 impl Sessions {
     /// Seals a file (makes it immutable), or unseals it if the `seals` flag is false. The `propose` callback
@@ -18,6 +18,10 @@ impl Sessions {
         seals: bool,
         propose: impl FnOnce() -> Result<Reply>,
     ) -> Result<Reply> {
+        if seals {
+            self.await_client_closes(ino, |opens| opens.writes > 0);
+        }
+
         // Hold the lock until the seal is committed, so that a concurrent open sees the file as sealed.
         let table = lock(&self.table);
         let mut opens = table.opens.get(&ino).into_iter().flat_map(BTreeMap::values);
@@ -36,10 +40,22 @@ impl Sessions {
         self.unseal(ino, propose)
     }
 
+    /// Waits briefly until no client mount has the file open in a way for which `conflicts` returns true.
+    fn await_client_closes(&self, ino: Ino, conflicts: impl Fn(&OpenCounts) -> bool) {
+        let is_open = || {
+            let table = lock(&self.table);
+            let mut opens = table.opens.get(&ino).into_iter().flatten();
+            opens.any(|(session, opens)| table.client_mounts.contains_key(session) && conflicts(opens))
+        };
+        await_close(is_open);
+    }
+
     fn unseal(&self, ino: Ino, propose: impl FnOnce() -> Result<Reply>) -> Result<Reply> {
         if !self.node.attr(ino)?.sealed {
             return self.node.unseal(ino, propose);
         }
+        self.await_client_closes(ino, |_| true);
+
         // Call `block_caching` before locking `table`. The call waits for other nodes to drop their cached
         // copies, and holding the lock meanwhile would block every open.
         let _unseal_guard = self.node.block_caching(ino)?;

@@ -149,7 +149,7 @@ impl ShardNodeState {
             self.generation.fetch_add(1, Ordering::Relaxed);
         }
         let mut replaced = Vec::new();
-        let moved = self.shards.move_local(&batch, TargetTier::Disk, is_moved, allowed, &mut replaced);
+        let moved = self.shards.move_local(&batch, TargetTier::Disk, is_moved, allowed, || (), &mut replaced);
         drop(exclusive);
         self.free_replaced(replaced).and(moved).map(|()| last)
     }

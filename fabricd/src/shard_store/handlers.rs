@@ -94,7 +94,10 @@ impl ShardIo for ShardNodeState {
             // If this index write fails, return without freeing either copy of the shard. The index could
             // then point to the old copy or to the new one. The next startup frees whichever copy is
             // unreferenced.
-            self.db.write_by(WriteThread::Caller, [(shards::key(name.0, name.1), record)])?;
+            self.db.write_by(
+                WriteThread::Caller,
+                self.shards.mark_if_absent(old).into_iter().chain([(shards::key(name.0, name.1), record)]),
+            )?;
             old
         };
         self.shards.invalidate(name.0, name.1);

@@ -13,6 +13,7 @@
 //! - `handlers`: serves requests.
 //! - `index` and `generation`: open and validate the index.
 //! - `disks` and `spill`: move shards within the node.
+//! - `strays`: examines the old shards of a disk that has returned.
 //! - `sealed_cache`: caches sealed (immutable) files.
 //! - `split`: converts a standalone node into a cluster member.
 
@@ -26,6 +27,7 @@ mod sealed_cache;
 mod set_aside;
 mod spill;
 mod split;
+mod strays;
 mod unreadable;
 
 use std::collections::HashMap;
@@ -51,6 +53,7 @@ use crate::storage::location::{ShardLocation, TierId};
 use crate::storage::lru::Lru;
 use crate::storage::nodes::RemoteNodes;
 use crate::storage::shards::{self, Shards};
+use crate::storage::strays::marked_dirs;
 use crate::storage::tiers::{Tiers, VolatileStorage};
 use crate::sync::thread::Worker;
 
@@ -127,13 +130,15 @@ impl ShardNode {
         let volatile = VolatileStorage::attach(first, options.ram_bytes)?;
         let index = shards::without_lost(&db, index, &volatile, &events)?;
         let live: Vec<_> = index.iter().map(|&(_, _, location)| location).collect();
+
+        let disks = index::disk_list(options)?;
+        let tiers = Tiers::open(&disks, volatile, &live, &marked_dirs(&db)?, RemoteNodes::default())?;
         let mut old = HashMap::new();
-        for location in live.iter().filter(|location| location.tier == TierId::Disk) {
+        for location in live.iter().chain(&tiers.retained()).filter(|location| location.tier == TierId::Disk)
+        {
             let last = old.entry(location.shard_dir).or_insert(0);
             *last = location.location.segment.max(*last);
         }
-        let disks = index::disk_list(options)?;
-        let tiers = Tiers::open(&disks, volatile, &live, &[], RemoteNodes::default())?;
         for failed in tiers.failed() {
             events.add("failed", &failed.to_string());
         }
@@ -179,7 +184,11 @@ impl ShardNode {
         let workers = vec![
             spill::start(Arc::clone(&inner))?,
             sealed_cache::start(Arc::clone(&inner))?,
-            set_aside::start(&inner)?,
+            maintenance::set_aside::expire_in(
+                vec![first.clone(), first.join(kos_rpc::cluster_files::REPLICA_DIR)],
+                Arc::clone(&events),
+            )?,
+            strays::start(Arc::clone(&inner))?,
             generation::start(&inner.shards.tiers.shard_dirs(), move |raiser| {
                 raiser.raise(&own.db, own.shards.tiers.shard_dirs(), || own.sync_index())
             })?,

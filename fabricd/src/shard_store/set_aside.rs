@@ -1,15 +1,10 @@
-//! Sets shards aside: takes them out of use, but keeps a copy that `kos rescue` can read. Also starts the
-//! worker that deletes set-aside shards and metadata replicas when they expire.
-
-use std::sync::Arc;
+//! Sets shards aside: takes them out of use, but keeps a copy that `kos rescue` can read.
 
 use kos_rpc::{ShardName, ShardStore as _, cluster_files};
 use kos_types::{Error, Kind, Result};
 
 use super::ShardNodeState;
-use crate::maintenance::set_aside::expire_in;
 use crate::storage::set_aside::SetAsideSegment;
-use crate::sync::thread::Worker;
 
 impl ShardNodeState {
     /// Takes shards out of use, but keeps them for `kos rescue`. The shards are copied into a separate
@@ -37,11 +32,4 @@ impl ShardNodeState {
         self.free(&copied)?;
         unreadable.map_or(Ok(()), Err)
     }
-}
-
-pub(super) fn start(store: &ShardNodeState) -> Result<Worker> {
-    expire_in(
-        vec![store.state.clone(), store.state.join(cluster_files::REPLICA_DIR)],
-        Arc::clone(&store.events),
-    )
 }

@@ -70,7 +70,10 @@ pub(super) fn move_stripes(store: &ShardNodeState, ids: &[StripeId], to: TierMov
         TierMove::Disk => (TierId::Memory, TargetTier::Disk),
         TierMove::Memory(_) => (TierId::Disk, TargetTier::Pinned),
     };
-    let exclusive = store.move_lock.write().unwrap_or_else(PoisonError::into_inner);
+    // A spill blocks writes throughout, so that they cannot fill the memory faster than it is freed. A move into
+    // memory blocks them only while it changes the index.
+    let exclude = || store.move_lock.write().unwrap_or_else(PoisonError::into_inner);
+    let spilling = (to == TierMove::Disk).then(exclude);
     let ((mut used, total), mut moving, mut replaced) =
         (store.shards.tiers.ram_usage()?, Vec::new(), Vec::new());
     for &id in BTreeSet::from_iter(ids) {
@@ -81,7 +84,15 @@ pub(super) fn move_stripes(store: &ShardNodeState, ids: &[StripeId], to: TierMov
         }
     }
     let is_moved = |at: &ShardLocation| at.tier == from && store.shards.tiers.holds(at);
-    let moved = store.shards.move_local(&moving, target, is_moved, |_| true, &mut replaced);
+    let moved = store.shards.move_local(
+        &moving,
+        target,
+        is_moved,
+        |_| true,
+        || spilling.is_none().then(exclude),
+        &mut replaced,
+    );
+    let exclusive = spilling.unwrap_or_else(exclude);
     let tracked = ids.iter().try_for_each(|&id| track(store, id, to == TierMove::Memory(Pin::Ram)));
     drop(exclusive);
     store.free_replaced(replaced).and(moved).and(tracked)

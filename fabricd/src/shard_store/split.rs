@@ -16,6 +16,7 @@ use crate::metadata::record_cache::Change;
 use crate::node::NodeOptions;
 use crate::storage::location::TierId;
 use crate::storage::shards;
+use crate::storage::strays::marked_dirs;
 
 /// The number of index records per database write.
 const BATCH: usize = 8192;
@@ -70,7 +71,7 @@ pub(super) fn run(options: &NodeOptions, mark: Change) -> Result<()> {
         };
         to.write(batch.iter().map(record).collect::<Result<Vec<_>>>()?)?;
     }
-    to.write([mark])?;
+    to.write(marked_dirs(&from)?.into_iter().map(shards::mark_absent).chain([mark]))?;
     to.sync_now()?;
     to.close();
     debug_assert!(from.get(keys::STATE)?.is_some(), "the metadata stays where it was moved");

@@ -254,9 +254,64 @@ fn failed_move_leaves_one_copy_of_each_shard() {
     let (before, index) = (used(), shards::all(&store.inner.db).expect("the index"));
     std::fs::File::create(options.shard_dirs()[1].join("seg-0000000000000000.kos")).expect("truncates");
     shards
-        .move_local(&index, TargetTier::Disk, |_| true, |_| true, &mut replaced)
+        .move_local(&index, TargetTier::Disk, |_| true, |_| true, || (), &mut replaced)
         .expect_err("the second shard is unreadable");
     store.inner.free_replaced(replaced).expect("frees");
     assert_eq!(used(), before);
     shards.check(StripeId(0), 0).expect("intact");
+}
+
+fn bytes_used(store: &ShardNode) -> u64 {
+    store.inner.shards.tiers.shard_dirs().iter().map(|dir| dir.bytes_shards).sum()
+}
+
+#[test]
+fn shard_that_is_freed_during_its_move_stays_freed() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let store = ShardNode::open(&options(&dir)).expect("opens");
+    put(&store, 0..3);
+    let (before, index, mut replaced) =
+        (bytes_used(&store), shards::all(&store.inner.db).expect("the index"), Vec::new());
+    let free = |id| store.inner.free(&[(StripeId(id), 0)]).expect("frees");
+    free(0);
+    store
+        .inner
+        .shards
+        .move_local(&index, TargetTier::Disk, |_| true, |_| true, || free(1), &mut replaced)
+        .expect("moves");
+    store.inner.free_replaced(replaced).expect("frees");
+    assert_eq!(store.inner.list(None, 9).expect("lists"), [(StripeId(2), 0)]);
+    assert_eq!(bytes_used(&store), before / 3);
+}
+
+#[test]
+fn returning_disk_replaces_damaged_rebuilt_shards_and_frees_the_others() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (options, away) = (options(&dir), dir.path().join("away"));
+    let (dirs, store) = (options.shard_dirs(), ShardNode::open(&options).expect("opens"));
+    // Both shards go to the first of the six shard directories.
+    let put_both = |store: &ShardNode| [0..1, 6..7].into_iter().for_each(|ids| put(store, ids));
+    put_both(&store);
+    let before = bytes_used(&store);
+    store.close().expect("closes");
+
+    std::fs::rename(dirs[0].join("lock"), &away).expect("hides the disk");
+    let store = ShardNode::open(&options).expect("opens");
+    put_both(&store);
+    let rebuilt = store.inner.shards.locate(StripeId(0), 0).expect("locates").expect("a shard");
+    store.close().expect("closes");
+    let segment = dirs[rebuilt.shard_dir].join(format!("seg-{:016x}.kos", rebuilt.location.segment));
+    let file = std::fs::File::options().write(true).open(segment).expect("a segment");
+    file.write_all_at(&[0; 512], rebuilt.location.offset + 5000).expect("damages the shard");
+
+    std::fs::rename(&away, dirs[0].join("lock")).expect("returns the disk");
+    let (store, began) = (ShardNode::open(&options).expect("opens"), std::time::Instant::now());
+    while bytes_used(&store) != before {
+        assert!(began.elapsed() < Duration::from_mins(1), "the extra copies are not freed");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    for id in [0, 6] {
+        store.inner.shards.check(StripeId(id), 0).expect("intact");
+    }
+    store.close().expect("closes");
 }

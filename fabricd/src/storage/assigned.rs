@@ -13,7 +13,6 @@ use kos_rpc::ShardName;
 use kos_types::{Error, Kind, NodeId, Policy, Result, StripeId, lock};
 
 use super::location::ShardLocation;
-use super::nodes::RemoteNode;
 use super::safety::tolerates_a_loss;
 use super::stripes::Stripes;
 use super::writing::{PendingStripe, placement_rotation};
@@ -65,7 +64,7 @@ impl Stripes {
 
         // Refuse the direct write if a chosen node is slow. The mount would wait a long time for that node,
         // and then write through the leader anyway.
-        if order.iter().flatten().any(|node| nodes.find(*node).is_ok_and(RemoteNode::is_lagging)) {
+        if order.iter().flatten().any(|node| nodes.find(*node).is_ok_and(|node| node.is_lagging())) {
             return Err(Error::new(
                 Kind::Busy,
                 "a node is responding slowly, so stripes are written through the leader",

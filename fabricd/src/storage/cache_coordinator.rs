@@ -3,7 +3,7 @@
 //! evicted when a file is unsealed.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -181,7 +181,8 @@ impl CacheCoordinator {
             return Ok(());
         }
         let at = policy::cache_placement_of(tables, ino)?;
-        let others = nodes.all().iter().map(|node| node.client.node());
+        let members = nodes.all();
+        let others = members.iter().map(|node| node.client.node());
         others
             .filter(|&node| at.includes(node))
             .try_for_each(|node| self.assign(tables, std::iter::once(ino), node, CacheReason::Requested))
@@ -350,7 +351,7 @@ impl CacheCoordinator {
             // Do not wait for an unreachable node. Its cached copy is valid only for the current sealed
             // version of the file. Unsealing makes that version obsolete, so no mount will open the copy
             // again.
-            let has_acknowledged = |node: &RemoteNode| {
+            let has_acknowledged = |node: &Arc<RemoteNode>| {
                 !node.is_reachable()
                     || state.acknowledged.get(&node.client.node()).is_some_and(|sent| *sent >= version)
             };

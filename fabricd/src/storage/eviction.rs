@@ -11,8 +11,8 @@ use kos_types::{Class, Kind, Pin, Policy, Result, Share, StripeId};
 use super::StorageLog;
 use super::local_cache::LocalSealedCache;
 use super::location::{ShardLocation, TargetTier, TierId};
-use super::repair::ShardMove;
 use super::reservations::coded;
+use super::shards::ShardMove;
 use super::stripes::Stripes;
 use super::writing::placement_rotation;
 

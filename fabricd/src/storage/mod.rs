@@ -21,8 +21,10 @@ use kos_types::{NodeId, Result, StripeId};
 
 pub(crate) mod abandoned;
 pub(crate) mod assigned;
+pub(crate) mod availability;
 pub(crate) mod balance;
 pub(crate) mod cache_coordinator;
+pub(crate) mod cache_dirs;
 mod degraded;
 pub(crate) mod eviction;
 pub(crate) mod layout;

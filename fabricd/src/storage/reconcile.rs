@@ -11,8 +11,8 @@ use kos_types::{Kind, Result, StripeId};
 use super::StorageLog;
 use super::location::ShardLocation;
 use super::nodes::RemoteNode;
-use super::repair::ShardMove;
 use super::safety::SurplusDecision;
+use super::shards::ShardMove;
 use super::stripes::Stripes;
 
 /// Page size for listing a node's shards and for scanning stripe records.

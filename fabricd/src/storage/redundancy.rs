@@ -198,6 +198,8 @@ struct DefectTable {
     /// Lost stripes that only automatic snapshots still reference. No current file needs them, so they are
     /// left out of the statistics in the `counts` field.
     uncounted: BTreeSet<StripeId>,
+    /// Stripes that have been unavailable, and that only files in cache directories use.
+    expendable: BTreeSet<StripeId>,
 }
 
 impl DefectTable {
@@ -217,7 +219,7 @@ impl DefectTable {
     }
 
     fn count(&mut self, id: StripeId, defect: &Defect, change: impl Fn(&mut u64, u64)) {
-        if defect.spare < 0 && self.uncounted.contains(&id) {
+        if defect.spare < 0 && self.uncounted.contains(&id) || self.expendable.contains(&id) {
             return;
         }
         let absent = defect.missing + defect.unreachable;
@@ -280,10 +282,10 @@ impl Defects {
         Ok(())
     }
 
-    /// Whether any stripe is lost, including stripes that are excluded from the reported counts.
+    /// Whether any stripe may be lost, including stripes that are excluded from the reported counts.
     pub(crate) fn has_lost(&self) -> bool {
         let state = self.state();
-        state.counts.lost > 0 || !state.uncounted.is_empty()
+        state.counts.lost > 0 || !state.uncounted.is_empty() || !state.expendable.is_empty()
     }
 
     /// Excludes the given lost stripes from the reported counts. Each call replaces the previous call's list.
@@ -299,6 +301,25 @@ impl Defects {
         changed.iter().for_each(|(id, defect)| state.count(*id, defect, |count, by| *count += by));
     }
 
+    /// Records that only files in cache directories use a stripe. Its defects then do not affect the cluster's
+    /// health, and reads do not wait for its nodes to return.
+    pub(crate) fn mark_expendable(&self, id: StripeId) {
+        let mut state = self.state();
+        if let Some(defect) = state.defects.get(&id).copied() {
+            state.count(id, &defect, |count, by| *count -= by);
+        }
+        state.expendable.insert(id);
+    }
+
+    pub(crate) fn is_expendable(&self, id: StripeId) -> bool {
+        self.state().expendable.contains(&id)
+    }
+
+    /// Whether the stripe has too few shards left to be read.
+    pub(crate) fn is_lost(&self, id: StripeId) -> bool {
+        self.state().defects.get(&id).is_some_and(|defect| defect.spare < 0)
+    }
+
     /// Whether any shard of the stripe is missing, damaged or unreachable.
     pub(crate) fn lacks_shards(&self, id: StripeId) -> bool {
         self.state().defects.get(&id).is_some_and(|defect| defect.missing + defect.unreachable > 0)
@@ -306,7 +327,9 @@ impl Defects {
 
     /// Removes the entry of a deleted stripe.
     pub(crate) fn forget(&self, id: StripeId) {
-        self.state().set(id, None);
+        let mut state = self.state();
+        state.set(id, None);
+        state.expendable.remove(&id);
     }
 
     /// Returns a bit mask of the stripe's shards that reads have found to be damaged.

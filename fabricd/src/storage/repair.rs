@@ -12,24 +12,13 @@ use kos_types::{Class, Error, Geometry, Kind, NodeId, Pin, Policy, Result, Strip
 
 use super::location::{Destination, ShardLocation, TierId};
 use super::redundancy::{self, can_place, excess};
-use super::shards::{self, ShardIndexEntry, Stray};
+use super::shards::{self, ShardIndexEntry, ShardMove, Stray};
 use super::stripes::Stripes;
 use super::{IndexChanges, StorageLog};
 
 /// Limits the size of one repair batch. [`Stripes::repair_batch`] syncs once it has read and written this
 /// many bytes of shards.
 pub(super) const REPAIR_BATCH_BYTES: u64 = 64 << 20;
-
-/// A shard move that is not committed yet. The new copy has been written, but the shard index does not point
-/// to it.
-pub(crate) struct ShardMove {
-    pub(crate) id: StripeId,
-    pub(crate) index: u8,
-    pub(crate) old: Option<ShardLocation>,
-    pub(crate) new: ShardLocation,
-    /// True if the old shard was missing or damaged, and false if it is only being relocated.
-    pub(crate) is_repair: bool,
-}
 
 /// The complete contents of a stripe, decoded from shards whose hashes were verified.
 pub(crate) struct VerifiedStripe {
@@ -389,10 +378,18 @@ impl Stripes {
     }
 
     /// Points the metadata at new copies that are already durable, and then frees the old copies.
-    pub(super) fn publish_moves(&self, moves: Vec<ShardMove>, log: &dyn StorageLog) -> Result<()> {
+    pub(super) fn publish_moves(&self, mut moves: Vec<ShardMove>, log: &dyn StorageLog) -> Result<()> {
         let dead = {
             let _collecting_waits = self.repairing();
-            self.update_index(&moves, log).inspect_err(|_| self.recover_failed_moves(&moves))?
+            // Look up the replaced copies again, because a hung move may have changed them since they were read.
+            let refresh =
+                |one: &mut ShardMove| self.shards.locate(one.id, one.index).map(|old| one.old = old);
+            let ready = self.settle_moves().and_then(|()| moves.iter_mut().try_for_each(refresh));
+            ready.inspect_err(|_| moves.iter().for_each(|one| self.free_later(one, false)))?;
+            self.update_index(&moves, log).inspect_err(|_| {
+                moves.iter().for_each(|one| self.invalidate_moved(one));
+                lock(&self.unsettled_moves).extend(&moves);
+            })?
         };
         log.sync()
             .inspect_err(|_| moves.iter().for_each(|one| self.free_later(one, !dead.contains(&one.id))))?;
@@ -415,17 +412,21 @@ impl Stripes {
     }
 
     /// Finds out which moves took effect although their commit failed, and queues the unused copies for
-    /// freeing. The caller must keep garbage collection from running.
-    fn recover_failed_moves(&self, moves: &[ShardMove]) {
-        for one in moves {
-            self.invalidate(one.id);
-            self.shards.invalidate(one.id, one.index);
-            // While a metadata write hangs, its outcome is unknown. Both copies then stay until the next
-            // start.
-            if let Ok(current) = self.db.check().and_then(|()| self.shards.locate(one.id, one.index)) {
-                self.free_later(one, current == Some(one.new));
-            }
+    /// freeing. Fails while that commit still hangs. The caller must hold the lock of `repairing`.
+    pub(crate) fn settle_moves(&self) -> Result<()> {
+        let mut moves = lock(&self.unsettled_moves);
+        while let Some(one) = moves.last() {
+            self.db.check_writable()?;
+            self.invalidate_moved(one);
+            self.free_later(one, self.shards.locate(one.id, one.index)? == Some(one.new));
+            moves.pop();
         }
+        Ok(())
+    }
+
+    fn invalidate_moved(&self, one: &ShardMove) {
+        self.invalidate(one.id);
+        self.shards.invalidate(one.id, one.index);
     }
 
     /// Hands the unused copy of a moved shard to a background worker, which frees it once that is safe.
@@ -452,10 +453,7 @@ impl Stripes {
             records.push((shards::key(*id, *index), new.encode()));
             // The old copy cannot be freed now if its disk is missing or stalled. It may return with the
             // disk.
-            let is_absent = |old: &ShardLocation| {
-                old.tier == TierId::Disk && !self.tiers().holds(old) && !self.tiers().has_lost(old)
-            };
-            records.extend(old.filter(is_absent).map(|old| shards::mark_absent(old.shard_dir)));
+            records.extend(self.shards.mark_if_absent(*old));
             let node = new.as_remote().map_or(NodeId::FIRST, |(node, _)| node);
             if record.placement.node(*index) != node {
                 to_nodes.push((*id, *index, node));

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use kos_core::quota::{self, Account};
 use kos_core::{MetadataRead, read};
+use kos_rpc::SpaceRule;
 use kos_types::{Error, FileKind, Ino, Kind, Op, Pin, Policy, Reply, Result, Share, limits, lock, xattr};
 
 use super::location::TargetTier;
@@ -19,6 +20,12 @@ use crate::metadata::policy_cache::PolicyCache;
 const FREE_AGE_MAX: Duration = Duration::from_millis(20);
 /// The estimated overhead of one shard: its header, checksums and padding.
 const SHARD_OVERHEAD_BYTES: u64 = 8 << 10;
+
+/// The disk space that is set aside for each session's small writes. It allows for the erasure code with the
+/// highest overhead, 1+4.
+const SESSION_CREDIT_SPACE: u64 = 5 * kos_rpc::limits::SESSION_CREDIT_BYTES;
+/// With less unreserved disk space than this, every write must reserve its own space.
+const CREDIT_HEADROOM: u64 = 1 << 30;
 
 /// How long a file's storage policy and quota accounts are cached. After this time, they are looked up again.
 const POLICY_AGE_MAX: Duration = Duration::from_secs(1);
@@ -111,6 +118,29 @@ impl Reservations {
         }
         tiers.set_pinned_reservation(state.pinned);
         result
+    }
+
+    /// Decides how a client mount must reserve space for its writes to a file.
+    pub(crate) fn space_rule<T: MetadataRead>(
+        &self,
+        tables: &T,
+        tiers: &Tiers,
+        policies: &PolicyCache,
+        ino: Ino,
+    ) -> Result<SpaceRule> {
+        let file = FileReservation::new(tables, policies, ino)?;
+        if !file.accounts.is_empty() {
+            return Ok(SpaceRule::Exact);
+        }
+        let has_headroom = file.policy.pin == Pin::None
+            && self.state().fits(tiers, TargetTier::Disk, CREDIT_HEADROOM, FREE_AGE_MAX)?;
+        Ok(if has_headroom { SpaceRule::SessionCredit } else { SpaceRule::InAdvance })
+    }
+
+    /// Sets space aside for one session's small writes, or frees that space again.
+    pub(crate) fn set_session_credit(&self, is_granted: bool) {
+        let disk = &mut self.state().disk;
+        *disk = if is_granted { *disk + SESSION_CREDIT_SPACE } else { *disk - SESSION_CREDIT_SPACE };
     }
 
     /// Returns an upper bound on how much a quota account's usage will grow when all buffered writes are

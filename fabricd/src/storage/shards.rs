@@ -68,13 +68,25 @@ pub(crate) fn key(id: StripeId, index: u8) -> Vec<u8> {
 /// An entry in the table of local shards: (stripe ID, shard number within the stripe, location).
 pub(crate) type ShardIndexEntry = (StripeId, u8, ShardLocation);
 
+/// A shard move that is not committed yet. The new copy has been written, but the shard index does not point
+/// to it.
+#[derive(Clone, Copy)]
+pub(crate) struct ShardMove {
+    pub(crate) id: StripeId,
+    pub(crate) index: u8,
+    pub(crate) old: Option<ShardLocation>,
+    pub(crate) new: ShardLocation,
+    /// True if the old shard was missing or damaged, and false if it is only being relocated.
+    pub(crate) is_repair: bool,
+}
+
 /// A local copy of a shard that the shard index does not list.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Stray {
-    pub(super) name: ShardName,
-    pub(super) location: ShardLocation,
+    pub(crate) name: ShardName,
+    pub(crate) location: ShardLocation,
     /// True if the copy follows a damaged region, so that it may be user data that only looks like a shard.
-    pub(super) is_doubtful: bool,
+    pub(crate) is_doubtful: bool,
     /// True until the copy has been examined once.
     pub(super) is_new: bool,
 }
@@ -392,15 +404,20 @@ impl Shards {
         location: ShardLocation,
         stripe: &record::Stripe,
     ) -> bool {
-        let mut block = [0; HEADER_BYTES];
-        let header = self.tiers.read(&location, 0, &mut block).and_then(|()| shard::decode_header(&block));
-        header.is_ok_and(|header| {
-            let mut payload = vec![0; header.payload_len as usize];
-            ((header.stripe, header.index), header.geometry, header.layout.user_len as u64)
-                == (name, stripe.policy.geometry, stripe.len)
-                && self.tiers.read(&location, HEADER_BYTES as u64, &mut payload).is_ok()
-                && shard::verify_whole(&header, &payload)
+        self.verify_at(name, location).is_ok_and(|header| {
+            (header.geometry, header.layout.user_len as u64) == (stripe.policy.geometry, stripe.len)
         })
+    }
+
+    /// Verifies the hash of a copy of a shard, which the index need not list. Returns the copy's header.
+    pub(crate) fn verify_at(&self, name: ShardName, location: ShardLocation) -> Result<ShardHeader> {
+        let mut block = [0; HEADER_BYTES];
+        self.tiers.read(&location, 0, &mut block)?;
+        let header = shard::decode_header(&block)?;
+        let mut payload = vec![0; header.payload_len as usize];
+        self.tiers.read(&location, HEADER_BYTES as u64, &mut payload)?;
+        let is_intact = (header.stripe, header.index) == name && shard::verify_whole(&header, &payload);
+        is_intact.then_some(header).ok_or_else(|| Error::new(Kind::Io, "shard: hash mismatch"))
     }
 
     /// Reads a whole shard and verifies its header, block checksums and hash. Returns its stored size.
@@ -423,12 +440,16 @@ impl Shards {
     /// The predicate `moved` selects the shards to move, and `allowed` selects the permitted destinations.
     /// The old locations are added to `replaced`, even if a later shard fails. The caller must sync the index
     /// and free them.
-    pub(crate) fn move_local(
+    ///
+    /// `exclude` returns a guard that keeps other threads from changing the index. A shard that they free or
+    /// replace while it is being copied is skipped.
+    pub(crate) fn move_local<G>(
         &self,
         shards: &[ShardIndexEntry],
         to: TargetTier,
         moved: impl Fn(&ShardLocation) -> bool,
         allowed: impl Fn(Destination) -> bool,
+        exclude: impl Fn() -> G,
         replaced: &mut Vec<ShardLocation>,
     ) -> Result<()> {
         let (mut copies, mut bytes) = (Vec::new(), 0);
@@ -437,7 +458,10 @@ impl Shards {
             for &(id, index, old) in stripe.iter().filter(|shard| moved(&shard.2)) {
                 // The buffer is bounded: a shard has at most 4 MiB plus its header and checksum table.
                 let mut data = vec![0; old.location.len as usize];
-                self.tiers.read(&old, 0, &mut data)?;
+                match self.tiers.read(&old, 0, &mut data) {
+                    Err(_) if self.locate(id, index)? != Some(old) => continue,
+                    read => read?,
+                }
                 let new = self.tiers.append_where(
                     to,
                     placement_rotation((id, index)),
@@ -453,30 +477,54 @@ impl Shards {
                 return Ok(());
             }
             bytes = 0;
-            self.commit_copies(&std::mem::take(&mut copies), replaced)
+            self.commit_copies(&std::mem::take(&mut copies), &exclude, replaced)
         });
-        self.commit_copies(&copies, replaced).and(copied)
+        self.commit_copies(&copies, &exclude, replaced).and(copied)
     }
 
     /// Syncs new copies of shards, and points the index at them. Each item is (old entry, new location).
-    fn commit_copies(
+    fn commit_copies<G>(
         &self,
         copies: &[(ShardIndexEntry, ShardLocation)],
+        exclude: impl Fn() -> G,
         replaced: &mut Vec<ShardLocation>,
     ) -> Result<()> {
         let on_disk = copies.iter().filter(|(_, new)| new.tier == TierId::Disk).map(|(_, new)| new.shard_dir);
         if let Err(e) = self.sync_dirs(&on_disk.collect()).and_then(|()| self.db.check_writable()) {
             return copies.iter().map(|(_, new)| self.tiers.free(new)).fold(Err(e), Result::and);
         }
-        self.db.write(copies.iter().map(|&((id, index, _), new)| (key(id, index), new.encode())))?;
-        for &((id, index, old), _) in copies {
+        let (_excluded, mut current) = (exclude(), Vec::new());
+        for &((id, index, old), new) in copies {
+            if self.locate(id, index)? == Some(old) {
+                current.push(((id, index, old), new));
+            } else {
+                replaced.push(new);
+            }
+        }
+        self.db.write(current.iter().map(|&((id, index, _), new)| (key(id, index), new.encode())))?;
+        for ((id, index, old), _) in current {
             self.invalidate(id, index);
             replaced.push(old);
         }
         Ok(())
     }
 
-    fn sync_dirs(&self, shard_dirs: &BTreeSet<usize>) -> Result<()> {
+    /// Frees the local shards in the list, and logs any failure.
+    pub(crate) fn free_local(&self, locations: &[ShardLocation]) {
+        for location in locations.iter().filter(|location| location.as_remote().is_none()) {
+            if let Err(e) = self.tiers.free(location) {
+                kos_types::log!("fabricd: cannot free a shard: {e}; the next start reclaims its space");
+            }
+        }
+    }
+
+    /// Returns the record of [`mark_absent`] if a shard that is being replaced is on a missing or stalled disk.
+    pub(crate) fn mark_if_absent(&self, old: Option<ShardLocation>) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
+        old.filter(|old| old.tier == TierId::Disk && !self.tiers.holds(old) && !self.tiers.has_lost(old))
+            .map(|old| mark_absent(old.shard_dir))
+    }
+
+    pub(crate) fn sync_dirs(&self, shard_dirs: &BTreeSet<usize>) -> Result<()> {
         self.tiers.sync(shard_dirs).into_iter().try_for_each(|(_, synced)| synced)
     }
 
@@ -489,6 +537,7 @@ impl Shards {
             TargetTier::Disk,
             |at| at.tier == TierId::Memory,
             |_| true,
+            || (),
             &mut Vec::new(),
         )?;
         self.db.sync_now()?;

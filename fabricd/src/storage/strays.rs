@@ -14,10 +14,9 @@ use kos_types::limits::BLOCK_BYTES;
 use kos_types::{Result, lock};
 
 use super::location::{ShardLocation, TierId};
-use super::repair::ShardMove;
 use super::safety::SurplusDecision;
 use super::set_aside::SetAsideSegment;
-use super::shards::{ABSENT_DIRS, Stray};
+use super::shards::{ABSENT_DIRS, ShardMove, Shards, Stray};
 use super::stripes::Stripes;
 use super::{StorageLog, abandoned};
 use crate::metadata::db::MetadataStore;
@@ -35,17 +34,18 @@ pub(crate) fn marked_dirs(db: &MetadataStore) -> Result<Vec<usize>> {
     Ok(dirs)
 }
 
-impl Stripes {
-    /// Queues the shards in a range that the index does not list as strays, and frees the rest of the range.
+impl Shards {
+    /// Returns the shards in a range that the index does not list, and frees the rest of the range. That includes
+    /// shards with a damaged header: without their name, length and hash, not even `kos rescue` can use them.
     /// Changes nothing if a read fails.
-    pub(crate) fn find_strays(&self, range: ShardLocation) -> Result<()> {
+    pub(crate) fn find_strays(&self, range: ShardLocation) -> Result<Vec<Stray>> {
         let Location { segment, offset, len: end } = range.location;
         let part =
             |at, len| ShardLocation { location: Location { segment, offset: offset + at, len }, ..range };
         let (mut strays, mut unused, mut at, mut is_doubtful) = (Vec::new(), Vec::new(), 0, false);
         while at < end {
             let mut block = [0; HEADER_BYTES];
-            self.tiers().read(&range, at, &mut block)?;
+            self.tiers.read(&range, at, &mut block)?;
             if let Ok(header) = shard::decode_header(&block) {
                 let len = (shard::stored_len(header.payload_len as usize) as u64).min(end - at);
                 strays
@@ -54,7 +54,7 @@ impl Stripes {
                 continue;
             }
             let mut bytes = vec![0; SEARCH_BYTES.min(end - at) as usize];
-            self.tiers().read(&range, at, &mut bytes)?;
+            self.tiers.read(&range, at, &mut bytes)?;
             let blocks = 1 + bytes
                 .chunks(BLOCK_BYTES)
                 .skip(1)
@@ -65,11 +65,21 @@ impl Stripes {
             unused.push(part(at, len));
             at += len;
         }
-        self.free(&unused);
-        lock(&self.strays).extend(strays);
-        Ok(())
+        self.free_local(&unused);
+        Ok(strays)
     }
 
+    /// Copies a shard to a directory below `data_dir`, in which `kos rescue` can read it.
+    pub(crate) fn copy_aside(&self, name: ShardName, location: ShardLocation, data_dir: &Path) -> Result<()> {
+        let mut segment = SetAsideSegment::open(data_dir, name)?;
+        let mut bytes = vec![0; location.location.len as usize];
+        self.tiers.read(&location, 0, &mut bytes)?;
+        segment.append(&bytes)?;
+        segment.finish()
+    }
+}
+
+impl Stripes {
     /// Frees a stray, puts it back into use, or sets it aside below `data_dir`. Queues it again if its stripe
     /// may need it later.
     pub(crate) fn resolve_stray(&self, stray: Stray, data_dir: &Path, log: &dyn StorageLog) -> Result<()> {
@@ -109,7 +119,7 @@ impl Stripes {
         let Stray { name, location, is_doubtful, is_new } = stray;
         let Some(stripe) = read::stripe(&*self.db, name.0)? else {
             if abandoned::precedes_recovery(&*self.db, name.0)? {
-                self.copy_aside(name, location, data_dir)?;
+                self.shards.copy_aside(name, location, data_dir)?;
             }
             return Ok(SurplusDecision::Free);
         };
@@ -130,12 +140,43 @@ impl Stripes {
             decision => decision,
         })
     }
+}
 
-    fn copy_aside(&self, name: ShardName, location: ShardLocation, data_dir: &Path) -> Result<()> {
-        let mut segment = SetAsideSegment::open(data_dir, name)?;
-        let mut bytes = vec![0; location.location.len as usize];
-        self.tiers().read(&location, 0, &mut bytes)?;
-        segment.append(&bytes)?;
-        segment.finish()
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use kos_types::StripeId;
+
+    use super::*;
+    use crate::events::EventLog;
+    use crate::storage::location::TargetTier;
+    use crate::storage::nodes::RemoteNodes;
+    use crate::storage::shards::key;
+    use crate::storage::tiers::{Tiers, VolatileStorage};
+
+    #[test]
+    fn hung_moves_leave_their_unused_copies_as_strays_before_garbage_is_collected() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let dirs = [dir.path().to_owned()];
+        let db = Arc::new(crate::metadata::open(&dirs, false, |_| ()).expect("opens"));
+        let volatile = VolatileStorage::attach(&dirs[0], 0).expect("no memory tier");
+        let tiers = Tiers::open(&kos_rpc::Disks::initial(&dirs), volatile, &[], &[], RemoteNodes::default())
+            .expect("opens");
+        let events = Arc::new(EventLog::open(&dirs[0].join("log/events")).expect("opens"));
+        let stripes = Stripes::new(tiers, Arc::clone(&db), Arc::default(), events);
+        let (id, copy) = (StripeId(1), || {
+            stripes.tiers().append(TargetTier::Disk, 0, &[], &[&[1; BLOCK_BYTES]]).expect("appends")
+        });
+        let [landed, lost] =
+            [0, 1].map(|index| ShardMove { id, index, old: Some(copy()), new: copy(), is_repair: false });
+        lock(&stripes.unsettled_moves).extend([landed, lost]);
+        db.write([(key(id, 0), landed.new.encode()), (key(id, 1), lost.old.expect("a copy").encode())])
+            .expect("writes");
+
+        stripes.collect(&[], |_| db.write([(key(id, 0), None), (key(id, 1), None)])).expect("collects");
+        stripes.settle_moves().expect("settles");
+        let strays: Vec<_> = lock(&stripes.strays).iter().map(|stray| Some(stray.location)).collect();
+        assert_eq!(strays, [Some(lost.new), landed.old]);
     }
 }

@@ -18,7 +18,7 @@ use super::IndexChanges;
 use super::location::ShardLocation;
 use super::lru::Lru;
 use super::redundancy::Defects;
-use super::shards::{self, Shards, Stray};
+use super::shards::{self, ShardMove, Shards, Stray};
 use super::tiers::Tiers;
 use super::writing::UncommittedStripes;
 use crate::counters::Counters;
@@ -57,6 +57,9 @@ pub(crate) struct Stripes {
     pub(crate) defects: Defects,
     /// The local shards that the index does not list and that are not freed yet, with one entry per shard.
     pub(crate) strays: Mutex<VecDeque<Stray>>,
+    /// The moves of a commit that failed or hung, and may or may not have taken effect. No other move is
+    /// committed and no stripe is collected until their outcome is known.
+    pub(super) unsettled_moves: Mutex<Vec<ShardMove>>,
     /// Which stripes are in memory, and when they were last used.
     pub(crate) lru: Lru,
     pub(crate) counters: Arc<Counters>,
@@ -79,6 +82,7 @@ impl Stripes {
             repairing: Mutex::default(),
             defects: Defects::default(),
             strays: Mutex::default(),
+            unsettled_moves: Mutex::default(),
             lru: Lru::default(),
             counters,
             events,
@@ -110,11 +114,7 @@ impl Stripes {
 
     /// Frees local and remote shards that are no longer referenced. Failures are only logged.
     pub(crate) fn free(&self, locations: &[ShardLocation]) {
-        for location in locations.iter().filter(|location| location.as_remote().is_none()) {
-            if let Err(e) = self.tiers().free(location) {
-                kos_types::log!("fabricd: cannot free a shard: {e}; the next start reclaims its space");
-            }
-        }
+        self.shards.free_local(locations);
         self.tiers().nodes.free(locations);
     }
 
@@ -185,7 +185,7 @@ impl Stripes {
             }
         };
         let awaited = (0..).take(policy.geometry.n()).filter(is_awaited).count();
-        Ok(!is_awaited(&shard) && awaited < policy.geometry.k())
+        Ok(!is_awaited(&shard) && awaited < policy.geometry.k() || self.defects.is_expendable(id))
     }
 
     /// Whether a read that started at `begun` should retry nodes that are slow or restarting.
@@ -291,6 +291,7 @@ impl Stripes {
         let mut records = Vec::new();
         {
             let _repairs_wait = self.repairing();
+            self.settle_moves()?;
             for (_, id, record) in dead {
                 for index in (0..).take(record.policy.geometry.n()) {
                     locations.extend(self.shards.locate_with(*id, index, || Ok(Some(*record)))?);

@@ -320,7 +320,7 @@ impl Tiers {
             drained: self.nodes.drained(),
             unreachable: self.nodes.unreachable().into_iter().collect(),
             members: self.nodes.members(),
-            machines: self.nodes.machines().clone(),
+            machines: self.nodes.machines(),
         }
     }
 
@@ -379,7 +379,8 @@ impl Tiers {
 
     /// Whether [`Self::usage`] omits the free space of a disk or node that is failing or not responding.
     pub(crate) fn is_capacity_reduced(&self) -> bool {
-        let mut nodes = self.nodes.all().iter().filter(|node| !node.is_drained());
+        let members = self.nodes.all();
+        let mut nodes = members.iter().filter(|node| !node.is_drained());
         !self.failed().is_empty() || nodes.any(|node| !node.accepts_shards() || node.status().failed_dirs > 0)
     }
 
@@ -411,7 +412,8 @@ impl Tiers {
     pub(crate) fn usage(&self) -> Result<Usage> {
         let mut known: BTreeSet<u64> = self.disks()?.iter().map(|disk| disk.device).collect();
         let mut is_new = |device: Option<u64>| device.is_none_or(|device| known.insert(device));
-        let others = self.nodes.all().iter().filter(|node| node.accepts_shards() && is_new(node.device));
+        let members = self.nodes.all();
+        let others = members.iter().filter(|node| node.accepts_shards() && is_new(node.device));
         let others = others.map(|node| node.status());
         Ok(others.fold(self.local_usage()?, |all, other| Usage {
             bytes_total: all.bytes_total.saturating_add(other.bytes_total),
@@ -425,7 +427,8 @@ impl Tiers {
         if !self.nodes.is_colocated() {
             return self.local_ram_usage();
         }
-        let nodes = self.nodes.all().iter().filter(|node| !node.is_removable()).map(|node| node.status());
+        let members = self.nodes.all();
+        let nodes = members.iter().filter(|node| !node.is_removable()).map(|node| node.status());
         Ok(nodes.fold((0, 0), |(used, total), node| (used + node.ram_used, total + node.ram_total)))
     }
 
@@ -438,7 +441,8 @@ impl Tiers {
 
     /// Returns the used and total bytes of the memory tiers of this node and all reachable nodes.
     pub(crate) fn pool_ram_usage(&self) -> Result<(u64, u64)> {
-        let others = self.nodes.all().iter().filter(|node| node.is_reachable()).map(|node| node.status());
+        let members = self.nodes.all();
+        let others = members.iter().filter(|node| node.is_reachable()).map(|node| node.status());
         Ok(others.fold(self.local_ram_usage()?, |(used, total), other| {
             (used + other.ram_used, total + other.ram_total)
         }))

@@ -225,7 +225,7 @@ impl Stripes {
             nodes.put((*node)?, (id, index), policy, &[&shard.header, shard.payload, &shard.table]).ok()
         };
         let in_flight: Vec<_> = (0..).zip(sealed.iter().zip(&order)).map(put).collect();
-        let done = |(put, shard): (Option<PendingShardWrite<'_>>, &stripe::FramedShard<'_>)| {
+        let done = |(put, shard): (Option<PendingShardWrite>, &stripe::FramedShard<'_>)| {
             let location = put?.wait().ok()?;
             self.shards.cache_written(location, shard).ok().map(|()| location)
         };
@@ -399,7 +399,11 @@ impl Stripes {
         for &id in &durable.in_ram {
             self.lru.insert(id);
         }
-        for &id in &durable.defective {
+        // A node may have been removed during the commit, too late for the stripe to be found by the removal's scan.
+        let is_gone = |at: &ShardLocation| at.as_remote().is_some() && !self.tiers().holds(at);
+        let affected =
+            durable.stripes.iter().filter(|claimed| claimed.locations.iter().flatten().any(is_gone));
+        for id in durable.defective.iter().copied().chain(affected.map(|claimed| claimed.id)) {
             if let Err(e) = self.reassess(id, |damaged| damaged) {
                 kos_types::log!(
                     "fabricd: cannot record that stripe {:#x} is under-replicated or under-spread: {e}",

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 use fabricd::{MetadataServer, RescueOptions, RestoreTarget};
 use kos_types::fabric::Stripes as _;
-use kos_types::{Fabric as _, Geometry, Op, Policy, ROOT};
+use kos_types::{Cred, Fabric as _, FileKind, Geometry, Op, Policy, ROOT, Reply, XattrMode, xattr};
 
 use crate::batches::create;
 use crate::redundancy::{commit, data, first_segments, stripe_id, write};
@@ -103,4 +103,30 @@ fn compaction_skips_stripes_from_before_a_recovery() {
         assert_eq!(stripe_id(server, files[0]), before[0]);
         assert_ne!(stripe_id(server, files[1]), before[1]);
     });
+}
+
+#[test]
+fn cache_directory_is_rescued_without_its_files() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [state, to] = ["state", "to"].map(|name| dir.path().join(name));
+    run(&state, |server| {
+        let add = |parent, name: &str, kind| {
+            let (name, cred, target) = (name.into(), Cred { uid: 0, gid: 0 }, Vec::new());
+            let op = Op::Create { parent, name, kind, mode: 0o755, umask: 0, cred, rdev: 0, target };
+            server.propose(op).and_then(Reply::into_attr).expect("creates").ino
+        };
+        let ino = add(ROOT, "cache", FileKind::Dir);
+        server
+            .propose(Op::SetXattr {
+                ino,
+                name: xattr::CACHE.into(),
+                value: "idle=1h".into(),
+                mode: XattrMode::Any,
+            })
+            .expect("sets");
+        add(ino, "inside", FileKind::File);
+        add(ROOT, "outside", FileKind::File);
+    });
+    assert_eq!(rescue(&state, &to), ["cache", "outside"]);
+    assert_eq!(fs::read_dir(to.join("mem/cache")).expect("lists").count(), 0);
 }

@@ -43,6 +43,11 @@ pub enum FileKind {
 pub const IMMUTABLE: u32 = 1 << 16;
 /// Flag in [`Attr::mode`]: the inode can only be appended to (`chattr +a`).
 pub const APPEND_ONLY: u32 = 1 << 17;
+/// Flag in [`Attr::mode`]: the inode was created below a cache directory, so the leader may delete it and
+/// snapshots omit it. The flag never changes, and the inode can never get a name outside that directory.
+pub const EVICTABLE: u32 = 1 << 18;
+/// Flag in [`Attr::mode`]: the inode is a cache directory, which means that it has `user.kos.cache`.
+pub const CACHE_ROOT: u32 = 1 << 19;
 
 /// The attributes of one inode.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,8 +55,7 @@ pub const APPEND_ONLY: u32 = 1 << 17;
 pub struct Attr {
     pub ino: Ino,
     pub kind: FileKind,
-    /// The permission, setuid, setgid and sticky bits (07777), plus the flags [`IMMUTABLE`] and
-    /// [`APPEND_ONLY`].
+    /// The permission, setuid, setgid and sticky bits (07777), plus flags such as [`IMMUTABLE`].
     pub mode: u32,
     /// The hard link count, which starts at 2 for a directory.
     pub nlink: u32,
@@ -97,6 +101,24 @@ impl Attr {
             btime,
             sealed: false,
         }
+    }
+
+    /// Whether the inode is below a cache directory.
+    #[must_use]
+    pub const fn is_evictable(&self) -> bool {
+        self.mode & EVICTABLE != 0
+    }
+
+    /// Whether the inode is a cache directory.
+    #[must_use]
+    pub const fn is_cache_root(&self) -> bool {
+        self.mode & CACHE_ROOT != 0
+    }
+
+    /// Whether the inode is a cache directory or is below one.
+    #[must_use]
+    pub const fn is_in_cache_tree(&self) -> bool {
+        self.is_evictable() || self.is_cache_root()
     }
 
     /// Checks that the inode may be opened in the given access mode. On success, returns the attributes

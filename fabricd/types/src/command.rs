@@ -308,6 +308,22 @@ pub enum Op {
         /// One rule per line, such as `daily 14`. An empty text disables automatic snapshots.
         rules: String,
     },
+    /// Removes files and empty directories from the cache directory `cache`. Skips a name that no longer
+    /// refers to the given inode, or that unlink(2) or rmdir(2) could not remove. Replies `Done`; fails with
+    /// `NotPermitted` if a name is outside the cache directory.
+    Evict { cache: Ino, names: Vec<EvictedName> },
+    /// Advances the access times of files in cache directories. Skips all other inodes. Replies `Done`.
+    SetAccessTimes { files: Vec<(Ino, Time)> },
+}
+
+/// A directory entry to remove from a cache directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct EvictedName {
+    pub parent: Ino,
+    pub name: Vec<u8>,
+    /// The inode that the entry referred to when it was chosen for eviction.
+    pub ino: Ino,
 }
 
 /// Describes an inline extent (data stored in the metadata) that has been copied into a stripe.

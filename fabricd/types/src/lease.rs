@@ -66,6 +66,9 @@ pub struct Span {
 impl Span {
     /// The range that covers every possible offset.
     pub const ALL: Self = Self { start: 0, end: u64::MAX };
+    /// A range far beyond any data. Every change of a file's size needs a lease that includes it, so a lease on
+    /// this range alone keeps the size fixed.
+    pub const END: Self = Self { start: 1 << 62, end: u64::MAX };
 
     /// Expands the range `off..off + len` to stripe boundaries.
     #[must_use]
@@ -227,7 +230,8 @@ pub enum ToLeader {
         ino: Ino,
         /// Always `Lane::Attr`, which read leases use.
         lane: Lane,
-        /// Always zero. The field remains for compatibility with version 1 of the wire format.
+        /// Holds the serial number of this release in its `counter` field. The leader reports the latest
+        /// number whenever it grants read leases, so that the mount can tell which came first.
         stamp: GrantId,
     },
     /// Acknowledges a recall, the leader's request to give leases back. The client has committed the affected
@@ -436,4 +440,18 @@ pub trait LeasedCache: Send + Sync {
     /// Publishes the session's expiry time, in microseconds of CLOCK_BOOTTIME, or 0 if there is no session.
     /// The mount's watchdog uses this time to empty the kernel's caches even if the mount process is stalled.
     fn valid_until(&self, _micros: u64) {}
+}
+
+/// Leases on file contents or directory entries that the leader has granted without an `Acquire` message.
+///
+/// An offer travels in the response to another request, so a recall on the lease connection can overtake it.
+/// The mount compares IDs to detect that.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct LeaseOffer {
+    pub session: SessionId,
+    pub epoch: Epoch,
+    /// Any recall of these leases has a greater ID than this one.
+    pub id: GrantId,
+    pub leases: Vec<LeaseSpec>,
 }

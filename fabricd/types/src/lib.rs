@@ -41,12 +41,14 @@ mod timeout_scale;
 pub mod xattr;
 
 pub use atomic_file::ignore_not_found;
-pub use attr::{APPEND_ONLY, Attr, Dirent, FileKind, IMMUTABLE, Snapshot, SpaceUsage, Time};
+pub use attr::{
+    APPEND_ONLY, Attr, CACHE_ROOT, Dirent, EVICTABLE, FileKind, IMMUTABLE, Snapshot, SpaceUsage, Time,
+};
 pub use cache::{Cache, GenerationalCache};
 pub use calendar::{utc, utc_secs};
 pub use command::{
-    Command, Cred, ExtentPut, IdempotencyKey, JobChange, Op, OpEffects, Origin, PolicyChange, RenameMode,
-    Reply, SetAttr, SetSize, StagedExtent, TimeChange, XattrMode,
+    Command, Cred, EvictedName, ExtentPut, IdempotencyKey, JobChange, Op, OpEffects, Origin, PolicyChange,
+    RenameMode, Reply, SetAttr, SetSize, StagedExtent, TimeChange, XattrMode,
 };
 pub use dir::make_dir;
 pub use error::{Error, Kind, Result};
@@ -55,8 +57,8 @@ pub use failure_timeout::{FailureTimeout, detection_time};
 pub use histogram::Histogram;
 pub use ids::{Ino, ROOT, Seal, Seq, SessionId, StripeId, VIEWS};
 pub use job::{
-    EndCause, HOMES, JOBS, JOBS_BY_NAME, JOBS_REJECTED, JOBS_VIEWS, Job, JobId, JobOp, JobState, JobTask,
-    KERNELS, Sandbox, Submitter, TaskCounts, Usage,
+    EndCause, HOMES, JOB_ID_XATTR, JOBS, JOBS_BY_NAME, JOBS_REJECTED, JOBS_VIEWS, Job, JobId, JobOp,
+    JobState, JobTask, KERNELS, Sandbox, Submitter, TaskCounts, Usage, displaced_link_name,
 };
 #[doc(hidden)]
 pub use linux::lacks_linux;

@@ -78,3 +78,11 @@ pub const STORED_REPLIES_MAX: u64 = 4096;
 /// Some database keys end in a file name followed by a sequence number. The zero byte terminates the name, so
 /// that these keys sort correctly.
 pub const SEQ_MAX: u64 = 1 << 56;
+/// The maximum number of cache directories. The leader checks the usage of each one many times a second.
+pub const CACHE_DIRS_MAX: usize = 256;
+/// The maximum number of inodes in all cache directories together. The leader tracks each one in memory.
+pub const CACHE_INODES_MAX: u64 = 8_000_000;
+/// The maximum number of files in one report of opened cache files, so that the report fits in one message.
+pub const CACHE_OPENS_MAX: usize = 4096;
+/// How long a write waits for files to be evicted from cache directories.
+pub const EVICTION_WAIT: std::time::Duration = std::time::Duration::from_secs(5);

@@ -23,6 +23,8 @@ pub const TIER: &[u8] = b"user.kos.tier";
 /// Selects the nodes that should cache a sealed (immutable) file. These nodes cache the file even if none of
 /// their programs has read it.
 pub const NEAR: &[u8] = b"user.kos.near";
+/// Makes a directory a cache, which evicts its least recently used files. The value holds the limits.
+pub const CACHE: &[u8] = b"user.kos.cache";
 
 /// Sets the chattr(1) flags `i` (immutable) and `a` (append-only). Hidden from listxattr(2).
 pub const FLAGS: &[u8] = b"trusted.kos.flags";

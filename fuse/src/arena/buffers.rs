@@ -34,6 +34,9 @@ const REQUEST_BYTES_MAX: usize = 640 << 20;
 pub(super) const REGION_BYTES: usize = ALLOCATED_BYTES_MAX + (64 << 20) + REQUEST_BYTES_MAX;
 /// The pseudo-inode that marks a buffer as holding a FUSE request instead of file data.
 const REQUESTS: Ino = Ino(u64::MAX);
+/// The pseudo-inode that marks a buffer as holding a note for the next process. Release 0.1.0 takes such a buffer
+/// for the data of a deleted file, and frees it.
+const NOTES: Ino = Ino(u64::MAX).in_view(0);
 /// The maximum amount of memory that free buffers keep for reuse. Reuse avoids page faults, which cost more
 /// than copying the data. This amount is enough to buffer one file that is written at full speed.
 const CACHED_BYTES_MAX: usize = 64 << 20;
@@ -162,13 +165,18 @@ impl BufferPool {
     /// Returns the unflushed writes that the previous mount process left behind, oldest first. The caller
     /// takes ownership of the buffers, so later calls return nothing.
     pub(crate) fn inherited(self: &Arc<Self>) -> Vec<InheritedBuffer> {
-        self.take_inherited(|ino| ino != REQUESTS)
+        self.take_inherited(|ino| ino != REQUESTS && ino != NOTES)
     }
 
     /// Returns the FUSE request buffers that the previous mount process left behind. They may hold unanswered
     /// requests. The caller takes ownership of the buffers, so later calls return nothing.
     pub(crate) fn inherited_requests(self: &Arc<Self>) -> Vec<InheritedBuffer> {
         self.take_inherited(|ino| ino == REQUESTS)
+    }
+
+    /// Returns the notes that the previous mount process left behind, oldest first. Later calls return nothing.
+    pub(crate) fn inherited_notes(self: &Arc<Self>) -> Vec<InheritedBuffer> {
+        self.take_inherited(|ino| ino == NOTES)
     }
 
     fn take_inherited(self: &Arc<Self>, is_wanted: impl Fn(Ino) -> bool) -> Vec<InheritedBuffer> {
@@ -203,6 +211,7 @@ impl BufferPool {
         let full = || Error::new(Kind::NoSpace, "all buffers are in use");
         // The check is not atomic, so concurrent writers may exceed the limit by one buffer each.
         if ino != REQUESTS.0
+            && ino != NOTES.0
             && self.allocated_bytes.load(Ordering::Relaxed) + size_of(class) > ALLOCATED_BYTES_MAX
         {
             return Err(full());
@@ -312,6 +321,10 @@ impl ArenaBuf {
     pub(crate) fn new(owner: &BufferOwner, off: u64, data: &[u8], capacity: usize) -> Result<Self> {
         let order = owner.buffers.next_sequence.fetch_add(1, Ordering::Relaxed);
         Self::with_header(&owner.buffers, [owner.ino.0, off, 0, order, 0, 0, 0, 0], data, capacity)
+    }
+
+    pub(super) fn for_note(buffers: &Arc<BufferPool>, text: &[u8]) -> Result<Self> {
+        Self::new(&BufferOwner { buffers: Arc::clone(buffers), ino: NOTES }, 0, text, 0)
     }
 
     /// Allocates a buffer for a FUSE request and copies `data` into it. `begin` is the offset in `data` at

@@ -4,6 +4,8 @@
 //! process then executes the request again, which is made safe as follows:
 //! - A namespace change carries a request ID from this module. The node stores the result under that ID,
 //!   atomically with the change, and so recognizes a replay.
+//! - A client mount instead records the change's sequence number here. Before a replay, it asks the leader
+//!   whether that change was applied.
 //! - For an append, this module records the offset before any data is written. A replay writes to the same
 //!   offset.
 
@@ -21,6 +23,9 @@ use super::{Arena, ArenaSlot, SlotTable};
 /// - `OFFSET` holds the file offset of an append, plus one. 0 means that no offset is recorded.
 const REQUEST: usize = 0;
 const OFFSET: usize = 1;
+/// If this bit is set, the `OFFSET` word identifies a change that a client mount has sent to the leader. An append
+/// sends no such change, so the two uses never meet.
+const IS_CHANGE: u64 = 1 << 63;
 
 /// Tracks the FUSE requests that one mount is currently serving.
 #[derive(Debug)]
@@ -134,6 +139,34 @@ pub(crate) fn request_id() -> Option<IdempotencyKey> {
         mount: tracked.tracker.mount,
         request: tracked.request,
     })
+}
+
+fn progress() -> Option<u64> {
+    with_current(|tracked| tracked.tracker.slots.get(tracked.slot)[OFFSET])
+}
+
+fn set_progress(word: u64) {
+    with_current(|tracked| tracked.tracker.slots.set(tracked.slot, OFFSET, word));
+}
+
+pub(super) fn save_change(change: u64) {
+    set_progress(IS_CHANGE | change);
+}
+
+/// Returns the recorded change of the current request, but only if the request is being replayed after a crash.
+pub(super) fn saved_change() -> Option<u64> {
+    progress().filter(|_| with_current(|tracked| tracked.is_replay) == Some(true))?.checked_sub(IS_CHANGE)
+}
+
+/// Makes the current request choose a new offset for its append, unless the callback approves the offset that an
+/// earlier attempt chose.
+pub(crate) fn verify_append(is_usable: impl FnOnce(u64) -> kos_types::Result<bool>) -> kos_types::Result<()> {
+    if let Some(off) = progress().and_then(|word| word.checked_sub(1))
+        && !is_usable(off)?
+    {
+        set_progress(0);
+    }
+    Ok(())
 }
 
 /// Returns the offset at which the current request must append. The first attempt uses and records `end`, the

@@ -11,10 +11,12 @@
 
 mod buffers;
 pub(crate) mod exactly_once;
+mod journal;
 mod kernel_inodes;
 #[cfg(test)]
 pub(crate) mod kill;
 mod lock_records;
+mod notes;
 mod slots;
 
 use std::io;
@@ -27,8 +29,10 @@ use rustix::fs::{MemfdFlags, fstat, ftruncate, memfd_create};
 use rustix::rand::{GetRandomFlags, getrandom};
 
 pub(crate) use self::buffers::{ArenaBuf, BufferOwner, BufferPool, InheritedBuffer};
+pub(crate) use self::journal::ArenaJournal;
 pub(crate) use self::kernel_inodes::KernelInodes;
 pub(crate) use self::lock_records::LockRecords;
+pub(crate) use self::notes::Note;
 pub(crate) use self::slots::{ArenaSlot, SlotTable};
 
 /// The magic number at the start of a mount's shared memory. Its last byte is the layout version. A process
@@ -49,6 +53,9 @@ const GENERATION_AT: usize = 3;
 /// The index of the header word that identifies the process serving the mount. The high 32 bits are its PID,
 /// and the low 32 bits are the FUSE connection number. The word is 0 if they are unknown.
 const SERVER_AT: usize = 4;
+/// The indices of the header words that hold the IDs of a client mount's session and of its filesystem.
+const SESSION_AT: usize = 5;
+const FILESYSTEM_AT: usize = 6;
 /// Index of the first usage counter in the header page. Each table has one counter, which says how many of
 /// its slots have ever been used.
 const USED_AT: usize = 8;

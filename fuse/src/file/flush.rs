@@ -19,6 +19,9 @@ const INLINE_WITHOUT_SYNC_MAX: usize = 16 << 10;
 const PARALLEL_STRIPES: usize = 4;
 const TIMEOUT_MESSAGE: &str = "flush: timed out waiting for the nodes; the data stays buffered";
 
+/// A function that sends commits to the leader, and returns one result for each.
+pub(super) type SendCommits<'a> = &'a dyn Fn(Vec<Op>) -> Vec<Result<Reply>>;
+
 /// The state of one file in a flush, which may cover many files.
 struct FileFlush<'a> {
     file: &'a OpenFile,
@@ -40,6 +43,7 @@ pub(crate) fn flush<'a, F: Fabric>(
     fabric: &F,
     files: impl Iterator<Item = &'a OpenFile>,
     deadline: Deadline,
+    send: SendCommits<'_>,
 ) -> (usize, Vec<(&'a OpenFile, Error)>) {
     let mut jobs: Vec<FileFlush<'a>> = Vec::new();
     let mut failed = Vec::new();
@@ -77,7 +81,7 @@ pub(crate) fn flush<'a, F: Fabric>(
         let policy = first.policy;
         let (same, other) = jobs.into_iter().partition(|job| job.policy == policy);
         jobs = other;
-        let mut results = write(fabric, policy, &same.iter().collect::<Vec<_>>(), deadline);
+        let mut results = write(fabric, policy, &same.iter().collect::<Vec<_>>(), deadline, send);
         // Retry once for the files that failed with `Stale`, writing new stripes. The error can mean that the
         // leader does not know one of the file's stripes, which happens in two cases:
         // - The daemon restarted, and forgot its uncommitted stripes.
@@ -85,7 +89,7 @@ pub(crate) fn flush<'a, F: Fabric>(
         //   was refused.
         let (stale, jobs): (Vec<usize>, Vec<&FileFlush<'_>>) =
             same.iter().enumerate().filter(|(at, _)| is_stale(&results[*at])).unzip();
-        for (at, result) in stale.into_iter().zip(write(fabric, policy, &jobs, deadline)) {
+        for (at, result) in stale.into_iter().zip(write(fabric, policy, &jobs, deadline, send)) {
             results[at] = result;
         }
         for (job, result) in same.into_iter().zip(results) {
@@ -169,6 +173,7 @@ fn write<F: Fabric>(
     policy: Policy,
     jobs: &[&FileFlush<'_>],
     deadline: Deadline,
+    send: SendCommits<'_>,
 ) -> Vec<Result<Attr>> {
     let none = DirtyRanges::default();
     let all_inline = commits_inline(policy, jobs);
@@ -210,28 +215,35 @@ fn write<F: Fabric>(
             mtime,
             may_exceed_quota: promised,
         });
+        ops.extend(job.data.attrs.map(|attrs| Op::SetAttr { ino, set: attrs.to_change() }));
         Ok(())
     };
     let built: Vec<Result<()>> = jobs.iter().enumerate().map(|(file, job)| commit(file, job)).collect();
-    let mut replies = propose(fabric, ops, deadline).into_iter();
+    let mut replies = propose(send, ops, deadline).into_iter();
     let no_answer = || Err(Error::new(Kind::Io, "flush: no answer"));
-    let answer =
-        |built: Result<()>| built.and_then(|()| replies.next().unwrap_or_else(no_answer)?.into_attr());
-    let results: Vec<Result<Attr>> = built.into_iter().map(answer).collect();
+    let mut next = || replies.next().unwrap_or_else(no_answer)?.into_attr();
+    let (mut results, mut is_committed) = (Vec::new(), Vec::new());
+    for (built, job) in built.into_iter().zip(jobs) {
+        let has_attrs = built.is_ok() && job.data.attrs.is_some();
+        let committed = built.and_then(|()| next());
+        is_committed.push(committed.is_ok());
+        let changed = if has_attrs { next() } else { committed.clone() };
+        results.push(committed.and(changed));
+    }
     // Free the stripes whose commits failed, because a retry writes new ones.
-    let is_in = |by: Option<usize>| by.is_some_and(|file: usize| results[file].is_ok());
+    let is_in = |by: Option<usize>| by.is_some_and(|file: usize| is_committed[file]);
     let given_up = ids.iter().zip(&registered_by).filter(|(_, by)| !is_in(**by));
     given_up.filter_map(|(id, _)| id.as_ref().ok()).for_each(|&id| fabric.drop_stripe(id));
     results
 }
 
 /// Sends the commits to the leader, in batches of at most `GROUP_MAX`.
-fn propose<F: Fabric>(fabric: &F, mut ops: Vec<Op>, deadline: Deadline) -> Vec<Result<Reply>> {
+fn propose(send: SendCommits<'_>, mut ops: Vec<Op>, deadline: Deadline) -> Vec<Result<Reply>> {
     let mut replies = Vec::with_capacity(ops.len());
     while !ops.is_empty() {
         let rest = ops.split_off(ops.len().min(GROUP_MAX));
         match deadline.check(TIMEOUT_MESSAGE) {
-            Ok(()) => replies.extend(fabric.propose_all(ops)),
+            Ok(()) => replies.extend(send(ops)),
             Err(e) => replies.extend(ops.iter().map(|_| Err(e.clone()))),
         }
         ops = rest;

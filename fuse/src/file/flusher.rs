@@ -44,6 +44,7 @@ impl Flusher {
                     let state = file.state();
                     state.dirty_since.is_some_and(|since| since.elapsed() >= old) || state.is_large()
                 };
+                files.read_cache.ahead.trim();
                 files.reap();
                 // The result can be ignored. The flush has already reported each error, and has stored it for
                 // the affected file's next fsync or close.

@@ -6,10 +6,15 @@
 //! - The extended attribute [`kos_types::xattr::LOSSES`] lists the file's path and the time of the loss. `kos
 //!   sync` uses the path, and the job agent uses the time.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::time::Instant;
 
 use kos_types::{Error, Ino, Kind, Loss, Losses as Report, Result};
+
+use crate::arena::Note;
+
+/// The maximum number of unreported losses that the mount remembers across a crash of its process.
+const NOTES_MAX: usize = 1 << 16;
 
 /// The maximum number of files that the mount marks as having lost writes. The next fsync of a marked file
 /// fails, on any descriptor.
@@ -24,7 +29,7 @@ const PATH_BYTES_MAX: usize = 512;
 
 #[derive(Debug, Default)]
 pub(crate) struct LossLog {
-    unsynced: HashSet<Ino>,
+    unsynced: HashMap<Ino, Note>,
     /// The latest losses, oldest first.
     listed: VecDeque<(Instant, String)>,
     total: u64,
@@ -34,9 +39,10 @@ pub(crate) struct LossLog {
 }
 
 impl LossLog {
-    pub(crate) fn add(&mut self, ino: Ino, path: Option<String>) {
+    pub(crate) fn add(&mut self, ino: Ino, path: Option<String>, note: Note) {
         if self.unsynced.len() < UNSYNCED_MAX {
-            self.unsynced.insert(ino);
+            let note = if self.unsynced.len() < NOTES_MAX { note } else { Note::default() };
+            self.unsynced.insert(ino, note);
         }
         let mut path = path.unwrap_or_else(|| format!("inode {}", ino.0)).replace('\n', "?");
         path.truncate(path.floor_char_boundary(PATH_BYTES_MAX));
@@ -47,14 +53,18 @@ impl LossLog {
         self.total += 1;
     }
 
+    pub(super) fn is_unsynced(&self, ino: Ino) -> bool {
+        self.unsynced.contains_key(&ino)
+    }
+
     /// Returns the files whose lost writes have not been reported by an fsync yet.
     pub(crate) fn unsynced(&self) -> Vec<Ino> {
-        self.unsynced.iter().copied().collect()
+        self.unsynced.keys().copied().collect()
     }
 
     /// Fails if the file has lost buffered writes since it was last checked.
     pub(crate) fn check_file(&mut self, ino: Ino) -> Result<()> {
-        if self.unsynced.remove(&ino) {
+        if self.unsynced.remove(&ino).is_some() {
             return Err(Error::new(Kind::Io, "fsync: buffered writes of the file were discarded"));
         }
         Ok(())
@@ -86,7 +96,8 @@ mod tests {
     fn each_loss_fails_one_fsync_of_the_file_and_one_of_the_mount() {
         let mut losses = LossLog::default();
         assert_eq!(losses.check_mount(), Ok(()));
-        (0..2 * LISTED_MAX as u64).for_each(|nth| losses.add(Ino(nth), Some("é".repeat(PATH_BYTES_MAX))));
+        (0..2 * LISTED_MAX as u64)
+            .for_each(|nth| losses.add(Ino(nth), Some("é".repeat(PATH_BYTES_MAX)), Note::default()));
         assert!(losses.check_file(Ino(0)).is_err() && losses.check_file(Ino(0)).is_ok());
         assert!(losses.check_mount().is_err());
         let text = losses.report().to_string();

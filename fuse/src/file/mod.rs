@@ -14,6 +14,7 @@
 //! Lock order: take a file's flush lock before its state lock, and take the flush locks of several files in
 //! inode order.
 
+mod buffered_attrs;
 mod deadline;
 mod dirty;
 mod flush;
@@ -23,6 +24,7 @@ mod open_file;
 mod opens;
 mod pack;
 mod read;
+mod read_ahead;
 mod read_cache;
 mod recover;
 mod state;
@@ -47,6 +49,7 @@ use deadline::{Deadline, TimedLock};
 use losses::LossLog;
 
 use crate::arena::{BufferOwner, BufferPool, exactly_once};
+use crate::eviction_wait;
 use crate::kernel_cache::Backing;
 pub(crate) use flusher::Flusher;
 use flusher::FlusherCommand;
@@ -347,6 +350,29 @@ impl<F: Fabric> FileTable<F> {
         self.get_or_insert(ino).read((&*self.fabric, Some(&self.read_cache)), off, out, self.deadline())
     }
 
+    /// Records a read of the given offset and length. If the file is being read sequentially, starts reading the
+    /// following data in the background.
+    pub(crate) fn read_ahead(&self, ino: Ino, read: (u64, u64))
+    where
+        F: 'static,
+    {
+        let ahead = &self.read_cache.ahead;
+        let Some(range) =
+            self.find(ino).and_then(|file| file.state().streams.observe(read, ahead.window_max()))
+        else {
+            return;
+        };
+        // After an error nothing is read ahead. The program gets the error when it reads that range.
+        let Ok(map) = self.fabric.extents(ino, range.start, range.end - range.start) else { return };
+        for extent in map.extents {
+            if let Source::Stripe(stripe, at) = extent.source
+                && !self.read_cache.contains((stripe, at), extent.len)
+            {
+                ahead.request(&self.fabric, stripe, at..at + extent.len);
+            }
+        }
+    }
+
     /// Whether too much data is buffered, so that a write must wait for a flush. This throttles programs that
     /// outpace the background flusher. `own` is the number of bytes buffered for the file being written.
     fn is_full(&self, own: usize) -> bool {
@@ -455,7 +481,7 @@ impl<F: Fabric> FileTable<F> {
                 // Flush errors can be ignored here, because they are recorded for the affected files.
                 drop(self.flush_all(None));
                 let grows = off.map_or(Ok(bytes), |off| self.unmapped(ino, off, bytes))?;
-                self.fabric.reserve(ino, bytes, grows)
+                eviction_wait::retry(&*self.fabric, ino, || self.fabric.reserve(ino, bytes, grows))
             }
             result => result,
         }
@@ -479,7 +505,15 @@ impl<F: Fabric> FileTable<F> {
     /// If the leader has deleted a file that is still open here, the file's buffered writes can never be
     /// committed. They are discarded and reported as lost.
     fn flush_batch<'a>(&self, files: impl Iterator<Item = &'a OpenFile>) -> Vec<(&'a OpenFile, Error)> {
-        let (released, mut failed) = flush::flush(&*self.fabric, files, self.deadline());
+        self.flush_through(files, &|ops| self.fabric.propose_all(ops))
+    }
+
+    fn flush_through<'a>(
+        &self,
+        files: impl Iterator<Item = &'a OpenFile>,
+        send: flush::SendCommits<'_>,
+    ) -> Vec<(&'a OpenFile, Error)> {
+        let (released, mut failed) = flush::flush(&*self.fabric, files, self.deadline(), send);
         self.dirty.fetch_sub(released, Ordering::Relaxed);
         for (file, e) in &mut failed {
             if flush::is_deleted(&*self.fabric, file, e) {
@@ -500,13 +534,34 @@ impl<F: Fabric> FileTable<F> {
         self.find(ino).map_or(Ok(()), |file| self.flush_file(&file))
     }
 
+    /// Commits a file's buffered writes, and makes the leader sync its log in the same round trip. Returns the
+    /// outcome of the sync, or `None` if there was nothing to commit and therefore no sync.
+    pub(crate) fn flush_and_sync(&self, ino: Ino) -> Result<Option<Result<()>>> {
+        let (file, synced) = (self.find(ino), std::cell::Cell::new(None));
+        let send = |ops| {
+            let (replies, outcome) = self.fabric.propose_all_and_sync(ops);
+            synced.set(Some(synced.take().unwrap_or(Ok(())).and(outcome)));
+            replies
+        };
+        let failed = self.flush_through(file.as_deref().into_iter(), &send);
+        failed.into_iter().next().map_or_else(|| Ok(synced.take()), |(_, e)| Err(e))
+    }
+
+    /// Flushes the file if it has buffered attribute changes, so that a later change cannot overtake them.
+    pub(crate) fn commit_attributes(&self, ino: Ino) -> Result<()> {
+        self.find(ino)
+            .filter(|file| file.state().attrs.is_some())
+            .map_or(Ok(()), |file| self.flush_file(&file))
+    }
+
     /// Discards a file's buffer, and reports the loss to the file's users and to the leader.
     pub(crate) fn discard(&self, ino: Ino, why: &Error) {
         // Lock the loss log before discarding the buffer. Otherwise a concurrent fsync could find neither
         // buffered data nor a recorded loss, and would succeed.
         let mut losses = lock(&self.losses);
+        let note = self.loss_note(ino);
         if let Some(bytes) = self.find(ino).and_then(|file| file.discard(why, self.deadline())) {
-            losses.add(ino, self.fabric.report_loss(ino, &why.to_string()));
+            losses.add(ino, self.fabric.report_loss(ino, &why.to_string()), note);
             drop(losses);
             self.release_buffered(ino, bytes);
         }
@@ -519,8 +574,8 @@ impl<F: Fabric> FileTable<F> {
 
     /// Reports that written data was lost because the mount could not buffer it.
     pub(crate) fn record_loss(&self, ino: Ino, reason: &str) {
-        let path = self.fabric.report_loss(ino, reason);
-        lock(&self.losses).add(ino, path);
+        let (note, path) = (self.loss_note(ino), self.fabric.report_loss(ino, reason));
+        lock(&self.losses).add(ino, path, note);
     }
 
     /// Returns the file's latest flush error, if the caller's descriptor has not reported it yet. `seen`
@@ -579,6 +634,10 @@ impl<F: Fabric> FileTable<F> {
 
     pub(crate) fn set_attr(&self, ino: Ino, set: SetAttr) -> Result<Attr> {
         let file = self.get_or_insert(ino);
+        if let Some(attr) = file.buffer_attributes(&*self.fabric, &set)? {
+            return Ok(attr);
+        }
+        self.commit_attributes(ino)?;
         let change = || file.set_attr(&*self.fabric, set.clone(), self.deadline());
         let (attr, released) = match change() {
             Err(e) if e.kind() == Kind::QuotaExceeded => {
@@ -594,6 +653,7 @@ impl<F: Fabric> FileTable<F> {
     }
 
     pub(crate) fn punch(&self, ino: Ino, off: u64, len: u64, size_min: Option<u64>) -> Result<()> {
+        self.commit_attributes(ino)?;
         let released = self.get_or_insert(ino).punch(&*self.fabric, off, len, size_min, self.deadline())?;
         self.release_buffered(ino, released);
         Ok(())

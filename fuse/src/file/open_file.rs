@@ -9,6 +9,7 @@ use kos_types::{
     lock,
 };
 
+use super::buffered_attrs::BufferedAttrs;
 use super::deadline::{Deadline, TimedLock, TimedLockGuard};
 use super::dirty::DirtyRanges;
 use super::opens::IoMode;
@@ -32,6 +33,7 @@ pub(crate) struct FlushData {
     pub(crate) dirty: Arc<DirtyRanges>,
     pub(crate) size: Option<u64>,
     pub(crate) mtime: Option<Time>,
+    pub(crate) attrs: Option<BufferedAttrs>,
     /// Whether some of the data was accepted although it exceeded a space or quota limit. If so, the commit
     /// must not enforce the quota.
     pub(crate) overcommitted: bool,
@@ -40,7 +42,7 @@ pub(crate) struct FlushData {
 /// The write buffer and usage state of a file that is open or dirty.
 #[derive(Debug)]
 pub(crate) struct OpenFile {
-    owner: BufferOwner,
+    pub(super) owner: BufferOwner,
     state: Mutex<FileState>,
     /// The file's flush lock. It is held during a flush, and during any other change to the file's committed
     /// data. Take it before locking the `state` field.
@@ -176,6 +178,9 @@ impl OpenFile {
         state.size = Some(state.size.unwrap_or(0).max(end));
         state.size_min = state.size_min.map(|least| least.max(end));
         state.mtime = Some(written);
+        if state.attrs.as_mut().is_some_and(|attrs| attrs.mtime.take().is_some()) {
+            self.save_note(&mut state);
+        }
         state.dirty_since.get_or_insert_with(Instant::now);
         Ok((off, state.dirty.bytes() - before))
     }
@@ -283,10 +288,11 @@ impl OpenFile {
                     Source::Inline(bytes) => part.copy_from_slice(bytes),
                     &Source::Stripe(id, at) => {
                         deadline.check("read: timed out waiting for the nodes")?;
-                        let ask = |part: &mut [u8]| fabric.read_stripe(id, at, part);
                         let read = match cache {
-                            Some(cache) => cache.read((id, at), part, ask),
-                            None => ask(part),
+                            Some(cache) => {
+                                cache.read((id, at), part, |part| cache.ahead.read(fabric, (id, at), part))
+                            }
+                            None => fabric.read_stripe(id, at, part),
                         };
                         match read {
                             Err(e) if e.kind() == Kind::NotFound => stripe_missing = true,
@@ -327,9 +333,15 @@ impl OpenFile {
             return None;
         }
         state.flushing = Arc::new(std::mem::take(&mut state.dirty));
-        state.dirty_since = None;
+        (state.dirty_since, state.is_new) = (None, false);
         let (size, mtime, promised) = (state.size, state.mtime, state.overcommit_error.is_some());
-        Some(FlushData { dirty: Arc::clone(&state.flushing), size, mtime, overcommitted: promised })
+        Some(FlushData {
+            dirty: Arc::clone(&state.flushing),
+            size,
+            mtime,
+            attrs: state.attrs,
+            overcommitted: promised,
+        })
     }
 
     /// Ends a flush, and returns the number of buffered bytes released. After an error the data stays
@@ -341,7 +353,8 @@ impl OpenFile {
         match result {
             Ok(attr) => {
                 state.flushes += 1;
-                (state.failing, state.missed_unlock) = (false, false);
+                (state.failing, state.missed_unlock, state.attrs) = (false, false, None);
+                self.save_note(&mut state);
                 if state.dirty.is_empty() {
                     (state.overcommit_error, state.error_unreported) = (None, false);
                     state.writers.clear();
@@ -379,6 +392,24 @@ impl OpenFile {
         let bytes = taken.dirty.bytes() + state.dirty.bytes();
         *state = FileState { opens: state.opens, deleted: true, ..FileState::default() };
         bytes
+    }
+
+    /// Tries to buffer an attribute change until the file's first commit. Returns the resulting attributes, or
+    /// `None` if the change must be sent to the leader now.
+    pub(crate) fn buffer_attributes<F: Fabric>(&self, fabric: &F, set: &SetAttr) -> Result<Option<Attr>> {
+        let is_eligible = |state: &FileState| {
+            state.is_new && !state.is_clean() && state.users.consistency == kos_types::Consistency::Strong
+        };
+        if !is_eligible(&self.state()) || !fabric.may_buffer_attributes(self.ino()) {
+            return Ok(None);
+        }
+        let (mut state, mut attr) = self.state_and_attr(fabric)?;
+        let attrs = state.attrs.unwrap_or_default().with(set, &attr, now()).filter(|_| is_eligible(&state));
+        Ok(attrs.map(|attrs| {
+            state.attrs.insert(attrs).apply(&mut attr);
+            self.save_note(&mut state);
+            attr
+        }))
     }
 
     /// Changes attributes. A new size also truncates the buffer. Returns the resulting attributes and the
@@ -484,9 +515,10 @@ impl OpenFile {
             return None;
         }
         let bytes = state.dirty.bytes();
-        state.dirty = DirtyRanges::default();
+        (state.dirty, state.attrs) = (DirtyRanges::default(), None);
         (state.size, state.size_min, state.mtime, state.dirty_since) = (None, None, None, None);
         (state.suspended, state.has_lost, state.missed_unlock) = (None, true, false);
+        self.save_note(&mut state);
         state.flushes += 1;
         state.errors += 1;
         state.error = Some(why.clone());

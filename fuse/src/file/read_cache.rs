@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use kos_types::{Result, StripeId, lock};
 
 use super::ReadData;
+use super::read_ahead::ReadAhead;
 
 /// The cache capacity of one mount.
 const BYTES_MAX: u64 = 256 << 20;
@@ -85,6 +86,7 @@ pub(super) struct ReadCache {
     /// read again while it is listed here.
     seen: Mutex<RangeLru<()>>,
     cached: Mutex<RangeLru<Arc<[u8]>>>,
+    pub(super) ahead: Arc<ReadAhead>,
 }
 
 impl Default for ReadCache {
@@ -94,8 +96,16 @@ impl Default for ReadCache {
 }
 
 impl ReadCache {
-    const fn new(bytes_max: u64) -> Self {
-        Self { seen: Mutex::new(RangeLru::new(bytes_max)), cached: Mutex::new(RangeLru::new(bytes_max)) }
+    fn new(bytes_max: u64) -> Self {
+        Self {
+            ahead: Arc::default(),
+            seen: Mutex::new(RangeLru::new(bytes_max)),
+            cached: Mutex::new(RangeLru::new(bytes_max)),
+        }
+    }
+
+    pub(super) fn contains(&self, position: StripeOffset, len: u64) -> bool {
+        lock(&self.cached).cover(position, len).is_some()
     }
 
     /// Returns `len` bytes without copying them, if a single entry contains them all.

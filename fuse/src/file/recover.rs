@@ -2,11 +2,65 @@
 
 use std::sync::atomic::Ordering;
 
+use kos_types::{Error, Ino, SessionId, lock};
 use kos_types::{Fabric, Kind};
 
 use super::FileTable;
+use super::OpenFile;
+use super::buffered_attrs::BufferedAttrs;
+use super::state::FileState;
+use crate::arena::Note;
+
+impl OpenFile {
+    /// Saves the parts of the file's state that a restarted process cannot derive from the write buffers.
+    pub(super) fn save_note(&self, state: &mut FileState) {
+        let ino = self.ino().0;
+        let lines = [
+            state.attrs.map(|attrs| format!("file {ino} attributes {}\n", attrs.to_words())),
+            state.suspended.map(|session| format!("file {ino} suspended {}\n", session.0)),
+            state.missed_unlock.then(|| format!("file {ino} missed unlock\n")),
+        ];
+        state.note = Note::new(&self.owner.buffers, &String::from_iter(lines.into_iter().flatten()));
+    }
+}
 
 impl<F: Fabric> FileTable<F> {
+    /// Restores a line that `save_note` wrote in the previous process. Returns `None` if the line is malformed.
+    pub(crate) fn inherit(&self, line: &str) -> Option<()> {
+        let (ino, fact) = line.split_once(' ')?;
+        // Without buffered writes the line is obsolete: the writes were committed or discarded just before the crash.
+        let Some(file) = self.find(Ino(ino.parse().ok()?)).filter(|file| !file.state().is_clean()) else {
+            return Some(());
+        };
+        let mut state = file.state();
+        match fact.split_once(' ')? {
+            ("attributes", words) => state.attrs = Some(BufferedAttrs::from_words(words)?),
+            ("suspended", session) => state.suspended = Some(SessionId(session.parse().ok()?)),
+            ("missed", "unlock") => state.missed_unlock = true,
+            _ => return None,
+        }
+        file.save_note(&mut state);
+        Some(())
+    }
+
+    /// Takes over a loss that the previous process had not reported yet. The file's next fsync fails, and so does
+    /// the close of a descriptor that is open now.
+    pub(crate) fn inherit_loss(&self, ino: Ino) {
+        if let Some(file) = self.find(ino) {
+            let mut state = file.state();
+            (state.errors, state.has_lost) = (state.errors + 1, true);
+            state.error = Some(Error::new(Kind::Io, "buffered writes of the file were discarded"));
+        }
+        let mut losses = lock(&self.losses);
+        if !losses.is_unsynced(ino) {
+            losses.add(ino, None, self.loss_note(ino));
+        }
+    }
+
+    pub(super) fn loss_note(&self, ino: Ino) -> Note {
+        Note::new(&self.buffers, &format!("lost {}\n", ino.0))
+    }
+
     /// Restores the writes that the mount's previous process had buffered, and returns their size in bytes.
     /// Must run before any new write. If the previous process committed a buffer but did not free it, the
     /// data is committed again.

@@ -5,9 +5,12 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use kos_types::{Attr, Consistency, Error, Seal, SessionId, Time};
 
+use super::buffered_attrs::BufferedAttrs;
 use super::dirty::DirtyRanges;
 use super::opens::DescriptorCounts;
+use super::read_ahead::Streams;
 use super::writers::Writers;
+use crate::arena::Note;
 use crate::kernel_cache::Backing;
 
 pub(crate) fn now() -> Time {
@@ -32,6 +35,10 @@ pub(crate) struct FileState {
     pub(crate) size_min: Option<u64>,
     /// The time of the last write, if it is not committed yet.
     pub(super) mtime: Option<Time>,
+    /// Attribute changes that will be committed together with the buffered data.
+    pub(super) attrs: Option<BufferedAttrs>,
+    /// True if this mount created the file, and has not yet tried to commit any data to it.
+    pub(crate) is_new: bool,
     /// When the file became dirty, or `None` if it is clean.
     pub(crate) dirty_since: Option<Instant>,
     /// Counts flushes and other changes to the committed file. A read restarts if the count changes while it
@@ -63,6 +70,9 @@ pub(crate) struct FileState {
     /// Whether the next open of the file must fail with `overcommit_error`. The program that wrote the data
     /// may have exited, so the error goes to the next program that opens the file.
     pub(super) error_unreported: bool,
+    pub(super) streams: Streams,
+    /// A copy of `attrs`, `suspended` and `missed_unlock` that survives a crash of this process.
+    pub(super) note: Note,
     pub(crate) opens: DescriptorCounts,
     pub(crate) users: FileUsers,
     /// True if the file is unlinked and no longer in use, so its data must not be flushed.
@@ -129,13 +139,14 @@ impl FileState {
             attr.mtime = attr.mtime.after_write(time, now());
             attr.ctime = attr.ctime.max(time);
         }
+        self.attrs.iter().for_each(|attrs| attrs.apply(&mut attr));
         attr
     }
 
     /// Marks the file as clean if nothing is left to flush.
     pub(super) fn clean_if_empty(&mut self) {
-        if self.dirty.is_empty() && self.size.is_none() && self.mtime.is_none() {
-            (self.dirty_since, self.suspended) = (None, None);
+        if self.dirty.is_empty() && self.size.is_none() && self.mtime.is_none() && self.attrs.is_none() {
+            (self.dirty_since, self.suspended, self.note) = (None, None, Note::default());
         }
     }
 }

@@ -31,6 +31,7 @@ impl<F: Fabric> FileTable<F> {
             let mut state = file.state();
             if !state.is_clean() {
                 state.suspended.get_or_insert(fenced);
+                file.save_note(&mut state);
             }
         }
     }
@@ -57,7 +58,9 @@ impl<F: Fabric> FileTable<F> {
     /// before committing them, it discards them.
     pub(crate) fn forbid_reclaim(&self, ino: Ino) {
         if let Some(file) = self.find(ino) {
-            file.state().missed_unlock = true;
+            let mut state = file.state();
+            state.missed_unlock = true;
+            file.save_note(&mut state);
         }
     }
 
@@ -67,6 +70,7 @@ impl<F: Fabric> FileTable<F> {
         if let Some(file) = self.find(ino) {
             let mut state = file.state();
             state.suspended = None;
+            file.save_note(&mut state);
             // Clear the error of any flush that failed during the outage, unless data was really lost.
             if !state.has_lost {
                 state.error = None;

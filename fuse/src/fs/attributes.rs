@@ -38,7 +38,7 @@ impl<F: Fabric> Fs<F> {
             return Ok(attr);
         }
         let attr = self.files.set_attr(ino, set);
-        self.leases.names.forget(ino);
+        self.leases.names.forget_attr(ino);
         attr
     }
 

@@ -6,17 +6,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use kos_types::lease::{Lane, LeaseSpec, Mode};
+use kos_types::limits::LIST_ENTRIES_MAX;
 use kos_types::{Attr, Error, Fabric, FileKind, Ino, JOBS, Kind, ROOT, Result};
 
 use super::Fs;
 use crate::jobs;
+use crate::leases::NameTarget;
 use crate::leases::{DirVersion, OwnedName, whole_file};
-
-/// The mount caches a directory's complete listing only if the directory has fewer entries than this. Such a
-/// short listing costs only as much as a few lookups.
-///
-/// The mount fetches the listing after repeated lookups of names that do not exist.
-const FULL_LISTING_MAX: usize = 256;
 
 /// The outcome of a lookup in a directory whose entries may be cached.
 pub(crate) enum LookupOutcome {
@@ -68,18 +64,30 @@ impl<F: Fabric> Fs<F> {
         };
         dirs.iter().for_each(|&dir| add(LeaseSpec::names(dir, Mode::Exclusive)));
         for (dir, name) in names {
-            match self.lookup((*dir, name)) {
-                Ok(attr) if attr.kind == FileKind::Dir => add(LeaseSpec::names(attr.ino, Mode::Exclusive)),
+            match self.name_target((*dir, name)) {
+                Ok(Some((ino, FileKind::Dir))) => add(LeaseSpec::names(ino, Mode::Exclusive)),
                 // Take a lease on the file, which makes other mounts flush their buffered writes to it. A
                 // file must be flushed before it is renamed over another file.
-                Ok(attr) if attr.kind == FileKind::File => add(whole_file(attr.ino, Mode::Shared)),
+                Ok(Some((ino, FileKind::File))) => add(whole_file(ino, Mode::Shared)),
                 Ok(_) => {}
                 // Ignore the error here. The namespace change will hit the same error and report it.
-                Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale | Kind::NotDir) => {}
+                Err(e) if matches!(e.kind(), Kind::Stale | Kind::NotDir) => {}
                 Err(e) => return Err(e),
             }
         }
         Ok(wants)
+    }
+
+    /// Returns the inode that a name refers to, from the cache if possible. The result stays true only while the
+    /// caller holds a lease on the directory.
+    pub(super) fn name_target(&self, (dir, name): (Ino, &[u8])) -> Result<NameTarget> {
+        self.leases.names.target(dir, name).map_or_else(
+            || match self.lookup((dir, name)) {
+                Err(e) if e.kind() == Kind::NotFound => Ok(None),
+                found => found.map(|attr| Some((attr.ino, attr.kind))),
+            },
+            Ok,
+        )
     }
 
     /// Starts caching a directory's entries. Returns `None` for the directories of jobs. Those cannot be
@@ -101,7 +109,13 @@ impl<F: Fabric> Fs<F> {
     /// that lease, the name cache is neither read nor filled.
     pub(crate) fn lookup_cached(&self, (dir, name): (Ino, &[u8]), is_leased: bool) -> Result<LookupOutcome> {
         let cache = &self.leases.names;
-        match cache.target(dir, name).filter(|_| is_leased) {
+        let mut cached = cache.target(dir, name).filter(|_| is_leased);
+        let version = if is_leased && cached.is_none() { self.begin_caching(dir)? } else { None };
+        if let Some(version) = version {
+            self.cache_listing(dir, version, false)?;
+            cached = cache.target(dir, name);
+        }
+        match cached {
             Some(None) => return Ok(LookupOutcome::Missing),
             Some(Some((ino, FileKind::Dir))) => match self.lease_for_caching(ino) {
                 Some(want) => return Ok(LookupOutcome::NeedsLease(want)),
@@ -113,17 +127,16 @@ impl<F: Fabric> Fs<F> {
         if !is_leased && cache.note_uncached_lookup(dir) {
             cache.resume_if_unchanged(&self.attr(dir)?);
         }
-        let version = if is_leased { self.begin_caching(dir)? } else { None };
         let found = match self.lookup((dir, name)) {
             Err(e) if e.kind() == Kind::NotFound => None,
             other => Some(other?),
         };
         let target = found.as_ref().map(|attr| (attr.ino, attr.kind));
         if let Some(version) = version.filter(|&version| cache.insert_name(version, name, target)) {
-            // Try to cache the directory's complete listing. This can fail, because a guest may be allowed to
+            // Try to cache more of the directory's listing. This can fail, because a guest may be allowed to
             // traverse a directory but not to list it. The error is ignored, and the mount then looks up each
             // name separately.
-            drop(self.cache_listing(dir, version));
+            drop(self.cache_listing(dir, version, true));
         }
         Ok(match found {
             None => LookupOutcome::Missing,
@@ -134,10 +147,15 @@ impl<F: Fabric> Fs<F> {
         })
     }
 
-    fn cache_listing(&self, dir: Ino, version: DirVersion) -> Result<()> {
-        let entries = self.fabric.list(dir, 0, FULL_LISTING_MAX)?;
-        let is_last = |cookie| self.fabric.list(dir, cookie, 1).map(|more| more.is_empty());
-        if entries.len() < FULL_LISTING_MAX && entries.last().map_or(Ok(true), |last| is_last(last.cookie))? {
+    /// Adds to the name cache those parts of a directory's listing that are available without a request. If
+    /// `may_fetch` is true, first fetches one more part from the leader.
+    fn cache_listing(&self, dir: Ino, version: DirVersion, mut may_fetch: bool) -> Result<()> {
+        while let Some(after) = self.leases.names.listed_to(version)
+            && (may_fetch || self.fabric.is_listing_cached(dir, after))
+        {
+            let entries = self.fabric.list(dir, after, LIST_ENTRIES_MAX)?;
+            // A short part is probably the last one. One more call confirms that.
+            may_fetch &= entries.len() < LIST_ENTRIES_MAX;
             self.leases.names.insert_listing(version, entries);
         }
         Ok(())

@@ -7,6 +7,7 @@ use kos_types::{Error, Fabric, Ino, Kind, Op, Result, SetAttr, Source, limits};
 use super::domain::{InodeDomain, virtual_inode_error};
 use super::handles::{Handle, StoredHandle};
 use super::{Allocate, Fs, SUID_SGID, is_privileged};
+use crate::arena::exactly_once;
 use crate::control::WriteControl;
 use crate::file::{IoMode, ReadData};
 
@@ -17,10 +18,7 @@ impl<F: Fabric> Fs<F> {
     pub(crate) fn read(&self, ino: Ino, handle: u64, off: u64, out: &mut [u8]) -> Result<ReadData> {
         self.locks.check(handle)?;
         if InodeDomain::of(ino).is_stored() {
-            let is_direct =
-                |opened: StoredHandle| opened.io_mode != IoMode::Cached && opened.flags & libc::O_DIRECT == 0;
-            let caches = self.fabric.shared() && self.handles.file(handle).is_some_and(is_direct);
-            return if caches {
+            return if self.uses_read_cache(handle) {
                 self.files.read_cached(ino, off, out)
             } else {
                 self.files.read(ino, off, out).map(ReadData::Filled)
@@ -34,6 +32,24 @@ impl<F: Fabric> Fs<F> {
         let len = out.len().min(contents.len() - from);
         out[..len].copy_from_slice(&contents[from..from + len]);
         Ok(ReadData::Filled(len))
+    }
+
+    /// Whether this process caches the handle's reads. It does so if the mount, and not the program, has chosen to
+    /// bypass the page cache.
+    fn uses_read_cache(&self, handle: u64) -> bool {
+        let is_direct =
+            |opened: StoredHandle| opened.io_mode != IoMode::Cached && opened.flags & libc::O_DIRECT == 0;
+        self.fabric.shared() && self.handles.file(handle).is_some_and(is_direct)
+    }
+
+    /// Starts read-ahead if a read, given as offset and length, continues a sequential scan.
+    pub(crate) fn read_ahead(&self, ino: Ino, handle: u64, read: (u64, u64))
+    where
+        F: 'static,
+    {
+        if self.is_client_mount && self.uses_read_cache(handle) {
+            self.files.read_ahead(ino, read);
+        }
     }
 
     /// Generates the current contents of a control file or a job's virtual file.
@@ -54,6 +70,9 @@ impl<F: Fabric> Fs<F> {
     pub(crate) fn write(&self, ino: Ino, off: Option<u64>, data: &[u8], kill_suidgid: bool) -> Result<u64> {
         match InodeDomain::of(ino) {
             InodeDomain::Stored | InodeDomain::Snapshot => {
+                if off.is_none() && self.is_client_mount {
+                    exactly_once::verify_append(|at| self.can_repeat_append(ino, at, data))?;
+                }
                 self.change_bytes(ino, kill_suidgid, || self.files.write(ino, off, data))
             }
             InodeDomain::Control | InodeDomain::SnapshotDir => {
@@ -72,6 +91,14 @@ impl<F: Fabric> Fs<F> {
             }
             InodeDomain::Job(id, file) => self.job_file_write(id, file, data).map(|()| off.unwrap_or(0)),
         }
+    }
+
+    /// Whether an append that a crash interrupted can be repeated at its old offset. That is not so if another mount
+    /// has meanwhile truncated the file or written other data there.
+    fn can_repeat_append(&self, ino: Ino, off: u64, data: &[u8]) -> Result<bool> {
+        let mut found = vec![0; data.len()];
+        let len = self.files.read(ino, off, &mut found)?;
+        Ok(off <= self.attr(ino)?.size && data.starts_with(&found[..len]))
     }
 
     /// Buffers dirty pages that the kernel writes back from a memory mapping.

@@ -83,6 +83,7 @@ impl<F: Fabric> Fs<F> {
         let orphans = self.kernel_inodes.all().into_iter().filter(|&ino| self.kernel_inodes.is_orphan(ino));
         let mut lines: Vec<String> = orphans.map(|ino| format!("unnamed {}\n", ino.0)).collect();
         lines.extend(self.files.queued_reaps()?.iter().map(|ino| format!("unnamed {}\n", ino.0)));
+        // The remaining lines repeat the notes, because release 0.1.0 cannot read notes after a rollback.
         let outputs = self.handles.files().into_iter().filter(|&(handle, _)| self.outputs.has(handle));
         lines.extend(outputs.map(|(handle, _)| format!("output {handle}\n")));
         lines.extend(self.confined.serialize().iter().map(|job| format!("confined {job}\n")));
@@ -90,21 +91,40 @@ impl<F: Fabric> Fs<F> {
         Some(lines.concat())
     }
 
-    /// Restores the state that the previous process serialized with `handover_state`.
+    /// Restores the notes of the previous process, and the text that it produced with `handover_state`.
     pub(crate) fn inherit(&self, leftovers: &str) -> Result<()> {
         let take = |line: &str| match line.split_once(' ')? {
             ("unnamed", ino) => ino.parse().ok().map(|ino| self.mark_orphan(Ino(ino))),
-            ("output", handle) => handle.parse().ok().map(|handle| self.outputs.add(handle)),
-            ("lost", ino) => ino.parse().ok().map(|ino| lock(&self.files.losses).add(Ino(ino), None)),
+            ("output", handle) => {
+                handle.parse().ok().map(|handle| self.outputs.add(&self.files.buffers, handle))
+            }
+            ("lost", ino) => ino.parse().ok().map(|ino| self.files.inherit_loss(Ino(ino))),
+            ("lost-lock", handle) => handle.parse().ok().map(|handle| {
+                self.handles
+                    .file(handle)
+                    .into_iter()
+                    .for_each(|opened| self.locks.mark_handle(handle, opened.ino));
+            }),
+            ("file", line) => self.files.inherit(line),
             ("confined", job) => self.confined.inherit(job),
             _ => None,
         };
-        let unknown = |line| {
+        let unknown = |line: &str| {
             Error::new(
                 Kind::Invalid,
                 format!("mount: cannot parse the state left by the previous process: {line:?}"),
             )
         };
-        leftovers.lines().try_for_each(|line| take(line).ok_or_else(|| unknown(line)))
+        // Keep the old notes until new ones are written, in case this process crashes too.
+        let notes = self.files.buffers.inherited_notes();
+        let noted: String = notes.iter().map(|note| String::from_utf8_lossy(&note.buf)).collect();
+        noted
+            .lines()
+            .chain(leftovers.lines())
+            .try_for_each(|line| take(line).ok_or_else(|| unknown(line)))?;
+        if self.is_client_mount {
+            self.confined.save_notes(&self.files.buffers);
+        }
+        Ok(())
     }
 }

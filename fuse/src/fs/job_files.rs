@@ -4,10 +4,11 @@
 use std::sync::Arc;
 
 use kos_types::{
-    Attr, Cred, Dirent, Error, Fabric, FileKind, Ino, Job, JobId, JobOp, JobTask, Kind, Op, Result, SetAttr,
-    limits,
+    Attr, Cred, Dirent, Error, Fabric, FileKind, Ino, JOBS_BY_NAME, Job, JobId, JobOp, JobTask, Kind, Op,
+    Result, SetAttr, displaced_link_name, limits,
 };
 
+use super::Caller;
 use super::attributes::is_truncation;
 use super::{Fs, InodeDomain, Name};
 use crate::jobs::{COOKIE_BASE, JobFile, is_output, not_permitted, status};
@@ -30,6 +31,20 @@ impl<F: Fabric> Fs<F> {
             return Ok(None);
         }
         Ok(self.fabric.job_of(parent)?.map(|id| (id, file)))
+    }
+
+    /// Looks up a name in `jobs/by-name`, preferring the caller's own job. Returns `None` for other directories.
+    /// The result may depend on the caller because the kernel never caches these names.
+    pub(crate) fn job_link(&self, (parent, name): Name<'_>, caller: Caller) -> Option<Result<Attr>> {
+        if parent != JOBS_BY_NAME || matches!(name, b"." | b"..") {
+            return None;
+        }
+        let (uid, newest) = (caller.uid(), self.fabric.lookup(parent, name));
+        if newest.as_ref().is_ok_and(|link| link.uid == uid) {
+            return Some(newest);
+        }
+        let own = displaced_link_name(uid, name).map(|hidden| self.fabric.lookup(parent, &hidden));
+        Some(own.filter(|own| !own.as_ref().is_err_and(|e| e.kind() == Kind::NotFound)).unwrap_or(newest))
     }
 
     pub(crate) fn job_file_attr(&self, id: JobId, file: JobFile) -> Result<Attr> {

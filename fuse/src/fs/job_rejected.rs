@@ -111,7 +111,8 @@ impl<F: Fabric> Fs<F> {
             let Some(last) = entries.last() else { return Ok(()) };
             after = last.cookie;
             for entry in entries {
-                if entry.attr.kind == FileKind::File && !is_temporary_name(&entry.name) {
+                let is_own = !self.is_client_mount || !self.writers_of(entry.attr.ino).is_empty();
+                if entry.attr.kind == FileKind::File && !is_temporary_name(&entry.name) && is_own {
                     let (uid, gid) = (entry.attr.uid, entry.attr.gid);
                     let owner = Submitter { uid, gid, ..Submitter::default() };
                     if resumes {

@@ -118,6 +118,14 @@ impl<F: Fabric> Fs<F> {
         self.submissions.await_closing(|_, _| true);
     }
 
+    /// Returns the ID of the job that was created from a job file which is still open.
+    pub(super) fn accepted_job(&self, ino: Ino) -> Result<JobId> {
+        match self.submissions.find(ino).as_ref().map(|submission| lock(submission)).as_deref() {
+            Some(PendingSubmission { verdict: SubmitVerdict::Accepted(id), .. }) => Ok(*id),
+            _ => Err(Error::new(Kind::NoAttr, "the file has not been accepted as a job")),
+        }
+    }
+
     pub(crate) fn job_written(&self, ino: Ino) {
         self.submissions.written(ino);
     }
@@ -328,7 +336,7 @@ impl<F: Fabric> Fs<F> {
     /// Unlinks a name on the mount's own initiative, without a request from the kernel.
     pub(super) fn unlink_internal(&self, (parent, name): Name<'_>) -> Result<()> {
         let removed = self.fabric.propose(Op::Unlink { parent, name: name.to_vec() });
-        self.leases.names.changed((parent, name), None);
+        self.leases.names.changed((parent, name), None, None);
         let attr = removed?.into_unlinked()?;
         self.unlinked(&attr);
         self.free_if_unused(&attr);

@@ -29,6 +29,7 @@ mod recall;
 mod reclaim;
 mod recover;
 mod relaxed;
+mod removed_dirs;
 mod seal;
 mod sync;
 mod xattrs;
@@ -93,7 +94,7 @@ pub(crate) struct Fs<F> {
     /// Shared memory with the state that survives a restart of this process.
     pub(crate) arena: Arc<Arena>,
     /// Tracks running requests, so that they are not executed twice if the kernel resends them after a crash.
-    requests: Arc<exactly_once::RequestTracker>,
+    pub(crate) requests: Arc<exactly_once::RequestTracker>,
     pub(crate) files: Arc<FileTable<F>>,
     pub(crate) control: ControlTree,
     /// Job files that are being written in `jobs/`.
@@ -101,6 +102,7 @@ pub(crate) struct Fs<F> {
     pub(crate) outputs: OutputHandles,
     pub(crate) job_waiters: Arc<JobWaiters>,
     handles: Handles,
+    recent_dirs: removed_dirs::RecentDirs,
     pub(crate) kernel_inodes: KernelInodes,
     pub(crate) leases: LeaseState,
     pub(crate) locks: Arc<MountLocks>,
@@ -158,23 +160,21 @@ impl<F: Fabric> Fs<F> {
         timeout: Duration,
     ) -> Self {
         let control = ControlTree::new(control, now(), |ino| ino == ROOT || fabric.attr(ino).is_ok());
+        let buffers = BufferPool::new(Arc::clone(&arena));
         let signals = Arc::<InterruptTracker>::default();
         Self {
-            files: Arc::new(FileTable::new(
-                Arc::clone(&fabric),
-                timeout,
-                BufferPool::new(Arc::clone(&arena)),
-            )),
+            files: Arc::new(FileTable::new(Arc::clone(&fabric), timeout, Arc::clone(&buffers))),
             fabric,
             control,
             submissions: PendingSubmissions::default(),
             outputs: OutputHandles::default(),
             job_waiters: Arc::new(JobWaiters::new(Arc::clone(&signals))),
             handles: Handles::new(&arena),
+            recent_dirs: removed_dirs::RecentDirs::default(),
             requests: Arc::new(exactly_once::RequestTracker::new(&arena)),
             kernel_inodes: KernelInodes::new(&arena),
             leases: LeaseState::default(),
-            locks: Arc::new(MountLocks::new(Arc::clone(&signals), &arena)),
+            locks: Arc::new(MountLocks::new(Arc::clone(&signals), &arena, buffers)),
             interrupts: signals,
             confined: ConfinedJobs::default(),
             pause: Arc::default(),
@@ -192,16 +192,6 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Tracks a request, so that it is not executed twice if the kernel resends it after a crash. Client
-    /// mounts skip the tracking, because their RPC layer deduplicates requests.
-    pub(crate) fn exactly_once(&self, unique: u64) -> exactly_once::TrackedRequest {
-        if self.is_client_mount {
-            exactly_once::TrackedRequest::default()
-        } else {
-            self.requests.begin(unique)
-        }
-    }
-
     /// Returns how long the kernel may cache these attributes. This is the default, which applies if the
     /// mount has no read lease on the inode.
     pub(crate) fn ttl(&self, attr: &Attr) -> Duration {
@@ -209,6 +199,10 @@ impl<F: Fabric> Fs<F> {
         // change, and the kernel needs them to resolve every path.
         if attr.kind != FileKind::File && InodeDomain::of(attr.ino) == InodeDomain::Control {
             return TTL;
+        }
+        // The leader evicts entries of cache directories without notifying a mount that uses no leases.
+        if attr.is_in_cache_tree() {
+            return Duration::ZERO;
         }
         if self.has_volatile_attrs(attr) || self.fabric.shared() { Duration::ZERO } else { TTL }
     }

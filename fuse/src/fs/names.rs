@@ -1,12 +1,14 @@
 //! Namespace operations: lookup, create, link, unlink and rename. In `snap/`, mkdir and rmdir create and
 //! delete snapshots.
 
+use kos_types::fabric::DirOpContext;
 use kos_types::fabric::DirOpReply;
 use kos_types::{Access, Attr, Error, Fabric, FileKind, Ino, Kind, Op, ROOT, RenameMode, Reply, Result};
 
 use super::domain::InodeDomain;
 use super::{Caller, Fs, Name};
 use crate::arena::exactly_once;
+use crate::eviction_wait;
 
 impl<F: Fabric> Fs<F> {
     pub(crate) fn lookup(&self, (parent, name): Name<'_>) -> Result<Attr> {
@@ -80,12 +82,24 @@ impl<F: Fabric> Fs<F> {
         Ok((attr, is_open))
     }
 
-    /// Sends an operation that changes one directory entry to the leader. Then updates the mount's cache of
+    /// Sends an operation that adds or removes one directory entry to the leader. Then updates the mount's cache of
     /// that directory.
     fn change_name(&self, name: Name<'_>, op: Op, opens: Option<Access>) -> Result<DirOpReply> {
-        let mut changed = self.fabric.propose_in(op, exactly_once::request_id(), name.0, opens);
-        self.leases.names.changed(name, changed.as_mut().ok().and_then(|changed| changed.dir.take()));
-        changed
+        let context = DirOpContext { opens, removed: self.cached_inode(name), ..DirOpContext::new(name.0) };
+        let mut changed = self.fabric.propose_in(op, exactly_once::request_id(), context);
+        let target = match changed.as_ref().map(|changed| &changed.reply) {
+            Ok(Reply::Attr(added)) => Some(Some((added.ino, added.kind))),
+            Ok(Reply::Unlinked(_)) => Some(None),
+            _ => None,
+        };
+        // A reply without the directory's attributes may come from an earlier session. The name may have changed since.
+        let dir = changed.as_mut().ok().and_then(|changed| changed.dir.take());
+        self.leases.names.changed(name, target.filter(|_| dir.is_some()), dir);
+        changed.map_err(|e| self.error_in_dir(name.0, e, Kind::NotFound))
+    }
+
+    fn cached_inode(&self, (dir, name): Name<'_>) -> Option<Ino> {
+        self.leases.names.target(dir, name)?.map(|(ino, _)| ino)
     }
 
     /// Creates an unnamed file for `O_TMPFILE`.
@@ -103,7 +117,8 @@ impl<F: Fabric> Fs<F> {
         InodeDomain::of(parent).check_stored()?;
         let mode = Self::check_job_tmpfile(parent, mode)?;
         let create = Op::CreateUnnamed { parent, mode, umask, cred: caller.cred };
-        let attr = self.files.propose(create)?.into_attr()?;
+        let attr = eviction_wait::retry(&*self.fabric, parent, || self.files.propose(create.clone()))?
+            .into_attr()?;
         self.kernel_inodes.mark_created(attr.ino);
         Ok(attr)
     }
@@ -161,12 +176,12 @@ impl<F: Fabric> Fs<F> {
         // renaming a new version over it, and a crash could otherwise leave an empty file instead of either
         // version.
         if mode != RenameMode::NoReplace
-            && self.fabric.lookup(to.0, to.1).is_ok()
+            && self.name_target(to)?.is_some()
             // A missing source is not an error here, because the kernel may have resent a completed rename
             // after a crash.
-            && let Ok(source) = self.fabric.lookup(from.0, from.1)
+            && let Some((source, _)) = self.name_target(from)?
         {
-            self.files.flush(source.ino)?;
+            self.files.flush(source)?;
         }
         let op = Op::Rename {
             parent: from.0,
@@ -175,13 +190,28 @@ impl<F: Fabric> Fs<F> {
             new_name: to.1.to_vec(),
             mode,
         };
-        let renamed = self.files.propose(op).and_then(Reply::into_renamed);
-        // Remove the old and new names from the name cache. Remove the moved inode and any replaced inode
-        // too, because they may be cached directories.
+        let context = DirOpContext {
+            moved: self.cached_inode(from),
+            removed: self.cached_inode(to),
+            ..DirOpContext::new(to.0)
+        };
+        let changed = self
+            .files
+            .retry_after_reap(|| self.fabric.propose_in(op.clone(), exactly_once::request_id(), context));
+        let dir = changed.as_ref().ok().and_then(|changed| changed.dir.clone());
+        let renamed = changed.and_then(|changed| changed.reply.into_renamed());
+        // Update both names in the name cache. Remove the moved inode and any replaced inode from it, because they may be
+        // cached directories.
         let cache = &self.leases.names;
         match &renamed {
-            Ok((moved, replaced)) if mode != RenameMode::Exchange => {
-                [from, to].into_iter().for_each(|name| cache.changed(name, None));
+            Ok((moved, replaced))
+                if mode != RenameMode::Exchange && (dir.is_some() || !self.is_client_mount) =>
+            {
+                // The old name remains if both names were hard links to the same file, or if a whiteout takes its place.
+                let is_gone =
+                    mode != RenameMode::Whiteout && (moved.kind == FileKind::Dir || moved.nlink == 1);
+                cache.changed(from, is_gone.then_some(None), None);
+                cache.changed(to, Some(Some((moved.ino, moved.kind))), dir);
                 replaced.iter().chain([moved]).for_each(|attr| cache.forget(attr.ino));
             }
             _ => cache.forget_all(),

@@ -10,6 +10,9 @@ use super::handles::{Handle, StoredHandle};
 use crate::file::{IoMode, OpenAccess};
 use crate::kernel_cache::{CacheMode, RegisterBacking};
 
+/// The flag that the kernel adds to the open flags when it opens a file for execve(2).
+const FMODE_EXEC: i32 = 0x20;
+
 impl<F: Fabric> Fs<F> {
     pub(crate) fn open(
         &self,
@@ -25,8 +28,11 @@ impl<F: Fabric> Fs<F> {
             InodeDomain::Stored | InodeDomain::Snapshot => {
                 self.job_before_open(ino)?;
                 self.kernel_inodes.mark_in_use(ino);
-                let opened = self.open_stored((ino, None), (flags, consistency), register);
-                return opened.map(|(opened, _)| opened);
+                let (opened, attr) = self.open_stored((ino, None), (flags, consistency), register)?;
+                if attr.is_evictable() {
+                    self.fabric.record_cache_opens(&[(ino, 1)]);
+                }
+                return Ok(opened);
             }
             InodeDomain::Control | InodeDomain::SnapshotDir => {
                 let file = self.control.file(ino)?;
@@ -67,16 +73,21 @@ impl<F: Fabric> Fs<F> {
             libc::O_WRONLY if !appends && self.direct_writes.load(Ordering::Relaxed) => OpenAccess::Stream,
             _ => OpenAccess::Write,
         };
+        let is_new = opened.is_some();
         let attr = opened.map_or_else(|| self.open_in_fabric(ino, access != OpenAccess::Read), Ok)?;
         if access != OpenAccess::Read && !appends && attr.mode & APPEND_ONLY != 0 {
             self.fabric.close(ino, kos_types::Access::Write);
             return Err(Error::new(Kind::NotPermitted, "open: the file is append-only"));
         }
+        self.register_program(ino, flags).inspect_err(|_| self.fabric.close(ino, kos_types::Access::Read))?;
         let seal = if shared && attr.sealed { self.fabric.seal(ino) } else { None };
         let cacheable = !shared || consistency != Consistency::Strong || seal.is_some();
         let lend = || self.borrow_backing(&attr, register);
         let sealed = seal.map(|seal| (seal, attr.clone()));
         let (file, io_mode, backing) = self.files.open((ino, sealed), (access, cacheable, consistency), lend);
+        if is_new {
+            file.state().is_new = true;
+        }
         let writes = access != OpenAccess::Read;
         self.leases.opened(ino, flags);
         let backing_id = backing.as_ref().map_or(0, |backing| backing.id);
@@ -91,6 +102,16 @@ impl<F: Fabric> Fs<F> {
         Ok(((handle, backing.map_or(ordinary, CacheMode::Passthrough)), attr))
     }
 
+    /// If a file is being opened for execve(2), asks the leader to keep other mounts from writing to it.
+    pub(super) fn register_program(&self, ino: Ino, flags: i32) -> Result<()> {
+        match (flags & FMODE_EXEC != 0).then(|| self.fabric.open(ino, kos_types::Access::Execute)) {
+            // The leader rejects this access mode if it runs release 0.1.0, or if this mount is a read-only guest. The
+            // program then runs unprotected.
+            Some(Err(e)) if e.kind() != Kind::Invalid => Err(e),
+            _ => Ok(()),
+        }
+    }
+
     pub(crate) fn release(&self, handle: u64) {
         self.outputs.remove(handle);
         if let Some(Handle::File(StoredHandle { ino, io_mode, writes, flags, .. })) =
@@ -98,6 +119,9 @@ impl<F: Fabric> Fs<F> {
         {
             self.leases.released(ino, flags);
             self.job_released(ino, handle);
+            if flags & FMODE_EXEC != 0 {
+                self.fabric.close(ino, kos_types::Access::Execute);
+            }
             if writes {
                 self.writer_closed(ino, io_mode);
             } else {

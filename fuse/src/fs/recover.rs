@@ -33,6 +33,12 @@ impl<F: Fabric> Fs<F> {
         if !self.is_client_mount {
             self.confined.recover(&*self.fabric)?;
         }
+        let is_job_file = |(_, opened): &(u64, StoredHandle)| {
+            opened.writes && self.fabric.parent(opened.ino) == Ok(kos_types::JOBS)
+        };
+        if self.is_client_mount && files.iter().any(is_job_file) {
+            self.recover_submissions(true)?;
+        }
         self.fabric.unnamed()?.into_iter().for_each(|ino| self.mark_orphan(ino));
         kos_types::log!(
             "kos-fuse: taken over from the previous process: {bytes} bytes \
@@ -46,6 +52,7 @@ impl<F: Fabric> Fs<F> {
     fn reopen(&self, opened: StoredHandle, backings: &mut HashMap<u32, Backing>) -> Result<()> {
         let StoredHandle { ino, io_mode, writes, flags, backing_id: id, .. } = opened;
         self.fabric.open(ino, if writes { Access::Write } else { Access::Read })?;
+        self.register_program(ino, flags)?;
         let consistency = self.consistency_of(ino)?;
         let file = self.files.get_or_insert(ino);
         {
@@ -89,7 +96,9 @@ impl<F: Fabric> Fs<F> {
             }
         }
         // Data that cannot be flushed stays buffered, and the error is recorded for its file.
-        if let Err(e) = self.files.flush_all(None) {
+        if let Err(e) = self.files.flush_all(None)
+            && e.kind() != kos_types::Kind::Fenced
+        {
             kos_types::log!(
                 "kos-fuse: cannot flush writes from before the restart, so other \
                  mounts may not see them yet: {e}"

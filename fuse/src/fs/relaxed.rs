@@ -27,11 +27,6 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Returns the consistency mode that a new file in `dir` inherits.
-    pub(crate) fn consistency_in(&self, dir: Ino) -> Result<Consistency> {
-        self.fabric.sharing_in(dir).map(|sharing| sharing.consistency)
-    }
-
     /// Returns the consistency mode that an open file had at its first open on this mount.
     fn consistency(&self, ino: Ino) -> Consistency {
         self.files.find(ino).map_or(Consistency::Strong, |file| file.state().users.consistency)

@@ -27,8 +27,9 @@ impl<F: Fabric> Fs<F> {
     pub(crate) fn open_in_fabric(&self, ino: Ino, writes: bool) -> Result<Attr> {
         if writes {
             self.await_seal(ino)?;
+            return self.fabric.open_writer(ino);
         }
-        self.fabric.open(ino, if writes { Access::Write } else { Access::Read })
+        self.fabric.open(ino, Access::Read)
     }
 
     /// Sets up FUSE passthrough for a sealed file at its first open. This gets a descriptor for the node's

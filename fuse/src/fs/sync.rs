@@ -48,22 +48,26 @@ impl<F: Fabric> Fs<F> {
         if !InodeDomain::of(ino).is_stored() {
             return Ok(());
         }
-        let flushed = self.files.flush(ino);
+        // Sync the disks only for the durability class `disk`. Data in the classes `memory` and `scratch` only has
+        // to survive a process crash.
+        let needs_sync = self.fabric.policy(ino).map(|policy| policy.class == Class::Disk);
+        // The embedded mount saves no round trip by syncing within the flush, and would hold the flush lock for longer.
+        let flushed = if self.is_client_mount && needs_sync == Ok(true) {
+            self.files.flush_and_sync(ino)
+        } else {
+            self.files.flush(ino).map(|()| None)
+        };
         if flushed.as_ref().is_err_and(|e| e.kind() == Kind::Fenced) {
             // Return before marking any error as reported, because the caller will retry the fsync.
-            return flushed;
+            return flushed.map(drop);
         }
         // Collect the file's unreported losses and flush errors, and mark them as reported. They include any
         // error of the flush above.
         let lost = lock(&self.files.losses).check_file(ino);
         let reported = self.take_flush_error(handle).and(lost);
-        flushed.and(reported).and_then(|()| self.locks.check(handle))?;
-        // Sync the disks only for the durability class `disk`. Data in the classes `memory` and `scratch`
-        // only has to survive a process crash.
-        match self.fabric.policy(ino)?.class {
-            Class::Disk => self.fabric.sync(),
-            Class::Memory | Class::Scratch => Ok(()),
-        }
+        let synced = flushed?;
+        reported.and_then(|()| self.locks.check(handle))?;
+        if needs_sync? { synced.unwrap_or_else(|| self.fabric.sync()) } else { Ok(()) }
     }
 
     /// Syncs the file after a write through a descriptor with O_DSYNC. This is done only if the descriptor

@@ -1,7 +1,7 @@
 //! Extended attributes. The `user.kos.*` attributes control how a file, or the files below a directory, are
 //! stored.
 
-use kos_types::xattr::{COMPRESS, CONSISTENCY, DURABILITY, EC, LOSSES, PIN, SEAL, TIER, TYPE};
+use kos_types::xattr::{CACHE, COMPRESS, CONSISTENCY, DURABILITY, EC, LOSSES, PIN, SEAL, TIER, TYPE};
 use kos_types::{Error, Fabric, Ino, Kind, Op, Result, XattrMode};
 
 use super::domain::InodeDomain;
@@ -24,6 +24,15 @@ fn may_pin(name: &[u8], user: u32) -> Result<()> {
 }
 
 impl<F: Fabric> Fs<F> {
+    /// Restricts the calling job to changing the listed inodes. The caller is given as (user ID, process ID).
+    pub(crate) fn confine(&self, caller: (u32, u32), inodes: &[u8]) -> Result<()> {
+        self.confined.add(&*self.fabric, caller, inodes, !self.is_client_mount)?;
+        if self.is_client_mount {
+            self.confined.save_notes(&self.files.buffers);
+        }
+        Ok(())
+    }
+
     pub(crate) fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
         if ino == crate::control::MOUNT_ROOT && name == LOSSES {
             return Ok(kos_types::lock(&self.files.losses).report().to_string().into_bytes());
@@ -38,6 +47,9 @@ impl<F: Fabric> Fs<F> {
             PIN => Ok(self.fabric.policy(ino)?.pin.to_string().into_bytes()),
             EC => Ok(self.fabric.policy(ino)?.geometry.to_string().into_bytes()),
             SEAL => self.seal_xattr(ino),
+            _ if name == kos_types::JOB_ID_XATTR.as_bytes() => {
+                Ok(self.accepted_job(ino)?.0.to_string().into_bytes())
+            }
             TIER if self.fabric.sharing(ino)?.on_gpu => Ok(b"gpu".to_vec()),
             TIER => Ok(b"none".to_vec()),
             CONSISTENCY => Ok(self.fabric.sharing(ino)?.consistency.to_string().into_bytes()),
@@ -72,15 +84,17 @@ impl<F: Fabric> Fs<F> {
             // attributes. Report success, so that the tool does not fail.
             return Ok(());
         }
+        self.files.commit_attributes(ino)?;
         if name == SEAL {
             return self.set_seal(ino, value, mode);
         }
         if value != b"none" {
             may_pin(name, uid)?;
         }
+        self.check_cache_owner(ino, name, uid)?;
         let op = Op::SetXattr { ino, name: name.to_vec(), value: value.to_vec(), mode };
         let set = self.fabric.propose_once(op, exactly_once::request_id());
-        self.leases.names.forget(ino);
+        self.leases.names.forget_attr(ino);
         if let Err(e) = set.as_ref()
             && e.kind() == Kind::Invalid
         {
@@ -93,6 +107,18 @@ impl<F: Fabric> Fs<F> {
         set.map(drop)
     }
 
+    /// Checks that only a directory's owner or root changes `user.kos.cache`. The kernel would allow anyone
+    /// who may write to the directory.
+    fn check_cache_owner(&self, ino: Ino, name: &[u8], uid: u32) -> Result<()> {
+        if name == CACHE && !is_privileged(uid) && self.fabric.attr(ino)?.uid != uid {
+            return Err(Error::new(
+                Kind::NotPermitted,
+                "only the directory's owner can change user.kos.cache",
+            ));
+        }
+        Ok(())
+    }
+
     /// Removes an extended attribute. `uid` is the caller's user ID.
     pub(crate) fn remove_xattr(&self, ino: Ino, name: &[u8], uid: u32) -> Result<()> {
         InodeDomain::of(ino).check_stored()?;
@@ -102,9 +128,10 @@ impl<F: Fabric> Fs<F> {
         // Check the permission to pin files in memory. Even removing an attribute can pin a file, because the
         // file then inherits its directory's setting.
         may_pin(name, uid)?;
+        self.check_cache_owner(ino, name, uid)?;
         let remove = Op::RemoveXattr { ino, name: name.to_vec() };
         let removed = self.fabric.propose_once(remove, exactly_once::request_id());
-        self.leases.names.forget(ino);
+        self.leases.names.forget_attr(ino);
         removed.map(drop)
     }
 }

@@ -10,11 +10,13 @@
 use std::collections::HashMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError, RwLock};
 
 use kos_types::{Error, Fabric, Ino, JOBS, Kind, Op, Result, XattrMode, lock};
 
+use crate::arena::{BufferPool, Note};
 use crate::control;
 
 /// The extended attribute that a job sets to restrict itself. The job's first process sets it on the mount's
@@ -38,6 +40,8 @@ pub(crate) struct ConfinedJobs {
     jobs: RwLock<HashMap<u64, ConfinedJob>>,
     /// Serializes additions to `jobs`.
     adding: Mutex<()>,
+    /// A copy of `jobs` that survives a crash of a client mount's process.
+    notes: Mutex<Vec<Note>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -161,6 +165,13 @@ impl ConfinedJobs {
         }
         self.set(jobs);
         Ok(())
+    }
+
+    /// Saves the records in shared memory, so that the jobs stay confined if this process crashes.
+    pub(crate) fn save_notes(&self, buffers: &Arc<BufferPool>) {
+        let mut notes = lock(&self.notes);
+        *notes =
+            self.serialize().iter().map(|job| Note::new(buffers, &format!("confined {job}\n"))).collect();
     }
 
     /// Serializes the restrictions for the next mount process, as one line of text per job. [`Self::inherit`]

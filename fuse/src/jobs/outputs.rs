@@ -4,12 +4,15 @@
 //! reopens such a file, and would truncate and overwrite it. When a process reopens its own output file, the
 //! mount therefore skips the truncation and turns the writes into appends.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::fs;
+use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use kos_types::{Ino, lock};
+
+use crate::arena::{BufferPool, Note};
 
 /// Whether the file `ino` is the standard output or standard error of process `pid`.
 pub(crate) fn is_output(ino: Ino, pid: u32) -> bool {
@@ -22,15 +25,15 @@ pub(crate) fn is_output(ino: Ino, pid: u32) -> bool {
 /// even without `O_APPEND`.
 #[derive(Debug, Default)]
 pub(crate) struct OutputHandles {
-    handles: Mutex<HashSet<u64>>,
+    handles: Mutex<HashMap<u64, Note>>,
     /// The number of entries in `handles`. While it is zero, writes need not lock that set.
     count: AtomicUsize,
 }
 
 impl OutputHandles {
-    pub(crate) fn add(&self, handle: u64) {
+    pub(crate) fn add(&self, buffers: &Arc<BufferPool>, handle: u64) {
         let mut handles = lock(&self.handles);
-        handles.insert(handle);
+        handles.insert(handle, Note::new(buffers, &format!("output {handle}\n")));
         self.count.store(handles.len(), Ordering::SeqCst);
     }
 
@@ -43,6 +46,6 @@ impl OutputHandles {
     }
 
     pub(crate) fn has(&self, handle: u64) -> bool {
-        self.count.load(Ordering::SeqCst) > 0 && lock(&self.handles).contains(&handle)
+        self.count.load(Ordering::SeqCst) > 0 && lock(&self.handles).contains_key(&handle)
     }
 }

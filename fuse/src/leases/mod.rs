@@ -32,7 +32,7 @@ use kos_types::{Ino, lock};
 use self::gate::SoleMountGate;
 pub(crate) use self::gate::SoleMountGuard;
 use self::just_created::JustCreated;
-pub(crate) use self::name_cache::{DirVersion, NameCache, OwnedName};
+pub(crate) use self::name_cache::{DirVersion, NameCache, NameTarget, OwnedName};
 use self::pages::AfterNotify;
 pub(crate) use self::pages::{KernelNotification, OffsetLen, PageInvalidator, to_range, to_span};
 pub(crate) use self::sweeps::{DentrySweeper, SWEEPER};

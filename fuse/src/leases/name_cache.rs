@@ -11,12 +11,15 @@ use kos_types::limits::NAME_BYTES_MAX;
 use kos_types::{Attr, Dirent, FileKind, Ino, Time, lock};
 
 /// The maximum number of cached names and directories, counted together. That many entries use a few
-/// megabytes. The cache is cleared when the limit is reached.
+/// megabytes. When the limit is reached, directories are evicted until a quarter of the room is free.
 const NAMES_MAX: usize = 65_536;
-/// The number of failed lookups in a directory after which the mount fetches the complete listing. The
-/// listing then answers all further lookups. This helps programs that create files or search for modules,
-/// because they look up many names that do not exist.
+/// After every this many lookups that the cache could not answer, the mount fetches the next part of the
+/// directory's listing. A complete listing also answers lookups of names that do not exist.
 const MISSES_BEFORE_LISTING: u32 = 4;
+/// The maximum number of parts of a listing that lookups fetch. Listing all of a huge directory would cost more
+/// than it saves.
+const LISTINGS_MAX: u32 = 8;
+
 /// A directory's lease counts as useful if it served at least this many cache hits before it was recalled.
 /// With fewer hits, the recall costs more than the cache saved.
 const USEFUL_HITS: u32 = 16;
@@ -54,6 +57,8 @@ struct CachedDir {
     names: HashMap<Vec<u8>, Option<NameTarget>>,
     /// Whether `names` is a complete listing, so that any other name is known to be missing.
     is_complete: bool,
+    /// The readdir cookie up to which the directory has been listed.
+    listed_to: u64,
     misses: u32,
     hits: u32,
 }
@@ -89,6 +94,21 @@ impl NameCacheState {
         self.dirs.remove(&dir).inspect(|gone| self.names -= gone.names.len())
     }
 
+    fn make_room(&mut self) {
+        if self.names + self.dirs.len() < NAMES_MAX {
+            return;
+        }
+        // Evict the directories that were added or changed longest ago.
+        let mut oldest_last: Vec<_> =
+            self.dirs.iter().map(|(&ino, dir)| (std::cmp::Reverse(dir.version), ino)).collect();
+        oldest_last.sort_unstable();
+        while self.names + self.dirs.len() > NAMES_MAX / 4 * 3
+            && let Some((_, dir)) = oldest_last.pop()
+        {
+            self.forget(dir);
+        }
+    }
+
     /// Updates a directory's cached state, but only if that state still has the given version.
     fn change<R>(
         &mut self,
@@ -112,9 +132,7 @@ impl NameCache {
     /// lease.
     pub(crate) fn begin(&self, dir: Ino) -> DirVersion {
         let state = &mut *self.state();
-        if state.names + state.dirs.len() >= NAMES_MAX {
-            (state.dirs, state.names) = (HashMap::new(), 0);
-        }
+        state.make_room();
         state.versions += 1;
         let new = || CachedDir { version: state.versions, ..CachedDir::default() };
         DirVersion(dir, state.dirs.entry(dir).or_insert_with(new).version)
@@ -140,41 +158,63 @@ impl NameCache {
         self.state().dirs.contains_key(&dir)
     }
 
-    /// Caches the result of a lookup. Returns true if the caller should now fetch the whole directory.
+    /// Caches the result of a lookup. Returns true if the caller should now fetch the next part of the listing.
     pub(crate) fn insert_name(&self, dir: DirVersion, name: &[u8], target: NameTarget) -> bool {
         let keep = |dir: &mut CachedDir| {
             dir.names.insert(name.to_vec(), Some(target));
-            dir.misses = dir.misses.saturating_add(u32::from(target.is_none()));
-            target.is_none() && dir.misses == MISSES_BEFORE_LISTING && !dir.is_complete
+            dir.misses = dir.misses.saturating_add(1);
+            dir.misses.is_multiple_of(MISSES_BEFORE_LISTING)
+                && dir.misses <= LISTINGS_MAX * MISSES_BEFORE_LISTING
         };
         self.state().change(dir, keep) == Some(true)
     }
 
-    /// Caches a directory's complete listing.
+    /// Returns the readdir cookie at which to continue listing a directory. Returns `None` if the listing is
+    /// complete, or if the cache cannot take more of it.
+    pub(crate) fn listed_to(&self, dir: DirVersion) -> Option<u64> {
+        let has_room = |dir: &CachedDir| dir.names.len() < NAMES_MAX / 2;
+        self.state().change(dir, |dir| (!dir.is_complete && has_room(dir)).then_some(dir.listed_to))?
+    }
+
+    /// Caches the entries that follow the cookie from [`Self::listed_to`]. An empty list completes the listing.
     pub(crate) fn insert_listing(&self, dir: DirVersion, entries: Vec<Dirent>) {
         let target = |entry: Dirent| (entry.name, Some(Some((entry.attr.ino, entry.attr.kind))));
-        let names = entries.into_iter().map(target).collect();
-        self.state().change(dir, |dir| (dir.names, dir.is_complete) = (names, true));
+        let mut state = self.state();
+        state.change(dir, |dir| {
+            dir.is_complete |= entries.is_empty();
+            dir.listed_to = entries.last().map_or(0, |last| last.cookie).max(dir.listed_to);
+            dir.names.extend(entries.into_iter().map(target));
+        });
+        state.make_room();
     }
 
     pub(crate) fn insert_attr(&self, dir: DirVersion, attr: Attr) {
         self.state().change(dir, |dir| dir.attr = Some(attr));
     }
 
-    /// Invalidates a name that this mount may have changed. `attr` holds the directory's new attributes, if
-    /// known.
-    pub(crate) fn changed(&self, (dir, name): (Ino, &[u8]), attr: Option<Attr>) {
+    /// Updates a name that this mount may have changed. `target` is the name's new state, and `attr` holds the
+    /// directory's new attributes. Each is `None` if it is unknown.
+    pub(crate) fn changed(&self, (dir, name): (Ino, &[u8]), target: Option<NameTarget>, attr: Option<Attr>) {
         let state = &mut *self.state();
+        state.make_room();
         let Some(version) = state.dirs.get(&dir).map(|dir| dir.version) else { return };
-        if state.names >= NAMES_MAX {
-            return drop(state.forget(dir));
-        }
         state.versions += 1;
         let next = state.versions;
         state.change(DirVersion(dir, version), |dir| {
             (dir.version, dir.attr) = (next, attr);
-            if dir.is_complete { dir.names.insert(name.to_vec(), None) } else { dir.names.remove(name) }
+            if dir.is_complete && target == Some(None) {
+                dir.names.remove(name)
+            } else {
+                dir.names.insert(name.to_vec(), target)
+            }
         });
+    }
+
+    /// Drops a directory's cached attributes, but keeps its entries.
+    pub(crate) fn forget_attr(&self, dir: Ino) {
+        let state = &mut *self.state();
+        state.versions += 1;
+        state.dirs.entry(dir).and_modify(|dir| (dir.version, dir.attr) = (state.versions, None));
     }
 
     /// Removes a directory's entries and attributes from the cache.
@@ -249,11 +289,15 @@ mod tests {
             [b"a", b"b", b"c", b"d", b"e"].map(|name| cache.insert_name(cache.begin(DIR), name, None));
         assert_eq!(lists, [false, false, false, true, false]);
         let overtaken = cache.begin(DIR);
-        cache.changed((DIR, b"a"), None);
+        cache.changed((DIR, b"a"), None, None);
         cache.insert_listing(overtaken, listed());
         assert_eq!([b"a", b"b", b"z"].map(|name| cache.target(DIR, name)), [None, Some(None), None]);
         cache.insert_listing(cache.begin(DIR), listed());
-        cache.changed((DIR, b"new"), None);
+        assert_eq!((cache.listed_to(cache.begin(DIR)), cache.target(DIR, b"z")), (Some(3), None));
+        cache.insert_listing(cache.begin(DIR), Vec::new());
+        cache.changed((DIR, b"own"), Some(FILE), None);
+        assert_eq!((cache.listed_to(cache.begin(DIR)), cache.target(DIR, b"own")), (None, Some(FILE)));
+        cache.changed((DIR, b"new"), None, None);
         let names: [&[u8]; 4] = [b"there", b"z", b"new", &[b'z'; NAME_BYTES_MAX + 1]];
         assert_eq!(names.map(|name| cache.target(DIR, name)), [Some(FILE), Some(None), None, None]);
         let overtaken = cache.begin(DIR);

@@ -29,6 +29,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{major, minor};
 
 use crate::arena::Arena;
+use crate::arena::ArenaJournal;
 use crate::backend::{
     FuseBackend, FuserBackend, NativeBackend, READ_BYTES_MAX, WRITE_BYTES_MAX, raise_max_pages,
 };
@@ -146,6 +147,7 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     let (link, inherited) =
         supervised.map_or_else(|| (None, Inherited::default()), |(link, inherited)| (Some(link), inherited));
     let arena = open_arena(inherited.memory)?;
+    fabric.set_crash_journal(Box::new(ArenaJournal(Arc::clone(&arena))));
     let resumes = !inherited.devices.is_empty();
     let mut fs = Fs::with_timeout(fabric, control, arena, REQUEST_TIMEOUT + options.leader_wait);
     fs.is_resumable.store(options.remote || link.is_some_and(|link| !link.is_watchdog()), Ordering::Relaxed);
@@ -195,10 +197,9 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     let hand_over = hand_over(&fs, &backend);
     let backend_ended = serve(backend, ended)?;
     let connection = match fs.arena.server() {
-        // This process already served the mount before an exec, so reuse the saved connection number. Looking
-        // the number up by path could go wrong, because the mount may have been moved or covered by another
-        // mount.
-        Some((process, connection)) if process == std::process::id() && options.remote => connection,
+        // Reuse the connection number that the previous process saved. Looking it up by path could go wrong, because
+        // the mount may have been moved or covered by another mount.
+        Some((_, connection)) if options.remote => connection,
         _ => find_connection(&options.dir, was_gone)?,
     };
     fs.arena.set_server(std::process::id(), connection);

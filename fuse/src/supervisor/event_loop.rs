@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::UnixStream;
@@ -50,9 +51,18 @@ pub fn supervise(program: &Path, args: &[OsString], upgrade: &Path) -> ExitCode 
         command.arg0(NAME).arg("--supervised").args(&args);
         command
     };
-    run(program, Box::new(command), upgrade).map_or_else(
+    exit_code(run(program, Box::new(command), Some(upgrade)))
+}
+
+/// Runs a client mount's process, and restarts it after crashes. The callback builds the command for a given binary.
+pub fn supervise_client(command: impl Fn(&Path) -> Command + 'static) -> ExitCode {
+    exit_code(run(Path::new("/proc/self/exe"), Box::new(command), None))
+}
+
+fn exit_code(outcome: io::Result<u8>) -> ExitCode {
+    outcome.map_or_else(
         |e| {
-            kos_types::log!("fabricd: supervisor: {e}");
+            kos_types::log!("supervisor: {e}");
             ExitCode::FAILURE
         },
         ExitCode::from,
@@ -62,19 +72,19 @@ pub fn supervise(program: &Path, args: &[OsString], upgrade: &Path) -> ExitCode 
 /// Builds the command that starts a daemon from the given binary.
 pub(super) type CommandFactory = Box<dyn Fn(&Path) -> Command>;
 
-pub(super) fn run(program: &Path, command: CommandFactory, upgrade: &Path) -> io::Result<u8> {
+pub(super) fn run(program: &Path, command: CommandFactory, upgrade: Option<&Path>) -> io::Result<u8> {
     // Lock the supervisor into RAM. Reading from swap might need the daemon. If the daemon crashed, a
     // swapped-out supervisor could then never restart it.
     if let Err(e) = mlockall(MlockAllFlags::CURRENT) {
-        kos_types::log!("fabricd: supervisor: cannot lock its memory, which may be swapped out: {e}");
+        kos_types::log!("supervisor: cannot lock its memory, which may be swapped out: {e}");
     }
-    let _namespace = mount::namespace().inspect_err(|e| {
-        kos_types::log!("fabricd: supervisor: {e}; the supervisor may hang if it is killed")
-    });
+    let _namespace = mount::namespace()
+        .inspect_err(|e| kos_types::log!("supervisor: {e}; the supervisor may hang if it is killed"));
     let mut signals = SignalPipe::of_process()?;
     let mut supervisor = MountSupervisor {
         command,
-        upgrade: upgrade.to_path_buf(),
+        upgrade: upgrade.map(Path::to_path_buf),
+        upgraded_binary: None,
         program: program.to_path_buf(),
         previous: program.to_path_buf(),
         inherited: Inherited::default(),
@@ -82,6 +92,7 @@ pub(super) fn run(program: &Path, command: CommandFactory, upgrade: &Path) -> io
         daemon: None,
         pid: 0,
     };
+    let name = if upgrade.is_some() { NAME } else { "mount.kosfs" };
     let mut plan = RestartPolicy::new(Instant::now());
     let mut events: VecDeque<SupervisorEvent> = supervisor.start(BinaryChoice::Same).into_iter().collect();
     loop {
@@ -89,7 +100,7 @@ pub(super) fn run(program: &Path, command: CommandFactory, upgrade: &Path) -> io
             let holds_mount = !supervisor.inherited.devices.is_empty();
             for action in plan.decide(Instant::now(), holds_mount, event) {
                 match action {
-                    SupervisorAction::Log(line) => kos_types::log!("fabricd (pid {}) {line}", supervisor.pid),
+                    SupervisorAction::Log(line) => kos_types::log!("{name} (pid {}) {line}", supervisor.pid),
                     SupervisorAction::Start(program) => events.extend(supervisor.start(program)),
                     SupervisorAction::SignalDaemon(what) => supervisor.signal(what),
                     SupervisorAction::Exit(code) => return Ok(code),
@@ -124,7 +135,10 @@ struct SupervisedDaemon {
 
 struct MountSupervisor {
     command: CommandFactory,
-    upgrade: PathBuf,
+    /// The file that names the daemon's next binary. `None` for a client mount, which upgrades itself with exec.
+    upgrade: Option<PathBuf>,
+    /// Keeps a client mount's new binary open, because `program` refers to it by descriptor number.
+    upgraded_binary: Option<OwnedFd>,
     program: PathBuf,
     previous: PathBuf,
     inherited: Inherited,
@@ -153,7 +167,7 @@ impl MountSupervisor {
                 None
             }
             Err(e) => {
-                kos_types::log!("fabricd: supervisor: cannot start {}: {e}", self.program.display());
+                kos_types::log!("supervisor: cannot start {}: {e}", self.program.display());
                 Some(SupervisorEvent::Exited(DaemonExit::SpawnFailed))
             }
         }
@@ -162,12 +176,13 @@ impl MountSupervisor {
     /// Returns the binary to start for an upgrade. Its path is read from the upgrade file, and that file is
     /// then deleted. If there is no upgrade file, returns the current binary.
     fn upgrade_binary(&self) -> PathBuf {
-        let read = fs::read(&self.upgrade).and_then(|name| fs::remove_file(&self.upgrade).map(|()| name));
+        let Some(upgrade) = &self.upgrade else { return self.program.clone() };
+        let read = fs::read(upgrade).and_then(|name| fs::remove_file(upgrade).map(|()| name));
         match read {
             Ok(name) => Path::new(OsStr::from_bytes(name.trim_ascii_end())).to_path_buf(),
             Err(e) => {
                 if e.kind() != io::ErrorKind::NotFound {
-                    kos_types::log!("fabricd: supervisor: {}: {e}", self.upgrade.display());
+                    kos_types::log!("supervisor: {}: {e}", upgrade.display());
                 }
                 self.program.clone()
             }
@@ -252,7 +267,7 @@ impl MountSupervisor {
         match clones {
             Ok((arena, device)) => Some(Watchdog::new(arena, Arc::new(device))),
             Err(e) => {
-                kos_types::log!("fabricd: supervisor: cannot start the mount's watchdog: {e}");
+                kos_types::log!("supervisor: cannot start the mount's watchdog: {e}");
                 None
             }
         }
@@ -267,11 +282,17 @@ impl MountSupervisor {
                     self.watchdog = self.create_watchdog();
                 }
             }
+            (Some(LinkMessageKind::Program), Some(binary)) => {
+                if self.upgrade.is_none() {
+                    self.program =
+                        format!("/proc/self/fd/{}", self.upgraded_binary.insert(binary).as_raw_fd()).into();
+                }
+            }
             (Some(LinkMessageKind::Ready), _) => return Some(SupervisorEvent::Ready),
             // Ignore unknown messages, which a newer daemon may send. A daemon must work even if its
             // supervisor ignores them.
             _ => kos_types::log!(
-                "fabricd (pid {}) sent an unknown message to the supervisor, which ignores it",
+                "process {} sent an unknown message to the supervisor, which ignores it",
                 self.pid
             ),
         }

@@ -6,6 +6,7 @@ use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use kos_types::fabric::SavedSession;
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create, open};
 use rustix::io::fcntl_dupfd_cloexec;
@@ -15,6 +16,7 @@ use rustix::stdio::{dup2_stdin, stdin};
 
 use super::wire::{self, LinkMessageKind};
 use super::{DEVICES_MAX, Inherited};
+use crate::arena::{Arena, ArenaJournal};
 
 /// How long to wait for the inherited descriptors. The supervisor sends them before it starts this process.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,6 +44,15 @@ pub fn holds_mount() -> bool {
 }
 
 impl Inherited {
+    /// Returns the session that the previous process had with the leader, if that process was a network client.
+    ///
+    /// # Errors
+    /// Fails if the shared memory cannot be mapped.
+    pub fn saved_session(&self) -> io::Result<Option<SavedSession>> {
+        let Some(memory) = &self.memory else { return Ok(None) };
+        Ok(ArenaJournal(Arena::adopt(memory.try_clone()?)?).session())
+    }
+
     /// Sends the mount's shared memory and FUSE descriptors to a process that is about to start.
     pub(super) fn send(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
         self.memory
@@ -159,6 +170,14 @@ impl SupervisorLink {
             return Err(io::ErrorKind::QuotaExceeded.into());
         }
         self.send(LinkMessageKind::Device, Some(device))
+    }
+
+    /// Tells the supervisor to use this process's binary for future restarts. Call this after an upgrade by exec.
+    ///
+    /// # Errors
+    /// `BrokenPipe` if the supervisor has exited.
+    pub fn store_program(&self) -> io::Result<()> {
+        self.send(LinkMessageKind::Program, Some(File::open("/proc/self/exe")?.as_fd()))
     }
 
     /// Reports that the daemon has finished starting. From now on a crash leads to an immediate restart.

@@ -4,6 +4,8 @@
 //! arena). After a crash or an upgrade it passes both to the next daemon, so programs see only a delay. The
 //! supervisor never reads FUSE requests. The daemon is its child process.
 //!
+//! A client mount has a supervisor too. In this module, "daemon" then means the `mount.kosfs` process.
+//!
 //! The submodules are:
 //! - `link` and `wire` let the two processes talk over a socket on the daemon's standard input.
 //! - `restart_policy` decides when to restart, roll back or give up.
@@ -20,7 +22,7 @@ mod wire;
 
 use std::os::fd::OwnedFd;
 
-pub use event_loop::supervise;
+pub use event_loop::{supervise, supervise_client};
 pub use link::{SupervisorLink, holds_mount};
 pub use restart_policy::HANDED_OVER;
 pub use watchdog::{run_watchdog, spawn_watchdog};

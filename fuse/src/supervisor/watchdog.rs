@@ -60,7 +60,7 @@ fn is_stuck(process: u32) -> bool {
 /// Both arguments are `stat` lines from /proc. The first describes the process's main thread, and the second
 /// describes the thread to check.
 ///
-/// - In `mount.kosfs`, every blocked thread counts. No other process will take over the mount.
+/// - In `mount.kosfs`, every blocked thread counts. That process never waits for a data disk.
 /// - In a daemon, a blocked thread counts only if it invalidates directory entries. Other threads may just be
 ///   waiting for a disk. Aborting would then destroy a connection that the next daemon needs.
 fn holds_connection(main: &str, thread: &str) -> bool {

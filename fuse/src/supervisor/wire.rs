@@ -40,13 +40,15 @@ pub(super) enum LinkMessageKind {
     /// The attached descriptor is a file with additional state of the mount. A process writes the file before
     /// an exec, and the new binary reads it.
     HandoverState = 7,
+    /// The attached descriptor is the binary to which a client mount has upgraded itself.
+    Program = 8,
 }
 
 impl LinkMessageKind {
     fn from_byte(byte: u8) -> Option<Self> {
         let all = [Self::Memory, Self::Device, Self::End, Self::Ready];
         all.into_iter()
-            .chain([Self::Supervisor, Self::Watchdog, Self::HandoverState])
+            .chain([Self::Supervisor, Self::Watchdog, Self::HandoverState, Self::Program])
             .find(|kind| *kind as u8 == byte)
     }
 }

@@ -10,6 +10,7 @@ use kos_types::{Error, Fabric, FileLock, Ino, Kind, LockOutcome, Result, lock};
 
 use super::{Deliver, InterruptTracker, Requester, WaitList, WaitSource};
 use crate::arena::{Arena, LockRecords};
+use crate::arena::{BufferPool, Note};
 
 /// A pending lock request.
 pub(crate) struct PendingLock {
@@ -39,14 +40,16 @@ pub(crate) struct MountLocks {
     records: LockRecords,
     owners: Mutex<HashSet<HandleLockOwner>>,
     /// The file handles whose locks were lost, with their inodes.
-    lost: Mutex<HashMap<u64, Ino>>,
+    lost: Mutex<HashMap<u64, (Ino, Note)>>,
+    buffers: Arc<BufferPool>,
     has_lost: AtomicBool,
     waiting: WaitList<PendingLock, LockOutcome>,
 }
 
 impl MountLocks {
-    pub(crate) fn new(signals: Arc<InterruptTracker>, arena: &Arc<Arena>) -> Self {
+    pub(crate) fn new(signals: Arc<InterruptTracker>, arena: &Arc<Arena>, buffers: Arc<BufferPool>) -> Self {
         Self {
+            buffers,
             interrupts: signals,
             records: LockRecords::new(arena),
             owners: Mutex::default(),
@@ -72,19 +75,29 @@ impl MountLocks {
         // Mark these file handles as having lost a lock. Do not remove them from `owners`, the list of lock
         // holders. A handle may have other locks that were restored, and the list is needed to release those
         // when the handle is closed.
-        self.has_lost.fetch_or(!lost.is_empty(), Ordering::Relaxed);
-        lock(&self.lost).extend(lost);
+        lost.into_iter().for_each(|(handle, ino)| self.mark_handle(handle, ino));
     }
 
     /// Records that the mount has lost these file locks. Later operations on the file handles that held them
     /// will fail, because other mounts may now change the data that the locks protected.
     pub(crate) fn mark_lost(&self, lost: &[(Ino, FileLock)]) {
         let lost: HashSet<_> = lost.iter().map(|(ino, lock)| (*ino, lock.owner, lock.flock)).collect();
-        lost.iter().for_each(|&holder| self.records.remove_lost(holder));
-        let mut broken = lock(&self.lost);
         let gone = |own: &HandleLockOwner| lost.contains(&(own.0, own.1, own.3));
-        broken.extend(lock(&self.owners).extract_if(gone).map(|own| (own.2, own.0)));
+        let mut broken = lock(&self.lost);
+        broken.extend(lock(&self.owners).extract_if(gone).map(|own| self.lost_entry(own.2, own.0)));
         self.has_lost.store(!broken.is_empty(), Ordering::Relaxed);
+        drop(broken);
+        lost.iter().for_each(|&holder| self.records.remove_lost(holder));
+    }
+
+    fn lost_entry(&self, handle: u64, ino: Ino) -> (u64, (Ino, Note)) {
+        (handle, (ino, Note::new(&self.buffers, &format!("lost-lock {handle}\n"))))
+    }
+
+    /// Records that a file handle has lost a lock, so that later operations on the handle fail.
+    pub(crate) fn mark_handle(&self, handle: u64, ino: Ino) {
+        lock(&self.lost).extend([self.lost_entry(handle, ino)]);
+        self.has_lost.store(true, Ordering::Relaxed);
     }
 
     /// Fails if a lock that was taken through `handle` has been lost.
@@ -104,7 +117,7 @@ impl MountLocks {
         if !self.has_lost.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let files: HashSet<Ino> = lock(&self.lost).values().copied().collect();
+        let files: HashSet<Ino> = lock(&self.lost).values().map(|(ino, _)| *ino).collect();
         if !files.is_empty() && super::lock_holders::has_open(thread, |ino| files.contains(&ino)) {
             return Err(Error::new(Kind::Io, "the process has a file open whose lock was lost"));
         }

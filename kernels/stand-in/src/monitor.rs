@@ -3,6 +3,8 @@
 use std::ffi::{CStr, c_char, c_int, c_uint, c_ulonglong, c_void};
 use std::fs;
 use std::path::PathBuf;
+use std::thread;
+use std::time::Duration;
 
 use crate::driver::{NAME, free_bytes};
 use crate::{put, setting};
@@ -48,6 +50,9 @@ fn write_string(text: &str, to: *mut c_char, bytes: c_uint) -> c_int {
 
 #[unsafe(no_mangle)]
 extern "C" fn nvmlInit_v2() -> c_int {
+    while setting::<PathBuf>("hangs").is_some_and(|file| file.exists()) {
+        thread::sleep(Duration::from_millis(50));
+    }
     match setting::<String>("creates").map(fs::File::create) {
         Some(Err(_)) => DRIVER_NOT_LOADED,
         _ => SUCCESS,

@@ -259,3 +259,19 @@ fn unprivileged_user_receives_read_only_files() {
         transfer.sh("cd mnt/mem/own; stat -c '%n %a %u' closed closed/* closed/*/*; cat closed/*/*", 0);
     assert_eq!(output, "closed 555 65534\nclosed/out 555 65534\nclosed/out/file 444 65534\none\ntwo\n");
 }
+
+#[test]
+fn send_after_restore_has_only_the_restored_files() {
+    let transfer = SnapshotTransfer::start();
+    transfer.sh(
+        "mkdir mnt/mem/project; cd mnt/mem/project; head -c 2M /dev/urandom > large; echo good > small",
+        0,
+    );
+    transfer.send("one", "");
+    transfer.sh("kos snap receive $COPY < stream; echo bad > mnt/mem/project/small", 0);
+    transfer.sh("kos restore mnt/mem/project --from one", 0);
+    let len = transfer.send("two", "--since one");
+    assert!(len < 20_000, "{len} bytes");
+    transfer.sh("kos snap receive $COPY < stream", 0);
+    transfer.assert_received("two");
+}

@@ -5,7 +5,7 @@ use crate::gpus::run_with_fake_gpu;
 
 const HELPERS: &str = r#"
 mkdir /dev/shm /mnt/faults
-export STAND_IN='faults=/mnt/faults free=8000'
+export STAND_IN='faults=/mnt/faults hangs=/mnt/faults/hang free=8000'
 await() { timeout 120 bash -c "until $1; do sleep 0.05; done" >&2 || { tail kos/jobs/*/why; echo "timed out: $1"; exit 1; }; }
 restart() { "$KOS" down --state state >&2; "$KOS" up --state state "$@" >&2; }
 device() { for name; do mkdir -p "$(dirname /dev/$name)"; mknod -m 666 /dev/$name c 1 3; done; }
@@ -42,6 +42,9 @@ openable "$files" --ranks=1 --gpus=1 --on=rdma=yes
 xargs <kos/nodes/*/network
 output 'ulimit -Hl'
 output '[ $(ulimit -l) -gt 16 ] && echo raised' --network=yes --mem=256M
+echo 'devices = ["/dev/gdrdrv"]' >kosfs.toml
+KOS_CONFIG=$PWD/kosfs.toml restart
+openable "$files" --network=yes
 restart --rdma off
 openable "$files" --network=yes '--on=!rdma=yes'
 "#);
@@ -49,7 +52,16 @@ openable "$files" --network=yes '--on=!rdma=yes'
     let port = "port mlx5_0/1 state active rate 400 Gb/sec (4X NDR) kind InfiniBand";
     assert_eq!(
         lines,
-        [with_network, with_network, "opens rdma_cm uverbs0 gdrdrv extra", port, "16", "raised", "opens"]
+        [
+            with_network,
+            with_network,
+            "opens rdma_cm uverbs0 gdrdrv extra",
+            port,
+            "16",
+            "raised",
+            "opens rdma_cm uverbs0 gdrdrv",
+            "opens"
+        ]
     );
 }
 
@@ -99,6 +111,37 @@ await "grep -q 'takes jobs again' kos/sys/events && ! grep GPU kos/sys/health"
 }
 
 #[test]
+fn hung_driver_takes_all_gpus_out_until_it_answers() {
+    let lines = run(r#"
+device nvidia1
+restart
+job=$(start 'echo attempt $KOS_ATTEMPT; [ $KOS_ATTEMPT = 1 ] || exit 0; '"$HOLD; exit 1" --gpus=1)
+await "grep -q attempt $job/stdout"
+touch /mnt/faults/hang /mnt/go
+await "grep -q 'GPU 1 of' kos/sys/health"
+grep ^out kos/nodes/*/gpus
+rm /mnt/faults/hang
+# Draining triggers the next check.
+echo drain-gpu 0 >kos/nodes/*/ctl
+finish $job
+"#);
+    let out = "out its driver does not answer";
+    assert_eq!(lines, [out, out, "attempt 1", "attempt 2"]);
+}
+
+#[test]
+#[ignore = "waits a minute for the driver"]
+fn soak_driver_that_hangs_at_startup_does_not_block_other_jobs() {
+    let lines = run(r#"
+touch /mnt/faults/hang
+restart --tier-gpu 0
+output 'echo ran'
+grep ^model kos/nodes/*/gpus || echo no GPU
+"#);
+    assert_eq!(lines, ["ran", "no GPU"]);
+}
+
+#[test]
 fn fractions_share_a_gpu_until_it_is_drained() {
     let lines = run(r#"
 device nvidia1
@@ -139,12 +182,30 @@ files='kfd dri/* nvidia0'
 openable "$files"
 for sandbox in full light; do openable "$files" --gpus=1 --on=gpu=MI210,gpu=amd,gpu=gfx90a --sandbox=$sandbox; done
 output 'echo /dev/dri/* $CUDA_VISIBLE_DEVICES' --gpus=1
+cat >job.yaml <<JOB
+apiVersion: batch/v1
+kind: Job
+spec:
+  template:
+    spec:
+      containers:
+      - command: [sh, -c, "cd /dev/dri; echo *"]
+        resources: {limits: {amd.com/gpu: 2}}
+JOB
+finish kos/jobs/$("$KOS" submit job.yaml)
 restart --gpu-vendor intel
 openable "$files" --gpus=1 --on=gpu=intel
 "#);
     assert_eq!(
         lines,
-        ["opens", "opens kfd renderD128", "opens kfd renderD128", "/dev/dri/renderD128", "opens renderD130"]
+        [
+            "opens",
+            "opens kfd renderD128",
+            "opens kfd renderD128",
+            "/dev/dri/renderD128",
+            "renderD128 renderD129",
+            "opens renderD130"
+        ]
     );
 }
 
@@ -177,6 +238,11 @@ printf 'kernel = "count"\ngrid = 4\nblock = 1\nparts = 2\ndevice = "gpu"\nargs =
 finish kos/jobs/$("$KOS" submit count.toml)
 floats kos/mem/x 4
 grep ^model kos/nodes/*/gpus
+"$KOS-serve" --mount "$PWD/kos" --web 127.0.0.1:0 >console 2>&1 &
+await 'grep -q http://.*/ console'
+curl -sS --noproxy '*' "$(grep -om1 'http://[0-9.:]*' console)/api/devices" | grep -o 'OpenCL CPU' || cat console
+kill $!
+wait
 "#);
-    assert_eq!(lines, [" 1 2 3 4", "model OpenCL CPU"]);
+    assert_eq!(lines, [" 1 2 3 4", "model OpenCL CPU", "OpenCL CPU"]);
 }

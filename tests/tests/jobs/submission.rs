@@ -299,6 +299,7 @@ fn job_runs_as_submitter_and_inherits_nothing() {
         format!("KOS_JOB_ID={id}"),
         format!("KOS_MOUNT={}", daemon.mount().display()),
         format!("KOS_RESULT={}", own.join("result").display()),
+        "KOS_SRUN=native".to_owned(),
         "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".to_owned(),
         format!("PWD={}", own.join("work").display()),
         "USER=4321".to_owned(),
@@ -325,5 +326,23 @@ fn job_runs_as_submitter_and_inherits_nothing() {
     assert!(!sh_as(4322, "echo kill > by-name/who/ctl", &jobs.dir).status.success());
     assert!(!sh_as(4322, "rm -rf by-name/who/", &jobs.dir).status.success());
     assert!(sh("ls", &own).status.success());
+    daemon.stop();
+}
+
+/// `kos submit` removes a job file whose writer seems dead. That writer may only have been cut off.
+#[test]
+fn writer_keeps_its_job_when_another_mount_takes_the_name() {
+    let mut daemon = Daemon::start();
+    let jobs = JobsDir::of(&daemon);
+    let second = SecondMount::mount(&daemon);
+    let file = File::create(second.dir().join("jobs/shared")).expect("create");
+    file.try_clone().expect("dup").write_all(b"#!/bin/sh\necho first\n").expect("write");
+    assert!(sh("rm shared; echo 'command = \"true\"' > shared", &jobs.dir).status.success());
+    let mut id = [0_u8; 1];
+    rustix::fs::fgetxattr(&file, kos_types::JOB_ID_XATTR, &mut id).expect("the job's ID");
+    drop(file);
+    assert_eq!((&id, jobs.status("shared", "id")), (b"1", "2".into()));
+    assert_eq!((jobs.wait("../1"), jobs.read("../1", "stdout")), ("0\n".into(), "first\n".into()));
+    second.umount(false);
     daemon.stop();
 }

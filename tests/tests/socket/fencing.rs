@@ -47,7 +47,7 @@ fn killed_mounts_leases_are_released() {
     let second = SecondMount::mount(&daemon);
     let process = mount_pid(&daemon);
     let file = old_and_dirty(&daemon, &second);
-    kill_process(process, Signal::KILL).expect("kill");
+    destroy_mount(process);
     assert_eq!(fs::read(daemon.mem().join("file")).expect("read"), b"old");
     fs::write(daemon.mem().join("file"), b"newer").expect("write");
     drop(file);

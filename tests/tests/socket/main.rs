@@ -10,7 +10,9 @@
 //! The modules cover file data, names, mappings, locks, caches and sealed (immutable) files, as well as
 //! failures of the daemon, a mount or the network.
 
+mod cache_dirs;
 mod coherence;
+mod crashes;
 mod fencing;
 mod idmap;
 mod kernel_cache;
@@ -21,12 +23,14 @@ mod mapped;
 mod mount_cache;
 mod names;
 mod network;
+mod one_kernel;
 mod passthrough;
 mod random;
 mod ranges;
 mod recall;
 mod refusals;
 mod relaxed;
+mod round_trips;
 mod seal;
 mod signals;
 mod tmpfile;

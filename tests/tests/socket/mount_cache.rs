@@ -22,7 +22,7 @@ const WARM: usize = 6;
 const CONSISTENCY: &str = "user.kos.consistency";
 
 /// Starts a daemon and a second mount, which connects over TCP if `remote` is true.
-fn mounted(remote: bool) -> (Daemon, SecondMount) {
+pub(crate) fn mounted(remote: bool) -> (Daemon, SecondMount) {
     let mut daemon = Daemon::unstarted(256 << 20);
     if remote {
         daemon.enable_network_mounts();
@@ -64,7 +64,7 @@ fn get(path: &Path, name: &str) -> Option<String> {
 }
 
 /// Describes the attributes and contents of `path` and everything under it, one line per entry.
-fn describe(root: &Path, path: &Path) -> Vec<String> {
+pub(crate) fn describe(root: &Path, path: &Path) -> Vec<String> {
     let whole = root.join(path);
     let about = fs::metadata(&whole).expect("stat");
     let numbers = (about.ino(), about.mode(), about.nlink(), about.uid(), about.len());

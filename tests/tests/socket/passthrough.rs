@@ -11,7 +11,6 @@ use kos_tests::seal::{map, start_if_passthrough, unseal, write_sealed};
 use kos_tests::{Daemon, Rng, wait_for};
 use memmap2::Mmap;
 use rustix::io::Errno;
-use rustix::process::{Signal, kill_process};
 
 use crate::second_mount::*;
 
@@ -100,7 +99,7 @@ fn killed_mount_releases_cache_entries_at_unmount() {
     let data = Rng::new(4).bytes(3 * MIB);
     let here = write_sealed(&daemon, daemon.mem().join("file"), &data);
     let (file, mapping) = read_passthrough(&daemon, &second.mem().join("file"), &data);
-    kill_process(process, Signal::KILL).expect("kill");
+    destroy_mount(process);
     wait_for_mounts(&daemon, 1);
     // Unsealing must fail, although the mount's process is dead. Descriptors that are already open use FUSE
     // passthrough, so programs can still read the file through them.

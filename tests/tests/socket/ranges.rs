@@ -247,7 +247,8 @@ fn truncate_with_dirty_mappings_does_not_deadlock() {
             });
             setters.push(scope.spawn(move || {
                 let file = OpenOptions::new().write(true).open(path).expect("open");
-                (0..ROUNDS).for_each(|_| file.set_len(2 * STRIPE).expect("set_len"));
+                // Avoid `set_len`, which hides EINTR by retrying.
+                (0..ROUNDS).for_each(|_| rustix::fs::ftruncate(&file, 2 * STRIPE).expect("ftruncate"));
             }));
         }
         let set: Vec<_> = setters.into_iter().map(thread::ScopedJoinHandle::join).collect();

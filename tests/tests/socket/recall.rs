@@ -99,7 +99,7 @@ fn clean_shutdown_flushes_all_mounts() {
     open.write_all_at(&data, 5).expect("write");
     daemon.stop();
     // Kill the mount, so that it cannot flush the data after the restart.
-    kill_process(process, Signal::KILL).expect("kill");
+    destroy_mount(process);
     drop(open);
     daemon.spawn();
     for name in ["first", "second"] {
@@ -125,7 +125,7 @@ fn sync_makes_other_mounts_buffers_durable() {
         let file = File::create(second.mem().join("file")).expect("create");
         file.write_all_at(&data, 0).expect("write");
         sync(&daemon);
-        kill_process(process, Signal::KILL).expect("kill");
+        destroy_mount(process);
         drop(file);
         daemon.kill();
         daemon.spawn();

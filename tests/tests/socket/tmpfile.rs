@@ -6,7 +6,6 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 
 use kos_tests::tmpfile::{BACKEND_ENV, link, native_backend, open_tmpfile};
 use kos_tests::{Daemon, Rng, caches, wait_for};
-use rustix::process::{Signal, kill_process};
 
 use crate::second_mount::*;
 
@@ -81,7 +80,7 @@ fn killed_mounts_unnamed_files_are_freed() {
         [daemon.mem(), second.mem()].map(|dir| fs::File::open(dir.join("shared")).expect("open"));
     fs::remove_file(second.mem().join("shared")).expect("unlink");
     assert_eq!(inodes(&daemon), before + 4);
-    kill_process(process, Signal::KILL).expect("kill");
+    destroy_mount(process);
     drop((nameless, named, unlinked, there));
     wait_for("the inodes to be freed", || inodes(&daemon) == before + 2);
     assert_eq!(fs::read(daemon.mem().join("named")).expect("read"), b"named");

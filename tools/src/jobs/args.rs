@@ -31,8 +31,7 @@ pub(crate) enum Command {
     Logs(Logs),
     /// Print the directories of jobs
     ///
-    /// A name means your own job, if you have one of that name. The links in /kos/jobs/by-name, in contrast, lead to
-    /// the newest job of any user.
+    /// A name means your own job, if you have one of that name.
     Path(Jobs),
     /// Wait for jobs to finish
     ///

@@ -103,10 +103,9 @@ fn command(tree: &JobsDir, args: &Submit) -> Outcome<JobHandle> {
 /// Submits a job and returns it. `text` is the contents of the job file. The last component of `path` is the
 /// name for that file.
 ///
-/// After submitting, the function looks up the new job by its file name. No other submission may reuse the
-/// name before that lookup. The function therefore keeps two descriptors for the file. Closing the first
-/// creates the job. The second stays open during the lookup, which keeps the file in the directory and its
-/// name taken.
+/// The function keeps two descriptors for the file. Closing the first creates the job, and the second is used
+/// to ask for the job's ID. A mount of release 0.1.0 cannot answer that, so the job is then looked up by name.
+/// The second descriptor keeps the name taken during that lookup.
 pub(crate) fn submit(tree: &JobsDir, path: &Path, text: &[u8], mode: u32) -> Outcome<JobHandle> {
     let refused = |why: String| Failure::new(format!("{}: {why}", path.display()));
     let name = path.file_name().ok_or_else(|| refused("not a valid job name; use a file name".to_owned()))?;
@@ -122,9 +121,13 @@ pub(crate) fn submit(tree: &JobsDir, path: &Path, text: &[u8], mode: u32) -> Out
         )),
         _ => failed(e),
     })?;
+    let own = file.metadata().map_err(failed)?.ino();
     let withdraw = |e| {
-        // Remove the file, so that a partially written script does not run.
-        let _left = fs::remove_file(&job_file);
+        // Remove the file, so that a partially written script does not run. After an outage, however, the name
+        // may belong to another submission.
+        if fs::metadata(&job_file).is_ok_and(|found| found.ino() == own) {
+            let _left = fs::remove_file(&job_file);
+        }
         failed(e)
     };
     let last = lock(&file).and_then(|()| file.try_clone()).map_err(withdraw)?;
@@ -133,6 +136,11 @@ pub(crate) fn submit(tree: &JobsDir, path: &Path, text: &[u8], mode: u32) -> Out
         Some(why) => refused(format!("refused: {}", why.trim_end())),
         None => failed(e),
     })?;
+    if let Some(id) = accepted_job(&last) {
+        // Dropping the descriptor queues the job, even if another submission has removed the file meanwhile.
+        return Ok(tree.job(id));
+    }
+
     // Lock the file again, because closing any descriptor of a file releases the process's POSIX lock on it.
     lock(&last).map_err(withdraw)?;
     let Some(job) = tree.named(Path::new(name)) else {
@@ -152,6 +160,13 @@ pub(crate) fn submit(tree: &JobsDir, path: &Path, text: &[u8], mode: u32) -> Out
     }
     close(last).map_err(failed)?;
     Ok(job)
+}
+
+/// Asks the mount for the ID of the job that it has created from an open job file.
+fn accepted_job(file: &File) -> Option<u64> {
+    let mut id = [0_u8; 20];
+    let len = rustix::fs::fgetxattr(file, kos_types::JOB_ID_XATTR, &mut id).ok()?;
+    str::from_utf8(&id[..len]).ok()?.parse().ok()
 }
 
 /// Locks a job file, which shows other submissions that its writer is alive.

@@ -10,6 +10,8 @@ use kos_rpc::normalize_hosts;
 
 /// When passed as `argv[1]`, runs `mount.kosfs` as the background process that serves the mount.
 pub(crate) const SERVE: &str = "--serve";
+/// The internal flag that starts the supervisor of the serving process.
+pub(crate) const SUPERVISE: &str = "--supervise-mount";
 /// When passed as `argv[1]`, runs `mount.kosfs` as the mount's watchdog process.
 pub(crate) const WATCH: &str = "--watch";
 const SOCKET: &[u8] = b"kos.sock";
@@ -57,6 +59,11 @@ pub(crate) struct MountArgs {
 }
 
 impl MountArgs {
+    /// Whether the mount gets a supervisor. Only the `dev` backend can pass a FUSE connection to another process.
+    pub(crate) fn is_supervised(&self) -> bool {
+        self.backend == FuseBackendKind::Dev
+    }
+
     /// Returns the data directory of this machine's node.
     pub(crate) fn local_data_dir(&self) -> &Path {
         match &self.server {

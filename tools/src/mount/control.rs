@@ -3,15 +3,18 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kos_fuse::{AddControl, ControlFile, FIND, QueryControl, SETTINGS, SettingsEdit, WriteControl};
 use kos_kernels::gpu_memory;
-use kos_rpc::{Client, ControlInfo};
+use kos_rpc::{Client, ControlInfo, cluster_files};
 use kos_types::{Kind, Result, lock};
 
-/// The interval at which the mount checks for a new leader.
+/// The interval at which the mount checks for a new leader, and a cluster member's mount for new nodes.
 const PERIOD: Duration = Duration::from_secs(1);
+/// The interval at which every mount of a cluster refreshes its list of nodes. It is long, because a cluster
+/// can have many machines that only mount.
+const REFRESH_PERIOD: Duration = Duration::from_secs(30);
 
 /// The control files on this mount. A file's position in the list determines its inode number.
 pub(crate) type ControlFileList = Arc<Mutex<Vec<ControlInfo>>>;
@@ -68,7 +71,7 @@ fn read_control(client: &Client, path: &str) -> Vec<u8> {
 }
 
 /// Starts a thread that adds new control files to this mount, such as the files of newly joined nodes. The
-/// thread looks for new files whenever the Raft term changes, which happens with each leader election.
+/// thread also keeps the nodes' addresses up to date, because the mount needs them to find the next leader.
 pub(crate) fn watch_for_new_files(
     client: Arc<Client>,
     data_dir: PathBuf,
@@ -76,16 +79,22 @@ pub(crate) fn watch_for_new_files(
     add: Arc<AddControl>,
 ) {
     thread::spawn(move || {
-        let mut known = None;
+        let (mut known, mut refreshed, mut has_grown) = (None, Instant::now(), false);
         loop {
             let term = client.session().map(|(_, term)| term).ok();
+            let is_due = has_grown || refreshed.elapsed() >= REFRESH_PERIOD;
+            let reconnects = is_due && data_dir.join(cluster_files::JOINED).exists();
             if term.is_some()
-                && term != known
-                && let Ok(mut new) = client.control_files()
+                && (term != known || reconnects || data_dir.join(cluster_files::REPLICA_DIR).exists())
+                && let Ok(mut new) = client.poll_control_files(reconnects)
             {
                 let mut shown = lock(&shown);
                 new.retain(|info| shown.iter().all(|old| old.path != info.path));
                 add(files(&client, &data_dir, &new));
+                has_grown = !new.is_empty();
+                if reconnects {
+                    refreshed = Instant::now();
+                }
                 shown.extend(new);
                 known = term;
             }

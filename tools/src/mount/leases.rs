@@ -8,6 +8,7 @@ use std::time::Duration;
 use kos_core::lease::{self, LeaseLimits};
 use kos_lease::{LeaseClient, LeaseClientTransport, OpenedSession};
 use kos_rpc::{Client, LeaseHandler, LeaseLink};
+use kos_types::lease::LeaseOffer;
 use kos_types::lease::{Epoch, LeaseHandoff, LeasedCache, ToClient, ToLeader};
 use kos_types::{Result, SessionId, lock};
 
@@ -87,6 +88,12 @@ impl LeaseHandler for LeaseReceiver {
         }
     }
 
+    fn offered(&self, offer: LeaseOffer) {
+        if let Some(holder) = self.holder(offer.session) {
+            holder.accept_offer(offer);
+        }
+    }
+
     fn disconnected(&self) {
         if let Some(holder) = self.holder.upgrade() {
             holder.disconnected();
@@ -112,6 +119,8 @@ pub(crate) enum InitialLeases {
     /// The previous mount process lost its session with the leader, and its leases with it. The caches and
     /// write buffers that this process inherits may therefore be stale.
     AfterLoss,
+    /// The previous mount process crashed. This process reclaims its locks and buffered writes in a new session.
+    AfterCrash,
     /// This process continues the previous process's session with the leader, and inherits these leases.
     Resumed(LeaseHandoff),
 }
@@ -133,6 +142,7 @@ pub(crate) fn start_client(
     let (current, leases) = match start {
         InitialLeases::Fresh => (CurrentSession::None, lease::MountLeaseState::new(limits)),
         InitialLeases::AfterLoss => (CurrentSession::Lost, lease::MountLeaseState::after_loss(limits)),
+        InitialLeases::AfterCrash => (CurrentSession::None, lease::MountLeaseState::after_loss(limits)),
         InitialLeases::Resumed(holdings) => {
             (CurrentSession::Open(holdings.session), lease::MountLeaseState::resume(limits, holdings))
         }

@@ -8,6 +8,7 @@
 //! - `serve` is its main loop.
 //! - `leases` and `control` get leases and control files from the leader.
 //! - `report` and `history` handle metrics.
+//! - `supervise` is its parent process, which restarts it after a crash.
 //! - `upgrade` replaces the binary during an upgrade.
 
 mod args;
@@ -16,6 +17,7 @@ mod history;
 mod leases;
 mod report;
 mod serve;
+mod supervise;
 mod upgrade;
 
 use std::fs::File;
@@ -27,8 +29,9 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use args::{MountArgs, MountSource, SERVE, WATCH};
+use args::{MountArgs, MountSource, SERVE, SUPERVISE, WATCH};
 use kos_fuse::supervisor::TAKE_OVER;
+use rustix::process::{Pid, Signal, kill_process_group};
 use serve::MountOrigin;
 
 /// mount(8)'s exit codes.
@@ -57,14 +60,22 @@ fn main() -> ExitCode {
     }
     let takes_over = words.first().is_some_and(|word| word == TAKE_OVER);
     let serving = takes_over || words.first().is_some_and(|word| word == SERVE);
-    let args = match args::parse(&words[usize::from(serving)..]) {
+    let supervising = words.first().is_some_and(|word| word == SUPERVISE);
+    let mut args = match args::parse(&words[usize::from(serving || supervising)..]) {
         Ok(args) => args,
         Err(why) => return fail(USAGE, &why),
     };
+    if supervising {
+        return supervise::run(&words[1..], &args).unwrap_or_else(|why| {
+            report_startup_failure(&why);
+            fail(FAILED, &why)
+        });
+    }
     if serving {
+        supervise::resolve_paths(&mut args);
         let origin = match std::env::var_os(upgrade::RESUME_VARIABLE) {
             Some(_) => MountOrigin::Upgraded,
-            None if takes_over => MountOrigin::TakenOver,
+            None if takes_over || kos_fuse::supervisor::holds_mount() => MountOrigin::TakenOver,
             None => MountOrigin::New,
         };
         // Log from a separate thread, so that a stalled local disk does not block filesystem requests.
@@ -78,10 +89,11 @@ fn main() -> ExitCode {
                 // the user. The parent reads stdout only until the mount is ready. Later errors appear only
                 // on stderr, which goes to the log.
                 if origin == MountOrigin::New {
-                    let _ignored = write!(io::stdout(), "{why}").and_then(|()| io::stdout().flush());
+                    report_startup_failure(&why);
                 }
                 eprintln!("mount.kosfs: {}: {why}", args.dir.display());
-                FAILED
+                // A failure status makes the supervisor try again. That is useful only for an inherited mount.
+                if origin == MountOrigin::New { 0 } else { FAILED }
             }
         };
         // Exit without running the exit handlers. They would free the TLS library's random number generator
@@ -114,6 +126,11 @@ fn may_mount(args: &MountArgs) -> bool {
     user.is_root() || matches!(args.server, MountSource::Remote(_)) && owns_node()
 }
 
+/// Passes an error message to the process that the user started. That process may have exited already.
+fn report_startup_failure(why: &str) {
+    let _ignored = write!(io::stdout(), "{why}").and_then(|()| io::stdout().flush());
+}
+
 fn fail(code: u8, why: &str) -> ExitCode {
     let _ignored = writeln!(io::stderr(), "mount.kosfs: {why}");
     ExitCode::from(code)
@@ -123,7 +140,7 @@ fn fail(code: u8, why: &str) -> ExitCode {
 fn start(words: &[std::ffi::OsString], args: &MountArgs) -> Result<(), String> {
     let log = open_log(args).map_err(|e| format!("cannot open the log: {e}"))?;
     let mut command = Command::new("/proc/self/exe");
-    command.arg0("mount.kosfs").arg(SERVE).args(words);
+    command.arg0("mount.kosfs").arg(if args.is_supervised() { SUPERVISE } else { SERVE }).args(words);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
     let mut child = command.spawn().map_err(|e| format!("cannot start the mount process: {e}"))?;
     let deadline = START_DEADLINE + serve::connect_wait(args);
@@ -135,8 +152,7 @@ fn start(words: &[std::ffi::OsString], args: &MountArgs) -> Result<(), String> {
         Some(output) => Err(output),
         None => {
             // Killing the child is safe, because its mount is not in use yet.
-            let killed = child
-                .kill()
+            let killed = kill_process_group(Pid::from_child(&child), Signal::KILL)
                 .map_or_else(|e| format!("; cannot stop the mount process: {e}"), |()| String::new());
             Err(format!("no answer within {} s{killed}", deadline.as_secs()))
         }

@@ -49,8 +49,8 @@ enum MountEvent {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MountOrigin {
     New,
-    /// This process took over the mount from a standalone daemon. The daemon's supervisor kept the mount open
-    /// during the switch.
+    /// A supervisor kept the mount open and passed it to this process. The previous process was a standalone daemon, or
+    /// a `mount.kosfs` process that crashed.
     TakenOver,
     /// This process was already serving the mount, and has just switched to a new binary with exec.
     Upgraded,
@@ -74,13 +74,24 @@ pub(crate) const fn connect_wait(args: &MountArgs) -> Duration {
     }
 }
 
+pub(crate) fn detach_from_terminal() {
+    // setsid(2) fails only if this process already leads a process group, which is just as good.
+    let _own_session = rustix::process::setsid();
+    set_process_name();
+}
+
+/// Sets the name that top(1) shows, which would otherwise be `exe`.
+fn set_process_name() {
+    let _named = rustix::thread::set_name(c"mount.kosfs");
+}
+
 /// Serves the mount until it is unmounted, then closes its session.
 pub(crate) fn run(args: &MountArgs, origin: MountOrigin) -> Outcome {
-    // Detach from the terminal with setsid(2). Ignore a failure, which happens only if this process is
-    // already a process group leader.
-    let _own_session = rustix::process::setsid();
-    // Set the process name, which top(1) would otherwise show as `exe`.
-    let _named = rustix::thread::set_name(c"mount.kosfs");
+    if origin == MountOrigin::New && args.is_supervised() {
+        set_process_name();
+    } else {
+        detach_from_terminal();
+    }
     kos_types::start_overload_monitor();
     FailureTimeout::load(args.local_data_dir()).map_err(|e| e.to_string())?;
     let (client, startup) =
@@ -130,14 +141,22 @@ fn connect(args: &MountArgs, origin: MountOrigin) -> Outcome<(Arc<Client>, Mount
     // Resolve the mount point only for a new mount. An inherited mount must not be accessed here, because no
     // process is serving it yet.
     let dir = if is_new { directory(&args.dir)? } else { args.dir.clone() };
-    let supervised = if is_new {
+    let supervised = if is_new && !args.is_supervised() {
         (start_watchdog().map_err(|e| format!("cannot start the watchdog: {e}"))?, Inherited::default())
     } else {
         SupervisorLink::take().map_err(|e| format!("cannot connect to the supervisor: {e}"))?
     };
-    let client = Client::connect(options(args, &dir)?, connect_wait(args)).map_err(|e| e.to_string())?;
+    let crashed =
+        supervised.1.saved_session().map_err(|e| format!("cannot read the mount's saved state: {e}"))?;
+    let client = match crashed {
+        Some(session) => Client::connect_after_crash(options(args, &dir)?, args.request_timeout, session),
+        None => Client::connect(options(args, &dir)?, connect_wait(args)),
+    };
+    let client = client.map_err(|e| e.to_string())?;
     let control = client.control_files().map_err(|e| e.to_string())?;
-    let leases = if is_new || takeover_marker(args).exists() {
+    let leases = if crashed.is_some() {
+        InitialLeases::AfterCrash
+    } else if is_new || takeover_marker(args).exists() {
         InitialLeases::Fresh
     } else {
         InitialLeases::AfterLoss
@@ -156,7 +175,7 @@ fn resume(args: &MountArgs) -> Outcome<(Arc<Client>, MountStartup)> {
     Ok((client, MountStartup { origin: MountOrigin::Upgraded, dir, supervised, control, leases }))
 }
 
-fn directory(given: &Path) -> Outcome<PathBuf> {
+pub(crate) fn directory(given: &Path) -> Outcome<PathBuf> {
     let dir = given.canonicalize().map_err(|e| format!("{}: {e}", given.display()))?;
     if dir.is_dir() { Ok(dir) } else { Err(format!("{} is not a directory", dir.display())) }
 }
@@ -213,7 +232,7 @@ fn serve(args: &MountArgs, client: &Arc<Client>, startup: MountStartup) -> Outco
     );
     let _reports = report::start(Arc::clone(client));
     let _history = history::start(Arc::clone(client));
-    loop {
+    let stopped = loop {
         let event = event.recv();
         if !matches!(event, Ok(MountEvent::Upgrade)) {
             client.begin_stopping();
@@ -229,7 +248,12 @@ fn serve(args: &MountArgs, client: &Arc<Client>, startup: MountStartup) -> Outco
             _ if is_whole_tree => break mounted.unmount().map_err(failed),
             _ => break flush_and_detach(mounted, &dir),
         }
+    };
+    // Log an error instead of returning it, because the supervisor must not restart a mount that was unmounted.
+    if let Err(why) = stopped {
+        kos_types::log!("mount.kosfs: {}: {why}", dir.display());
     }
+    Ok(())
 }
 
 /// Starts the watchdog process, which invalidates the kernel's caches if this process is suspended or hangs.
@@ -271,11 +295,14 @@ fn bind(whole: &Path, subtree: &Path, dir: &Path) -> io::Result<()> {
 
 fn report_ready(args: &MountArgs, origin: MountOrigin, link: &SupervisorLink) -> io::Result<()> {
     match origin {
-        MountOrigin::New => notify_parent(),
+        MountOrigin::New => link.notify_ready().and_then(|()| notify_parent()),
         MountOrigin::TakenOver => {
             ignore_not_found(std::fs::remove_file(takeover_marker(args))).and_then(|()| link.notify_ready())
         }
         MountOrigin::Upgraded => {
+            if let Err(e) = link.store_program() {
+                kos_types::log!("mount.kosfs: cannot tell the supervisor about the new binary: {e}");
+            }
             upgrade::write_result(args.local_data_dir(), "");
             Ok(())
         }

@@ -21,28 +21,27 @@ const JOBS_MAX: usize = 10_000;
 pub(super) struct SlurmJob {
     pub(super) status: StatusFields,
     spec: OnceCell<Spec>,
-    script: OnceCell<String>,
 }
 
-/// The short and long name of the `#SBATCH` option for a job's partition, account or QOS. kosfs treats these
-/// values only as labels.
+/// The `#SBATCH` options that kosfs treats only as labels.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Label(&'static str, &'static str);
-
-impl Label {
-    pub(super) const PARTITION: Self = Self("-p", "--partition");
-    pub(super) const ACCOUNT: Self = Self("-A", "--account");
-    pub(super) const QOS: Self = Self("-q", "--qos");
+pub(super) enum Label {
+    Partition,
+    Account,
+    Qos,
 }
 
 impl SlurmJob {
     /// Returns the partition, account or QOS that the job's script sets. kosfs treats these Slurm options
     /// only as labels. Returns `None` if the option is not set or the job has been removed.
     pub(super) fn label(&self, tree: &JobsDir, label: Label) -> Option<&str> {
-        label_of(
-            self.script.get_or_init(|| tree.job(self.status.count("id")).read("spec").unwrap_or_default()),
-            label,
-        )
+        let slurm = self.spec(tree).slurm.as_ref()?;
+        match label {
+            Label::Partition => &slurm.partition,
+            Label::Account => &slurm.account,
+            Label::Qos => &slurm.qos,
+        }
+        .as_deref()
     }
 
     /// Returns the job's specification, or a default specification if reading or parsing fails. Parsing can
@@ -50,24 +49,6 @@ impl SlurmJob {
     pub(super) fn spec(&self, tree: &JobsDir) -> &Spec {
         self.spec.get_or_init(|| tree.job(self.status.count("id")).spec().unwrap_or_default())
     }
-}
-
-/// Returns the last value of the given `#SBATCH` option in a script's leading comments. This also covers
-/// command-line options, because `sbatch` appends them to those comments.
-fn label_of(script: &str, Label(short, long): Label) -> Option<&str> {
-    let head = script.lines().map(str::trim).take_while(|line| line.is_empty() || line.starts_with('#'));
-    let options = head.filter_map(|line| line.strip_prefix("#SBATCH")?.split(" #").next());
-    let mut words = options.flat_map(str::split_whitespace).map(|word| word.trim_matches(['"', '\'']));
-    let mut found = None;
-    while let Some(word) = words.next() {
-        found = if word == short || word == long {
-            words.next()
-        } else {
-            let attached = word.strip_prefix(long).and_then(|rest| rest.strip_prefix('='));
-            attached.or_else(|| word.strip_prefix(short)).or(found)
-        };
-    }
-    found.map(|value| value.trim_matches(['"', '\'']))
 }
 
 /// One row of Slurm output: a plain job, one task of an array job, or a step of either.
@@ -179,7 +160,7 @@ pub(super) fn find<'a>(tree: &JobsDir, filter: &SlurmFilter<'a>) -> Outcome<(Vec
 /// Returns one entry for a plain job, or one per task for an array job.
 fn job_entries(tree: &JobsDir, status: StatusFields) -> Vec<SlurmEntry> {
     let first = status.count("first_task_id");
-    let job = Rc::new(SlurmJob { status, spec: OnceCell::new(), script: OnceCell::new() });
+    let job = Rc::new(SlurmJob { status, spec: OnceCell::new() });
     if first > 0 {
         return array_entries(tree, &job, first);
     }
@@ -245,16 +226,4 @@ fn array_entries(tree: &JobsDir, job: &Rc<SlurmJob>, first: u64) -> Vec<SlurmEnt
         }
     };
     (0..status.count("tasks")).map(entry).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn last_partition_in_the_head_counts() {
-        let script = "#!/bin/sh\n#SBATCH -p cpu\n#SBATCH \"--partition=gpu\" # -p no\ntrue\n#SBATCH -plate\n";
-        let partition_of = |script| label_of(script, Label::PARTITION);
-        assert_eq!((partition_of(script), partition_of("#!/bin/sh\n")), (Some("gpu"), None));
-    }
 }

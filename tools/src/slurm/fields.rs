@@ -186,9 +186,9 @@ impl<'a> FieldFormatter<'a> {
             Field::Memory => {
                 spec().mem_bytes.map_or_else(|| "0".to_owned(), |bytes| format!("{}M", bytes >> 20))
             }
-            Field::Partition => label(Label::PARTITION).unwrap_or(PARTITION).to_owned(),
-            Field::Account => label(Label::ACCOUNT).unwrap_or_default().to_owned(),
-            Field::Qos => label(Label::QOS).unwrap_or_default().to_owned(),
+            Field::Partition => label(Label::Partition).unwrap_or(PARTITION).to_owned(),
+            Field::Account => label(Label::Account).unwrap_or_default().to_owned(),
+            Field::Qos => label(Label::Qos).unwrap_or_default().to_owned(),
             Field::Cluster => PARTITION.to_owned(),
             Field::Used => format_duration(self.seconds(entry)),
             Field::UsedSeconds => self.seconds(entry).to_string(),

@@ -7,6 +7,7 @@ use super::{SlurmResult, print_slurm_error, sbatch};
 use crate::jobs::tree::{JobHandle, JobsDir};
 use crate::jobs::{CANCEL, submit};
 use kos_core::job::sched::is_unschedulable;
+use kos_core::job::spec::{self, SLURM_STEPS};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use std::io::Write;
@@ -37,9 +38,15 @@ impl InteractiveJob {
         work: impl FnOnce(&Allocation) -> SlurmResult<u8>,
     ) -> SlurmResult<u8> {
         let script = format!(
-            "#!/bin/sh\n{}\n#SBATCH --no-requeue --export=NONE\n{}\nexec \"$KOS_MOUNT\"/bin/srun --serve\n",
+            "#!/bin/sh\n{}\n#SBATCH --no-requeue --export=NONE\n#KOS --on={SLURM_STEPS}\n{}\n\
+             exec \"$KOS_MOUNT\"/bin/srun --serve\n",
             sbatch::MARK,
             self.header.join("\n")
+        );
+        sbatch::warn_about_ignored(
+            self.command,
+            &spec::parse(script.as_bytes()).map_err(|e| format!("error: {e}"))?,
+            false,
         );
         let mut signals = Signals::new([SIGHUP, SIGINT, SIGTERM])?;
         let job = submit::submit(tree, Path::new(self.command), script.as_bytes(), 0o666)?;

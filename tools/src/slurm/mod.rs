@@ -10,7 +10,6 @@
 mod cells;
 mod entries;
 mod fields;
-mod hostlist;
 mod install;
 mod interactive;
 mod options;

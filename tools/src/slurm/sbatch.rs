@@ -11,7 +11,7 @@ use kos_core::job::spec::{self, Array, Spec};
 use kos_types::limits::JOB_SPEC_BYTES_MAX;
 use rustix::process::geteuid;
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::{self, IsTerminal as _, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -123,6 +123,7 @@ fn with_options(script: &str, name: &str, parsed: &ParsedArgs, mount: &Path) -> 
     }
     let requested =
         spec::parse(append_to_header(script, &lines).as_bytes()).map_err(|e| format!("error: {e}"))?;
+    warn_about_ignored("sbatch", &requested, parsed.has("verbose") || parsed.has("test-only"));
     if requested.name.is_none() {
         lines.push(directive("job-name=", name)?);
     }
@@ -143,6 +144,17 @@ fn with_options(script: &str, name: &str, parsed: &ParsedArgs, mount: &Path) -> 
         }
     }
     Ok(append_to_header(script, &lines))
+}
+
+/// Prints a warning that names the job's options which have no effect, not even as labels. By default, it
+/// does so only on a terminal, because workflow tools expect Slurm's exact output.
+pub(super) fn warn_about_ignored(command: &str, requested: &Spec, is_verbose: bool) {
+    let ignored = requested.slurm.iter().flat_map(|slurm| &slurm.ignored).map(String::as_str);
+    let ignored: Vec<_> =
+        ignored.filter(|name| !["partition", "p", "account", "A", "qos", "q"].contains(name)).collect();
+    if !ignored.is_empty() && (is_verbose || io::stderr().is_terminal()) {
+        print_slurm_error(command, &format!("warning: these options have no effect: {}", ignored.join(", ")));
+    }
 }
 
 /// Returns the job's `output` and `error` file patterns. Relative paths start at the job's working directory.

@@ -1,7 +1,6 @@
 //! `scancel`: cancels or signals jobs, array tasks and steps. Cancelling a finished job is not an error.
 
 use super::entries::{SlurmFilter, find};
-use super::hostlist::expand_hostlist;
 use super::options::{self, ParsedArgs};
 use super::selection::retain_selected;
 use super::state::SlurmState;
@@ -9,6 +8,7 @@ use super::{SlurmResult, print_slurm_error, resolve_uids, step_entries};
 use crate::cli::print_line;
 use crate::jobs::CANCEL;
 use crate::jobs::tree::JobsDir;
+use kos_core::job::spec::expand_hostlist;
 use signal_hook::consts::{SIGKILL, SIGTERM};
 
 const OPTIONS: &str = "account=A batch,b clusters=M ctld, full,f help, hurry,H interactive,i jobname=n name= me, nodelist=w \

@@ -2,10 +2,10 @@
 
 use super::entries::{SlurmFilter, find};
 use super::fields::{Field, FieldFormatter};
-use super::hostlist::expand_hostlist;
 use super::{PARTITION, SlurmResult, options, sinfo};
 use crate::cli::{Failure, print_line};
 use crate::jobs::tree::JobsDir;
+use kos_core::job::spec::expand_hostlist;
 use kos_core::job::spec::{Begin, UPDATE_ATTRIBUTE, apply_update};
 use rustix::fs::{XattrFlags, setxattr};
 use rustix::io::Errno;

@@ -3,9 +3,9 @@
 use super::PARTITION;
 use super::entries::{Label, SlurmEntry};
 use super::fields::FieldFormatter;
-use super::hostlist::expand_hostlist;
 use super::options::ParsedArgs;
 use crate::jobs::tree::JobsDir;
+use kos_core::job::spec::expand_hostlist;
 
 /// Keeps the entries that match `--partition`, `--account`, `--qos` and `--nodelist`.
 pub(super) fn retain_selected(
@@ -14,10 +14,10 @@ pub(super) fn retain_selected(
     entries: &mut Vec<SlurmEntry>,
 ) -> Result<(), String> {
     for (option, label) in [
-        ("partition", Label::PARTITION),
-        ("account", Label::ACCOUNT),
-        ("accounts", Label::ACCOUNT),
-        ("qos", Label::QOS),
+        ("partition", Label::Partition),
+        ("account", Label::Account),
+        ("accounts", Label::Account),
+        ("qos", Label::Qos),
     ] {
         let wanted = parsed.list(option);
         // Skip a filter that was not given. Also skip a partition filter that includes the default partition,

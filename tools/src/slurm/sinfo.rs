@@ -2,11 +2,11 @@
 
 use super::cells::{parse_format, unsupported_field};
 use super::fields::hosts;
-use super::hostlist::expand_hostlist;
 use super::options::ParsedArgs;
 use super::{PARTITION, SlurmResult, options};
 use crate::cli::{Failure, print_line};
 use crate::jobs::tree::JobsDir;
+use kos_core::job::spec::expand_hostlist;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs;

@@ -12,11 +12,17 @@ use super::{SlurmResult, print_slurm_error, sbatch};
 use crate::jobs::tree::JobsDir;
 use kos_core::job::spec::file_pattern::{PatternValues, StepValues, fill_for_step};
 use std::io::{self, IsTerminal};
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
+use std::process::Command;
 use std::{env, fs};
 
 /// Returns the highest exit status of the tasks.
 pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult<u8> {
+    // A job that started before an upgrade from release 0.1.0 was complete must use that release's script.
+    if env::var_os("KOS_JOB_ID").is_some_and(|id| !id.is_empty()) && env::var_os("KOS_SRUN").is_none() {
+        return Err(Command::new(sbatch::mount(tree).join("bin/srun")).args(words).exec().into());
+    }
     let current = Allocation::current(tree)?;
     if let Some(job) = current.as_ref().filter(|_| words == ["--serve"]) {
         return Ok(server::run(job)?);

@@ -1,9 +1,9 @@
 //! Parses and validates the options of `srun`.
 
-use super::hostlist::expand_hostlist;
 use super::options::{self, ParsedArgs};
 use super::step::placement::{GpuRequest, StepRequest};
 use super::step::supervisor::StepLimits;
+use kos_core::job::spec::expand_hostlist;
 use kos_core::job::spec::{file_pattern, time_limit_secs};
 use std::time::Duration;
 

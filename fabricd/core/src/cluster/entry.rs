@@ -4,13 +4,13 @@
 //! provided that the fields have defaults. They may also add new kinds of entry. A new kind must not be
 //! proposed until [`super::ClusterState::version`] shows that all machines can read it.
 
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 
 use kos_types::{Error, Kind, NodeId, Result};
 use serde::{Deserialize, Serialize};
 
-use super::state::{ClusterMachine, JoinTokenRecord, MachineDetails, MachineRole};
+use super::state::{ClusterMachine, MachineDetails, MachineRole};
 
 /// A change to the [`super::ClusterState`]. Times are Unix seconds on the clock of the machine that proposes
 /// the change.
@@ -26,11 +26,6 @@ pub enum ClusterEntry {
     /// Sets the machines that should hold metadata replicas. Rejected unless `term` is the current leader's
     /// term.
     Copies { term: u64, nodes: BTreeSet<NodeId> },
-    /// Registers a join token under its hash.
-    Token { hash: String, token: JoinTokenRecord },
-    /// Admits a machine to the cluster if its join token is valid. `hash` is the hash of the token. `key` is
-    /// the key of the machine's TLS certificate.
-    Join { hash: String, key: String, about: MachineDetails, now: u64 },
     /// Adds a machine that the leader has admitted to the cluster. If the machine is already known, replaces
     /// its record, which includes its addresses.
     Machine { node: NodeId, machine: ClusterMachine },
@@ -39,11 +34,11 @@ pub enum ClusterEntry {
     Starts { node: NodeId, about: MachineDetails, now: u64 },
     /// Changes a machine's membership state, for example to drain or remove it.
     State { node: NodeId, state: MachineRole, now: u64 },
-    /// Revokes a guest machine's access to the cluster. A guest is a machine that may use only one directory.
-    /// `key` identifies the guest by the key of its TLS certificate.
-    Forget { key: String },
     /// Raises the cluster version, which is the protocol version that all machines use.
     Raise { version: u32 },
+    /// Adds, replaces and removes [`super::ClusterState::access`] records in one step. Rejected unless `term` is
+    /// the current leader's term. Requires cluster version 2.
+    Access { term: u64, remove: BTreeSet<String>, put: BTreeMap<String, String> },
 }
 
 impl ClusterEntry {

@@ -32,9 +32,7 @@ pub use history::{LogPosition, TermHistory};
 pub use leader::{LeaderEffect, LeaderEvent, LeaderStateMachine, PendingResponse, ReplicationChannel};
 pub use lease::LeaderLease;
 pub use replica::{ReplicaProgress, ReplicaStateMachine, ReplicaTask, ReplicationRequest, StaleTerm};
-pub use state::{
-    ClusterMachine, ClusterState, GuestGrant, JoinTokenRecord, MachineDetails, MachineRole, VERSION,
-};
+pub use state::{ClusterMachine, ClusterState, MachineDetails, MachineRole, VERSION};
 
 const MS: u64 = 1000;
 

@@ -18,8 +18,10 @@ pub const VERSION: u32 = 2;
 /// The maximum number of machines in a cluster.
 const MACHINES_MAX: usize = 64;
 const FULL: &str = "the cluster already has the maximum of 64 machines";
-/// The maximum number of stored join tokens. At the limit, the token with the earliest expiry is evicted.
-const TOKENS_MAX: usize = 256;
+/// The maximum total size of the access records. The whole cluster state must fit into one network message.
+const ACCESS_BYTES_MAX: usize = 2 << 20;
+/// The first cluster version in which the cluster state holds the access records.
+const ACCESS_VERSION: u32 = 2;
 /// The number of former cluster IDs to remember. Recovering from a lost quorum (`kos recover`) gives the
 /// cluster a new ID. A machine that was down during the recovery still has an old ID. The list lets that
 /// machine learn that its cluster was replaced.
@@ -57,11 +59,14 @@ pub struct ClusterState {
     pub copies: BTreeSet<NodeId>,
     /// The machines whose replicas have every acknowledged change.
     pub in_sync: BTreeSet<NodeId>,
-    /// The join tokens, keyed by their hashes.
-    pub tokens: BTreeMap<String, JoinTokenRecord>,
-    /// The access rights of each guest, which is a machine that may use only one directory. A guest is
-    /// identified by the key of its TLS certificate.
-    pub guests: BTreeMap<String, GuestGrant>,
+    /// Always empty, like `guests`. Release 0.1.0 cannot decode a state without these two tables.
+    tokens: BTreeMap<String, String>,
+    guests: BTreeMap<String, String>,
+    /// The *access records*: one named text for each join token, guest, and admitted or revoked key, and one
+    /// for the drained nodes. Only the leader interprets them. Empty until a leader of cluster version 2 has
+    /// committed them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub access: BTreeMap<String, String>,
 }
 
 /// A machine of the cluster.
@@ -107,32 +112,6 @@ pub struct MachineDetails {
     pub speaks: u32,
 }
 
-/// A token that allows machines to join the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JoinTokenRecord {
-    /// The token's expiry time, in Unix seconds.
-    pub ends: u64,
-    /// The number of machines that can still join with this token.
-    pub joins: u32,
-    /// True if machines that join with this token only mount the filesystem.
-    #[serde(default)]
-    pub mounts: bool,
-    /// If set, machines that join with this token become guests with these rights.
-    #[serde(default)]
-    pub guest: Option<GuestGrant>,
-}
-
-/// The access rights of a guest, which is a machine that is confined to one directory of the filesystem.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GuestGrant {
-    /// The path that the guest's directory had when access was granted. Used only for display.
-    pub path: String,
-    /// The inode number of the directory to which the guest is confined.
-    pub dir: u64,
-    /// True if the guest's root user has root privileges in that directory.
-    pub root: bool,
-}
-
 fn refuse<T>(kind: Kind, why: impl Into<String>) -> Result<T> {
     Err(Error::new(kind, why))
 }
@@ -157,6 +136,7 @@ impl ClusterState {
             in_sync: alone,
             tokens: BTreeMap::new(),
             guests: BTreeMap::new(),
+            access: BTreeMap::new(),
         }
     }
 
@@ -171,7 +151,19 @@ impl ClusterState {
         let terms = self.leader.map_or(self.terms, |(term, _)| term);
         let before =
             [self.id].into_iter().chain(self.before.iter().copied()).take(PREDECESSORS_MAX).collect();
-        Self { id, before, terms, leader: None, copies: alone.clone(), in_sync: alone, ..self.clone() }
+        // Drop the access records, which may be outdated on this machine. A recovery fetches the newest cluster
+        // files, and the next leader commits the records from those.
+        let access = BTreeMap::new();
+        Self {
+            id,
+            before,
+            terms,
+            access,
+            leader: None,
+            copies: alone.clone(),
+            in_sync: alone,
+            ..self.clone()
+        }
     }
 
     /// Returns this cluster's current ID, and then its former IDs. The ID changes with each recovery from a
@@ -247,12 +239,40 @@ impl ClusterState {
         )
     }
 
-    /// Validates a proposal to change a set of replicas. The proposal must carry the current leader's term.
-    /// It must list at least one machine, and only machines of this cluster.
-    fn check_replica_proposal(&self, term: u64, nodes: &BTreeSet<NodeId>) -> Result<()> {
+    /// Checks that `term` is the current leader's term.
+    ///
+    /// # Errors
+    /// `Stale` if it is not.
+    pub fn check_term(&self, term: u64) -> Result<()> {
         if self.leader.is_none_or(|(leads, _)| leads != term) {
             return refuse(Kind::Stale, "another machine has become the leader");
         }
+        Ok(())
+    }
+
+    /// Whether the cluster version rules out machines of release 0.1.0. Those machines cannot read access
+    /// records, and notice a change of the members only if the leader restarts.
+    #[must_use]
+    pub const fn has_live_membership(&self) -> bool {
+        self.version >= ACCESS_VERSION
+    }
+
+    /// Returns the entry that makes the access records equal to `wanted`. Returns `None` if they are equal
+    /// already, or if the cluster version does not allow such an entry.
+    #[must_use]
+    pub fn access_change(&self, term: u64, mut wanted: BTreeMap<String, String>) -> Option<ClusterEntry> {
+        if !self.has_live_membership() || wanted == self.access {
+            return None;
+        }
+        let remove = self.access.keys().filter(|name| !wanted.contains_key(*name)).cloned().collect();
+        wanted.retain(|name, text| self.access.get(name) != Some(text));
+        Some(ClusterEntry::Access { term, remove, put: wanted })
+    }
+
+    /// Validates a proposal to change a set of replicas. The proposal must carry the current leader's term.
+    /// It must list at least one machine, and only machines of this cluster.
+    fn check_replica_proposal(&self, term: u64, nodes: &BTreeSet<NodeId>) -> Result<()> {
+        self.check_term(term)?;
         let is_member =
             |node: &NodeId| self.machines.get(node).is_some_and(|machine| machine.state != MachineRole::Gone);
         if nodes.is_empty() || !nodes.iter().all(is_member) {
@@ -261,12 +281,11 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Applies a committed Raft entry. For a `Join` entry, returns the node ID of the joining machine.
-    /// Returns `None` for other entries, and for a machine that joins as a guest.
+    /// Applies a committed Raft entry.
     ///
     /// # Errors
     /// The reason why the entry was rejected. The state is then unchanged.
-    pub fn apply(&mut self, entry: ClusterEntry) -> Result<Option<NodeId>> {
+    pub fn apply(&mut self, entry: ClusterEntry) -> Result<()> {
         match entry {
             ClusterEntry::Leads { term, node } => {
                 if self.leader.is_some_and(|(leads, _)| leads >= term) {
@@ -283,15 +302,17 @@ impl ClusterState {
                 self.check_replica_proposal(term, &nodes)?;
                 self.copies = nodes;
             }
-            ClusterEntry::Token { hash, token } => {
-                if self.tokens.len() >= TOKENS_MAX && !self.tokens.contains_key(&hash) {
-                    let first =
-                        self.tokens.iter().min_by_key(|(_, token)| token.ends).map(|(hash, _)| hash.clone());
-                    first.map(|first| self.tokens.remove(&first));
+            ClusterEntry::Access { term, remove, put } => {
+                self.check_term(term)?;
+                let mut access = self.access.clone();
+                access.retain(|name, _| !remove.contains(name));
+                access.extend(put);
+                if access.iter().map(|(name, text)| name.len() + text.len()).sum::<usize>() > ACCESS_BYTES_MAX
+                {
+                    return refuse(Kind::TooLarge, "the cluster has too many join tokens, guests and keys");
                 }
-                self.tokens.insert(hash, token);
+                self.access = access;
             }
-            ClusterEntry::Join { hash, key, about, now } => return self.join(&hash, key, about, now),
             ClusterEntry::Machine { node, machine } => {
                 self.check_version(machine.about.speaks)?;
                 if self.current_machines().count() >= MACHINES_MAX && !self.machines.contains_key(&node) {
@@ -313,11 +334,6 @@ impl ClusterState {
                 }
                 self.machine(node)?.state = state;
                 self.update_raise_timer(now);
-            }
-            ClusterEntry::Forget { key } => {
-                self.guests
-                    .remove(&key)
-                    .map_or_else(|| refuse(Kind::NotFound, "there is no such guest"), |_| Ok(()))?;
             }
             ClusterEntry::Raise { version } => {
                 let behind = |node: &NodeId| {
@@ -341,38 +357,7 @@ impl ClusterState {
                 (self.version, self.later_since) = (version, None);
             }
         }
-        Ok(None)
-    }
-
-    fn join(&mut self, hash: &str, key: String, about: MachineDetails, now: u64) -> Result<Option<NodeId>> {
-        // The machine has already joined, and is retrying because the response was lost.
-        if let Some((node, _)) = self.current_machines().find(|(_, machine)| machine.key == key) {
-            return Ok(Some(node));
-        }
-        self.check_version(about.speaks)?;
-        let is_full = self.current_machines().count() >= MACHINES_MAX;
-        let last = self.machines.last_key_value().map_or(0, |(node, _)| node.0);
-        let token = self.tokens.get_mut(hash).filter(|token| token.joins > 0 && now < token.ends);
-        let Some(token) = token else {
-            return refuse(
-                Kind::NotPermitted,
-                "the token was already used, has expired or belongs to another cluster; run `kos \
-                 init` on a member of the cluster to create a new one",
-            );
-        };
-        if let Some(rights) = &token.guest {
-            self.guests.insert(key, rights.clone());
-            token.joins -= 1;
-            return Ok(None);
-        }
-        let Some(next) = last.checked_add(1).filter(|_| !is_full) else {
-            return refuse(Kind::Busy, FULL);
-        };
-        token.joins -= 1;
-        let state = if token.mounts { MachineRole::Mounts } else { MachineRole::Member };
-        self.machines.insert(NodeId(next), ClusterMachine { key, state, about });
-        self.update_raise_timer(now);
-        Ok(Some(NodeId(next)))
+        Ok(())
     }
 
     /// Updates the countdown to the automatic switch to a newer protocol version. The countdown starts once

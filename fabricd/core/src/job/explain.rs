@@ -94,7 +94,7 @@ pub fn why(job: &Job) -> Option<String> {
             format!("it is {}", job.state)
         }
         JobState::Done | JobState::Failed | JobState::Cancelled | JobState::Lost => {
-            format!("it is {}: {}", job.state, job.reason)
+            format!("it is {}: {}", job.state, job.reason.replace(char::is_control, " "))
         }
     })
 }

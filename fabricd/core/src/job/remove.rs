@@ -8,7 +8,7 @@ use kos_types::{Attr, Error, JOBS, Job, JobId, JobState, Kind, Result, limits};
 use super::read::{self, job, tasks};
 use super::record::JobCounters;
 use super::submit::{ADDRESS, HOSTS, INBOX};
-use super::tree::{self, drop_link, unlink_and_reap};
+use super::tree::{self, remove_name_link, unlink_and_reap};
 use super::{admission, dependencies};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys, namespace};
@@ -47,7 +47,7 @@ fn delete_records<T: MetadataRead>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result<
         ));
     };
     let mut job = job(&txn.tables, id)?;
-    drop_link(txn, &job.file_name, Some(id))?;
+    remove_name_link(txn, &job)?;
     tree::move_state_link(txn, &job, Some(job.state), None)?;
     admission::update_queued_index(txn, &job, Some(job.state), None);
     if !job.state.is_ended() {

@@ -5,13 +5,13 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use kos_types::{
-    Cred, Error, FileKind, Ino, JOBS, JOBS_BY_NAME, Job, JobId, JobState, Kind, Result, Submitter,
-    TaskCounts, Usage, limits,
+    Cred, Error, FileKind, Ino, JOBS, Job, JobId, JobState, Kind, Result, Submitter, TaskCounts, Usage,
+    limits,
 };
 
 use super::read::{self, job};
 use super::record::{JobCounters, decode, encode};
-use super::tree::{self, create_inode, drop_link};
+use super::tree::{self, add_name_link, create_inode};
 use super::{accounting, address, admission, callback, dependencies, environment, image, spec};
 use crate::extents::{self, CommitParts};
 use crate::txn::Txn;
@@ -114,14 +114,7 @@ pub(super) fn submit<T: MetadataRead>(
         create_inode(txn, job.dir, subdir.as_bytes(), new(FileKind::Dir, dir_mode))?;
     }
     create_special_file(txn, &job, &spec)?;
-    drop_link(txn, dropped, None)?;
-    let target = format!("../{name}").into_bytes();
-    create_inode(
-        txn,
-        JOBS_BY_NAME,
-        dropped,
-        namespace::NewInode { target: &target, ..new(FileKind::Symlink, 0o777) },
-    )?;
+    add_name_link(txn, &job)?;
 
     txn.tables.put(keys::job_active(id), Vec::new());
     put(txn, job)

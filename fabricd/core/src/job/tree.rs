@@ -6,8 +6,8 @@ use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use kos_types::{
-    Attr, Cred, FileKind, HOMES, Ino, JOBS, JOBS_BY_NAME, JOBS_REJECTED, JOBS_VIEWS, Job, JobId, JobState,
-    KERNELS, Kind, ROOT, Result,
+    Attr, Cred, FileKind, HOMES, Ino, JOBS, JOBS_BY_NAME, JOBS_REJECTED, JOBS_VIEWS, Job, JobState, KERNELS,
+    Kind, ROOT, Result, displaced_link_name,
 };
 
 use crate::record::Inode;
@@ -54,17 +54,7 @@ pub(super) fn move_state_link<T: MetadataRead>(
         unlink_and_reap(txn, view, name.as_bytes())?;
     }
     if let Some(view) = new {
-        let target = format!("../{name}").into_bytes();
-        let cred = Cred { uid: job.submitter.uid, gid: job.submitter.gid };
-        let link = namespace::NewInode {
-            kind: FileKind::Symlink,
-            mode: 0o777,
-            umask: 0,
-            cred,
-            rdev: 0,
-            target: &target,
-        };
-        create_inode(txn, view, name.as_bytes(), link)?;
+        create_link(txn, (view, name.as_bytes()), owner(job), &link_target(job))?;
     }
     Ok(())
 }
@@ -124,19 +114,55 @@ pub(super) fn unlink_and_reap<T: MetadataRead>(txn: &mut Txn<'_, T>, parent: Ino
     }
 }
 
-/// Removes a job's symbolic link from `jobs/by-name`. The `dropped` argument is the link's name, which is the
-/// name of the job file. The `only` argument can give a job ID. In that case, a link to any other job is left
-/// in place.
-pub(super) fn drop_link<T: MetadataRead>(
+const fn owner(job: &Job) -> Cred {
+    Cred { uid: job.submitter.uid, gid: job.submitter.gid }
+}
+
+fn link_target(job: &Job) -> Vec<u8> {
+    format!("../{}", job.id.0).into_bytes()
+}
+
+fn create_link<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
-    dropped: &[u8],
-    only: Option<JobId>,
+    (dir, name): (Ino, &[u8]),
+    cred: Cred,
+    target: &[u8],
 ) -> Result<()> {
-    if let Some(id) = only {
-        let Some(dentry) = crate::read::dentry(&txn.tables, JOBS_BY_NAME, dropped)? else { return Ok(()) };
-        if txn.inode(dentry.ino)?.target != format!("../{}", id.0).as_bytes() {
-            return Ok(());
+    let link = namespace::NewInode { kind: FileKind::Symlink, mode: 0o777, umask: 0, cred, rdev: 0, target };
+    create_inode(txn, dir, name, link).map(drop)
+}
+
+fn name_link<T: MetadataRead>(txn: &Txn<'_, T>, name: &[u8]) -> Result<Option<Inode>> {
+    crate::read::dentry(&txn.tables, JOBS_BY_NAME, name)?.map(|dentry| txn.inode(dentry.ino)).transpose()
+}
+
+/// Points the link in `jobs/by-name` at a new job. If another user's link had the name, that link is kept
+/// under a hidden name, where mounts find it for that user.
+pub(super) fn add_name_link<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job) -> Result<()> {
+    if let Some(own) = displaced_link_name(job.submitter.uid, &job.file_name) {
+        unlink_and_reap(txn, JOBS_BY_NAME, &own)?;
+    }
+    let previous = name_link(txn, &job.file_name)?;
+    unlink_and_reap(txn, JOBS_BY_NAME, &job.file_name)?;
+    if let Some(Inode { attr: Attr { uid, gid, .. }, target, .. }) = previous
+        && uid != job.submitter.uid
+        && let Some(hidden) = displaced_link_name(uid, &job.file_name)
+    {
+        unlink_and_reap(txn, JOBS_BY_NAME, &hidden)?;
+        // The other user's quota must not make this submission fail.
+        let ignored_quotas = core::mem::replace(&mut txn.ignores_quotas, true);
+        create_link(txn, (JOBS_BY_NAME, &hidden), Cred { uid, gid }, &target)?;
+        txn.ignores_quotas = ignored_quotas;
+    }
+    create_link(txn, (JOBS_BY_NAME, &job.file_name), owner(job), &link_target(job))
+}
+
+/// Removes the link to this job from `jobs/by-name`, if there is one.
+pub(super) fn remove_name_link<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job) -> Result<()> {
+    for name in displaced_link_name(job.submitter.uid, &job.file_name).iter().chain([&job.file_name]) {
+        if name_link(txn, name)?.is_some_and(|link| link.target == link_target(job)) {
+            unlink_and_reap(txn, JOBS_BY_NAME, name)?;
         }
     }
-    unlink_and_reap(txn, JOBS_BY_NAME, dropped)
+    Ok(())
 }

@@ -10,6 +10,8 @@ use alloc::vec::Vec;
 use kos_types::lease::LeaseHandoff;
 use kos_types::{Ino, SessionId};
 
+use super::LeaseOffer;
+use super::offers::RecentRecalls;
 use super::ranges::{LeaseRange, LeaseRanges};
 use super::recall::RecallInProgress;
 use super::{
@@ -19,6 +21,8 @@ use super::{
 /// An event for the mount's lease state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaseInput {
+    /// The leader has granted leases in its response to another request.
+    Offered(LeaseOffer),
     /// The leader has opened a session for this mount.
     Opened {
         session: SessionId,
@@ -275,6 +279,7 @@ pub struct MountLeaseState {
     pub(super) running: BTreeMap<RequestId, RunningRequest>,
     pub(super) recalls: BTreeMap<GrantId, RecallInProgress>,
     tree_requested: bool,
+    recent_recalls: RecentRecalls,
     /// True for the embedded mount, which runs inside the leader's process.
     is_in_process: bool,
     pub(super) out: Vec<LeaseOutput>,
@@ -295,6 +300,7 @@ impl MountLeaseState {
             running: BTreeMap::new(),
             recalls: BTreeMap::new(),
             tree_requested: false,
+            recent_recalls: RecentRecalls::new(),
             is_in_process: false,
             out: Vec::new(),
         }
@@ -367,6 +373,7 @@ impl MountLeaseState {
             LeaseInput::Disconnected => self.disconnect(now),
             LeaseInput::Replaced if self.has_session() => self.lose_session(),
             LeaseInput::Replaced => {}
+            LeaseInput::Offered(offer) => self.accept_offer(offer),
             LeaseInput::Message { epoch, message } => {
                 let own = self.session.as_ref().is_some_and(|s| s.epoch == epoch);
                 if own && self.has_session() {
@@ -546,8 +553,11 @@ impl MountLeaseState {
                     });
                 }
             }
-            ToClient::Granted { request, grants, .. } => self.granted(request, &grants),
-            ToClient::Recall { id, ino, lane, span } => self.recall(id, ino, lane, span),
+            ToClient::Granted { request, grants, .. } => self.granted(Some(request), &grants),
+            ToClient::Recall { id, ino, lane, span } => {
+                self.recent_recalls.record(ino, id);
+                self.recall(id, ino, lane, span);
+            }
             ToClient::Refused { request: TREE_REQUEST } => self.tree_requested = false,
             ToClient::Refused { request } => {
                 if self.parked.remove(&request).is_some() {
@@ -559,14 +569,26 @@ impl MountLeaseState {
         }
     }
 
-    fn granted(&mut self, request: RequestId, grants: &[LeaseSpec]) {
+    /// Adopts offered leases. Ignores an offer from an earlier session or leader, because the current leader
+    /// does not know those leases.
+    fn accept_offer(&mut self, offer: LeaseOffer) {
+        let is_current = |own: &MountSessionState| {
+            (own.id, own.epoch, own.term) == (offer.session, offer.epoch, offer.id.term)
+        };
+        if self.has_session() && self.session.as_ref().is_some_and(is_current) {
+            self.granted(None, &self.recent_recalls.still_valid(offer));
+        }
+    }
+
+    /// Records granted leases, and runs the requests that were waiting for them.
+    fn granted(&mut self, request: Option<RequestId>, grants: &[LeaseSpec]) {
         let Some(owner) = self.session.as_ref().map(|s| s.id) else { return };
         for want in grants {
             self.held.entry(want.ino).or_default().insert(LeaseRange::new(owner, want, 0), 0);
         }
-        self.tree_requested &= request != TREE_REQUEST;
+        self.tree_requested &= request != Some(TREE_REQUEST);
         if self.phase == SessionPhase::Live {
-            self.run_ready(Some(request));
+            self.run_ready(request);
         }
     }
 

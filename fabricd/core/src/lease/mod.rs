@@ -16,6 +16,7 @@ mod eviction;
 mod holders;
 mod locks;
 mod loss;
+mod offers;
 mod queue;
 mod ranges;
 mod read_leases;
@@ -26,7 +27,7 @@ mod table;
 
 use kos_types::FailureTimeout;
 pub use kos_types::lease::{
-    Epoch, GrantId, HeldPages, Lane, LeaseSpec, Mode, RequestId, Span, TREE, ToClient, ToLeader,
+    Epoch, GrantId, HeldPages, Lane, LeaseOffer, LeaseSpec, Mode, RequestId, Span, TREE, ToClient, ToLeader,
 };
 
 pub use client::{LeaseInput, LeaseOutput, MountLeaseState};

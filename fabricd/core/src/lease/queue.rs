@@ -86,7 +86,12 @@ impl LeaseTable {
         if (self.retired || self.is_resuming && !is_colocated) && !self.is_in_process(session) {
             return;
         }
-        if wants.iter().any(|want| self.has_earlier_conflict(arrival, session, want)) {
+        // A request for `Span::END` goes first. It comes from a truncation that blocks a recall, and the earlier
+        // requests may be waiting for that recall.
+        if wants
+            .iter()
+            .any(|want| want.span != Span::END && self.has_earlier_conflict(arrival, session, want))
+        {
             return;
         }
         let mut is_free = true;

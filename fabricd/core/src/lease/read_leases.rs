@@ -12,7 +12,7 @@ use kos_types::{Ino, SessionId};
 
 use super::holders::HolderBitmaps;
 use super::table::{LeaseTable, OutstandingRecall};
-use super::{Lane, LeaseSpec, Mode, RequestId, Span, TREE, ToClient};
+use super::{Epoch, Lane, LeaseSpec, Mode, RequestId, Span, TREE, ToClient};
 
 #[derive(Debug, Default)]
 pub(super) struct ReadLeaseTable {
@@ -42,19 +42,64 @@ impl LeaseTable {
         !(self.read_leases.is_listening && self.has_unreported_leases() || inodes.iter().any(is_leased))
     }
 
-    /// Grants or refuses a read lease immediately.
+    /// Grants read leases in the response to a request, as far as they are available. Returns the leased
+    /// inodes, and the serial number of the latest `Release` message from the mount. If the mount has released
+    /// one of the inodes in a later message, that message will end the new lease too.
+    pub fn grant_read_leases(
+        &mut self,
+        (session, epoch): (SessionId, Epoch),
+        mut inodes: Vec<Ino>,
+    ) -> (Vec<Ino>, u64) {
+        if !self.is_current(session, epoch) {
+            return (Vec::new(), 0);
+        }
+        inodes.retain(|&ino| self.try_read_lease(session, ino));
+        (inodes, self.sessions[&session].last_release)
+    }
+
+    /// Ends read leases that a mount gives up in a request, so that its own change needs no recall. `sent_at`
+    /// is the mount's latest serial number when it sent the request.
+    ///
+    /// A request that was delayed on a broken connection could otherwise end newer leases. The mount releases
+    /// all read leases when a connection breaks, so this ignores any request from before that release.
+    pub fn surrender_read_leases(&mut self, session: SessionId, sent_at: u64, inodes: &[Ino]) {
+        if self.sessions.get(&session).is_some_and(|state| state.last_full_release <= sent_at) {
+            inodes.iter().for_each(|&ino| self.release_read_lease(session, ino));
+        }
+    }
+
+    pub(super) fn handle_release(&mut self, session: SessionId, ino: Ino, serial: u64) {
+        if let Some(state) = self.sessions.get_mut(&session) {
+            state.last_release = serial;
+            if ino == TREE {
+                state.last_full_release = serial;
+            }
+        }
+        self.release_read_lease(session, ino);
+    }
+
+    /// Answers an `Acquire` message for a read lease at once. Only mounts of release 0.1.0 request read leases
+    /// in this way.
     pub(super) fn grant_read_lease(&mut self, session: SessionId, request: RequestId, ino: Ino) {
+        if !self.try_read_lease(session, ino) {
+            return self.send(session, ToClient::Refused { request });
+        }
+        let (id, grants) = (self.next_id(), Vec::from([LeaseSpec::attr(ino, Mode::Shared)]));
+        self.send(session, ToClient::Granted { request, id, grants });
+    }
+
+    /// Records a read lease. Returns false if the inode is being changed, or if a limit is reached.
+    fn try_read_lease(&mut self, session: SessionId, ino: Ino) -> bool {
         let is_free = !self.retired && ino != TREE && !self.read_leases.changing.contains_key(&ino);
         let has_capacity = self.read_leases.held.is_held(ino)
             || self.read_leases.held.len() < self.limits.read_leased_inodes;
-        let Some(state) = self.sessions.get_mut(&session) else { return };
+        let Some(state) = self.sessions.get_mut(&session) else { return false };
         if !is_free || !has_capacity || state.read_leases >= self.limits.session_read_leases {
-            return self.send(session, ToClient::Refused { request });
+            return false;
         }
         state.read_leases += usize::from(self.read_leases.held.insert(ino, state.bit));
         self.read_leases.recalled.remove(&(session, ino));
-        let (id, grants) = (self.next_id(), Vec::from([LeaseSpec::attr(ino, Mode::Shared)]));
-        self.send(session, ToClient::Granted { request, id, grants });
+        true
     }
 
     /// Releases a session's read lease on `ino`, or all of its read leases if `ino` is [`TREE`].

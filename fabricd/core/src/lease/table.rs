@@ -100,6 +100,8 @@ pub enum LeaseEvent {
     BeginChange(Vec<Ino>),
     /// A change that was announced with `LeaseEvent::BeginChange` has been applied or abandoned.
     EndChange(Vec<Ino>),
+    /// A session in the leader's own process gives up its leases on these inodes, and cancels its requests.
+    ReleaseInProcess(SessionId, Vec<Ino>),
     /// A timer has fired; see `LeaseTable::next_deadline`.
     Tick,
 }
@@ -178,6 +180,10 @@ pub(super) struct LeaseSession {
     pub(super) eviction_cursor: (Ino, Lane),
     pub(super) waiting: usize,
     pub(super) read_leases: usize,
+    /// The serial number of the mount's latest `Release` message.
+    pub(super) last_release: u64,
+    /// The serial number of the latest `Release` message that gave up all of the mount's read leases.
+    pub(super) last_full_release: u64,
     /// True if the session's mount understands [`ToClient::Flush`].
     pub(super) supports_flush: bool,
 }
@@ -286,6 +292,8 @@ impl LeaseTable {
             eviction_cursor: (TREE, Lane::Data),
             waiting: 0,
             read_leases: 0,
+            last_release: 0,
+            last_full_release: 0,
             supports_flush: false,
         };
         self.sessions.insert(id, session);
@@ -346,6 +354,12 @@ impl LeaseTable {
             }
             LeaseEvent::BeginChange(inodes) => self.begin_change(now, &inodes),
             LeaseEvent::EndChange(inodes) => self.end_change(&inodes),
+            LeaseEvent::ReleaseInProcess(session, inodes) => {
+                self.cancel_pending(session);
+                for ino in inodes {
+                    self.update_ranges(session, ino, |ranges| ranges.retain(|range| range.owner != session));
+                }
+            }
             LeaseEvent::Tick => {}
         }
         self.process_queue(now);
@@ -449,6 +463,11 @@ impl LeaseTable {
         self.sessions.get(&session).is_some_and(|s| s.state == SessionStatus::Live)
     }
 
+    /// Whether the session is live and has the given epoch.
+    pub(super) fn is_current(&self, session: SessionId, epoch: Epoch) -> bool {
+        self.sessions.get(&session).is_some_and(|s| s.state == SessionStatus::Live && s.epoch == epoch)
+    }
+
     fn handle_timers(&mut self, now: u64) {
         let overdue = self.recalls.values().filter(|r| r.deadline <= now).map(|r| r.session);
         let expired = self.sessions.iter().filter(|(_, s)| s.expires <= now).map(|(&id, _)| id);
@@ -512,7 +531,7 @@ impl LeaseTable {
                     self.drop_request(arrival);
                 }
             }
-            ToLeader::Release { ino, .. } => self.release_read_lease(session, ino),
+            ToLeader::Release { ino, stamp, .. } => self.handle_release(session, ino, stamp.counter),
             ToLeader::Ack { recall, .. } => {
                 if self.recalls.get(&recall).is_some_and(|r| r.session == session)
                     && let Some(done) = self.recalls.remove(&recall)

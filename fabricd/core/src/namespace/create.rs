@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use kos_types::{Attr, Cred, Error, FileKind, Ino, Kind, Result, limits};
+use kos_types::{Attr, Cred, EVICTABLE, Error, FileKind, Ino, Kind, Result, limits};
 
 use super::rename::Name;
 use super::{check_name, flags, put_entry, touch_dir};
@@ -94,6 +94,7 @@ fn build_inode<T: MetadataRead>(
     let (mode, inherited) = inherit(txn, parent, new)?;
     let ino = Ino(txn.seq().0 + INO_BASE);
     let mode = mode | if setgid && new.kind == FileKind::Dir { libc_mode::SETGID } else { 0 };
+    let mode = mode | if dir.attr.is_in_cache_tree() { EVICTABLE } else { 0 };
     let owner = Cred { uid: new.cred.uid, gid: if setgid { dir.attr.gid } else { new.cred.gid } };
     let attr = Attr {
         nlink: 0,

@@ -3,6 +3,7 @@
 use kos_types::{Attr, Error, FileKind, Ino, Kind, Result, limits};
 
 use super::{check_name, flags, put_entry, touch_dir};
+use crate::cache_dir;
 use crate::txn::Txn;
 use crate::{MetadataRead, keys, read};
 
@@ -24,6 +25,7 @@ pub(crate) fn link<T: MetadataRead>(
     if is_first && read::tmpfile_dir(&txn.tables, ino)?.is_none() {
         return Err(Error::new(Kind::NotFound, "link: removed"));
     }
+    cache_dir::check_boundary(&inode, &dir)?;
     if inode.tree != dir.tree {
         return Err(Error::new(Kind::CrossDevice, "link: into a directory of another quota"));
     }

@@ -8,6 +8,7 @@
 //! An inode that loses its last name is not deleted at once, because it may still be open. Such an inode is
 //! called an *orphan*. `reap` deletes it later.
 
+mod cache;
 mod create;
 mod flags;
 mod link;
@@ -20,6 +21,7 @@ use alloc::vec::Vec;
 
 use kos_types::{Error, Ino, Kind, Result, limits};
 
+pub(crate) use cache::{evict, set_access_times};
 pub(crate) use create::{NewInode, create, create_unnamed};
 pub(crate) use link::link;
 pub(crate) use rename::rename;
@@ -29,6 +31,7 @@ pub(crate) use xattr::{remove_xattr, set_xattr};
 
 use crate::record::{Dentry, Inode};
 use crate::txn::Txn;
+use crate::usage::{Account, usage};
 use crate::{MetadataRead, keys, read};
 
 /// The spacing between readdir positions. A new entry's position is the command's sequence number times this
@@ -93,12 +96,19 @@ pub(crate) fn touch_dir<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, subdirs
 
 /// Decrements an inode's link count after one of its names was removed. A directory's count drops straight to
 /// zero, because it has only one name. At zero, the inode is marked as an orphan, to be deleted later.
-fn drop_link<T: MetadataRead>(txn: &mut Txn<'_, T>, mut inode: Inode) -> kos_types::Attr {
+fn drop_link<T: MetadataRead>(txn: &mut Txn<'_, T>, mut inode: Inode) -> Result<kos_types::Attr> {
     let is_dir = inode.attr.kind == kos_types::FileKind::Dir;
     inode.attr.nlink = if is_dir { 0 } else { inode.attr.nlink - 1 };
     inode.attr.ctime = txn.now;
     if inode.attr.nlink == 0 {
         txn.tables.put(keys::orphan(inode.attr.ino), Vec::new());
+        if inode.attr.is_cache_root() {
+            txn.tables.delete(keys::cache_dir(inode.attr.ino));
+        } else if inode.attr.is_evictable() {
+            // Stop charging the inode to its cache directory, so that eviction makes room at once even if the
+            // file is still open. The inode still counts against its owner's quota and the enclosing quotas.
+            inode.tree = usage(&txn.tables, Account::Tree(inode.tree))?.unwrap_or_default().parent;
+        }
     }
-    txn.put_inode(inode)
+    Ok(txn.put_inode(inode))
 }

@@ -80,7 +80,7 @@ fn replace<T: MetadataRead>(
         // sees the name exactly once.
         cookie = Some(dentry.cookie);
         delete_entry(txn, to.0, to.1, dentry);
-        replaced = Some(drop_link(txn, inode));
+        replaced = Some(drop_link(txn, inode)?);
     }
     delete_entry(txn, from.0, from.1, source);
     put_entry(txn, to.0, to.1, source.ino, cookie);

@@ -20,7 +20,7 @@ pub(crate) fn unlink<T: MetadataRead>(txn: &mut Txn<'_, T>, parent: Ino, name: &
     flags::check_modifiable(&dir.attr).and_then(|()| flags::check_modifiable(&inode.attr))?;
     delete_entry(txn, parent, name, dentry);
     touch_dir(txn, parent, 0)?;
-    Ok(drop_link(txn, inode))
+    drop_link(txn, inode)
 }
 
 pub(crate) fn rmdir<T: MetadataRead>(txn: &mut Txn<'_, T>, parent: Ino, name: &[u8]) -> Result<Attr> {
@@ -53,7 +53,7 @@ pub(crate) fn remove_dir<T: MetadataRead>(
 ) -> Result<Attr> {
     delete_entry(txn, parent, name, dentry);
     touch_dir(txn, parent, -1)?;
-    Ok(drop_link(txn, inode))
+    drop_link(txn, inode)
 }
 
 /// The maximum number of extents that one command deletes. A file can have millions, and a long command

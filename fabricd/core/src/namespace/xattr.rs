@@ -4,6 +4,7 @@
 use kos_types::xattr::FLAGS;
 use kos_types::{Error, Ino, Kind, Result, XattrMode, limits};
 
+use super::cache;
 use super::flags;
 use crate::acl::{self, Acl};
 use crate::job::spec::UPDATE_ATTRIBUTE;
@@ -34,6 +35,9 @@ pub(crate) fn set_xattr<T: MetadataRead>(
     }
     if name == policy::TYPE {
         policy::preset(&txn.tables, value)?;
+    }
+    if name == policy::CACHE {
+        cache::set_limits(txn, ino, value)?;
     }
     if !quota::set(txn, ino, name, Some(value))? && name.starts_with(quota::PREFIX) {
         return Err(Error::new(Kind::Invalid, "trusted.kos.: unknown name"));
@@ -84,6 +88,9 @@ pub(crate) fn remove_xattr<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, name
         update(txn, ino, &[])?;
     }
     read::xattr(&txn.tables, ino, name)?;
+    if name == policy::CACHE {
+        cache::remove_limits(txn, ino)?;
+    }
     quota::set(txn, ino, name, None)?;
     txn.tables.delete(keys::xattr(ino, name));
     let mut inode = txn.inode(ino)?;

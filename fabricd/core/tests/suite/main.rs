@@ -8,6 +8,8 @@
 //! A failing random test prints the `KOS_SEED` that reproduces it.
 
 mod auto_snapshots;
+mod cache_dirs;
+mod cache_eviction;
 mod cluster;
 mod compact;
 mod destage;

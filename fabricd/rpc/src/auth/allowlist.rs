@@ -232,16 +232,19 @@ impl Allowlist {
 
     /// Revokes a machine's access and closes its connections.
     pub(crate) fn revoke(&self, target: RevocationTarget) -> Result<()> {
-        self.add_local_nodes()?;
-        self.update(|list| list.revoke(target))
+        let own = self.add_local_nodes()?;
+        self.update(|list| list.revoke(target, &own))
     }
 
     /// Replaces the key of the certificate authority (CA), because a revoked machine may know the old key.
     /// From then on, the allowlist trusts certificates that the new key has signed.
-    pub(crate) fn rotate_ca_key(&self) -> Result<()> {
+    pub(crate) fn rotate_ca_key(&self, cluster: &MemberList) -> Result<()> {
         let failed = |e: io::Error| Error::io("forget", &e);
         CertificateAuthority::open_or_create(&self.state)
-            .and_then(|authority| authority.rotate_key(&self.state))
+            .and_then(|authority| match cluster.elected_leader() {
+                Some((node, own)) => authority.rotate_key_in_cluster(&self.state, node, own),
+                None => authority.rotate_key(&self.state),
+            })
             .map_err(failed)?;
         self.add_local_nodes()?;
         let signer = CertificateAuthority::open_or_create(&self.state)
@@ -396,7 +399,7 @@ mod tests {
         allowlist.add(&gone, None).expect("writes");
         allowlist.revoke(RevocationTarget::Node(NodeId(2))).expect("forgets");
         let without_key = cluster_files::pack(&old).expect("packs");
-        allowlist.rotate_ca_key().expect("another key");
+        allowlist.rotate_ca_key(&MemberList::default()).expect("another key");
 
         let packed = cluster_files::pack(&old).expect("packs");
         let late = sign(PeerRole::Node(NodeId(7)));

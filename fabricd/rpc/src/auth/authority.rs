@@ -103,14 +103,27 @@ impl CertificateAuthority {
         Self::finish_rotation(state)
     }
 
+    /// Replaces the CA key of an elected leader, and renews the certificate of its node, whose data directory is
+    /// `own`. The node keeps its private key, which other machines never receive.
+    pub(crate) fn rotate_key_in_cluster(&self, state: &Path, node: NodeId, own: &Path) -> io::Result<()> {
+        self.replace_key(state)?;
+        let next = Self::open_or_create(state)?;
+        [own, state].into_iter().try_for_each(|dir| next.reissue_certificate(node, dir))
+    }
+
     fn begin_rotation(&self, state: &Path) -> io::Result<()> {
+        self.replace_key(state)?;
+        let dir = state.join(DIR);
+        std::fs::rename(dir.join(CERTIFICATE), dir.join(PREVIOUS_CERTIFICATE))
+    }
+
+    fn replace_key(&self, state: &Path) -> io::Result<()> {
         let (dir, key) = (state.join(DIR), KeyPair::generate().map_err(failed)?);
         let own = params()?.self_signed(&key).map_err(failed)?.pem();
         let by_this = params()?.signed_by(&key, &self.issuer).map_err(failed)?.pem();
         // Trust both CA keys before switching to the new key.
         write(&dir, ROOT, format!("{}{own}", self.pem))?;
-        write(&dir, ROOT_KEY, format!("{}{by_this}{}", key.serialize_pem(), self.cross_signed))?;
-        std::fs::rename(dir.join(CERTIFICATE), dir.join(PREVIOUS_CERTIFICATE))
+        write(&dir, ROOT_KEY, format!("{}{by_this}{}", key.serialize_pem(), self.cross_signed))
     }
 
     /// Issues a new key and certificate to the leader. The new certificate has the same node ID as the

@@ -11,31 +11,26 @@ use std::time::{Duration, Instant};
 
 use kos_types::{Error, Kind, NodeId, Result, lock};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm};
-use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{
-    CryptoProvider, aws_lc_rs::default_provider, verify_tls12_signature, verify_tls13_signature,
-};
+use rustls::ClientConfig;
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use serde::{Deserialize, Serialize};
 
 use crate::auth::allowlist::{Allowlist, RevocationTarget};
 use crate::auth::authority::{CertificateAuthority, save_credentials};
+use crate::auth::pinning::{self, Pin};
 use crate::auth::renewal;
 use crate::auth::revocation;
 use crate::auth::rights::GuestRights;
-use crate::auth::tls::{
-    ANY_NODE_ID, CertificateClock, DIR, Identity, PeerRole, fingerprint, has_name, is_node, name_of,
-};
-use crate::auth::token::{JoinToken, TOKEN_PART_BYTES, redeem, rejoin_secret};
+use crate::auth::tls::{ANY_NODE_ID, DIR, Identity, PeerRole, has_name, is_node, name_of};
+use crate::auth::token::{JoinToken, TOKEN_PART_BYTES, redeem, rejoin_secret, remove_expired};
 use crate::client::ConnectError;
 use crate::discovery::leader_locator::{CONNECT_TIMEOUT, LeaderLocator};
 use crate::discovery::leader_redirect;
 use crate::limits::{FRAME_DEADLINE, NODES_MAX};
 use crate::peer::client::ShardClient;
 use crate::protocol::message::{decode, encode};
+use crate::statedir::access_records;
 use crate::statedir::members::{MemberEntry, MemberList};
 use crate::transport::frame;
 use crate::transport::tls_stream::TlsStream;
@@ -101,11 +96,20 @@ impl PublicKeyData for PeerPublicKey {
 }
 
 /// Serves one request of the join protocol. Calls `on_new_node` if a node was added or changed its address.
-pub(crate) fn serve(tls: &TlsStream, state: &Path, on_new_node: impl FnOnce()) -> io::Result<()> {
+/// A request that changes the membership succeeds only after `commit` has replicated the change.
+pub(crate) fn serve(
+    tls: &TlsStream,
+    state: &Path,
+    commit: impl FnOnce() -> Result<()>,
+    on_new_node: impl FnOnce(),
+) -> io::Result<()> {
     let mut message = Vec::new();
     let Some(_) = frame::receive(tls, &mut message)? else { return Ok(()) };
-    let answer = decode(&message).and_then(|request| handle_request(tls, state, request));
+    let request = decode(&message);
+    let is_change = !matches!(request, Ok(JoinRequest::Allowlist | JoinRequest::Renew { .. }));
+    let answer = request.and_then(|request| handle_request(tls, state, request));
     let has_joined = answer == Ok(JoinResponse::NodeUpdated);
+    let answer = answer.and_then(|answer| if is_change { commit().map(|()| answer) } else { Ok(answer) });
     let answer: JoinOutcome = answer.map_err(|e| (e.kind(), e.to_string()));
     let sent = frame::send(tls, &encode(&answer).map_err(io::Error::other)?, b"");
     if has_joined {
@@ -119,6 +123,14 @@ fn handle_request(tls: &TlsStream, state: &Path, request: JoinRequest) -> Result
     static JOIN_LOCK: Mutex<()> = Mutex::new(());
     let _guard = lock(&JOIN_LOCK);
     let failed = |e: io::Error| Error::io("join", &e);
+    if matches!(request, JoinRequest::Token { .. }) {
+        remove_expired(state).map_err(failed)?;
+    }
+    if matches!(request, JoinRequest::Certificate { .. } | JoinRequest::Token { .. })
+        && !access_records::has_room(state).map_err(failed)?
+    {
+        return Err(Error::new(Kind::Busy, "the cluster's list of join tokens, guests and keys is full"));
+    }
     let mut cluster = MemberList::load(state)?;
     match request {
         JoinRequest::Certificate { secret, key, is_node } => {
@@ -187,55 +199,6 @@ fn handle_request(tls: &TlsStream, state: &Path, request: JoinRequest) -> Result
     }
 }
 
-/// A certificate verifier that trusts only the CA whose fingerprint is in the join token.
-#[derive(Debug)]
-struct PinnedCaVerifier {
-    root: [u8; TOKEN_PART_BYTES],
-    provider: Arc<CryptoProvider>,
-}
-
-impl ServerCertVerifier for PinnedCaVerifier {
-    fn verify_server_cert(
-        &self,
-        server: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        ocsp: &[u8],
-        now: UnixTime,
-    ) -> std::result::Result<ServerCertVerified, rustls::Error> {
-        let root = others.iter().find(|other| fingerprint(other) == self.root);
-        let root = root.ok_or(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer))?;
-        let mut roots = RootCertStore::empty();
-        roots.add(root.clone().into_owned())?;
-        let verifier =
-            WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&self.provider));
-        let verifier = verifier.build().map_err(|e| rustls::Error::General(e.to_string()))?;
-        verifier.verify_server_cert(server, &[], name, ocsp, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider.signature_verification_algorithms.supported_schemes()
-    }
-}
-
 /// Joins a cluster through one of `hosts` (`HOST:PORT,…`), and stores the issued TLS credentials in the data
 /// directory `state`.
 ///
@@ -251,14 +214,7 @@ pub fn join(
     is_node: bool,
 ) -> Result<(Option<NodeId>, SocketAddr)> {
     let invalid = |e: &dyn fmt::Display| Error::new(Kind::Invalid, format!("TLS: {e}"));
-    let provider = Arc::new(default_provider());
-    let verifier = PinnedCaVerifier { root: token.root, provider: Arc::clone(&provider) };
-    let mut config = ClientConfig::builder_with_details(provider, Arc::new(CertificateClock))
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|e| invalid(&e))?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier))
-        .with_no_client_auth();
+    let mut config = pinning::client_config(Pin::Authority(token.root)).map_err(|e| invalid(&e))?;
     config.alpn_protocols = vec![PROTOCOL.to_vec()];
     let key = KeyPair::generate_for(KEY_ALGORITHM).map_err(|e| invalid(&e))?;
     let request = JoinRequest::Certificate { secret: token.secret, key: key.der_bytes().to_vec(), is_node };

@@ -5,11 +5,14 @@
 //! - `tls` presents that certificate on every later connection.
 //! - `revocation` removes machines, and `allowlist` keeps removed machines out.
 //! - `renewal` reissues certificates after the CA key has changed.
+//! - `gateway` encrypts the traffic of services. Like `joining`, it checks certificates with `pinning`.
 //! - `rights` confines guests to one directory.
 
 pub(crate) mod allowlist;
 pub(crate) mod authority;
+pub(crate) mod gateway;
 pub(crate) mod joining;
+mod pinning;
 pub(crate) mod renewal;
 pub(crate) mod revocation;
 pub(crate) mod rights;

@@ -14,6 +14,7 @@ use kos_types::{Error, Kind, NodeId, Result};
 
 use crate::auth::allowlist::{Allowlist, RevocationTarget};
 use crate::auth::joining::{JoinRequest, JoinResponse, PROTOCOL, call_leader, round_trip};
+use crate::auth::renewal;
 use crate::auth::tls::{ANY_NODE_ID, Identity, PeerRole, TlsConnector, has_role, is_node};
 use crate::discovery::leader_locator::CONNECT_TIMEOUT;
 use crate::limits::FRAME_DEADLINE;
@@ -36,6 +37,10 @@ pub(crate) fn call_leader_at(
     let connector = TlsConnector::new(&Identity::load(state)?, PROTOCOL, ANY_NODE_ID)?;
     let tls =
         connector.connect(leader, CONNECT_TIMEOUT, FRAME_DEADLINE).map_err(|e| Error::io("connect", &e))?;
+    // A new allowlist may come with a new signing key. Machines that join later trust only that key.
+    if matches!(request, JoinRequest::Allowlist) {
+        renewal::renew_if_ca_changed(state, leader, &tls.peer().unwrap_or_default());
+    }
     round_trip(&tls, request)
 }
 
@@ -108,7 +113,7 @@ pub(crate) fn serve_revocation(
                 write(state, DRAINED, format!("{drained}{name}\n")).map_err(failed)?;
             }
         }
-        allowlist.rotate_ca_key()?;
+        allowlist.rotate_ca_key(&cluster)?;
     }
     notify_nodes(state, &cluster)?;
     Ok(JoinResponse::Acknowledged)

@@ -118,17 +118,7 @@ impl JoinToken {
         rustix::rand::getrandom(&mut secret, rustix::rand::GetRandomFlags::empty())
             .map_err(|e| failed(e.into()))?;
         TokenRecord { left: joins, joins, guest }.save(&file_of(state, secret)).map_err(failed)?;
-        for old in fs::read_dir(state.join(DIR).join(TOKENS)).map_err(failed)? {
-            let old = old.map_err(failed)?.path();
-            match time_left(&old) {
-                Ok(Some(_)) => {}
-                Ok(None) => fs::remove_file(old).map_err(failed)?,
-                // Ignore a file that has disappeared. Redeeming a token briefly creates a temporary file in
-                // this directory.
-                Err(e) if e.kind() == ErrorKind::NotFound => {}
-                Err(e) => return Err(failed(e)),
-            }
-        }
+        remove_expired(state).map_err(failed)?;
         Ok(Self { root: Identity::load(state)?.root_fingerprint(), secret })
     }
 
@@ -161,6 +151,26 @@ impl JoinToken {
         });
         Ok(known.collect())
     }
+}
+
+/// Deletes the files of expired tokens.
+pub(crate) fn remove_expired(state: &Path) -> io::Result<()> {
+    let dir = state.join(DIR).join(TOKENS);
+    if !dir.try_exists()? {
+        return Ok(());
+    }
+    for old in fs::read_dir(dir)? {
+        let old = old?.path();
+        match time_left(&old) {
+            Ok(Some(_)) => {}
+            Ok(None) => fs::remove_file(old)?,
+            // Ignore a file that has disappeared. Redeeming a token briefly creates a temporary file in
+            // this directory.
+            Err(e) if e.kind() == ErrorKind::NotFound => {}
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(())
 }
 
 /// Derives the rejoin secret from the CA key. A machine can present this secret instead of a join token.

@@ -1,7 +1,8 @@
 //! Direct shard I/O between a mount and the storage nodes.
 //!
-//! The mount erasure-codes its own writes, and reads shards from the nodes that store them. After any failure
-//! it falls back to I/O through the leader, which can avoid unreachable nodes and reconstruct missing shards.
+//! The mount erasure-codes its own writes, and reads shards from the nodes that store them. If a node is
+//! unreachable, the mount decodes the missing data from parity. After any other failure it falls back to I/O
+//! through the leader, which can place shards on other nodes and repair damaged ones.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -27,20 +28,20 @@ use crate::transport::buffers::PayloadBufferPool;
 /// The minimum stripe size for writing directly to the storage nodes. Smaller stripes are sent to the leader,
 /// which is faster than first asking it where to put the shards.
 const WRITE_MIN: usize = 256 << 10;
-/// The first read of a stripe goes directly to the storage nodes only if it has at least this many bytes. A
-/// smaller first read goes through the leader, which is faster than looking up the shard locations. Later
-/// reads of the same stripe have no minimum size.
-const READ_MIN: usize = 64 << 10;
 /// The timeout for writing a shard to a node. It matches the timeout that the leader uses.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The timeout for reading from a shard, after which the read goes through the leader.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the mount keeps the shard locations of a stripe that has an unreachable node. After that time, the
+/// leader may have rebuilt the shard elsewhere.
+const DEGRADED_LIFETIME: Duration = Duration::from_secs(5);
+
 /// The initial backoff after a failure of direct I/O. It doubles with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 const BACKOFF_DOUBLINGS_MAX: u32 = 8;
 /// The number of stripes in one generation of the shard location cache. The cache has two generations: one
 /// for newer entries and one for older entries. Each stripe's locations and checksums take up to 8 KiB.
-const STRIPE_CACHE_GENERATION: usize = 2048;
+const STRIPE_CACHE_GENERATION: usize = 8192;
 
 /// The state of an exponential backoff: (earliest time of the next attempt, number of times the delay has
 /// doubled).
@@ -73,9 +74,6 @@ struct DirectIoNode {
 pub(super) struct DirectIo {
     clients: Mutex<HashMap<NodeId, Arc<DirectIoNode>>>,
     stripes: Cache<StripeId, Arc<LocatedStripe>>,
-    /// The stripes that have been read once, through the leader. A second read of such a stripe goes directly
-    /// to the storage nodes.
-    read_once: Cache<StripeId, ()>,
     /// Buffers for computing parity shards.
     buffers: PayloadBufferPool,
     write_backoff: Backoff,
@@ -87,7 +85,6 @@ impl DirectIo {
         Self {
             clients: Mutex::default(),
             stripes: Cache::new(STRIPE_CACHE_GENERATION),
-            read_once: Cache::new(STRIPE_CACHE_GENERATION),
             buffers: PayloadBufferPool::default(),
             write_backoff: Backoff::default(),
             read_backoff: Backoff::default(),
@@ -179,12 +176,9 @@ impl Client {
     pub(super) fn read_direct(&self, id: StripeId, at: usize, out: &mut [u8]) -> Result<()> {
         let locator = self.locator()?;
         let nodes = &self.nodes;
-        let known = match nodes.stripes.get(id) {
+        let known = match nodes.stripes.get(id).filter(|known| known.is_current()) {
             Some(known) => known,
-            None if !nodes.read_backoff.has_elapsed()
-                || (out.len() < READ_MIN && nodes.read_once.get(id).is_none()) =>
-            {
-                nodes.read_once.insert(id, ());
+            None if !nodes.read_backoff.has_elapsed() => {
                 return Err(Error::new(Kind::Unsupported, "this request must go through the leader"));
             }
             None => {
@@ -242,6 +236,7 @@ struct LocatedStripe {
     /// The node of each shard, or `None` if that node is unreachable.
     nodes: Vec<Option<Arc<DirectIoNode>>>,
     checksums: Vec<OnceLock<ShardChecksums>>,
+    located_at: Instant,
 }
 
 /// The metadata needed to read one shard: how its stripe is compressed, and the checksum of each block.
@@ -253,6 +248,7 @@ struct ShardChecksums {
 impl LocatedStripe {
     fn new(nodes: &DirectIo, locator: &LeaderLocator, found: &StripeLocations) -> Self {
         Self {
+            located_at: Instant::now(),
             id: found.stripe,
             geometry: found.geometry,
             len: found.len as usize,
@@ -261,7 +257,59 @@ impl LocatedStripe {
         }
     }
 
+    fn is_current(&self) -> bool {
+        self.located_at.elapsed() < DEGRADED_LIFETIME || self.reachable_shards().count() == self.nodes.len()
+    }
+
+    fn reachable_shards(&self) -> impl Iterator<Item = usize> {
+        (0..self.nodes.len()).filter(|&shard| self.node(shard).is_ok())
+    }
+
+    /// Reads a range of the stripe. If a node is unreachable, decodes its data from the other shards. Any other error,
+    /// such as a checksum mismatch, is returned so that the leader reads the stripe and repairs it.
     fn read(&self, at: usize, out: &mut [u8]) -> Result<()> {
+        match self.read_data_shards(at, out) {
+            Err(e) if e.kind() == Kind::TimedOut => self.read_degraded(at, out),
+            read => read,
+        }
+    }
+
+    fn read_degraded(&self, at: usize, out: &mut [u8]) -> Result<()> {
+        let sources: Vec<usize> = self.reachable_shards().take(self.geometry.k()).collect();
+        if sources.len() < self.geometry.k() {
+            return Err(Error::new(Kind::TimedOut, "read: too few nodes are reachable"));
+        }
+        let same_range =
+            |at, len| sources.iter().map(|&shard| ShardRange { shard, at, len }).collect::<Vec<_>>();
+        self.fetch_checksums(&same_range(0, 0))?;
+        let layout = &self.checksums_of(sources[0])?.layout;
+        layout.read(at, out, |from, mut part| {
+            for piece in stripe::locate(self.geometry, layout.coded_len(), from, part.len()) {
+                let (own, rest) = part.split_at_mut(piece.len);
+                if sources.contains(&piece.shard) {
+                    self.fetch(&[piece], own)?;
+                } else {
+                    let mut fetched = vec![0; sources.len() * piece.len];
+                    self.fetch(&same_range(piece.at, piece.len), &mut fetched)?;
+                    let mut shards = vec![None; self.nodes.len()];
+                    sources
+                        .iter()
+                        .zip(fetched.chunks(piece.len))
+                        .for_each(|(&shard, data)| shards[shard] = Some(data.to_vec()));
+                    stripe::reconstruct(self.geometry, &mut shards)?;
+                    own.copy_from_slice(
+                        shards[piece.shard]
+                            .as_ref()
+                            .ok_or_else(|| Error::new(Kind::Io, "read: cannot decode the shard"))?,
+                    );
+                }
+                part = rest;
+            }
+            Ok(())
+        })
+    }
+
+    fn read_data_shards(&self, at: usize, out: &mut [u8]) -> Result<()> {
         // Guess which shards hold the requested range, and fetch their headers. The guess assumes that the
         // stripe is uncompressed, because compression changes where the data is stored. Any of the headers
         // then reveals the actual layout. If the guess was right, no further headers are needed.

@@ -3,30 +3,41 @@
 use std::fs::File;
 use std::time::Duration;
 
-use kos_types::fabric::{self, DirOpReply};
+use kos_types::fabric::{self, DirOpContext, DirOpReply, Prefetch};
 use kos_types::lease::OnReadLeaseEnd;
 use kos_types::{
     Access, Attr, Dirent, Error, ExtentMap, Fabric, FileLock, IdempotencyKey, Ino, Job, JobId, JobTask, Kind,
     LockOutcome, Op, Policy, Reply, Result, Seal, SessionId, Sharing, Snapshot, SpaceUsage, StripeId, lock,
 };
 
-use super::{Client, OpenFileCount, ResponsePayload, answer, unexpected};
-use crate::client::metadata_cache::MetadataCacheKey;
+use super::{Attachments, Client, OpenFileCount, answer, unexpected};
 use crate::protocol::message::{MountRequest, MountResponse};
+use crate::protocol::trailer::{LeasePurpose, SpaceRule};
 
 impl Fabric for Client {
     fn propose(&self, op: Op) -> Result<Reply> {
-        self.propose_with(op, None).map(|changed| changed.reply)
+        self.propose_one(op, None)
     }
 
-    fn propose_in(
-        &self,
-        op: Op,
-        _once: Option<IdempotencyKey>,
-        dir: Ino,
-        opens: Option<Access>,
-    ) -> Result<DirOpReply> {
-        self.propose_with(op, Some((dir, opens)))
+    fn propose_once(&self, op: Op, once: Option<IdempotencyKey>) -> Result<Reply> {
+        self.propose_one(op, once)
+    }
+
+    fn set_crash_journal(&self, journal: Box<dyn fabric::CrashJournal>) {
+        self.journal.get_or_init(|| journal);
+        self.save_session();
+    }
+
+    fn propose_in(&self, op: Op, _once: Option<IdempotencyKey>, context: DirOpContext) -> Result<DirOpReply> {
+        self.propose_dir_op(op, context)
+    }
+
+    fn propose_all(&self, ops: Vec<Op>) -> Vec<Result<Reply>> {
+        self.propose_batch(ops, false).0
+    }
+
+    fn propose_all_and_sync(&self, ops: Vec<Op>) -> (Vec<Result<Reply>>, Result<()>) {
+        self.propose_batch(ops, true)
     }
 
     fn sync(&self) -> Result<()> {
@@ -36,6 +47,9 @@ impl Fabric for Client {
     fn report_loss(&self, ino: Ino, reason: &str) -> Option<String> {
         let report = || answer!(Bytes, self.call_once(&MountRequest::ReportLoss(ino, reason.to_owned())));
         let path = report();
+        if path.as_ref().is_err_and(|e| e.kind() != Kind::Invalid) {
+            self.queue_report(MountRequest::ReportLoss(ino, reason.to_owned()));
+        }
         let unreported = path
             .as_ref()
             .err()
@@ -61,10 +75,11 @@ impl Fabric for Client {
     }
 
     fn with_read_lease(&self, attr: &Attr, act: &mut dyn FnMut(Duration)) {
-        if self.metadata_cache.with(|cache, now| cache.needs_attr_fetch(now, attr)) {
-            // Fetch the attributes into the cache. A failure can be ignored: the call below then finds
-            // nothing cached, and skips the `act` callback.
-            drop(self.call(&MountRequest::Attr(attr.ino)));
+        // A directory's attributes may come from the mount's name cache, which holds no read lease.
+        if attr.kind == kos_types::FileKind::Dir && attr.nlink > 0 {
+            self.fetch_leases(|cache, now| {
+                Vec::from_iter(cache.attr(now, attr.ino).is_none().then_some((attr.ino, LeasePurpose::Query)))
+            });
         }
         self.metadata_cache.with_read_lease(attr, act);
     }
@@ -72,7 +87,7 @@ impl Fabric for Client {
 
 impl fabric::Files for Client {
     fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Attr> {
-        self.attributes(&MountRequest::Lookup(parent, name.to_vec()))
+        self.look_up(parent, name)
     }
 
     fn reopened(&self) {
@@ -88,8 +103,7 @@ impl fabric::Files for Client {
     }
 
     fn list(&self, dir: Ino, after: u64, max: usize) -> Result<Vec<Dirent>> {
-        let max = u32::try_from(max).unwrap_or(u32::MAX);
-        answer!(Entries, self.call(&MountRequest::List { dir, after, max }))
+        self.list_entries(dir, after, max)
     }
 
     fn readlink(&self, ino: Ino) -> Result<Vec<u8>> {
@@ -112,12 +126,22 @@ impl fabric::Files for Client {
         answer!(Sharing, self.call(&MountRequest::Sharing(ino)))
     }
 
-    fn sharing_in(&self, dir: Ino) -> Result<Sharing> {
-        answer!(Sharing, self.call_cached(&MountRequest::Sharing(dir), MetadataCacheKey::sharing_in(dir)))
+    fn prefetch(&self, ino: Ino, what: Prefetch) {
+        self.prefetch_with_siblings(ino, what);
+    }
+
+    fn is_listing_cached(&self, dir: Ino, after: u64) -> bool {
+        self.cached(&MountRequest::List { dir, after, max: 0 }).is_some()
+    }
+
+    fn may_buffer_attributes(&self, ino: Ino) -> bool {
+        let rule = self.metadata_cache.with(|cache, now| cache.space_rule(now, ino));
+        rule.is_some_and(|rule| rule != SpaceRule::Exact)
+            && self.cached(&MountRequest::Xattrs(ino)) == Some(Ok(MountResponse::Names(Vec::new())))
     }
 
     fn extents(&self, ino: Ino, off: u64, len: u64) -> Result<ExtentMap> {
-        answer!(Extents, self.call(&MountRequest::Extents { ino, off, len }))
+        self.file_extents(ino, off, len)
     }
 
     fn snapshots(&self) -> Result<Vec<Snapshot>> {
@@ -126,6 +150,14 @@ impl fabric::Files for Client {
 
     fn open(&self, ino: Ino, access: Access) -> Result<Attr> {
         self.open_file(ino, access)
+    }
+
+    fn open_writer(&self, ino: Ino) -> Result<Attr> {
+        self.open_file_for_writer(ino)
+    }
+
+    fn record_cache_opens(&self, opens: &[(Ino, u32)]) {
+        lock(&self.cache_opens).add(opens);
     }
 
     fn close(&self, ino: Ino, access: Access) {
@@ -147,7 +179,7 @@ impl fabric::Stripes for Client {
             return Ok(stripe);
         }
         let request = MountRequest::WriteStripe(policy);
-        answer!(Stripe, self.exchange(&request, data, &mut ResponsePayload::default(), self.options.timeout))
+        answer!(Stripe, self.exchange(&request, data, &mut Attachments::default(), self.options.timeout))
     }
 
     fn drop_stripe(&self, stripe: StripeId) {
@@ -159,12 +191,30 @@ impl fabric::Stripes for Client {
         if self.read_direct(stripe, at as usize, out).is_ok() {
             return Ok(());
         }
+        self.read_through_leader((stripe, at), out, self.options.timeout)
+    }
+
+    fn read_stripe_ahead(&self, stripe: StripeId, at: u64, out: &mut [u8]) -> Result<()> {
+        self.read_direct(stripe, at as usize, out).or_else(|_| {
+            let _one_at_a_time = lock(&self.read_ahead_turn);
+            self.read_through_leader((stripe, at), out, Duration::ZERO)
+        })
+    }
+}
+
+impl Client {
+    fn read_through_leader(
+        &self,
+        (stripe, at): (StripeId, u64),
+        out: &mut [u8],
+        timeout: Duration,
+    ) -> Result<()> {
         let len = u32::try_from(out.len()).map_err(|_| Error::new(Kind::Invalid, "read: too long"))?;
         let (request, mut out) = (
             MountRequest::ReadStripe { stripe, at, len },
-            ResponsePayload { bytes: out, ..ResponsePayload::default() },
+            Attachments { bytes: out, ..Attachments::default() },
         );
-        let read = self.exchange(&request, b"", &mut out, self.options.timeout);
+        let read = self.exchange(&request, b"", &mut out, timeout);
         match read.inspect_err(|_| self.metadata_cache.with(|cache, _| cache.invalidate_extents()))? {
             MountResponse::Data => Ok(()),
             other => Err(unexpected(&other)),
@@ -190,6 +240,12 @@ impl fabric::Locks for Client {
     }
 
     fn restore_lock(&self, ino: Ino, held: &FileLock) -> Result<LockOutcome> {
+        let (current, _) = self.session()?;
+        if lock(&self.leased_session).is_some_and(|leased| leased != current.session) {
+            // The lock belongs to a lost session. Only record it here, so that the mount reclaims it later.
+            lock(&self.locks).record(ino, *held);
+            return Ok(LockOutcome::Granted);
+        }
         self.take_lock(&MountRequest::RestoreLock(ino, *held), ino, held)
     }
 
@@ -218,6 +274,7 @@ impl Client {
     /// Sends a lock request, and records a granted lock so that it can be restored after a failover.
     fn take_lock(&self, request: &MountRequest, ino: Ino, wanted: &FileLock) -> Result<LockOutcome> {
         let leased = *lock(&self.leased_session);
+        let restorations = lock(&self.locks).restorations;
         let ask = || answer!(LockOutcome, self.call(request));
         let answer = match ask() {
             // The leader has fenced (ended) this session.
@@ -238,6 +295,12 @@ impl Client {
             // The session was lost while the response was in flight, so the granted lock is no longer valid.
             if leased.is_some() && (leased != *lock(&self.leased_session) || locks.is_suspended()) {
                 return Ok(LockOutcome::Waiting);
+            }
+            // Ask again if the client has restored its locks on a new leader meanwhile. The grant may come from the
+            // previous leader, and the restored locks did not include it.
+            if locks.restorations != restorations {
+                drop(locks);
+                return self.take_lock(request, ino, wanted);
             }
             locks.record(ino, *wanted);
         }
@@ -292,7 +355,7 @@ impl fabric::SealedCacheAccess for Client {
         if !lock(&self.loans).begin(ino, term) {
             return None;
         }
-        let mut out = ResponsePayload::default();
+        let mut out = Attachments::default();
         let file = match self.exchange(&MountRequest::BorrowCached(ino), b"", &mut out, Duration::ZERO) {
             Ok(MountResponse::CachedFile(true)) => out.file.map(File::from),
             Ok(MountResponse::LocalCache(seal)) => {

@@ -45,25 +45,29 @@ impl Client {
     pub fn with_handoff<R>(&self, act: impl FnOnce(SessionHandoff) -> R) -> Option<R> {
         let number = lock(&self.id);
         let had = (*lock(&self.session))?;
+        let born = *self.root_btime.get()?;
         let is_known = lock(&self.registration).server == Some((*number, had.term));
         if !is_known || *lock(&self.leased_session) != Some(had.claim.session) {
             return None;
         }
         let (held, proposals, pool) = (lock(&self.open_files), lock(&self.proposals), lock(&self.pool));
-        let opens = held
-            .iter()
-            .map(|(&(ino, access), open)| (ino, access, open.count + u32::from(open.has_deferred_close)));
+        let (registration, unused) =
+            self.metadata_cache.with(|cache, _| (cache.registration, cache.take_unused_opens()));
+        let opens = held.iter().map(|(&(ino, access), open)| (ino, access, open.count));
+        let opens = opens.chain(unused.iter().map(|&(ino, access)| (ino, access, 1)));
         let locks = lock(&self.locks).all();
-        Some(act(SessionHandoff {
+        let result = act(SessionHandoff {
             number: *number,
-            born: *self.root_btime.get()?,
+            born,
             had,
             connection: pool.last_id,
             proposal: proposals.last,
             lost: pool.all(),
             opens: opens.collect(),
             locks,
-        }))
+        });
+        self.requeue_closes(registration, unused);
+        Some(result)
     }
 
     /// Creates a client that resumes the session of the mount's previous process. The client connects at its
@@ -80,7 +84,7 @@ impl Client {
         lock(&client.pool).last_id = connection;
         lock(&client.pool).broken = lost;
         for &(ino, access, times) in &opens {
-            lock(&client.open_files).entry((ino, access)).or_default().count = times;
+            lock(&client.open_files).entry((ino, access)).or_default().count += times;
         }
         *lock(&client.inherited_opens) = opens;
         locks.into_iter().for_each(|(ino, held)| lock(&client.locks).record(ino, held));

@@ -23,6 +23,8 @@ pub(crate) struct LockSet {
     /// asks the leader for its locks back.
     unconfirmed: BTreeMap<Owner, (Vec<FileLock>, Vec<FileLock>)>,
     suspension: Option<Suspension>,
+    /// Counts how often the client has sent all of its locks to a leader.
+    pub(crate) restorations: u64,
 }
 
 /// Identifies a lock owner on one file: (inode, owner ID, true for flock(2) locks).

@@ -1,437 +1,356 @@
-//! The client's cache of metadata responses from the leader.
+//! The client's cache of inode metadata.
 //!
-//! Caching a response requires a [read lease](LeaseSpec::read_lease) on its inode. The lease must have been
-//! granted before the request was sent. When the lease ends, the response is dropped.
+//! The client may cache an inode while it holds the inode's *read lease*. The leader recalls that lease before
+//! the inode changes. The client asks for the lease in the trailer of an ordinary request, and the response
+//! brings both the lease and the metadata. The client stops asking for inodes that other mounts keep changing.
 //!
-//! The cache requests a read lease after repeated misses, and backs off for inodes that change often.
-//! Requests never wait for a read lease: without one, they go to the leader.
+//! Recalls and releases travel on another connection than responses, so a lease may have ended before its
+//! metadata arrives. The cache detects this with serial numbers; see the `history` module.
 //!
 //! The cache has no clock and performs no I/O. The caller passes in the time and sends the queued messages.
-//! The module `cache_key` defines which responses can be cached.
 
-mod cache_key;
+mod extents;
+mod history;
+mod inode;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{HashMap, VecDeque};
 
-use kos_types::lease::{
-    GrantId, Lane, LeaseSpec, Mode, POLICIES, READ_LEASES_MAX, RequestId, TREE, ToClient, ToLeader,
+use kos_types::lease::{GrantId, Lane, POLICIES, READ_LEASES_MAX, TREE, ToClient, ToLeader};
+use kos_types::{Access, Attr, Ino, JOBS, JOBS_BY_NAME, JOBS_REJECTED, JOBS_VIEWS, Result};
+
+use self::history::LeaseHistory;
+pub(crate) use self::inode::queried_inode;
+use self::inode::{CachedInode, SettingsAge};
+use crate::limits::METADATA_CACHE_BYTES_MAX;
+use crate::protocol::message::{MountRequest, MountResponse};
+use crate::protocol::trailer::{
+    InodeMetadata, LeaseGrants, LeasePurpose, ReadLeaseRequest, SpaceRule, SpareOpen,
 };
-use kos_types::{Attr, FileKind, Ino, Result};
 
-pub(crate) use self::cache_key::MetadataCacheKey;
-use self::cache_key::{estimated_bytes, is_cacheable_inode, is_cacheable_response};
-use crate::limits::{METADATA_CACHE_BYTES_MAX, READ_LEASE_REQUESTS_MAX};
-use crate::protocol::message::MountResponse;
-
-/// The number of cache misses after which an inode's read lease is requested. An inode that is read only once
-/// needs no lease.
-const MISSES_MIN: u32 = 2;
-/// The most cache misses that the client waits for before it requests an inode's read lease.
-///
-/// Each inode has its own threshold, which grows up to this value if the inode keeps changing. Such an inode
-/// is then rarely leased, so writers rarely have to wait for a lease recall.
+/// The most cache misses that the client waits for before it requests an inode's read lease. Each inode has
+/// its own threshold, which grows from 1 to this value if other mounts keep changing the inode.
 const MISSES_MAX: u32 = 256;
-/// The number of cache hits that make a read lease worthwhile. With fewer hits, the lease messages cost more
-/// than the cache saves.
+/// The number of cache hits that make a read lease worthwhile. With fewer hits, the recall costs more than the
+/// cache saves.
 const BREAK_EVEN_HITS: u32 = 16;
-/// The first request ID used for read leases. All IDs in `FIRST_REQUEST..u64::MAX` are reserved for them.
-const FIRST_REQUEST: u64 = 1 << 63;
+/// The maximum number of inodes in the cache. It is lower than the leader's limit, to leave room for leases
+/// whose release is still in transit.
+const INODES_MAX: usize = READ_LEASES_MAX - 1024;
+/// A full cache evicts this many inodes at once, so that their release messages share a packet.
+const EVICTION_BATCH: usize = 64;
 
-/// A logical clock that counts read lease grants. A response may be cached only if its request was sent after
-/// the inode's lease was granted.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct GrantCounter(u64);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ReadLeaseState {
-    NotHeld { misses: u32 },
-    Requested,
-    Held { since: GrantCounter },
+/// Whether an inode's metadata can be cached. Returns false for snapshots and for the directories that list
+/// jobs, because the leader deletes or changes those without recalling any lease.
+fn is_cacheable(ino: Ino) -> bool {
+    let lists_jobs =
+        matches!(ino, JOBS | JOBS_BY_NAME | JOBS_REJECTED) || JOBS_VIEWS.iter().any(|view| view.1 == ino);
+    ino.view() == 0 && !lists_jobs
 }
 
-#[derive(Debug)]
-struct LeasedInode {
-    lease: ReadLeaseState,
-    /// The number of misses after which this inode's read lease is requested.
-    miss_threshold: u32,
-    /// The number of cache hits under the current read lease.
+/// The state of one inode's read lease, and the metadata that is cached under it.
+#[derive(Debug, Default)]
+struct ReadLease {
+    /// True if the leader may count this client as a holder of the lease.
+    is_granted: bool,
+    cached: Option<Box<CachedInode>>,
+    /// The number of further cache misses to wait for before requesting the lease again.
+    misses_left: u32,
+    /// The length of the latest such wait, or 0 if the last lease was worthwhile.
+    backoff: u32,
     hits: u32,
     /// The reference bit for CLOCK eviction: set by a hit, and cleared by the eviction scan.
     is_used: bool,
-    /// True if the client has postponed reporting this file's close, which means that the leader still counts
-    /// the file as open.
-    has_deferred_close: bool,
-    responses: HashMap<MetadataCacheKey, (GrantCounter, Result<MountResponse>)>,
-    bytes: usize,
 }
 
-/// Whether the connected leader supports read leases.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum ReadLeaseSupport {
-    /// Nothing may be cached. Either there is no connection, or the leader may change inodes without
-    /// recalling their read leases.
-    #[default]
-    Unavailable,
-    /// Support is unknown, because the leader has not granted a read lease yet.
-    Unknown,
-    Supported,
+impl ReadLease {
+    /// Records a recall or a refusal. If the lease produced too few cache hits, the client waits four times as
+    /// long as before until it asks again.
+    fn back_off(&mut self) {
+        let was_worthwhile = std::mem::take(&mut self.hits) >= BREAK_EVEN_HITS;
+        self.backoff = if was_worthwhile { 0 } else { (self.backoff * 4).clamp(4, MISSES_MAX) };
+        self.misses_left = self.backoff;
+    }
 }
 
-/// A client's read leases, and the responses cached under them.
+/// A client's read leases, and the metadata cached under them.
 #[derive(Debug, Default)]
 pub(crate) struct MetadataCache {
-    support: ReadLeaseSupport,
+    /// True while the lease connection is open and the leader grants read leases to this client.
+    is_connected: bool,
     /// The time at which the client's session expires unless it is renewed.
     valid_until: u64,
-    inodes: HashMap<Ino, LeasedInode>,
+    inodes: HashMap<Ino, ReadLease>,
     /// The keys of `inodes`, in the order in which the eviction scan visits them.
     order: VecDeque<Ino>,
     bytes: usize,
-    pending: HashMap<RequestId, Ino>,
-    requests: u64,
-    grant_counter: GrantCounter,
+    history: LeaseHistory,
+    /// Counts the recalls of the read lease that covers all inherited settings.
+    settings_generation: u64,
+    /// Counts how often the client has sent its list of open files to a leader. An open or a close is valid
+    /// only on a connection that was made since the latest such registration.
+    pub(crate) registration: u64,
     /// Messages that the caller must send to the leader, in order.
     pub(crate) outbox: Vec<ToLeader>,
-    /// Files that the caller must now report to the leader as closed. The client had postponed these reports
-    /// while it held the files' read leases.
-    pub(crate) closable: Vec<Ino>,
-    /// The inodes whose read leases have ended. The caller must invalidate them in any other cache that
-    /// relies on those leases. The value [`TREE`] stands for all inodes.
+    /// Closed files that the leader still counts as open. The next request reports them.
+    pub(crate) closes: Vec<(Ino, Access)>,
+    /// The inodes whose read leases have ended. The caller must invalidate them in any other cache that relies
+    /// on those leases. The value [`TREE`] stands for all inodes.
     pub(crate) ended: Vec<Ino>,
 }
 
-const fn release(ino: Ino) -> ToLeader {
-    ToLeader::Release { ino, lane: Lane::Attr, stamp: GrantId { term: 0, counter: 0 } }
-}
-
 impl MetadataCache {
-    /// Resets the cache when the connection that carries lease messages opens or closes. A read lease is
-    /// valid only while the connection that granted it stays open.
-    pub(crate) fn connected(&mut self, is_connected: bool) {
+    /// Resets the cache when the lease connection opens or closes. Read leases end with that connection.
+    pub(crate) fn connected(&mut self, now: u64, is_connected: bool) {
+        self.history.advance_to(now);
+        self.is_connected = is_connected;
         self.clear();
-        self.outbox.clear();
-        self.support = if is_connected { ReadLeaseSupport::Unknown } else { ReadLeaseSupport::Unavailable };
     }
 
-    /// Disables caching until the client reconnects. Called when the client can no longer rely on the leader
-    /// to recall a read lease before changing the inode.
-    pub(crate) fn disable(&mut self) {
-        self.clear();
-        self.support = ReadLeaseSupport::Unavailable;
-    }
-
-    /// Sets the session's expiry time. 0 means that the session may have expired, and empties the cache.
+    /// Sets the session's expiry time. 0 means that the session may have expired.
     pub(crate) fn set_valid_until(&mut self, until: u64) {
-        self.valid_until = until;
-        if until == 0 {
+        // Clear the cache when a session begins, too. The session's `Hello` message ends all read leases, and
+        // only a numbered release lets the client recognize the leases that were granted before it.
+        if std::mem::replace(&mut self.valid_until, until) == 0 || until == 0 {
             self.clear();
         }
     }
 
-    /// Whether the cache may serve responses at time `now`.
-    pub(crate) fn is_live(&self, now: u64) -> bool {
-        self.support != ReadLeaseSupport::Unavailable && now < self.valid_until
+    /// Whether the cache may be used at time `now`.
+    pub(crate) const fn is_live(&self, now: u64) -> bool {
+        self.is_connected && now < self.valid_until
     }
 
-    /// Returns the number of read leases granted so far. Read it before sending a request, and pass it to
-    /// `insert` with the response. `insert` uses it to check that the lease is older than the request.
-    pub(crate) const fn grant_counter(&self) -> GrantCounter {
-        self.grant_counter
+    fn cached(&self, now: u64, ino: Ino) -> Option<&CachedInode> {
+        self.inodes.get(&ino).filter(|_| self.is_live(now))?.cached.as_deref()
     }
 
-    /// Whether the client has held the inode's read lease continuously since an earlier moment. The `from`
-    /// argument is the value that the grant counter had at that moment.
-    fn is_held(&self, ino: Ino, from: GrantCounter) -> bool {
-        matches!(self.inodes.get(&ino), Some(LeasedInode { lease: ReadLeaseState::Held { since }, .. }) if *since <= from)
+    const fn settings_age(&self, now: u64) -> SettingsAge {
+        SettingsAge { generation: self.settings_generation, time: now }
     }
 
-    /// Whether an inode is certain to be unchanged since the logical time `from`. That time is an earlier
-    /// result of [`Self::grant_counter`]. The check also covers the settings that the inode inherits from its
-    /// ancestor directories.
-    ///
-    /// The client can be certain only if it has held two read leases ever since: one on the inode, and one on
-    /// the inherited settings.
-    pub(crate) fn is_unchanged(&mut self, now: u64, ino: Ino, from: GrantCounter) -> bool {
-        let is_unchanged = self.is_live(now) && self.is_held(ino, from) && self.is_held(POLICIES, from);
-        if is_unchanged {
-            self.hit(ino);
-            self.hit(POLICIES);
-        }
-        is_unchanged
-    }
-
-    /// Counts cache misses so that the client eventually requests the two read leases that
-    /// [`Self::is_unchanged`] needs. One miss is counted for the given inode. Another is counted for
-    /// `POLICIES`, a pseudo-inode that stands for all settings inherited from directories.
-    pub(crate) fn miss_with_policies(&mut self, now: u64, ino: Ino) {
-        if self.is_live(now) && is_cacheable_inode(ino) {
-            self.miss(ino);
-            self.miss(POLICIES);
-        }
-    }
-
-    /// Returns the cached response, or `None` on a miss.
-    pub(crate) fn get(
-        &mut self,
-        now: u64,
-        ino: Ino,
-        key: &MetadataCacheKey,
-    ) -> Option<Result<MountResponse>> {
-        let inode = self.inodes.get(&ino).filter(|_| self.is_live(now))?;
-        let (sent_at, mut response) = inode.responses.get(key)?.clone();
-        if *key == MetadataCacheKey::Sharing {
-            return self.is_unchanged(now, ino, sent_at).then_some(response);
-        }
-        if let Ok(MountResponse::Entries(entries)) = &mut response {
-            // Look up each directory entry's attributes separately in the cache. The directory's read lease
-            // protects only the names, not the attributes.
-            for entry in entries {
-                entry.attr = self.attr(now, entry.attr.ino)?;
-            }
-        }
-        self.hit(ino);
+    /// Answers a query from the cache, or returns `None` on a miss.
+    pub(crate) fn get(&mut self, now: u64, request: &MountRequest) -> Option<Result<MountResponse>> {
+        let ino = queried_inode(request)?;
+        let response = self.cached(now, ino)?.answer(request, self.settings_age(now))?;
+        let lease = self.inodes.get_mut(&ino)?;
+        (lease.hits, lease.is_used) = (lease.hits.saturating_add(1), true);
         Some(response)
     }
 
-    /// Returns an inode's cached attributes.
-    pub(crate) fn attr(&mut self, now: u64, ino: Ino) -> Option<Attr> {
-        match self.get(now, ino, &MetadataCacheKey::Attr)? {
-            Ok(MountResponse::Attr(attr)) => Some(attr),
-            _ => None,
-        }
+    pub(crate) fn attr(&self, now: u64, ino: Ino) -> Option<&Attr> {
+        self.cached(now, ino).map(|inode| &inode.attr)
     }
 
-    /// Returns how many microseconds the given attributes can stay valid in the cache. This is the time left
-    /// until the session expires. Returns `None` if the inode's attributes are not cached, or differ from
-    /// `attr`.
+    /// Returns how many microseconds the given attributes can stay valid, which is the time left until the
+    /// session expires. Returns `None` unless exactly these attributes are cached.
     pub(crate) fn time_left(&mut self, now: u64, attr: &Attr) -> Option<u64> {
-        self.attr(now, attr.ino).filter(|cached| cached == attr).map(|_| self.valid_until - now)
+        let cached = self.get(now, &MountRequest::Attr(attr.ino))?.ok()?;
+        matches!(cached, MountResponse::Attr(cached) if cached == *attr).then(|| self.valid_until - now)
     }
 
-    /// Whether the caller should fetch a directory's attributes into this cache. That is the case if the
-    /// client holds the directory's read lease, but has not cached the attributes yet.
-    ///
-    /// Each call also counts as a cache miss for the directory, because the attributes passed in did not come
-    /// from this cache.
-    pub(crate) fn needs_attr_fetch(&mut self, now: u64, attr: &Attr) -> bool {
-        if attr.kind != FileKind::Dir
-            || attr.nlink == 0
-            || !self.is_live(now)
-            || !is_cacheable_inode(attr.ino)
-        {
-            return false;
-        }
-        self.miss(attr.ino);
-        self.is_held(attr.ino, self.grant_counter)
-            && !self.inode(attr.ino).responses.contains_key(&MetadataCacheKey::Attr)
+    /// Returns how writes to the file must reserve space, if the leader has said so.
+    pub(crate) fn space_rule(&self, now: u64, ino: Ino) -> Option<SpaceRule> {
+        self.cached(now, ino)?.space_rule(self.settings_age(now))
     }
 
-    fn hit(&mut self, ino: Ino) {
-        if let Some(inode) = self.inodes.get_mut(&ino) {
-            (inode.hits, inode.is_used) = (inode.hits.saturating_add(1), true);
-        }
+    /// Records a miss of a file's extents. Returns the size of the aligned range that the client should fetch,
+    /// or `None` if it should fetch only the range that it needs.
+    pub(crate) fn extent_window(&mut self, ino: Ino) -> Option<u64> {
+        self.inodes.get_mut(&ino)?.cached.as_mut()?.extents.next_window()
     }
 
-    /// Caches a response, provided that the client has held the inode's read lease ever since it sent the
-    /// request. Otherwise counts a miss. `sent_at` is the logical time at which the request was sent.
-    pub(crate) fn insert(
-        &mut self,
-        now: u64,
-        sent_at: GrantCounter,
-        (ino, key): (Ino, MetadataCacheKey),
-        response: &Result<MountResponse>,
-    ) {
-        if !self.is_live(now) || !is_cacheable_response(&key, response) {
-            return;
-        }
-        if let Ok(MountResponse::Entries(entries)) = response {
-            for entry in entries {
-                self.insert(
-                    now,
-                    sent_at,
-                    (entry.attr.ino, MetadataCacheKey::Attr),
-                    &Ok(MountResponse::Attr(entry.attr.clone())),
-                );
+    /// Whether the client would ask for the inode's read lease at the next cache miss.
+    pub(crate) fn is_wanted(&self, now: u64, ino: Ino) -> bool {
+        self.is_live(now)
+            && is_cacheable(ino)
+            && self.inodes.get(&ino).is_none_or(|lease| lease.misses_left == 0)
+    }
+
+    /// Counts a cache miss for each inode, and builds the request for the leases that are worth having.
+    pub(crate) fn request(&mut self, now: u64, mut wanted: Vec<(Ino, LeasePurpose)>) -> ReadLeaseRequest {
+        wanted.retain(|&(ino, _)| {
+            let is_wanted = self.is_wanted(now, ino);
+            self.inodes
+                .entry(ino)
+                .and_modify(|lease| lease.misses_left = lease.misses_left.saturating_sub(1));
+            is_wanted
+        });
+        ReadLeaseRequest { sent_at: self.history.serial(), wanted, ..ReadLeaseRequest::default() }
+    }
+
+    /// Drops inodes that this client is about to change, and lists their leases in the request as given up.
+    /// The leader then need not recall them. The caller must pass the request to [`Self::complete`] later.
+    pub(crate) fn surrender(&mut self, request: &mut ReadLeaseRequest, inodes: impl Iterator<Item = Ino>) {
+        for ino in inodes {
+            if self.forget(ino) {
+                self.history.begin_change(ino);
+                request.surrendered.push(ino);
             }
         }
-        if key == MetadataCacheKey::Sharing {
-            self.miss(POLICIES);
-        }
-        if !self.is_held(ino, sent_at) {
-            return self.miss(ino);
-        }
-        let Some(inode) = self.inodes.get_mut(&ino) else { return };
-        let more = estimated_bytes(response);
-        let less = inode
-            .responses
-            .insert(key, (sent_at, response.clone()))
-            .map_or(0, |(_, old)| estimated_bytes(&old));
-        inode.bytes = inode.bytes + more - less;
-        self.bytes = self.bytes + more - less;
-        self.evict(0);
     }
 
-    /// Records that this client has just created the inode. The cache then waits for more misses than usual
-    /// before requesting its read lease. A new inode will probably change soon, which would end the lease.
-    pub(crate) fn mark_created(&mut self, now: u64, ino: Ino) {
-        if self.is_live(now) {
-            self.inode(ino).miss_threshold = BREAK_EVEN_HITS;
+    /// Ends a request, and caches the metadata that came with the response. `grants` is `None` if the response
+    /// had no trailer. `query` holds a query and its response, which is cached as well if possible.
+    pub(crate) fn complete(
+        &mut self,
+        now: u64,
+        request: &ReadLeaseRequest,
+        grants: Option<LeaseGrants>,
+        query: Option<(&MountRequest, &MountResponse)>,
+    ) {
+        let surrendered = &request.surrendered;
+        if let Some(grants) = grants {
+            let is_refused =
+                |ino: &Ino| grants.inodes.iter().all(|(leased, data)| leased != ino || data.is_none());
+            // A refused prefetch does not count, because the leader may still grant the lease for a query.
+            request
+                .wanted
+                .iter()
+                .filter(|(_, purpose)| !matches!(purpose, LeasePurpose::Stat | LeasePurpose::Read))
+                .map(|&(ino, _)| ino)
+                .filter(is_refused)
+                .for_each(|ino| self.lease(ino).back_off());
+            let has_settings = self.history.is_intact(POLICIES, request, grants.last_release);
+            for (ino, metadata) in grants.inodes {
+                self.lease(ino).is_granted = true;
+                let Some(mut metadata) = metadata else { continue };
+                let is_intact = self.history.is_intact(ino, request, grants.last_release);
+                if is_intact && self.is_live(now) && is_cacheable(ino) {
+                    metadata.inherited = metadata.inherited.filter(|_| has_settings);
+                    self.insert(now, metadata, query.filter(|(query, _)| queried_inode(query) == Some(ino)));
+                } else {
+                    self.closes.extend(metadata.open.map(|_| (ino, Access::Read)));
+                }
+            }
+        } else {
+            surrendered.iter().for_each(|&ino| self.release(ino));
         }
+        surrendered.iter().for_each(|&ino| self.history.end_change(ino));
+        self.evict();
+    }
+
+    fn insert(&mut self, now: u64, metadata: InodeMetadata, query: Option<(&MountRequest, &MountResponse)>) {
+        let (ino, open, age) = (metadata.attr.ino, metadata.open, self.settings_age(now));
+        let lease = self.lease(ino);
+        lease.misses_left = 0;
+        let before = lease.cached.as_ref().map_or(0, |inode| inode.bytes());
+        let inode = lease.cached.get_or_insert_with(|| Box::new(CachedInode::new(&metadata)));
+        inode.update(metadata, age);
+        query.into_iter().for_each(|(query, response)| inode.remember(query, response));
+        let after = inode.bytes();
+        self.bytes = self.bytes + after - before;
+        open.into_iter().for_each(|open| self.close(now, (ino, Access::Read), open));
     }
 
     /// Drops all cached extents after a failed stripe read. They may be stale, because the leader moves data
     /// to new stripes without recalling read leases.
     pub(crate) fn invalidate_extents(&mut self) {
-        for inode in self.inodes.values_mut() {
-            let gone = inode.responses.extract_if(|key, _| matches!(key, MetadataCacheKey::Extents { .. }));
-            let less: usize = gone.map(|(_, (_, response))| estimated_bytes(&response)).sum();
-            inode.bytes -= less;
-            self.bytes -= less;
+        for inode in self.inodes.values_mut().filter_map(|lease| lease.cached.as_mut()) {
+            self.bytes -= std::mem::take(&mut inode.extents).bytes();
         }
     }
 
-    /// Tries to postpone telling the leader that a file was closed. Returns false if the leader must be told
-    /// now.
-    ///
-    /// The report can wait until the file's read lease ends. The file is then added to [`Self::closable`],
-    /// and the caller must send the report.
-    ///
-    /// The report is never postponed for a sealed (immutable) file. Such a file cannot be made writable while
-    /// the leader counts it as open.
-    pub(crate) fn defer_close(&mut self, now: u64, ino: Ino) -> bool {
-        let can_defer = self.attr(now, ino).is_some_and(|attr| !attr.sealed);
-        if can_defer {
-            self.inode(ino).has_deferred_close = true;
+    /// Records that a file was closed. If the file is cached and was only read, it stays open at the leader
+    /// until its read lease ends. Otherwise the next request reports the close.
+    pub(crate) fn close(&mut self, now: u64, (ino, access): (Ino, Access), open: SpareOpen) {
+        let can_keep = |inode: &CachedInode| {
+            inode.spare_open.is_none()
+                && SpareOpen::is_allowed(&inode.attr)
+                && inode.attr.sealed == open.seal.is_some()
+        };
+        let keeps = access == Access::Read && self.cached(now, ino).is_some_and(can_keep);
+        match self.inodes.get_mut(&ino).and_then(|lease| lease.cached.as_mut()).filter(|_| keeps) {
+            Some(inode) => inode.spare_open = Some(open),
+            None => self.closes.push((ino, access)),
         }
-        can_defer
     }
 
-    fn inode(&mut self, ino: Ino) -> &mut LeasedInode {
-        if !self.inodes.contains_key(&ino) {
-            self.evict(1);
+    /// Whether a program can open the file for reading without a request.
+    pub(crate) fn has_spare_open(&self, now: u64, ino: Ino) -> bool {
+        self.cached(now, ino).is_some_and(|inode| inode.spare_open.is_some())
+    }
+
+    /// Hands an unused open of the file to a program, and returns it with the file's attributes.
+    pub(crate) fn take_spare_open(&mut self, now: u64, ino: Ino) -> Option<(Attr, SpareOpen)> {
+        let attr = self.attr(now, ino)?.clone();
+        Some((attr, self.inodes.get_mut(&ino)?.cached.as_mut()?.spare_open.take()?))
+    }
+
+    /// Removes and returns all opens that the leader counts although no program uses them.
+    pub(crate) fn take_unused_opens(&mut self) -> Vec<(Ino, Access)> {
+        let cached = self.inodes.values_mut().filter_map(|lease| lease.cached.as_mut());
+        let spares =
+            cached.filter_map(|inode| inode.spare_open.take().map(|_| (inode.attr.ino, Access::Read)));
+        spares.chain(self.closes.drain(..)).collect()
+    }
+
+    fn lease(&mut self, ino: Ino) -> &mut ReadLease {
+        self.inodes.entry(ino).or_insert_with(|| {
             self.order.push_back(ino);
-        }
-        self.inodes.entry(ino).or_insert_with(|| LeasedInode {
-            lease: ReadLeaseState::NotHeld { misses: 0 },
-            miss_threshold: MISSES_MIN,
-            hits: 0,
-            is_used: false,
-            has_deferred_close: false,
-            responses: HashMap::new(),
-            bytes: 0,
+            ReadLease::default()
         })
     }
 
-    /// Counts a cache miss, and requests the inode's read lease once its miss threshold is reached.
-    fn miss(&mut self, ino: Ino) {
-        // Send one request at a time until the leader is known to support read leases. An older leader may
-        // queue the requests, and its queue is bounded.
-        let pending_max =
-            if self.support == ReadLeaseSupport::Supported { READ_LEASE_REQUESTS_MAX } else { 1 };
-        let may_ask = self.pending.len() < pending_max;
-        let inode = self.inode(ino);
-        let ReadLeaseState::NotHeld { misses } = &mut inode.lease else { return };
-        *misses = misses.saturating_add(1);
-        if *misses < inode.miss_threshold || !may_ask {
-            return;
-        }
-        inode.lease = ReadLeaseState::Requested;
-        self.requests += 1;
-        let request = RequestId(FIRST_REQUEST + self.requests);
-        self.pending.insert(request, ino);
-        self.outbox.push(ToLeader::Acquire { request, wants: vec![LeaseSpec::read_lease(ino)] });
-    }
-
-    /// Evicts inodes that were not used recently, until the cache is within its limits. The `more` argument
-    /// is the number of new inodes to leave room for.
-    fn evict(&mut self, more: usize) {
-        while self.inodes.len() + more > READ_LEASES_MAX || self.bytes > METADATA_CACHE_BYTES_MAX {
+    /// Evicts inodes that were not used recently, until the cache is within its limits.
+    fn evict(&mut self) {
+        let inodes_max =
+            if self.inodes.len() > INODES_MAX { INODES_MAX - EVICTION_BATCH } else { INODES_MAX };
+        while self.inodes.len() > inodes_max || self.bytes > METADATA_CACHE_BYTES_MAX {
             let Some(ino) = self.order.pop_front() else { return };
-            let Some(inode) = self.inodes.get_mut(&ino) else { continue };
-            // Keep an inode that was used recently. Also keep an inode with a pending lease request, because
-            // the granted lease will be recorded in its cache entry.
-            if std::mem::take(&mut inode.is_used) || inode.lease == ReadLeaseState::Requested {
+            let lease = self.lease(ino);
+            if std::mem::take(&mut lease.is_used) {
                 self.order.push_back(ino);
-            } else {
-                self.release_lease(ino);
-                self.inodes.remove(&ino);
+                continue;
             }
+            if lease.is_granted {
+                self.release(ino);
+            }
+            self.inodes.remove(&ino);
         }
     }
 
-    /// Handles a message from the leader if it concerns read leases. Returns false for any other message.
+    /// Handles the recall of a read lease. Returns false for any other message from the leader.
     pub(crate) fn handle_message(&mut self, message: &ToClient) -> bool {
-        let is_own = |request: &RequestId| (FIRST_REQUEST..u64::MAX).contains(&request.0);
-        match message {
-            ToClient::Granted { request, grants, .. } if is_own(request) => self.granted(*request, grants),
-            ToClient::Refused { request } if is_own(request) => {
-                if let Some(ino) = self.pending.remove(request) {
-                    self.inode(ino).lease_ended();
-                }
-            }
-            &ToClient::Recall { id, ino, lane: Lane::Attr, .. } => {
-                if ino == TREE {
-                    self.clear()
-                } else {
-                    self.release_lease(ino)
-                }
-                self.outbox.push(ToLeader::Ack { recall: id, seq: 0 });
-            }
-            _ => return false,
+        let &ToClient::Recall { id, ino, lane: Lane::Attr, .. } = message else { return false };
+        if ino == TREE {
+            self.clear();
+        } else {
+            self.settings_generation += u64::from(ino == POLICIES);
+            self.inodes.entry(ino).and_modify(ReadLease::back_off);
+            // Release the lease even if the cache does not know it. Its grant may still be in transit.
+            self.release(ino);
         }
+        self.outbox.push(ToLeader::Ack { recall: id, seq: 0 });
         true
     }
 
-    fn granted(&mut self, request: RequestId, grants: &[LeaseSpec]) {
-        // Ignore the grant if its request is no longer pending. This happens if the client sent the request
-        // and then told the leader to release all of its read leases. That later message also ends the lease
-        // granted here.
-        let Some(ino) = self.pending.remove(&request) else { return };
-        if grants != [LeaseSpec::attr(ino, Mode::Shared)] {
-            return self.disable();
+    /// Drops an inode's cached metadata. Returns true if the leader may still count the lease as held.
+    fn forget(&mut self, ino: Ino) -> bool {
+        let Some(lease) = self.inodes.get_mut(&ino) else { return false };
+        if let Some(inode) = lease.cached.take() {
+            self.bytes -= inode.bytes();
+            self.closes.extend(inode.spare_open.map(|_| (ino, Access::Read)));
+            self.ended.push(ino);
         }
-        self.support = ReadLeaseSupport::Supported;
-        self.grant_counter.0 += 1;
-        let since = self.grant_counter;
-        self.inode(ino).lease = ReadLeaseState::Held { since };
+        std::mem::take(&mut lease.is_granted)
     }
 
-    /// Releases an inode's read lease and drops the inode's cached responses. Does nothing if the client does
-    /// not hold the lease. A pending request for the lease is left alone, because its grant will start a new
-    /// lease.
-    fn release_lease(&mut self, ino: Ino) {
-        let held = |inode: &&mut LeasedInode| matches!(inode.lease, ReadLeaseState::Held { .. });
-        let Some(inode) = self.inodes.get_mut(&ino).filter(held) else { return };
-        inode.responses = HashMap::new();
-        self.bytes -= std::mem::take(&mut inode.bytes);
-        self.closable.extend(std::mem::take(&mut inode.has_deferred_close).then_some(ino));
-        inode.lease_ended();
-        self.ended.push(ino);
-        self.outbox.push(release(ino));
+    /// Drops an inode's cached metadata, and returns its lease to the leader.
+    fn release(&mut self, ino: Ino) {
+        self.forget(ino);
+        let stamp = GrantId { term: 0, counter: self.history.record_release(ino) };
+        self.outbox.push(ToLeader::Release { ino, lane: Lane::Attr, stamp });
     }
 
-    /// Empties the cache and releases all read leases, including those that are still being requested.
-    fn clear(&mut self) {
-        if !self.inodes.is_empty() {
-            self.ended.push(TREE);
-            self.outbox.push(release(TREE));
-        }
-        self.closable
-            .extend(self.inodes.drain().filter(|(_, inode)| inode.has_deferred_close).map(|(ino, _)| ino));
+    /// Empties the cache and releases all read leases, including those whose grants are still in transit.
+    pub(crate) fn clear(&mut self) {
+        self.ended.extend((!self.inodes.is_empty()).then_some(TREE));
+        self.closes = self.take_unused_opens();
+        self.inodes.clear();
         self.order.clear();
-        self.pending.clear();
         self.bytes = 0;
-    }
-}
-
-impl LeasedInode {
-    /// Records that the read lease has ended or was refused. If the lease produced too few cache hits, the
-    /// cache waits for four times as many misses before requesting it again.
-    fn lease_ended(&mut self) {
-        let was_worth = std::mem::take(&mut self.hits) >= BREAK_EVEN_HITS;
-        self.miss_threshold = if was_worth { MISSES_MIN } else { (self.miss_threshold * 4).min(MISSES_MAX) };
-        self.lease = ReadLeaseState::NotHeld { misses: 0 };
+        self.release(TREE);
     }
 }

@@ -11,15 +11,19 @@
 //! - `session` restores the client's open files and locks on a new leader.
 //! - `reclaim` gets the locks back after the leader has ended the client's session.
 //! - `handoff` passes the session to the mount's next process.
+//! - `crash` recovers the session if the mount's process has crashed.
 //!
 //! These modules avoid round trips to the leader:
 //!
+//! - `queries` answers requests from the `metadata_cache`, and `prefetch` fills that cache in advance.
 //! - `opens` postpones reporting that a file was closed.
 //! - `reservations` reserves space for future writes.
 //! - `direct_io` reads and writes shards directly on the storage nodes.
 //! - `sealed_cache_reader` reads sealed (immutable) files from the local node's cache.
 
 pub(crate) mod borrowed_copies;
+mod cache_opens;
+mod crash;
 mod direct_io;
 mod fabric;
 mod handoff;
@@ -28,7 +32,9 @@ pub(crate) mod metadata_cache;
 mod opens;
 mod outage;
 mod pool;
+mod prefetch;
 mod proposals;
+mod queries;
 mod reclaim;
 mod reservations;
 mod sealed_cache_reader;
@@ -39,9 +45,10 @@ use std::collections::HashMap;
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
-use std::sync::{Condvar, Mutex, OnceLock};
+use std::sync::{Condvar, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use kos_types::fabric::CrashJournal;
 use kos_types::{Access, Attr, Error, Ino, Kind, LockOutcome, Result, SessionId, Time, lock};
 
 use self::direct_io::DirectIo;
@@ -50,22 +57,24 @@ use self::opens::OpenFileCount;
 use self::outage::Outage;
 pub(crate) use self::pool::Connection;
 use self::pool::ConnectionPool;
+use self::prefetch::Siblings;
 use self::proposals::Proposals;
-use self::reservations::WriteReservation;
+use self::reservations::WriteReservations;
 use self::sealed_cache_reader::SealedCacheReader;
 pub use self::session::ConnectError;
 pub(crate) use self::session::open;
 use self::session::{GrantedSession, ServerRegistration, new_client_id};
 use crate::client::borrowed_copies::BorrowedCopies;
 use crate::client::lock_set::LockSet;
-use crate::client::metadata_cache::MetadataCacheKey;
 use crate::client::shared_cache::SharedMetadataCache;
 use crate::discovery::address::Address;
-use crate::limits::{FRAME_DEADLINE, RESPONSE_DEADLINE};
+use crate::limits::{CLOSES_PER_REQUEST_MAX, FRAME_DEADLINE, RESPONSE_DEADLINE, TRAILER_BYTES_MAX};
+use crate::protocol::leases::LeaseHandler;
 use crate::protocol::message::{
-    CLOCK_BYTES, ClientId, ControlInfo, MountOutcome, MountRequest, MountResponse, SessionClaim, decode,
-    encode,
+    ClientId, ControlInfo, MountOutcome, MountRequest, MountResponse, SessionClaim, decode_with_trailer,
+    encode, from_wire,
 };
+use crate::protocol::trailer::{LeaseGrants, ReadLeaseRequest, RequestTrailer};
 use crate::transport::frame;
 use crate::transport::stream::Stream;
 
@@ -119,15 +128,31 @@ pub struct Client {
     /// The leader's responses, cached under read leases.
     pub(crate) metadata_cache: SharedMetadataCache,
     /// The space reservations of files with buffered writes.
-    reservations: Mutex<HashMap<Ino, WriteReservation>>,
+    reservations: Mutex<WriteReservations>,
+    siblings: Siblings,
+    journal: OnceLock<Box<dyn CrashJournal>>,
+    /// Limits read-ahead to one connection to the leader, so that it cannot delay other requests.
+    read_ahead_turn: Mutex<()>,
+    /// The reports of discarded buffers and unanswered requests that have not reached the leader yet.
+    unsent_reports: Mutex<Vec<MountRequest>>,
+    cache_opens: Mutex<cache_opens::UnreportedOpens>,
+    /// Receives the leases on file contents and directory entries that arrive in responses.
+    pub(crate) lease_handler: OnceLock<Weak<dyn LeaseHandler>>,
 }
 
-/// Receives the data that accompanies a response: the payload bytes, and any file descriptor that the server
-/// passes.
+/// The data that accompanies a request and its response.
 #[derive(Default)]
-struct ResponsePayload<'a> {
+struct Attachments<'a> {
+    /// The read leases that the request gives up and asks for.
+    leases: ReadLeaseRequest,
+    /// Receives the response's payload.
     bytes: &'a mut [u8],
+    /// Receives a file descriptor that the server passes.
     file: Option<OwnedFd>,
+    /// Receives the response's trailer.
+    grants: Option<LeaseGrants>,
+    /// Receives the `registration` field of the connection that carried the response.
+    registration: u64,
 }
 
 /// How a connection ended in the middle of a request.
@@ -197,6 +222,12 @@ impl Client {
             nodes: DirectIo::new(),
             metadata_cache: SharedMetadataCache::default(),
             reservations: Mutex::default(),
+            siblings: Siblings::new(),
+            journal: OnceLock::new(),
+            read_ahead_turn: Mutex::default(),
+            unsent_reports: Mutex::default(),
+            cache_opens: Mutex::default(),
+            lease_handler: OnceLock::new(),
         }
     }
 
@@ -233,6 +264,18 @@ impl Client {
         self.call_once(&MountRequest::WriteControl(kos_types::calls::REPORT.to_owned(), json)).map(drop)
     }
 
+    /// Lists the control files, without waiting for an unreachable leader. If `reconnects` is true, the request
+    /// uses a new connection, whose handshake updates the nodes' addresses and this machine's certificate.
+    ///
+    /// # Errors
+    /// `Io` if the leader is unreachable.
+    pub fn poll_control_files(&self, reconnects: bool) -> Result<Vec<ControlInfo>> {
+        if reconnects {
+            self.close_connections();
+        }
+        answer!(ControlFiles, self.call_once(&MountRequest::ControlFiles))
+    }
+
     /// Reads the recent metrics samples in `sys/history`, without waiting for an unreachable leader.
     ///
     /// # Errors
@@ -262,32 +305,9 @@ impl Client {
         left.map(drop)
     }
 
-    /// Returns the response from the metadata cache if possible, and otherwise sends the request to the
-    /// server.
-    fn call(&self, request: &MountRequest) -> Result<MountResponse> {
-        self.call_cached(request, MetadataCacheKey::for_request(request))
-    }
-
-    /// Like `Client::call`, but with an explicit cache key. `None` bypasses the cache.
-    fn call_cached(
-        &self,
-        request: &MountRequest,
-        key: Option<(Ino, MetadataCacheKey)>,
-    ) -> Result<MountResponse> {
-        let call = || self.exchange(request, b"", &mut ResponsePayload::default(), self.options.timeout);
-        let Some((ino, key)) = key else { return call() };
-        let (found, asked) =
-            self.metadata_cache.with(|cache, now| (cache.get(now, ino, &key), cache.grant_counter()));
-        found.unwrap_or_else(|| {
-            let response = call();
-            self.metadata_cache.with(|cache, now| cache.insert(now, asked, (ino, key), &response));
-            response
-        })
-    }
-
     /// Sends a request without using the cache, and without waiting for an unreachable server.
     fn call_once(&self, request: &MountRequest) -> Result<MountResponse> {
-        self.exchange(request, b"", &mut ResponsePayload::default(), Duration::ZERO)
+        self.exchange(request, b"", &mut Attachments::default(), Duration::ZERO)
     }
 
     fn bytes(&self, request: &MountRequest) -> Result<Vec<u8>> {
@@ -304,17 +324,32 @@ impl Client {
         &self,
         request: &MountRequest,
         data: &[u8],
-        out: &mut ResponsePayload<'_>,
+        out: &mut Attachments<'_>,
         timeout: Duration,
     ) -> Result<MountResponse> {
         let mut sent_in = None;
         let response = self.exchange_in_session(request, data, out, timeout, &mut sent_in);
         match (response, sent_in) {
-            (Err(e), Some(fenced)) if e.kind() == Kind::Fenced && request.op().is_some() => {
+            (Err(e), Some(fenced)) if e.kind() == Kind::Fenced && request.is_change() => {
                 self.resolve_fenced_proposal(request, fenced)
             }
             (response, _) => response,
         }
+    }
+
+    /// Builds the trailer for a request, or returns `None` if the connected leader does not understand trailers.
+    fn trailer(&self, connection: &Connection, out: &mut Attachments<'_>) -> Option<RequestTrailer> {
+        out.registration = connection.registration;
+        connection.sends_trailers.then(|| {
+            self.metadata_cache.with(|cache, sent| {
+                if connection.registration != cache.registration {
+                    return RequestTrailer { sent, ..RequestTrailer::default() };
+                }
+                let closes =
+                    cache.closes.split_off(cache.closes.len().saturating_sub(CLOSES_PER_REQUEST_MAX));
+                RequestTrailer { sent, closes, leases: out.leases.clone() }
+            })
+        })
     }
 
     /// Runs the retry loop for one request. The first time that an attempt gets no response, this function
@@ -323,33 +358,31 @@ impl Client {
         &self,
         request: &MountRequest,
         data: &[u8],
-        out: &mut ResponsePayload<'_>,
+        out: &mut Attachments<'_>,
         timeout: Duration,
         sent_in: &mut Option<SessionClaim>,
     ) -> Result<MountResponse> {
         let mut message = encode(request)?;
-        let unstamped = message.len();
-        if unstamped + CLOCK_BYTES > crate::limits::MESSAGE_BYTES_MAX {
+        let request_len = message.len();
+        if request_len + TRAILER_BYTES_MAX > crate::limits::MESSAGE_BYTES_MAX {
             return Err(Error::new(Kind::TooLarge, "rpc: the request is too long"));
         }
         let until = Instant::now() + timeout;
         loop {
             let lent = self.checkout(until)?;
-            let Some(Connection { stream, claim, id: number, sends_clock: takes_clock, .. }) =
-                &lent.connection
-            else {
+            let Some(connection @ Connection { stream, claim, id: number, .. }) = &lent.connection else {
                 return Err(unreachable_error("a connection without a socket"));
             };
             // Discard a connection that belongs to a previous session. Such a connection can remain if it was
             // in use when the session changed.
-            if lock(&self.session).is_none_or(|session| session.claim != *claim)
-                && Instant::now() < until + RESPONSE_DEADLINE
-            {
+            let is_outdated = lock(&self.session).is_none_or(|session| session.claim != *claim)
+                || self.metadata_cache.with(|cache, _| cache.registration != connection.registration);
+            if is_outdated && Instant::now() < until + RESPONSE_DEADLINE {
                 continue;
             }
             // Do not resend a metadata change in a different session. The leader detects duplicates per
             // session, so it could apply the change twice.
-            if request.op().is_some() && sent_in.is_some_and(|first| first != *claim) {
+            if request.is_change() && sent_in.is_some_and(|first| first != *claim) {
                 lent.return_to_pool();
                 return Err(Error::new(Kind::Fenced, "the session ended during the request"));
             }
@@ -365,18 +398,28 @@ impl Client {
                 return Err(Error::new(Kind::Fenced, "the session and its leases were lost"));
             }
             let (claim, number) = (*claim, *number);
-            message.truncate(unstamped);
-            if *takes_clock {
-                message.extend(shared_cache::now().to_le_bytes());
+            message.truncate(request_len);
+            let trailer = self.trailer(connection, out);
+            if let Some(trailer) = &trailer {
+                message.extend(encode(trailer)?);
             }
             match round_trip(stream, &message, data, out) {
                 Ok(response) => {
                     lent.return_to_pool();
-                    return response.map_err(|(kind, step)| Error::new(kind, step));
+                    return from_wire(response);
                 }
                 Err(lost) => {
                     drop(lent);
                     self.mark_broken(number);
+                    match (&lost, trailer) {
+                        (TransportError::Unsent(_), Some(trailer)) => {
+                            self.requeue_closes(out.registration, trailer.closes)
+                        }
+                        (TransportError::Unanswered(_), Some(RequestTrailer { sent, closes, .. })) => {
+                            self.queue_report(MountRequest::Settle { connection: number, sent, closes })
+                        }
+                        (_, None) => {}
+                    }
                     let (TransportError::Unsent(e) | TransportError::Unanswered(e)) = &lost;
                     // Do not retry after a timeout: the server may still be executing the request, and the
                     // retry would run concurrently with it.
@@ -407,18 +450,25 @@ fn round_trip(
     stream: &Stream,
     message: &[u8],
     data: &[u8],
-    out: &mut ResponsePayload<'_>,
+    out: &mut Attachments<'_>,
 ) -> std::result::Result<MountOutcome, TransportError> {
     frame::send(stream, message, data).map_err(TransportError::Unsent)?;
     let mut response = Vec::new();
     out.file = None;
-    let header = match stream.receive_file(&mut response, &mut out.file) {
-        Ok(Some(header)) => header,
-        Ok(None) => return Err(TransportError::Unanswered(ErrorKind::UnexpectedEof.into())),
-        Err(e) => return Err(TransportError::Unanswered(e)),
+    let mut timeouts = 1;
+    let header = loop {
+        match stream.receive_file(&mut response, &mut out.file) {
+            Ok(Some(header)) => break header,
+            Ok(None) => return Err(TransportError::Unanswered(ErrorKind::UnexpectedEof.into())),
+            // During an overload, wait several times as long as the socket's read timeout.
+            Err(e) if frame::is_timeout(&e) && timeouts < kos_types::overload_factor() => timeouts += 1,
+            Err(e) => return Err(TransportError::Unanswered(e)),
+        }
     };
     let broken = |why: String| TransportError::Unanswered(io::Error::new(ErrorKind::InvalidData, why));
-    let outcome: MountOutcome = decode(&response).map_err(|e| broken(e.to_string()))?;
+    let (outcome, grants): (MountOutcome, _) =
+        decode_with_trailer(&response).map_err(|e| broken(e.to_string()))?;
+    out.grants = grants;
     let expected = if outcome == Ok(MountResponse::Data) { out.bytes.len() } else { 0 };
     if header.data != expected {
         return Err(broken(format!("received {} bytes, expected {expected}", header.data)));

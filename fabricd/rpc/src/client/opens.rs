@@ -1,21 +1,19 @@
-//! Tracks open files and defers closes.
+//! Tracks open files, and saves requests for opens and closes.
 //!
-//! The client postpones reporting a close if the file was only read and the client holds its read lease. The
-//! leader then still counts the file as open, so the next open need not be reported either. This saves two
-//! requests.
+//! A close is reported in the trailer of the next request. A cached file that was only read even stays open at
+//! the leader, so that the next open needs no request either. Both are safe, because the leader may count a
+//! closed file as open, but never an open file as closed.
 
 use kos_types::{Access, Attr, Error, Ino, Kind, Result, Seal, lock};
 
 use super::{Client, unexpected};
 use crate::protocol::message::{MountRequest, MountResponse};
+use crate::protocol::trailer::{LeasePurpose, SpareOpen};
 
 /// Counts how many times the client currently has one file open in one access mode.
 #[derive(Default)]
 pub(super) struct OpenFileCount {
     pub(super) count: u32,
-    /// True if the client has postponed reporting one close. The server then counts one more open than
-    /// `count`.
-    pub(super) has_deferred_close: bool,
     /// Identifies the sealed (immutable) version of the file, as reported at open. `None` if the file is not
     /// sealed.
     pub(super) seal: Option<Seal>,
@@ -26,10 +24,26 @@ pub(super) struct OpenFileCount {
 
 impl Client {
     pub(super) fn open_file(&self, ino: Ino, access: Access) -> Result<Attr> {
-        if let Some(attr) = self.reuse_deferred_open(ino, access) {
+        if let Some(attr) = self.use_spare_open(ino, access) {
             return Ok(attr);
         }
-        let (attr, seal) = match self.call(&MountRequest::Open(ino, access, 1))? {
+        self.send_open(&MountRequest::Open(ino, access, 1), ino, access)
+    }
+
+    pub(super) fn open_file_for_writer(&self, ino: Ino) -> Result<Attr> {
+        match self.send_open(&MountRequest::OpenWriter(ino), ino, Access::Write) {
+            // A leader of release 0.1.0 does not know this request.
+            Err(e) if e.kind() == Kind::Invalid => self.open_file(ino, Access::Write),
+            opened => opened,
+        }
+    }
+
+    fn send_open(&self, request: &MountRequest, ino: Ino, access: Access) -> Result<Attr> {
+        let response = match access {
+            Access::Read | Access::Execute => self.call(request),
+            Access::Write => self.call_about(request, ino, LeasePurpose::Write),
+        };
+        let (attr, seal) = match response? {
             MountResponse::Opened(attr, seal) => (attr, seal),
             other => return Err(unexpected(&other)),
         };
@@ -51,54 +65,58 @@ impl Client {
         Ok(attr)
     }
 
-    fn reuse_deferred_open(&self, ino: Ino, access: Access) -> Option<Attr> {
-        if lock(&self.loans).is_stale(ino) {
+    /// Opens a file without a request, if the leader already counts an unused open of it.
+    fn use_spare_open(&self, ino: Ino, access: Access) -> Option<Attr> {
+        if access != Access::Read || lock(&self.loans).is_stale(ino) {
             return None;
         }
         let mut open_files = lock(&self.open_files);
-        let open = open_files.get_mut(&(ino, access)).filter(|open| open.has_deferred_close)?;
-        let attr = self.metadata_cache.with(|cache, now| cache.attr(now, ino)).filter(|attr| !attr.sealed)?;
-        (open.count, open.has_deferred_close) = (open.count + 1, false);
+        let (attr, spare) = self.metadata_cache.with(|cache, now| cache.take_spare_open(now, ino))?;
+        let open = open_files.entry((ino, access)).or_default();
+        (open.count, open.seal) = (open.count + 1, open.seal.max(spare.seal));
         Some(attr)
     }
 
     pub(super) fn close_file(&self, ino: Ino, access: Access) {
+        let uses_trailers = self.has_current_leader();
         let mut open_files = lock(&self.open_files);
-        if let Some(open) = open_files.get_mut(&(ino, access)).filter(|open| open.count > 0) {
-            open.count -= 1;
-            if open.count == 0 {
-                open.seal.take().into_iter().for_each(|seal| self.sealed_cache.close(seal));
-                open.cache_requested = false;
-            }
-            if access == Access::Read
-                && !open.has_deferred_close
-                && self.metadata_cache.with(|cache, now| cache.defer_close(now, ino))
-            {
-                open.has_deferred_close = true;
-                return;
-            }
-            if open.count == 0 && !open.has_deferred_close {
-                open_files.remove(&(ino, access));
-            }
+        // The file has no entry if the leader refused to register it as a running program.
+        let Some(open) = open_files.get_mut(&(ino, access)).filter(|open| open.count > 0) else { return };
+        open.count -= 1;
+        let seal = open.seal;
+        if open.count == 0 {
+            open_files.remove(&(ino, access));
+            seal.into_iter().for_each(|seal| self.sealed_cache.close(seal));
         }
+        let is_deferred = uses_trailers
+            && self.metadata_cache.with(|cache, now| {
+                cache.close(now, (ino, access), SpareOpen { seal });
+                cache.is_live(now)
+            });
         drop(open_files);
-        // Ignore a failure. If the server has gone, the client tells the next server only about the files
-        // that are still open.
-        drop(self.call_once(&MountRequest::Close(ino, access)));
+        if !is_deferred {
+            // Ignore a failure. A queued close travels with the next request, and a new leader learns only of the files
+            // that are still open.
+            drop(self.call_once(&if uses_trailers {
+                MountRequest::Empty
+            } else {
+                MountRequest::Close(ino, access)
+            }));
+        }
     }
 
-    /// Tells the leader that a file was closed, if the client had postponed that report.
-    pub(crate) fn send_deferred_close(&self, ino: Ino) -> Result<()> {
-        let mut open_files = lock(&self.open_files);
-        let Some(open) = open_files.get_mut(&(ino, Access::Read)).filter(|open| open.has_deferred_close)
-        else {
-            return Ok(());
-        };
-        open.has_deferred_close = false;
-        if open.count == 0 {
-            open_files.remove(&(ino, Access::Read));
-        }
-        drop(open_files);
-        self.call_once(&MountRequest::Close(ino, Access::Read)).map(drop)
+    /// Sends a request whose only purpose is to report the closed files.
+    pub(crate) fn report_closes(&self) -> Result<()> {
+        self.call_once(&MountRequest::Empty).map(drop)
+    }
+
+    /// Puts back closes that were taken from the queue but not sent. They are obsolete if the client has sent a
+    /// new list of its open files meanwhile.
+    pub(super) fn requeue_closes(&self, registration: u64, closes: Vec<(Ino, Access)>) {
+        self.metadata_cache.with(|cache, _| {
+            if cache.registration == registration {
+                cache.closes.extend(closes);
+            }
+        });
     }
 }

@@ -41,8 +41,12 @@ pub(crate) struct Connection {
     /// The term of the connected leader.
     pub(crate) term: u64,
     pub(crate) id: u64,
-    /// True if requests on this connection carry the client's send time.
-    pub(super) sends_clock: bool,
+    /// True if the leader understands trailers after requests.
+    pub(super) sends_trailers: bool,
+    /// False if the leader runs release 0.1.0, or if this client is a guest (a machine with restricted access).
+    pub(crate) grants_read_leases: bool,
+    /// How often the client had sent its list of open files to a leader when it made this connection.
+    pub(super) registration: u64,
     pub(super) idle_since: Instant,
 }
 
@@ -58,6 +62,8 @@ impl Client {
     /// next opens a connection, its handshake tells the server to ignore those requests. No request is
     /// retried before that handshake.
     pub(crate) fn mark_broken(&self, number: u64) {
+        // Release all read leases. A lost response may have granted some, and a delayed request could end others.
+        self.metadata_cache.with(|cache, _| cache.clear());
         let mut pool = lock(&self.pool);
         pool.broken.push(number);
         pool.retired_up_to = pool.last_id;

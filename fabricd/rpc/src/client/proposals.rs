@@ -1,78 +1,119 @@
-//! Sends metadata changes (proposals) to the leader. Each carries a sequence number, so that the leader
-//! applies it only once even if it is retried.
+//! Sends metadata changes (proposals) to the leader. Each carries a sequence number, so that the leader applies
+//! it only once even if it is retried.
 
 use std::collections::BTreeSet;
 
-use kos_types::fabric::DirOpReply;
-use kos_types::{Access, Ino, Kind, Op, Reply, Result, lock};
+use kos_types::IdempotencyKey;
+use kos_types::fabric::{DirOpContext, DirOpReply};
+use kos_types::{Fabric as _, Ino, Kind, Op, Reply, Result, lock};
 
 use super::{Client, answer, unexpected};
-use crate::protocol::message::{MountRequest, MountResponse};
+use crate::protocol::message::{MountRequest, MountResponse, from_wire};
+use crate::protocol::trailer::LeasePurpose;
+
+/// The client makes the leader keep this many replies that it has already received. A mount may crash before it has
+/// passed a reply on to the kernel, and its next process then asks for that reply again.
+const RETAINED_REPLIES: u64 = 256;
 
 /// Tracks the sequence numbers of this client's metadata changes, which start at 1.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct Proposals {
     pub(super) last: u64,
-    /// The sequence numbers that are still waiting for a response.
+    /// The first sequence number of each request that is still waiting for a response.
     in_flight: BTreeSet<u64>,
-    /// The term of a leader that has rejected [`MountRequest::ProposeIn`] because it runs an older release.
-    /// `None` if no leader has done so.
-    legacy_leader_term: Option<u64>,
+}
+
+/// Returns the inodes that an operation changes, and what the mount will probably do with them next.
+fn changed_inodes(op: &Op) -> impl Iterator<Item = (Ino, LeasePurpose)> {
+    let writes = matches!(op, Op::Commit { .. } | Op::SetAttr { .. } | Op::Punch { .. } | Op::Clone { .. });
+    let purpose = if writes { LeasePurpose::Write } else { LeasePurpose::Query };
+    let has_name = !matches!(op, Op::CreateUnnamed { .. } | Op::Reap { .. });
+    op.effects().inodes.into_iter().flatten().filter(move |_| has_name).map(move |ino| (ino, purpose))
 }
 
 impl Client {
-    /// Asks the leader to apply a metadata change.
-    ///
-    /// For a directory operation, the last argument can request extra work in the same round trip. It is a
-    /// pair of (directory, access mode). The leader returns that directory's attributes. If a mode is given,
-    /// it also opens the created file.
-    pub(super) fn propose_with(&self, op: Op, with: Option<(Ino, Option<Access>)>) -> Result<DirOpReply> {
-        let term = lock(&self.session).map(|session| session.term);
-        let (numbers, with) = {
+    /// Allocates `count` sequence numbers for the duration of the callback. The callback receives the first of
+    /// them, and the number up to which all changes have been answered.
+    fn with_numbers<R>(&self, count: usize, send: impl FnOnce(u64, u64) -> R) -> R {
+        let (seq, answered) = {
             let mut proposals = lock(&self.proposals);
-            proposals.last += 1;
-            let seq = proposals.last;
+            let seq = proposals.last + 1;
+            proposals.last += count as u64;
             proposals.in_flight.insert(seq);
-            let answered = proposals.in_flight.first().map_or(0, |first| first - 1);
-            ((seq, answered), with.filter(|_| proposals.legacy_leader_term != term))
+            (seq, proposals.in_flight.first().map_or(0, |first| first.saturating_sub(1 + RETAINED_REPLIES)))
         };
-        let is_create = matches!(op, Op::Create { .. });
-        let changed = match with {
-            Some(with) => self.send_propose_in(numbers, op, with, term),
-            None => self.send_propose(numbers, op),
-        };
-        // The proposal has been answered or abandoned, so it will not be retried.
-        lock(&self.proposals).in_flight.remove(&numbers.0);
-        if let (true, Ok(DirOpReply { reply: Reply::Attr(created), .. })) = (is_create, &changed) {
-            self.metadata_cache.with(|cache, now| cache.mark_created(now, created.ino));
-        }
-        changed
+        let result = send(seq, answered);
+        lock(&self.proposals).in_flight.remove(&seq);
+        result
     }
 
-    fn send_propose(&self, (seq, answered): (u64, u64), op: Op) -> Result<DirOpReply> {
-        answer!(Reply, self.call(&MountRequest::Propose { seq, answered, op })).map(DirOpReply::from)
+    /// Sends a change. The request gives up the read leases of the inodes that it changes, and the response
+    /// brings new ones.
+    fn send_change(&self, request: &MountRequest, context: Option<DirOpContext>) -> Result<MountResponse> {
+        let mut changed: Vec<_> = request.ops().iter().flat_map(changed_inodes).collect();
+        changed.extend(context.and_then(|context| context.moved).map(|ino| (ino, LeasePurpose::Query)));
+        changed.dedup();
+        let creates = matches!(request.ops(), [Op::Create { .. }]);
+        let leases = self.metadata_cache.with(|cache, now| {
+            let mut leases = cache.request(now, changed.clone());
+            leases.for_result = (creates && cache.is_live(now)).then_some(LeasePurpose::Create);
+            let removed = context.and_then(|context| context.removed);
+            cache.surrender(&mut leases, changed.iter().map(|&(ino, _)| ino).chain(removed));
+            leases
+        });
+        self.call_with_leases(request, leases, self.options.timeout)
     }
 
-    fn send_propose_in(
-        &self,
-        (seq, answered): (u64, u64),
-        op: Op,
-        (dir, opens): (Ino, Option<Access>),
-        term: Option<u64>,
-    ) -> Result<DirOpReply> {
-        match self.call(&MountRequest::ProposeIn { seq, answered, op: op.clone(), dir, opens }) {
-            // Retry with `Propose`, because a leader that runs an older release rejects `ProposeIn` as
-            // invalid. If the operation itself is invalid, the retry fails too.
-            Err(e) if e.kind() == Kind::Invalid => self
-                .send_propose((seq, answered), op)
-                .inspect(|_| lock(&self.proposals).legacy_leader_term = term),
-            response => {
-                let changed: DirOpReply = *answer!(DirOp, response)?;
-                if let Some((created, access)) = changed.opened.as_ref().zip(opens) {
-                    lock(&self.open_files).entry((created.ino, access)).or_default().count += 1;
-                }
-                Ok(changed)
+    pub(super) fn propose_one(&self, op: Op, once: Option<IdempotencyKey>) -> Result<Reply> {
+        self.with_numbers(1, |seq, answered| {
+            let earlier = once.map_or(Ok(None), |_| self.begin_once(seq, &op))?;
+            earlier.map_or_else(|| self.send_numbered(seq, answered, op), Ok)
+        })
+    }
+
+    fn send_numbered(&self, seq: u64, answered: u64, op: Op) -> Result<Reply> {
+        answer!(Reply, self.send_change(&MountRequest::Propose { seq, answered, op }, None))
+    }
+
+    pub(super) fn propose_dir_op(&self, op: Op, context: DirOpContext) -> Result<DirOpReply> {
+        let DirOpContext { dir, opens, .. } = context;
+        let response = self.with_numbers(1, |seq, answered| {
+            if let Some(earlier) = self.begin_once(seq, &op)? {
+                return Ok(MountResponse::DirOp(Box::new(earlier.into())));
             }
+            self.send_change(&MountRequest::ProposeIn { seq, answered, op, dir, opens }, Some(context))
+        });
+        let changed = *answer!(DirOp, response)?;
+        if let Some((created, access)) = changed.opened.as_ref().zip(opens) {
+            lock(&self.open_files).entry((created.ino, access)).or_default().count += 1;
         }
+        Ok(changed)
+    }
+
+    /// Applies several changes to files in one round trip. If `sync` is true, also makes the leader sync its
+    /// log. Returns the outcome of each change, and the outcome of the sync.
+    pub(super) fn propose_batch(&self, ops: Vec<Op>, sync: bool) -> (Vec<Result<Reply>>, Result<()>) {
+        let count = ops.len();
+        let sync_separately = || if sync { self.sync() } else { Ok(()) };
+        if count == 0 {
+            return (Vec::new(), sync_separately());
+        }
+        self.with_numbers(count, |seq, answered| {
+            let request = MountRequest::ProposeAll { seq, answered, ops, sync };
+            let error = match self.send_change(&request, None) {
+                Ok(MountResponse::Replies(replies, synced)) if replies.len() == count => {
+                    return (replies.into_iter().map(from_wire).collect(), from_wire(synced));
+                }
+                Ok(other) => unexpected(&other),
+                Err(e) => e,
+            };
+            if matches!(error.kind(), Kind::Io | Kind::TimedOut | Kind::Fenced) {
+                return (vec![Err(error.clone()); count], Err(error));
+            }
+            // The batch was refused as a whole, so send each change alone. That happens if the batch is too
+            // large, if the leader runs release 0.1.0, or if a guest may not make one of the changes.
+            let send = |(seq, op): (u64, &Op)| self.send_numbered(seq, answered, op.clone());
+            ((seq..).zip(request.ops()).map(send).collect(), sync_separately())
+        })
     }
 }

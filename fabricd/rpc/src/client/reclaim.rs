@@ -6,10 +6,16 @@
 
 use kos_types::fabric::OnLocksLost;
 use kos_types::{Error, Kind, Op, Result, SessionId, lock};
+use kos_types::{Fabric as _, Reply};
 
 use super::{Client, answer, unexpected};
 use crate::limits::LOCKS_PER_MESSAGE_MAX;
+use crate::protocol::message::to_wire;
 use crate::protocol::message::{MountRequest, MountResponse, SessionClaim};
+
+/// The maximum number of reports that wait for the leader. A loss whose report does not fit is still shown by the
+/// mount's log, fsync(2) and `kos sync`.
+const UNSENT_REPORTS_MAX: usize = 1024;
 
 impl Client {
     /// Blocks all requests that rely on the leases or locks of a lost session. Returns the lost session's ID,
@@ -56,6 +62,7 @@ impl Client {
         // leader then releases the locks that it has just granted.
         sent.inspect_err(|_| lock(&self.locks).suspend(None))?;
         lock(&self.locks).end_suspension();
+        self.save_session();
         Ok(())
     }
 
@@ -67,29 +74,58 @@ impl Client {
         request: &MountRequest,
         fenced: SessionClaim,
     ) -> Result<MountResponse> {
-        let not_applied = || Error::new(Kind::Fenced, "the session ended before the request took effect");
-        let seq = match request {
-            MountRequest::Propose { seq, .. } | MountRequest::ProposeIn { seq, .. } => *seq,
-            _ => return Err(Error::new(Kind::Invalid, "rpc: the request is not a proposal")),
-        };
-        match self.call(&MountRequest::OutcomeOfFenced(fenced, seq)) {
-            Ok(MountResponse::Reply(reply)) if matches!(request, MountRequest::ProposeIn { .. }) => {
-                Ok(MountResponse::DirOp(Box::new(reply.into())))
+        match *request {
+            MountRequest::Propose { seq, ref op, .. } => {
+                self.outcome_of(fenced, seq, op).map(MountResponse::Reply)
             }
+            MountRequest::ProposeIn { seq, ref op, .. } => {
+                Ok(MountResponse::DirOp(Box::new(self.outcome_of(fenced, seq, op)?.into())))
+            }
+            MountRequest::ProposeAll { seq, ref ops, sync, .. } => {
+                let replies =
+                    (seq..).zip(ops).map(|(seq, op)| to_wire(self.outcome_of(fenced, seq, op))).collect();
+                Ok(MountResponse::Replies(replies, to_wire(if sync { self.sync() } else { Ok(()) })))
+            }
+            _ => Err(Error::new(Kind::Invalid, "rpc: the request is not a proposal")),
+        }
+    }
+
+    pub(super) fn outcome_of(&self, fenced: SessionClaim, seq: u64, op: &Op) -> Result<Reply> {
+        let not_applied = || Error::new(Kind::Fenced, "the session ended before the request took effect");
+
+        match self.call(&MountRequest::OutcomeOfFenced(fenced, seq)) {
+            Ok(MountResponse::Reply(reply)) => Ok(reply),
             Ok(MountResponse::Done) => Err(not_applied()),
-            Ok(answer) => Ok(answer),
+            Ok(other) => Err(unexpected(&other)),
             // It is unknown whether the commit was applied. If the commit only writes data, report it as not
             // applied, so that the mount retries it. This is safe because the mount first checks that the
             // file is unchanged.
             //
             // The mount makes no such check for a commit that punches holes, so that case fails below.
-            Err(_) if matches!(request.op(), Some(Op::Commit { holes, .. }) if holes.is_empty()) => {
-                Err(not_applied())
-            }
+            Err(_) if matches!(op, Op::Commit { holes, .. } if holes.is_empty()) => Err(not_applied()),
             Err(e) => Err(Error::new(
                 Kind::Io,
                 format!("the session ended during the request, which may or may not have taken effect: {e}"),
             )),
+        }
+    }
+
+    /// Keeps a report until the leader is reachable again.
+    pub(super) fn queue_report(&self, report: MountRequest) {
+        let mut reports = lock(&self.unsent_reports);
+        if reports.len() < UNSENT_REPORTS_MAX {
+            reports.push(report);
+        }
+    }
+
+    /// Sends the queued reports. A report stays queued if the leader is unreachable, and is dropped if the leader
+    /// runs release 0.1.0 and rejects it.
+    pub(crate) fn resend_reports(&self) {
+        let next = || lock(&self.unsent_reports).pop();
+        while let Some(report) = next() {
+            if self.call_once(&report).is_err_and(|e| e.kind() != Kind::Invalid) {
+                return self.queue_report(report);
+            }
         }
     }
 

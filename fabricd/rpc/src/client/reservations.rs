@@ -1,122 +1,129 @@
 //! Space reservations for buffered writes.
 //!
-//! For a series of small writes that grow a file, the client reserves extra space in advance to save
-//! requests. The advance reservation is valid while neither the file nor a quota changes. The next flush
-//! releases the unused part.
+//! A write reserves its space at the leader, so that a full pool fails the write and not the later flush.
+//! Unless a quota applies, the client avoids most of these requests in two ways:
+//!
+//! - The first bytes of a file use a *credit*, which is space that the leader sets aside for the whole session.
+//! - A series of writes reserves extra space in advance. The next flush releases the unused part.
 
-use kos_types::fabric::Files as _;
-use kos_types::xattr::{USAGE, is_quota};
-use kos_types::{Ino, Kind, ROOT, Result, lock};
+use std::collections::HashMap;
+
+use kos_types::{Ino, Kind, Result, lock};
 
 use super::Client;
-use crate::client::metadata_cache::GrantCounter;
-use crate::limits::{RESERVE_AHEAD_MAX, RESERVE_AHEAD_THRESHOLD};
+use crate::limits::{RESERVE_AHEAD_MAX, RESERVE_AHEAD_THRESHOLD, SESSION_CREDIT_BYTES};
 use crate::protocol::message::MountRequest;
+use crate::protocol::trailer::{LeasePurpose, SpaceRule};
 
-/// Tracks the space reserved for one file's buffered writes. The counts restart each time the space is
-/// released.
-#[derive(Default)]
-pub(super) struct WriteReservation {
-    /// The reserved bytes that writes have used.
+/// The most that one file may use of the session's credit.
+const FILE_CREDIT_BYTES: u64 = SESSION_CREDIT_BYTES / 16;
+
+/// The space for one file's buffered writes.
+#[derive(Debug, Default)]
+struct FileSpace {
+    /// The bytes that use the session's credit.
+    on_credit: u64,
+    /// The bytes that writes have reserved at the leader since the last release.
     used: u64,
     /// The bytes reserved in advance and not yet used.
     ahead: u64,
-    since: GrantCounter,
-    /// Bytes that were reserved in advance but can no longer be used, because the file or a quota has
-    /// changed. They still have to be released.
-    invalidated: u64,
-    /// If true, the client reserves no space for future writes to this file. Set if a quota applies, or if
-    /// the leader has refused such a reservation.
-    is_ahead_disabled: bool,
+    /// True if the leader has refused a reservation in advance since the last release.
+    is_ahead_refused: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct WriteReservations {
+    files: HashMap<Ino, FileSpace>,
+    /// The total of all files' `on_credit` bytes.
+    on_credit: u64,
+}
+
+impl WriteReservations {
+    /// Tries to cover a write with space that the client already has, and returns `None` on success. Otherwise
+    /// returns the number of extra bytes that the caller should reserve in advance.
+    fn take(&mut self, ino: Ino, bytes: u64, rule: SpaceRule) -> Option<u64> {
+        let used_credit = self.files.get(&ino).map_or(0, |file| file.on_credit);
+        let credit = (FILE_CREDIT_BYTES - used_credit).min(SESSION_CREDIT_BYTES - self.on_credit);
+        if rule == SpaceRule::SessionCredit && bytes <= credit {
+            self.files.entry(ino).or_default().on_credit += bytes;
+            self.on_credit += bytes;
+            return None;
+        }
+        let Some(file) = self.files.get_mut(&ino).filter(|_| rule != SpaceRule::Exact) else {
+            return Some(0);
+        };
+        if file.ahead >= bytes {
+            (file.ahead, file.used) = (file.ahead - bytes, file.used + bytes);
+            return None;
+        }
+        let written = file.used + file.on_credit;
+        let is_due = !file.is_ahead_refused && written >= RESERVE_AHEAD_THRESHOLD;
+        Some(if is_due { written.min(RESERVE_AHEAD_MAX.saturating_sub(file.ahead)) } else { 0 })
+    }
+
+    /// Releases space, and all of the file's advance reservation. Returns the number of bytes to release at the
+    /// leader.
+    fn release(&mut self, ino: Ino, bytes: u64) -> u64 {
+        let file = self.files.remove(&ino).unwrap_or_default();
+        let repaid = file.on_credit.min(bytes);
+        self.on_credit -= repaid;
+        if file.on_credit > repaid {
+            self.files.entry(ino).or_default().on_credit = file.on_credit - repaid;
+        }
+        bytes - repaid + file.ahead
+    }
 }
 
 impl Client {
     pub(super) fn reserve_space(&self, ino: Ino, bytes: u64, grows: u64) -> Result<()> {
-        let reserve = |more| {
-            self.call(&MountRequest::Reserve { ino, bytes: bytes + more, grows: grows + more }).map(drop)
-        };
+        let request = |more| MountRequest::Reserve { ino, bytes: bytes + more, grows: grows + more };
         if bytes != grows || !(1..RESERVE_AHEAD_MAX).contains(&bytes) {
-            return reserve(0);
+            return self.call(&request(0)).map(drop);
         }
-        let Some(more) = self.use_reservation(ino, bytes) else { return Ok(()) };
-        if let Some(since) = (more > 0).then(|| self.unchanged_since(ino)).flatten() {
-            match (!self.may_have_quota(ino)?).then(|| reserve(more)) {
-                Some(Ok(())) => {
-                    self.record_reservation(ino, bytes, (more, since));
-                    return Ok(());
-                }
-                Some(Err(e)) if !matches!(e.kind(), Kind::NoSpace | Kind::QuotaExceeded) => return Err(e),
-                _ => {
-                    _ = lock(&self.reservations)
-                        .entry(ino)
-                        .and_modify(|reservation| reservation.is_ahead_disabled = true)
-                }
+        let rule = self.metadata_cache.with(|cache, now| cache.space_rule(now, ino));
+        let Some(more) = lock(&self.reservations).take(ino, bytes, rule.unwrap_or(SpaceRule::Exact)) else {
+            return Ok(());
+        };
+        let reserve = |more| match rule {
+            Some(SpaceRule::Exact) => self.call(&request(more)),
+            _ => self.call_about(&request(more), ino, LeasePurpose::Write),
+        };
+        let ahead = match reserve(more) {
+            Err(e) if more > 0 && matches!(e.kind(), Kind::NoSpace | Kind::QuotaExceeded) => {
+                reserve(0).map(|_| 0)
             }
-        }
-        reserve(0).inspect(|()| self.record_reservation(ino, bytes, (0, GrantCounter::default())))
-    }
-
-    /// Whether a directory quota or a user quota may apply to the file. If so, the client must not reserve
-    /// space in advance, because quotas are enforced exactly. User quotas are stored as extended attributes
-    /// of the root directory.
-    fn may_have_quota(&self, ino: Ino) -> Result<bool> {
-        match self.xattr(ino, USAGE) {
-            Err(e) if e.kind() == Kind::NoAttr => Ok(self.xattrs(ROOT)?.iter().any(|name| is_quota(name))),
-            usage => usage.map(|_| true),
-        }
-    }
-
-    /// Tries to take the space for a write from the space reserved in advance. Returns `None` on success.
-    ///
-    /// `Some(n)` means that the caller must ask the leader for space. It should request the size of the
-    /// write, plus `n` bytes for future writes.
-    fn use_reservation(&self, ino: Ino, bytes: u64) -> Option<u64> {
+            reserved => reserved.map(|_| more),
+        }?;
         let mut reservations = lock(&self.reservations);
-        let Some(reservation) = reservations.get_mut(&ino) else { return Some(0) };
-        if reservation.ahead > 0
-            && !self.metadata_cache.with(|cache, now| cache.is_unchanged(now, ino, reservation.since))
-        {
-            reservation.invalidated += std::mem::take(&mut reservation.ahead);
-        }
-        if reservation.ahead >= bytes {
-            (reservation.ahead, reservation.used) = (reservation.ahead - bytes, reservation.used + bytes);
-            return None;
-        }
-        let is_due = !reservation.is_ahead_disabled && reservation.used >= RESERVE_AHEAD_THRESHOLD;
-        Some(if is_due { reservation.used.min(RESERVE_AHEAD_MAX - reservation.ahead) } else { 0 })
-    }
-
-    /// Returns the metadata cache's current logical time. The caller can later ask the cache whether the file
-    /// or any quota has changed since that time. Returns `None` if the client lacks the read leases needed to
-    /// detect such changes.
-    fn unchanged_since(&self, ino: Ino) -> Option<GrantCounter> {
-        self.metadata_cache.with(|cache, now| {
-            cache.miss_with_policies(now, ino);
-            let since = cache.grant_counter();
-            cache.is_unchanged(now, ino, since).then_some(since)
-        })
-    }
-
-    /// Records space that the leader has reserved for a file. `bytes` is the amount for the current write,
-    /// and `more` is the amount for future writes. The record is removed when the write is flushed or
-    /// abandoned.
-    fn record_reservation(&self, ino: Ino, bytes: u64, (more, since): (u64, GrantCounter)) {
-        let mut reservations = lock(&self.reservations);
-        let reservation = reservations.entry(ino).or_default();
-        if more > 0 {
-            reservation.since = if reservation.ahead == 0 { since } else { reservation.since.min(since) };
-        }
-        (reservation.ahead, reservation.used) = (reservation.ahead + more, reservation.used + bytes);
+        let file = reservations.files.entry(ino).or_default();
+        (file.used, file.ahead) = (file.used + bytes, file.ahead + ahead);
+        file.is_ahead_refused |= ahead < more;
+        Ok(())
     }
 
     pub(super) fn release_space(&self, ino: Ino, bytes: u64) {
+        let bytes = if bytes > 0 { lock(&self.reservations).release(ino, bytes) } else { 0 };
         if bytes > 0 {
-            let unused = lock(&self.reservations)
-                .remove(&ino)
-                .map_or(0, |reservation| reservation.ahead + reservation.invalidated);
             // Ignore a failure to release the space. If the server has stopped, the space is free anyway,
             // because reservations do not survive a restart.
-            drop(self.call_once(&MountRequest::Release { ino, bytes: bytes + unused }));
+            drop(self.call_once(&MountRequest::Release { ino, bytes }));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credit_is_bounded_per_file_and_per_session_and_is_repaid() {
+        let mut space = WriteReservations::default();
+        assert_eq!(space.take(Ino(0), 1, SpaceRule::InAdvance), Some(0));
+        let fits = |&ino: &u64| space.take(Ino(ino), FILE_CREDIT_BYTES, SpaceRule::SessionCredit).is_none();
+        assert_eq!((0..100).filter(fits).count(), 16);
+        assert_eq!([space.release(Ino(0), 10), space.release(Ino(0), FILE_CREDIT_BYTES)], [0, 10]);
+        assert_eq!(space.take(Ino(1), 1, SpaceRule::SessionCredit), Some(FILE_CREDIT_BYTES));
+        assert_eq!(space.take(Ino(1), 1, SpaceRule::Exact), Some(0));
+        assert_eq!(space.take(Ino(99), FILE_CREDIT_BYTES, SpaceRule::SessionCredit), None);
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use kos_types::{Error, Kind, LockOutcome, Result, lock};
 use serde::{Deserialize, Serialize};
 
-use super::{Client, Connection, ResponsePayload, TransportError, round_trip, unreachable_error};
+use super::{Attachments, Client, Connection, TransportError, round_trip, unreachable_error};
 use crate::discovery::address::Address;
 use crate::limits::{FRAME_DEADLINE, LOCKS_PER_MESSAGE_MAX, MOUNT_VERSION, RESPONSE_DEADLINE};
 use crate::protocol::leases::unexpected_lease_response;
@@ -134,7 +134,10 @@ impl Client {
     /// # Errors
     /// `Io` if the client has no session.
     pub fn lease_session(&self) -> Result<(SessionClaim, u64)> {
-        self.session().inspect(|(claim, _)| *lock(&self.leased_session) = Some(claim.session))
+        let (claim, term) = self.session()?;
+        *lock(&self.leased_session) = Some(claim.session);
+        self.save_session();
+        Ok((claim, term))
     }
 
     /// Abandons the current session, with its leases and locks, and opens a new session.
@@ -156,7 +159,7 @@ impl Client {
         self.leader_reached();
         lock(&self.pool).lease_connection = connection.id;
         let request = encode(&MountRequest::Leases).map_err(ConnectError::Permanent)?;
-        match round_trip(&connection.stream, &request, b"", &mut ResponsePayload::default()) {
+        match round_trip(&connection.stream, &request, b"", &mut Attachments::default()) {
             Ok(Ok(MountResponse::Done)) => Ok(connection),
             Ok(other) => Err(ConnectError::Permanent(unexpected_lease_response(&other))),
             Err(TransportError::Unsent(e) | TransportError::Unanswered(e)) => {
@@ -235,7 +238,7 @@ impl Client {
                 // The leader has changed, so disable the metadata cache now. A new leader that runs an older
                 // release applies changes without waiting for this client to drop its cache. The lease
                 // connection will also notice the failover, but that could be too late.
-                self.metadata_cache.with(|cache, _| cache.disable());
+                self.metadata_cache.with(|cache, now| cache.connected(now, false));
             }
         }
         if let Some(locator) = self.options.server.locator() {
@@ -249,22 +252,29 @@ impl Client {
         let known = lock(&self.registration).version.filter(|(of, _)| *of == term);
         let is_understood =
             known.map_or_else(|| self.send_version(&stream, term), |(_, is_understood)| Ok(is_understood));
-        let takes_clock = is_understood.map_err(ConnectError::Temporary)? && stream.is_remote();
+        let sends_trailers = is_understood.map_err(ConnectError::Temporary)?;
         Ok(Connection {
             stream,
             claim,
             term,
             id: number,
-            sends_clock: takes_clock,
+            sends_trailers,
+            grants_read_leases: sends_trailers && welcome.proof == 0,
+            registration: self.metadata_cache.with(|cache, _| cache.registration),
             idle_since: Instant::now(),
         })
+    }
+
+    /// Whether the most recently connected leader understands the requests that release 0.1.0 lacks.
+    pub(super) fn has_current_leader(&self) -> bool {
+        lock(&self.registration).version.is_some_and(|(_, is_understood)| is_understood)
     }
 
     /// Sends this client's protocol version, and returns whether the server accepted it. A leader of version
     /// 1 rejects the request as invalid, and treats the client as version 1.
     fn send_version(&self, stream: &Stream, term: u64) -> std::result::Result<bool, String> {
         let request = encode(&MountRequest::Version(MOUNT_VERSION)).map_err(|e| e.to_string())?;
-        let answer = round_trip(stream, &request, b"", &mut ResponsePayload::default());
+        let answer = round_trip(stream, &request, b"", &mut Attachments::default());
         let is_understood = answer
             .map_err(|(TransportError::Unsent(e) | TransportError::Unanswered(e))| e.to_string())?
             .is_ok();
@@ -298,7 +308,9 @@ impl Client {
             self.registration_done.notify_all();
             done
         } else {
-            let lacks = |registration: &ServerRegistration| registration.server != Some(server);
+            let lacks = |registration: &ServerRegistration| {
+                registration.server != Some(server) || registration.is_restoring
+            };
             let wait = |registration, limit, is_awaited: &dyn Fn(&ServerRegistration) -> bool| {
                 let waited = self
                     .registration_done
@@ -308,9 +320,8 @@ impl Client {
             // Wait briefly for the client's first connection to start sending the open files and locks. Then
             // wait for it to finish.
             let registration = wait(lock(&self.registration), RESTORE_START_TIMEOUT, &lacks);
-            let registration = wait(registration, RESPONSE_DEADLINE, &|registration| {
-                lacks(registration) && registration.is_restoring
-            });
+            let registration =
+                wait(registration, RESPONSE_DEADLINE, &|registration| registration.is_restoring);
             if lacks(&registration) {
                 Err("the list of open files has not been sent to the server yet".to_owned())
             } else {
@@ -329,14 +340,17 @@ impl Client {
     /// Registers this client's open files with a server that does not know them.
     fn restore_opens(&self, stream: &Stream) -> std::result::Result<(), String> {
         let open_files: Vec<_> = {
-            let mut open_files = lock(&self.open_files);
-            open_files.values_mut().for_each(|open| open.has_deferred_close = false);
-            open_files.retain(|_, open| open.count > 0);
+            let open_files = lock(&self.open_files);
+            // The server learns only of the files that programs have open, so no other open needs to be closed.
+            self.metadata_cache.with(|cache, _| {
+                cache.registration += 1;
+                cache.take_unused_opens()
+            });
             open_files.iter().map(|(&of, open)| (of, open.count)).collect()
         };
         for ((ino, access), times) in open_files {
             let request = encode(&MountRequest::Open(ino, access, times)).map_err(|e| e.to_string())?;
-            match round_trip(stream, &request, b"", &mut ResponsePayload::default()) {
+            match round_trip(stream, &request, b"", &mut Attachments::default()) {
                 // Record the file's current sealed (immutable) version. Since the previous session, the file
                 // may have been made writable, and perhaps sealed again.
                 Ok(Ok(MountResponse::Opened(_, seal))) => {
@@ -356,10 +370,11 @@ impl Client {
     fn restore_locks(&self, stream: &Stream, client_id: ClientId) -> std::result::Result<(), String> {
         // Hold the mutex until all file locks are restored. Otherwise a program could unlock a range, and
         // this loop would then lock it again.
-        let locks = lock(&self.locks);
+        let mut locks = lock(&self.locks);
+        locks.restorations += 1;
         for (ino, held) in locks.all() {
             let request = encode(&MountRequest::RestoreLock(ino, held)).map_err(|e| e.to_string())?;
-            match round_trip(stream, &request, b"", &mut ResponsePayload::default()) {
+            match round_trip(stream, &request, b"", &mut Attachments::default()) {
                 Ok(Ok(MountResponse::LockOutcome(LockOutcome::Granted))) => {}
                 Ok(refusal) => {
                     drop(locks);

@@ -4,15 +4,19 @@
 //! No function here waits for a response from the leader. A lease recall can therefore always be acknowledged
 //! immediately.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use kos_types::lease::{Epoch, OnReadLeaseEnd, ToLeader};
-use kos_types::{Attr, Ino, lock};
+use kos_types::{Attr, lock};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::client::metadata_cache::MetadataCache;
 use crate::transport::duplex::SendQueue;
+
+/// How long the report of a closed file waits for a request that can carry it.
+const CLOSE_DELAY: Duration = Duration::from_millis(5);
 
 /// The queue for sending lease messages to the leader, and the session's epoch. The epoch is a number that
 /// accompanies every lease message.
@@ -24,6 +28,8 @@ type SharedCacheState = (MetadataCache, Option<LeaseChannel>, Option<OnReadLease
 pub(crate) struct SharedMetadataCache {
     state: Mutex<SharedCacheState>,
     closable: Condvar,
+    /// Counts how often a request has emptied the queue of closed files.
+    reports: AtomicU64,
 }
 
 /// Returns `CLOCK_BOOTTIME` in microseconds, the clock on which session expiry is measured.
@@ -45,7 +51,7 @@ impl SharedMetadataCache {
         (cache, channel, callback): &mut SharedCacheState,
         act: impl FnOnce(&mut MetadataCache, u64) -> R,
     ) -> R {
-        let closable = cache.closable.len();
+        let had_closes = !cache.closes.is_empty();
         let result = act(cache, now());
         // Tell the mount which read leases have ended, before telling the leader. The mount must invalidate
         // its caches before the leader can change those inodes.
@@ -55,7 +61,9 @@ impl SharedMetadataCache {
         for message in cache.outbox.drain(..) {
             channel.iter().for_each(|(outgoing, epoch)| outgoing.push((*epoch, message.clone())));
         }
-        if cache.closable.len() > closable {
+        if had_closes && cache.closes.is_empty() {
+            self.reports.fetch_add(1, Ordering::Relaxed);
+        } else if !had_closes && !cache.closes.is_empty() {
             self.closable.notify_one();
         }
         result
@@ -67,7 +75,7 @@ impl SharedMetadataCache {
         let mut state = lock(&self.state);
         let is_connected = channel.is_some();
         state.1 = channel;
-        self.act(&mut state, |cache, _| cache.connected(is_connected));
+        self.act(&mut state, |cache, now| cache.connected(now, is_connected));
     }
 
     /// Sets the callback that runs when a read lease ends; see [`kos_types::Fabric::on_read_lease_end`].
@@ -84,15 +92,16 @@ impl SharedMetadataCache {
         }
     }
 
-    /// Returns the next file that the client must report to the leader as closed. The client had postponed
-    /// that report. Blocks until there is such a file or the timeout expires.
-    ///
-    /// If the leader may be unreachable, returns `None` and leaves the file queued. The report could
-    /// otherwise be lost, because a failed close request cannot be retried.
-    pub(crate) fn next_deferred_close(&self, wait: Duration) -> Option<Ino> {
-        let is_due = |cache: &MetadataCache| !cache.closable.is_empty() && cache.is_live(now());
-        let waited = self.closable.wait_timeout_while(lock(&self.state), wait, |(cache, ..)| !is_due(cache));
-        let (cache, ..) = &mut *waited.unwrap_or_else(PoisonError::into_inner).0;
-        if is_due(cache) { cache.closable.pop() } else { None }
+    /// Waits for closed files that no request has reported within `CLOSE_DELAY`. Returns true if there are any, in
+    /// which case the caller must report them. Returns false while the leader may be unreachable.
+    pub(crate) fn await_overdue_closes(&self, wait: Duration) -> bool {
+        let is_pending = |(cache, ..): &SharedCacheState| !cache.closes.is_empty() && cache.is_live(now());
+        let waited = self.closable.wait_timeout_while(lock(&self.state), wait, |state| !is_pending(state));
+        let reports = self.reports.load(Ordering::Relaxed);
+        if waited.unwrap_or_else(PoisonError::into_inner).1.timed_out() {
+            return false;
+        }
+        std::thread::sleep(CLOSE_DELAY);
+        is_pending(&lock(&self.state)) && self.reports.load(Ordering::Relaxed) == reports
     }
 }

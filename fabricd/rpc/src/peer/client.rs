@@ -4,7 +4,7 @@
 use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal, StripeId, detection_time, lock};
@@ -32,104 +32,21 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A client for one storage node, with a pool of connections to it.
 pub struct ShardClient {
-    node: NodeId,
+    endpoint: Arc<ShardEndpoint>,
     addr: SocketAddr,
     connector: TlsConnector,
-    idle: Mutex<Vec<IdleShardConnection>>,
     epochs: RemovalEpochs,
 }
 
-/// An idle connection in the pool.
-struct IdleShardConnection {
-    stream: TlsStream,
-    /// The read and write timeout that is currently set on the socket.
-    timeout: Duration,
-    since: Instant,
-}
-
-impl fmt::Debug for ShardClient {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ShardClient")
-            .field("node", &self.node)
-            .field("addr", &self.addr)
-            .finish_non_exhaustive()
-    }
-}
-
-/// A request that has been sent, and whose response has not been read yet.
+/// The part of a client that its pending responses share, so that they can outlive the client.
 #[derive(Debug)]
-#[must_use = "the response must be read"]
-pub struct PendingShardResponse<'a> {
-    client: &'a ShardClient,
-    stream: TlsStream,
-    timeout: Duration,
-    until: Instant,
+struct ShardEndpoint {
+    node: NodeId,
+    /// The open connections on which no request is in progress.
+    idle: Mutex<Vec<IdleShardConnection>>,
 }
 
-/// A connection for reading sealed (immutable) files from a node's cache. Several chunks can be requested at
-/// once, and arrive in request order.
-#[derive(Debug)]
-pub struct CacheChunkStream<'a> {
-    client: &'a ShardClient,
-    stream: TlsStream,
-}
-
-impl ShardClient {
-    /// Creates a client for the storage node at the given address. The server there must present a
-    /// certificate with the given node ID.
-    ///
-    /// # Errors
-    /// `Invalid` if `identity` cannot be used for TLS.
-    pub fn new(node: NodeId, addr: SocketAddr, identity: &Identity) -> Result<Self> {
-        Self::with_protocol(PROTOCOL, node, addr, identity)
-    }
-
-    /// Creates a client for the storage node at the given address, without checking the node's ID. The node
-    /// must still belong to this cluster.
-    ///
-    /// # Errors
-    /// `Invalid` if `identity` cannot be used for TLS.
-    pub fn any_node(addr: SocketAddr, identity: &Identity) -> Result<Self> {
-        Self::with_protocol(PROTOCOL, ANY_NODE_ID, addr, identity)
-    }
-
-    /// Creates a client for use by a mount. Such a client can only write shards, read shards and ask for the
-    /// leader's address.
-    ///
-    /// # Errors
-    /// `Invalid` if `identity` cannot be used for TLS.
-    pub(crate) fn for_mount(node: NodeId, addr: SocketAddr, identity: &Identity) -> Result<Self> {
-        Self::with_protocol(MOUNT_PROTOCOL, node, addr, identity)
-    }
-
-    fn with_protocol(protocol: &[u8], node: NodeId, addr: SocketAddr, identity: &Identity) -> Result<Self> {
-        Ok(Self {
-            node,
-            addr,
-            connector: TlsConnector::new(identity, protocol, node)?,
-            idle: Mutex::default(),
-            epochs: RemovalEpochs::new(None),
-        })
-    }
-
-    /// Configures this client for use by the leader. The argument is the leader's cluster ID and term. The
-    /// client then adds a fencing token to each request that removes shards. The storage node uses the token
-    /// to reject outdated requests.
-    #[must_use]
-    pub fn with_leader(self, leadership: Option<ClusterTerm>) -> Self {
-        Self { epochs: RemovalEpochs::new(leadership), ..self }
-    }
-
-    #[must_use]
-    pub const fn node(&self) -> NodeId {
-        self.node
-    }
-
-    #[must_use]
-    pub const fn addr(&self) -> SocketAddr {
-        self.addr
-    }
-
+impl ShardEndpoint {
     /// Converts any transport error to `TimedOut`. That kind tells callers that the node is only unreachable,
     /// and that its shards may still be intact.
     fn transport_error(&self, step: &str, e: &io::Error) -> Error {
@@ -173,16 +90,108 @@ impl ShardClient {
         }
         Ok(outcome)
     }
+}
+
+/// An idle connection in the pool.
+#[derive(Debug)]
+struct IdleShardConnection {
+    stream: TlsStream,
+    /// The read and write timeout that is currently set on the socket.
+    timeout: Duration,
+    since: Instant,
+}
+
+impl fmt::Debug for ShardClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ShardClient")
+            .field("node", &self.endpoint.node)
+            .field("addr", &self.addr)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A request that has been sent, and whose response has not been read yet.
+#[derive(Debug)]
+#[must_use = "the response must be read"]
+pub struct PendingShardResponse {
+    endpoint: Arc<ShardEndpoint>,
+    stream: TlsStream,
+    timeout: Duration,
+    until: Instant,
+}
+
+/// A connection for reading sealed (immutable) files from a node's cache. Several chunks can be requested at
+/// once, and arrive in request order.
+#[derive(Debug)]
+pub struct CacheChunkStream<'a> {
+    client: &'a ShardClient,
+    stream: TlsStream,
+}
+
+impl ShardClient {
+    /// Creates a client for the storage node at the given address. The server there must present a
+    /// certificate with the given node ID.
+    ///
+    /// # Errors
+    /// `Invalid` if `identity` cannot be used for TLS.
+    pub fn new(node: NodeId, addr: SocketAddr, identity: &Identity) -> Result<Self> {
+        Self::with_protocol(PROTOCOL, node, addr, identity)
+    }
+
+    /// Creates a client for the storage node at the given address, without checking the node's ID. The node
+    /// must still belong to this cluster.
+    ///
+    /// # Errors
+    /// `Invalid` if `identity` cannot be used for TLS.
+    pub fn any_node(addr: SocketAddr, identity: &Identity) -> Result<Self> {
+        Self::with_protocol(PROTOCOL, ANY_NODE_ID, addr, identity)
+    }
+
+    /// Creates a client for use by a mount. Such a client can only write shards, read shards and ask for the
+    /// leader's address.
+    ///
+    /// # Errors
+    /// `Invalid` if `identity` cannot be used for TLS.
+    pub(crate) fn for_mount(node: NodeId, addr: SocketAddr, identity: &Identity) -> Result<Self> {
+        Self::with_protocol(MOUNT_PROTOCOL, node, addr, identity)
+    }
+
+    fn with_protocol(protocol: &[u8], node: NodeId, addr: SocketAddr, identity: &Identity) -> Result<Self> {
+        Ok(Self {
+            endpoint: Arc::new(ShardEndpoint { node, idle: Mutex::default() }),
+            addr,
+            connector: TlsConnector::new(identity, protocol, node)?,
+            epochs: RemovalEpochs::new(None),
+        })
+    }
+
+    /// Configures this client for use by the leader. The argument is the leader's cluster ID and term. The
+    /// client then adds a fencing token to each request that removes shards. The storage node uses the token
+    /// to reject outdated requests.
+    #[must_use]
+    pub fn with_leader(self, leadership: Option<ClusterTerm>) -> Self {
+        Self { epochs: RemovalEpochs::new(leadership), ..self }
+    }
+
+    #[must_use]
+    pub fn node(&self) -> NodeId {
+        self.endpoint.node
+    }
+
+    #[must_use]
+    pub const fn addr(&self) -> SocketAddr {
+        self.addr
+    }
 
     /// Returns an idle connection that the peer has not closed, or opens a new connection.
     fn stream(&self, timeout: Duration) -> Result<TlsStream> {
         let (stream, before) = loop {
-            let idle = lock(&self.idle).pop();
+            let idle = lock(&self.endpoint.idle).pop();
             let Some(IdleShardConnection { stream, timeout: before, .. }) = idle else {
                 let limit = timeout.min(detection_time(HANDSHAKE_TIMEOUT));
                 let called =
                     self.connector.connect(self.addr, limit.min(detection_time(CONNECT_TIMEOUT)), limit);
-                break (called.map_err(|e| self.transport_error("connect", &e))?, limit);
+                break (called.map_err(|e| self.endpoint.transport_error("connect", &e))?, limit);
             };
             let peeked = recv(stream.socket(), &mut [0_u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT);
             if peeked.is_err_and(|e| e == rustix::io::Errno::AGAIN) {
@@ -193,7 +202,7 @@ impl ShardClient {
             let socket = stream.socket();
             let set = socket.set_read_timeout(Some(timeout));
             let set = set.and_then(|()| socket.set_write_timeout(Some(timeout)));
-            set.map_err(|e| self.transport_error("send", &e))?;
+            set.map_err(|e| self.endpoint.transport_error("send", &e))?;
         }
         Ok(stream)
     }
@@ -204,12 +213,12 @@ impl ShardClient {
         request: &ShardRequest,
         data: &[&[u8]],
         timeout: Duration,
-    ) -> Result<PendingShardResponse<'_>> {
+    ) -> Result<PendingShardResponse> {
         let (message, timeout) = (encode(request)?, detection_time(timeout));
         let until = Instant::now() + timeout;
         let stream = self.stream(timeout)?;
-        frame::send_parts(&stream, &message, data).map_err(|e| self.transport_error("send", &e))?;
-        Ok(PendingShardResponse { client: self, stream, timeout, until })
+        frame::send_parts(&stream, &message, data).map_err(|e| self.endpoint.transport_error("send", &e))?;
+        Ok(PendingShardResponse { endpoint: Arc::clone(&self.endpoint), stream, timeout, until })
     }
 
     /// Sends a shard for the node to store. `parts` holds the shard's bytes in at most three buffers.
@@ -222,7 +231,7 @@ impl ShardClient {
         (class, pin): (Class, Pin),
         parts: &[&[u8]],
         timeout: Duration,
-    ) -> Result<PendingShardResponse<'_>> {
+    ) -> Result<PendingShardResponse> {
         self.send_request(&ShardRequest::Put { shard, class, pin }, parts, timeout)
     }
 
@@ -230,7 +239,7 @@ impl ShardClient {
     ///
     /// # Errors
     /// `TimedOut` if the request cannot be sent.
-    pub fn sync(&self, shards: Vec<ShardName>, timeout: Duration) -> Result<PendingShardResponse<'_>> {
+    pub fn sync(&self, shards: Vec<ShardName>, timeout: Duration) -> Result<PendingShardResponse> {
         self.send_request(&ShardRequest::Sync(shards), &[], timeout)
     }
 
@@ -245,7 +254,7 @@ impl ShardClient {
         at: u64,
         len: usize,
         timeout: Duration,
-    ) -> Result<PendingShardResponse<'_>> {
+    ) -> Result<PendingShardResponse> {
         let len = u32::try_from(len).map_err(|_| Error::new(Kind::Invalid, "read: longer than a shard"))?;
         let pending = self.send_request(&ShardRequest::Read { shard, at, len }, &[], timeout)?;
         Ok(PendingShardResponse { until: Instant::now() + FRAME_DEADLINE, ..pending })
@@ -256,7 +265,7 @@ impl ShardClient {
     ///
     /// # Errors
     /// `TimedOut` if the request cannot be sent.
-    pub(crate) fn checksums(&self, shard: ShardName, timeout: Duration) -> Result<PendingShardResponse<'_>> {
+    pub(crate) fn checksums(&self, shard: ShardName, timeout: Duration) -> Result<PendingShardResponse> {
         self.send_request(&ShardRequest::Checksums(shard), &[], timeout)
     }
 
@@ -317,7 +326,7 @@ impl ShardClient {
         stripes: Vec<StripeId>,
         to: Option<TierMove>,
         timeout: Duration,
-    ) -> Result<PendingShardResponse<'_>> {
+    ) -> Result<PendingShardResponse> {
         self.send_request(&ShardRequest::MoveToTier { stripes, to }, &[], timeout)
     }
 
@@ -411,7 +420,8 @@ impl ShardClient {
     /// `TimedOut`, or the error that the node returns.
     pub fn announce_leader(&self, port: u16, timeout: Duration) -> Result<()> {
         let stream = self.stream(timeout)?;
-        let own = stream.socket().local_addr().map_err(|e| self.transport_error("own address", &e))?;
+        let own =
+            stream.socket().local_addr().map_err(|e| self.endpoint.transport_error("own address", &e))?;
         self.send_request(&ShardRequest::AnnounceLeader((own.ip(), port).into()), &[], timeout)?.done()
     }
 
@@ -477,7 +487,7 @@ impl ShardClient {
         &self,
         files: Option<Vec<SealedCacheAssignment>>,
         timeout: Duration,
-    ) -> Result<PendingShardResponse<'_>> {
+    ) -> Result<PendingShardResponse> {
         self.send_request(&ShardRequest::SealedCache(files), &[], timeout)
     }
 
@@ -500,12 +510,12 @@ impl ShardClient {
 
     /// Closes all idle connections, which may be stale after the node was down.
     pub fn close_connections(&self) {
-        lock(&self.idle).clear();
+        lock(&self.endpoint.idle).clear();
     }
 
     /// Closes the connections that have been idle for at least `age`.
     pub(crate) fn close_idle(&self, age: Duration) {
-        lock(&self.idle).retain(|idle| idle.since.elapsed() < age);
+        lock(&self.endpoint.idle).retain(|idle| idle.since.elapsed() < age);
     }
 }
 
@@ -521,7 +531,8 @@ impl CacheChunkStream<'_> {
     pub fn send_request(&self, seal: Seal, at: u64, len: usize) -> Result<()> {
         let len = u32::try_from(len).map_err(|_| Error::new(Kind::Invalid, "read: longer than a piece"))?;
         let message = encode(&ShardRequest::CacheChunk { seal, at, len })?;
-        frame::send_parts(&self.stream, &message, &[]).map_err(|e| self.client.transport_error("send", &e))
+        frame::send_parts(&self.stream, &message, &[])
+            .map_err(|e| self.client.endpoint.transport_error("send", &e))
     }
 
     /// Reads the next chunk into `out`, which must have the requested length. Returns the node's checksum of
@@ -530,15 +541,15 @@ impl CacheChunkStream<'_> {
     /// # Errors
     /// `TimedOut`, or the error that the node returns.
     pub fn receive(&self, out: &mut [u8]) -> Result<u32> {
-        match self.client.receive(&self.stream, Instant::now() + FRAME_DEADLINE, |_| out)? {
+        match self.client.endpoint.receive(&self.stream, Instant::now() + FRAME_DEADLINE, |_| out)? {
             Ok(ShardResponse::CacheChunk(sum)) => Ok(sum),
             Ok(other) => Err(unexpected(&other)),
-            Err(refused) => Err(self.client.remote_error(refused)),
+            Err(refused) => Err(self.client.endpoint.remote_error(refused)),
         }
     }
 }
 
-impl PendingShardResponse<'_> {
+impl PendingShardResponse {
     /// Waits for the response, for at most the given duration. Returns true if the response has started to
     /// arrive or the connection has closed.
     #[must_use]
@@ -558,9 +569,9 @@ impl PendingShardResponse<'_> {
     /// Reads a response whose payload length is not known in advance. The callback `buffer` is given that
     /// length, and returns the slice to read the payload into.
     fn response_with<'o>(self, buffer: impl FnOnce(usize) -> &'o mut [u8]) -> Result<ShardResponse> {
-        let client = self.client;
-        let outcome = client.receive(&self.stream, self.until, buffer)?;
-        let mut idle = lock(&client.idle);
+        let endpoint = self.endpoint;
+        let outcome = endpoint.receive(&self.stream, self.until, buffer)?;
+        let mut idle = lock(&endpoint.idle);
         if idle.len() < SHARD_CONNECTIONS_IDLE {
             idle.push(IdleShardConnection {
                 stream: self.stream,
@@ -569,7 +580,7 @@ impl PendingShardResponse<'_> {
             });
         }
         drop(idle);
-        outcome.map_err(|refused| client.remote_error(refused))
+        outcome.map_err(|refused| endpoint.remote_error(refused))
     }
 
     /// Waits for the node to acknowledge the request.
@@ -581,7 +592,7 @@ impl PendingShardResponse<'_> {
         // rather than one after another.
         while !self.wait(self.until.saturating_duration_since(Instant::now())) {
             if Instant::now() >= self.until {
-                return Err(self.client.transport_error("no answer", &ErrorKind::TimedOut.into()));
+                return Err(self.endpoint.transport_error("no answer", &ErrorKind::TimedOut.into()));
             }
         }
         match self.response(&mut [])? {

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use kos_types::lease::LeaseOffer;
 use kos_types::lease::{Epoch, ToClient, ToLeader};
 use kos_types::{Error, Kind, Result, SessionId, detection_time, lock};
 
@@ -39,6 +40,9 @@ pub trait LeaseHandler: Send + Sync + 'static {
 
     /// Called for each lease message that the leader sends to `session`.
     fn received(&self, session: SessionId, epoch: Epoch, message: ToClient);
+
+    /// Called with the leases that arrive in the response to a request. It runs on the requesting thread.
+    fn offered(&self, offer: LeaseOffer);
 
     /// Called when the connection is lost or cannot be established.
     fn disconnected(&self);
@@ -116,8 +120,9 @@ impl LeaseLink {
     /// # Errors
     /// `Io` if a thread cannot be started.
     pub fn start(&self, handler: Arc<dyn LeaseHandler>) -> Result<()> {
+        self.shared.client.lease_handler.get_or_init(|| Arc::downgrade(&handler));
         self.spawn("lease-link", move |shared| shared.run(&*handler))?;
-        self.spawn("spare-opens", LeaseLinkShared::send_deferred_closes)
+        self.spawn("spare-opens", LeaseLinkShared::send_deferred_reports)
     }
 
     fn spawn(&self, name: &str, run: impl FnOnce(&LeaseLinkShared) + Send + 'static) -> Result<()> {
@@ -189,20 +194,21 @@ impl LeaseLinkShared {
         }
     }
 
-    /// Reports closed files to the leader, in cases where the client had postponed the report.
+    /// Sends the postponed reports of closed files and discarded buffers to the leader.
     ///
     /// This needs its own thread. On the thread that handles lease recalls, it could deadlock:
     ///
     /// - A report needs a free connection.
     /// - All connections may be busy with metadata changes.
     /// - Those changes may be waiting for a lease recall to be handled.
-    fn send_deferred_closes(&self) {
+    fn send_deferred_reports(&self) {
         while !self.stopping.load(Ordering::SeqCst) {
-            let Some(ino) = self.client.metadata_cache.next_deferred_close(DEFERRED_CLOSE_INTERVAL) else {
-                continue;
-            };
-            if let Err(e) = self.client.send_deferred_close(ino) {
-                kos_types::log!("kos-rpc: inode {} may count as open until the session ends: {e}", ino.0);
+            self.client.resend_reports();
+            self.client.report_cache_opens();
+            if self.client.metadata_cache.await_overdue_closes(DEFERRED_CLOSE_INTERVAL)
+                && let Err(e) = self.client.report_closes()
+            {
+                kos_types::log!("kos-rpc: cannot report closed files yet: {e}");
                 thread::sleep(DEFERRED_CLOSE_INTERVAL);
             }
         }
@@ -223,7 +229,8 @@ impl LeaseLinkShared {
             let read = if handler.connected(session, term) {
                 let idle_policy =
                     if stream.is_remote() { IdlePolicy::Disconnect } else { IdlePolicy::Allowed };
-                self.client.metadata_cache.connected(Some((Arc::clone(&outgoing), Epoch(*epoch))));
+                let channel = (Arc::clone(&outgoing), Epoch(*epoch));
+                self.client.metadata_cache.connected(connection.grants_read_leases.then_some(channel));
                 read_all(stream, idle_policy, |(epoch, message)| {
                     if *lock(&self.client.forfeited_session) == Some(session) {
                         // Close the lease connection. The link then reconnects, and reports the new session

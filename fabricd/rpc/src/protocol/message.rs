@@ -12,6 +12,8 @@ use kos_types::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::protocol::trailer::{LeaseGrants, RequestTrailer};
+
 /// A random ID that a client chooses for itself and uses on all of its connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct ClientId(pub u128);
@@ -220,15 +222,41 @@ pub(crate) enum MountRequest {
     /// and the change's sequence number. The response is `MountResponse::Reply` if the change was applied,
     /// and `MountResponse::Done` if it was not.
     OutcomeOfFenced(SessionClaim, u64),
+    /// Applies several changes to files in one write of the metadata log. The changes have consecutive sequence
+    /// numbers, starting at `seq`. If `sync` is true, the leader then syncs the log to disk.
+    ProposeAll {
+        seq: u64,
+        answered: u64,
+        ops: Vec<Op>,
+        sync: bool,
+    },
+    /// Does nothing. A client sends this request when it only has a trailer to deliver.
+    Empty,
+    /// Opens a file for writing, unless the file is running as a program on another mount.
+    OpenWriter(Ino),
+    /// Reports that a request on a broken connection got no response, so that the leader can correct its count of
+    /// open files. `sent` and `closes` repeat the fields of that request's trailer.
+    Settle {
+        connection: u64,
+        sent: u64,
+        closes: Vec<(Ino, Access)>,
+    },
+    /// Reports the files in cache directories that programs have opened, each as (file, number of opens).
+    CacheOpens(Vec<(Ino, u32)>),
 }
 
 impl MountRequest {
-    /// Returns the metadata operation, if this request proposes one.
-    pub(crate) const fn op(&self) -> Option<&Op> {
+    /// Returns the metadata changes that this request proposes.
+    pub(crate) fn ops(&self) -> &[Op] {
         match self {
-            Self::Propose { op, .. } | Self::ProposeIn { op, .. } => Some(op),
-            _ => None,
+            Self::Propose { op, .. } | Self::ProposeIn { op, .. } => std::slice::from_ref(op),
+            Self::ProposeAll { ops, .. } => ops,
+            _ => &[],
         }
+    }
+
+    pub(crate) fn is_change(&self) -> bool {
+        !self.ops().is_empty()
     }
 
     /// Whether the request relies on the mount's leases. That is true for changing file contents, changing
@@ -236,15 +264,16 @@ impl MountRequest {
     ///
     /// Such a request may be sent only in the session that holds the leases. Once that session is lost,
     /// another mount may get them.
-    pub(crate) const fn needs_leases(&self) -> bool {
-        match self.op() {
-            None => matches!(self, Self::SetLock(_, FileLock { kind: Some(_), .. }, _)),
-            Some(Op::Commit { .. } | Op::Punch { .. } | Op::Clone { .. }) => true,
-            Some(Op::Create { .. } | Op::Link { .. } | Op::Rename { .. }) => true,
-            Some(Op::Unlink { .. } | Op::Rmdir { .. }) => true,
-            Some(Op::SetAttr { set, .. }) => set.size.is_some(),
-            Some(_) => false,
-        }
+    pub(crate) fn needs_leases(&self) -> bool {
+        let needs_leases = |op: &Op| match op {
+            Op::Commit { .. } | Op::Punch { .. } | Op::Clone { .. } => true,
+            Op::Create { .. } | Op::Link { .. } | Op::Rename { .. } => true,
+            Op::Unlink { .. } | Op::Rmdir { .. } => true,
+            Op::SetAttr { set, .. } => set.size.is_some(),
+            _ => false,
+        };
+        matches!(self, Self::SetLock(_, FileLock { kind: Some(_), .. }, _))
+            || self.ops().iter().any(needs_leases)
     }
 
     /// Whether the request is safe to retry when its outcome is unknown.
@@ -253,7 +282,8 @@ impl MountRequest {
         //
         // - The leader recognizes a repeated metadata change by its sequence number.
         // - A duplicate stripe is never committed, so the leader discards it.
-        // - An extra open of a file or of a cached copy is released when the session ends.
+        // - An extra open of a file is undone by a `Settle` request.
+        // - An extra open of a cached copy is released when the session ends.
         !matches!(
             self,
             Self::Close(..) | Self::ReturnCached(_) | Self::Release { .. } | Self::WriteControl(..)
@@ -267,9 +297,8 @@ impl MountRequest {
     /// A request to take a snapshot is an exception, and returns false. It must not delay reconnects: a
     /// snapshot waits for mounts to flush, and they may need to reconnect first. A late duplicate of a
     /// snapshot request is harmless.
-    pub(crate) const fn has_side_effects(&self) -> bool {
-        matches!(self.op(), Some(op) if !matches!(op, Op::TakeSnapshot { .. }))
-            || self.changes_session_state()
+    pub(crate) fn has_side_effects(&self) -> bool {
+        self.ops().iter().any(|op| !matches!(op, Op::TakeSnapshot { .. })) || self.changes_session_state()
     }
 
     const fn changes_session_state(&self) -> bool {
@@ -278,6 +307,7 @@ impl MountRequest {
             Self::Reserve { .. }
                 | Self::Release { .. }
                 | Self::Open(..)
+                | Self::OpenWriter(_)
                 | Self::Close(..)
                 | Self::BorrowCached(_)
                 | Self::ReturnCached(_)
@@ -334,10 +364,23 @@ pub(crate) enum MountResponse {
     /// - For `ReclaimLocks`, true means that the client gets its locks back.
     /// - For `UnchangedSince`, true means that the client may keep the file's buffered writes.
     Allowed(bool),
+    /// The outcome of each change in a `ProposeAll` request, and the outcome of the sync.
+    Replies(Vec<WireResult<Reply>>, WireResult<()>),
 }
 
 /// The wire form of a request's result.
-pub(crate) type MountOutcome = std::result::Result<MountResponse, (Kind, String)>;
+pub(crate) type MountOutcome = WireResult<MountResponse>;
+
+/// A result whose error is encoded as a kind and a message.
+pub(crate) type WireResult<T> = std::result::Result<T, (Kind, String)>;
+
+pub(crate) fn to_wire<T>(result: Result<T>) -> WireResult<T> {
+    result.map_err(|e| (e.kind(), e.to_string()))
+}
+
+pub(crate) fn from_wire<T>(result: WireResult<T>) -> Result<T> {
+    result.map_err(|(kind, text)| Error::new(kind, text))
+}
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>> {
     postcard::to_stdvec(value).map_err(|e| Error::new(Kind::Io, format!("encode: {e}")))
@@ -352,31 +395,28 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     }
 }
 
-/// The size of the optional timestamp at the end of a request, which says when the client sent it. A client
-/// may append the timestamp only after the leader has accepted [`MountRequest::Version`].
-pub(crate) const CLOCK_BYTES: usize = 8;
-
-/// Decodes a request, and the client's send timestamp if one is appended.
-pub(crate) fn decode_request(bytes: &[u8]) -> Result<(MountRequest, Option<u64>)> {
-    match postcard::take_from_bytes(bytes).map(|(request, rest)| (request, rest.is_empty(), rest.try_into()))
-    {
-        Ok((request, true, _)) => Ok((request, None)),
-        Ok((request, false, Ok(clock))) => Ok((request, Some(u64::from_le_bytes(clock)))),
-        _ => decode(bytes).map(|request| (request, None)),
-    }
+/// Decodes a message, and the trailer that may follow it.
+pub(crate) fn decode_with_trailer<M: DeserializeOwned, T: DeserializeOwned>(
+    bytes: &[u8],
+) -> Result<(M, Option<T>)> {
+    let (message, rest) =
+        postcard::take_from_bytes(bytes).map_err(|e| Error::new(Kind::Invalid, format!("decode: {e}")))?;
+    Ok((message, (!rest.is_empty()).then(|| decode(rest)).transpose()?))
 }
 
 /// A fuzzing entry point that decodes a message and encodes it again. Returns `Invalid` for malformed input.
 pub type Decoder = fn(&[u8]) -> Result<Vec<u8>>;
 
 /// The fuzzing entry points for all message types between a mount and the leader.
-pub const DECODERS: [Decoder; 6] = [
+pub const DECODERS: [Decoder; 8] = [
     reencode::<MountRequest>,
     reencode::<MountOutcome>,
     reencode::<Hello>,
     reencode::<std::result::Result<Welcome, (Kind, String)>>,
     reencode::<(Epoch, ToLeader)>,
     reencode::<(Epoch, ToClient)>,
+    reencode::<RequestTrailer>,
+    reencode::<LeaseGrants>,
 ];
 
 fn reencode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<Vec<u8>> {

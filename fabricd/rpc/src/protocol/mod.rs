@@ -1,6 +1,7 @@
 //! The messages between the leader and its clients.
 //!
 //! - `message` defines the requests of mounts, and the responses.
+//! - `trailer` defines the extra data that follows a request or a response.
 //! - `leases` carries lease messages.
 //! - `agent_connection` carries the messages of job agents.
 //!
@@ -10,5 +11,6 @@
 pub(crate) mod agent_connection;
 pub(crate) mod leases;
 pub(crate) mod message;
+pub(crate) mod trailer;
 #[cfg(test)]
 mod versions;

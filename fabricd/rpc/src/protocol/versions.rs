@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 use crate::auth::joining::{JoinRequest, JoinResponse};
 use crate::peer::message::{LegacyReplicaRequest, MachinePart, ShardRequest, ShardResponse};
 use crate::protocol::message::{Hello, MountOutcome, MountRequest, Welcome};
+use crate::protocol::trailer::{LeaseGrants, RequestTrailer};
 
 const RECORDED: &str = include_str!("messages-1.txt");
 /// The size of the byte strings that the test generates and decodes as messages. It is far more than a
@@ -52,6 +53,10 @@ fn recorded_messages_decode_unchanged() {
     let mut all = BTreeSet::new();
     samples::<MountRequest>(("request", 3), &mut all);
     samples::<MountOutcome>(("answer", 1), &mut all);
+    for fill in [0, 1] {
+        all.extend(sample_line::<RequestTrailer>("trailer", &[fill; BYTES]));
+        all.extend(sample_line::<LeaseGrants>("grants", &[fill; BYTES]));
+    }
     samples::<Hello>(("hello", 1), &mut all);
     samples::<Result<Welcome, (Kind, String)>>(("welcome", 1), &mut all);
     samples::<(Epoch, ToLeader)>(("to-leader", 1), &mut all);

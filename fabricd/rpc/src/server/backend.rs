@@ -12,6 +12,7 @@ use crate::auth::rights::GuestRights;
 use crate::protocol::agent_connection::AgentConnection;
 use crate::protocol::leases::LeaseOutbox;
 use crate::protocol::message::{ControlInfo, SessionClaim, StripeLocations};
+use crate::protocol::trailer::{LeaseGrants, LeasePurpose};
 
 /// Describes a mount that is opening or resuming a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,7 +51,7 @@ pub trait ClientSession: Fabric + 'static {
     ///
     /// # Errors
     /// `TimedOut`, or the errors of `propose`.
-    fn prepare(&self, op: &Op, should_continue: &dyn Fn() -> bool) -> Result<Self::Prepared>;
+    fn prepare(&self, ops: &[Op], should_continue: &dyn Fn() -> bool) -> Result<Self::Prepared>;
 
     /// Applies a [prepared](Self::prepare) operation, like [`Fabric::propose`].
     ///
@@ -60,6 +61,20 @@ pub trait ClientSession: Fabric + 'static {
     /// # Errors
     /// The errors of `propose`, or `Fenced` if the session has ended.
     fn propose_numbered(&self, seq: u64, answered: u64, op: Op) -> Result<Reply>;
+
+    /// Applies several [prepared](Self::prepare) changes in one write of the metadata log. The changes have
+    /// consecutive sequence numbers, starting at `seq`.
+    ///
+    /// # Errors
+    /// `Invalid` if there are too many changes, or if one of them cannot be part of a batch.
+    fn propose_all_numbered(&self, seq: u64, answered: u64, ops: Vec<Op>) -> Result<Vec<Result<Reply>>>;
+
+    /// Ends read leases that the client has given up. `sent_at` orders the request among the client's lease
+    /// messages.
+    fn surrender_read_leases(&self, sent_at: u64, inodes: &[Ino]);
+
+    /// Grants those of the wanted leases that are available now, and returns them with the inodes' metadata.
+    fn grant_leases(&self, wanted: &[(Ino, LeasePurpose)]) -> LeaseGrants;
 
     /// Returns the leader's term.
     fn term(&self) -> u64;
@@ -172,6 +187,15 @@ pub trait RpcBackend: Send + Sync + 'static {
     /// - The backend may also require the returned metadata to be replicated.
     fn may_serve_read(&self, _clock: Option<ClientClock>) -> bool {
         self.is_leader()
+    }
+
+    /// Waits until the latest changes to the members, join tokens and guests are in effect and would survive a
+    /// failover. A standalone node has nothing to wait for.
+    ///
+    /// # Errors
+    /// If the changes cannot be replicated. They may still take effect.
+    fn commit_membership(&self) -> Result<()> {
+        Ok(())
     }
 
     fn control_files(&self) -> Vec<ControlInfo>;

@@ -9,6 +9,7 @@ use kos_types::limits::LIST_ENTRIES_MAX;
 use kos_types::{Access, Error, Fabric as _, Ino, Kind, Reply, Result, StripeId};
 
 use crate::limits::{DATA_BYTES_MAX, FRAME_DEADLINE};
+use crate::protocol::message::to_wire;
 use crate::protocol::message::{MountRequest, MountResponse};
 use crate::server::backend::{ClientSession, RpcBackend};
 
@@ -29,12 +30,16 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
         MountRequest::ProposeIn { seq, answered, op, dir, opens } => {
             dir_op_response(session, session.propose_numbered(seq, answered, op)?, dir, opens)
         }
+        MountRequest::ProposeAll { seq, answered, ops, sync } => {
+            batch_response(session, session.propose_all_numbered(seq, answered, ops)?, sync)
+        }
+        MountRequest::Empty | MountRequest::Settle { .. } => MountResponse::Done,
+        MountRequest::OpenWriter(ino) => MountResponse::Opened(session.open_writer(ino)?, None),
+        MountRequest::CacheOpens(opens) => acknowledge(|| session.record_cache_opens(&opens)),
         MountRequest::Lookup(parent, name) => MountResponse::Attr(session.lookup(parent, &name)?),
         MountRequest::Attr(ino) => MountResponse::Attr(session.attr(ino)?),
         MountRequest::Parent(dir) => MountResponse::Ino(session.parent(dir)?),
-        MountRequest::List { dir, after, max } => {
-            MountResponse::Entries(session.list(dir, after, page(max))?)
-        }
+        MountRequest::List { dir, after, max } => list(session, dir, after, max)?,
         MountRequest::Readlink(ino) => MountResponse::Bytes(session.readlink(ino)?),
         MountRequest::Xattr(ino, name) => MountResponse::Bytes(session.xattr(ino, &name)?),
         MountRequest::Xattrs(ino) => MountResponse::Names(session.xattrs(ino)?),
@@ -44,39 +49,24 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
         MountRequest::WriteStripe(policy) => MountResponse::Stripe(session.write_stripe(policy, data)?),
         MountRequest::AssignStripe(policy) => MountResponse::StripeLocations(session.assign_stripe(policy)?),
         MountRequest::ConfirmStripe { stripe, len } => session.confirm_stripe(stripe, len).map(done)?,
-        MountRequest::DropStripe(stripe) => {
-            session.drop_stripe(stripe);
-            MountResponse::Done
-        }
+        MountRequest::DropStripe(stripe) => acknowledge(|| session.drop_stripe(stripe)),
         MountRequest::FindStripe(stripe) => MountResponse::StripeLocations(session.find_stripe(stripe)?),
         MountRequest::ReadStripe { stripe, at, len } => read_stripe(session, stripe, (at, len), data)?,
         MountRequest::Reserve { ino, bytes, grows } => session.reserve(ino, bytes, grows).map(done)?,
-        MountRequest::Release { ino, bytes } => {
-            session.release(ino, bytes);
-            MountResponse::Done
-        }
+        MountRequest::Release { ino, bytes } => acknowledge(|| session.release(ino, bytes)),
         MountRequest::Leases => return Err(Error::new(Kind::Invalid, "leases need their own connection")),
         MountRequest::Sync => session.sync().map(done)?,
         MountRequest::Usage => MountResponse::Usage(session.usage()?),
         MountRequest::Open(ino, access, times) => open_repeatedly(session, ino, access, times)?,
-        MountRequest::Close(ino, access) => {
-            session.close(ino, access);
-            MountResponse::Done
-        }
-        MountRequest::PrefetchSealed(ino) => {
-            session.prefetch_sealed(ino);
-            MountResponse::Done
-        }
+        MountRequest::Close(ino, access) => acknowledge(|| session.close(ino, access)),
+        MountRequest::PrefetchSealed(ino) => acknowledge(|| session.prefetch_sealed(ino)),
         MountRequest::BorrowCached(ino) => borrow_cached(session, ino, cached_file),
-        MountRequest::ReturnCached(ino) => {
-            session.return_cached(ino);
-            MountResponse::Done
-        }
+        MountRequest::ReturnCached(ino) => acknowledge(|| session.return_cached(ino)),
         MountRequest::Snapshots => MountResponse::Snapshots(session.snapshots()?),
         MountRequest::Job(id) => MountResponse::Job(session.job(id)?),
         MountRequest::JobSpec(id) => MountResponse::Bytes(session.job_spec(id)?),
-        MountRequest::JobTasks(id, from, max) => {
-            MountResponse::JobTasks(session.job_tasks(id, from, page(max))?)
+        MountRequest::JobTasks(id, at, max) => {
+            MountResponse::JobTasks(session.job_tasks(id, at, page(max))?)
         }
         MountRequest::JobWhy(id) => MountResponse::Bytes(session.job_why(id)?.into_bytes()),
         MountRequest::JobOf(dir) => MountResponse::JobOf(session.job_of(dir)?),
@@ -88,10 +78,7 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
             MountResponse::LockOutcome(session.set_lock(ino, &lock, wait)?)
         }
         MountRequest::RestoreLock(ino, lock) => MountResponse::LockOutcome(session.restore_lock(ino, &lock)?),
-        MountRequest::Version(version) => {
-            session.set_client_version(version);
-            MountResponse::Done
-        }
+        MountRequest::Version(version) => acknowledge(|| session.set_client_version(version)),
         MountRequest::ReclaimLocks(fenced, locks) => {
             MountResponse::Allowed(session.reclaim_locks_of(fenced, &locks)?)
         }
@@ -108,12 +95,8 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
         MountRequest::LocksChanged { seen, wait } => {
             MountResponse::Count(session.locks_changed(seen, wait.min(FRAME_DEADLINE))?)
         }
-        MountRequest::Leave => {
-            session.leave();
-            MountResponse::Done
-        }
-        MountRequest::ControlFiles if session.is_guest() => MountResponse::ControlFiles(Vec::new()),
-        MountRequest::ControlFiles => MountResponse::ControlFiles(host.control_files()),
+        MountRequest::Leave => acknowledge(|| session.leave()),
+        MountRequest::ControlFiles => control_files(host, session),
         MountRequest::Control(path) => MountResponse::Bytes(require_member(session, host)?.control(&path)?),
         MountRequest::WriteControl(path, bytes) => {
             require_member(session, host)?.write_control(&path, &bytes).map(done)?
@@ -125,6 +108,26 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
 /// limit.
 fn page(max: u32) -> usize {
     (max as usize).min(LIST_ENTRIES_MAX)
+}
+
+/// Runs a request that cannot fail and returns no value.
+fn acknowledge(run: impl FnOnce()) -> MountResponse {
+    run();
+    MountResponse::Done
+}
+
+/// Builds the response to a batch of changes, after syncing the metadata log if the client asked for that.
+fn batch_response(session: &impl ClientSession, replies: Vec<Result<Reply>>, sync: bool) -> MountResponse {
+    let synced = if sync { session.sync() } else { Ok(()) };
+    MountResponse::Replies(replies.into_iter().map(to_wire).collect(), to_wire(synced))
+}
+
+fn control_files<H: RpcBackend>(host: &H, session: &H::Session) -> MountResponse {
+    MountResponse::ControlFiles(if session.is_guest() { Vec::new() } else { host.control_files() })
+}
+
+fn list(session: &impl ClientSession, dir: Ino, after: u64, max: u32) -> Result<MountResponse> {
+    session.list(dir, after, page(max)).map(MountResponse::Entries)
 }
 
 fn borrow_cached(session: &impl ClientSession, ino: Ino, cached_file: &mut Option<File>) -> MountResponse {

@@ -6,6 +6,7 @@
 //!
 //! - `mounts` runs a mount's handshake and request loop.
 //! - `dispatch` turns each request into a call to the metadata server.
+//! - `trailer` handles the closes and lease requests that accompany a request.
 //! - `backend` defines the traits for those calls.
 //! - `listener_dispatch` lets this server share its TCP port with the shard server.
 
@@ -13,6 +14,8 @@ pub(crate) mod backend;
 pub(crate) mod dispatch;
 pub(crate) mod listener_dispatch;
 pub(crate) mod mounts;
+mod open_ledger;
+mod trailer;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -407,7 +410,7 @@ fn route_connection<H: RpcBackend>(
 ) -> io::Result<()> {
     match (stream, &shared.remote) {
         (Stream::Remote(tls), Some(remote)) if tls.protocol() == joining::PROTOCOL => {
-            joining::serve(tls, &remote.state, &remote.on_new_node)
+            joining::serve(tls, &remote.state, || shared.backend.commit_membership(), &remote.on_new_node)
         }
         (Stream::Remote(tls), _) if tls.peer().is_none() => {
             let why = Error::new(

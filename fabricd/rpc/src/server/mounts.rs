@@ -13,9 +13,11 @@ use std::time::{Duration, Instant};
 
 use kos_types::fabric::Files as _;
 use kos_types::lease::ClientClock;
+use kos_types::{Access, Cache, Ino};
 use kos_types::{Error, Kind, NodeId, ROOT, Result, lock};
 
 use crate::auth::rights::Guest;
+use crate::limits::CONNECTIONS_MAX;
 use crate::limits::{
     FRAME_DEADLINE, LENT_FILES_MAX, LOCKS_PER_MESSAGE_MAX, MOUNT_INFO_BYTES_MAX, SMALL_BYTES_MAX,
 };
@@ -23,10 +25,13 @@ use crate::protocol::agent_connection::AgentConnection;
 use crate::protocol::leases;
 use crate::protocol::message::{
     ClientId, Hello, MountOutcome, MountRequest, MountResponse, SessionClaim, Welcome, decode,
-    decode_request, encode,
+    decode_with_trailer, encode, to_wire,
 };
+use crate::protocol::trailer::RequestTrailer;
 use crate::server::backend::{ClientSession, MountPeer, RpcBackend};
 use crate::server::dispatch::dispatch_request;
+use crate::server::open_ledger::{OpenLedger, open_mode, opened_by};
+use crate::server::trailer::PendingGrants;
 use crate::server::{ConnectionOrigin, RpcServerShared};
 use crate::statedir::members::MemberList;
 use crate::transport::frame;
@@ -42,11 +47,29 @@ const GATE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub(crate) struct ConnectedMounts<S> {
     sessions: Mutex<HashMap<ClientId, Weak<S>>>,
     gates: Mutex<HashMap<(ClientId, u64), Arc<ConnectionGate>>>,
+    /// The last request of each recent connection. An entry must outlive its connection, because the client settles an
+    /// unanswered request only after the connection has broken.
+    ledgers: Cache<(ClientId, u64), Arc<ConnectionOpens<S>>>,
+}
+
+/// Applies the decisions of a connection's `OpenLedger` to the connection's session.
+struct ConnectionOpens<S> {
+    session: Weak<S>,
+    ledger: Mutex<OpenLedger>,
+}
+
+impl<S: ClientSession> ConnectionOpens<S> {
+    fn update(&self, decide: impl FnOnce(&mut OpenLedger) -> Vec<(Ino, Access)>) {
+        let closes = decide(&mut lock(&self.ledger));
+        if let Some(session) = self.session.upgrade() {
+            closes.into_iter().for_each(|(ino, access)| session.close(ino, access));
+        }
+    }
 }
 
 impl<S> Default for ConnectedMounts<S> {
     fn default() -> Self {
-        Self { sessions: Mutex::default(), gates: Mutex::default() }
+        Self { sessions: Mutex::default(), gates: Mutex::default(), ledgers: Cache::new(CONNECTIONS_MAX) }
     }
 }
 
@@ -161,6 +184,22 @@ impl<H: RpcBackend> RpcServerShared<H> {
         Ok((session, true))
     }
 
+    /// Opens or resumes a mount's session, and builds the response to its `Hello` message.
+    fn admit_mount(
+        &self,
+        hello: Hello,
+        (caller, stream): (ConnectionOrigin, &Stream),
+        guest: Option<&Guest>,
+    ) -> Result<(Welcome, Arc<H::Session>)> {
+        let (session, fresh) = self.session(hello, (caller, stream), guest)?;
+        let (term, claim, root_btime) = (session.term(), session.claim(), session.attr(ROOT)?.btime);
+        let proof = guest.map_or(0, |guest| self.session_proof(claim, guest));
+        let nodes = if guest.is_none() && stream.is_remote() { self.nodes() } else { Vec::new() };
+        let was_resumed = session.was_resumed();
+        session.record_activity();
+        Ok((Welcome { fresh, was_resumed, term, claim, proof, root_btime, nodes }, session))
+    }
+
     /// Returns the IDs and addresses of the nodes in the member list.
     fn nodes(&self) -> Vec<(NodeId, SocketAddr)> {
         let cluster = self.remote.as_ref().and_then(|remote| MemberList::load(&remote.state).ok());
@@ -239,6 +278,17 @@ fn may_serve_read<H: RpcBackend>(host: &H, stream: &Stream, clock: Option<Client
     !stream.is_remote() && !host.can_fail_over() || host.may_serve_read(clock)
 }
 
+/// Waits for a connection's next request. Returns `None` if the client has closed the connection.
+fn await_request(stream: &Stream, message: &mut Vec<u8>) -> io::Result<Option<frame::FrameHeader>> {
+    loop {
+        match frame::receive(stream, message) {
+            // The connection is idle. Free its buffer and keep waiting.
+            Err(e) if frame::is_timeout(&e) => *message = Vec::new(),
+            received => return received,
+        }
+    }
+}
+
 /// Completes a mount's handshake, and serves its requests until the connection closes.
 fn serve_mount<H: RpcBackend>(
     shared: &RpcServerShared<H>,
@@ -255,37 +305,19 @@ fn serve_mount<H: RpcBackend>(
     let client = hello.client.0 as u64 | 1;
     let clock =
         |sent: Option<u64>| sent.filter(|_| stream.is_remote()).map(|sent| ClientClock { client, sent });
-    let joined = shared.session(hello, (caller, stream), guest).and_then(|(session, fresh)| {
-        let (term, claim, root_btime) = (session.term(), session.claim(), session.attr(ROOT)?.btime);
-        let proof = guest.map_or(0, |guest| shared.session_proof(claim, guest));
-        let nodes = if guest.is_none() && stream.is_remote() { shared.nodes() } else { Vec::new() };
-        let was_resumed = session.was_resumed();
-        Ok((Welcome { fresh, was_resumed, term, claim, proof, root_btime, nodes }, session))
-    });
-    let session = match joined {
-        Ok((words, session)) => {
-            session.record_activity();
-            welcome(stream, Ok(words))?;
-            session
-        }
+    let session = match shared.admit_mount(hello, (caller, stream), guest) {
+        Ok((greeting, session)) => welcome(stream, Ok(greeting)).map(|()| session)?,
         Err(e) => return refuse(stream, &e),
     };
+    let opens = Arc::new(ConnectionOpens { session: Arc::downgrade(&session), ledger: Mutex::default() });
+    shared.mounts.ledgers.insert(registration.key, Arc::clone(&opens));
     let (mut message, mut small) = (Vec::new(), Vec::new());
     loop {
-        let header = match frame::receive(stream, &mut message) {
-            Ok(Some(header)) => header,
-            Ok(None) => return Ok(()),
-            // The connection is idle. Free its buffer and keep waiting.
-            Err(e) if frame::is_timeout(&e) => {
-                message = Vec::new();
-                continue;
-            }
-            Err(e) => return Err(e),
-        };
+        let Some(header) = await_request(stream, &mut message)? else { return Ok(()) };
         session.record_activity();
-        let decoded = decode_request(&message);
-        let sent = clock(decoded.as_ref().ok().and_then(|(_, sent)| *sent));
-        let request = decoded.map(|(request, _)| request);
+        let (request, trailer) = decode_with_trailer::<MountRequest, RequestTrailer>(&message)
+            .map_or_else(|e| (Err(e), None), |(request, trailer)| (Ok(request), trailer));
+        let sent = clock(trailer.as_ref().map(|trailer| trailer.sent));
         let mut large = None;
         let data = if header.data.max(request.as_ref().map_or(0, MountRequest::response_payload_len))
             > SMALL_BYTES_MAX
@@ -305,8 +337,17 @@ fn serve_mount<H: RpcBackend>(
             let may_answer = |sent| may_acknowledge(&shared.backend, stream, clock(sent));
             return leases::serve(&*session, stream, &registration.gate, &may_answer);
         }
-        let op = request.as_ref().ok().and_then(MountRequest::op);
-        let (mut cached_file, is_change) = (None, op.is_some());
+        let ops = request.as_ref().map_or(&[][..], MountRequest::ops);
+        let (mut cached_file, is_change) = (None, !ops.is_empty());
+        let trailer = trailer.unwrap_or_default();
+        opens.update(|ledger| ledger.received(trailer.sent, trailer.closes));
+        if let Ok(MountRequest::Settle { connection, sent, closes }) = &request
+            && let Some(broken) = shared.mounts.ledgers.get((registration.key.0, *connection))
+        {
+            broken.update(|ledger| ledger.settle(*sent, closes.clone()));
+        }
+        let mode = request.as_ref().ok().and_then(open_mode);
+        let grants = PendingGrants::begin(&*session, trailer.leases, is_change);
         let is_aborted = Cell::new(false);
         let should_continue = || {
             is_aborted.set(
@@ -317,7 +358,7 @@ fn serve_mount<H: RpcBackend>(
         // Recall leases before `run_if_open` takes this connection's mutex. The opposite order could
         // deadlock. The recall may wait for this client to reconnect, and the reconnect needs the same mutex
         // to disable the old connection.
-        let prepared = op.map(|op| session.prepare(op, &should_continue)).transpose();
+        let prepared = is_change.then(|| session.prepare(ops, &should_continue)).transpose();
         if is_aborted.get() {
             // Close the connection without a response, so that the client retries with the next leader.
             return Ok(());
@@ -332,6 +373,9 @@ fn serve_mount<H: RpcBackend>(
             let gone = || Error::new(Kind::Io, "the client has abandoned this connection");
             registration.gate.run_if_open(run).ok_or_else(gone)?
         });
+        let grants = grants.finish(&*session, answer.as_ref().ok());
+        opens.update(|ledger| ledger.answered(opened_by(mode, answer.as_ref().ok(), grants.as_ref())));
+
         // Only a `Data` response has a payload.
         if answer != Ok(MountResponse::Data) {
             data.clear();
@@ -344,8 +388,10 @@ fn serve_mount<H: RpcBackend>(
         if !may_respond {
             return Err(io::Error::new(ErrorKind::TimedOut, "the leader cannot reach a quorum"));
         }
-        let outcome: MountOutcome = answer.map_err(|e| (e.kind(), e.to_string()));
-        let message = encode(&outcome).map_err(io::Error::other)?;
+        let outcome = to_wire(answer);
+        let message = grants
+            .map_or_else(|| encode(&outcome), |grants| encode(&(&outcome, grants)))
+            .map_err(io::Error::other)?;
         stream.send_file(&message, data, cached_file.as_ref().map(File::as_fd))?;
     }
 }

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use kos_types::atomic_file::write;
-use kos_types::{Error, Kind, Result};
+use kos_types::{Error, Kind, NodeId, Result};
 use serde::Deserialize;
 
 pub(crate) const FILE: &str = "nodes.toml";
@@ -62,6 +62,14 @@ impl MemberList {
     #[must_use]
     pub fn spans_machines(&self) -> bool {
         self.listen.is_some() && self.members.iter().any(|member| member.state.is_none())
+    }
+
+    /// Returns the ID and the data directory of the elected leader's own node, or `None` on a standalone node.
+    pub(crate) fn elected_leader(&self) -> Option<(NodeId, &Path)> {
+        self.members
+            .iter()
+            .filter(|_| self.has_all)
+            .find_map(|member| Some((NodeId(member.id), member.state.as_deref()?)))
     }
 
     pub(crate) fn parse(text: &str) -> std::result::Result<Self, String> {

@@ -7,6 +7,8 @@
 //!
 //! Later releases must be able to read these files, so their names and formats are stable.
 
+pub mod access_records;
+pub(crate) mod agent_command;
 pub mod backups;
 pub mod cluster_files;
 pub mod disks;

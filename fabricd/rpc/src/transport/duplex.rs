@@ -11,6 +11,9 @@ use crate::protocol::message::{decode, encode};
 use crate::transport::frame;
 use crate::transport::stream::Stream;
 
+/// The maximum number of messages in one write to the socket.
+const BATCH_MAX: usize = 64;
+
 /// The receiving end of a send queue. `None` tells the writer thread to stop.
 pub(crate) type SendQueueReceiver<M> = Receiver<Option<M>>;
 
@@ -44,8 +47,15 @@ impl<M> SendQueue<M> {
 
 /// Sends queued messages until the queue is closed or a write fails.
 pub(crate) fn write_all<M: Serialize>(stream: &Stream, waiting: &SendQueueReceiver<M>) {
-    while let Ok(Some(message)) = waiting.recv() {
-        let sent = encode(&message).map_err(io::Error::other).and_then(|m| frame::send(stream, &m, b""));
+    let (mut frames, mut is_open) = (Vec::new(), true);
+    while is_open && let Ok(first) = waiting.recv() {
+        // Send the messages that are already queued in one write, to save system calls and packets.
+        let batch = std::iter::once(first).chain(waiting.try_iter()).take(BATCH_MAX);
+        let mut batch = batch.inspect(|message| is_open &= message.is_some()).map_while(|message| message);
+        let framed = batch.try_for_each(|message| {
+            frame::send(&mut frames, &encode(&message).map_err(io::Error::other)?, b"")
+        });
+        let sent = framed.and_then(|()| io::Write::write_all(&mut &*stream, &std::mem::take(&mut frames)));
         if let Err(e) = sent {
             if e.kind() != io::ErrorKind::BrokenPipe {
                 kos_types::log!("kos-rpc: {e}");

@@ -11,7 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use fabricd::agent_lock;
-use kos_rpc::cluster_files;
+use kos_rpc::AgentCommand;
 use kos_types::{Error, Result};
 
 /// An agent's exit counts as quick if the agent ran for less than this time. After two quick exits in a row,
@@ -41,25 +41,10 @@ pub(crate) fn supervise(
 ) -> Result<AgentSupervisor> {
     let is_stopped = Arc::new(AtomicBool::new(false));
     for (number, name) in (1..).zip(names) {
-        let mut args: Vec<OsString> = vec![
-            "--agent".into(),
-            name.into(),
-            "--socket".into(),
-            state.join("kos.sock").into_os_string(),
-            "--mount".into(),
-            mount.as_os_str().to_owned(),
-            "--next".into(),
-            state.join(cluster_files::next_agent_file(number)).into_os_string(),
-        ];
-        args.extend(if is_shared {
-            ["--part".into(), format!("{number}/{}", names.len()).into()]
-        } else {
-            // This agent is the only one on its machine, so label it with the node's name.
-            ["--label".into(), format!("node={name}").into()]
-        });
-        for dir in hidden {
-            args.extend(["--hidden".into(), dir.as_os_str().to_owned()]);
-        }
+        let share = is_shared.then(|| format!("{number}/{}", names.len()));
+        // An agent that has the whole machine is named after its node.
+        let node = (!is_shared).then_some(name.as_str());
+        let args = AgentCommand { name, number, share, node, cluster: None, state, mount, hidden }.args();
         let (name, state, is_stopped) = (name.clone(), state.to_owned(), Arc::clone(&is_stopped));
         let restart_loop = move || {
             let mut pause = Duration::ZERO;

@@ -153,6 +153,12 @@ impl RemoteNode {
         self.is_reachable.load(Ordering::Relaxed)
     }
 
+    /// Ends all waits for a node that has left the cluster or has a new address.
+    pub(super) fn disconnect(&self) {
+        self.is_reachable.store(false, Ordering::SeqCst);
+        self.client.close_connections();
+    }
+
     /// Returns whether a comparison of this node's shards with the metadata has been requested, and clears
     /// the request.
     pub(crate) fn take_reconcile_request(&self) -> bool {
@@ -370,7 +376,7 @@ impl RemoteNode {
     /// Fails with `TimedOut` if that timeout expires or the node becomes unreachable.
     pub(super) fn await_response(
         &self,
-        request: &PendingShardResponse<'_>,
+        request: &PendingShardResponse,
         limit: impl Fn() -> Duration,
     ) -> Result<()> {
         let begun = Instant::now();

@@ -11,8 +11,8 @@ mod requests;
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
 use std::thread;
 use std::time::Duration;
 
@@ -34,10 +34,25 @@ const UNREACHABLE_POLL_TIMEOUT: Duration = Duration::from_millis(10);
 /// restart.
 const SCRATCH_GRACE: Duration = Duration::from_secs(12);
 
+/// The nodes at one moment. A change of the membership replaces the whole set.
+#[derive(Clone, Default)]
+pub(crate) struct NodeSet {
+    pub(crate) nodes: Arc<[Arc<RemoteNode>]>,
+    machines: Machines,
+    /// The number of membership changes since the leader started.
+    pub(crate) version: u64,
+}
+
 /// All other nodes that store shards, ordered by id. Empty on a standalone node.
 #[derive(Default)]
 pub(crate) struct RemoteNodes {
-    all: Vec<RemoteNode>,
+    set: RwLock<NodeSet>,
+    /// The version of the set against which the redundancy of all stripes was last assessed.
+    assessed_version: AtomicU64,
+    /// The leader's cluster and term, which its requests to free shards carry.
+    leadership: Option<ClusterTerm>,
+    /// The cluster's current ID, followed by its earlier IDs.
+    cluster_ids: Vec<u64>,
     /// True if the leader shares its storage with one of these nodes. That is the case if the leader's
     /// directory is inside that node's data directory.
     ///
@@ -47,7 +62,6 @@ pub(crate) struct RemoteNodes {
     /// Determines what `NodeId::FIRST` means in a stripe record. If true, it is the ID of one of these remote
     /// nodes. If false, it stands for the leader's own disks and memory.
     first_id_is_remote: bool,
-    machines: Machines,
     /// The rack of this machine.
     rack: Rack,
 }
@@ -66,7 +80,7 @@ impl RemoteNodes {
     ) -> Result<Self> {
         let nodes = members
             .iter()
-            .map(|member| RemoteNode::new(member, identity, leadership, cluster_ids))
+            .map(|member| RemoteNode::new(member, identity, leadership, cluster_ids).map(Arc::new))
             .collect::<Result<Vec<_>>>()?;
         // Poll in parallel, so that the timeouts of nodes that are down do not add up. A node that misses
         // this short timeout is soon polled again by its monitor thread.
@@ -91,39 +105,88 @@ impl RemoteNodes {
         let first_id_is_remote = members.iter().any(|member| member.id == NodeId::FIRST.0);
         let rack = rack(own).map(Arc::from);
         let machines = if is_colocated { Machines::new(members) } else { Machines::default() };
-        Ok(Self { all: nodes, machines, is_colocated, first_id_is_remote, rack })
+        let set = RwLock::new(NodeSet { nodes: nodes.into(), machines, version: 0 });
+        Ok(Self {
+            set,
+            assessed_version: AtomicU64::new(0),
+            leadership,
+            cluster_ids: cluster_ids.to_vec(),
+            is_colocated,
+            first_id_is_remote,
+            rack,
+        })
+    }
+
+    /// Switches to a new member list while requests continue. A node keeps its connections and its health
+    /// unless its address has changed. Calls must not overlap.
+    pub(crate) fn set_members(&self, members: &[MemberEntry], identity: &Identity) -> Result<()> {
+        let connect = |member: &MemberEntry| match self.find(NodeId(member.id)) {
+            Ok(known) if known.client.addr() == member.addr => Ok(known),
+            known => {
+                let node = RemoteNode::new(member, identity, self.leadership, &self.cluster_ids)?;
+                node.poll_status(FIRST_POLL_TIMEOUT);
+                node.drain(known.is_ok_and(|known| known.is_drained()));
+                Ok(Arc::new(node))
+            }
+        };
+        let (old, nodes) = (self.current(), members.iter().map(connect).collect::<Result<Arc<[_]>>>()?);
+        *self.set.write().unwrap_or_else(PoisonError::into_inner) =
+            NodeSet { nodes: Arc::clone(&nodes), machines: Machines::new(members), version: old.version + 1 };
+        old.nodes
+            .iter()
+            .filter(|old| !nodes.iter().any(|node| Arc::ptr_eq(node, old)))
+            .for_each(|old| old.disconnect());
+        Ok(())
+    }
+
+    fn with_set<T>(&self, read: impl FnOnce(&NodeSet) -> T) -> T {
+        read(&self.set.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(crate) fn current(&self) -> NodeSet {
+        self.with_set(NodeSet::clone)
+    }
+
+    /// Whether the membership has changed since the redundancy of all stripes was last assessed.
+    pub(crate) fn has_unassessed_change(&self) -> bool {
+        self.with_set(|set| set.version) != self.assessed_version.load(Ordering::SeqCst)
+    }
+
+    /// Records that the redundancy of all stripes has been assessed against `set`.
+    pub(crate) fn mark_assessed(&self, set: &NodeSet) {
+        self.assessed_version.store(set.version, Ordering::SeqCst);
     }
 
     /// Returns the nodes that are currently unreachable.
     pub(crate) fn unreachable(&self) -> BTreeSet<NodeId> {
-        self.all.iter().filter(|node| !node.is_reachable()).map(|node| node.client.node()).collect()
+        self.all().iter().filter(|node| !node.is_reachable()).map(|node| node.client.node()).collect()
     }
 
     /// Gives up on the given nodes immediately, instead of waiting for them to come back. The caller must
     /// know that they hold no shards. An example is a node that was drained and then switched off.
     pub(crate) fn write_off(&self, empty: &BTreeSet<NodeId>) {
-        for node in self.all.iter().filter(|node| empty.contains(&node.client.node())) {
+        for node in self.all().iter().filter(|node| empty.contains(&node.client.node())) {
             node.is_out.store(true, Ordering::Relaxed);
             node.set_unreferenced();
             node.mark_reassessed();
         }
     }
 
-    pub(crate) const fn is_standalone(&self) -> bool {
-        self.all.is_empty()
+    pub(crate) fn is_standalone(&self) -> bool {
+        self.with_set(|set| set.nodes.is_empty())
     }
 
-    pub(crate) fn all(&self) -> &[RemoteNode] {
-        &self.all
+    pub(crate) fn all(&self) -> Arc<[Arc<RemoteNode>]> {
+        self.with_set(|set| Arc::clone(&set.nodes))
     }
 
-    pub(crate) fn find(&self, node: NodeId) -> Result<&RemoteNode> {
-        let found = self.all.iter().find(|other| other.client.node() == node);
+    pub(crate) fn find(&self, node: NodeId) -> Result<Arc<RemoteNode>> {
+        let found = self.with_set(|set| set.nodes.iter().find(|other| other.client.node() == node).cloned());
         found.ok_or_else(|| Error::new(Kind::TimedOut, format!("node {}: not a member", node.0)))
     }
 
     /// Returns the node with this id, or `TimedOut` if it is unreachable.
-    fn find_reachable(&self, node: NodeId) -> Result<&RemoteNode> {
+    fn find_reachable(&self, node: NodeId) -> Result<Arc<RemoteNode>> {
         let unreachable = || Error::new(Kind::TimedOut, format!("node {}: it does not answer", node.0));
         Some(self.find(node)?).filter(|node| node.is_reachable()).ok_or_else(unreachable)
     }
@@ -138,19 +201,21 @@ impl RemoteNodes {
         self.find_reachable(node)?.client.drain_gpu(minor, drains, SHORT_TIMEOUT)
     }
 
-    /// Whether any node is waiting to have its shards compared with the metadata. This check is needed after
-    /// a node comes back from an outage.
+    /// Whether the leader has yet to find out which shards are missing, because a node has come back from an
+    /// outage or the membership has changed.
     pub(crate) fn has_unreconciled(&self) -> bool {
-        self.all.iter().any(|node| node.is_unreconciled.load(Ordering::SeqCst))
+        self.has_unassessed_change()
+            || self.all().iter().any(|node| node.is_unreconciled.load(Ordering::SeqCst))
     }
 
-    pub(crate) const fn machines(&self) -> &Machines {
-        &self.machines
+    pub(crate) fn machines(&self) -> Machines {
+        self.with_set(|set| set.machines.clone())
     }
 
     /// Counts the machines that have a node for which `selects` returns true.
     fn count_machines(&self, selects: impl Fn(&RemoteNode) -> bool) -> usize {
-        self.machines.count(self.all.iter().filter(|node| selects(node)).map(|node| node.client.node()))
+        let set = self.current();
+        set.machines.count(set.nodes.iter().filter(|node| selects(node)).map(|node| node.client.node()))
     }
 
     /// Returns the number of other machines that the cluster still relies on, and how many of those have a
@@ -216,7 +281,7 @@ impl RemoteNodes {
 
     /// Returns the nodes that are being drained.
     pub(crate) fn drained(&self) -> Vec<NodeId> {
-        self.all.iter().filter(|node| node.is_drained()).map(|node| node.client.node()).collect()
+        self.all().iter().filter(|node| node.is_drained()).map(|node| node.client.node()).collect()
     }
 
     /// Converts a node ID to a `Destination`, the type that says where a new shard is placed.

@@ -47,10 +47,11 @@ impl RemoteNodes {
         (stripe, index): ShardName,
         siblings: &[ShardLocation],
     ) -> Vec<Vec<Option<NodeId>>> {
-        let others = self.all.iter().filter(|node| node.accepts_shards());
+        let members = self.current();
+        let others = members.nodes.iter().filter(|node| node.accepts_shards());
         let others = others.map(|node| (Some(node.client.node()), node.rack()));
         let local = (!self.remote_only()).then(|| (None, self.rack.clone()));
-        let machine_of = |node: Option<NodeId>| node.map(|node| self.machines.of(node));
+        let machine_of = |node: Option<NodeId>| node.map(|node| members.machines.of(node));
         let (mut machines, mut groups) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
         for (node, rack) in local.into_iter().chain(others) {
             let group = groups.entry(machine_of(node)).or_default();

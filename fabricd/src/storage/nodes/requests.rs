@@ -1,6 +1,7 @@
 //! The leader's requests to write, read, sync, move and free shards on other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -25,14 +26,14 @@ const LAGGING_PUT_TIMEOUT: Duration = Duration::from_secs(1);
 const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A shard write that has been sent to a node but not yet acknowledged.
-pub(crate) struct PendingShardWrite<'a> {
-    node: &'a RemoteNode,
-    request: PendingShardResponse<'a>,
+pub(crate) struct PendingShardWrite {
+    node: Arc<RemoteNode>,
+    request: PendingShardResponse,
     name: ShardName,
     sent: Instant,
 }
 
-impl PendingShardWrite<'_> {
+impl PendingShardWrite {
     /// Waits for the node's acknowledgement, and returns the shard's location.
     pub(crate) fn wait(self) -> Result<ShardLocation> {
         // Start the timeout at the moment when the shard was sent. The caller may wait for several writes to
@@ -59,7 +60,7 @@ impl RemoteNodes {
         name: ShardName,
         policy: Policy,
         parts: &[&[u8]],
-    ) -> Result<PendingShardWrite<'_>> {
+    ) -> Result<PendingShardWrite> {
         let node = self.find_reachable(node)?;
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
         node.sent.fetch_add(bytes as u64, Ordering::Relaxed);
@@ -71,8 +72,9 @@ impl RemoteNodes {
     /// then occupies in each tier. Nodes that are unreachable or stalled, or that run release 0.1.0, are left
     /// out.
     pub(crate) fn move_to_tier(&self, ids: &[StripeId], to: Option<TierMove>) -> Result<Vec<TierBytes>> {
+        let all = self.all();
         let nodes =
-            self.all.iter().filter(|node| !ids.is_empty() && node.is_reachable() && !node.is_disk_stalled());
+            all.iter().filter(|node| !ids.is_empty() && node.is_reachable() && !node.is_disk_stalled());
         let requests: Vec<_> =
             nodes.map(|node| (node, node.client.move_to_tier(ids.to_vec(), to, MOVE_TIMEOUT))).collect();
         let mut sums = vec![TierBytes::default(); ids.len()];
@@ -167,9 +169,9 @@ impl RemoteNodes {
         for (node, shards) in shards {
             match self
                 .find_reachable(node)
-                .and_then(|node| Ok((node, node.client.sync(shards.clone(), SYNC_TIMEOUT)?)))
+                .and_then(|node| Ok((node.client.sync(shards.clone(), SYNC_TIMEOUT)?, node)))
             {
-                Ok((node, request)) => waiting.push((node, request, shards)),
+                Ok((request, node)) => waiting.push((node, request, shards)),
                 Err(e) => {
                     missing.extend(shards);
                     error = Some(e);
@@ -183,7 +185,7 @@ impl RemoteNodes {
                 let lacking = waiting.iter().flat_map(|(.., shards)| shards).chain(&missing);
                 stragglers.update(begun.elapsed(), can_lack(&done, &lacking.copied().collect()));
             }
-            let is_over = |(node, request, _): &mut (&RemoteNode, PendingShardResponse<'_>, _)| {
+            let is_over = |(node, request, _): &mut (Arc<RemoteNode>, PendingShardResponse, _)| {
                 request.wait(Duration::ZERO)
                     || !node.is_reachable()
                     || !stragglers.is_awaited(node.is_straggler())

@@ -162,6 +162,8 @@ impl Op {
             | Self::Fence { .. }
             | Self::Prune { .. }
             | Self::Destage { .. }
+            | Self::Evict { .. }
+            | Self::SetAccessTimes { .. }
             | Self::TakeDueSnapshot
             | Self::ScheduleSnapshots { .. } => OpEffects::INTERNAL,
             Self::TakeSnapshot { .. } | Self::DropSnapshot { .. } => OpEffects::NOTHING,

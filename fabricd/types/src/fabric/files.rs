@@ -38,6 +38,9 @@ pub trait Files: Send + Sync {
     /// Lists up to `max` directory entries, without `.` and `..`. Entries are sorted by cookie (their
     /// position in the listing). Only entries with a cookie greater than the argument `after` are returned.
     ///
+    /// A network client may answer from its cache. Of each entry's attributes, only the inode number and the
+    /// file type are then certain to be current.
+    ///
     /// # Errors
     /// `Stale`, `NotDir`.
     fn list(&self, dir: Ino, after: u64, max: usize) -> Result<Vec<Dirent>>;
@@ -75,15 +78,19 @@ pub trait Files: Send + Sync {
         Ok(Sharing::default())
     }
 
-    /// Returns the consistency mode and sealing settings that new files in `dir` inherit.
-    ///
-    /// The value is the same as that of `sharing(dir)`. This separate method exists so that a client can
-    /// cache the value for longer. The cached value stays valid even when the directory's entries change.
-    ///
-    /// # Errors
-    /// `Stale` if the directory no longer exists.
-    fn sharing_in(&self, dir: Ino) -> Result<Sharing> {
-        self.sharing(dir)
+    /// Announces that the mount is about to use an inode. A network client then fetches the metadata and
+    /// leases in one request, together with those of other entries in the same directory.
+    fn prefetch(&self, _ino: Ino, _what: Prefetch) {}
+
+    /// Whether [`Self::list`] can return the entries after the cookie `after` without a request to the leader.
+    fn is_listing_cached(&self, _dir: Ino, _after: u64) -> bool {
+        false
+    }
+
+    /// Whether the mount may postpone a change of the file's mode, group or times until the next commit. That
+    /// is safe if no quota, ACL or guest restriction could alter the outcome of the change.
+    fn may_buffer_attributes(&self, _ino: Ino) -> bool {
+        false
     }
 
     /// Returns where the file's bytes `off..off+len` are stored.
@@ -110,6 +117,27 @@ pub trait Files: Send + Sync {
         self.attr(ino)?.check_open(access)
     }
 
+    /// Opens a file for a program that wants to write to it. To restore an earlier open, use [`Self::open`].
+    ///
+    /// # Errors
+    /// `InUse` if the file is running as a program on another mount, and the errors of [`Self::open`].
+    fn open_writer(&self, ino: Ino) -> Result<Attr> {
+        self.open(ino, Access::Write)
+    }
+
+    /// Reports that programs have opened files in cache directories, so that those files are evicted last.
+    /// Each item is (file, number of opens). A lost report affects only the order of eviction.
+    fn record_cache_opens(&self, _opens: &[(Ino, u32)]) {}
+
     /// Records that the inode has been closed. Each call undoes one call of [`Self::open`].
     fn close(&self, _ino: Ino, _access: Access) {}
+}
+
+/// The part of an inode that [`Files::prefetch`] loads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Prefetch {
+    /// Everything that stat(2) needs.
+    Attributes,
+    /// Everything that is needed to open and read a small file.
+    Contents,
 }

@@ -13,7 +13,7 @@ mod locks;
 mod sealed_cache;
 mod stripes;
 
-pub use files::Files;
+pub use files::{Files, Prefetch};
 pub use jobs::Jobs;
 pub use locks::{Locks, OnLocksLost};
 pub use sealed_cache::SealedCacheAccess;
@@ -43,6 +43,23 @@ pub struct Extent {
     pub source: Source,
 }
 
+impl Extent {
+    /// Returns the part of this extent that lies between the file offsets `start` and `end`, if there is one.
+    #[must_use]
+    pub fn clip(&self, start: u64, end: u64) -> Option<Self> {
+        let (off, end) = (start.max(self.off), end.min(self.off + self.len));
+        let (skip, len) = (off - self.off, end.checked_sub(off).filter(|&len| len > 0)?);
+        let source = match &self.source {
+            Source::Hole => Source::Hole,
+            Source::Stripe(stripe, at) => Source::Stripe(*stripe, at + skip),
+            Source::Inline(bytes) => {
+                Source::Inline(bytes.get(skip as usize..(skip + len) as usize)?.to_vec())
+            }
+        };
+        Some(Self { off, len, source })
+    }
+}
+
 /// The extents that cover a requested range of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
@@ -63,6 +80,9 @@ pub enum Access {
     Read,
     /// Write-only or read-write.
     Write,
+    /// A program that the kernel is executing. No other mount may write to the file meanwhile. Such a file is also
+    /// open with `Read` access.
+    Execute,
 }
 
 /// The reply to an operation on a directory entry. For a remote mount, it includes extra results that save
@@ -76,6 +96,47 @@ pub struct DirOpReply {
     /// The attributes of the new file, if the server [opened](Files::open) the file as well as creating it.
     /// The server does that only on request.
     pub opened: Option<Attr>,
+}
+
+/// The session that a network client was using, as saved for recovery after a crash.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SavedSession {
+    /// The session in which the mount holds its leases and locks.
+    pub id: SessionId,
+    /// Identifies the filesystem, because another filesystem may have a session with the same ID.
+    pub filesystem: u64,
+}
+
+/// Memory that survives a crash of the mount process. A network client records its progress there.
+pub trait CrashJournal: Send + Sync {
+    fn save_session(&self, session: SavedSession);
+
+    /// Records that the calling thread's FUSE request is about to send the change with this sequence number.
+    fn save_change(&self, session: SessionId, seq: u64);
+
+    /// Returns the session and sequence number that were last recorded for the calling thread's FUSE request.
+    /// Returns `None` unless a crash interrupted that request. `current` is the client's present session.
+    fn saved_change(&self, current: SessionId) -> Option<(SessionId, u64)>;
+}
+
+/// Tells [`Fabric::propose_in`] how it can save round trips.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DirOpContext {
+    /// The directory whose new attributes the reply should include.
+    pub dir: Ino,
+    /// If set, the file that the operation creates is also opened in this mode.
+    pub opens: Option<Access>,
+    /// The inode that a rename moves, if the mount knows it.
+    pub moved: Option<Ino>,
+    /// The inode whose name the operation removes or replaces, if the mount knows it.
+    pub removed: Option<Ino>,
+}
+
+impl DirOpContext {
+    #[must_use]
+    pub const fn new(dir: Ino) -> Self {
+        Self { dir, opens: None, moved: None, removed: None }
+    }
 }
 
 impl From<Reply> for DirOpReply {
@@ -104,22 +165,22 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
         self.propose(op)
     }
 
-    /// Like `propose_once`, for an operation on an entry of `dir`.
-    ///
-    /// A remote backend saves round trips by also doing two things that the kernel would request next:
-    /// - It returns the directory's attributes.
-    /// - It opens the new file, if the operation creates one. `opens` gives the access mode.
+    /// Applies a change to a directory entry. Unlike [`Self::propose_once`], this lets a network client do
+    /// related work in the same round trip.
     ///
     /// # Errors
-    /// As [`Self::propose`].
-    fn propose_in(
-        &self,
-        op: Op,
-        once: Option<IdempotencyKey>,
-        _dir: Ino,
-        _opens: Option<Access>,
-    ) -> Result<DirOpReply> {
+    /// The same as for [`Self::propose`].
+    fn propose_in(&self, op: Op, once: Option<IdempotencyKey>, _context: DirOpContext) -> Result<DirOpReply> {
         self.propose_once(op, once).map(DirOpReply::from)
+    }
+
+    /// Gives a network client the journal from which the mount's next process recovers after a crash.
+    fn set_crash_journal(&self, _journal: Box<dyn CrashJournal>) {}
+
+    /// Runs [`Self::propose_all`] and then [`Self::sync`], and returns both results. A network client needs
+    /// only one round trip for the two.
+    fn propose_all_and_sync(&self, ops: Vec<Op>) -> (Vec<Result<Reply>>, Result<()>) {
+        (self.propose_all(ops), self.sync())
     }
 
     /// Applies several operations in order. Each succeeds or fails independently. This is cheaper than

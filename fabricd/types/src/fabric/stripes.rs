@@ -34,4 +34,12 @@ pub trait Stripes: Send + Sync {
     /// `NotFound` if the stripe was freed, in which case the caller should fetch the file's extents again.
     /// `Io` if too many shards are lost.
     fn read_stripe(&self, stripe: StripeId, at: u64, out: &mut [u8]) -> Result<()>;
+
+    /// Reads stripe data that no program has asked for yet. Does not wait for an unreachable leader.
+    ///
+    /// # Errors
+    /// The same as for [`Self::read_stripe`].
+    fn read_stripe_ahead(&self, stripe: StripeId, at: u64, out: &mut [u8]) -> Result<()> {
+        self.read_stripe(stripe, at, out)
+    }
 }

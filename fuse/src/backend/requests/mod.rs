@@ -12,6 +12,7 @@
 
 mod names;
 mod replies;
+mod resizing;
 mod retrying;
 mod timeouts;
 mod writing;
@@ -20,7 +21,8 @@ use std::io;
 use std::sync::Arc;
 use std::thread;
 
-use kos_types::lease::{HeldPages, LeaseSpec, Mode, Span};
+use kos_types::fabric::Prefetch;
+use kos_types::lease::{LeaseSpec, Mode};
 use kos_types::{
     APPEND_ONLY, Consistency, Cred, Error, Fabric, FileLock, IMMUTABLE, Ino, Kind, LockKind, SetAttr,
     SetSize, XattrMode, xattr,
@@ -140,7 +142,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
 
     /// Tracks a request, so that it is not applied twice if the kernel resends it after this process crashes.
     fn exactly_once(&self, context: RequestContext) -> exactly_once::TrackedRequest {
-        self.fs.exactly_once(context.unique)
+        self.fs.requests.begin(context.unique)
     }
 
     /// The variant of `exactly_once` for a request that opens a file.
@@ -178,7 +180,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         }
         if self.fs.has_cached_attr(node) && self.fs.sole_mount().is_none() {
             return self.fs.acquire(vec![LeaseSpec::names(node, Mode::Shared)], move |fs, leased| {
-                reply_getattr(fs, thread, leased.and_then(|()| fs.cached_or_fetched_attr(node)), reply);
+                let found = leased.and_then(|()| fs.cached_or_fetched_attr(node));
+                reply_getattr(fs, thread, found.or_else(|e| fs.removed_dir(node, e)), reply);
             });
         }
         if let Some(attr) = self.fs.attr_while_disconnected(node) {
@@ -186,7 +189,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         }
         let want = || vec![whole_file(node, Mode::Shared)];
         self.fs.with_leases(want, move |fs, leased| {
-            match leased.and_then(|()| fs.attr(node)) {
+            match leased.and_then(|()| fs.attr(node)).or_else(|e| fs.removed_dir(node, e)) {
                 // The request failed, possibly because the leader has just become unreachable. Use locally
                 // saved attributes if there are any. The mount saves them only for sealed (immutable) files
                 // that are open with FUSE passthrough.
@@ -239,6 +242,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
     /// Handles OPEN with the given open(2) flags.
     pub(crate) fn open(&self, node: Ino, flags: i32, context: RequestContext, reply: impl OpenReply) {
         let once = self.exactly_once_open(context);
+        if !is_write_access(flags) && InodeDomain::of(node).is_shared() {
+            self.fs.fabric.prefetch(node, Prefetch::Contents);
+        }
         let consistency = match self.fs.consistency_of(node) {
             Ok(consistency) => consistency,
             Err(e) => return reply.opened(Err(errno(&e))),
@@ -261,12 +267,12 @@ impl<F: Fabric + 'static> RequestHandler<F> {
                 fs.control.drafts.open((node, *handle), file, context.caller.pid);
             }
             if appends && let Ok((handle, caching)) = &mut opened {
-                fs.outputs.add(*handle);
+                fs.outputs.add(&fs.files.buffers, *handle);
                 // Bypass the page cache for this handle. The mount turns the handle's writes into appends
                 // without telling the kernel, so the kernel would cache the data at the wrong offset.
                 *caching = CacheMode::Direct;
             }
-            unless_fenced(opened, reply, |reply, opened| match map_errno(opened) {
+            unless_fenced(opened, reply, |reply, opened| match map_errno(opened).map_err(busy_text) {
                 answer @ (Err(_) | Ok((_, CacheMode::Passthrough(_)))) => reply.opened(answer),
                 answer => fs.after_dropping_stale_pages(node, move || reply.opened(answer)),
             })
@@ -310,7 +316,13 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             return answer(&self.fs, Ok(()));
         }
         let touched = AccessedRange { range: (off, len.into()), locks_pages: pages };
-        self.fs.with_lease_for_read(node, touched, move |fs, leased| answer(fs, leased));
+        self.fs.with_lease_for_read(node, touched, move |fs, leased| {
+            // The kernel does its own read-ahead for the page cache.
+            if leased.is_ok() && !pages {
+                fs.read_ahead(node, handle, (off, len.into()));
+            }
+            answer(fs, leased);
+        });
     }
 
     /// Handles WRITE, and replies with the byte count. A successful write is never short.
@@ -509,12 +521,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         reply: impl ReplyFn<()>,
     ) {
         if node == control::MOUNT_ROOT && name == CONFINE {
-            return reply(map_errno(self.fs.confined.add(
-                &*self.fs.fabric,
-                (context.uid(), context.caller.pid),
-                value,
-                !self.fs.is_client_mount,
-            )));
+            return reply(map_errno(self.fs.confine((context.uid(), context.caller.pid), value)));
         }
         if let Err(e) = self.check_attr_change(node, context) {
             return reply(Err(errno(&e)));
@@ -575,7 +582,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
 
     /// Handles GETXATTR. `size` is the caller's buffer size, or 0 to request only the length.
     pub(crate) fn getxattr(&self, node: Ino, name: &[u8], size: u32) -> FuseResult<XattrReply> {
-        value(size, self.fs.xattr(node, name))
+        value(size, self.fs.xattr(node, name).map_err(|e| self.fs.error_in_dir(node, e, Kind::NoAttr)))
     }
 
     pub(crate) fn listxattr(&self, node: Ino, size: u32) -> FuseResult<XattrReply> {
@@ -677,6 +684,12 @@ impl<F: Fabric + 'static> RequestHandler<F> {
     }
 }
 
+/// Converts EBUSY into ETXTBSY. An open or a truncation fails in this way only if the file is running as a
+/// program on another mount.
+const fn busy_text(errno: i32) -> i32 {
+    if errno == libc::EBUSY { libc::ETXTBSY } else { errno }
+}
+
 /// Changes an inode's attributes under the necessary leases.
 fn set_attributes<F: Fabric + 'static>(
     fs: &Arc<Fs<F>>,
@@ -685,44 +698,33 @@ fn set_attributes<F: Fabric + 'static>(
     timeout: TimeoutGuard,
     reply: impl ReplyFn<AttrReply>,
 ) {
-    let resizes = set.size.is_some();
-    let lease = move |fs: &Arc<Fs<F>>, run: LeasedWork<F>| with_attribute_leases(fs, node, resizes, run);
+    let size = set.size;
+    let lease = move |fs: &Arc<Fs<F>>, run: LeasedWork<F>| with_attribute_leases(fs, node, size, run);
     retrying(fs, lease, reply, move |fs, leased, reply| {
         let _timeout = &timeout;
         let allowed = leased.and_then(|()| fs.locks.check_process(thread));
         let changed = allowed.and_then(|()| fs.set_attr(node, set.clone()));
-        unless_fenced(changed, reply, |reply, changed| reply(attributes(fs, changed)))
+        unless_fenced(changed, reply, |reply, changed| reply(attributes(fs, changed).map_err(busy_text)))
     });
 }
 
-fn with_attribute_leases<F: Fabric + 'static>(fs: &Arc<Fs<F>>, node: Ino, resizes: bool, run: LeasedWork<F>) {
+fn with_attribute_leases<F: Fabric + 'static>(
+    fs: &Arc<Fs<F>>,
+    node: Ino,
+    size: Option<SetSize>,
+    run: LeasedWork<F>,
+) {
     if let Some(_sole_mount) = fs.sole_mount() {
         return run(fs, Ok(()));
     }
+    if let Some(SetSize { size }) = size {
+        return resizing::acquire(fs, node, size, run);
+    }
     let mut wants = vec![whole_file(node, Mode::Exclusive)];
-    let holds = if resizes {
-        // Let this size change fail with EINTR if it keeps the mount from giving a lease back. Programs retry
-        // after EINTR.
-        //
-        // Otherwise two mounts with dirty pages could deadlock by resizing the same file:
-        // - Each mount waits for the other to give up its lease.
-        // - A mount must write back its dirty pages before it gives up its lease.
-        // - The kernel suspends write-back during a size change, so neither mount can proceed.
-        HeldPages::AcrossLeases(Span::ALL)
-    } else {
-        // Also take the lease on the inode's directory entries, in case it is a directory. That lease is what
-        // allows other mounts to cache a directory's attributes.
+    // Also take the lease on the inode's directory entries, in case it is a directory. That lease is what
+    // allows other mounts to cache a directory's attributes.
+    if !fs.files.find(node).is_some_and(|file| file.state().opens.any()) {
         wants.push(LeaseSpec::names(node, Mode::Exclusive));
-        HeldPages::Nothing
-    };
-    fs.acquire_holding_pages(wants, holds, None, move |fs, leased| {
-        let again = |e: Error| match e.kind() {
-            Kind::Busy if resizes => Error::new(
-                Kind::Interrupted,
-                "another mount is changing the size of the file at the same time",
-            ),
-            _ => e,
-        };
-        run(fs, leased.map_err(again));
-    });
+    }
+    fs.acquire(wants, run);
 }

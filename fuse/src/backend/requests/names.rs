@@ -3,11 +3,12 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
+use kos_types::fabric::Prefetch;
 use kos_types::lease::{LeaseSpec, Mode};
 use kos_types::{Access, Attr, Error, Fabric, FileKind, Ino, Kind, RenameMode};
 
 use super::replies::{AttrReply, FuseResult, ReplyFn, entry, errno, map_errno, reply_with_size};
-use super::retrying::{name_leases, retrying, unless_fenced};
+use super::retrying::{name_leases, retrying, retrying_create, unless_fenced};
 use super::{RequestContext, RequestHandler};
 use crate::fs::{self, Fs, InodeDomain, Name};
 use crate::kernel_cache::{CacheMode, no_passthrough};
@@ -31,6 +32,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         context: RequestContext,
         reply: impl ReplyFn<AttrReply>,
     ) {
+        if let Some(link) = self.fs.job_link((dir, name), context.caller) {
+            return reply(entry(&self.fs, dir, link));
+        }
         if let Some(job) = self.fs.job_before_lookup((dir, name), context.caller.pid) {
             return reply(entry(&self.fs, dir, Ok(job)));
         }
@@ -51,7 +55,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
                 None => {}
             }
         }
-        let found = by_handle.unwrap_or_else(|| self.fs.lookup((dir, name)));
+        let found = by_handle.unwrap_or_else(|| {
+            self.fs.lookup((dir, name)).map_err(|e| self.fs.error_in_dir(dir, e, Kind::NotFound))
+        });
         if sole_mount.is_some() {
             return reply(entry(&self.fs, dir, found));
         }
@@ -70,7 +76,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
                 Ok(fs::LookupOutcome::NeedsLease(want)) => {
                     reply_under_lease(fs, dir, Some((name, thread)), want, reply)
                 }
-                Err(e) => reply(Err(errno(&e))),
+                Err(e) => reply(Err(errno(&fs.error_in_dir(dir, e, Kind::NotFound)))),
             }
         });
     }
@@ -89,7 +95,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let (name, target) = (name.to_vec(), target.to_vec());
         let (timeout, once) = (self.start_timeout(context), self.exactly_once(context));
         let lease = name_leases((vec![dir], context.caller.pid), Vec::new());
-        retrying(&self.fs, lease, reply, move |fs, leased, reply| {
+        retrying_create(&self.fs, dir, lease, reply, move |fs, leased, reply| {
             let (_timeout, _current) = (&timeout, once.enter());
             let made = leased.and_then(|()| fs.create((dir, &name), kind, bits, context.caller, &target));
             unless_fenced(made, reply, |reply, made| reply(entry(fs, dir, made)))
@@ -192,7 +198,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         // Remember the new file across retries. The mount may lose its session after creating the file but
         // before opening it. The retry then repeats only the open.
         let made = Cell::new(None);
-        retrying(&self.fs, lease, reply, move |fs, leased, reply| {
+        retrying_create(&self.fs, dir, lease, reply, move |fs, leased, reply| {
             let (_timeout, _current) = (&timeout, once.enter());
             let make = || {
                 fs.create_and_open(
@@ -206,7 +212,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             let file = leased.and_then(|()| made.take().map_or_else(make, |attr| Ok((attr, false))));
             let opened = file.and_then(|(attr, is_open)| {
                 made.set(Some(attr.clone()));
-                open_created(fs, dir, flags, (attr, is_open))
+                open_created(fs, flags, (attr, is_open))
             });
             unless_fenced(opened, reply, |reply, opened| {
                 let created = created(fs, dir, flags, opened);
@@ -257,7 +263,7 @@ fn open_tmpfile<F: Fabric>(
     leased: Result<(), Error>,
 ) -> FuseResult<CreateReply> {
     let opened =
-        created(fs, dir, flags, leased.and_then(|()| open_created(fs, dir, flags, (made.clone(), false))));
+        created(fs, dir, flags, leased.and_then(|()| open_created(fs, flags, (made.clone(), false))));
     fs.unlinked(made);
     opened
 }
@@ -273,11 +279,10 @@ type OpenedFile = ((u64, CacheMode), Attr);
 /// open with the leader.
 fn open_created<F: Fabric>(
     fs: &Fs<F>,
-    dir: Ino,
     flags: i32,
     (made, is_open): (Attr, bool),
 ) -> Result<OpenedFile, Error> {
-    let consistency = fs.consistency_in(dir);
+    let consistency = fs.consistency_of(made.ino);
     if is_open && consistency.is_err() {
         fs.fabric.close(made.ino, access(flags));
     }
@@ -336,6 +341,9 @@ fn reply_under_lease<F: Fabric + 'static>(
     want: LeaseSpec,
     reply: impl ReplyFn<AttrReply>,
 ) {
+    if InodeDomain::of(want.ino).is_shared() && !fs.has_cached_attr(want.ino) {
+        fs.fabric.prefetch(want.ino, Prefetch::Attributes);
+    }
     fs.acquire(vec![want], move |fs, leased| {
         reply_with_size(
             fs,

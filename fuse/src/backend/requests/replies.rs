@@ -55,6 +55,7 @@ pub(crate) struct AttrReply {
 
 impl AttrReply {
     fn new<F: Fabric>(fs: &Fs<F>, attr: Attr, ttl: Duration) -> Self {
+        fs.remember_dir(&attr);
         let size_accepted = attr.kind != FileKind::File || fs.kernel_inodes.note_size(attr.ino, attr.size);
         Self { attr, ttl, name_ttl: ttl, size_accepted }
     }
@@ -230,5 +231,5 @@ pub(super) fn listing<F: Fabric, L: DirReply>(
     if result.is_ok() {
         looked_up.into_iter().for_each(|ino| fs.looked_up(ino));
     }
-    reply.done(map_errno(result));
+    reply.done(map_errno(result.or_else(|e| fs.removed_dir(dir, e).map(drop))));
 }

@@ -3,12 +3,15 @@
 //! The mount may lose its session with the leader (be *fenced*) before a change is applied. It then acquires
 //! the leases again in its next session, and retries the change.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::thread;
+use std::time::Instant;
 
 use kos_types::lease::LeaseSpec;
-use kos_types::{Error, Fabric, Ino, Kind, Result};
+use kos_types::{Error, Fabric, Ino, Kind, Result, lock};
 
+use super::replies::{FuseResult, ReplyFn};
+use crate::eviction_wait;
 use crate::fs::{ATTEMPTS_MAX, FENCE_RETRY_DELAY, Fs};
 use crate::leases::OwnedName;
 
@@ -86,4 +89,43 @@ fn attempt<F: Fabric + 'static, R: Send + 'static>(
         None => {}
     };
     first(fs, Box::new(run));
+}
+
+type BoxedReply<T> = Box<dyn FnOnce(FuseResult<T>) + Send>;
+
+/// Like [`retrying`], for a change that creates an inode in `dir`. If `dir` is in a full cache directory, the
+/// change is also retried until the leader has evicted other files.
+pub(super) fn retrying_create<F: Fabric + 'static, T: 'static>(
+    fs: &Arc<Fs<F>>,
+    dir: Ino,
+    lease: impl AcquireLeases<F>,
+    reply: impl ReplyFn<T>,
+    change: impl Fn(&Arc<Fs<F>>, Result<()>, BoxedReply<T>) -> Option<BoxedReply<T>> + Send + 'static,
+) {
+    attempt_create(fs, (dir, Instant::now()), lease, reply, Arc::new(Mutex::new(change)));
+}
+
+fn attempt_create<F: Fabric + 'static, T: 'static, C>(
+    fs: &Arc<Fs<F>>,
+    (dir, started): (Ino, Instant),
+    lease: impl AcquireLeases<F>,
+    reply: impl ReplyFn<T>,
+    change: Arc<Mutex<C>>,
+) where
+    C: Fn(&Arc<Fs<F>>, Result<()>, BoxedReply<T>) -> Option<BoxedReply<T>> + Send + 'static,
+{
+    let next = (Arc::clone(fs), lease.clone(), Arc::clone(&change));
+    let reply_or_retry: BoxedReply<T> = Box::new(move |result| {
+        let (fs, lease, change) = next;
+        if !matches!(result, Err(libc::EDQUOT)) || !eviction_wait::should_retry(&*fs.fabric, dir, started) {
+            return reply(result);
+        }
+        // Wait on another thread, so that this thread returns the directory's lease, which eviction needs.
+        // If the thread cannot be started, `reply` is dropped, which sends EIO.
+        drop(thread::Builder::new().name("cache-full".into()).spawn(move || {
+            thread::sleep(eviction_wait::RETRY_DELAY);
+            attempt_create(&fs, (dir, started), lease, reply, change);
+        }));
+    });
+    retrying(fs, lease, reply_or_retry, move |fs, leased, reply| lock(&change)(fs, leased, reply));
 }

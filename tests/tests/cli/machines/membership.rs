@@ -212,3 +212,76 @@ fn membership_changes_reach_running_machines() {
     let output = first.expect(&["cat", "/kos/sys/health"]);
     assert_eq!(output, "ok\n");
 }
+
+/// Returns the number of times that a leader has started, and the current leader's term and node ID.
+fn leadership(leader: &Machine) -> (usize, String) {
+    let events = leader.expect(&["cat", "/kos/sys/events"]);
+    let term = leader.expect(&["cat", "/var/lib/kosfs/first/beside"]);
+    (events.matches("is now the leader").count(), term.split_whitespace().take(2).collect())
+}
+
+#[test]
+fn join_drain_and_forget_keep_the_leader_and_its_sessions() {
+    // The leader of two machines is the only voter, so a slow test machine cannot cause an election.
+    let (machines, switch) = cluster(2);
+    let [first, second] = &machines[..] else { panic!("two") };
+    let data = Rng::new(5).bytes(LEN);
+    first.write("file", &data);
+    let before = leadership(first);
+    first.expect(&["sh", "-c", "flock /kos/mem/lock sh -c 'touch /locked; sleep 600' >/dev/null 2>&1 &"]);
+    wait_for("the lock", || first.root().join("locked").exists());
+
+    first.kos(&["drain", "--no-wait", "node-2"]);
+    first.kos(&["undrain", "node-2"]);
+    second.kos(&["down"]);
+    first.kos(&["forget", "--accept-loss", "node-2"]);
+    assert_eq!(first.status()["nodes"].as_array().map(Vec::len), Some(1));
+
+    let third = Machine::boot();
+    connect(&switch, &third, 3);
+    third.kos(&[&join_args(&first.kos(&["init"]))[..], &["--tier-ram", "64M"]].concat());
+    wait_for("the new node's files", || first.run(&["cat", "/kos/nodes/node-3/status"]).0 == Some(0));
+    wait_for("shards on the new node", || {
+        let status = first.status();
+        status["health"] == "ok" && status["nodes_may_fail"] == 1
+    });
+    assert!(third.read("file") == data);
+    assert_eq!(third.run(&["flock", "-n", "/kos/mem/lock", "true"]).0, Some(1), "the lock is still held");
+    assert_eq!(leadership(first), before);
+}
+
+#[test]
+fn membership_survives_failover_to_a_machine_with_outdated_files() {
+    let (mut machines, switch) = cluster(3);
+    let bundle = "/var/lib/kosfs/first/site";
+    let [node, guest, late] = [4, 5, 6].map(|number| {
+        let machine = Machine::boot();
+        connect(&switch, &machine, number);
+        machine
+    });
+    let former = machines.remove(0);
+    let used = machines[0].kos(&["init"]);
+    // A file that is a mount point cannot be replaced, so the followers keep their present bundles.
+    machines.iter().for_each(|machine| drop(machine.expect(&["mount", "--bind", bundle, bundle])));
+    node.kos(&[&join_args(&used)[..], &["--tier-ram", "64M"]].concat());
+    former.write("file", b"shared");
+    guest.kos(&join_args(&machines[0].kos(&["init", "--share", "/kos/mem"])));
+    guest.kos(&["down"]);
+    let unused = machines[0].kos(&["init"]);
+    former.reboot();
+    machines.iter().for_each(|machine| drop(machine.expect(&["umount", "-l", bundle])));
+    wait_for("a new leader", || leader(&machines).is_some());
+
+    wait_for("the fourth node", || machines[0].status()["nodes_up"] == 3);
+    let (code, output) = late.try_kos(&[&join_args(&used)[..], &["--only-mount"]].concat());
+    assert!(code == Some(1) && output.contains("already used"), "{output}");
+    late.kos(&[&join_args(&unused)[..], &["--only-mount"]].concat());
+    guest.kos(&["up"]);
+    assert_eq!(guest.expect(&["cat", "/kos/mem/file"]), "shared");
+
+    // A machine that joins after a removal trusts only the new signing key, so all nodes must switch to it.
+    let roots = |machine: &Machine| machine.expect(&["cat", "/var/lib/kosfs/tls/ca.pem"]);
+    let old = roots(&node);
+    node.kos(&["forget", "--accept-loss", "node-1"]);
+    wait_for("new certificates", || machines.iter().chain([&node]).all(|machine| roots(machine) != old));
+}

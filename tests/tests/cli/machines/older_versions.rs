@@ -67,8 +67,12 @@ fn pre_release_cluster_migrates_and_survives_its_leader() {
     assert!(code == Some(1) && output.contains("node-1 does not answer"), "{output}");
     first.kos(&UP);
     await_three_replicas(&machines);
+    let set_cache = ["setfattr", "-n", "user.kos.cache", "-v", "idle=1h", "/kos/mem/new-cache"];
+    second.expect(&["mkdir", "/kos/mem/new-cache"]);
+    assert!(second.run(&set_cache).1.contains("Invalid argument"), "caches need cluster version 2");
     assert!(second.kos(&["upgrade", "--finish"]).contains("you can no longer roll back"));
     assert!(third.kos(&["upgrade", "--finish"]).contains("no upgrade to finish"));
+    second.expect(&set_cache);
 }
 
 #[test]

@@ -4,8 +4,9 @@ use std::fs;
 use std::process::{Child, Command, Stdio};
 
 use kos_tests::second_mount::SuspendedProcess;
+use kos_tests::second_mount::destroy_mount;
 use kos_tests::{binary, wait_for};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Pid;
 
 use super::failover::write_during;
 use super::{Machine, cluster};
@@ -230,7 +231,7 @@ fn a_machine_whose_mount_was_killed_runs_no_jobs_until_it_has_another() {
     let mut holds = second.spawn_script("exec 3> /kos/mem/held; cd /kos/mem; exec sleep 1000");
     wait_for("the file", || first.run(&["test", "-e", "/kos/mem/held"]).0 == Some(0));
     for pid in second.find_processes(&["--serve", "/kos"]) {
-        kill_process(pid, Signal::KILL).expect("kills");
+        destroy_mount(pid);
     }
     for number in 0..5 {
         first.submit_job(&format!("job-{number}"), "--on=node=node-2", "echo runs");
@@ -295,10 +296,7 @@ fn job_is_retried_after_its_mount_is_killed() {
                   echo $KOS_ATTEMPT >/kos/mem/result; true";
     first.submit_job("writes", "--on=node=node-2", script);
     wait_for("its file", || first.run(&["test", "-e", "/kos/mem/began"]).0 == Some(0));
-    second
-        .find_processes(&["--serve", "/kos"])
-        .into_iter()
-        .for_each(|pid| kill_process(pid, Signal::KILL).expect("kills"));
+    second.find_processes(&["--serve", "/kos"]).into_iter().for_each(destroy_mount);
     second.kos(&["up"]);
     assert_eq!(first.expect(&["cat", "/kos/jobs/by-name/writes/wait"]), "0\n");
     assert!(first.expect(&["cat", "/kos/mem/result"]).trim().parse::<u32>().expect("its attempt") > 1);

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 
+use kos_rpc::AgentCommand;
 use kos_rpc::cluster_files::next_agent_file;
 use kos_types::NodeId;
 
@@ -12,15 +13,6 @@ use crate::cli::{Failure, Outcome};
 use crate::node::data_dir::DataDir;
 use crate::node::up;
 use crate::process::daemon;
-
-/// A command-line option of the job agent. It names a file through which `kos` can request an upgrade.
-///
-/// To upgrade the agent, `kos` writes a new command line to that file. The agent executes the command line as
-/// soon as it has no running tasks.
-const NEXT: &str = "--next";
-/// A command-line option of the job agent, for machines that run several agents. The machine's cores, memory
-/// and GPUs are divided into equal parts. The option assigns one part to the agent.
-const PART: &str = "--part";
 
 impl LocalMembership {
     pub(super) fn agent_count(&self) -> u32 {
@@ -34,8 +26,8 @@ impl LocalMembership {
         let Some(node) = self.node else { return Ok(()) };
         let (mut running, program) = (daemon::agents(state).map_err(failed)?, up::daemon_binary()?);
         let has_number = |pid: i32, number: u32| {
-            daemon::option_value(pid, PART) == self.agent_share(number)
-                && daemon::option_value(pid, NEXT)
+            daemon::option_value(pid, AgentCommand::PART) == self.agent_share(number)
+                && daemon::option_value(pid, AgentCommand::NEXT)
                     .is_some_and(|file| file.ends_with(&next_agent_file(number)))
         };
         if !running.iter().all(|&pid| (1..=self.agent_count()).any(|number| has_number(pid, number))) {
@@ -47,7 +39,7 @@ impl LocalMembership {
             match running.iter().find(|&&pid| has_number(pid, number)) {
                 Some(&pid)
                     if daemon::runs_executable(pid, &program)
-                        && daemon::option_value(pid, "--cluster").is_some() =>
+                        && daemon::option_value(pid, AgentCommand::CLUSTER).is_some() =>
                 {
                     state.remove(&next).map_err(failed)?;
                 }
@@ -84,16 +76,16 @@ impl LocalMembership {
     fn agent_args(&self, state: &DataDir, node: NodeId, number: u32) -> Vec<OsString> {
         let node = node.name();
         let name = if self.agents > 1 { format!("{node}-{number}") } else { node.clone() };
-        let options: [(&str, OsString); 7] = [
-            ("--agent", name.into()),
-            ("--cluster", (&self.host).into()),
-            ("--state", (&state.path).into()),
-            ("--mount", (&self.mount).into()),
-            ("--hidden", (&state.path).into()),
-            ("--label", format!("node={node}").into()),
-            (NEXT, state.path.join(next_agent_file(number)).into()),
-        ];
-        let share = self.agent_share(number).map(|share| (PART, share.into()));
-        options.into_iter().chain(share).flat_map(|(name, value)| [name.into(), value]).collect()
+        AgentCommand {
+            name: &name,
+            number,
+            share: self.agent_share(number),
+            node: Some(&node),
+            cluster: Some(&self.host),
+            state: &state.path,
+            mount: &self.mount,
+            hidden: std::slice::from_ref(&state.path),
+        }
+        .args()
     }
 }

@@ -21,9 +21,11 @@ use std::path::{Path, PathBuf};
 pub(super) const MARK: &str = "user.kosfs.received";
 
 /// Returns whether an attribute is excluded from transfers because it is specific to one cluster, like memory
-/// placement and quotas.
+/// placement and quotas. Cache limits are excluded too, so that the destination never evicts received files.
 fn is_cluster_specific(name: &[u8]) -> bool {
-    matches!(name, PIN | TYPE | NEAR | TIER) || xattr::is_quota(name) || name == MARK.as_bytes()
+    matches!(name, PIN | TYPE | NEAR | TIER | xattr::CACHE)
+        || xattr::is_quota(name)
+        || name == MARK.as_bytes()
 }
 
 fn names(path: &Path) -> io::Result<Vec<Vec<u8>>> {

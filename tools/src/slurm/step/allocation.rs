@@ -65,6 +65,15 @@ impl Allocation {
         Ok(Self { ledger: Ledger::new(job.dir.join(name)), job, hosts, local_node: Some(node), variables })
     }
 
+    /// Returns the address at which the job's nodes reach this process, unless it runs outside the job.
+    pub(crate) fn local_address(&self) -> Option<String> {
+        let node = self.local_node?;
+        if self.hosts.len() == 1 {
+            return Some("127.0.0.1".to_owned());
+        }
+        Some(self.job.read("hosts").ok()?.lines().nth(node)?.split(' ').next()?.to_owned())
+    }
+
     pub(crate) fn text(&self, variable: &str) -> Option<&str> {
         self.variables.get(variable).map(String::as_str)
     }

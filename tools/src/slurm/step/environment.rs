@@ -80,6 +80,9 @@ pub(crate) fn node_variables(
     set("SLURMD_NODENAME SLURM_TOPOLOGY_ADDR", &hosts[position]);
     set("SLURM_GTIDS", &share.ranks.iter().map(u32::to_string).collect::<Vec<_>>().join(","));
     set("SLURM_CPUS_PER_TASK", &plan.cpus_per_task);
+    if let Some(address) = job.local_address() {
+        set("SLURM_LAUNCH_NODE_IPADDR SLURM_SRUN_COMM_HOST", &address);
+    }
     if !preserves_size {
         set("SLURM_NNODES", &hosts.len());
         set("SLURM_NTASKS SLURM_NPROCS", &plan.tasks);

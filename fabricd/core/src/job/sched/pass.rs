@@ -4,7 +4,7 @@
 //! fit reserves nodes. Later tasks may use a reserved node only if they will finish before it is needed
 //! (backfill).
 
-use alloc::collections::{BTreeSet, VecDeque};
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec;
 use alloc::vec::Vec;
 
@@ -223,11 +223,45 @@ impl SchedulingPass<'_> {
             return;
         }
         let before = self.decisions.len();
-        if !tasks.iter().all(|&at| self.start(at, tasks.len() == 1)) {
+        if !(tasks.iter().all(|&at| self.start(at, tasks.len() == 1)) && self.balance(&tasks, before)) {
             self.undo(before);
             self.unfit_shapes.insert(shape);
             self.reserve_nodes(at, tasks.len());
         }
+    }
+
+    /// Evens out a gang that prefers to share nodes, and has therefore filled one node after the other. The gang
+    /// stays on the same nodes, with consecutive tasks together. `before` is the index of its first decision.
+    /// Returns false if the tasks no longer fit.
+    fn balance(&mut self, tasks: &[usize], before: usize) -> bool {
+        let request = self.items[tasks[0]].request;
+        if !(request.gang && request.constraints.together.contains(&request.name)) {
+            return true;
+        }
+        let mut counts = BTreeMap::new();
+        for decision in &self.decisions[before..] {
+            // Keep a placement that preempts other tasks, because a different one could preempt more.
+            let SchedAction::Start { node } = decision.action else { return true };
+            counts.insert(node, 0_u32);
+        }
+        if tasks.len() < 2 || counts.len() < 2 {
+            return true;
+        }
+        self.undo(before);
+        for &at in tasks {
+            let open = counts
+                .iter_mut()
+                .filter(|(node, _)| self.allocator.admits(request, **node, self.allocator.free[**node]));
+            let Some((&node, count)) = open.min_by_key(|(_, count)| **count) else { return false };
+            *count += 1;
+            self.start_on(at, node);
+        }
+        let starts = &mut self.decisions[before..];
+        starts.sort_by_key(
+            |start| if let SchedAction::Start { node } = start.action { Some(node) } else { None },
+        );
+        starts.iter_mut().zip(tasks).for_each(|(start, &at)| start.item = at);
+        true
     }
 
     /// Tries to start the task `items[at]`. Returns false if the task fits on no node. Returns true if the

@@ -15,7 +15,7 @@ pub(crate) struct SpecError {
 }
 
 pub(super) fn spec_error(line: usize, why: impl core::fmt::Display) -> SpecError {
-    SpecError { line, why: format!("{why}") }
+    SpecError { line, why: format!("{why}").replace(char::is_control, " ") }
 }
 
 /// Combines errors into one, with a line of text for each. Returns `Ok` if there are none.

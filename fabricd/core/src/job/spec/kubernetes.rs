@@ -172,7 +172,7 @@ fn container(spec: &mut Spec, table: &Table, pod: &Table) -> Result<(), SpecErro
         match key {
             "image" => spec.kubernetes.get_or_insert_default().image = Some(reference(item)?),
             "name" | "imagePullPolicy" | "terminationMessagePath" | "terminationMessagePolicy" => {}
-            "command" => spec.command = Some(item.as_texts()?),
+            "command" => item.as_list().and_then(|_| keys::set(spec, "command", item))?,
             "args" => keys::set(spec, "args", item)?,
             "env" => {
                 for variable in item.as_list()? {

@@ -8,13 +8,15 @@
 //! All text formats are parsed into the value types of the `tree` module. The `keys` module then validates
 //! each key.
 //!
-//! Parsing depends only on the file's bytes. Errors in syntax or in a single key report their line number.
+//! Parsing depends only on the file's bytes. Errors in a text file report their line number.
 
 mod array;
 mod begin;
+mod conflicts;
 mod error;
 mod fields;
 pub mod file_pattern;
+mod hostlist;
 mod kernel;
 mod keys;
 mod kubernetes;
@@ -34,20 +36,22 @@ mod yaml;
 use alloc::borrow::Cow;
 use alloc::format;
 
-use kos_types::{Error, Kind, Result, Sandbox, limits, plain_text};
+use kos_types::{Error, Kind, Result, limits, plain_text};
 
 pub use array::Array;
 pub use begin::Begin;
 pub use fields::{Checkpoint, DependencyKind, Spec};
+pub use hostlist::expand_hostlist;
 pub use kernel::{Device, KEYS as KERNEL_KEYS, Kernel, kernel_argv};
 pub use keys::KEYS;
 pub use kubernetes::Kubernetes;
 pub use ranks::{RANKS_MAX, Ranks, split_across_machines};
 pub use references::expand;
 pub use service::{INSTANCES_MAX, Service};
-pub use slurm::{Export, Slurm, TimeLimitSignal, time_limit_secs};
+pub use slurm::{Export, SLURM_STEPS, Slurm, TimeLimitSignal, time_limit_secs};
 pub use update::{UPDATE_ATTRIBUTE, apply_update};
 
+use conflicts::KeyLines;
 use error::{SpecError, spec_error};
 
 fn invalid(refused: &SpecError) -> Error {
@@ -86,51 +90,13 @@ pub fn parse(text: &[u8]) -> Result<Spec> {
     let text = &*normalize(text)?;
     let mut spec = Spec::default();
     if text.starts_with(b"#!") { script::parse(&mut spec, text) } else { document(&mut spec, text) }
+        .and_then(|lines| conflicts::finalize(&mut spec, &lines))
         .map_err(|refused| invalid(&refused))?;
-    spec.is_wasm = spec.names_wasm();
-    let is_plain = spec.kernel.is_none() && !spec.is_wasm;
-    if spec.actor.is_some() && !(is_plain && spec.array == Array::ONE) {
-        return Err(Error::new(
-            Kind::Invalid,
-            "an actor must be a single task that runs a native program: it cannot use `array`, `kernel` or WebAssembly",
-        ));
-    }
-    if spec.image.is_some() && !(is_plain && spec.actor.is_none() && spec.sandbox == Sandbox::Full) {
-        let why = "`image` needs a native program in the full sandbox: it cannot be used with kernels, \
-            actors or WebAssembly";
-        return Err(Error::new(Kind::Invalid, why));
-    }
-    if spec.gpu_share_milli.is_some() && spec.gpus != 1 {
-        return Err(Error::new(
-            Kind::Invalid,
-            "set either a fraction in `gpus` or Slurm's GPU options, not both",
-        ));
-    }
-    ranks::finalize(&mut spec)?;
-    if spec.gang && spec.array.at_once < spec.array.batches() {
-        return Err(Error::new(
-            Kind::Invalid,
-            "all tasks of a gang start together: remove %AT_ONCE from `array`, or remove `gang`",
-        ));
-    }
-    if spec.kernel.is_some() && (spec.output.is_some() || spec.error.is_some()) {
-        return Err(Error::new(
-            Kind::Invalid,
-            "a kernel job cannot have `output` or `error`, because a kernel prints nothing",
-        ));
-    }
-    if spec.fuel.is_some() && is_plain {
-        return Err(Error::new(
-            Kind::Invalid,
-            "`fuel` applies only to WebAssembly programs (paths that end in .wasm) and kernels; use `time` \
-             to limit other jobs",
-        ));
-    }
     Ok(spec)
 }
 
 /// Parses a TOML, YAML or JSON job file, including a Kubernetes Job, into `spec`.
-fn document(spec: &mut Spec, text: &[u8]) -> core::result::Result<(), SpecError> {
+fn document(spec: &mut Spec, text: &[u8]) -> core::result::Result<KeyLines, SpecError> {
     let text = core::str::from_utf8(text).map_err(|e| {
         let line = 1 + text[..e.valid_up_to()].iter().filter(|&&byte| byte == b'\n').count();
         spec_error(
@@ -156,7 +122,7 @@ fn document(spec: &mut Spec, text: &[u8]) -> core::result::Result<(), SpecError>
             "command is missing: set command = [\"PROGRAM\", \"ARG\", …] or a shell command line, or set \
              `kernel` or `image`",
         )),
-        _ => Ok(()),
+        _ => Ok(table.iter().map(|(key, item)| (key.clone(), item.line)).collect()),
     }
 }
 

@@ -5,13 +5,14 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use super::conflicts::KeyLines;
 use super::error::{self, SpecError, spec_error};
 use super::fields::Spec;
 use super::keys::{self, KEYS};
 use super::tree::SpecItem;
 use super::{service, slurm};
 
-pub(super) fn parse(spec: &mut Spec, text: &[u8]) -> Result<(), SpecError> {
+pub(super) fn parse(spec: &mut Spec, text: &[u8]) -> Result<KeyLines, SpecError> {
     let mut lines = (1..).zip(text.split(|&byte| byte == b'\n'));
     if let Some((number, first)) = lines.next() {
         if first.ends_with(b"\r") {
@@ -25,6 +26,7 @@ pub(super) fn parse(spec: &mut Spec, text: &[u8]) -> Result<(), SpecError> {
         }
     }
     let (mut batch, mut service_line, mut errors) = (None, None, Vec::new());
+    let mut key_lines = KeyLines::new();
     for (number, line) in lines {
         let line = line.trim_ascii();
         if !line.is_empty() && !line.starts_with(b"#") {
@@ -51,6 +53,7 @@ pub(super) fn parse(spec: &mut Spec, text: &[u8]) -> Result<(), SpecError> {
             );
         }
         errors.truncate(error::ERRORS_MAX);
+        key_lines.extend(words.iter().filter_map(|word| Some((option_name(word)?.to_owned(), number))));
         // Remember which line sets `--batch`, for error messages. The option is validated only after all
         // lines are read, because it requires `--array`, which may come later.
         batch = words.iter().any(|word| word.starts_with("--batch=")).then_some(number).or(batch);
@@ -60,7 +63,13 @@ pub(super) fn parse(spec: &mut Spec, text: &[u8]) -> Result<(), SpecError> {
     error::combine(errors)?;
     slurm::schedule_signal(spec);
     batch.map_or(Ok(()), |line| keys::check_batch(spec, line))?;
-    service_line.map_or(Ok(()), |line| service::finalize(spec, line))
+    service_line.map_or(Ok(()), |line| service::finalize(spec, line))?;
+    Ok(key_lines)
+}
+
+/// Returns the name in an option such as `--nodes=2` or `-N2`.
+fn option_name(word: &str) -> Option<&str> {
+    word.strip_prefix("--").map_or_else(|| word.strip_prefix('-')?.get(..1), |long| long.split('=').next())
 }
 
 fn set_kos_option(spec: &mut Spec, line: usize, word: &str) -> Result<(), SpecError> {

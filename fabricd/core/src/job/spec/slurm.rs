@@ -11,6 +11,7 @@ use alloc::vec::Vec;
 use super::begin::Begin;
 use super::error::{SpecError, spec_error};
 use super::fields::{Checkpoint, Spec};
+use super::hostlist;
 use super::ranks::RANKS_MAX;
 use super::tree::SpecItem;
 use super::{array, keys};
@@ -26,6 +27,12 @@ const IGNORED_OPTIONS: &str = " partition p account A qos q mail-type mail-user 
 const IGNORED_FLAGS: &str = " exclusive nice oversubscribe s overcommit O contiguous spread-job use-min-nodes get-user-env parsable \
      verbose v quiet Q ";
 const CPUS_MAX: u32 = 4096;
+/// The label of agents that give jobs the `kos` executable, which implements `srun`.
+pub const SLURM_STEPS: &str = "slurm-steps";
+
+/// The most nodes that the ranges in `--exclude` may name.
+const EXCLUDED_MAX: usize = 1024;
+
 const SINGLETON: &str = "singleton";
 
 /// The Slurm options that have no equivalent field in `Spec`.
@@ -63,6 +70,12 @@ pub struct Slurm {
     cores_line: Option<usize>,
     /// The options that were accepted but ignored, so that they can be reported to the user.
     pub ignored: Vec<String>,
+    /// The value of `--partition`. It labels the job, and does not affect scheduling.
+    pub partition: Option<String>,
+    /// The value of `--account`, which is also only a label.
+    pub account: Option<String>,
+    /// The value of `--qos`, which is also only a label.
+    pub qos: Option<String>,
 }
 
 /// A signal that is sent shortly before a job reaches its time limit.
@@ -107,6 +120,9 @@ impl Default for Slurm {
             is_singleton: false,
             cores_line: None,
             ignored: Vec::new(),
+            partition: None,
+            account: None,
+            qos: None,
         }
     }
 }
@@ -149,6 +165,13 @@ pub(super) fn set(spec: &mut Spec, line: usize, words: &[String], all: &mut Vec<
             continue;
         };
         if is_in(IGNORED_OPTIONS) {
+            let label = Some(value.replace(char::is_control, "?"));
+            match key {
+                "partition" | "p" => slurm.partition = label,
+                "account" | "A" => slurm.account = label,
+                "qos" | "q" => slurm.qos = label,
+                _ => {}
+            }
             slurm.ignored.push(key.to_owned());
         } else if let Err(refused) = slurm.set(spec, line, (key, value)) {
             all.push(refused);
@@ -205,12 +228,16 @@ impl Slurm {
                     return no("expected node labels joined by &; alternatives and counts are not supported");
                 }
             },
-            "exclude" | "x" => match plain_names(value) {
-                Some(nodes) => {
-                    spec.on.extend(nodes.flat_map(|node| [format!("!node={node}"), format!("!host={node}")]))
-                }
-                None => return no("expected node names separated by commas, not ranges or files"),
-            },
+            "exclude" | "x" => {
+                let nodes = hostlist::expand_at_most(value, EXCLUDED_MAX.saturating_sub(spec.on.len() / 2));
+                let Some(nodes) =
+                    nodes.ok().filter(|nodes| nodes.iter().all(|node| plain_names(node).is_some()))
+                else {
+                    return no(&format!("expected at most {EXCLUDED_MAX} node names, such as a,gpu[1-3]"));
+                };
+                spec.on
+                    .extend(nodes.iter().flat_map(|node| [format!("!node={node}"), format!("!host={node}")]));
+            }
             "output" | "o" => keys::set(spec, "output", &item)?,
             "error" | "e" => keys::set(spec, "error", &item)?,
             "open-mode" if matches!(value, "append" | "truncate") => self.appends = value == "append",
@@ -261,15 +288,21 @@ impl Slurm {
     /// Splits the job across several machines, and returns a specification with the resources per machine.
     /// `count` is the number of machines. Returns `None` in these cases:
     ///
-    /// - The script itself sets the number of machines, or the number of processes per machine.
+    /// - The script itself sets the number of machines, or does not set the total number of processes.
     /// - `count` is less than 2, or greater than the job's number of processes.
     pub(super) fn split_across_machines(&self, spec: &Spec, count: u32) -> Option<Spec> {
-        let is_open = self.nodes.is_none() && self.per_node.is_none() && (2..=self.ntasks()).contains(&count);
+        let is_open = self.nodes.is_none() && self.ntasks.is_some() && (2..=self.ntasks()).contains(&count);
         let mut spec = is_open.then(|| spec.clone())?;
         let slurm = Self { nodes: Some(count), ..self.clone() };
         slurm.set_node_resources(&mut spec);
         spec.slurm = Some(slurm);
         Some(spec)
+    }
+
+    /// Whether a machine would run more tasks than `--ntasks-per-node` allows.
+    #[must_use]
+    pub fn exceeds_tasks_per_node(&self) -> bool {
+        self.per_node.is_some_and(|max| self.tasks_per_node() > max)
     }
 
     /// Returns the total number of processes across all machines.
@@ -436,9 +469,18 @@ mod tests {
         assert_eq!(spec.name.as_deref(), Some("a b"));
         let slurm = Slurm {
             ignored: ["p", "account", "qos", "mail-type", "exclusive"].map(str::to_owned).into(),
+            partition: Some("long".into()),
+            account: Some("me".into()),
+            qos: Some("high".into()),
             ..Slurm::default()
         };
         assert_eq!(Spec { name: None, ..spec }, Spec { slurm: Some(slurm), ..Spec::default() });
+    }
+
+    #[test]
+    fn exclude_takes_ranges() {
+        assert_eq!(good("-x n[09-10]").on, ["!node=n09", "!host=n09", "!node=n10", "!host=n10"]);
+        assert!(parse(b"#!/bin/sh\n#SBATCH -x a[1-999] -x b[1-999]").is_err());
     }
 
     #[test]

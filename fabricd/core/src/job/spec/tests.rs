@@ -368,3 +368,19 @@ fn per_node_groups_ranks_and_multiplies_their_needs() {
         assert!(error.step().contains(why), "{error}");
     }
 }
+
+#[test]
+fn conflicts_are_reported_together_with_their_lines() {
+    let text = "#!/bin/sh\n#KOS --gpus=0.5\n#SBATCH --gres=gpu:2 -a 1-2\n#KOS --fuel=9\n#SBATCH -N2\n";
+    let error = parse(text.as_bytes()).expect_err("conflicts");
+    let begins: Vec<_> = error.step().lines().map(|line| &line[..14]).collect();
+    assert_eq!(begins, ["line 2: set ei", "line 4: `fuel`", "line 5: an arr"]);
+}
+
+#[test]
+fn control_characters_reach_neither_names_nor_errors() {
+    for key in ["name", "on", "apart", "after", "mem", "sandbox"] {
+        let error = parse(format!("command = 'true'\n{key} = \"a\\n\\u001b[2J\"").as_bytes()).expect_err(key);
+        assert!(!error.step().contains(char::is_control), "{error}");
+    }
+}

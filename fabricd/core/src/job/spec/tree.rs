@@ -113,6 +113,9 @@ impl SpecItem {
             }
             _ => self.as_word()?.split(',').map(|word| word.trim().to_string()).collect(),
         };
+        if words.iter().any(|word| word.contains(char::is_control)) {
+            return Err(self.error("a name in the list has a control character"));
+        }
         if words.iter().any(String::is_empty) {
             return Err(self.error("the list has an empty item"));
         }

@@ -1,11 +1,9 @@
 //! Tests of the cluster state: which entries it accepts, replica placement, and the stability of its
 //! encoding.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use kos_core::cluster::{
-    ClusterEntry, ClusterState, GuestGrant, JoinTokenRecord, MachineDetails, MachineRole, placement,
-};
+use kos_core::cluster::{ClusterEntry, ClusterMachine, ClusterState, MachineDetails, MachineRole, placement};
 use kos_types::{Kind, NodeId};
 
 const DAY: u64 = 24 * 3600;
@@ -18,22 +16,17 @@ fn about(rack: Option<&str>, speaks: u32) -> MachineDetails {
     MachineDetails { rack: rack.map(str::to_owned), speaks, ..MachineDetails::default() }
 }
 
-fn token(joins: u32) -> JoinTokenRecord {
-    JoinTokenRecord { ends: DAY, joins, mounts: false, guest: None }
-}
-
-fn join(key: &str, about: MachineDetails) -> ClusterEntry {
-    ClusterEntry::Join { hash: "t".to_owned(), key: key.to_owned(), about, now: 5 }
-}
-
 /// Returns the state of a cluster whose leader is node 1. The cluster has one machine for each item of
 /// `racks`.
 fn cluster(racks: &[Option<&str>]) -> ClusterState {
     let mut state = ClusterState::new(1, NodeId::FIRST, "key 1".to_owned(), about(racks[0], 1));
-    state.apply(ClusterEntry::Token { hash: "t".to_owned(), token: token(9) }).expect("a token");
     for (nth, rack) in racks.iter().enumerate().skip(1) {
-        let joined = state.apply(join(&format!("key {}", nth + 1), about(*rack, 1)));
-        assert_eq!(joined, Ok(Some(NodeId(nth as u16 + 1))));
+        let machine = ClusterMachine {
+            key: format!("key {}", nth + 1),
+            state: MachineRole::Member,
+            about: about(*rack, 1),
+        };
+        state.apply(ClusterEntry::Machine { node: NodeId(nth as u16 + 1), machine }).expect("joins");
     }
     state.apply(ClusterEntry::Leads { term: 3, node: NodeId(1) }).expect("it leads");
     state
@@ -48,27 +41,36 @@ fn refused(state: &ClusterState, entry: ClusterEntry) -> Kind {
 }
 
 #[test]
-fn token_admits_only_its_number_of_machines() {
-    let mut state = ClusterState::new(1, NodeId::FIRST, "key 1".to_owned(), about(None, 1));
-    state.apply(ClusterEntry::Token { hash: "t".to_owned(), token: token(2) }).expect("a token");
-    assert_eq!(state.apply(join("key 2", about(None, 1))), Ok(Some(NodeId(2))));
-    assert_eq!(state.apply(join("key 2", about(None, 1))), Ok(Some(NodeId(2))), "its answer was lost");
-    assert_eq!(state.apply(join("key 3", about(None, 1))), Ok(Some(NodeId(3))));
-    assert_eq!(refused(&state, join("key 4", about(None, 1))), Kind::NotPermitted);
-    state.apply(ClusterEntry::State { node: NodeId(3), state: MachineRole::Gone, now: 6 }).expect("it goes");
-    state.apply(ClusterEntry::Token { hash: "t".to_owned(), token: token(1) }).expect("a token");
-    let late =
-        ClusterEntry::Join { hash: "t".to_owned(), key: "key 4".to_owned(), about: about(None, 1), now: DAY };
-    assert_eq!(refused(&state, late), Kind::NotPermitted);
-    assert_eq!(state.apply(join("key 3", about(None, 1))), Ok(Some(NodeId(4))), "no number comes twice");
+fn access_entry_carries_only_the_changes() {
+    let records = |pairs: &[(&str, &str)]| -> BTreeMap<String, String> {
+        pairs.iter().map(|&(name, text)| (name.into(), text.into())).collect()
+    };
+    let (mut state, first) =
+        (cluster(&[None; 2]), records(&[("a/1", "x = \"y\"\n"), ("b#[2]", ""), ("c", "3")]));
+    assert_eq!(state.access_change(3, first.clone()), None, "release 0.1.0 cannot read the entry");
+    state.version = 2;
+    state.apply(state.access_change(3, first.clone()).expect("a change")).expect("applies");
+    assert_eq!(state.access_change(3, first), None);
+    assert_eq!(ClusterState::from_text(&state.to_text().expect("encodes")).as_ref(), Ok(&state));
 
-    let rights = GuestGrant { path: "/mem/a".to_owned(), dir: 7, root: false };
-    let guest = JoinTokenRecord { guest: Some(rights.clone()), ..token(1) };
-    state.apply(ClusterEntry::Token { hash: "t".to_owned(), token: guest }).expect("a token");
-    assert_eq!(state.apply(join("guest", about(None, 1))), Ok(None));
-    assert_eq!(state.guests.get("guest"), Some(&rights));
-    state.apply(ClusterEntry::Forget { key: "guest".to_owned() }).expect("it is known");
-    assert_eq!(refused(&state, ClusterEntry::Forget { key: "guest".to_owned() }), Kind::NotFound);
+    let second = records(&[("b#[2]", ""), ("c", "4")]);
+    assert_eq!(refused(&state, state.access_change(2, second.clone()).expect("a change")), Kind::Stale);
+    let text = state.access_change(3, second.clone()).expect("a change").to_text().expect("encodes");
+    assert_eq!(text, "[access]\nterm = 3\nremove = [\"a/1\"]\n\n[access.put]\nc = \"4\"\n");
+    state.apply(ClusterEntry::from_text(&text).expect("decodes")).expect("applies");
+    assert_eq!(state.access, second);
+    let huge = state.access_change(3, records(&[("d", &"x".repeat(2 << 20))])).expect("a change");
+    assert_eq!(refused(&state, huge), Kind::TooLarge);
+}
+
+#[test]
+fn replica_of_a_removed_machine_is_replaced_at_once() {
+    let mut state = cluster(&[None; 4]);
+    converge_placement(&mut state, &[]);
+    state.apply(ClusterEntry::State { node: NodeId(3), state: MachineRole::Gone, now: 5 }).expect("removes");
+    let replicas = placement::replicas(&state, &nodes(&[]));
+    state.apply(ClusterEntry::Copies { term: 3, nodes: replicas }).expect("valid replicas");
+    assert_eq!(state.copies, nodes(&[1, 2, 4]));
 }
 
 #[test]

@@ -28,7 +28,7 @@ fn no_seed_breaks_coherence_or_hangs() {
     // Check that the seeds exercised enough recalls, fences and other rare paths.
     if std::env::var_os("KOS_SEED").is_none() {
         assert!(sum.recalls > 1000 && sum.fences > 100 && sum.lost > 10 && sum.trees > 100, "{sum:?}");
-        assert!(sum.upgrades > 1000 && sum.refused > 10, "{sum:?}");
+        assert!(sum.upgrades > 1000 && sum.refused > 10 && sum.offered > 1000, "{sum:?}");
         assert!(sum.yielded > 100 && sum.admitted > 100, "{sum:?}");
         assert!(sum.frozen > sum.thawed && sum.thawed > 100, "{sum:?}");
     }
@@ -56,6 +56,7 @@ fn injected_bugs_are_detected() {
         Bug::UpgradeHolds,
         Bug::NeverAcknowledged,
         Bug::NeverYields,
+        Bug::LateOffers,
     ];
     for bug in bugs {
         let found = (0..300).find_map(|seed| LeaseSim::run(seed, Some(bug)).err().map(|wrong| (seed, wrong)));

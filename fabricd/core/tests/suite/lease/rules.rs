@@ -62,6 +62,18 @@ pub(super) fn recalls(actions: &[LeaseAction]) -> Vec<(u64, GrantId, Ino)> {
 }
 
 #[test]
+fn lease_on_the_end_of_a_file_overtakes_a_blocked_request() {
+    let mut leader = Leader::new(2, LIMITS);
+    let want = |span| [LeaseSpec { span, ..LeaseSpec::data(FILE, 0, 1, Mode::Exclusive) }];
+    leader.ask(0, &want(Span::ALL));
+    let (_, recall, _) = recalls(&leader.ask(1, &want(Span::END)))[0];
+    leader.receive(0, ToLeader::Ack { recall, seq: 0 });
+    assert!(grants(&leader.ask(1, &want(Span::ALL))).is_empty());
+    let (holder, recall, _) = recalls(&leader.ask(0, &want(Span::END)))[0];
+    assert!(matches!(grants(&leader.receive(holder, ToLeader::Ack { recall, seq: 0 }))[..], [(0, _)]));
+}
+
+#[test]
 fn unresponsive_holder_is_fenced_and_lease_moves_after_expiry() {
     let mut leader = Leader::new(2, LIMITS);
     let want = LeaseSpec::attr(FILE, Mode::Exclusive);

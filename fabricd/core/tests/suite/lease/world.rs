@@ -71,6 +71,8 @@ pub(super) enum Bug {
     /// A mount does not abort a waiting read that blocks a lease recall. Such a read has locked pages in
     /// several stripes, so the recall cannot invalidate them. A correct mount makes the read fail.
     NeverYields,
+    /// A mount accepts an offered lease even if it has already acknowledged the recall.
+    LateOffers,
 }
 
 #[derive(Debug, Clone)]
@@ -108,6 +110,8 @@ pub(super) enum Event {
     Stop(usize),
     Resume(usize),
     Elect,
+    /// Leases reach a mount in a response, in no particular order relative to the lease messages.
+    Offered(usize, lease::LeaseOffer),
 }
 
 #[derive(Debug)]
@@ -137,6 +141,7 @@ pub(super) struct Stats {
     pub(super) frozen: u64,
     /// The number of times that a session was not renewed in time, but turned out to be still valid.
     pub(super) thawed: u64,
+    pub(super) offered: u64,
 }
 
 impl Stats {
@@ -154,6 +159,7 @@ impl Stats {
         self.admitted += other.admitted;
         self.frozen += other.frozen;
         self.thawed += other.thawed;
+        self.offered += other.offered;
     }
 }
 
@@ -295,6 +301,12 @@ impl LeaseSim {
                         lease::LeaseEvent::Connected { session, locality: lease::Locality::Remote },
                     );
                 }
+                if let ToLeader::Acquire { wants, .. } = &message
+                    && own.term == self.term()
+                    && self.rng.one_in(4)
+                {
+                    self.offer(c, epoch, wants);
+                }
                 self.step_leader(own.term, lease::LeaseEvent::Message { session, epoch, message });
             }
             Event::Confirmed(term, actions) => self.confirmed(term, actions),
@@ -321,6 +333,10 @@ impl LeaseSim {
                 }
             }
             Event::Elect => self.elect(),
+            Event::Offered(c, offer) if !self.mounts[c].stopped => {
+                self.step_mount(c, LeaseInput::Offered(offer))
+            }
+            Event::Offered(c, _) => self.mounts[c].backlog.push(event),
             Event::Down(c, ..)
             | Event::Opened(c, ..)
             | Event::Tick(c)
@@ -387,6 +403,24 @@ impl LeaseSim {
             let at = leader.confirmed;
             self.at(at, Event::Confirmed(term, actions));
         }
+    }
+
+    /// Makes the leader offer leases to a mount, as it does in the response to a create or a lookup.
+    fn offer(&mut self, c: usize, epoch: Epoch, wants: &[lease::LeaseSpec]) {
+        let Some(leader) = self.leaders.last_mut().filter(|_| wants != [lease::LeaseSpec::TREE]) else {
+            return;
+        };
+        let Some(mut offer) =
+            leader.table.offer(leader.clock.at(self.now), (self.mounts[c].session, epoch), wants)
+        else {
+            return;
+        };
+        self.stats.offered += offer.leases.len() as u64;
+        if self.bug == Some(Bug::LateOffers) {
+            offer.id.counter = u64::MAX;
+        }
+        let delay = if self.rng.one_in(2) { 10..500 } else { 10..400 * MS };
+        self.after(delay, Event::Offered(c, offer));
     }
 
     fn confirmed(&mut self, term: u64, actions: Vec<LeaseAction>) {

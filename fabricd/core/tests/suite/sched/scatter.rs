@@ -1,4 +1,4 @@
-//! Tests that the placement strategy `scatter` distributes a job's tasks evenly across all nodes.
+//! Tests that replicas and ranks are distributed evenly across nodes.
 
 use kos_core::job::sched::{
     PlacementStrategy, SchedAction, SchedState, SchedTask, SchedulerMemory, SchedulingPolicy, round,
@@ -27,5 +27,26 @@ fn scattered_tasks_are_balanced_under_any_placement() {
             counts[node] += 1;
         }
         assert_eq!(counts, [2; 3], "{placement:?}");
+    }
+}
+
+#[test]
+fn ranks_are_balanced_on_the_nodes_that_they_need() {
+    let mut wanted = request(1, 1, 0);
+    (wanted.gang, wanted.constraints.together) = (true, vec![wanted.name.clone()]);
+    for (cores, expected) in
+        [([5, 5, 5], [0, 0, 0, 1, 1, 1]), ([5, 2, 2], [0, 0, 0, 0, 1, 1]), ([8, 8, 8], [0; 6])]
+    {
+        let items: Vec<_> = (0..6)
+            .map(|index| SchedTask { request: &wanted, index, state: SchedState::Queued, ran_ms: 0 })
+            .collect();
+        let nodes = [node("a", cores[0]), node("b", cores[1]), node("c", cores[2])];
+        let decisions =
+            round(&SchedulingPolicy::default(), &mut SchedulerMemory::default(), 0, &items, &nodes).decisions;
+        let expected = expected.map(|node| SchedAction::Start { node }).into_iter().enumerate();
+        assert!(
+            decisions.iter().map(|decision| (decision.item, decision.action)).eq(expected),
+            "{decisions:?}"
+        );
     }
 }

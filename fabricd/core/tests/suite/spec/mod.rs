@@ -139,7 +139,9 @@ impl ReferenceFs {
                 self.free_unreferenced(&BTreeSet::new());
                 Ok(Reply::Pruned(None))
             }
-            Op::Compact { .. } | Op::Destage { .. } => panic!("they have tests of their own"),
+            Op::Evict { .. } | Op::SetAccessTimes { .. } | Op::Compact { .. } | Op::Destage { .. } => {
+                panic!("they have tests of their own")
+            }
             Op::TakeDueSnapshot | Op::ScheduleSnapshots { .. } => panic!("they have tests of their own"),
             Op::Move { .. } => panic!("placement has tests of its own"),
             Op::OpenSession

@@ -103,13 +103,12 @@ impl AllowlistData {
 
     /// Marks the selected machines as revoked. Revoking a storage node also sets `closed`, so that unlisted
     /// machines are no longer admitted automatically.
-    pub(super) fn revoke(&mut self, target: RevocationTarget) -> Result<()> {
+    pub(super) fn revoke(&mut self, target: RevocationTarget, own: &[String]) -> Result<()> {
         let mut count = 0;
-        for entry in self.machine.values_mut().filter(|entry| !entry.forgotten) {
+        for (key, entry) in self.machine.iter_mut().filter(|(_, entry)| !entry.forgotten) {
             entry.forgotten = match target {
-                // Do not revoke keys named `node-1` here, because the current leader may be using that name.
-                // The leader gets a new key in the key rotation that comes next.
-                RevocationTarget::Node(node) => node != NodeId::FIRST && entry.who == node.name(),
+                // Spare the leader's own keys. A standalone leader can have the same name as a removed predecessor.
+                RevocationTarget::Node(node) => !own.contains(key) && entry.who == node.name(),
                 RevocationTarget::Mounts(at) => entry.at == Some(at) && !entry.who.starts_with("node"),
             };
             count += usize::from(entry.forgotten);
@@ -161,7 +160,7 @@ mod tests {
     fn allowlist_round_trips() {
         let mut list = list();
         assert_eq!(AllowlistData::parse(&list.text()), Ok(list.clone()));
-        list.revoke(RevocationTarget::Node(NodeId(2))).expect("forgets");
+        list.revoke(RevocationTarget::Node(NodeId(2)), &[]).expect("forgets");
         list.signer = Some("-----BEGIN\nMII=\n".to_owned());
         assert_eq!(AllowlistData::parse(&list.text()), Ok(list));
         assert_eq!(AllowlistData::parse(""), Ok(AllowlistData::default()));
@@ -173,14 +172,17 @@ mod tests {
         let mut list = list();
         let admitted = |list: &AllowlistData| ["a1", "b2", "c3", "d4", "new"].map(|key| list.admits(key));
         assert_eq!(admitted(&list), [true; 5]);
-        let refused =
-            list.revoke(RevocationTarget::Mounts([10, 0, 0, 9].into())).expect_err("the address is unknown");
+        let refused = list
+            .revoke(RevocationTarget::Mounts([10, 0, 0, 9].into()), &[])
+            .expect_err("the address is unknown");
         assert!(refused.to_string().contains("10.0.0.2, fe80::4"), "{refused}");
-        list.revoke(RevocationTarget::Mounts([10, 0, 0, 2].into())).expect("forgets");
+        list.revoke(RevocationTarget::Mounts([10, 0, 0, 2].into()), &[]).expect("forgets");
         assert_eq!(admitted(&list), [true, true, false, true, true], "the node stays allowed");
-        list.revoke(RevocationTarget::Node(NodeId(2))).expect("forgets");
+        list.revoke(RevocationTarget::Node(NodeId(2)), &[]).expect("forgets");
         assert_eq!(admitted(&list), [true, false, false, true, false]);
-        list.revoke(RevocationTarget::Node(NodeId::FIRST)).expect("forgets");
+        list.revoke(RevocationTarget::Node(NodeId::FIRST), &["a1".to_owned()]).expect("forgets");
         assert!(list.admits("a1"), "until it has another key");
+        list.revoke(RevocationTarget::Node(NodeId::FIRST), &[]).expect("forgets");
+        assert!(!list.admits("a1"), "another leader can revoke node 1");
     }
 }

@@ -97,7 +97,8 @@ mod tests {
     use std::net::TcpListener;
     use std::time::Duration;
 
-    use super::super::tls::{self, GatewayIdentity};
+    use kos_rpc::GatewayIdentity;
+
     use super::*;
 
     #[test]
@@ -107,7 +108,7 @@ mod tests {
         let (address, until) =
             (listener.local_addr().expect("address"), Instant::now() + Duration::from_secs(60));
         let received = [&own, &other].map(|expected| {
-            let session = tls::connect(address.ip(), &expected.fingerprint).expect("a session");
+            let session = other.connect(&expected.fingerprint).expect("a session");
             let client = TcpStream::connect(address).expect("connect");
             std::thread::spawn(move || {
                 Link::new(&client, Some(session))?.exchange(b"token", &mut [0], until)

@@ -17,7 +17,6 @@ mod listener;
 mod proxy;
 mod relay;
 mod table;
-mod tls;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,12 +27,12 @@ use std::thread;
 
 use fabricd::agent_protocol::{PublicAddresses, Routes, Serving};
 use kos_kernels::{Attempt, ServiceEndpoint};
+use kos_rpc::GatewayIdentity;
 use kos_types::{Error, Kind, Result};
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use listener::ServiceListener;
 use table::RoutingTable;
-use tls::GatewayIdentity;
 
 /// The agent's service proxy: its routing table and its listening ports.
 pub(super) struct ServiceProxy {
@@ -117,8 +116,8 @@ impl ServiceProxy {
             ports.iter().map(|&port| ((Ipv4Addr::LOCALHOST, port).into(), port)).chain(public).collect();
         self.frontends.retain(|key, frontend| frontend.is_ok() && addresses.contains(key));
         for (at, port) in addresses {
-            let table = Arc::clone(&self.table);
-            let serve = move |client: &TcpStream| proxy::serve_client(&table, port, client);
+            let (table, identity) = (Arc::clone(&self.table), self.identity.clone());
+            let serve = move |client: &TcpStream| proxy::serve_client(&table, &identity, port, client);
             let count = if at.port() == port { &self.frontend_connections } else { &self.public_connections };
             self.frontends.entry((at, port)).or_insert_with(|| ServiceListener::open(at, count, serve));
         }

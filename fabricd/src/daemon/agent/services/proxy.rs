@@ -15,12 +15,12 @@ use std::net::TcpStream;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use kos_rpc::GatewayIdentity;
 use rustix::net::sockopt;
 
 use super::link::Link;
 use super::relay::relay;
 use super::table::{Backend, ConnectionGuard, RoutingTable};
-use super::tls::{self, GatewayIdentity};
 
 /// The length of an instance's secret token.
 pub(super) const TOKEN_BYTES: usize = 32;
@@ -38,7 +38,12 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The TCP keepalive idle time and probe interval for connections between agents.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
-pub(super) fn serve_client(table: &RoutingTable, port: u16, client: &TcpStream) -> io::Result<()> {
+pub(super) fn serve_client(
+    table: &RoutingTable,
+    identity: &GatewayIdentity,
+    port: u16,
+    client: &TcpStream,
+) -> io::Result<()> {
     let until = Instant::now() + WAIT_MAX;
     while Instant::now() < until {
         match table.choose_backend(port) {
@@ -50,7 +55,7 @@ pub(super) fn serve_client(table: &RoutingTable, port: u16, client: &TcpStream) 
             },
             Backend::Remote(attempt, gateway, token, fingerprint) => {
                 if let Ok(socket) = TcpStream::connect_timeout(&gateway, CONNECT_TIMEOUT)
-                    && let Ok(instance) = greet_gateway(&socket, &token, fingerprint.as_deref())
+                    && let Ok(instance) = greet_gateway(&socket, identity, &token, fingerprint.as_deref())
                 {
                     return relay(Link::new(client, None)?, instance, || table.has_route(port, attempt));
                 }
@@ -72,8 +77,7 @@ pub(super) fn serve_gateway(
     let (until, mut token, mut first) = (Instant::now() + HANDSHAKE_TIMEOUT, [0; TOKEN_BYTES], [0]);
     agent.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
     agent.peek(&mut first)?;
-    let session =
-        (first == [TLS_HANDSHAKE]).then(|| identity.accept()).transpose().map_err(io::Error::other)?;
+    let session = (first == [TLS_HANDSHAKE]).then(|| identity.accept()).transpose()?;
     let mut link = Link::new(agent, session)?;
     link.exchange(&[], &mut token, until)?;
     let (instance, _guard) = connect_local(table, &token)?;
@@ -87,11 +91,15 @@ fn connect_local<'a>(table: &'a RoutingTable, token: &[u8]) -> io::Result<(TcpSt
     Ok((guard.service.connect(HANDSHAKE_TIMEOUT)?, guard))
 }
 
-fn greet_gateway<'a>(socket: &'a TcpStream, token: &str, fingerprint: Option<&str>) -> io::Result<Link<'a>> {
+fn greet_gateway<'a>(
+    socket: &'a TcpStream,
+    identity: &GatewayIdentity,
+    token: &str,
+    fingerprint: Option<&str>,
+) -> io::Result<Link<'a>> {
     keep_alive(socket)?;
-    let gateway = socket.peer_addr()?.ip();
-    let session = fingerprint.map(|fingerprint| tls::connect(gateway, fingerprint)).transpose();
-    let mut link = Link::new(socket, session.map_err(io::Error::other)?)?;
+    let session = fingerprint.map(|fingerprint| identity.connect(fingerprint)).transpose();
+    let mut link = Link::new(socket, session?)?;
     link.exchange(token.as_bytes(), &mut [0], Instant::now() + HANDSHAKE_TIMEOUT)?;
     Ok(link)
 }

@@ -1,8 +1,20 @@
 //! Slurm's notation for lists of hosts and of array tasks.
 
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
 /// Expands a Slurm host list such as `a,node[1-3,07]` to individual names.
-pub(super) fn expand_hostlist(list: &str) -> Result<Vec<String>, String> {
-    const HOSTS_MAX: usize = 100_000;
+///
+/// # Errors
+/// Fails if the list is malformed, or if its ranges give more than 100,000 names.
+pub fn expand_hostlist(list: &str) -> Result<Vec<String>, String> {
+    expand_at_most(list, 100_000)
+}
+
+pub(super) fn expand_at_most(list: &str, hosts_max: usize) -> Result<Vec<String>, String> {
+    const NAME_BYTES_MAX: usize = 255;
     let wrong = || format!("error: Invalid hostlist: {list}");
     let (mut hosts, mut rest) = (Vec::new(), list);
     while !rest.is_empty() {
@@ -14,7 +26,8 @@ pub(super) fn expand_hostlist(list: &str) -> Result<Vec<String>, String> {
                 let (first, last) = range.split_once('-').unwrap_or((range, range));
                 let ends = first.parse::<usize>().ok().zip(last.parse::<usize>().ok());
                 let (from, to) = ends
-                    .filter(|(from, to)| from <= to && to - from < HOSTS_MAX.saturating_sub(hosts.len()))
+                    .filter(|(from, to)| from <= to && to - from < hosts_max.saturating_sub(hosts.len()))
+                    .filter(|_| name.len() + first.len() <= NAME_BYTES_MAX)
                     .ok_or_else(wrong)?;
                 hosts
                     .extend((from..=to).map(|number| format!("{name}{number:0width$}", width = first.len())));

@@ -1,0 +1,79 @@
+#!/usr/bin/env python3
+"""Benchmarks a Raft cluster of three machines, which are Linux namespaces on this host.
+
+Machine 1 leads, machine 2 writes and machine 3 reads. The result is a Markdown table of medians.
+Run this as root on an idle host. It uses the binaries in $CARGO_TARGET_DIR/release.
+"""
+
+import argparse
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from fractions import Fraction
+from pathlib import Path
+
+import cache_dirs
+import large_files
+import small_files
+from testbed import BenchmarkError, three_machines
+
+# Each benchmark's entry point, and the programs that it needs.
+BENCHMARKS = {
+    "small-files": (small_files.run, ["ip", "bindfs", "git", "nft"]),
+    "large-files": (large_files.run, ["ip", "cc", "setfattr"]),
+    "cache-dirs": (cache_dirs.run, ["ip", "setfattr"]),
+}
+
+
+def scale(text: str) -> float:
+    """Parses a decimal number or a fraction."""
+    try:
+        value = Fraction(text)
+    except ZeroDivisionError as error:
+        raise ValueError(text) from error
+    if not 0 < value <= 10:
+        raise argparse.ArgumentTypeError("must be greater than 0 and at most 10")
+    return float(value)
+
+
+def check_requirements(programs: list[str]) -> None:
+    if os.geteuid() != 0:
+        raise BenchmarkError("only root can create the machines")
+    target = Path(os.environ.setdefault("CARGO_TARGET_DIR", str(Path.home() / ".cache/kosfs/target")))
+    binaries = [str(target / "release" / name) for name in ("kos", "fabricd", "mount-kosfs")]
+    if missing := [program for program in binaries + programs if not shutil.which(program)]:
+        raise BenchmarkError(f"missing programs: {', '.join(missing)}")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("benchmark", choices=BENCHMARKS)
+    parser.add_argument("--rounds", type=int, default=3, metavar="N", help="runs of each workload (default: 3)")
+    parser.add_argument(
+        "--scale",
+        type=scale,
+        default=1.0,
+        metavar="F",
+        help="multiplies the amount of generated data, as in 0.1 or 1/10 (default: 1); "
+        "the source tree and the virtual environment of small-files keep their size",
+    )
+    options = parser.parse_args()
+    if options.rounds < 1:
+        parser.error("--rounds must be at least 1")
+    run, programs = BENCHMARKS[options.benchmark]
+    # Exit through an exception, so that the machines are removed.
+    for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
+        signal.signal(number, lambda received, _: sys.exit(128 + received))
+    try:
+        check_requirements(programs)
+        with three_machines() as testbed:
+            print(f"## {options.benchmark} (rounds: {options.rounds}, scale: {options.scale:g})\n", flush=True)
+            run(testbed, options.rounds, options.scale)
+    except (BenchmarkError, subprocess.CalledProcessError) as error:
+        sys.exit(f"{parser.prog}: {error}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,90 @@
+"""Creates the benchmarks' machines with tests/chaos/machines.sh, and joins them into a cluster."""
+
+import json
+import os
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+HERE = Path(__file__).resolve().parent
+REPOSITORY = HERE.parents[1]
+MACHINES = LEADER, WRITER, READER = 1, 2, 3
+LEADER_ADDRESS = "10.77.0.1"
+COMMAND_SECONDS = 600
+REPLICATION_SECONDS = 120
+
+
+class BenchmarkError(Exception):
+    """The benchmark cannot produce a valid result."""
+
+
+class Testbed:
+    """Machines that keep their files directly on the host's disk, without the chaos suite's loop devices."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+
+    def call(self, *arguments: object) -> str:
+        """Calls a function of machines.sh, and returns its output."""
+        words = [str(argument) for argument in arguments]
+        result = subprocess.run(
+            ["bash", str(REPOSITORY / "tests/chaos/machines.sh"), *words],
+            env=os.environ | {"CLUSTER": str(self.directory)},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        if result.returncode:
+            raise BenchmarkError(f"`{' '.join(words)}` exited with {result.returncode}: {result.stderr.strip()}")
+        return result.stdout
+
+    def on(self, machine: int, *command: object) -> str:
+        """Runs a command on a machine, and returns its output."""
+        return self.call("on", machine, "timeout", "--kill-after=10", COMMAND_SECONDS, *command)
+
+    def host_path(self, machine: int, path: str) -> Path:
+        """Returns where the host stores one of a machine's local files."""
+        return self.directory / str(machine) / "tree" / path.lstrip("/")
+
+    def start_cluster(self, memory_tier_mib: int) -> None:
+        """Joins the machines, and waits until each has an in-sync metadata replica."""
+        tier = ["--tier-ram", f"{memory_tier_mib}M"]
+        for machine in WRITER, READER:
+            join_command = self.on(LEADER, "kos", "init", *tier).split("sudo ")[-1].splitlines()[0]
+            self.on(machine, *join_command.split(), *tier)
+        deadline = time.monotonic() + REPLICATION_SECONDS
+        while sum(node.get("copy") == "in sync" for node in self.status().get("nodes", [])) < len(MACHINES):
+            if time.monotonic() > deadline:
+                raise BenchmarkError(f"the metadata replicas are not in sync after {REPLICATION_SECONDS} s")
+            time.sleep(0.5)
+        self.check_leader()
+
+    def status(self) -> dict[str, Any]:
+        """Returns the cluster's status, or an empty dictionary if the cluster does not respond."""
+        # `kos status` also fails while the cluster is merely degraded, but still prints the status.
+        status: dict[str, Any] = json.loads(self.on(LEADER, "sh", "-c", "kos status --json || true") or "{}")
+        return status
+
+    def check_leader(self) -> None:
+        """Fails if the writer or the reader has become the leader, because its requests would then be local."""
+        status = self.status()
+        leaders = [node["host"] for node in status.get("nodes", []) if node["id"] == status["leader"]]
+        if leaders != [f"machine{LEADER}"]:
+            raise BenchmarkError(f"machine {LEADER} is not the leader; the host may be too busy")
+
+
+@contextmanager
+def three_machines() -> Iterator[Testbed]:
+    """Boots the machines, and removes them with all their files afterwards."""
+    testbed = Testbed(Path(tempfile.mkdtemp(prefix="kos-bench-")))
+    try:
+        testbed.call("machines", len(MACHINES))
+        yield testbed
+    finally:
+        testbed.call("end")
+        subprocess.run(["rm", "-rf", "--one-file-system", testbed.directory], check=True)

@@ -1,0 +1,181 @@
+//! The eviction policy of cache directories: decides which files go, from their order of use, the usage and
+//! the time. All times are microseconds since 1970.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+
+use kos_types::limits::CACHE_INODES_MAX;
+use kos_types::{APPEND_ONLY, Attr, FileKind, IMMUTABLE, Ino, Time};
+
+use crate::cache_dir::{CacheDir, CacheLimits};
+
+const SECOND: u64 = 1_000_000;
+/// How long a directory must have been empty before it is evicted.
+pub const EMPTY_DIR_AGE: u64 = 3600 * SECOND;
+/// How far a file's stored access time may lag behind its last use.
+const ACCESS_TIME_LAG_MAX: u64 = 600 * SECOND;
+
+/// Converts a timestamp to microseconds. A time before 1970 becomes 0.
+#[must_use]
+pub fn micros(time: Time) -> u64 {
+    u64::try_from(time.secs)
+        .map_or(0, |secs| secs.saturating_mul(SECOND).saturating_add((time.nanos / 1000).into()))
+}
+
+/// Returns when an inode was last used, according to its stored timestamps.
+#[must_use]
+pub fn stored_use(attr: &Attr, now: u64) -> u64 {
+    micros(attr.atime.max(attr.ctime)).min(now)
+}
+
+/// Whether a use of a file must be stored in its access time, so that the next leader knows about it.
+#[must_use]
+pub fn is_access_time_due(attr: &Attr, used: u64, limits: CacheLimits) -> bool {
+    let lag_max = limits.idle_secs.map_or(u64::MAX, |idle| idle * SECOND / 10).min(ACCESS_TIME_LAG_MAX);
+    used - stored_use(attr, used) >= lag_max
+}
+
+/// Whether an inode's attributes protect it from eviction.
+#[must_use]
+pub fn is_protected(attr: &Attr, now: u64) -> bool {
+    let is_recent = match attr.kind {
+        FileKind::Dir => now.saturating_sub(micros(attr.ctime)) < EMPTY_DIR_AGE,
+        // A new, empty file may be about to be opened by the program that has created it.
+        _ => attr.size == 0 && now.abs_diff(micros(attr.btime)) < SECOND,
+    };
+    is_recent || attr.mode & (IMMUTABLE | APPEND_ONLY) != 0
+}
+
+/// Inodes, ordered by their last use.
+#[derive(Debug, Default)]
+pub struct UseOrder {
+    last_use: BTreeMap<Ino, u64>,
+    order: BTreeSet<(u64, Ino)>,
+}
+
+impl UseOrder {
+    /// Records a use of an inode, unless a later use is already known. Returns true if the inode is new.
+    pub fn record(&mut self, ino: Ino, time: u64) -> bool {
+        let known = self.remove(ino);
+        let time = time.max(known.unwrap_or(0));
+        self.last_use.insert(ino, time);
+        self.order.insert((time, ino));
+        known.is_none()
+    }
+
+    /// Forgets an inode, and returns the time of its last use.
+    pub fn remove(&mut self, ino: Ino) -> Option<u64> {
+        self.last_use.remove(&ino).inspect(|&time| _ = self.order.remove(&(time, ino)))
+    }
+
+    /// Iterates over (time of last use, inode), least recently used first.
+    pub fn oldest_first(&self) -> impl Iterator<Item = (u64, Ino)> {
+        self.order.iter().copied()
+    }
+}
+
+/// Why a file is evicted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EvictionReason {
+    /// The cache is close to its limit on bytes or inodes.
+    Limit,
+    /// The file has not been used for the cache's idle time.
+    Idle,
+    /// The storage pool is full, or all caches together have too many inodes.
+    Pool,
+    /// Part of the file's data is lost.
+    Lost,
+}
+
+/// An amount of bytes and inodes that a cache has to evict.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Excess {
+    bytes: u64,
+    inodes: u64,
+}
+
+impl Excess {
+    const fn is_reduced_by(self, file_bytes: u64) -> bool {
+        self.inodes > 0 || self.bytes > 0 && file_bytes > 0
+    }
+}
+
+/// What one cache still has to evict.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EvictionGoal {
+    limit: Excess,
+    pool: Excess,
+    /// Files that were last used before this time are idle.
+    idle_before: u64,
+}
+
+/// Returns how much to evict under one limit. Eviction starts above 90% of the limit and stops at 80%.
+fn over_watermark(used: u64, limit: Option<u64>, is_evicting: bool) -> u64 {
+    let Some(limit) = limit else { return 0 };
+    let (high, low) = (limit - limit.div_ceil(10), limit - limit.div_ceil(5));
+    if is_evicting || used > high { used.saturating_sub(low) } else { 0 }
+}
+
+impl EvictionGoal {
+    /// Computes the goal for a cache's current usage. `unfinished` is what was left of the previous goal.
+    #[must_use]
+    pub fn new(cache: &CacheDir, unfinished: Self, now: u64) -> Self {
+        let limit = Excess {
+            bytes: over_watermark(cache.bytes, cache.limits.bytes, unfinished.limit.bytes > 0),
+            inodes: over_watermark(cache.inodes, cache.limits.inodes, unfinished.limit.inodes > 0),
+        };
+        let idle_before = cache.limits.idle_secs.map_or(0, |idle| now.saturating_sub(idle * SECOND));
+        Self { limit, pool: Excess::default(), idle_before }
+    }
+
+    /// Extends the goal for a waiting write of `bytes`. `reserved` is the size of the buffered writes.
+    pub fn make_room(&mut self, cache: &CacheDir, reserved: u64, bytes: u64) {
+        // Evict nothing for a write that is larger than the whole cache.
+        let Some(limit) = cache.limits.bytes.filter(|&limit| bytes <= limit) else { return };
+        if cache.bytes.saturating_add(reserved).saturating_add(bytes) > limit {
+            let missing = cache.bytes.saturating_add(bytes).saturating_sub(limit);
+            self.limit.bytes = self.limit.bytes.max(missing).max(limit.div_ceil(10));
+        }
+    }
+
+    /// Extends the goal for a write of `bytes` that has found the storage pool full. At least a tenth of the
+    /// cache goes, so that the following writes need not wait too.
+    pub fn relieve_pool(&mut self, cache: &CacheDir, bytes: u64) {
+        self.pool.bytes = bytes.max(cache.bytes / 10);
+    }
+
+    /// Extends the goal if all caches together have too many inodes, and this cache has the most.
+    pub fn limit_total_inodes(&mut self, cache: &CacheDir, all: &[CacheDir]) {
+        if all.iter().max_by_key(|other| other.inodes).is_some_and(|largest| largest.root == cache.root) {
+            self.pool.inodes =
+                all.iter().map(|other| other.inodes).sum::<u64>().saturating_sub(CACHE_INODES_MAX);
+        }
+    }
+
+    /// Whether all files can stay that were last used at the time `used` or later.
+    #[must_use]
+    pub fn is_met(&self, used: u64) -> bool {
+        self.reason(used, 1).is_none()
+    }
+
+    /// Returns why a file of the given size has to go, or `None` if evicting it would not help.
+    #[must_use]
+    pub const fn reason(&self, used: u64, bytes: u64) -> Option<EvictionReason> {
+        if used < self.idle_before {
+            Some(EvictionReason::Idle)
+        } else if self.limit.is_reduced_by(bytes) {
+            Some(EvictionReason::Limit)
+        } else if self.pool.is_reduced_by(bytes) {
+            Some(EvictionReason::Pool)
+        } else {
+            None
+        }
+    }
+
+    /// Counts a file of the given size as evicted.
+    pub fn deduct(&mut self, bytes: u64) {
+        for excess in [&mut self.limit, &mut self.pool] {
+            *excess =
+                Excess { bytes: excess.bytes.saturating_sub(bytes), inodes: excess.inodes.saturating_sub(1) };
+        }
+    }
+}

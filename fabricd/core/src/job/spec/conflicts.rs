@@ -1,0 +1,61 @@
+//! Finds keys that are valid alone but contradict each other.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use kos_types::Sandbox;
+
+use super::error::{SpecError, combine, spec_error};
+use super::{Array, Spec, ranks};
+
+/// The keys that a job file sets, each with its line number.
+pub(super) type KeyLines = Vec<(String, usize)>;
+
+/// Completes a specification whose keys have all been set, and reports all conflicts among them.
+pub(super) fn finalize(spec: &mut Spec, lines: &KeyLines) -> Result<(), SpecError> {
+    // Report the last line that sets any of the keys, which are separated by spaces.
+    let error = |keys: &str, why: &str| {
+        let set = lines.iter().filter(|(key, _)| keys.split(' ').any(|one| one == key));
+        spec_error(set.map(|(_, line)| *line).max().unwrap_or(1), why)
+    };
+    spec.is_wasm = spec.names_wasm();
+    let is_plain = spec.kernel.is_none() && !spec.is_wasm;
+    let rules = [
+        (
+            spec.actor.is_some() && !(is_plain && spec.array == Array::ONE),
+            "actor",
+            "an actor must be a single task that runs a native program: it cannot use `array`, `kernel` or WebAssembly",
+        ),
+        (
+            spec.image.is_some() && !(is_plain && spec.actor.is_none() && spec.sandbox == Sandbox::Full),
+            "image",
+            "`image` needs a native program in the full sandbox: it cannot be used with kernels, actors or WebAssembly",
+        ),
+        (
+            spec.gpu_share_milli.is_some() && spec.gpus != 1,
+            "gpus",
+            "set either a fraction in `gpus` or Slurm's GPU options, not both",
+        ),
+        (
+            spec.gang && spec.array.at_once < spec.array.batches(),
+            "gang",
+            "all tasks of a gang start together: remove %AT_ONCE from `array`, or remove `gang`",
+        ),
+        (
+            spec.kernel.is_some() && (spec.output.is_some() || spec.error.is_some()),
+            "output error",
+            "a kernel job cannot have `output` or `error`, because a kernel prints nothing",
+        ),
+        (
+            spec.fuel.is_some() && is_plain,
+            "fuel",
+            "`fuel` applies only to WebAssembly programs (paths that end in .wasm) and kernels; use `time` \
+             to limit other jobs",
+        ),
+    ];
+    let broken =
+        rules.into_iter().filter(|(is_broken, ..)| *is_broken).map(|(_, keys, why)| error(keys, why));
+    combine(
+        broken.chain(ranks::finalize(spec).err().map(|e| error("ranks per_node per-node nodes N", e.step()))),
+    )
+}

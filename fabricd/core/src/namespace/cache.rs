@@ -1,0 +1,109 @@
+//! The commands for cache directories: setting the attribute, evicting entries and storing access times.
+
+use alloc::format;
+
+use kos_types::limits::CACHE_DIRS_MAX;
+use kos_types::{CACHE_ROOT, Error, EvictedName, FileKind, HOMES, Ino, Kind, ROOT, Result, Time};
+
+use super::unlink::{rmdir, unlink};
+use crate::cache_dir::{self, CacheLimits};
+use crate::metadata_store::MetadataRead;
+use crate::quota::{self, Account};
+use crate::record::Inode;
+use crate::txn::Txn;
+use crate::{keys, read};
+
+fn refused<R>(kind: Kind, why: &str) -> Result<R> {
+    Err(Error::new(kind, format!("user.kos.cache: {why}")))
+}
+
+/// Makes an empty directory a cache, or changes the limits of a cache directory.
+pub(super) fn set_limits<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, value: &[u8]) -> Result<()> {
+    let limits = CacheLimits::parse(value)?;
+    let dir = txn.live_dir(ino)?;
+    if !dir.attr.is_cache_root() {
+        check_new_cache(&txn.tables, &dir)?;
+    }
+    quota::limit_tree(txn, ino, (limits.bytes.unwrap_or(u64::MAX), limits.inodes.unwrap_or(u64::MAX)))?;
+    let mut dir = txn.inode(ino)?;
+    dir.attr.mode |= CACHE_ROOT;
+    txn.put_inode(dir);
+    txn.tables.put(keys::cache_dir(ino), value.to_vec());
+    Ok(())
+}
+
+fn check_new_cache<T: MetadataRead>(tables: &T, dir: &Inode) -> Result<()> {
+    let ino = dir.attr.ino;
+    if dir.attr.is_evictable() {
+        return refused(Kind::Invalid, "the directory is already inside a cache directory");
+    }
+    if matches!(ino, ROOT | HOMES)
+        || !(read::is_below(tables, ino, ROOT)? || read::is_below(tables, ino, HOMES)?)
+    {
+        return refused(Kind::Invalid, "a cache directory must be below mem/ or home/");
+    }
+    // A cache's limits are stored as its quota. The owner must not replace a quota that root has set.
+    if read::own_xattr(tables, ino, quota::QUOTA)?.is_some() {
+        return refused(Kind::Invalid, "the directory has a quota; use a subdirectory as the cache");
+    }
+    if !read::is_empty_dir(tables, ino)? {
+        return refused(Kind::NotEmpty, "only an empty directory can become a cache");
+    }
+    if cache_dir::all(tables)?.len() >= CACHE_DIRS_MAX {
+        return refused(Kind::NoSpace, &format!("there are already {CACHE_DIRS_MAX} cache directories"));
+    }
+    Ok(())
+}
+
+/// Turns an empty cache directory into an ordinary directory.
+pub(super) fn remove_limits<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino) -> Result<()> {
+    let mut dir = txn.live_dir(ino)?;
+    if !read::is_empty_dir(&txn.tables, ino)? {
+        return refused(Kind::NotEmpty, "delete the cache's files before you remove the attribute");
+    }
+    let usage = quota::usage(&txn.tables, Account::Tree(ino))?.unwrap_or_default();
+    if usage.inodes > 1 {
+        return refused(Kind::InUse, "a program still has an unnamed file open in the cache");
+    }
+    dir.attr.mode &= !CACHE_ROOT;
+    dir.tree = usage.parent;
+    txn.put_inode(dir);
+    txn.tables.delete(keys::cache_dir(ino));
+    Ok(())
+}
+
+/// Implements `Op::Evict`.
+pub(crate) fn evict<T: MetadataRead>(txn: &mut Txn<'_, T>, cache: Ino, names: &[EvictedName]) -> Result<()> {
+    let is_cache = cache_dir::find(&txn.tables, cache)?.is_some();
+    for EvictedName { parent, name, ino } in names {
+        if read::dentry(&txn.tables, *parent, name)?.is_none_or(|dentry| dentry.ino != *ino) {
+            continue;
+        }
+        // The leader chose these names from an index in its memory. Check them against the metadata, so that
+        // a bug in that index cannot delete an ordinary file.
+        let inode = txn.inode(*ino)?;
+        if !(is_cache && inode.attr.is_evictable() && read::is_below(&txn.tables, *parent, cache)?) {
+            return Err(Error::new(
+                Kind::NotPermitted,
+                format!("evict: inode {} is not in the cache", ino.0),
+            ));
+        }
+        let remove = if inode.attr.kind == FileKind::Dir { rmdir } else { unlink };
+        match remove(txn, *parent, name) {
+            Err(e) if !matches!(e.kind(), Kind::NotPermitted | Kind::NotEmpty) => return Err(e),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Implements `Op::SetAccessTimes`.
+pub(crate) fn set_access_times<T: MetadataRead>(txn: &mut Txn<'_, T>, files: &[(Ino, Time)]) -> Result<()> {
+    for &(ino, time) in files {
+        if let Some(mut inode) = cache_dir::entry(&txn.tables, ino)? {
+            inode.attr.atime = inode.attr.atime.max(time);
+            txn.put_inode(inode);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,99 @@
+//! Recovers a client's session after the mount process has crashed.
+//!
+//! The new process treats the crash as a network outage. It waits until the leader has fenced the old session,
+//! which settles the outcome of all running requests. It then reclaims the locks and buffered writes in a new
+//! session; see the `reclaim` module.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kos_types::fabric::SavedSession;
+use kos_types::{Error, Kind, Op, Reply, Result, SessionId, lock};
+
+use super::{Client, ClientOptions};
+use crate::protocol::message::{MountRequest, SessionClaim};
+
+/// The longest wait for the leader to fence the crashed session. A fence normally takes three seconds. If the wait
+/// times out, the leader refuses the reclaim, and the mount reports its locks and buffered writes as lost.
+const FENCE_WAIT: Duration = Duration::from_secs(30);
+/// A guest may not ask whether its session was fenced, so it waits for this long instead.
+const GUEST_FENCE_WAIT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Returns the claim with which a client used a session. A client never continues a session beyond its first epoch.
+const fn claim(session: SessionId) -> SessionClaim {
+    SessionClaim { session, epoch: 1 }
+}
+
+impl Client {
+    /// Connects in place of a client that has crashed, retrying for up to `wait`.
+    ///
+    /// # Errors
+    /// `Io` if no leader answers, or if the leader serves another filesystem than before.
+    pub fn connect_after_crash(
+        options: ClientOptions,
+        wait: Duration,
+        crashed: SavedSession,
+    ) -> Result<Self> {
+        // Wait with a client that has no mount point. Such a client needs no session, so it cannot be fenced itself.
+        let observer = Self::connect(ClientOptions { dir: String::new(), ..options.clone() }, wait)?;
+        if observer.filesystem_id() != crashed.filesystem {
+            return Err(Error::new(
+                Kind::Io,
+                "the server now serves a different filesystem; unmount and mount again",
+            ));
+        }
+        observer.await_fence(crashed.id);
+        let client = Self::connect(options, wait)?;
+        *lock(&client.leased_session) = Some(crashed.id);
+        Ok(client)
+    }
+
+    fn filesystem_id(&self) -> u64 {
+        self.root_btime
+            .get()
+            .map_or(0, |created| created.secs.cast_unsigned() << 30 | u64::from(created.nanos))
+    }
+
+    fn await_fence(&self, session: SessionId) {
+        let started = Instant::now();
+        // Ask about a sequence number that was never used. Its outcome is unknown until the session is fenced.
+        while let Err(e) = self.call(&MountRequest::OutcomeOfFenced(claim(session), u64::MAX)) {
+            let limit = if e.kind() == Kind::Io { FENCE_WAIT } else { GUEST_FENCE_WAIT };
+            if started.elapsed() > limit * kos_types::overload_factor() {
+                return kos_types::log!("kos-rpc: cannot confirm that the crashed session has ended: {e}");
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Writes the ID of the current session to the crash journal. The journal keeps the previous ID until that
+    /// session's locks are reclaimed, because a later reclaim must cover the whole time without them.
+    pub(super) fn save_session(&self) {
+        let locks = lock(&self.locks);
+        let current =
+            lock(&self.leased_session).filter(|id| *id != SessionId::default() && !locks.is_in_doubt());
+        if let Some((journal, id)) = self.journal.get().zip(current) {
+            journal.save_session(SavedSession { id, filesystem: self.filesystem_id() });
+        }
+    }
+
+    /// Prepares to send the change of the calling thread's FUSE request. Returns the reply if the leader has already
+    /// applied the change in an earlier session. Otherwise writes the new sequence number to the crash journal.
+    pub(super) fn begin_once(&self, seq: u64, op: &Op) -> Result<Option<Reply>> {
+        let (Some(journal), Ok((SessionClaim { session: current, .. }, _))) =
+            (self.journal.get(), self.session())
+        else {
+            return Ok(None);
+        };
+        if let Some((session, seq)) = journal.saved_change(current).filter(|&(session, _)| session != current)
+        {
+            match self.outcome_of(claim(session), seq, op) {
+                Err(e) if e.kind() == Kind::Fenced => {}
+                outcome => return outcome.map(Some),
+            }
+        }
+        journal.save_change(current, seq);
+        Ok(None)
+    }
+}

@@ -1,0 +1,107 @@
+//! Sends requests through the metadata cache. A cached query needs no request, and any other request may bring
+//! back leases and metadata for the cache.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use kos_types::limits::LIST_ENTRIES_MAX;
+use kos_types::{Attr, Dirent, ExtentMap, Ino, Result};
+
+use super::metadata_cache::queried_inode;
+use super::{Attachments, Client, answer, unexpected};
+use crate::protocol::message::{MountRequest, MountResponse};
+use crate::protocol::trailer::{LeasePurpose, ReadLeaseRequest};
+
+impl Client {
+    /// Returns the response from the metadata cache if possible, and otherwise sends the request.
+    pub(super) fn call(&self, request: &MountRequest) -> Result<MountResponse> {
+        match queried_inode(request) {
+            Some(ino) => {
+                self.cached(request).unwrap_or_else(|| self.call_about(request, ino, LeasePurpose::Query))
+            }
+            None => self.exchange(request, b"", &mut Attachments::default(), self.options.timeout),
+        }
+    }
+
+    pub(super) fn cached(&self, request: &MountRequest) -> Option<Result<MountResponse>> {
+        self.metadata_cache.with(|cache, now| cache.get(now, request))
+    }
+
+    /// Sends a request, and asks for the read lease on one inode.
+    pub(super) fn call_about(
+        &self,
+        request: &MountRequest,
+        ino: Ino,
+        purpose: LeasePurpose,
+    ) -> Result<MountResponse> {
+        let leases = self.metadata_cache.with(|cache, now| cache.request(now, vec![(ino, purpose)]));
+        self.call_with_leases(request, leases, self.options.timeout)
+    }
+
+    /// Sends a request that gives up or asks for read leases, and adopts the leases in the response.
+    pub(super) fn call_with_leases(
+        &self,
+        request: &MountRequest,
+        leases: ReadLeaseRequest,
+        timeout: Duration,
+    ) -> Result<MountResponse> {
+        let mut attached = Attachments { leases, ..Attachments::default() };
+        let response = self.exchange(request, b"", &mut attached, timeout);
+        let Attachments { leases, mut grants, registration, .. } = attached;
+        if let Some(grants) = &mut grants {
+            if let Some(offer) = grants.offer.take()
+                && let Some(handler) = self.lease_handler.get().and_then(Weak::upgrade)
+            {
+                handler.offered(offer);
+            }
+            self.load_small_files(grants);
+        }
+        self.metadata_cache.with(|cache, now| {
+            let grants = grants.filter(|_| registration == cache.registration);
+            cache.complete(now, &leases, grants, response.as_ref().ok().map(|response| (request, response)));
+        });
+        response
+    }
+
+    /// Looks up a name. Also leases the inode that is found, unless other mounts keep changing the directory.
+    pub(super) fn look_up(&self, dir: Ino, name: &[u8]) -> Result<Attr> {
+        let leases = self.metadata_cache.with(|cache, now| ReadLeaseRequest {
+            for_result: cache.is_wanted(now, dir).then_some(LeasePurpose::Stat),
+            ..cache.request(now, Vec::new())
+        });
+        answer!(
+            Attr,
+            self.call_with_leases(&MountRequest::Lookup(dir, name.to_vec()), leases, self.options.timeout)
+        )
+    }
+
+    /// Lists a directory. If the listing can be cached, this fetches a full page even if fewer entries are wanted.
+    pub(super) fn list_entries(&self, dir: Ino, after: u64, max: usize) -> Result<Vec<Dirent>> {
+        let request = |max: usize| MountRequest::List { dir, after, max: max.min(LIST_ENTRIES_MAX) as u32 };
+        if let Some(response) = self.cached(&request(max)) {
+            return answer!(Entries, response);
+        }
+        let is_cacheable = self.metadata_cache.with(|cache, now| cache.is_wanted(now, dir));
+        let mut entries =
+            answer!(Entries, self.call(&request(if is_cacheable { LIST_ENTRIES_MAX } else { max })))?;
+        if is_cacheable {
+            self.siblings.record(&entries);
+        }
+        entries.truncate(max);
+        Ok(entries)
+    }
+
+    /// Returns the extents of a file range. After a few misses, this fetches those of a much larger range.
+    pub(super) fn file_extents(&self, ino: Ino, off: u64, len: u64) -> Result<ExtentMap> {
+        let request = MountRequest::Extents { ino, off, len };
+        if let Some(response) = self.cached(&request) {
+            return answer!(Extents, response);
+        }
+        if let Some(window) = self.metadata_cache.with(|cache, _| cache.extent_window(ino)) {
+            let start = off / window * window;
+            let len = (off - start).saturating_add(len).div_ceil(window).saturating_mul(window);
+            self.call(&MountRequest::Extents { ino, off: start, len })?;
+        }
+        answer!(Extents, self.call(&request))
+    }
+}

@@ -1,0 +1,125 @@
+//! Records the results of finished and lost attempts in the metadata.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kos_kernels::{Attempt, Ended};
+use kos_types::{EndCause, JobOp, Result, Usage};
+
+use super::{AttemptOutcome, RunnerState, RunningAttempt, id};
+use crate::jobs::active_jobs::millis;
+use crate::jobs::agent_protocol::{EXIT_LOST, GPU_LOST, OUTPUT_LOST};
+use crate::jobs::workers::Worker;
+
+/// The longest time for which a mount buffers a write before committing it.
+///
+/// A task may have lost output if its mount was fenced (barred from writing) within this time before the task
+/// ended. The runner checks for that only if the task's agent runs release 0.1.0. Newer agents detect lost
+/// output themselves.
+const WRITE_BUFFER_AGE_MAX: Duration = Duration::from_secs(15);
+
+impl RunnerState {
+    /// Records the pending results of attempts in the metadata. After an error, the remaining results are
+    /// retried in the next round.
+    pub(super) fn record_outcomes(&mut self) -> Result<()> {
+        // Flush a task's buffered writes before recording its result, because a recorded result guarantees
+        // that the output is stored. One flush covers all attempts of the same user.
+        let mut flushed = BTreeMap::new();
+        while let Some(over) = self.outcomes.front().cloned() {
+            match over {
+                AttemptOutcome::Ended(worker, ended) => {
+                    let job = self.active.jobs.get(&id(ended.attempt).0);
+                    let uid = job.map_or(0, |entry| entry.job.submitter.uid);
+                    let about = self.workers().get(worker).map(|it| (it.is_remote, it.info.verifies_output));
+                    let (is_remote, is_verified) = about.unwrap_or_default();
+                    let flush = || if is_verified { Ok(()) } else { (self.options.flush)(uid, is_remote) };
+                    let flushed = flushed.entry((uid, is_remote, is_verified)).or_insert_with(flush);
+                    self.record_exit(worker, ended, flushed)?;
+                }
+                AttemptOutcome::Lost(attempt, why) => {
+                    let usage = Usage::default();
+                    self.commit_end(attempt, (EXIT_LOST, why.to_owned()), EndCause::Lost, usage)?;
+                }
+            }
+            self.outcomes.pop_front();
+        }
+        Ok(())
+    }
+
+    fn record_exit(&mut self, worker: u64, ended: Ended, flushed: &Result<()>) -> Result<()> {
+        let Ended { attempt, exit, reason, usage } = ended;
+        let is_its =
+            |assigned: &&RunningAttempt| assigned.worker == worker && assigned.run.attempt == attempt.number;
+        if let Some(RunningAttempt { run, .. }) = self.runs.get(&id(attempt)).filter(is_its) {
+            let is_clean = exit == 0 && reason.is_empty() && !run.is_preempted;
+            let is_unverified = |worker: &Worker| worker.is_remote && !worker.info.verifies_output;
+            let remote_node =
+                self.workers().get(worker).filter(is_unverified).and_then(|worker| worker.node());
+            let time = Duration::from_millis(run.ran_by(self.now_ms())).min(WRITE_BUFFER_AGE_MAX);
+            let is_lost = remote_node.is_some_and(|node| (self.options.was_fenced)(node, time));
+            let (exit, cause, reason) = match flushed {
+                _ if (reason.starts_with(OUTPUT_LOST) || reason.starts_with(GPU_LOST))
+                    && run.terminate_sent_ms.is_none() =>
+                {
+                    (exit, EndCause::Lost, reason)
+                }
+                // Override the exit status, because the program may not have noticed that its writes were
+                // lost.
+                _ if is_lost && run.terminate_sent_ms.is_none() => (
+                    EXIT_LOST,
+                    EndCause::Lost,
+                    "the mount on its machine was fenced, so its last writes may be lost".to_owned(),
+                ),
+                Err(e) => (exit.max(1), EndCause::Exited, format!("its files could not be flushed: {e}")),
+                // The runner terminated the attempt because it reached its time limit. The runner also
+                // terminates cancelled attempts. They need no match arm here, because the job's record
+                // already shows the cancellation.
+                Ok(()) if run.terminate_sent_ms.is_some() && run.is_timed_out(self.now_ms()) => {
+                    (exit, EndCause::TimeLimit, "its time was over".to_owned())
+                }
+                // Record the attempt as preempted, whatever its exit status. A preempted task may save its
+                // state and exit with 0, although it is not finished.
+                Ok(()) if run.is_preempted => {
+                    (exit, EndCause::Preempted, "it was preempted by other jobs".to_owned())
+                }
+                Ok(()) => {
+                    let entry = self.active.jobs.get(&id(attempt).0);
+                    let (cause, reason) = self.services.why_ended(attempt, entry, (exit, reason));
+                    (exit, cause, reason)
+                }
+            };
+            if let (true, Some(entry)) = (is_clean, self.active.jobs.get(&id(attempt).0)) {
+                self.node.schedule().memory.learn(&entry.request.workload, run.ran_by(self.now_ms()));
+            }
+            self.commit_end(attempt, (exit, reason), cause, usage)?;
+        }
+        if let Some(worker) = self.workers().get(worker) {
+            worker.executor.recorded(attempt);
+        }
+        Ok(())
+    }
+
+    fn commit_end(
+        &mut self,
+        attempt: Attempt,
+        (exit, reason): (i32, String),
+        cause: EndCause,
+        usage: Usage,
+    ) -> Result<()> {
+        let ((id, task), attempt) = (id(attempt), attempt.number);
+        let ended = self.propose(JobOp::End { id, task, attempt, exit, reason, cause, usage })?;
+        if let Some(job) = ended.filter(|job| job.state.is_ended()) {
+            let since = |from, to: Option<_>| to.map_or(0, |to| millis(to).saturating_sub(millis(from)));
+            let sums = &mut self.node.schedule().counters;
+            sums.ended += 1;
+            sums.wait_ms += since(job.submitted, job.started);
+            sums.turnaround_ms += since(job.submitted, job.ended);
+        }
+        if self.runs.get(&(id, task)).is_some_and(|assigned| assigned.run.attempt == attempt)
+            && let Some(assigned) = self.runs.remove(&(id, task))
+        {
+            self.workers().adjust_busy(assigned.worker, -1);
+        }
+        Ok(())
+    }
+}

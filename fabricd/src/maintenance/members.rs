@@ -1,0 +1,77 @@
+//! Follows changes of the cluster's members: starts and stops each node's workers, and reassesses the
+//! redundancy of all stripes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kos_types::Result;
+
+use super::{node_monitor, sealed_cache};
+use crate::committer::NodeState;
+use crate::storage::nodes::{NodeSet, RemoteNode};
+use crate::sync::thread::{Stop, Worker};
+
+/// The interval between checks for a change of the members.
+const PERIOD: Duration = Duration::from_millis(20);
+/// The pause after a failed round.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Starts the workers of all remote nodes, and returns the worker that owns them. Returns `None` if there are no
+/// such nodes. `port` is where the leader accepts connections from other machines.
+pub(crate) fn start(state: &Arc<NodeState>, port: Option<u16>) -> Result<Option<Worker>> {
+    let set = state.stripes.tiers().nodes.current();
+    if set.nodes.is_empty() {
+        return Ok(None);
+    }
+    let mut workers = NodeWorkers { state: Arc::clone(state), port, running: Vec::new() };
+    workers.adjust_to(&set)?;
+    let run = move |stop: &Stop| {
+        while stop.sleep(PERIOD) {
+            if let Err(e) = workers.round(stop) {
+                kos_types::log!("fabricd: cannot apply a change of the members: {e}; retrying in {RETRY:?}");
+                stop.sleep(RETRY);
+            }
+        }
+    };
+    Worker::start("members", run).map(Some)
+}
+
+struct NodeWorkers {
+    state: Arc<NodeState>,
+    port: Option<u16>,
+    running: Vec<(Arc<RemoteNode>, Vec<Worker>)>,
+}
+
+impl NodeWorkers {
+    fn round(&mut self, stop: &Stop) -> Result<()> {
+        let state = Arc::clone(&self.state);
+        let nodes = &state.stripes.tiers().nodes;
+        if nodes.has_unassessed_change() {
+            let set = nodes.current();
+            self.adjust_to(&set)?;
+            // A further change ends the scan early. It has a higher version, so the next round scans again.
+            state
+                .stripes
+                .reassess_where(|_| true, || !stop.is_set() && nodes.current().version == set.version)?;
+            nodes.mark_assessed(&set);
+        }
+        Ok(())
+    }
+
+    /// Stops the workers of the nodes that are not in `set`, and then starts the missing workers.
+    fn adjust_to(&mut self, set: &NodeSet) -> Result<()> {
+        self.running.retain(|(known, _)| set.nodes.iter().any(|node| Arc::ptr_eq(node, known)));
+        for node in &*set.nodes {
+            if self.running.iter().any(|(known, _)| Arc::ptr_eq(node, known)) {
+                continue;
+            }
+            let mut workers =
+                vec![node_monitor::start(Arc::clone(&self.state), Arc::clone(node), self.port)?];
+            if self.state.remote_sealed_caches.is_enabled {
+                workers.push(sealed_cache::start(Arc::clone(&self.state), Arc::clone(node))?);
+            }
+            self.running.push((Arc::clone(node), workers));
+        }
+        Ok(())
+    }
+}

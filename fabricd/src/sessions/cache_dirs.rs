@@ -1,0 +1,124 @@
+//! Evicts entries of cache directories while keeping the mounts' caches coherent.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use kos_core::cache_dir::CLUSTER_VERSION_MIN;
+use kos_core::lease::LeaseLimits;
+use kos_types::fabric::Files;
+use kos_types::lease::{LeaseSpec, Mode};
+use kos_types::limits::CACHE_OPENS_MAX;
+use kos_types::{Access, Attr, Error, EvictedName, Fabric, FileKind, Ino, Kind, Op, Result, lock, xattr};
+
+use super::invalidation::found;
+use super::{Session, SessionTable, Sessions};
+use crate::committer::now;
+use crate::storage::cache_dirs::EvictionHooks;
+
+/// How long one eviction waits for leases. The wait is short, so that an unresponsive mount delays neither
+/// the other caches nor a shutdown for long. The recalls continue after a timeout.
+const LEASE_WAIT: Duration = Duration::from_secs(1);
+
+struct SessionEviction(Weak<Sessions>);
+
+impl SessionEviction {
+    /// Returns the sessions. Fails with `TimedOut` while it is unknown which files the mounts have open.
+    fn sessions(&self) -> Result<Arc<Sessions>> {
+        let sessions = self.0.upgrade().filter(|sessions| !sessions.in_grace_period());
+        sessions.ok_or_else(|| Error::new(Kind::TimedOut, "evict: the mounts have not reconnected yet"))
+    }
+}
+
+fn has_writer(table: &SessionTable, ino: Ino) -> bool {
+    table.opens.get(&ino).is_some_and(|opens| opens.values().any(|counts| counts.writes > 0))
+}
+
+impl EvictionHooks for SessionEviction {
+    fn has_writer(&self, ino: Ino) -> bool {
+        self.0.upgrade().is_none_or(|sessions| has_writer(&lock(&sessions.table), ino))
+    }
+
+    fn evict(&self, cache: Ino, mut names: &[EvictedName]) -> Result<()> {
+        let sessions = self.sessions()?;
+        while !names.is_empty() {
+            // Take as many names as one lease request can cover. A name needs up to two leases: one on its
+            // parent, and one on the inode itself if that is a directory.
+            let (mut dirs, mut batch) = (BTreeSet::new(), Vec::new());
+            while dirs.len() + 2 <= LeaseLimits::DEFAULT.request_wants
+                && let Some(name) = names.split_off_first()
+            {
+                let attr = found(sessions.node.attr(name.ino))?;
+                dirs.extend(attr.filter(|attr| attr.kind == FileKind::Dir).map(|attr| attr.ino));
+                dirs.insert(name.parent);
+                batch.push(name.clone());
+            }
+            let wants = dirs.into_iter().map(|dir| LeaseSpec::names(dir, Mode::Exclusive)).collect();
+            sessions.leases.with_own_leases(wants, LEASE_WAIT, || sessions.evict_leased(cache, batch))?;
+        }
+        Ok(())
+    }
+
+    fn recall(&self, files: Vec<Ino>) -> Result<()> {
+        self.sessions()?.leases.begin_change(files, LEASE_WAIT, &|| true).map(drop)
+    }
+}
+
+impl Sessions {
+    /// Allows the node to evict files from cache directories.
+    pub(super) fn enable_eviction(self: &Arc<Self>) {
+        self.node.cache_dirs().hooks.get_or_init(|| Box::new(SessionEviction(Arc::downgrade(self))));
+    }
+
+    /// Removes names from a cache, and frees the inodes that are not open. The caller holds the leases on
+    /// the directories.
+    fn evict_leased(&self, cache: Ino, mut names: Vec<EvictedName>) -> Result<()> {
+        let changed: BTreeSet<Ino> = names.iter().flat_map(|name| [name.parent, name.ino]).collect();
+        let _recall_guard = self.leases.begin_change(changed.into_iter().collect(), LEASE_WAIT, &|| true)?;
+        // Hold the lock until the inodes are freed, so that no mount can open one of them in between.
+        let mut table = lock(&self.table);
+        names.retain(|name| !has_writer(&table, name.ino));
+        let inodes: BTreeSet<Ino> = names.iter().map(|name| name.ino).collect();
+        self.node.propose(Op::Evict { cache, names })?;
+        let mut reaps = Vec::new();
+        for ino in inodes {
+            let is_unlinked = found(self.node.attr(ino))?.is_some_and(|attr| attr.nlink == 0);
+            if is_unlinked && !self.defer_reap(&mut table, ino, Instant::now()) {
+                reaps.push(Op::Reap { ino });
+            }
+        }
+        self.node.propose_all(reaps).into_iter().try_for_each(|reply| reply.map(drop))
+    }
+
+    /// Refuses to set `user.kos.cache` while a machine or mount may run a release without cache directories.
+    pub(super) fn check_cache_support(&self, op: &Op) -> Result<()> {
+        let version = || self.node.cluster_version().unwrap_or_else(|| self.oldest_mount_version());
+        if matches!(op, Op::SetXattr { name, .. } if name == xattr::CACHE) && version() < CLUSTER_VERSION_MIN
+        {
+            let why = "cache directories need a finished upgrade: upgrade all machines and mounts, and run \
+                       `kos upgrade --finish`";
+            return Err(Error::new(Kind::Invalid, why));
+        }
+        Ok(())
+    }
+
+    /// Refuses to open a file in a cache directory for reading while its data is unavailable.
+    pub(super) fn check_cache_hit(&self, attr: Attr, access: Access) -> Result<Attr> {
+        // During the grace period, mounts register files that are already open. That must not fail.
+        if attr.is_evictable() && attr.nlink > 0 && access == Access::Read && !self.in_grace_period() {
+            self.node.check_available(attr.ino)?;
+        }
+        Ok(attr)
+    }
+}
+
+impl Session {
+    pub(super) fn record_uses(&self, opens: &[(Ino, u32)]) {
+        let now = now();
+        for &(ino, count) in
+            opens.iter().take(CACHE_OPENS_MAX).filter(|(ino, _)| self.check_visible(*ino).is_ok())
+        {
+            self.sessions.node.cache_dirs().record_use(ino, now, count);
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Examines the *strays* of a disk that has returned: old copies of shards that this node received again while
+//! the disk was missing. A stray is freed only if the newer copy is intact. Otherwise it goes back into the
+//! index, and the leader decides whether it is needed.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use kos_rpc::cluster_files;
+use kos_types::{Error, Kind, Result, lock};
+
+use super::ShardNodeState;
+use crate::storage::location::{ShardLocation, TierId};
+use crate::storage::shards::{self, Stray};
+use crate::sync::thread::Worker;
+
+/// The minimum pause between two passes. The pause also lasts as long as the pass did.
+const PERIOD: Duration = Duration::from_secs(10);
+
+/// Starts the worker. It exits when no strays are left.
+pub(super) fn start(store: Arc<ShardNodeState>) -> Result<Worker> {
+    Worker::start("strays", move |stop| {
+        let (mut ranges, mut strays) = (store.shards.tiers.retained(), Vec::new());
+        let (mut pause, mut has_failed) = (Duration::ZERO, false);
+        while !(ranges.is_empty() && strays.is_empty()) && stop.sleep(pause) {
+            let (began, mut failure, mut has_adopted) = (Instant::now(), None, false);
+            let mut stays = |done: Result<()>| done.map_err(|e| failure = Some(e)).is_err();
+            ranges.retain(|&range| {
+                stop.is_set() || stays(store.shards.find_strays(range).map(|found| strays.extend(found)))
+            });
+            strays.retain(|&stray| {
+                stop.is_set() || stays(store.resolve_stray(stray).map(|adopted| has_adopted |= adopted))
+            });
+            // A new generation makes the leader compare this node's shards with the metadata.
+            store.generation.fetch_add(u64::from(has_adopted), Ordering::Relaxed);
+            if !std::mem::replace(&mut has_failed, failure.is_some())
+                && let Some(e) = failure
+            {
+                store
+                    .events
+                    .add("disk", &format!("cannot examine some old shards, so they are kept: {e}; retrying"));
+            }
+            pause = PERIOD + began.elapsed();
+        }
+    })
+}
+
+impl ShardNodeState {
+    /// Frees a stray, sets it aside, or puts it back into use. Returns true if the index may have changed. After
+    /// an error, the stray is still in place.
+    fn resolve_stray(&self, stray: Stray) -> Result<bool> {
+        let Stray { name, location, is_doubtful, .. } = stray;
+        let current = self.shards.locate(name.0, name.1)?;
+        if current.is_some() && is_intact(self.shards.check(name.0, name.1))? {
+            // A power cut must not undo the write that made the stray unnecessary.
+            let on_disk = current.filter(|at| at.tier == TierId::Disk).map(|at| at.shard_dir);
+            self.shards.sync_dirs(&on_disk.into_iter().collect())?;
+            self.sync_index()?;
+        } else if !is_doubtful && is_intact(self.shards.verify_at(name, location))? {
+            return self.adopt(stray, current).map(|()| true);
+        } else {
+            self.shards.copy_aside(name, location, &self.state.join(cluster_files::REPLICA_DIR))?;
+        }
+        self.shards.free_local(&[location]);
+        Ok(false)
+    }
+
+    /// Points the index at a stray, provided that the index still has the entry `damaged`.
+    fn adopt(&self, stray: Stray, damaged: Option<ShardLocation>) -> Result<()> {
+        let Stray { name: (id, index), location, .. } = stray;
+        let _guards = (self.move_lock(), lock(&self.index_lock));
+        if self.shards.locate(id, index)? != damaged {
+            return Err(Error::new(Kind::Busy, "a shard was replaced meanwhile"));
+        }
+        self.db.check_writable()?;
+        match self.db.write(
+            self.shards
+                .mark_if_absent(damaged)
+                .into_iter()
+                .chain([(shards::key(id, index), location.encode())]),
+        ) {
+            Ok(()) => lock(&self.unfreed).extend(damaged),
+            // The write may still take effect. Do not retry it, because a retry could free the copy in use.
+            Err(e) => kos_types::log!(
+                "fabricd: cannot put an old shard back into use: {e}; the next start tries again"
+            ),
+        }
+        self.shards.invalidate(id, index);
+        self.unreadable.remove((id, index));
+        Ok(())
+    }
+}
+
+/// Interprets the check of a shard. A stalled or busy disk says nothing about the shard, so it is an error.
+fn is_intact<T>(checked: Result<T>) -> Result<bool> {
+    match checked {
+        Err(e) if matches!(e.kind(), Kind::TimedOut | Kind::Busy) => Err(e),
+        checked => Ok(checked.is_ok()),
+    }
+}
