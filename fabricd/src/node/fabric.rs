@@ -50,6 +50,11 @@ impl MetadataServer {
         state.reservations.space_rule(&*state.db, state.stripes.tiers(), &state.policies, ino)
     }
 
+    /// Returns the cluster version, or `None` on a standalone node.
+    pub(crate) fn cluster_version(&self) -> Option<u32> {
+        self.is_elected().then(|| self.state.db.cluster_state().map_or(1, |cluster| cluster.version))
+    }
+
     /// Sets space aside for one session's small writes, or frees that space again.
     pub(crate) fn set_session_credit(&self, is_granted: bool) {
         self.state.reservations.set_session_credit(is_granted);

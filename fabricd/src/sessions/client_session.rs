@@ -88,6 +88,10 @@ impl ClientSession for Session {
         self.sessions.node.outcome_of_fenced((fenced.session, fenced.epoch), seq)
     }
 
+    fn cluster_version(&self) -> u32 {
+        self.sessions.node.cluster_version().unwrap_or(1)
+    }
+
     fn is_guest(&self) -> bool {
         self.guest_scope.is_some()
     }

@@ -37,9 +37,9 @@ const REQUESTS: Ino = Ino(u64::MAX);
 /// The pseudo-inode that marks a buffer as holding a note for the next process. Release 0.1.0 takes such a buffer
 /// for the data of a deleted file, and frees it.
 const NOTES: Ino = Ino(u64::MAX).in_view(0);
-/// The maximum amount of memory that free buffers keep for reuse. Reuse avoids page faults, which cost more
-/// than copying the data. This amount is enough to buffer one file that is written at full speed.
-const CACHED_BYTES_MAX: usize = 64 << 20;
+/// The maximum amount of memory that free buffers keep for reuse. Reuse avoids page faults, which cost more than
+/// copying the data. The memory is released gradually once programs stop writing.
+const CACHED_BYTES_MAX: usize = DIRTY_BYTES_MAX;
 /// The minimum amount of memory that is worth releasing from small buffers. A buffer is small if it is
 /// shorter than a page. The `trim` method compares this threshold with the total memory of all buffers of one
 /// size.
@@ -506,14 +506,14 @@ mod tests {
         let slot = first.slot;
         drop(first);
         assert_eq!(ArenaBuf::new(&owner, 0, &stripe, 0).expect("room").slot, slot, "the last one freed");
-        let all: Vec<_> = (0..30).map(|_| ArenaBuf::new(&owner, 0, &stripe, 0).expect("room")).collect();
-        assert!(memory(&owner) >= 30 * STRIPE_BYTES_MAX);
+        let all: Vec<_> = (0..70).map(|_| ArenaBuf::new(&owner, 0, &stripe, 0).expect("room")).collect();
+        assert!(memory(&owner) >= 70 * STRIPE_BYTES_MAX);
         drop(all);
         let tables = 1 << 20;
         assert!(memory(&owner) <= CACHED_BYTES_MAX + tables, "{}", memory(&owner));
         owner.buffers.trim();
         assert!(memory(&owner) <= CACHED_BYTES_MAX / 2 + tables, "{}", memory(&owner));
-        for _ in 0..5 {
+        for _ in 0..6 {
             owner.buffers.trim();
         }
         assert!(memory(&owner) <= tables, "{}", memory(&owner));

@@ -156,6 +156,30 @@ impl<F: Fabric> Fs<F> {
         self.try_lease_for_write(ino, (at, len), range, TRIES, run);
     }
 
+    /// Returns the lease for a write that bypasses the page cache, but only if the mount already holds that lease.
+    pub(crate) fn held_lease_for_write(
+        &self,
+        ino: Ino,
+        (off, len): OffsetLen,
+    ) -> Option<Box<dyn kos_types::lease::LeaseGuard>> {
+        if !InodeDomain::of(ino).is_shared() || self.is_relaxed(ino) || self.files.is_cached(ino) {
+            return None;
+        }
+        let (leases, want) =
+            (self.leases.client.get()?.upgrade()?, self.lease_for_write(ino, Some(off), len).ok()?);
+        // If the lease has to be requested from the leader, the send fails later and so releases the guard.
+        let (grant, granted) = std::sync::mpsc::sync_channel(1);
+        leases.with_leases(
+            &[want],
+            HeldPages::Nothing,
+            REQUEST_TIMEOUT,
+            Box::new(move |held| drop(grant.send(held))),
+        );
+        let held = granted.try_recv().ok()?.ok()?;
+        (self.files.suspended_by(ino).is_none() && self.lease_covers_write(&want, Some(off), len) == Ok(true))
+            .then_some(held)
+    }
+
     fn try_lease_for_write(
         self: &Arc<Self>,
         ino: Ino,

@@ -12,6 +12,7 @@
 
 pub mod compress;
 mod crc;
+pub mod hash;
 pub mod shard;
 pub mod stripe;
 

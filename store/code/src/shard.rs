@@ -8,13 +8,13 @@ use kos_types::{Error, Geometry, Kind, Result, StripeId};
 
 use crate::compress::{CHUNK_BYTES, CHUNKS_MAX, Layout};
 use crate::crc;
+use crate::hash::{HashKind, PayloadHasher};
 use crate::stripe::shard_len;
 
 /// The size of the header, which is also the offset of the payload.
 pub const HEADER_BYTES: usize = BLOCK_BYTES;
 
 const MAGIC: [u8; 8] = *b"KOSSHRD1";
-const VERSION: u32 = 2;
 
 /// The byte offsets of the header's fields. The list of chunk lengths varies in size. The unused bytes
 /// between that list and `HEADER_CRC` are zero.
@@ -52,7 +52,7 @@ pub struct ShardHeader {
     pub layout: Layout,
     /// The length of the payload in bytes, a multiple of the block size.
     pub payload_len: u64,
-    /// BLAKE3 of the payload.
+    pub hash_kind: HashKind,
     pub payload_hash: [u8; 32],
     /// The CRC-32C of the table of block checksums, including the table's padding.
     pub table_crc: u32,
@@ -98,7 +98,7 @@ pub fn frame(
     layout: &Layout,
     payload: &[u8],
 ) -> Result<([u8; HEADER_BYTES], Vec<u8>)> {
-    let mut sums = PayloadChecksums::new(payload.len());
+    let mut sums = PayloadChecksums::new(payload.len(), HashKind::Blake3);
     sums.update(payload);
     sums.frame(stripe, index, geometry, layout)
 }
@@ -108,14 +108,15 @@ pub fn frame(
 pub(crate) struct PayloadChecksums {
     payload_len: usize,
     table: Vec<u8>,
-    hasher: blake3::Hasher,
+    hash_kind: HashKind,
+    hasher: PayloadHasher,
 }
 
 impl PayloadChecksums {
     /// Starts the checksums for a payload that will have `payload_len` bytes.
-    pub(crate) fn new(payload_len: usize) -> Self {
+    pub(crate) fn new(payload_len: usize, hash_kind: HashKind) -> Self {
         let table = Vec::with_capacity(table_len(payload_len));
-        Self { payload_len, table, hasher: blake3::Hasher::new() }
+        Self { payload_len, table, hash_kind, hasher: PayloadHasher::new(hash_kind) }
     }
 
     /// Adds the next part of the payload. Every part except the last must consist of whole blocks.
@@ -143,7 +144,8 @@ impl PayloadChecksums {
             geometry,
             layout: layout.clone(),
             payload_len: self.payload_len as u64,
-            payload_hash: *self.hasher.finalize().as_bytes(),
+            hash_kind: self.hash_kind,
+            payload_hash: self.hasher.finish(),
             table_crc: crc_fast::crc32_iscsi(&table),
         };
         header.check().map_err(|e| Error::new(Kind::Invalid, format!("seal: {e}")))?;
@@ -157,7 +159,7 @@ pub fn encode_header(header: &ShardHeader) -> [u8; HEADER_BYTES] {
     let mut block = [0; HEADER_BYTES];
     let mut put = |at: usize, bytes: &[u8]| block[at..at + bytes.len()].copy_from_slice(bytes);
     put(field::MAGIC, &MAGIC);
-    put(field::VERSION, &VERSION.to_le_bytes());
+    put(field::VERSION, &(header.hash_kind as u32).to_le_bytes());
     put(field::INDEX, &[header.index]);
     // The casts are lossless, because `Geometry` stores k and m as one byte each.
     put(field::K, &[header.geometry.k() as u8]);
@@ -191,10 +193,13 @@ pub fn decode_header(bytes: &[u8]) -> Result<ShardHeader> {
         return Err(bad("checksum"));
     }
     let version = u32::from_le_bytes(take(block, field::VERSION));
-    if version != VERSION {
-        let what = format!("shard header: version {version}, this kosfs reads {VERSION}");
-        return Err(Error::new(Kind::Unsupported, what));
-    }
+    let Some(hash_kind) = [HashKind::Blake3, HashKind::Xxh3].into_iter().find(|&kind| kind as u32 == version)
+    else {
+        return Err(Error::new(
+            Kind::Unsupported,
+            format!("shard header: version {version}, this kosfs reads 2 and 3"),
+        ));
+    };
     let user_len = usize::try_from(u64::from_le_bytes(take(block, field::USER_LEN))).unwrap_or(usize::MAX);
     let count = match block[field::PACKED] {
         0 => 0,
@@ -208,6 +213,7 @@ pub fn decode_header(bytes: &[u8]) -> Result<ShardHeader> {
         geometry: Geometry::new(block[field::K], block[field::M]).map_err(|_| bad("geometry"))?,
         layout: Layout { user_len, chunks: (0..count).map(chunk).collect() },
         payload_len: u64::from_le_bytes(take(block, field::PAYLOAD_LEN)),
+        hash_kind,
         payload_hash: take(block, field::PAYLOAD_HASH),
         table_crc: u32::from_le_bytes(take(block, field::TABLE_CRC)),
     };
@@ -255,10 +261,12 @@ pub fn verify_blocks(payload_part: &[u8], first_block: usize, table: &[u32]) -> 
         .is_some_and(|table| crc::each_block(payload_part, |number, sum| table[number] == sum))
 }
 
-/// Whether `payload` matches the length and the BLAKE3 hash in `header`.
+/// Whether `payload` matches the length and the hash in `header`.
 #[must_use]
 pub fn verify_whole(header: &ShardHeader, payload: &[u8]) -> bool {
-    payload.len() as u64 == header.payload_len && *blake3::hash(payload).as_bytes() == header.payload_hash
+    let mut hasher = PayloadHasher::new(header.hash_kind);
+    hasher.update(payload);
+    payload.len() as u64 == header.payload_len && hasher.finish() == header.payload_hash
 }
 
 /// Returns the header field of `N` bytes that starts at the given offset.
@@ -367,7 +375,7 @@ mod tests {
         let refused = |at: usize, value: &[u8]| {
             forged(|b| b[at..at + value.len()].copy_from_slice(value)).expect_err("refused").kind()
         };
-        for version in [0, 1, 3] {
+        for version in [0, 1, 4] {
             assert_eq!(refused(field::VERSION, &u32::to_le_bytes(version)), Kind::Unsupported);
         }
         assert_eq!(refused(field::PACKED, &[2]), Kind::Io);

@@ -9,6 +9,7 @@ use kos_types::{Compress, Error, Geometry, Kind, Policy, Result, StripeId};
 use reed_solomon_erasure::galois_8::ReedSolomon;
 
 use crate::compress::{self, Layout};
+use crate::hash::HashKind;
 use crate::shard::{HEADER_BYTES, PayloadChecksums};
 
 /// The number of bytes per shard that the encoder processes in one step. Encoding reads and rewrites the
@@ -109,9 +110,23 @@ pub fn encode_framed<'a>(
     coded: &'a [u8],
     scratch: &'a mut Vec<u8>,
 ) -> Result<Vec<FramedShard<'a>>> {
+    encode_hashed((stripe, HashKind::Blake3), geometry, layout, coded, scratch)
+}
+
+/// Does the same as [`encode_framed`], but with the given hash function in the shards' headers.
+///
+/// # Errors
+/// `Invalid` if the data is empty or longer than a stripe.
+pub fn encode_hashed<'a>(
+    (stripe, hash_kind): (StripeId, HashKind),
+    geometry: Geometry,
+    layout: &Layout,
+    coded: &'a [u8],
+    scratch: &'a mut Vec<u8>,
+) -> Result<Vec<FramedShard<'a>>> {
     let shard_len = shard_len(geometry, coded.len());
     let mut sums: Vec<PayloadChecksums> =
-        (0..geometry.n()).map(|_| PayloadChecksums::new(shard_len)).collect();
+        (0..geometry.n()).map(|_| PayloadChecksums::new(shard_len, hash_kind)).collect();
     let shards = encode_by_columns(geometry, coded, scratch, |index, column| sums[index].update(column))?;
     let framed = (0..).zip(shards.into_iter().zip(sums)).map(|(index, (payload, sums))| {
         let (header, table) = sums.frame(stripe, index, geometry, layout)?;

@@ -32,6 +32,7 @@ fn chosen(input: &mut Input<'_>, geometry: Geometry) {
         geometry,
         layout: Layout { user_len, chunks },
         payload_len: input.u64(),
+        hash_kind: kos_code::hash::HashKind::Blake3,
         payload_hash: [input.u8(); 32],
         table_crc: input.u64() as u32,
     };

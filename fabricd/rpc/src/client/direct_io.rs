@@ -6,10 +6,12 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use kos_code::compress::Layout;
+use kos_code::hash::HashKind;
 use kos_code::shard::{self, HEADER_BYTES};
 use kos_code::stripe::{self, ShardRange};
 use kos_types::fabric::Stripes as _;
@@ -78,6 +80,9 @@ pub(super) struct DirectIo {
     buffers: PayloadBufferPool,
     write_backoff: Backoff,
     read_backoff: Backoff,
+    /// True once the leader has reported that all machines can read shards that are hashed with XXH3.
+    has_fast_hash: AtomicBool,
+    version_backoff: Backoff,
 }
 
 impl DirectIo {
@@ -88,6 +93,8 @@ impl DirectIo {
             buffers: PayloadBufferPool::default(),
             write_backoff: Backoff::default(),
             read_backoff: Backoff::default(),
+            has_fast_hash: AtomicBool::new(false),
+            version_backoff: Backoff::default(),
         }
     }
 
@@ -143,6 +150,22 @@ impl Client {
         self.options.server.locator().ok_or_else(local)
     }
 
+    /// Chooses the hash for new shards. Data that lives in memory gets the faster hash once the upgrade from release
+    /// 0.1.0 is finalized.
+    fn hash_kind(&self, policy: Policy) -> HashKind {
+        let DirectIo { has_fast_hash, version_backoff, .. } = &self.nodes;
+        if policy.class == kos_types::Class::Disk {
+            return HashKind::Blake3;
+        }
+        if !has_fast_hash.load(Ordering::Relaxed) && version_backoff.has_elapsed() {
+            match self.call_once(&MountRequest::ClusterVersion) {
+                Ok(MountResponse::Count(2..)) => has_fast_hash.store(true, Ordering::Relaxed),
+                _ => version_backoff.record_failure(),
+            }
+        }
+        if has_fast_hash.load(Ordering::Relaxed) { HashKind::Xxh3 } else { HashKind::Blake3 }
+    }
+
     fn request_locations(&self, request: &MountRequest) -> Result<StripeLocations> {
         answer!(StripeLocations, self.call_once(request))
     }
@@ -157,7 +180,7 @@ impl Client {
         let assigned = self.request_locations(&MountRequest::AssignStripe(policy));
         let assigned = assigned.inspect_err(|_| self.nodes.write_backoff.record_failure())?;
         let (stripe, len) = (assigned.stripe, data.len() as u64);
-        let sent = self.nodes.send(locator, &assigned, policy, data);
+        let sent = self.nodes.send(locator, &assigned, (policy, self.hash_kind(policy)), data);
         match sent.and_then(|()| self.call_once(&MountRequest::ConfirmStripe { stripe, len })) {
             Ok(_) => {
                 self.nodes.write_backoff.reset();
@@ -201,11 +224,18 @@ impl Client {
 
 impl DirectIo {
     /// Erasure-codes a stripe, sends the shards to their nodes, and waits for all acknowledgements.
-    fn send(&self, locator: &LeaderLocator, to: &StripeLocations, policy: Policy, data: &[u8]) -> Result<()> {
+    fn send(
+        &self,
+        locator: &LeaderLocator,
+        to: &StripeLocations,
+        (policy, hash_kind): (Policy, HashKind),
+        data: &[u8],
+    ) -> Result<()> {
         let nodes = to.nodes.iter().map(|&at| self.find(locator, at)).collect::<Result<Vec<_>>>()?;
         let (coded, layout) = stripe::pack(policy, data);
         let mut buffer = self.buffers.acquire()?;
-        let sealed = stripe::encode_framed(to.stripe, policy.geometry, &layout, &coded, &mut buffer)?;
+        let sealed =
+            stripe::encode_hashed((to.stripe, hash_kind), policy.geometry, &layout, &coded, &mut buffer)?;
         if sealed.len() != nodes.len() {
             return Err(Error::new(Kind::Invalid, "write: some shards have no node assigned"));
         }

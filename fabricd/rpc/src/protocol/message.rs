@@ -243,6 +243,8 @@ pub(crate) enum MountRequest {
     },
     /// Reports the files in cache directories that programs have opened, each as (file, number of opens).
     CacheOpens(Vec<(Ino, u32)>),
+    /// Asks for the cluster version, which says which formats all machines can read. The response is a `Count`.
+    ClusterVersion,
 }
 
 impl MountRequest {

@@ -88,6 +88,9 @@ pub trait ClientSession: Fabric + 'static {
     /// resumed its session during that period.
     fn was_resumed(&self) -> bool;
 
+    /// Returns the cluster version, or 1 on a standalone node.
+    fn cluster_version(&self) -> u32;
+
     /// Whether the client is a guest, which may access only one directory.
     fn is_guest(&self) -> bool;
 

@@ -22,11 +22,9 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
     data: &mut Vec<u8>,
     cached_file: &mut Option<File>,
 ) -> Result<MountResponse> {
-    let done = |()| MountResponse::Done;
+    let (done, reply) = (|()| MountResponse::Done, MountResponse::Reply);
     Ok(match request {
-        MountRequest::Propose { seq, answered, op } => {
-            MountResponse::Reply(session.propose_numbered(seq, answered, op)?)
-        }
+        MountRequest::Propose { seq, answered, op } => reply(session.propose_numbered(seq, answered, op)?),
         MountRequest::ProposeIn { seq, answered, op, dir, opens } => {
             dir_op_response(session, session.propose_numbered(seq, answered, op)?, dir, opens)
         }
@@ -56,6 +54,7 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
         MountRequest::Release { ino, bytes } => acknowledge(|| session.release(ino, bytes)),
         MountRequest::Leases => return Err(Error::new(Kind::Invalid, "leases need their own connection")),
         MountRequest::Sync => session.sync().map(done)?,
+        MountRequest::ClusterVersion => MountResponse::Count(session.cluster_version().into()),
         MountRequest::Usage => MountResponse::Usage(session.usage()?),
         MountRequest::Open(ino, access, times) => open_repeatedly(session, ino, access, times)?,
         MountRequest::Close(ino, access) => acknowledge(|| session.close(ino, access)),

@@ -7,6 +7,7 @@
 //! - The `tls_*` modules perform the handshake and encrypt records.
 
 pub(crate) mod buffers;
+mod cipher;
 pub(crate) mod duplex;
 pub(crate) mod frame;
 pub(crate) mod preamble;

@@ -6,18 +6,17 @@ use std::io::{self, ErrorKind, IoSlice, Read};
 use std::net::TcpStream;
 use std::ops::Range;
 
-use aws_lc_rs::aead::{AES_128_GCM, AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use kos_types::limits::BLOCK_BYTES;
 use rustls::crypto::cipher::{self, Iv, make_tls13_aad};
 use rustls::{AlertDescription, ConnectionTrafficSecrets, ContentType, Error};
+
+use super::cipher::{Cipher, TAG_BYTES};
 
 /// The size of a record header: the content type, a fixed version and the length of the body.
 pub(crate) const HEADER_BYTES: usize = 5;
 /// The maximum plaintext length of one TLS record.
 pub(crate) const PLAIN_BYTES_MAX: usize = 16 << 10;
 pub(crate) const CIPHERTEXT_BYTES_MAX: usize = PLAIN_BYTES_MAX + 256;
-/// The size of the authentication tag at the end of each record.
-const TAG_BYTES: usize = 16;
 /// The maximum size of one socket read, chosen to fit in the CPU cache.
 const READ_BYTES: usize = 256 << 10;
 /// The number of records after which the sender switches to a new key. It is half the number that AES-GCM can
@@ -51,28 +50,21 @@ pub(crate) fn record_len([_, _, _, high, low]: [u8; HEADER_BYTES]) -> io::Result
 
 /// The traffic key for one direction, and the number of records processed with it.
 struct TrafficKey {
-    key: LessSafeKey,
+    cipher: Cipher,
     iv: Iv,
     count: u64,
 }
 
 impl TrafficKey {
     fn new((count, secrets): (u64, ConnectionTrafficSecrets)) -> io::Result<Self> {
-        let (cipher, key, iv) = match secrets {
-            ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (&AES_128_GCM, key, iv),
-            ConnectionTrafficSecrets::Aes256Gcm { key, iv } => (&AES_256_GCM, key, iv),
-            ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => (&CHACHA20_POLY1305, key, iv),
-            _ => return Err(ErrorKind::Unsupported.into()),
-        };
-        let key = UnboundKey::new(cipher, key.as_ref()).map_err(io::Error::other)?;
-        Ok(Self { key: LessSafeKey::new(key), iv, count })
+        Cipher::new(secrets).map(|(cipher, iv)| Self { cipher, iv, count })
     }
 
     /// Returns the unique nonce for the next record.
-    fn nonce(&mut self) -> Nonce {
+    fn nonce(&mut self) -> [u8; 12] {
         let nonce = cipher::Nonce::new(&self.iv, self.count);
         self.count += 1;
-        Nonce::assume_unique_for_key(nonce.0)
+        nonce.0
     }
 }
 
@@ -114,10 +106,11 @@ impl RecordEncryptor {
         // (AAD).
         let aad = make_tls13_aad(content.len() + 1 + TAG_BYTES);
         self.ciphertext.extend_from_slice(&aad);
-        let (nonce, aad) = (self.key.nonce(), Aad::from(aad));
-        let done =
-            self.key.key.seal_out_of_place_append(nonce, aad, content, &[typ.into()], &mut self.ciphertext);
-        done.map_err(|_| tls_io_error(Error::EncryptError))
+        let context = (self.key.nonce(), aad);
+        self.key
+            .cipher
+            .encrypt(context, content, typ.into(), &mut self.ciphertext)
+            .ok_or_else(|| tls_io_error(Error::EncryptError))
     }
 
     /// Encrypts up to one record's worth of data from the input buffers, and advances the buffers past that
@@ -206,9 +199,10 @@ impl RecordDecryptor {
         let fits = sealed.len() <= out.len();
         let plain = if fits { &mut out[..sealed.len()] } else { &mut self.plain[..sealed.len()] };
         let nonce = self.key.nonce();
-        let opened =
-            self.key.key.open_separate_gather(nonce, Aad::from(make_tls13_aad(len)), sealed, tag, plain);
-        opened.map_err(|_| tls_io_error(Error::DecryptError))?;
+        self.key
+            .cipher
+            .decrypt((nonce, make_tls13_aad(len)), sealed, *tag, plain)
+            .ok_or_else(|| tls_io_error(Error::DecryptError))?;
         // The plaintext consists of the content, one byte for the content type, and optional zero padding.
         let end = plain.iter().rposition(|&byte| byte != 0).ok_or(ErrorKind::InvalidData)?;
         let (content, typ) = (&plain[..end], ContentType::from(plain[end]));

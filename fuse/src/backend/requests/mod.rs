@@ -378,6 +378,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             // modified, and keeps that lease until they are written back.
             return reply(map_errno(self.fs.write_mapped(node, off, data, kill_suidgid)).map(|_| len));
         }
+        if let Some((written, _held)) = writing::write_now(&self.fs, node, &write, context.caller.pid) {
+            return reply(map_errno(written).map(|_| len));
+        }
         let (data, thread) = (data.to_vec(), context.caller.pid);
         let write =
             LeasedWrite { node, handle, off, at, data, flags, kill_suidgid, thread, once, _timeout: timeout };

@@ -3,14 +3,37 @@
 
 use std::sync::Arc;
 
-use kos_types::lease::Mode;
+use kos_types::lease::{LeaseGuard, Mode};
 use kos_types::{Fabric, Ino};
 
+use super::WriteArgs;
 use super::replies::{ReplyFn, map_errno};
 use super::timeouts::TimeoutGuard;
 use crate::arena::exactly_once;
 use crate::fs::{ATTEMPTS_MAX, Fs, should_retry};
 use crate::leases::whole_file;
+
+/// A write of at least this size is buffered directly from the kernel's request if possible.
+const UNCOPIED_BYTES_MIN: usize = 64 << 10;
+
+/// Performs a large write at once, if the mount already holds the lease. That saves the copy of the data that a
+/// waiting write needs. Returns `None` if nothing was written, and the caller must use [`LeasedWrite`] instead.
+/// Otherwise the caller must keep the returned lease until it has replied.
+pub(super) fn write_now<F: Fabric>(
+    fs: &Fs<F>,
+    node: Ino,
+    write: &WriteArgs<'_>,
+    thread: u32,
+) -> Option<(kos_types::Result<u64>, Box<dyn LeaseGuard>)> {
+    if write.data.len() < UNCOPIED_BYTES_MIN || write.flags & (libc::O_APPEND | libc::O_DSYNC) != 0 {
+        return None;
+    }
+    let held = fs.held_lease_for_write(node, (write.off, write.data.len() as u64))?;
+    let allowed = fs.locks.check(write.handle).and_then(|()| fs.locks.check_process(thread));
+    let written = allowed.and_then(|()| fs.write(node, Some(write.off), write.data, write.kill_suidgid));
+    fs.files.note_writer(node, thread);
+    (!should_retry(&written, ATTEMPTS_MAX)).then_some((written, held))
+}
 
 /// A write request with its own copy of the data, so that the request can be queued until its lease is
 /// granted.
