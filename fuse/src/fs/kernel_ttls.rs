@@ -44,7 +44,7 @@ impl<F: Fabric> Fs<F> {
         let sweeps = &self.leases.sweeps;
         let is_busy = sweeps.with_ttls(|ttls, now| {
             ttls.note_reply(now, thread, attr, counts);
-            ttls.was_recently_changed(now, attr.ino)
+            ttls.is_busy(now, attr.ino)
         });
         let mut ttl = Duration::ZERO;
         // Do not let the kernel cache an inode that this mount is changing. Caching needs a read lease, and

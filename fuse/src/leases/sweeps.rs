@@ -111,6 +111,7 @@ impl DentrySweeper {
         // Queue the reply. If the mount is stopping, drop the callback `then` instead. Dropping it fails the
         // request with EIO.
         if state.kernel.is_some() {
+            state.ttls.note_blocked_walk(dir);
             state.walks.push(BlockedWalk { dir, thread: Some(thread), stale, then });
             self.changed.notify_all();
         }

@@ -39,6 +39,10 @@ const INSPECT_AFTER: Duration = Duration::from_secs(5);
 /// Names in a busy directory are hard to invalidate. An invalidation needs the kernel's lock on the
 /// directory, and each modification holds that lock.
 const QUIET: Duration = Duration::from_secs(5);
+/// The mount assumes that programs have left a directory once they have made this many changes in other
+/// directories. The kernel may then cache the directory's attributes and subdirectories before `QUIET` has passed.
+/// A program such as tar thus walks through the upper levels of its tree without any request.
+const CHANGES_ELSEWHERE: u64 = 8;
 /// The maximum number of entries in each of the tracker's tables: threads, inodes and names. If an item does
 /// not fit, the kernel is not allowed to cache it.
 const ENTRIES_MAX: usize = 65_536;
@@ -80,6 +84,16 @@ pub(super) struct UnconfirmedReply {
     pub(super) sequence: u64,
 }
 
+/// The last modification that this mount made in a directory.
+#[derive(Debug, Clone, Copy)]
+struct DirChange {
+    at: Instant,
+    /// The number of directory modifications that the mount had made by then.
+    number: u64,
+    /// True if a path walk has had to wait for a stale name since the series of modifications began.
+    is_contended: bool,
+}
+
 /// The version of an inode's attributes that was last sent to the kernel.
 #[derive(Debug)]
 struct SentInode {
@@ -98,6 +112,7 @@ struct SentInode {
     /// unconfirmed attributes.
     confirmation: Option<SentReply>,
     has_ttl: bool,
+    is_dir: bool,
 }
 
 impl SentInode {
@@ -174,7 +189,8 @@ pub(crate) struct TtlTracker {
     /// The cached names that no read lease covers, by directory.
     unleased: HashMap<Ino, HashSet<Vec<u8>>>,
     /// When this mount last modified each directory.
-    changed: HashMap<Ino, Instant>,
+    changed: HashMap<Ino, DirChange>,
+    dir_changes: u64,
     /// Set while the mount is being handed over to a new process. No TTLs are granted then, because the new
     /// process would not know what the kernel has cached.
     pub(crate) is_handing_over: bool,
@@ -228,8 +244,13 @@ impl TtlTracker {
             // inode with a TTL needs a read lease, and a mount holds fewer than `ENTRIES_MAX` read leases.
             self.inodes.retain(|_, inode| inode.has_ttl);
         }
-        let new =
-            SentInode { version: version(attr), since: self.sequence, confirmation: None, has_ttl: false };
+        let new = SentInode {
+            version: version(attr),
+            since: self.sequence,
+            confirmation: None,
+            has_ttl: false,
+            is_dir: attr.kind == FileKind::Dir,
+        };
         let inode = self.inodes.entry(attr.ino).or_insert(SentInode { confirmation: None, ..new });
         if inode.version != new.version {
             *inode = SentInode { has_ttl: inode.has_ttl, ..new };
@@ -242,14 +263,28 @@ impl TtlTracker {
     /// Records that this mount is modifying a directory.
     pub(crate) fn note_dir_change(&mut self, now: Instant, dir: Ino) {
         if self.changed.len() < ENTRIES_MAX {
-            self.changed.insert(dir, now);
+            self.dir_changes += 1;
+            let is_contended = self.changed.get(&dir).is_some_and(|change| change.is_contended);
+            self.changed.insert(dir, DirChange { at: now, number: self.dir_changes, is_contended });
         }
     }
 
-    /// Whether this mount has modified the directory within the last `QUIET` period. If so, the kernel must
-    /// not cache the directory's names.
+    /// Records that a path walk has to wait until a stale name in the directory is invalidated.
+    pub(super) fn note_blocked_walk(&mut self, dir: Ino) {
+        self.changed.entry(dir).and_modify(|change| change.is_contended = true);
+    }
+
+    /// Whether the directory will probably change again soon, so that the kernel should not cache it.
+    pub(crate) fn is_busy(&self, now: Instant, dir: Ino) -> bool {
+        let is_active =
+            |change: &DirChange| change.is_contended || self.dir_changes < change.number + CHANGES_ELSEWHERE;
+        self.was_recently_changed(now, dir) && self.changed.get(&dir).is_some_and(is_active)
+    }
+
+    /// Whether this mount has modified the directory within the last `QUIET` period. If so, the kernel must not
+    /// cache the names of its files.
     pub(crate) fn was_recently_changed(&self, now: Instant, dir: Ino) -> bool {
-        self.changed.get(&dir).is_some_and(|&at| now < at + QUIET)
+        self.changed.get(&dir).is_some_and(|change| now < change.at + QUIET)
     }
 
     /// Returns true if the kernel may cache these attributes, and records that decision. The caller must
@@ -272,7 +307,10 @@ impl TtlTracker {
         // would delay the start of the TTL.
         let is_proved = self.inodes.get(&ino).is_some_and(SentInode::is_confirmed);
         let is_full = self.names.len() >= ENTRIES_MAX || self.is_handing_over;
-        if is_loose || !is_proved || self.was_recently_changed(now, key.0) || is_full {
+        let is_dir = self.inodes.get(&ino).is_some_and(|inode| inode.is_dir);
+        let is_changing =
+            if is_dir { self.is_busy(now, key.0) } else { self.was_recently_changed(now, key.0) };
+        if is_loose || !is_proved || is_changing || is_full {
             return false;
         }
         let name = self.record(now, key, ino);
@@ -440,7 +478,7 @@ impl TtlTracker {
     pub(crate) fn prune(&mut self, now: Instant) {
         self.threads
             .retain(|_, (reply, _)| reply.processed_by().is_none() || now < reply.sent + INSPECT_AFTER);
-        self.changed.retain(|_, at| now < *at + QUIET);
+        self.changed.retain(|_, change| now < change.at + QUIET);
         let lapsed = self.names.iter().filter(|(_, name)| name.has_expired(now));
         for key in lapsed.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             self.remove(&key);
