@@ -7,11 +7,13 @@
 //!   sync` uses the path, and the job agent uses the time.
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 use std::time::Instant;
+use std::time::{Duration, UNIX_EPOCH};
 
 use kos_types::{Error, Ino, Kind, Loss, Losses as Report, Result};
 
-use crate::arena::Note;
+use crate::arena::{BufferPool, Note};
 
 /// The maximum number of unreported losses that the mount remembers across a crash of its process.
 const NOTES_MAX: usize = 1 << 16;
@@ -27,34 +29,81 @@ const LISTED_MAX: usize = 100;
 /// Recorded paths are truncated to this length.
 const PATH_BYTES_MAX: usize = 512;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct LossLog {
+    buffers: Arc<BufferPool>,
+    /// Tells the mount's next process which losses `kos sync` has reported: those whose notes are older.
+    synced: Note,
     unsynced: HashMap<Ino, Note>,
     /// The latest losses, oldest first.
-    listed: VecDeque<(Instant, String)>,
+    listed: VecDeque<(Instant, String, Note)>,
     total: u64,
     /// The total number of losses at each of the last two fsyncs of the mount's root, older first. These
     /// values are used to count the losses since either fsync.
     reported: (u64, u64),
 }
 
+fn unix_time() -> Duration {
+    UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
 impl LossLog {
-    pub(crate) fn add(&mut self, ino: Ino, path: Option<String>, note: Note) {
-        if self.unsynced.len() < UNSYNCED_MAX {
-            let note = if self.unsynced.len() < NOTES_MAX { note } else { Note::default() };
-            self.unsynced.insert(ino, note);
+    pub(super) fn new(buffers: Arc<BufferPool>) -> Self {
+        Self {
+            buffers,
+            synced: Note::default(),
+            unsynced: HashMap::new(),
+            listed: VecDeque::new(),
+            total: 0,
+            reported: (0, 0),
         }
+    }
+
+    /// Returns a note that reports a loss if this process crashes before it has called [`Self::add`].
+    pub(super) fn announce(&self, ino: Ino) -> Note {
+        Note::new(&self.buffers, &format!("lost {0}\nloss {1} inode {0}\n", ino.0, unix_time().as_micros()))
+    }
+
+    pub(crate) fn add(&mut self, ino: Ino, path: Option<String>) {
+        self.mark_unsynced(ino);
         let mut path = path.unwrap_or_else(|| format!("inode {}", ino.0)).replace('\n', "?");
         path.truncate(path.floor_char_boundary(PATH_BYTES_MAX));
+        self.list(unix_time(), path);
+    }
+
+    /// Makes the file's next fsync fail.
+    pub(super) fn mark_unsynced(&mut self, ino: Ino) {
+        if self.unsynced.len() < UNSYNCED_MAX {
+            let note = (self.unsynced.len() < NOTES_MAX)
+                .then(|| Note::new(&self.buffers, &format!("lost {}\n", ino.0)));
+            self.unsynced.insert(ino, note.unwrap_or_default());
+        }
+    }
+
+    fn list(&mut self, time: Duration, path: String) {
         if self.listed.len() == LISTED_MAX {
             self.listed.pop_front();
         }
-        self.listed.push_back((Instant::now(), path));
+        let at = Instant::now().checked_sub(unix_time().saturating_sub(time)).unwrap_or_else(Instant::now);
+        let note = Note::new(&self.buffers, &format!("loss {} {path}\n", time.as_micros()));
+        self.listed.push_back((at, path, note));
         self.total += 1;
     }
 
-    pub(super) fn is_unsynced(&self, ino: Ino) -> bool {
-        self.unsynced.contains_key(&ino)
+    /// Restores a `loss` note of the mount's previous process. Returns `None` if the note is malformed.
+    pub(crate) fn inherit(&mut self, note: &str) -> Option<()> {
+        match note.split_once(' ') {
+            Some((micros, path)) => self.list(Duration::from_micros(micros.parse().ok()?), path.to_owned()),
+            None => self.mark_reported(self.total),
+        }
+        Some(())
+    }
+
+    fn mark_reported(&mut self, before: u64) {
+        self.reported = (before, self.total);
+        if self.total > 0 {
+            self.synced = Note::new(&self.buffers, "loss synced\n");
+        }
     }
 
     /// Returns the files whose lost writes have not been reported by an fsync yet.
@@ -73,7 +122,7 @@ impl LossLog {
     /// Fails if any file has lost buffered writes since the last call.
     pub(crate) fn check_mount(&mut self) -> Result<()> {
         let before = self.reported.1;
-        self.reported = (before, self.total);
+        self.mark_reported(before);
         match self.total - before {
             0 => Ok(()),
             count => {
@@ -83,7 +132,7 @@ impl LossLog {
     }
 
     pub(crate) fn report(&self) -> Report {
-        let loss = |(at, path): &(Instant, String)| Loss { age: at.elapsed(), path: path.clone() };
+        let loss = |(at, path, _): &(Instant, String, Note)| Loss { age: at.elapsed(), path: path.clone() };
         Report { since_sync: self.total - self.reported.0, latest: self.listed.iter().map(loss).collect() }
     }
 }
@@ -94,10 +143,9 @@ mod tests {
 
     #[test]
     fn each_loss_fails_one_fsync_of_the_file_and_one_of_the_mount() {
-        let mut losses = LossLog::default();
+        let mut losses = LossLog::new(crate::file::dirty::tests::owner().buffers);
         assert_eq!(losses.check_mount(), Ok(()));
-        (0..2 * LISTED_MAX as u64)
-            .for_each(|nth| losses.add(Ino(nth), Some("é".repeat(PATH_BYTES_MAX)), Note::default()));
+        (0..2 * LISTED_MAX as u64).for_each(|nth| losses.add(Ino(nth), Some("é".repeat(PATH_BYTES_MAX))));
         assert!(losses.check_file(Ino(0)).is_err() && losses.check_file(Ino(0)).is_ok());
         assert!(losses.check_mount().is_err());
         let text = losses.report().to_string();

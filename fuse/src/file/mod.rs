@@ -116,6 +116,7 @@ impl<F: Fabric> FileTable<F> {
         Self {
             fabric,
             timeout,
+            losses: Mutex::new(LossLog::new(Arc::clone(&buffers))),
             buffers,
             table: Mutex::default(),
             dirty: AtomicUsize::new(0),
@@ -126,7 +127,6 @@ impl<F: Fabric> FileTable<F> {
             read_cache: ReadCache::default(),
             fences: AtomicU64::new(0),
             resolving: TimedLock::default(),
-            losses: Mutex::default(),
         }
     }
 
@@ -559,9 +559,9 @@ impl<F: Fabric> FileTable<F> {
         // Lock the loss log before discarding the buffer. Otherwise a concurrent fsync could find neither
         // buffered data nor a recorded loss, and would succeed.
         let mut losses = lock(&self.losses);
-        let note = self.loss_note(ino);
+        let _until_added = losses.announce(ino);
         if let Some(bytes) = self.find(ino).and_then(|file| file.discard(why, self.deadline())) {
-            losses.add(ino, self.fabric.report_loss(ino, &why.to_string()), note);
+            losses.add(ino, self.fabric.report_loss(ino, &why.to_string()));
             drop(losses);
             self.release_buffered(ino, bytes);
         }
@@ -574,8 +574,9 @@ impl<F: Fabric> FileTable<F> {
 
     /// Reports that written data was lost because the mount could not buffer it.
     pub(crate) fn record_loss(&self, ino: Ino, reason: &str) {
-        let (note, path) = (self.loss_note(ino), self.fabric.report_loss(ino, reason));
-        lock(&self.losses).add(ino, path, note);
+        let _until_added = lock(&self.losses).announce(ino);
+        let path = self.fabric.report_loss(ino, reason);
+        lock(&self.losses).add(ino, path);
     }
 
     /// Returns the file's latest flush error, if the caller's descriptor has not reported it yet. `seen`

@@ -88,6 +88,12 @@ impl OpenFile {
         Ok(state)
     }
 
+    /// Returns the key that keeps the current request's change from being applied again after a crash. A file with
+    /// buffered writes gets no key. Recovery commits those older writes first, so the change must be repeated.
+    fn replay_key(&self) -> Option<kos_types::IdempotencyKey> {
+        exactly_once::request_id().filter(|_| self.state().is_clean())
+    }
+
     /// Blocks reads and writes until the returned guard is dropped. The caller must hold the flush lock.
     fn begin_truncate(&self) -> TruncateGuard<'_> {
         self.state().truncating = true;
@@ -423,7 +429,9 @@ impl OpenFile {
         let _no_flush = self.lock_flush(deadline)?;
         let (size, mtime) = (set.size, set.mtime);
         let _truncating = size.is_some().then(|| self.begin_truncate());
-        let attr = fabric.propose(Op::SetAttr { ino: self.ino(), set })?.into_attr()?;
+        // Clearing the setuid bits is only a side effect of another change, which needs the request's key itself.
+        let once = self.replay_key().filter(|_| set != SetAttr { kill_suidgid: true, ..SetAttr::default() });
+        let attr = fabric.propose_once(Op::SetAttr { ino: self.ino(), set }, once)?.into_attr()?;
         let mut state = self.state();
         let before = state.dirty.bytes();
         if let Some(SetSize { size }) = size {
@@ -474,7 +482,7 @@ impl OpenFile {
                 may_exceed_quota: false,
             },
         };
-        fabric.propose(change)?.into_attr()?;
+        fabric.propose_once(change, self.replay_key())?.into_attr()?;
         let mut state = self.state();
         state.flushes += 1;
         let before = state.dirty.bytes();

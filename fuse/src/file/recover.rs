@@ -51,14 +51,7 @@ impl<F: Fabric> FileTable<F> {
             (state.errors, state.has_lost) = (state.errors + 1, true);
             state.error = Some(Error::new(Kind::Io, "buffered writes of the file were discarded"));
         }
-        let mut losses = lock(&self.losses);
-        if !losses.is_unsynced(ino) {
-            losses.add(ino, None, self.loss_note(ino));
-        }
-    }
-
-    pub(super) fn loss_note(&self, ino: Ino) -> Note {
-        Note::new(&self.buffers, &format!("lost {}\n", ino.0))
+        lock(&self.losses).mark_unsynced(ino);
     }
 
     /// Restores the writes that the mount's previous process had buffered, and returns their size in bytes.

@@ -105,6 +105,7 @@ impl<F: Fabric> Fs<F> {
                     .into_iter()
                     .for_each(|opened| self.locks.mark_handle(handle, opened.ino));
             }),
+            ("loss", line) => lock(&self.files.losses).inherit(line),
             ("file", line) => self.files.inherit(line),
             ("confined", job) => self.confined.inherit(job),
             _ => None,

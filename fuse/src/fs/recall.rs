@@ -14,7 +14,7 @@ use kos_types::{Error, Fabric, Ino, Kind, Result};
 use super::Fs;
 use super::relaxed::FileVersions;
 use crate::kernel_cache::KernelCache;
-use crate::leases::{PageInvalidator, invalidate_unlocked, to_range};
+use crate::leases::{PageInvalidator, invalidate_unlocked, split_locked, to_range};
 
 /// The delay between flush attempts during a recall.
 const FLUSH_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -202,7 +202,19 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
         self.await_recovery();
         let fenced = self.fs.fabric.suspend_session();
         self.fs.files.forget_seals();
-        self.clear_all_caches();
+        if let Some(leases) =
+            self.fs.leases.client.get().and_then(Weak::upgrade).filter(|_| self.fs.is_client_mount)
+        {
+            // Skip the pages that page faults have locked. They hold no data yet, and failing a fault would kill its
+            // program. The first pass makes all readers fault, so that the second pass knows which pages to skip.
+            self.freeze();
+            for ino in self.clear_local_caches() {
+                let (_, unlocked) = split_locked(&[(ino, Span::ALL)], |ino| leases.pages_held(ino));
+                unlocked.into_iter().for_each(|(ino, span)| self.drop_pages(None, ino, span));
+            }
+        } else {
+            self.clear_all_caches();
+        }
         self.fs.suspend(fenced);
     }
 

@@ -59,8 +59,10 @@ impl<F: Fabric> Fs<F> {
     /// a lock was lost.
     pub(super) fn resume(&self) -> Result<()> {
         self.fabric.reclaim_locks(&|lost| {
-            self.locks.mark_lost(lost);
+            // Discard the writes before forgetting the locks. After a crash in between, the next process then finds the
+            // locks, fails to reclaim them, and discards the remaining writes.
             self.files.discard_all(&Error::new(Kind::Io, "the mount lost a lock while it was fenced"));
+            self.locks.mark_lost(lost);
         })?;
         // Allow files with `release` or `eventual` consistency to be flushed without checking for other
         // mounts' changes. These files have no leases, so the last flush wins, as it does without an outage.

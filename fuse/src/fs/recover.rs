@@ -2,12 +2,17 @@
 //! arena).
 
 use std::collections::HashMap;
+use std::time::{Duration, Instant};
 
+use kos_types::Kind;
 use kos_types::{Access, Fabric, Ino, Result};
 
 use super::Fs;
 use super::handles::StoredHandle;
 use crate::kernel_cache::{Backing, KernelCache};
+
+/// The longest time that a restarted mount waits for its buffered writes to be reclaimed before it reports readiness.
+const RECLAIM_WAIT: Duration = Duration::from_secs(30);
 
 impl<F: Fabric> Fs<F> {
     /// Restores buffers, open files and locks before any request is served. Passthrough backing files that no
@@ -22,6 +27,10 @@ impl<F: Fabric> Fs<F> {
             if let Err(e) = self.reopen(opened, &mut backings) {
                 kos_types::log!("kos-fuse: cannot reopen inode {} after the restart: {e}", opened.ino.0);
                 self.handles.remove(number);
+                if opened.writes && e.kind() != Kind::Stale {
+                    // Make further writes through the descriptor fail, because its close would not commit them.
+                    self.locks.mark_handle(number, opened.ino);
+                }
             }
         }
         drop(backings);
@@ -96,13 +105,25 @@ impl<F: Fabric> Fs<F> {
             }
         }
         // Data that cannot be flushed stays buffered, and the error is recorded for its file.
-        if let Err(e) = self.files.flush_all(None)
-            && e.kind() != kos_types::Kind::Fenced
-        {
+        if let Err(e) = self.flush_when_reclaimed() {
             kos_types::log!(
                 "kos-fuse: cannot flush writes from before the restart, so other \
                  mounts may not see them yet: {e}"
             );
+        }
+    }
+
+    /// Commits all buffered writes. After a crash, this first waits until the writes are reclaimed from the old
+    /// session, so that an immediate unmount cannot lose them.
+    fn flush_when_reclaimed(&self) -> Result<()> {
+        let started = Instant::now();
+        loop {
+            match self.files.flush_all(None) {
+                Err(e) if e.kind() == Kind::Fenced && started.elapsed() < RECLAIM_WAIT => {
+                    std::thread::sleep(super::FENCE_RETRY_DELAY)
+                }
+                flushed => return flushed,
+            }
         }
     }
 

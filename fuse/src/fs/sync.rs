@@ -13,6 +13,14 @@ impl<F: Fabric> Fs<F> {
     /// fsync therefore reports it again. Otherwise a forked child could hide the error from its parent just
     /// by closing an inherited descriptor.
     pub(crate) fn close_descriptor(&self, ino: Ino, handle: u64, (owner, thread): (u64, u32)) -> Result<()> {
+        if self.control.settings(ino).is_some()
+            && matches!(self.handles.get(handle), Some(super::handles::Handle::Control(None)))
+        {
+            return Err(kos_types::Error::new(
+                Kind::Stale,
+                "the mount restarted while this settings file was open",
+            ));
+        }
         let writes = self.handles.file(handle).is_some_and(|opened| opened.writes);
         if writes {
             self.files.note_close(ino);

@@ -37,7 +37,7 @@ use self::pages::AfterNotify;
 pub(crate) use self::pages::{KernelNotification, OffsetLen, PageInvalidator, to_range, to_span};
 pub(crate) use self::sweeps::{DentrySweeper, SWEEPER};
 pub(crate) use self::ttls::{TTL_MAX, TtlTracker, UnleasedName};
-pub(crate) use self::unlocked_pages::invalidate_unlocked;
+pub(crate) use self::unlocked_pages::{invalidate_unlocked, split_locked};
 
 /// Counts the writable descriptors of an inode.
 #[derive(Default)]

@@ -27,7 +27,10 @@ type FileSpan = (Ino, Span);
 
 /// Splits file ranges into two lists. The first holds the pages that requests have locked, and the second
 /// holds the rest. The callback `held` returns a file's locked ranges.
-fn split_locked(pieces: &[FileSpan], held: impl Fn(Ino) -> Vec<Span>) -> (Vec<FileSpan>, Vec<FileSpan>) {
+pub(crate) fn split_locked(
+    pieces: &[FileSpan],
+    held: impl Fn(Ino) -> Vec<Span>,
+) -> (Vec<FileSpan>, Vec<FileSpan>) {
     let (mut all_held, mut all_free) = (Vec::new(), Vec::new());
     for &(ino, span) in pieces {
         let mut free = vec![span];

@@ -130,10 +130,17 @@ fn send_to_supervisor<F: Fabric, S: FuseBackend<F>>(
 }
 
 /// Whether the kernel has ended a connection.
-fn is_disconnected(device: &OwnedFd) -> bool {
+pub(crate) fn is_disconnected(device: &OwnedFd) -> bool {
     let mut polled = [PollFd::new(device, PollFlags::empty())];
     let asked = poll(&mut polled, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
     asked.is_ok() && polled[0].revents().contains(PollFlags::ERR)
+}
+
+fn apply_options<F>(fs: &mut Fs<F>, options: &MountOptions) {
+    fs.share_locks = options.share_locks;
+    fs.idmapped = options.idmapped;
+    fs.gpu_prefetch = options.gpu_prefetch.clone();
+    fs.is_client_mount = options.remote;
 }
 
 fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
@@ -151,11 +158,12 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     let resumes = !inherited.devices.is_empty();
     let mut fs = Fs::with_timeout(fabric, control, arena, REQUEST_TIMEOUT + options.leader_wait);
     fs.is_resumable.store(options.remote || link.is_some_and(|link| !link.is_watchdog()), Ordering::Relaxed);
-    fs.share_locks = options.share_locks;
-    fs.idmapped = options.idmapped;
-    fs.gpu_prefetch = options.gpu_prefetch.clone();
-    fs.is_client_mount = options.remote;
+    apply_options(&mut fs, options);
     let fs = Arc::new(fs);
+    if resumes && options.remote {
+        // Never drop the filesystem. If this start fails, the inherited write buffers must remain for the next one.
+        std::mem::forget(Arc::clone(&fs));
+    }
     let backend = if resumes {
         resume(&fs, inherited.devices, options.threads)?
     } else {

@@ -103,7 +103,10 @@ pub(super) fn run(program: &Path, command: CommandFactory, upgrade: Option<&Path
                     SupervisorAction::Log(line) => kos_types::log!("{name} (pid {}) {line}", supervisor.pid),
                     SupervisorAction::Start(program) => events.extend(supervisor.start(program)),
                     SupervisorAction::SignalDaemon(what) => supervisor.signal(what),
-                    SupervisorAction::Exit(code) => return Ok(code),
+                    SupervisorAction::Exit(code) => {
+                        supervisor.watchdog.iter().filter(|_| code != 0).for_each(Watchdog::give_up);
+                        return Ok(code);
+                    }
                 }
             }
         }

@@ -40,7 +40,14 @@ pub(super) fn standard_input() -> io::Result<OwnedFd> {
 /// still be called afterwards.
 #[must_use]
 pub fn holds_mount() -> bool {
-    wire::peek(stdin()).is_some_and(|kind| kind != LinkMessageKind::End)
+    wire::peek(stdin()).and_then(|message| message.kind).is_some_and(|kind| kind != LinkMessageKind::End)
+}
+
+/// Whether the supervisor has a mount that a `mount.kosfs` process has served before. Consumes no message.
+#[must_use]
+pub fn holds_client_mount() -> bool {
+    let memory = wire::peek(stdin()).and_then(|first| first.descriptor);
+    Inherited { memory, ..Inherited::default() }.saved_session().is_ok_and(|session| session.is_some())
 }
 
 impl Inherited {

@@ -23,7 +23,7 @@ mod wire;
 use std::os::fd::OwnedFd;
 
 pub use event_loop::{supervise, supervise_client};
-pub use link::{SupervisorLink, holds_mount};
+pub use link::{SupervisorLink, holds_client_mount, holds_mount};
 pub use restart_policy::HANDED_OVER;
 pub use watchdog::{run_watchdog, spawn_watchdog};
 

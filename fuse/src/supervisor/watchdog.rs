@@ -107,6 +107,17 @@ impl Watchdog {
         }
     }
 
+    /// Aborts the mount because no process will serve it again. An invalidation that waits for a page would otherwise
+    /// keep this process and the FUSE connection alive forever.
+    pub(super) fn give_up(&self) {
+        let connection = self.arena.server().filter(|_| !crate::mount::is_disconnected(&self.device));
+        if let Some(Err(e)) = connection.map(|(_, connection)| abort(connection)) {
+            kos_types::log!(
+                "kos-fuse: cannot abort the mount: {e}; if it hangs, run `umount -f` on the mount point"
+            );
+        }
+    }
+
     fn abort_if_stuck(&mut self) {
         let Some((_, connection)) = self.arena.server().filter(|&(process, _)| is_stuck(process)) else {
             self.stuck_since = None;

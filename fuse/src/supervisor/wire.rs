@@ -12,7 +12,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, recv, recvmsg, sendmsg,
+    SendFlags, recvmsg, sendmsg,
 };
 
 use std::time::{Duration, Instant};
@@ -83,10 +83,14 @@ pub(super) fn send(
 /// # Errors
 /// `WouldBlock` if no message is pending, and `UnexpectedEof` if the peer has closed the socket.
 pub(super) fn receive(socket: BorrowedFd<'_>) -> io::Result<LinkMessage> {
+    receive_with(socket, RecvFlags::empty())
+}
+
+fn receive_with(socket: BorrowedFd<'_>, flags: RecvFlags) -> io::Result<LinkMessage> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut bytes = [0; LEN];
-    let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT;
+    let flags = flags | RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT;
     let received =
         retry_on_intr(|| recvmsg(socket, &mut [IoSliceMut::new(&mut bytes)], &mut control, flags))?;
     if received.bytes == 0 {
@@ -99,11 +103,9 @@ pub(super) fn receive(socket: BorrowedFd<'_>) -> io::Result<LinkMessage> {
     Ok(LinkMessage { kind: LinkMessageKind::from_byte(bytes[0]), descriptor })
 }
 
-/// Returns the type of the next message without consuming it.
-pub(super) fn peek(socket: BorrowedFd<'_>) -> Option<LinkMessageKind> {
-    let mut bytes = [0; LEN];
-    let (len, _) = recv(socket, &mut bytes, RecvFlags::PEEK | RecvFlags::DONTWAIT).ok()?;
-    LinkMessageKind::from_byte(bytes[0]).filter(|_| len > 0)
+/// Returns the next message without consuming it.
+pub(super) fn peek(socket: BorrowedFd<'_>) -> Option<LinkMessage> {
+    receive_with(socket, RecvFlags::PEEK).ok()
 }
 
 /// Waits for a message and receives it.

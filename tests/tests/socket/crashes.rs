@@ -116,3 +116,29 @@ fn lock_that_another_mount_took_stays_lost_across_crashes() {
     assert_eq!(fs::read(daemon.mem().join("file")).expect("read"), b"newer");
     daemon.stop();
 }
+
+/// Stores into a mapping, kills the mount's process, and then faults on other pages while the mount restarts.
+const MAPPER: &str = "
+import mmap, os, sys
+with open(sys.argv[1], 'r+b') as file, mmap.mmap(file.fileno(), 0) as pages:
+    pages.madvise(mmap.MADV_RANDOM)
+    pages[0] = 9
+    os.kill(int(sys.argv[2]), 9)
+    print(sum(pages[::4096]), end='')
+    pages.flush()
+";
+
+#[test]
+fn mappings_survive_a_crash() {
+    let (mut daemon, second, _) = supervised(true);
+    fs::write(daemon.mem().join("file"), vec![1; 100 * 4096]).expect("write");
+    let process = mount_pid(&daemon).as_raw_nonzero().to_string();
+    let output = run(std::process::Command::new("python3")
+        .args(["-c", MAPPER])
+        .arg(second.mem().join("file"))
+        .arg(process));
+    assert_eq!(output, (Some(0), "108".to_owned()));
+    assert_eq!(fs::read(daemon.mem().join("file")).expect("read")[..2], [9, 1]);
+    second.umount(false);
+    daemon.stop();
+}

@@ -28,6 +28,12 @@ pub(crate) fn run(args: &cli::GoOn) -> Outcome {
     if args.prepare {
         return prepare(args, &data_dir);
     }
+    // If only the mount process has crashed, leave the node and the agents alone. `kos down` may be stopping them.
+    if kos_fuse::supervisor::holds_client_mount()
+        && let Some(joined) = LocalMembership::load(&data_dir)?
+    {
+        return joined.take_over(&data_dir);
+    }
     // Join the cluster in a subprocess, because joining starts the storage node and the job agents. This
     // process is about to become `mount.kosfs`, and must not be their parent.
     let own = std::env::current_exe();

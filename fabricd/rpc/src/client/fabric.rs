@@ -250,7 +250,7 @@ impl fabric::Locks for Client {
     }
 
     fn locks_held(&self, ino: Ino, owner: u64, flock: bool) -> Vec<FileLock> {
-        lock(&self.locks).of_owner(ino, owner, flock)
+        lock(&self.locks).relied_on(ino, owner, flock)
     }
 
     fn suspend_session(&self) -> Option<SessionId> {

@@ -81,6 +81,14 @@ impl LockSet {
         self.held.get(&(ino, owner, flock)).cloned().unwrap_or_default()
     }
 
+    /// Returns the locks on which one owner relies. They include locks of a lost session that await their reclaim.
+    pub(crate) fn relied_on(&self, ino: Ino, owner: u64, flock: bool) -> Vec<FileLock> {
+        let mut suspended = Self::default();
+        let changes = self.suspension.iter().flat_map(|lost| lost.locks.iter().chain(&lost.released));
+        changes.filter(|(of, _)| *of == ino).for_each(|&(_, lock)| suspended.record(ino, lock));
+        [self, &suspended].map(|locks| locks.of_owner(ino, owner, flock)).concat()
+    }
+
     /// Returns all held locks, for restoring them on a new server.
     pub(crate) fn all(&self) -> Vec<(Ino, FileLock)> {
         self.held.iter().flat_map(|((ino, ..), locks)| locks.iter().map(|lock| (*ino, *lock))).collect()
@@ -247,5 +255,15 @@ mod tests {
         assert!(held.is_suspended() && held.all() == [(ino, lock(1, write, 5, 10))]);
         held.end_suspension();
         assert!(!held.is_suspended() && held.release(ino, lock(1, None, 5, 10)));
+    }
+
+    #[test]
+    fn owner_still_relies_on_a_range_that_it_kept_during_an_outage() {
+        let range = |kind, start, end| FileLock { owner: 1, kind, start, end, pid: 0, flock: false };
+        let (mut locks, write) = (LockSet::default(), Some(LockKind::Write));
+        locks.record(Ino(7), range(write, 0, 20));
+        locks.suspend(Some(SessionId(1)));
+        assert!(!locks.release(Ino(7), range(None, 0, 10)));
+        assert_eq!(locks.relied_on(Ino(7), 1, false), [range(write, 10, 20)]);
     }
 }

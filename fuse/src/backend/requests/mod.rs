@@ -145,6 +145,16 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         self.fs.requests.begin(context.unique)
     }
 
+    /// Tracks a request that is harmless to repeat, unless another machine changes the file in between. That can
+    /// happen only on a client mount, because the embedded mount recovers before other mounts may continue.
+    fn once_on_client(&self, context: RequestContext) -> exactly_once::TrackedRequest {
+        if self.fs.is_client_mount {
+            self.exactly_once(context)
+        } else {
+            exactly_once::TrackedRequest::default()
+        }
+    }
+
     /// The variant of `exactly_once` for a request that opens a file.
     ///
     /// If the request is being replayed after a crash, the crashed process may already have opened a handle
@@ -220,19 +230,19 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         if empties && self.fs.is_own_output(node, context.caller.pid) {
             return self.getattr(node, context, reply);
         }
-        let timeout = self.start_timeout(context);
+        let guards = (self.start_timeout(context), self.once_on_client(context));
         // Write back the file's mapped pages before setting the mtime, because a later write-back would
         // overwrite the mtime. Skip this if the request also changes the size: the kernel suspends write-back
         // during a size change.
         if set.mtime.is_some() && set.size.is_none() && self.fs.leases.may_have_dirty_pages(node) {
             let fs = Arc::clone(&self.fs);
-            let change = move || set_attributes(&fs, (node, context.caller.pid), set, timeout, reply);
+            let change = move || set_attributes(&fs, (node, context.caller.pid), set, guards, reply);
             // Apply the change on a new thread, so that a slow disk cannot block the thread that sends
             // notifications to the kernel. If the spawn fails, `reply` is dropped, which sends EIO.
             let then = || drop(thread::Builder::new().name("setattr".into()).spawn(change));
             return self.fs.leases.notify_then(node, KernelNotification::Invalidate, Box::new(then));
         }
-        set_attributes(&self.fs, (node, context.caller.pid), set, timeout, reply);
+        set_attributes(&self.fs, (node, context.caller.pid), set, guards, reply);
     }
 
     pub(crate) fn readlink(&self, node: Ino) -> FuseResult<Vec<u8>> {
@@ -636,13 +646,13 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             ZERO_KEEP => Allocate::Zero(true),
             _ => return reply(Err(libc::EOPNOTSUPP)),
         };
-        let timeout = self.start_timeout(context);
+        let (timeout, once) = (self.start_timeout(context), self.once_on_client(context));
         retrying(
             &self.fs,
             leases(vec![whole_file(node, Mode::Exclusive)]),
             reply,
             move |fs, leased, reply| {
-                let _timeout = &timeout;
+                let (_timeout, _current) = (&timeout, once.enter());
                 let allowed = leased.and_then(|()| fs.locks.check_process(context.caller.pid));
                 let allocated = allowed.and_then(|()| fs.allocate(node, off, len, mode, context.uid()));
                 unless_fenced(allocated, reply, |reply, done| reply(map_errno(done)))
@@ -675,11 +685,11 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         context: RequestContext,
         reply: impl ReplyFn<u64>,
     ) {
-        let timeout = self.start_timeout(context);
+        let (timeout, once) = (self.start_timeout(context), self.once_on_client(context));
         let mode = if source.0 == target.0 { Mode::Exclusive } else { Mode::Shared };
         let wants = vec![whole_file(source.0, mode), whole_file(target.0, Mode::Exclusive)];
         retrying(&self.fs, leases(wants), reply, move |fs, leased, reply| {
-            let _timeout = &timeout;
+            let (_timeout, _current) = (&timeout, once.enter());
             let allowed = leased.and_then(|()| fs.locks.check_process(context.caller.pid));
             let copied = allowed.and_then(|()| fs.copy(source, target, len, context.uid()));
             unless_fenced(copied, reply, |reply, copied| reply(map_errno(copied)))
@@ -698,13 +708,13 @@ fn set_attributes<F: Fabric + 'static>(
     fs: &Arc<Fs<F>>,
     (node, thread): (Ino, u32),
     set: SetAttr,
-    timeout: TimeoutGuard,
+    (timeout, once): (TimeoutGuard, exactly_once::TrackedRequest),
     reply: impl ReplyFn<AttrReply>,
 ) {
     let size = set.size;
     let lease = move |fs: &Arc<Fs<F>>, run: LeasedWork<F>| with_attribute_leases(fs, node, size, run);
     retrying(fs, lease, reply, move |fs, leased, reply| {
-        let _timeout = &timeout;
+        let (_timeout, _current) = (&timeout, once.enter());
         let allowed = leased.and_then(|()| fs.locks.check_process(thread));
         let changed = allowed.and_then(|()| fs.set_attr(node, set.clone()));
         unless_fenced(changed, reply, |reply, changed| reply(attributes(fs, changed).map_err(busy_text)))

@@ -410,3 +410,16 @@ fn records_are_bounded_and_pruned() {
     assert!(times.threads.is_empty() && times.names.is_empty() && times.names_of.is_empty());
     assert!(!times.has_unleased(DIR));
 }
+
+#[test]
+fn directory_that_programs_have_left_is_cacheable_unless_a_walk_had_to_wait() {
+    let (mut times, now) = (TtlTracker::default(), Instant::now());
+    for is_contended in [false, true] {
+        times.note_dir_change(now, DIR);
+        assert!(times.is_busy(now, DIR));
+        (0..CHANGES_ELSEWHERE).for_each(|_| times.note_dir_change(now, Ino(91)));
+        assert_eq!(times.is_busy(now, DIR), is_contended);
+        times.note_blocked_walk(DIR);
+    }
+    assert!(!times.is_busy(now + QUIET, DIR));
+}
