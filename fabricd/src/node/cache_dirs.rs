@@ -24,10 +24,6 @@ impl MetadataServer {
         &self.state.cache_dirs
     }
 
-    /// Returns the cluster version, or `None` on a standalone node.
-    pub(crate) fn cluster_version(&self) -> Option<u32> {
-        self.is_elected().then(|| self.state.db.cluster_state().map_or(1, |cluster| cluster.version))
-    }
 
     /// Returns the bytes of file data in all cache directories.
     pub(super) fn cached_bytes(&self) -> Result<u64> {
