@@ -2,16 +2,15 @@
 
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::net::SocketAddr;
 
 use kos_types::Sandbox;
 
 use super::array::Array;
 use super::begin::Begin;
 use super::kernel::Kernel;
-use super::kubernetes::Kubernetes;
-use super::ranks::Ranks;
-use super::service::Service;
-use super::slurm::Slurm;
+use super::pod::Identity;
+use super::slurm_fields::Slurm;
 use crate::job::sched::{Preempt, WHOLE_GPU};
 
 /// The largest limit on a task's processes that Linux accepts.
@@ -173,4 +172,73 @@ pub enum DependencyKind {
     Done,
     /// The other job has failed, or was cancelled or lost.
     NotDone,
+}
+
+/// The options specific to a Kubernetes Job.
+///
+/// For such a job, `Spec::retries` limits the total number of failures across all tasks. The job fails when
+/// that limit is exceeded.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Kubernetes {
+    /// The cores from `resources.requests`. If set, the scheduler uses this value instead of
+    /// `resources.limits`.
+    pub cpus: Option<u32>,
+    /// The memory from `resources.requests`. If set, the scheduler uses this value instead of
+    /// `resources.limits`.
+    pub mem_bytes: Option<u64>,
+    /// The time limit for the whole job, counted from the start of its first task.
+    pub deadline_secs: Option<u64>,
+    /// The name of the container image.
+    pub image: Option<String>,
+    /// The directory in which the program starts.
+    pub working_dir: Option<String>,
+    /// The mount path of each `emptyDir` volume, with its size limit in bytes.
+    pub empty_dirs: Vec<(String, Option<u64>)>,
+    pub(crate) identity: Identity,
+    pub(super) namespace: Option<String>,
+}
+
+/// The options of a distributed job.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Ranks {
+    /// The number of tasks. Each task runs one rank, unless the job sets `per_node`.
+    pub count: u32,
+    /// True for a multi-node Slurm job. Such a job has one task (rank) per machine. Rank 0 runs the batch
+    /// script. The other ranks run the commands that the script starts with `srun`. Slurm calls those
+    /// commands job steps.
+    pub has_steps: bool,
+    /// The DNS subdomain for the host names of the job's tasks. Only Kubernetes Jobs set this.
+    pub subdomain: Option<String>,
+}
+
+/// The options of a service job.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Service {
+    /// The port on which each instance listens, inside its own network namespace.
+    pub port: u16,
+    /// The URL path of the HTTP health check. Without one, an instance is healthy if it accepts connections.
+    pub health: Option<String>,
+    /// The number of instances to run.
+    pub instances: u32,
+    /// An additional address at which every machine accepts the service's clients.
+    pub listen: Option<SocketAddr>,
+    /// How long an instance that is being replaced may keep its open connections.
+    pub drain_secs: u64,
+    /// How long an instance may take to answer a health check.
+    pub health_timeout_secs: u64,
+    /// How long a new instance has to pass its first health check.
+    pub startup_secs: u64,
+}
+
+impl Service {
+    /// The defaults suit a language model, which loads slowly and may work on one request for minutes.
+    pub const DEFAULT: Self = Self {
+        port: 0,
+        health: None,
+        instances: 1,
+        listen: None,
+        drain_secs: 5 * 60,
+        health_timeout_secs: 5 * 60,
+        startup_secs: 30 * 60,
+    };
 }

@@ -10,10 +10,10 @@ use kos_types::{Sandbox, limits};
 
 use super::array::{self, Array};
 use super::error::{SpecError, combine, spec_error};
-use super::fields::{Checkpoint, DependencyKind, PIDS_MAX, Spec};
+use super::fields::{Checkpoint, DependencyKind, PIDS_MAX, Ranks, Spec};
 use super::file_pattern;
 use super::kernel::{self, Device};
-use super::ranks::{PER_NODE_MAX, RANKS_MAX, Ranks};
+use super::ranks::{PER_NODE_MAX, RANKS_MAX};
 use super::service;
 use super::tree::{SpecItem, SpecValue};
 use crate::job::sched::Preempt;

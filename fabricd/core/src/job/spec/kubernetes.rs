@@ -4,11 +4,10 @@
 use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;
-use alloc::vec::Vec;
 
 use super::error::SpecError;
-use super::fields::Spec;
-use super::pod::{Identity, Table, field, field_value, for_each_field, is_empty, volume_mounts, volumes};
+use super::fields::{Kubernetes, Spec};
+use super::pod::{Table, field, field_value, for_each_field, is_empty, volume_mounts, volumes};
 use super::tree::{SpecItem, SpecValue};
 use super::{keys, quantity, ranks};
 
@@ -29,30 +28,6 @@ const IGNORED_POD_FIELDS: [&str; 11] = [
     "priorityClassName",
     "tolerations",
 ];
-
-/// The options specific to a Kubernetes Job.
-///
-/// For such a job, `Spec::retries` limits the total number of failures across all tasks. The job fails when
-/// that limit is exceeded.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Kubernetes {
-    /// The cores from `resources.requests`. If set, the scheduler uses this value instead of
-    /// `resources.limits`.
-    pub cpus: Option<u32>,
-    /// The memory from `resources.requests`. If set, the scheduler uses this value instead of
-    /// `resources.limits`.
-    pub mem_bytes: Option<u64>,
-    /// The time limit for the whole job, counted from the start of its first task.
-    pub deadline_secs: Option<u64>,
-    /// The name of the container image.
-    pub image: Option<String>,
-    /// The directory in which the program starts.
-    pub working_dir: Option<String>,
-    /// The mount path of each `emptyDir` volume, with its size limit in bytes.
-    pub empty_dirs: Vec<(String, Option<u64>)>,
-    pub(crate) identity: Identity,
-    namespace: Option<String>,
-}
 
 pub(super) fn set(spec: &mut Spec, job: &Table) -> Result<(), SpecError> {
     spec.retries = BACKOFF_LIMIT;
@@ -274,6 +249,7 @@ fn cpus(item: &SpecItem) -> Result<u32, SpecError> {
 #[cfg(test)]
 mod tests {
     use alloc::string::ToString;
+    use alloc::vec::Vec;
 
     use super::super::{Ranks, expand, parse};
     use super::*;

@@ -7,8 +7,8 @@ use alloc::string::String;
 use kos_types::{Error, Kind, Result, Sandbox};
 
 use super::array::Array;
-use super::fields::{PIDS_MAX, Spec};
-use super::slurm::Slurm;
+use super::fields::{PIDS_MAX, Ranks, Spec};
+use super::slurm_fields::Slurm;
 use crate::job::sched::WHOLE_GPU;
 
 /// The maximum number of ranks (tasks) in a distributed job. The number is limited because each rank receives
@@ -16,19 +16,6 @@ use crate::job::sched::WHOLE_GPU;
 pub const RANKS_MAX: u32 = 1024;
 /// The maximum number of ranks that share one sandbox.
 pub(super) const PER_NODE_MAX: u32 = 256;
-
-/// The options of a distributed job.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Ranks {
-    /// The number of tasks. Each task runs one rank, unless the job sets `per_node`.
-    pub count: u32,
-    /// True for a multi-node Slurm job. Such a job has one task (rank) per machine. Rank 0 runs the batch
-    /// script. The other ranks run the commands that the script starts with `srun`. Slurm calls those
-    /// commands job steps.
-    pub has_steps: bool,
-    /// The DNS subdomain for the host names of the job's tasks. Only Kubernetes Jobs set this.
-    pub subdomain: Option<String>,
-}
 
 /// Validates and completes the specification of a distributed job. A job is distributed if its job file has
 /// the `ranks` key or asks for several Slurm nodes. Such a job gets network access and one task per rank. All

@@ -1,14 +1,13 @@
-//! The options of a service: a long-running program that listens on a port. Each instance is a task.
+//! Parses the options of a service: a long-running program that listens on a port. Each instance is a task.
 
 use alloc::format;
-use alloc::string::String;
 use core::net::SocketAddr;
 
 use kos_types::Sandbox;
 
 use super::array::Array;
 use super::error::{SpecError, spec_error};
-use super::fields::Spec;
+use super::fields::{Service, Spec};
 use super::tree::SpecItem;
 use crate::job::sched::Preempt;
 use crate::units;
@@ -22,38 +21,6 @@ const LISTEN_PORT_MAX: u16 = 60_999;
 /// list of all instances.
 pub const INSTANCES_MAX: u32 = 64;
 const PATH_BYTES_MAX: usize = 1024;
-
-/// The options of a service job.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Service {
-    /// The port on which each instance listens, inside its own network namespace.
-    pub port: u16,
-    /// The URL path of the HTTP health check. Without one, an instance is healthy if it accepts connections.
-    pub health: Option<String>,
-    /// The number of instances to run.
-    pub instances: u32,
-    /// An additional address at which every machine accepts the service's clients.
-    pub listen: Option<SocketAddr>,
-    /// How long an instance that is being replaced may keep its open connections.
-    pub drain_secs: u64,
-    /// How long an instance may take to answer a health check.
-    pub health_timeout_secs: u64,
-    /// How long a new instance has to pass its first health check.
-    pub startup_secs: u64,
-}
-
-impl Service {
-    /// The defaults suit a language model, which loads slowly and may work on one request for minutes.
-    pub const DEFAULT: Self = Self {
-        port: 0,
-        health: None,
-        instances: 1,
-        listen: None,
-        drain_secs: 5 * 60,
-        health_timeout_secs: 5 * 60,
-        startup_secs: 30 * 60,
-    };
-}
 
 /// Applies one of [`KEYS`] to `spec`.
 pub(super) fn set(spec: &mut Spec, key: &str, item: &SpecItem) -> Result<(), SpecError> {

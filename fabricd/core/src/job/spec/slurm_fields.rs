@@ -1,0 +1,123 @@
+//! The fields of a job specification that only Slurm jobs have. The `slurm` module fills them in from
+//! `#SBATCH` options.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+/// The Slurm options that have no equivalent field in `Spec`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Slurm {
+    /// `--ntasks`: the total number of processes that the script launches.
+    pub(super) ntasks: Option<u32>,
+    pub(super) per_node: Option<u32>,
+    /// `--nodes`: the number of machines.
+    pub(super) nodes: Option<u32>,
+    /// The number of cores for each process.
+    pub cpus_per_task: u32,
+    /// Bytes of memory for each core.
+    pub mem_per_cpu: Option<u64>,
+    /// The number of GPUs for each process. The `gpus` field below is the total across all machines.
+    pub(super) gpus_per_task: u32,
+    pub(super) gpus: Option<u32>,
+    /// The requested GPU model, such as `h100` in `--gres=gpu:h100:2`.
+    pub gpu_type: Option<String>,
+    /// `--chdir`: the job's working directory. A relative path is resolved against the job's default working
+    /// directory.
+    pub chdir: Option<String>,
+    /// True if output files are appended to instead of truncated. This applies to the batch script and to the
+    /// commands that it starts with `srun`.
+    pub appends: bool,
+    /// The variables that the job inherits from its submitter's environment.
+    pub export: Export,
+    /// `--signal`: the signal that warns the job before its time limit.
+    pub signal: Option<TimeLimitSignal>,
+    /// `--hold`: the job is suspended from the start.
+    pub is_held: bool,
+    /// `--dependency=singleton`: the job waits for its owner's earlier jobs of the same name.
+    pub is_singleton: bool,
+    /// The line number of the last option that set a task count or core count, for error messages.
+    pub(super) cores_line: Option<usize>,
+    /// The options that were accepted but ignored, so that they can be reported to the user.
+    pub ignored: Vec<String>,
+    /// The value of `--partition`. It labels the job, and does not affect scheduling.
+    pub partition: Option<String>,
+    /// The value of `--account`, which is also only a label.
+    pub account: Option<String>,
+    /// The value of `--qos`, which is also only a label.
+    pub qos: Option<String>,
+}
+
+/// A signal that is sent shortly before a job reaches its time limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TimeLimitSignal {
+    /// The signal number.
+    pub signal: i32,
+    /// How long before the time limit the signal is sent.
+    pub before_secs: u64,
+    /// True to signal only the batch script. False to signal the processes that the script started with
+    /// `srun`.
+    pub to_script: bool,
+}
+
+/// The variables that a job inherits from its submitter's environment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Export {
+    /// All variables, except the ones that describe the submitter's login session.
+    All,
+    /// Only the listed variables. The list is never empty.
+    Named(Vec<String>),
+    /// No variables are inherited.
+    Nothing,
+}
+
+impl Default for Slurm {
+    fn default() -> Self {
+        Self {
+            ntasks: None,
+            per_node: None,
+            nodes: None,
+            cpus_per_task: 1,
+            mem_per_cpu: None,
+            gpus_per_task: 0,
+            gpus: None,
+            gpu_type: None,
+            chdir: None,
+            appends: false,
+            export: Export::All,
+            signal: None,
+            is_held: false,
+            is_singleton: false,
+            cores_line: None,
+            ignored: Vec::new(),
+            partition: None,
+            account: None,
+            qos: None,
+        }
+    }
+}
+
+impl Slurm {
+    /// Whether a machine would run more tasks than `--ntasks-per-node` allows.
+    #[must_use]
+    pub fn exceeds_tasks_per_node(&self) -> bool {
+        self.per_node.is_some_and(|max| self.tasks_per_node() > max)
+    }
+
+    /// Returns the total number of processes across all machines.
+    #[must_use]
+    pub fn ntasks(&self) -> u32 {
+        self.ntasks.unwrap_or_else(|| self.per_node.unwrap_or(1).saturating_mul(self.nodes.unwrap_or(1)))
+    }
+
+    /// Returns the number of machines, which never exceeds the number of processes.
+    #[must_use]
+    pub fn nodes(&self) -> u32 {
+        self.nodes.unwrap_or(1).min(self.ntasks())
+    }
+
+    /// Returns the number of processes per machine, rounded up if they do not divide evenly.
+    #[must_use]
+    pub fn tasks_per_node(&self) -> u32 {
+        self.ntasks().div_ceil(self.nodes())
+    }
+}
