@@ -17,6 +17,13 @@ use kos_types::{Error, Kind, Result, caller, lock};
 /// How often a request that waits for a lock checks whether the calling program was killed.
 const RECHECK: Duration = Duration::from_secs(1);
 
+/// How long a request may wait for any one thing, such as a lease or a flush. A request that involves several
+/// files may wait this long for each file.
+///
+/// The timeout is long enough to flush a full buffer at 1 MB/s. With a longer timeout, the kernel would
+/// report the waiting task as hung.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// The time at which a request stops waiting.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Deadline {

@@ -51,29 +51,21 @@ use losses::LossLog;
 use crate::arena::{BufferOwner, BufferPool, exactly_once};
 use crate::eviction_wait;
 use crate::kernel_cache::Backing;
+pub(crate) use deadline::REQUEST_TIMEOUT;
 pub(crate) use flusher::Flusher;
 use flusher::FlusherCommand;
 pub(crate) use open_file::OpenFile;
 pub(crate) use opens::{IoMode, OpenAccess};
 pub(crate) use read::ReadData;
 use read_cache::ReadCache;
+use state::FLUSH_BYTES;
 pub(crate) use state::{FileUsers, now};
 
-/// A file is flushed as soon as it has this many buffered bytes. The size is large enough for several stripes
-/// to share one commit and one round of disk syncs.
-const FLUSH_BYTES: usize = 32 << 20;
 /// Small files are flushed in batches of about this many bytes, and of at most `BATCH_FILES` files.
 const BATCH_BYTES: usize = 16 << 20;
 const BATCH_FILES: usize = 1024;
 /// Number of threads that flush batches of files in parallel.
 const FLUSHERS: usize = 4;
-
-/// How long a request may wait for any one thing, such as a lease or a flush. A request that involves several
-/// files may wait this long for each file.
-///
-/// The timeout is long enough to flush a full buffer at 1 MB/s. With a longer timeout, the kernel would
-/// report the waiting task as hung.
-pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long to wait for a FUSE RELEASE that may be in flight. close(2) returns before the mount receives the
 /// RELEASE, so operations that depend on the file being closed have to wait for it.

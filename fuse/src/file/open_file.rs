@@ -10,7 +10,7 @@ use kos_types::{
 };
 
 use super::buffered_attrs::BufferedAttrs;
-use super::deadline::{Deadline, TimedLock, TimedLockGuard};
+use super::deadline::{self, Deadline, TimedLock, TimedLockGuard};
 use super::dirty::DirtyRanges;
 use super::opens::IoMode;
 use super::read::ReadData;
@@ -80,7 +80,8 @@ impl OpenFile {
         if !state.truncating {
             return Ok(state);
         }
-        let waited = self.closed.wait_timeout_while(state, super::REQUEST_TIMEOUT, |state| state.truncating);
+        let waited =
+            self.closed.wait_timeout_while(state, deadline::REQUEST_TIMEOUT, |state| state.truncating);
         let (state, waited) = waited.unwrap_or_else(PoisonError::into_inner);
         if waited.timed_out() {
             return Err(Error::new(Kind::TimedOut, "timed out changing the size of the file"));

@@ -13,6 +13,10 @@ use super::writers::Writers;
 use crate::arena::Note;
 use crate::kernel_cache::Backing;
 
+/// A file is flushed as soon as it has this many buffered bytes. The size is large enough for several stripes
+/// to share one commit and one round of disk syncs.
+pub(super) const FLUSH_BYTES: usize = 32 << 20;
+
 pub(crate) fn now() -> Time {
     match SystemTime::now().duration_since(UNIX_EPOCH) {
         Ok(since) => Time { secs: since.as_secs().cast_signed(), nanos: since.subsec_nanos() },
@@ -117,7 +121,7 @@ impl FileState {
     /// Whether the buffer is large enough to be flushed immediately. This is always false if the last flush
     /// failed. The retry then waits until the buffer is old enough for a periodic flush.
     pub(crate) fn is_large(&self) -> bool {
-        self.dirty.bytes() >= super::FLUSH_BYTES && !self.failing
+        self.dirty.bytes() >= FLUSH_BYTES && !self.failing
     }
 
     pub(crate) const fn is_clean(&self) -> bool {
