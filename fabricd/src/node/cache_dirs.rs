@@ -24,7 +24,6 @@ impl MetadataServer {
         &self.state.cache_dirs
     }
 
-
     /// Returns the bytes of file data in all cache directories.
     pub(super) fn cached_bytes(&self) -> Result<u64> {
         Ok(cache_dir::all(&*self.state.db)?.iter().map(|cache| cache.bytes).sum())

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use kos_types::{NodeId, SessionId};
 
-use super::RETAINED_SESSIONS_MAX;
+use super::retention::RETAINED_SESSIONS_MAX;
 
 #[derive(Default)]
 pub(super) struct FenceHistory {

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use kos_rpc::limits::MOUNTS_MAX;
 use kos_types::{Ino, SessionId};
 
-use super::{MountDescription, SESSION_RETENTION};
+use super::mount_description::MountDescription;
+use super::retention::SESSION_RETENTION;
 
 /// The time allowed for a fenced mount to reopen its files. It counts from when the mount reconnects.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(60);

@@ -11,8 +11,10 @@ use kos_types::lease::Epoch;
 use kos_types::{Error, Fabric as _, FileLock, Ino, Kind, Op, Origin, Result, SessionId, lock};
 
 use super::guest_scope::GuestScope;
+use super::mount_description::MountDescription;
+use super::retention::RETAINED_SESSIONS_MAX;
 use super::unnamed_files::RECONNECT_GRACE;
-use super::{MountDescription, PersistedSession, RETAINED_SESSIONS_MAX, Session, Sessions};
+use super::{PersistedSession, Session, Sessions};
 
 /// The session id shared by read-only clients that are not mounts. An example is a node that reads a file in
 /// order to cache it.

@@ -30,21 +30,21 @@ mod guest_scope;
 mod invalidation;
 mod joining;
 mod lease_log;
+mod mount_description;
 mod reclaim;
+mod retention;
 mod seals;
 mod unnamed_files;
 mod unreachable_mounts;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_lease::{LeaseClient, LeaseServer};
-use kos_rpc::limits::MOUNTS_MAX;
 use kos_types::fabric::Stripes as _;
 use kos_types::lease::{Epoch, LeasedCache};
 use kos_types::{
@@ -59,6 +59,8 @@ use self::fenced_opens::FencedOpens;
 use self::file_locks::FileLockManager;
 use self::guest_scope::GuestScope;
 use self::lease_log::LeaseLog;
+pub use self::mount_description::MountDescription;
+pub use self::retention::SESSION_RETENTION;
 use self::unnamed_files::UnnamedFiles;
 use self::unreachable_mounts::UnreachableMounts;
 use crate::node::MetadataServer;
@@ -74,15 +76,6 @@ const CLOSE_WAIT: Duration = Duration::from_millis(250);
 /// Timeout for flushing all mounts before the daemon is replaced. It is long enough for an unresponsive mount
 /// to be fenced, and shorter than the supervisor's timeout.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long the leader keeps the session of a disconnected mount. The time counts from the disconnect. If the
-/// daemon has restarted since then, it counts from the restart.
-///
-/// The session must still exist while the mount retries a request. The mount option `timeout=` limits those
-/// retries, so this time is longer than that option's maximum.
-pub const SESSION_RETENTION: Duration = Duration::from_secs(3660);
-/// Maximum number of sessions that are retained for disconnected clients. Beyond it, the sessions that have
-/// been disconnected longest end early.
-const RETAINED_SESSIONS_MAX: usize = MOUNTS_MAX + 256;
 
 /// Returns how long the leader waits for recalled leases. The wait grows during an overload, because the
 /// leader then also takes longer to fence an unresponsive mount.
@@ -101,21 +94,6 @@ fn await_close(is_open: impl Fn() -> bool) -> bool {
         thread::sleep(POLL_INTERVAL);
     }
     true
-}
-
-/// Describes a connected mount, for status output.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MountDescription {
-    /// The mount's process id, if it is on this machine.
-    pub pid: u32,
-    /// The mount's network address, if it is on another machine.
-    pub addr: Option<SocketAddr>,
-    /// The node on the mount's machine, if there is one.
-    pub node: Option<NodeId>,
-    /// The mount point.
-    pub dir: String,
-    /// The source argument with which the filesystem was mounted.
-    pub source: String,
 }
 
 /// Callbacks into the embedded mount, which runs inside this process.

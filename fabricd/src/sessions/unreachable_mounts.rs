@@ -6,7 +6,8 @@ use std::time::Instant;
 
 use kos_rpc::limits::MOUNTS_MAX;
 
-use super::{MountDescription, SESSION_RETENTION};
+use super::mount_description::MountDescription;
+use super::retention::SESSION_RETENTION;
 
 /// The fenced mounts that have not returned, each with the time of its fencing. Entries expire after
 /// [`SESSION_RETENTION`].

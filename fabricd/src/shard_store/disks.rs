@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use kos_rpc::ShardName;
 use kos_types::{Result, lock, scaled_timeout};
 
-use super::ShardNodeState;
+use super::state::ShardNodeState;
 use crate::events::EventLog;
 use crate::maintenance::disks::DiskOwner;
 use crate::metadata::db::MetadataStore;

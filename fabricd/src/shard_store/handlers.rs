@@ -15,7 +15,8 @@ use kos_rpc::{
 use kos_store::fault;
 use kos_types::{Class, Error, Kind, Pin, Result, Seal, StripeId, lock};
 
-use super::{ShardNodeState, leader_check, spill};
+use super::state::ShardNodeState;
+use super::{leader_check, spill};
 use crate::gpus;
 use crate::machine;
 use crate::metadata::db::WriteThread;

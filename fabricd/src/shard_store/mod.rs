@@ -10,6 +10,7 @@
 //! - A deposed leader cannot remove shards. The `leader_check` module enforces this.
 //!
 //! This file starts and stops the node. The main submodules are:
+//! - `state`: holds what the other submodules share.
 //! - `handlers`: serves requests.
 //! - `index` and `generation`: open and validate the index.
 //! - `disks` and `spill`: move shards within the node.
@@ -27,29 +28,28 @@ mod sealed_cache;
 mod set_aside;
 mod spill;
 mod split;
+mod state;
 mod strays;
 mod unreadable;
 
 use std::collections::HashMap;
 use std::fmt;
 use std::net::{SocketAddr, TcpListener};
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::Receiver;
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use kos_replication::{Replica, ReplicaRole};
 use kos_rpc::{Identity, ListenerDispatch, ShardName, ShardServer, ShardStore as _, serve_shards};
-use kos_types::{Error, Kind, NodeId, Result, lock};
+use kos_types::{Error, Kind, NodeId, Result};
 
 use crate::events::EventLog;
 use crate::maintenance;
-use crate::metadata::cluster::{self, PeerConnections};
-use crate::metadata::db::{self, MetadataStore};
+use crate::metadata::cluster;
 use crate::metadata::group_sync::GroupSync;
 use crate::node::NodeOptions;
 use crate::status::DiskStatus;
-use crate::storage::location::{ShardLocation, TierId};
+use crate::storage::location::TierId;
 use crate::storage::lru::Lru;
 use crate::storage::nodes::RemoteNodes;
 use crate::storage::shards::{self, Shards};
@@ -59,44 +59,8 @@ use crate::sync::thread::Worker;
 
 use self::in_flight::InFlightWrites;
 use self::sealed_cache::NodeSealedCache;
+use self::state::ShardNodeState;
 use self::unreadable::UnreadableShards;
-
-/// The state that a shard node's request handlers and background workers share.
-struct ShardNodeState {
-    shards: Shards,
-    db: Arc<MetadataStore>,
-    sync: GroupSync,
-    events: Arc<EventLog>,
-    migration: Mutex<disks::MigrationState>,
-    /// Identifies the segment files that were written before this process started. It maps each shard
-    /// directory to the highest segment number that held shards at startup.
-    inherited_segments: HashMap<usize, u64>,
-    /// Keeps background moves of shards (spill, drain, rebalance) from overlapping with requests that write
-    /// or free shards. Requests take the read lock, and moves take the write lock.
-    move_lock: RwLock<()>,
-    /// Held while an index entry is read and then changed, to make the two steps atomic. Without it, a
-    /// request and its retry could both free the same location. The second free could destroy other shards.
-    index_lock: Mutex<()>,
-    owed: InFlightWrites,
-    /// The old copies of moved shards that wait for a successful sync of the index.
-    unfreed: Mutex<Vec<ShardLocation>>,
-    unreadable: UnreadableShards,
-    /// The stripes that can be spilled from memory to disk, in order of last use. A stripe is listed if it
-    /// has unpinned shards in memory.
-    lru: Lru,
-    /// A counter that changes whenever this node may have lost shards, such as after a restart or a disk
-    /// failure. When the leader sees a new value, it compares the node's shards with the metadata.
-    generation: AtomicU64,
-    /// This machine's metadata replica and its peer connections, once replication has started.
-    member: RwLock<Option<(Arc<Replica>, Arc<PeerConnections>)>>,
-    /// True if this machine has learned from a peer that the cluster has switched to Raft. It is set only
-    /// while this machine has no Raft replica of its own.
-    is_met: AtomicBool,
-    /// The first data directory.
-    state: PathBuf,
-    /// The cache of sealed files, or `None` if the node has no memory tier.
-    near: Option<NodeSealedCache>,
-}
 
 /// A node that stores shards for a cluster. [`Self::close`] shuts it down and releases its memory tier.
 pub struct ShardNode {
@@ -304,40 +268,6 @@ impl ShardNode {
         inner.shards.evacuate_memory()?;
         inner.db.close();
         Ok(())
-    }
-}
-
-impl ShardNodeState {
-    /// Blocks background moves of shards until the returned guard is dropped.
-    fn move_lock(&self) -> RwLockReadGuard<'_, ()> {
-        self.move_lock.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Returns this machine's metadata replica and its peer connections.
-    fn replica_and_peers(&self) -> Result<(Arc<Replica>, Arc<PeerConnections>)> {
-        let copy = self.member.read().unwrap_or_else(PoisonError::into_inner).clone();
-        copy.ok_or_else(|| Error::new(Kind::Unsupported, "this node has no metadata replica"))
-    }
-
-    fn peer_connections(&self) -> Option<Arc<PeerConnections>> {
-        self.replica_and_peers().ok().map(|(_, peers)| peers)
-    }
-
-    /// Frees the old copies of moved shards, once the updated index is durable. If the index cannot be
-    /// synced, a later call frees them.
-    fn free_replaced(&self, mut replaced: Vec<ShardLocation>) -> Result<()> {
-        replaced.append(&mut lock(&self.unfreed));
-        if replaced.is_empty() {
-            return Ok(());
-        }
-        self.sync_index().inspect_err(|_| lock(&self.unfreed).extend(&replaced))?;
-        replaced.iter().map(|location| self.shards.tiers.free(location)).fold(Ok(()), Result::and)
-    }
-
-    fn sync_index(&self) -> Result<()> {
-        self.sync
-            .run(|| self.db.begin_sync(), |syncing| self.db.sync(syncing))
-            .map_err(db::timeout_as_io_error)
     }
 }
 

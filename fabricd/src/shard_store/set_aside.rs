@@ -3,7 +3,7 @@
 use kos_rpc::{ShardName, ShardStore as _, cluster_files};
 use kos_types::{Error, Kind, Result};
 
-use super::ShardNodeState;
+use super::state::ShardNodeState;
 use crate::storage::set_aside::SetAsideSegment;
 
 impl ShardNodeState {

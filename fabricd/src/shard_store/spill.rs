@@ -8,7 +8,7 @@ use std::time::Duration;
 use kos_rpc::{TierBytes, TierMove};
 use kos_types::{Pin, Result, StripeId};
 
-use super::ShardNodeState;
+use super::state::ShardNodeState;
 use crate::storage::eviction::{HIGH_WATERMARK, LOW_WATERMARK};
 use crate::storage::location::{ShardLocation, TargetTier, TierId};
 use crate::storage::shards;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use kos_rpc::cluster_files;
 use kos_types::{Error, Kind, Result, lock};
 
-use super::ShardNodeState;
+use super::state::ShardNodeState;
 use crate::storage::location::{ShardLocation, TierId};
 use crate::storage::shards::{self, Stray};
 use crate::sync::thread::Worker;

@@ -12,7 +12,7 @@ use kos_types::{Kind, NodeId, Result};
 use super::local_shards::LocalShardReader;
 use super::partial_entry::PartialCacheEntry;
 use super::{NodeSealedCache, chain, from_shards};
-use crate::shard_store::ShardNodeState;
+use crate::shard_store::state::ShardNodeState;
 use crate::sync::thread::{Stop, Worker};
 
 /// Interval at which the idle worker checks whether entries can be evicted or memory has become available.

@@ -3,7 +3,7 @@
 
 use kos_types::{Extent, Source, StripeId};
 
-use crate::shard_store::ShardNodeState;
+use crate::shard_store::state::ShardNodeState;
 use crate::storage::shards;
 
 /// Reads file data from the shards that are stored on this node. It can read only the part of the file that
