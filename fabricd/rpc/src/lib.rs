@@ -25,15 +25,16 @@ pub mod version;
 pub use auth::allowlist::RevocationTarget;
 pub use auth::authority::CertificateAuthority;
 pub use auth::gateway::GatewayIdentity;
+pub use auth::identity::Identity;
 pub use auth::joining::{announce, join, rejoin, request_token};
 pub use auth::revocation::revoke_machine;
 pub use auth::rights::GuestRights;
-pub use auth::tls::Identity;
 pub use auth::token::JoinToken;
-pub use client::{Client, ClientOptions, ConnectError, SessionHandoff};
+pub use client::lease_link::LeaseLink;
+pub use client::{Client, ClientOptions, SessionHandoff};
 pub use discovery::address::{Address, is_host_local};
 pub use discovery::hosts::{local_hostname, normalize_hosts};
-pub use discovery::leader_hints::{save_leader_addr, saved_leader_addr};
+pub use discovery::leader_hints::save_leader_addr;
 pub use peer::client::{CacheChunkStream, PendingShardResponse, ShardClient};
 pub use peer::fence::ClusterTerm;
 pub use peer::message::{
@@ -42,7 +43,7 @@ pub use peer::message::{
 };
 pub use peer::server::{ShardIo, ShardServer, ShardStore, serve_shards};
 pub use protocol::agent_connection::{AgentConnection, AgentResponse, AgentSendQueue};
-pub use protocol::leases::{LeaseHandler, LeaseLink, LeaseOutbox};
+pub use protocol::leases::{LeaseHandler, LeaseOutbox};
 pub use protocol::message::{ControlInfo, DECODERS, Decoder, SessionClaim, StripeLocations};
 pub use protocol::trailer::{
     DirMetadata, InheritedSettings, InodeMetadata, LeaseGrants, LeasePurpose, SpaceRule, SpareOpen,
@@ -56,7 +57,9 @@ pub use statedir::backups;
 pub use statedir::cluster_files;
 pub use statedir::disks;
 pub use statedir::disks::Disks;
+pub use statedir::hint_files::saved_leader_addr;
 pub use statedir::joined::JoinSettings;
 pub use statedir::members::{MemberEntry, MemberList};
 pub use statedir::rack::{is_valid_rack, rack, set_rack};
 pub use statedir::sealed_cache_paths;
+pub use transport::connect_error::ConnectError;

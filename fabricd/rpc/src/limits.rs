@@ -100,6 +100,9 @@ pub const SHARDS_PER_MESSAGE_MAX: usize = 65_536;
 /// How many peers with an incompatible version the server remembers, so that it logs each only once.
 pub const INCOMPATIBLE_PEERS_MAX: usize = 256;
 
+/// The timeout for a TCP connection to one address.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
 const _: () = assert!(LIST_ENTRIES_MAX * (NAME_BYTES_MAX + 160) < MESSAGE_BYTES_MAX);
 const _: () = assert!((LENT_FILES_MAX + 8 * LOCKS_PER_MESSAGE_MAX) * 16 < MESSAGE_BYTES_MAX);
 const _: () = assert!(BUFFERS_MAX * DATA_BYTES_MAX <= 257 << 20);

@@ -24,11 +24,13 @@ use kos_types::{Error, Kind, NodeId, Result, lock};
 use rustls::pki_types::CertificateDer;
 
 use crate::auth::authority::CertificateAuthority;
-use crate::auth::revocation::fetch_allowlist;
-use crate::auth::tls::{DIR, Identity, PeerRole, fingerprint, public_key_of};
-use crate::discovery::leader_hints::saved_leader_addr;
 use crate::statedir::members::MemberList;
 
+use crate::auth::certificate::{PeerRole, fingerprint, public_key_of};
+use crate::auth::identity::Identity;
+use crate::auth::join_client::fetch_allowlist;
+use crate::statedir::hint_files::saved_leader_addr;
+use crate::statedir::tls_files::DIR;
 pub use list::RevocationTarget;
 use list::{AllowlistData, AllowlistEntry};
 

@@ -12,9 +12,9 @@ use rcgen::{
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use crate::auth::allowlist::Allowlist;
-use crate::auth::tls::{self, CERTIFICATE, DIR, KEY, PeerRole, ROOT, names_of, public_key_of};
-use crate::statedir::members::MemberEntry;
+use crate::auth::certificate;
+use crate::auth::certificate::{PeerRole, names_of, public_key_of};
+use crate::statedir::tls_files::{CERTIFICATE, DIR, KEY, ROOT};
 
 /// The file with the CA's private key.
 const ROOT_KEY: &str = "ca.key";
@@ -24,8 +24,6 @@ const PREVIOUS_CERTIFICATE: &str = "previous-cert.pem";
 /// The line that starts a certificate in PEM format. The CA's key file holds a private key followed by
 /// certificates, and this line shows where each certificate begins.
 const PEM_HEADER: &str = "-----BEGIN CERTIFICATE-----";
-/// The file that stores the most recently allocated node ID.
-const LAST_NODE: &str = "last-node";
 
 /// The certificate authority that issues certificates to the machines of one cluster.
 pub struct CertificateAuthority {
@@ -49,7 +47,7 @@ fn failed(error: rcgen::Error) -> io::Error {
 }
 
 /// Reads a text file, or returns `None` if it does not exist.
-fn read(path: &Path) -> io::Result<Option<String>> {
+pub(super) fn read(path: &Path) -> io::Result<Option<String>> {
     match std::fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -134,7 +132,7 @@ impl CertificateAuthority {
         // Read the leader's node ID from its previous certificate. If there is no such certificate, use
         // node 1. The certificate is missing if the certificate authority (CA) is new, or if release 0.1.0
         // began the key rotation.
-        let chain = previous.exists().then(|| tls::certificates(&dir, PREVIOUS_CERTIFICATE));
+        let chain = previous.exists().then(|| certificate::certificates(&dir, PREVIOUS_CERTIFICATE));
         let node =
             match chain.transpose().map_err(io::Error::other)?.map(|chain| PeerRole::from_chain(&chain)) {
                 Some(PeerRole::Node(node)) => node,
@@ -142,21 +140,6 @@ impl CertificateAuthority {
             };
         Self::open_or_create(state)?.issue_credentials(node, state)?;
         kos_types::ignore_not_found(std::fs::remove_file(previous))
-    }
-
-    /// Allocates a new node ID. It is higher than all previously allocated IDs, all IDs in `members`, and all
-    /// IDs in the allowlist.
-    ///
-    /// # Errors
-    /// If the allocation cannot be persisted.
-    pub fn allocate_node_id(state: &Path, members: &[MemberEntry]) -> io::Result<NodeId> {
-        let dir = state.join(DIR);
-        let last = read(&dir.join(LAST_NODE))?.and_then(|text| text.trim().parse().ok());
-        let known = members.iter().map(|member| member.id).max();
-        let allowlisted = Allowlist::load(state).map_err(io::Error::other)?.last_node();
-        let next = last.max(known).max(allowlisted).unwrap_or(NodeId::FIRST.0).saturating_add(1);
-        write(&dir, LAST_NODE, format!("{next}\n"))?;
-        Ok(NodeId(next))
     }
 
     /// Writes a new key and certificate to a node's data directory, unless it already has a certificate.
@@ -241,7 +224,7 @@ pub(crate) fn save_credentials(dir: &Path, root: &str, key: &KeyPair, certificat
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::tls::Identity;
+    use crate::auth::identity::Identity;
 
     #[test]
     fn issued_credentials_load_and_share_one_ca() {

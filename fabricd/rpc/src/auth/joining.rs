@@ -10,90 +10,40 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_types::{Error, Kind, NodeId, Result, lock};
-use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm};
+use rcgen::{KeyPair, PublicKeyData};
 use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use serde::{Deserialize, Serialize};
 
-use crate::auth::allowlist::{Allowlist, RevocationTarget};
+use crate::auth::allowlist::Allowlist;
 use crate::auth::authority::{CertificateAuthority, save_credentials};
+use crate::auth::certificate::{ANY_NODE_ID, PeerRole, has_name, is_node, name_of};
+use crate::auth::identity::Identity;
+use crate::auth::join_client::round_trip;
+use crate::auth::join_messages::{
+    JoinOutcome, JoinRequest, JoinResponse, KEY_ALGORITHM, KEY_BYTES, PROTOCOL, PeerPublicKey,
+};
 use crate::auth::pinning::{self, Pin};
 use crate::auth::renewal;
 use crate::auth::revocation;
 use crate::auth::rights::GuestRights;
-use crate::auth::tls::{ANY_NODE_ID, DIR, Identity, PeerRole, has_name, is_node, name_of};
-use crate::auth::token::{JoinToken, TOKEN_PART_BYTES, redeem, rejoin_secret, remove_expired};
-use crate::client::ConnectError;
-use crate::discovery::leader_locator::{CONNECT_TIMEOUT, LeaderLocator};
+use crate::auth::token::{JoinToken, redeem, rejoin_secret, remove_expired};
+use crate::discovery::leader_locator::LeaderLocator;
 use crate::discovery::leader_redirect;
-use crate::limits::{FRAME_DEADLINE, NODES_MAX};
+use crate::limits::{CONNECT_TIMEOUT, FRAME_DEADLINE, NODES_MAX};
 use crate::peer::client::ShardClient;
 use crate::protocol::message::{decode, encode};
 use crate::statedir::access_records;
 use crate::statedir::members::{MemberEntry, MemberList};
+use crate::statedir::tls_files::DIR;
 use crate::transport::frame;
 use crate::transport::tls_stream::TlsStream;
-
-/// The ALPN name of the join protocol. Increment its version after an incompatible change.
-pub(crate) const PROTOCOL: &[u8] = b"kosfs-join/1";
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum JoinRequest {
-    /// Requests a certificate for the public key `key`, in exchange for a join token. The machine joins as a
-    /// storage node if `is_node` is true, and otherwise as a mount-only machine.
-    Certificate { secret: [u8; TOKEN_PART_BYTES], key: Vec<u8>, is_node: bool },
-    /// Registers or updates the address at which a node serves shards.
-    Node { id: u16, addr: SocketAddr },
-    /// Requests the allowlist of machines.
-    Allowlist,
-    /// Revokes a machine's access to the cluster.
-    Revoke(RevocationTarget),
-    /// Requests a certificate for the caller's existing public key, signed with the current CA key.
-    Renew { key: Vec<u8> },
-    /// Requests a new join token. The `joins` field is the number of machines that may use the token. If
-    /// `guest` is set, those machines get only the restricted permissions that it describes.
-    Token { joins: u32, guest: Option<String> },
-}
-
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum JoinResponse {
-    Certificate {
-        root: String,
-        certificate: String,
-        node: Option<u16>,
-    },
-    /// The node was added, or its address was updated.
-    NodeUpdated,
-    Acknowledged,
-    /// The allowlist, in the format of [`Allowlist::text`].
-    Allowlist(String),
-    Token(String),
-}
-
-type JoinOutcome = std::result::Result<JoinResponse, (Kind, String)>;
 
 /// The timeout for finding the leader through a list of hosts. It allows for slow DNS lookups.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a request waits for a leader to be elected.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The signature algorithm for the keys of joining machines.
-const KEY_ALGORITHM: &SignatureAlgorithm = &PKCS_ECDSA_P256_SHA256;
-const KEY_BYTES: usize = 65;
-
-/// A public key of another machine.
-pub(crate) struct PeerPublicKey(pub(crate) Vec<u8>);
-
-impl PublicKeyData for PeerPublicKey {
-    fn der_bytes(&self) -> &[u8] {
-        &self.0
-    }
-
-    fn algorithm(&self) -> &'static SignatureAlgorithm {
-        KEY_ALGORITHM
-    }
-}
 
 /// Serves one request of the join protocol. Calls `on_new_node` if a node was added or changed its address.
 /// A request that changes the membership succeeds only after `commit` has replicated the change.
@@ -346,18 +296,4 @@ fn connect(host: &str) -> io::Result<TcpStream> {
         }
     }
     Err(failed)
-}
-
-pub(crate) fn round_trip(tls: &TlsStream, request: &JoinRequest) -> Result<JoinResponse> {
-    let exchange = || {
-        frame::send(tls, &encode(request).map_err(io::Error::other)?, b"")?;
-        let mut message = Vec::new();
-        frame::receive(tls, &mut message)?.ok_or(ErrorKind::UnexpectedEof)?;
-        decode::<JoinOutcome>(&message).map_err(io::Error::other)
-    };
-    let outcome = exchange().map_err(|e| match ConnectError::from_network_error(&e) {
-        ConnectError::Permanent(why) => why,
-        _ => Error::io("answer", &e),
-    })?;
-    outcome.map_err(|(kind, why)| Error::new(kind, why))
 }

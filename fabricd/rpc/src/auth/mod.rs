@@ -2,7 +2,9 @@
 //!
 //! - `authority` is the cluster's own certificate authority (CA).
 //! - `token` and `joining` let a new machine exchange a join token for a certificate.
-//! - `tls` presents that certificate on every later connection.
+//! - `join_messages` defines the requests for that exchange, and `join_client` sends them.
+//! - `certificate` inspects certificates, and `identity` loads the machine's own.
+//! - `tls` presents the machine's certificate on every later connection.
 //! - `revocation` removes machines, and `allowlist` keeps removed machines out.
 //! - `renewal` reissues certificates after the CA key has changed.
 //! - `gateway` encrypts the traffic of services. Like `joining`, it checks certificates with `pinning`.
@@ -10,8 +12,13 @@
 
 pub(crate) mod allowlist;
 pub(crate) mod authority;
+pub(crate) mod certificate;
 pub(crate) mod gateway;
+pub(crate) mod identity;
+mod join_client;
+pub(crate) mod join_messages;
 pub(crate) mod joining;
+mod node_ids;
 mod pinning;
 pub(crate) mod renewal;
 pub(crate) mod revocation;

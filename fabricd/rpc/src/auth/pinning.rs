@@ -10,7 +10,7 @@ use rustls::crypto::{
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
-use crate::auth::tls::{CertificateClock, fingerprint};
+use crate::auth::certificate::{CertificateClock, fingerprint};
 use crate::auth::token::TOKEN_PART_BYTES;
 
 /// The certificate that a client trusts.

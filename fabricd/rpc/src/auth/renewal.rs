@@ -15,9 +15,10 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
 use crate::auth::authority::CertificateAuthority;
-use crate::auth::joining::{JoinRequest, JoinResponse, PeerPublicKey};
-use crate::auth::revocation::call_leader_at;
-use crate::auth::tls::{CERTIFICATE, DIR, KEY, PeerRole, ROOT, certificates, has_role, public_key_of};
+use crate::auth::certificate::{PeerRole, certificates, has_role, public_key_of};
+use crate::auth::join_client::call_leader_at;
+use crate::auth::join_messages::{JoinRequest, JoinResponse, PeerPublicKey};
+use crate::statedir::tls_files::{CERTIFICATE, DIR, KEY, ROOT};
 use crate::transport::tls_stream::TlsStream;
 
 /// Renews this machine's certificate in the background if the CA key has changed. It detects a change by

@@ -3,7 +3,6 @@
 
 use std::fs;
 use std::io;
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread;
@@ -13,11 +12,10 @@ use kos_types::atomic_file::write;
 use kos_types::{Error, Kind, NodeId, Result};
 
 use crate::auth::allowlist::{Allowlist, RevocationTarget};
-use crate::auth::joining::{JoinRequest, JoinResponse, PROTOCOL, call_leader, round_trip};
-use crate::auth::renewal;
-use crate::auth::tls::{ANY_NODE_ID, Identity, PeerRole, TlsConnector, has_role, is_node};
-use crate::discovery::leader_locator::CONNECT_TIMEOUT;
-use crate::limits::FRAME_DEADLINE;
+use crate::auth::certificate::{PeerRole, has_role, is_node};
+use crate::auth::identity::Identity;
+use crate::auth::join_messages::{JoinRequest, JoinResponse};
+use crate::auth::joining::call_leader;
 use crate::peer::client::ShardClient;
 use crate::statedir::cluster_files::DRAINED;
 use crate::statedir::members::MemberList;
@@ -27,23 +25,6 @@ use crate::transport::tls_stream::TlsStream;
 /// connect. A node that misses the notification fetches the list when it reconnects.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Sends a membership request to the leader at the given address, authenticated with this machine's
-/// certificate.
-pub(crate) fn call_leader_at(
-    state: &Path,
-    leader: SocketAddr,
-    request: &JoinRequest,
-) -> Result<JoinResponse> {
-    let connector = TlsConnector::new(&Identity::load(state)?, PROTOCOL, ANY_NODE_ID)?;
-    let tls =
-        connector.connect(leader, CONNECT_TIMEOUT, FRAME_DEADLINE).map_err(|e| Error::io("connect", &e))?;
-    // A new allowlist may come with a new signing key. Machines that join later trust only that key.
-    if matches!(request, JoinRequest::Allowlist) {
-        renewal::renew_if_ca_changed(state, leader, &tls.peer().unwrap_or_default());
-    }
-    round_trip(&tls, request)
-}
-
 /// Asks the leader to revoke a machine's access. The `host` argument lists the hosts through which to find
 /// the leader, as `HOST:PORT,…`. `state` must be the data directory of a storage node.
 ///
@@ -51,17 +32,6 @@ pub(crate) fn call_leader_at(
 /// `NotFound` if the leader does not know the machine; `Io`.
 pub fn revoke_machine(host: &str, state: &Path, target: RevocationTarget) -> Result<()> {
     call_leader(host, state, &JoinRequest::Revoke(target)).map(drop)
-}
-
-/// Fetches the allowlist from the leader.
-///
-/// # Errors
-/// `Invalid` if the leader runs an older release that has no allowlist; `Io`.
-pub(crate) fn fetch_allowlist(state: &Path, leader: SocketAddr) -> Result<String> {
-    match call_leader_at(state, leader, &JoinRequest::Allowlist)? {
-        JoinResponse::Allowlist(text) => Ok(text),
-        _ => Err(Error::new(Kind::Io, "join: unexpected response from the cluster")),
-    }
 }
 
 /// Handles a request for the allowlist. Guests and unauthenticated peers are refused.

@@ -12,10 +12,8 @@ use kos_types::{Error, Kind, Result};
 use rustls::pki_types::CertificateDer;
 use serde::Deserialize;
 
-use crate::auth::tls::{DIR, PeerRole, fingerprint, has_role};
-
-/// The subdirectory of `tls/` that holds one permissions file per guest.
-pub(crate) const GUESTS: &str = "guests";
+use crate::auth::certificate::{PeerRole, fingerprint, has_role};
+use crate::statedir::tls_files::{DIR, GUESTS};
 
 /// The access permissions of a guest machine.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]

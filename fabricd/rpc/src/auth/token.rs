@@ -12,11 +12,11 @@ use kos_types::atomic_file::write;
 use kos_types::{Error, Kind, Result};
 
 use crate::auth::authority::derive_secret;
+use crate::auth::certificate::fingerprint;
+use crate::auth::identity::Identity;
 use crate::auth::rights::GuestRights;
-use crate::auth::tls::{DIR, Identity, fingerprint};
+use crate::statedir::tls_files::{DIR, TOKENS};
 
-/// The subdirectory of `tls/` that holds the token files.
-pub(crate) const TOKENS: &str = "tokens";
 /// How long a join token is valid.
 const TOKEN_LIFETIME: Duration = Duration::from_hours(24);
 /// The context string for deriving the rejoin secret from the CA key. A machine can present that secret

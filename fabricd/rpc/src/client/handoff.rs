@@ -5,7 +5,7 @@
 use kos_types::{Access, FileLock, Ino, Time, lock};
 use serde::{Deserialize, Serialize};
 
-use super::session::GrantedSession;
+use super::session_state::GrantedSession;
 use super::{Client, ClientOptions};
 use crate::protocol::message::ClientId;
 

@@ -7,6 +7,7 @@
 //! These modules handle connections and recovery:
 //!
 //! - `pool` provides a connection for each request.
+//! - `lease_link` maintains the connection for lease messages.
 //! - `proposals` numbers the metadata changes, so that a retried change is never applied twice.
 //! - `session` restores the client's open files and locks on a new leader.
 //! - `reclaim` gets the locks back after the leader has ended the client's session.
@@ -27,6 +28,7 @@ mod crash;
 mod direct_io;
 mod fabric;
 mod handoff;
+pub(crate) mod lease_link;
 pub(crate) mod lock_set;
 pub(crate) mod metadata_cache;
 mod opens;
@@ -37,9 +39,13 @@ mod proposals;
 mod queries;
 mod reclaim;
 mod reservations;
+mod reserved_space;
 mod sealed_cache_reader;
 mod session;
+mod session_state;
+mod shard_transfer;
 pub(crate) mod shared_cache;
+mod siblings;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -51,19 +57,15 @@ use std::time::{Duration, Instant};
 use kos_types::fabric::CrashJournal;
 use kos_types::{Access, Attr, Error, Ino, Kind, LockOutcome, Result, SessionId, Time, lock};
 
-use self::direct_io::DirectIo;
 pub use self::handoff::SessionHandoff;
-use self::opens::OpenFileCount;
 use self::outage::Outage;
-pub(crate) use self::pool::Connection;
-use self::pool::ConnectionPool;
-use self::prefetch::Siblings;
-use self::proposals::Proposals;
-use self::reservations::WriteReservations;
+use self::pool::{Connection, ConnectionPool};
 use self::sealed_cache_reader::SealedCacheReader;
-pub use self::session::ConnectError;
-pub(crate) use self::session::open;
-use self::session::{GrantedSession, ServerRegistration, new_client_id};
+
+use self::reserved_space::WriteReservations;
+use self::session_state::{GrantedSession, OpenFileCount, Proposals, ServerRegistration, new_client_id};
+use self::shard_transfer::DirectIo;
+use self::siblings::Siblings;
 use crate::client::borrowed_copies::BorrowedCopies;
 use crate::client::lock_set::LockSet;
 use crate::client::shared_cache::SharedMetadataCache;

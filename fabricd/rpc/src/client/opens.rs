@@ -4,23 +4,11 @@
 //! the leader, so that the next open needs no request either. Both are safe, because the leader may count a
 //! closed file as open, but never an open file as closed.
 
-use kos_types::{Access, Attr, Error, Ino, Kind, Result, Seal, lock};
+use kos_types::{Access, Attr, Error, Ino, Kind, Result, lock};
 
 use super::{Client, unexpected};
 use crate::protocol::message::{MountRequest, MountResponse};
 use crate::protocol::trailer::{LeasePurpose, SpareOpen};
-
-/// Counts how many times the client currently has one file open in one access mode.
-#[derive(Default)]
-pub(super) struct OpenFileCount {
-    pub(super) count: u32,
-    /// Identifies the sealed (immutable) version of the file, as reported at open. `None` if the file is not
-    /// sealed.
-    pub(super) seal: Option<Seal>,
-    /// True once the client has requested a cached copy of the file. The request tells the server that the
-    /// file is worth caching on this machine.
-    pub(super) cache_requested: bool,
-}
 
 impl Client {
     pub(super) fn open_file(&self, ino: Ino, access: Access) -> Result<Attr> {

@@ -1,8 +1,6 @@
 //! Sends metadata changes (proposals) to the leader. Each carries a sequence number, so that the leader applies
 //! it only once even if it is retried.
 
-use std::collections::BTreeSet;
-
 use kos_types::IdempotencyKey;
 use kos_types::fabric::{DirOpContext, DirOpReply};
 use kos_types::{Fabric as _, Ino, Kind, Op, Reply, Result, lock};
@@ -14,14 +12,6 @@ use crate::protocol::trailer::LeasePurpose;
 /// The client makes the leader keep this many replies that it has already received. A mount may crash before it has
 /// passed a reply on to the kernel, and its next process then asks for that reply again.
 const RETAINED_REPLIES: u64 = 256;
-
-/// Tracks the sequence numbers of this client's metadata changes, which start at 1.
-#[derive(Debug, Default)]
-pub(super) struct Proposals {
-    pub(super) last: u64,
-    /// The first sequence number of each request that is still waiting for a response.
-    in_flight: BTreeSet<u64>,
-}
 
 /// Returns the inodes that an operation changes, and what the mount will probably do with them next.
 fn changed_inodes(op: &Op) -> impl Iterator<Item = (Ino, LeasePurpose)> {

@@ -6,73 +6,12 @@
 //! - The first bytes of a file use a *credit*, which is space that the leader sets aside for the whole session.
 //! - A series of writes reserves extra space in advance. The next flush releases the unused part.
 
-use std::collections::HashMap;
-
 use kos_types::{Ino, Kind, Result, lock};
 
 use super::Client;
-use crate::limits::{RESERVE_AHEAD_MAX, RESERVE_AHEAD_THRESHOLD, SESSION_CREDIT_BYTES};
+use crate::limits::RESERVE_AHEAD_MAX;
 use crate::protocol::message::MountRequest;
 use crate::protocol::trailer::{LeasePurpose, SpaceRule};
-
-/// The most that one file may use of the session's credit.
-const FILE_CREDIT_BYTES: u64 = SESSION_CREDIT_BYTES / 16;
-
-/// The space for one file's buffered writes.
-#[derive(Debug, Default)]
-struct FileSpace {
-    /// The bytes that use the session's credit.
-    on_credit: u64,
-    /// The bytes that writes have reserved at the leader since the last release.
-    used: u64,
-    /// The bytes reserved in advance and not yet used.
-    ahead: u64,
-    /// True if the leader has refused a reservation in advance since the last release.
-    is_ahead_refused: bool,
-}
-
-#[derive(Debug, Default)]
-pub(super) struct WriteReservations {
-    files: HashMap<Ino, FileSpace>,
-    /// The total of all files' `on_credit` bytes.
-    on_credit: u64,
-}
-
-impl WriteReservations {
-    /// Tries to cover a write with space that the client already has, and returns `None` on success. Otherwise
-    /// returns the number of extra bytes that the caller should reserve in advance.
-    fn take(&mut self, ino: Ino, bytes: u64, rule: SpaceRule) -> Option<u64> {
-        let used_credit = self.files.get(&ino).map_or(0, |file| file.on_credit);
-        let credit = (FILE_CREDIT_BYTES - used_credit).min(SESSION_CREDIT_BYTES - self.on_credit);
-        if rule == SpaceRule::SessionCredit && bytes <= credit {
-            self.files.entry(ino).or_default().on_credit += bytes;
-            self.on_credit += bytes;
-            return None;
-        }
-        let Some(file) = self.files.get_mut(&ino).filter(|_| rule != SpaceRule::Exact) else {
-            return Some(0);
-        };
-        if file.ahead >= bytes {
-            (file.ahead, file.used) = (file.ahead - bytes, file.used + bytes);
-            return None;
-        }
-        let written = file.used + file.on_credit;
-        let is_due = !file.is_ahead_refused && written >= RESERVE_AHEAD_THRESHOLD;
-        Some(if is_due { written.min(RESERVE_AHEAD_MAX.saturating_sub(file.ahead)) } else { 0 })
-    }
-
-    /// Releases space, and all of the file's advance reservation. Returns the number of bytes to release at the
-    /// leader.
-    fn release(&mut self, ino: Ino, bytes: u64) -> u64 {
-        let file = self.files.remove(&ino).unwrap_or_default();
-        let repaid = file.on_credit.min(bytes);
-        self.on_credit -= repaid;
-        if file.on_credit > repaid {
-            self.files.entry(ino).or_default().on_credit = file.on_credit - repaid;
-        }
-        bytes - repaid + file.ahead
-    }
-}
 
 impl Client {
     pub(super) fn reserve_space(&self, ino: Ino, bytes: u64, grows: u64) -> Result<()> {
@@ -108,22 +47,5 @@ impl Client {
             // because reservations do not survive a restart.
             drop(self.call_once(&MountRequest::Release { ino, bytes }));
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn credit_is_bounded_per_file_and_per_session_and_is_repaid() {
-        let mut space = WriteReservations::default();
-        assert_eq!(space.take(Ino(0), 1, SpaceRule::InAdvance), Some(0));
-        let fits = |&ino: &u64| space.take(Ino(ino), FILE_CREDIT_BYTES, SpaceRule::SessionCredit).is_none();
-        assert_eq!((0..100).filter(fits).count(), 16);
-        assert_eq!([space.release(Ino(0), 10), space.release(Ino(0), FILE_CREDIT_BYTES)], [0, 10]);
-        assert_eq!(space.take(Ino(1), 1, SpaceRule::SessionCredit), Some(FILE_CREDIT_BYTES));
-        assert_eq!(space.take(Ino(1), 1, SpaceRule::Exact), Some(0));
-        assert_eq!(space.take(Ino(99), FILE_CREDIT_BYTES, SpaceRule::SessionCredit), None);
     }
 }

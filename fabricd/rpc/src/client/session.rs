@@ -1,23 +1,24 @@
 //! Connection setup and session management. A server may have no record of this client, for example after a
 //! failover. The client then sends the server its open files and locks.
 
-use std::io::{self, ErrorKind, Read};
+use std::io;
 use std::sync::PoisonError;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_types::{Error, Kind, LockOutcome, Result, lock};
-use serde::{Deserialize, Serialize};
 
+use super::session_state::{GrantedSession, ServerRegistration, new_client_id};
 use super::{Attachments, Client, Connection, TransportError, round_trip, unreachable_error};
-use crate::discovery::address::Address;
-use crate::limits::{FRAME_DEADLINE, LOCKS_PER_MESSAGE_MAX, MOUNT_VERSION, RESPONSE_DEADLINE};
+use crate::limits::{LOCKS_PER_MESSAGE_MAX, MOUNT_VERSION, RESPONSE_DEADLINE};
+use crate::protocol::connect::open;
 use crate::protocol::leases::unexpected_lease_response;
 use crate::protocol::message::{
     ClientId, Hello, MountRequest, MountResponse, SessionClaim, Welcome, decode, encode,
 };
+use crate::transport::connect_error::ConnectError;
 use crate::transport::frame;
-use crate::transport::preamble::{self, ClientProtocol, Preamble};
+use crate::transport::preamble::ClientProtocol;
 use crate::transport::stream::Stream;
 
 /// The delay between connection attempts.
@@ -25,98 +26,6 @@ const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A client's first connection to a server sends the list of open files. This is how long the client's other
 /// connections wait for that transfer to start.
 const RESTORE_START_TIMEOUT: Duration = Duration::from_millis(200);
-
-/// A session that a server has granted to this client.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct GrantedSession {
-    pub(super) claim: SessionClaim,
-    /// A token that proves ownership of the session. Guests (machines with restricted access) must present
-    /// it.
-    proof: u128,
-    /// The term of the leader that last confirmed the session.
-    pub(super) term: u64,
-}
-
-/// Tracks which server has received this client's open files, locks and protocol version.
-#[derive(Default)]
-pub(super) struct ServerRegistration {
-    /// The client's ID and the leader's term at the time when the client last sent its open files and locks.
-    pub(super) server: Option<(ClientId, u64)>,
-    is_restoring: bool,
-    /// The outcome of the last attempt to announce the client's protocol version: (the server's term, whether
-    /// it accepted the message).
-    version: Option<(u64, bool)>,
-}
-
-/// Why a connection attempt failed, which determines whether to retry.
-#[derive(Debug)]
-pub enum ConnectError {
-    /// No server is listening on the Unix socket. A server may start later.
-    NoServer(String),
-    /// A temporary failure, such as an overloaded or unreachable server.
-    Temporary(String),
-    /// A permanent failure, which a retry cannot fix.
-    Permanent(Error),
-}
-
-impl ConnectError {
-    /// Classifies a server's rejection as permanent or temporary.
-    pub(crate) fn from_rejection(kind: Kind, why: String) -> Self {
-        match kind {
-            Kind::NotPermitted | Kind::Invalid => Self::Permanent(Error::new(kind, why)),
-            _ => Self::Temporary(why),
-        }
-    }
-
-    /// Classifies a network error. A TLS failure is permanent, and any other error is temporary.
-    pub(crate) fn from_network_error(e: &io::Error) -> Self {
-        if e.kind() == ErrorKind::InvalidData {
-            let what = format!(
-                "this machine and the server are not in the same cluster ({e}); run `kos join` to join it"
-            );
-            return Self::Permanent(Error::new(Kind::NotPermitted, what));
-        }
-        Self::Temporary(e.to_string())
-    }
-}
-
-/// Connects to the server, exchanges preambles (which name the protocol and version), and sends the first
-/// message. The `timeout` argument becomes the stream's read timeout.
-///
-/// Returns the stream and the result of the send. The caller should read from the stream even if the send
-/// failed. An overloaded server sends its reason for rejecting a client without reading the client's message.
-pub(crate) fn open<M: Serialize>(
-    server: &Address,
-    (protocol, first): (ClientProtocol, &M),
-    timeout: Duration,
-) -> std::result::Result<(Stream, io::Result<()>), ConnectError> {
-    let stream = server.connect()?;
-    let temporary = |e: io::Error| {
-        if stream.is_remote() {
-            ConnectError::from_network_error(&e)
-        } else {
-            ConnectError::Temporary(e.to_string())
-        }
-    };
-    stream.set_read_timeout(Some(timeout)).map_err(temporary)?;
-    let first = encode(first).map_err(ConnectError::Permanent)?;
-    let sent = preamble::send(&stream, protocol).and_then(|()| frame::send(&stream, &first, b""));
-    match preamble::receive(&stream, Instant::now() + FRAME_DEADLINE).map_err(temporary)? {
-        Preamble::Compatible(peer_protocol) if peer_protocol == protocol => Ok((stream, sent)),
-        // The server's reply names a different protocol than the client asked for. Treat this as overload: an
-        // overloaded server rejects a connection without reading which protocol the client wants.
-        Preamble::Compatible(_) => {
-            Err(ConnectError::Temporary("the server is not accepting connections now".to_owned()))
-        }
-        Preamble::Incompatible(how) => {
-            let why = format!(
-                "the daemon is incompatible with this program: {how}; install the same \
-                 version of both, then unmount and mount again"
-            );
-            Err(ConnectError::Permanent(Error::new(Kind::Io, why)))
-        }
-    }
-}
 
 impl Client {
     /// Returns the current session and the leader's term.
@@ -403,11 +312,4 @@ impl Client {
         }
         Ok(())
     }
-}
-
-pub(super) fn new_client_id() -> Result<ClientId> {
-    let mut random = [0; 16];
-    let urandom = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut random));
-    urandom.map_err(|e| Error::io("session number", &e))?;
-    Ok(ClientId(u128::from_le_bytes(random)))
 }

@@ -8,11 +8,11 @@ use std::sync::{Arc, OnceLock};
 
 use kos_types::{Error, Kind, Result};
 
-use crate::auth::tls::Identity;
-use crate::client::ConnectError;
+use crate::auth::identity::Identity;
 use crate::discovery::leader_locator::{LeaderLocator, PROTOCOL};
 use crate::limits::FRAME_DEADLINE;
 use crate::statedir::joined::JoinSettings;
+use crate::transport::connect_error::ConnectError;
 use crate::transport::socket;
 use crate::transport::stream::Stream;
 

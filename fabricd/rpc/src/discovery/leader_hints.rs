@@ -14,9 +14,7 @@ use kos_types::atomic_file::write;
 use kos_types::{NodeId, lock};
 
 use crate::auth::allowlist;
-
-/// The file in the data directory that stores the leader's address.
-const LEADER_FILE: &str = "first-at";
+use crate::statedir::hint_files::{LEADER_FILE, save_node_addrs, saved_leader_addr};
 
 /// Saves the leader's address. Also triggers a refresh of the allowlist, which says which machines may
 /// connect.
@@ -31,40 +29,6 @@ pub fn save_leader_addr(state: &Path, leader: SocketAddr) -> io::Result<()> {
     // change to that list by announcing its address again.
     allowlist::request_refresh(state);
     Ok(())
-}
-
-/// Returns the leader address that was last saved in this data directory.
-#[must_use]
-pub fn saved_leader_addr(state: &Path) -> Option<SocketAddr> {
-    std::fs::read_to_string(state.join(LEADER_FILE)).ok()?.trim().parse().ok()
-}
-
-/// The file that stores the cluster's node addresses, one per line. A mount-only machine asks these nodes
-/// where the leader is. It needs this file because it has no `nodes.toml`.
-const NODES_FILE: &str = "nodes-at";
-
-/// Saves the addresses of the cluster's nodes, if they have changed.
-///
-/// # Errors
-/// If the file cannot be written.
-fn save_node_addrs(state: &Path, nodes: &[(NodeId, SocketAddr)]) -> io::Result<()> {
-    if saved_node_addrs(state) == nodes {
-        return Ok(());
-    }
-    write(
-        state,
-        NODES_FILE,
-        nodes.iter().map(|(node, addr)| format!("{} {addr}\n", node.0)).collect::<String>(),
-    )
-}
-
-/// Returns the node addresses that were last saved in this data directory.
-pub(crate) fn saved_node_addrs(state: &Path) -> Vec<(NodeId, SocketAddr)> {
-    let node = |line: &str| {
-        let (node, addr) = line.split_once(' ')?;
-        Some((NodeId(node.parse().ok()?), addr.parse().ok()?))
-    };
-    std::fs::read_to_string(state.join(NODES_FILE)).unwrap_or_default().lines().filter_map(node).collect()
 }
 
 /// How long a mount waits for an address to be saved. The addresses are only hints for later mounts, so a
@@ -141,6 +105,7 @@ mod tests {
     use rustix::fs::{CWD, FileType, Mode, mknodat};
 
     use super::*;
+    use crate::statedir::hint_files::saved_node_addrs;
 
     #[test]
     fn latest_hint_is_saved_after_disk_stall() {

@@ -10,22 +10,23 @@ use std::time::{Duration, Instant};
 
 use kos_types::{NodeId, Result, detection_time, lock};
 
+use crate::auth::certificate::ANY_NODE_ID;
+use crate::auth::identity::Identity;
 use crate::auth::renewal;
-use crate::auth::tls::{ANY_NODE_ID, Identity, TlsConnector};
+use crate::auth::tls::TlsConnector;
 use crate::discovery::address::is_host_local;
 use crate::discovery::hosts::resolve_host as addresses_of;
-use crate::discovery::leader_hints::{HintWriter, saved_leader_addr, saved_node_addrs};
-use crate::limits::FRAME_DEADLINE;
+use crate::discovery::leader_hints::HintWriter;
+use crate::limits::{CONNECT_TIMEOUT, FRAME_DEADLINE};
 use crate::peer::client::ShardClient;
 use crate::statedir::cluster_files;
+use crate::statedir::hint_files::{saved_leader_addr, saved_node_addrs};
 use crate::transport::frame;
 use crate::transport::tls_stream::TlsStream;
 
 /// The TLS application protocol (ALPN) name for connections between mounts and the leader. The version of the
 /// message format is checked separately, right after the TLS handshake.
 pub(crate) const PROTOCOL: &[u8] = b"kosfs-mount/1";
-/// The timeout for a TCP connection to one address.
-pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for one search for the leader. It allows for slow DNS lookups.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The TCP connect timeout for the last known leader. When it expires, the client searches for the leader

@@ -17,7 +17,9 @@ use super::message::{
     Removal, RemovalEpoch, SealedCacheAssignment, SealedCacheStatus, ShardName, ShardOutcome, ShardRequest,
     ShardResponse, ShardStatus, TierBytes, TierMove,
 };
-use crate::auth::tls::{ANY_NODE_ID, Identity, TlsConnector};
+use crate::auth::certificate::ANY_NODE_ID;
+use crate::auth::identity::Identity;
+use crate::auth::tls::TlsConnector;
 use crate::discovery::hosts::is_valid_hostname;
 use crate::limits::{FRAME_DEADLINE, SHARD_CONNECTIONS_IDLE, SHARDS_PER_MESSAGE_MAX};
 use crate::protocol::message::{decode, encode};

@@ -19,7 +19,9 @@ use super::message::{
     Removal, RemovalEpoch, SealedCacheAssignment, SealedCacheStatus, ShardName, ShardOutcome, ShardRequest,
     ShardResponse, ShardStatus, TierBytes, TierMove,
 };
-use crate::auth::tls::{Identity, PeerRole, ServerConfig, has_role, is_node};
+use crate::auth::certificate::{PeerRole, has_role, is_node};
+use crate::auth::identity::Identity;
+use crate::auth::tls::ServerConfig;
 use crate::discovery::hosts::local_hostname;
 use crate::discovery::leader_redirect;
 use crate::limits::{

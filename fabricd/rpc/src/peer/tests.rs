@@ -20,7 +20,8 @@ use super::message::{
 };
 use super::server::{CHECKSUMS_BYTES, ShardIo, ShardServer, ShardStore, serve_shards};
 use crate::auth::authority::{CertificateAuthority, save_credentials};
-use crate::auth::tls::{ANY_NODE_ID, Identity, PeerRole};
+use crate::auth::certificate::{ANY_NODE_ID, PeerRole};
+use crate::auth::identity::Identity;
 use crate::discovery::hosts::local_hostname;
 use crate::limits::DATA_BYTES_MAX;
 

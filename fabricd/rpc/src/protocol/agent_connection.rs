@@ -12,9 +12,10 @@ use kos_types::{Error, Kind, Result};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::client::{ConnectError, open};
 use crate::discovery::address::Address;
+use crate::protocol::connect::open;
 use crate::protocol::message::{decode, encode};
+use crate::transport::connect_error::ConnectError;
 use crate::transport::duplex::{IdlePolicy, SendQueue, read_all, write_all};
 use crate::transport::frame;
 use crate::transport::preamble::ClientProtocol;

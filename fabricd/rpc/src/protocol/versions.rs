@@ -9,7 +9,7 @@ use kos_types::Kind;
 use kos_types::lease::{Epoch, ToClient, ToLeader};
 use serde::de::DeserializeOwned;
 
-use crate::auth::joining::{JoinRequest, JoinResponse};
+use crate::auth::join_messages::{JoinRequest, JoinResponse};
 use crate::peer::message::{LegacyReplicaRequest, MachinePart, ShardRequest, ShardResponse};
 use crate::protocol::message::{Hello, MountOutcome, MountRequest, Welcome};
 use crate::protocol::trailer::{LeaseGrants, RequestTrailer};

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use kos_types::lock;
 
-use crate::auth::joining;
+use crate::auth::join_messages;
 use crate::auth::tls::ServerConfig;
 use crate::discovery::leader_locator;
 use crate::peer::message::{MOUNT_PROTOCOL, PROTOCOL};
@@ -17,7 +17,7 @@ use crate::transport::tls_stream::TlsStream;
 
 /// The ALPN protocols that the port offers while this process is the leader.
 pub(crate) const PROTOCOLS: [&[u8]; 4] =
-    [PROTOCOL, MOUNT_PROTOCOL, leader_locator::PROTOCOL, joining::PROTOCOL];
+    [PROTOCOL, MOUNT_PROTOCOL, leader_locator::PROTOCOL, join_messages::PROTOCOL];
 
 /// The interface through which the shard server hands accepted connections to the leader's RPC server. Both
 /// servers run in this process and share a TCP port.
@@ -40,7 +40,7 @@ pub(crate) struct LeaderRegistration {
 impl LeaderRegistration {
     /// Whether the connection has negotiated a protocol that the leader serves.
     pub(crate) fn handles(&self, stream: &TlsStream) -> bool {
-        [leader_locator::PROTOCOL, joining::PROTOCOL].contains(&&*stream.protocol())
+        [leader_locator::PROTOCOL, join_messages::PROTOCOL].contains(&&*stream.protocol())
     }
 }
 

@@ -8,10 +8,12 @@
 //! - `dispatch` turns each request into a call to the metadata server.
 //! - `trailer` handles the closes and lease requests that accompany a request.
 //! - `backend` defines the traits for those calls.
+//! - `lease_connection` carries a mount's lease messages.
 //! - `listener_dispatch` lets this server share its TCP port with the shard server.
 
 pub(crate) mod backend;
 pub(crate) mod dispatch;
+mod lease_connection;
 pub(crate) mod listener_dispatch;
 pub(crate) mod mounts;
 mod open_ledger;
@@ -32,10 +34,11 @@ use std::time::{Duration, Instant};
 use kos_types::{Error, Kind, Result, lock};
 use rustix::net::{Shutdown, shutdown, sockopt::socket_peercred};
 
-use crate::auth::authority;
+use crate::auth::identity::Identity;
 use crate::auth::joining;
 use crate::auth::rights::Guest;
-use crate::auth::tls::{Identity, ServerConfig};
+use crate::auth::tls::ServerConfig;
+use crate::auth::{authority, join_messages};
 use crate::discovery::leader_locator;
 use crate::limits::{CONNECTIONS_REFUSED_MAX, FRAME_DEADLINE, INCOMPATIBLE_PEERS_MAX, RESPONSE_DEADLINE};
 use crate::peer::message::MOUNT_PROTOCOL;
@@ -166,7 +169,7 @@ pub fn serve<H: RpcBackend>(
             let identity = Identity::load(&remote.state)?;
             match network {
                 NetworkListener::OwnPort(listener) => {
-                    let all = [leader_locator::PROTOCOL, joining::PROTOCOL, MOUNT_PROTOCOL];
+                    let all = [leader_locator::PROTOCOL, join_messages::PROTOCOL, MOUNT_PROTOCOL];
                     listeners.push(Listener::Remote(listener, identity.leader_server_config(&all)?));
                 }
                 NetworkListener::SharedPort(own) => {
@@ -409,7 +412,7 @@ fn route_connection<H: RpcBackend>(
     caller: ConnectionOrigin,
 ) -> io::Result<()> {
     match (stream, &shared.remote) {
-        (Stream::Remote(tls), Some(remote)) if tls.protocol() == joining::PROTOCOL => {
+        (Stream::Remote(tls), Some(remote)) if tls.protocol() == join_messages::PROTOCOL => {
             joining::serve(tls, &remote.state, || shared.backend.commit_membership(), &remote.on_new_node)
         }
         (Stream::Remote(tls), _) if tls.peer().is_none() => {

@@ -22,7 +22,6 @@ use crate::limits::{
     FRAME_DEADLINE, LENT_FILES_MAX, LOCKS_PER_MESSAGE_MAX, MOUNT_INFO_BYTES_MAX, SMALL_BYTES_MAX,
 };
 use crate::protocol::agent_connection::AgentConnection;
-use crate::protocol::leases;
 use crate::protocol::message::{
     ClientId, Hello, MountOutcome, MountRequest, MountResponse, SessionClaim, Welcome, decode,
     decode_with_trailer, encode, to_wire,
@@ -32,7 +31,7 @@ use crate::server::backend::{ClientSession, MountPeer, RpcBackend};
 use crate::server::dispatch::dispatch_request;
 use crate::server::open_ledger::{OpenLedger, open_mode, opened_by};
 use crate::server::trailer::PendingGrants;
-use crate::server::{ConnectionOrigin, RpcServerShared};
+use crate::server::{ConnectionOrigin, RpcServerShared, lease_connection};
 use crate::statedir::members::MemberList;
 use crate::transport::frame;
 use crate::transport::preamble::{self, ClientProtocol, Preamble};
@@ -335,7 +334,7 @@ fn serve_mount<H: RpcBackend>(
                 b"",
             )?;
             let may_answer = |sent| may_acknowledge(&shared.backend, stream, clock(sent));
-            return leases::serve(&*session, stream, &registration.gate, &may_answer);
+            return lease_connection::serve(&*session, stream, &registration.gate, &may_answer);
         }
         let ops = request.as_ref().map_or(&[][..], MountRequest::ops);
         let (mut cached_file, is_change) = (None, !ops.is_empty());

@@ -10,11 +10,9 @@ use kos_types::atomic_file::write;
 pub use kos_types::state_files::CLUSTER_FILES;
 use kos_types::{Error, Kind, Result, ignore_not_found};
 
-use crate::auth::rights::GUESTS;
-use crate::auth::tls::{CERTIFICATE, DIR, KEY, ROOT};
-use crate::auth::token::TOKENS;
 use crate::protocol::message::{decode, encode};
 use crate::statedir::members::{FILE, MemberEntry, MemberList};
+use crate::statedir::tls_files::{CERTIFICATE, DIR, GUESTS, KEY, ROOT, TOKENS};
 
 /// The marker file that identifies a kosfs data directory.
 pub const MARKER: &str = "kosfs-state";

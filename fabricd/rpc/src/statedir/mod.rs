@@ -3,6 +3,7 @@
 //! - The lists of disks and of cluster members.
 //! - The machine's rack name.
 //! - The metadata backups.
+//! - The machine's credentials, and the last known addresses of other machines.
 //! - The files that a machine needs in order to take over as leader.
 //!
 //! Later releases must be able to read these files, so their names and formats are stable.
@@ -12,7 +13,9 @@ pub(crate) mod agent_command;
 pub mod backups;
 pub mod cluster_files;
 pub mod disks;
+pub(crate) mod hint_files;
 pub(crate) mod joined;
 pub(crate) mod members;
 pub(crate) mod rack;
 pub mod sealed_cache_paths;
+pub(crate) mod tls_files;

@@ -8,6 +8,7 @@
 
 pub(crate) mod buffers;
 mod cipher;
+pub(crate) mod connect_error;
 pub(crate) mod duplex;
 pub(crate) mod frame;
 pub(crate) mod preamble;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use kos_types::NodeId;
 
-use crate::auth::tls::PeerRole;
+use crate::auth::certificate::PeerRole;
 use crate::transport::frame::{self, FrameHeader};
 use crate::transport::tls_stream::TlsStream;
 

@@ -237,7 +237,8 @@ pub(crate) mod tests {
 
     use super::*;
     use crate::auth::authority::CertificateAuthority;
-    use crate::auth::tls::{Identity, name_of};
+    use crate::auth::certificate::name_of;
+    use crate::auth::identity::Identity;
     use kos_types::NodeId;
 
     /// Issues TLS credentials for nodes 1 and 2 of a test cluster.

@@ -13,7 +13,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::server::WebPkiClientVerifier;
 use serde::{Deserialize, Serialize};
 
-use crate::auth::tls::{CertificateClock, PeerRole, has_role};
+use crate::auth::certificate::{CertificateClock, PeerRole, has_role};
 
 /// The allowlist entry of a current or revoked machine.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]

@@ -1,0 +1,33 @@
+//! Allocates the ID of a new node. The ID is higher than any that the member list or the allowlist contains,
+//! and than any that was allocated before.
+
+use std::io;
+use std::path::Path;
+
+use kos_types::NodeId;
+use kos_types::atomic_file::write;
+
+use crate::auth::allowlist::Allowlist;
+use crate::auth::authority::{CertificateAuthority, read};
+use crate::statedir::members::MemberEntry;
+use crate::statedir::tls_files::DIR;
+
+/// The file that stores the most recently allocated node ID.
+const LAST_NODE: &str = "last-node";
+
+impl CertificateAuthority {
+    /// Allocates a new node ID. It is higher than all previously allocated IDs, all IDs in `members`, and all
+    /// IDs in the allowlist.
+    ///
+    /// # Errors
+    /// If the allocation cannot be persisted.
+    pub fn allocate_node_id(state: &Path, members: &[MemberEntry]) -> io::Result<NodeId> {
+        let dir = state.join(DIR);
+        let last = read(&dir.join(LAST_NODE))?.and_then(|text| text.trim().parse().ok());
+        let known = members.iter().map(|member| member.id).max();
+        let allowlisted = Allowlist::load(state).map_err(io::Error::other)?.last_node();
+        let next = last.max(known).max(allowlisted).unwrap_or(NodeId::FIRST.0).saturating_add(1);
+        write(&dir, LAST_NODE, format!("{next}\n"))?;
+        Ok(NodeId(next))
+    }
+}
