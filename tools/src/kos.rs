@@ -17,7 +17,8 @@ mod node;
 mod process;
 mod slurm;
 
-use cli::{Args, Command, Outcome, Sched};
+use cli::commands::{Args, Command};
+use cli::{Outcome, Sched};
 use std::io::Write as _;
 
 /// Returns the command-line definition, for generating man pages and shell completions.

@@ -1,7 +1,9 @@
 //! Reads `/etc/kosfs.toml`, which provides defaults for the options of `kos up`. The command line takes
 //! precedence over the environment, which takes precedence over the file.
 
-use crate::cli::{Args, Failure, Outcome, Up, hardware, help};
+use crate::cli::commands::Args;
+use crate::cli::locations::CONFIG_VARIABLE;
+use crate::cli::{Failure, Outcome, Up, hardware, help};
 use crate::slurm;
 use clap::builder::ValueHint;
 use clap::error::ErrorKind;
@@ -13,8 +15,6 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use toml::de::{DeTable, DeValue};
 
-/// The environment variable that selects a different configuration file.
-pub(crate) const VARIABLE: &str = "KOS_CONFIG";
 const FILE: &str = "/etc/kosfs.toml";
 /// The packaged configuration file, which has a commented-out example of each key.
 const INSTALLED: &str = include_str!("../../debian/kosfs.toml");
@@ -116,7 +116,7 @@ fn has_long_name(arg: &Arg, key: &str) -> bool {
 }
 
 fn read() -> Outcome<Settings> {
-    let named = std::env::var_os(VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from);
+    let named = std::env::var_os(CONFIG_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from);
     let path = named.as_deref().unwrap_or_else(|| Path::new(FILE));
     match std::fs::read(path) {
         Ok(bytes) => settings(&bytes)

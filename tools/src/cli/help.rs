@@ -1,6 +1,6 @@
 //! Lays out the help: groups the commands, adds examples and exit codes, and wraps long descriptions.
 
-use super::Args;
+use super::commands::Args;
 use super::examples::{self, GROUPS};
 use clap::{Arg, Command, CommandFactory};
 

@@ -1,8 +1,9 @@
 //! Options of the commands that start, stop and administer nodes.
 
 use super::hardware::HardwareArgs;
+use super::locations::{DataDirArgs, MOUNT_DEFAULT};
 use super::values::{parse_address, parse_size};
-use super::{Failure, MOUNT_DEFAULT, Outcome};
+use super::{Failure, Outcome};
 use crate::cluster::rack;
 use crate::process::mount_servers;
 use crate::process::mounts::{self, MountEntry};
@@ -226,14 +227,6 @@ pub(crate) struct Rescue {
     /// Use the newest metadata backup, even if newer metadata exists
     #[arg(long)]
     pub(crate) from_backup: bool,
-}
-
-/// The `--state` option, which gives a node's data directories.
-#[derive(Debug, Clone, clap::Args)]
-pub(crate) struct DataDirArgs {
-    /// Data directory of the node. For a node with several disks, repeat the option; the first directory identifies the node
-    #[arg(long = "state", value_name = "DIR", env = "KOS_STATE", default_value = "/var/lib/kosfs")]
-    pub(crate) states: Vec<PathBuf>,
 }
 
 /// Options that select an existing node by its data directory or mount point.

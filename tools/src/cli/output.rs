@@ -1,6 +1,6 @@
 //! Exit codes, error messages, output and confirmation prompts of `kos` commands.
 
-use crate::cli::config;
+use crate::cli::locations;
 use kos_fuse::FuseBackendKind;
 use std::ffi::OsStr;
 use std::fmt::Display;
@@ -94,10 +94,11 @@ pub(crate) fn confirms(question: &str) -> bool {
 /// variables explicitly, because sudo would drop them.
 pub(crate) fn sudo_command() -> String {
     let mut words = vec!["sudo".to_owned()];
-    let variables: Vec<String> = ["KOS_MOUNT", "KOS_STATE", config::VARIABLE, FuseBackendKind::VARIABLE]
-        .iter()
-        .filter_map(|name| std::env::var_os(name).map(|value| format!("{name}={}", shell_quote(&value))))
-        .collect();
+    let variables: Vec<String> =
+        ["KOS_MOUNT", "KOS_STATE", locations::CONFIG_VARIABLE, FuseBackendKind::VARIABLE]
+            .iter()
+            .filter_map(|name| std::env::var_os(name).map(|value| format!("{name}={}", shell_quote(&value))))
+            .collect();
     if !variables.is_empty() {
         words.push("env".to_owned());
         words.extend(variables);

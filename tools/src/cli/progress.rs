@@ -1,9 +1,10 @@
 //! The progress bar of commands that can take long. It is written to stderr.
 
 use crate::cli::print_error;
-use crate::jobs::terminal_width;
 use kos_view::status::format_span;
-use std::io::{self, Write};
+use rustix::termios::tcgetwinsize;
+use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 /// The progress bar appears only after the work has run for this long.
@@ -105,6 +106,13 @@ pub(crate) fn size(bytes: u64) -> String {
         0 => format!("{bytes} B"),
         power => format!("{:.1} {}", bytes as f64 / 1024_u64.pow(power) as f64, UNITS[power as usize]),
     }
+}
+
+/// Returns the width of the terminal, or `None` if the stream is not a terminal.
+pub(crate) fn terminal_width(of: &(impl AsFd + IsTerminal)) -> Option<usize> {
+    const UNKNOWN: usize = 80;
+    let size = || tcgetwinsize(of).ok().map(|size| size.ws_col.into()).filter(|&columns| columns > 0);
+    of.is_terminal().then(|| size().unwrap_or(UNKNOWN))
 }
 
 #[cfg(test)]

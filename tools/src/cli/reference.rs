@@ -1,6 +1,6 @@
 //! Generates docs/reference/commands.md from the help, and checks that the page is current.
 
-use super::Args;
+use super::commands::Args;
 use super::examples::{self, GROUPS};
 use super::help::EXIT_CODES;
 use clap::{Arg, Command, CommandFactory};

@@ -5,7 +5,7 @@
 use kos_types::FailureTimeout;
 
 use crate::cli::{Failure, Outcome, print_line};
-use crate::cluster::join::LocalMembership;
+use crate::cluster::membership::LocalMembership;
 use crate::node::data_dir::DataDir;
 use crate::process::daemon::DaemonProcess;
 

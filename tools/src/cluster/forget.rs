@@ -2,12 +2,12 @@
 //! compromised.
 
 use crate::cli::{self, Exit, Failure, Outcome, print_line};
-use crate::cluster::join::LocalMembership;
-use crate::cluster::recover;
+use crate::cluster::local_metadata;
+use crate::cluster::membership::LocalMembership;
 use crate::node::data_dir::DataDir;
-use crate::node::nodes;
 use crate::node::status;
 use crate::node::upgrade::{self, SkipUnresponsive};
+use crate::node::{nodes, status_file};
 use kos_rpc::{MemberEntry, MemberList, RevocationTarget, revoke_machine};
 use kos_types::NodeId;
 use serde_json::Value;
@@ -20,7 +20,7 @@ const NEW_KEY: &str = "the cluster has a new signing key; any machine that has n
 pub(crate) fn run(args: &cli::Forget) -> Outcome {
     let node = DataDir::primary(&args.place)?;
     let leader_dir = match LocalMembership::load(&node)? {
-        Some(joined) if recover::uses_raft(&node) => return forget_via_leader(args, &node, &joined),
+        Some(joined) if local_metadata::uses_raft(&node) => return forget_via_leader(args, &node, &joined),
         Some(joined) => return joined.refuse_leader_only(&node, "forget"),
         None => node,
     };
@@ -29,7 +29,7 @@ pub(crate) fn run(args: &cli::Forget) -> Outcome {
         let dir = leader_dir.path.display();
         return Err(Failure::new(format!("no other machine belongs to the cluster of {dir}")));
     };
-    let status = Value::Object(status::read_local(&leader_dir).unwrap_or_default());
+    let status = Value::Object(status_file::read_local(&leader_dir).unwrap_or_default());
     let leaver = find(&args.machine, &nodes_on(&status, &args.machine), &cluster)?;
     // Check that removing the node loses no data. Skip the check for node 1, the cluster's original leader:
     // - If node 1 is still the leader, it cannot be removed at all.

@@ -1,9 +1,8 @@
 //! `kos init`: makes a node accept other machines, and prints the `kos join` command to run on them.
 
 use crate::cli::{self, Exit, Failure, Outcome, print_line};
-use crate::cluster::address;
-use crate::cluster::join::LocalMembership;
-use crate::cluster::recover;
+use crate::cluster::membership::LocalMembership;
+use crate::cluster::{address, local_metadata};
 use crate::node::data_dir::DataDir;
 use crate::node::nodes;
 use crate::node::up;
@@ -21,7 +20,7 @@ const POLL: Duration = Duration::from_millis(20);
 pub(crate) fn run(args: &cli::Init) -> Outcome {
     let node = DataDir::primary(&args.up.place)?;
     if let Some(joined) = LocalMembership::load(&node)? {
-        let Some(addr) = joined.addr().filter(|_| recover::uses_raft(&node)) else {
+        let Some(addr) = joined.addr().filter(|_| local_metadata::uses_raft(&node)) else {
             return joined.refuse_leader_only(&node, "init");
         };
         let token =

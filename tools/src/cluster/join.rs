@@ -8,10 +8,12 @@
 //! - `supervise`, which starts these processes and keeps them running.
 //! - `lifecycle`, which stops and upgrades them.
 //! - `mount`, which manages the mount.
+//! - `health`, which checks the member for `kos status`.
 //! - `leaderless`, which tells the user why the cluster has no leader.
 
 mod agents;
 mod convert;
+pub(crate) mod health;
 mod leaderless;
 mod lifecycle;
 mod mount;
@@ -20,11 +22,12 @@ mod supervise;
 
 pub(crate) use convert::{Conversion, migrate};
 
-use crate::cli::{self, Args, Exit, Failure, Outcome, print_line, shell_quote};
+use crate::cli::commands::Args;
+use crate::cli::{self, Exit, Failure, Outcome, locations, print_line, shell_quote};
 use crate::cluster::address;
 use crate::cluster::failure_timeout;
+use crate::cluster::membership::LocalMembership;
 use crate::cluster::rack;
-use crate::cluster::recover;
 use crate::cluster::rejoin::{self, NEW_ADDRESS_ADVICE};
 use crate::node::console;
 use crate::node::data_dir::{DataDir, DataDirCondition};
@@ -39,14 +42,8 @@ use crate::process::mounts;
 use clap::CommandFactory;
 use clap::error::ErrorKind;
 use kos_fuse::FuseBackendKind;
-use kos_rpc::cluster_files::JOINED;
-use kos_rpc::{
-    Address, Identity, MemberEntry, announce, join, normalize_hosts, save_leader_addr, saved_leader_addr,
-};
+use kos_rpc::{Address, Identity, MemberEntry, announce, join, normalize_hosts, save_leader_addr};
 use kos_types::{Kind, NodeId};
-use serde::Deserialize;
-use std::fmt::Write as _;
-use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -58,34 +55,6 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(20);
 /// any other error, the longer `ANNOUNCE_TIMEOUT` applies.
 const REFUSED_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(200);
-
-/// The local health of a cluster member, for `kos status`.
-pub(crate) struct MemberHealth {
-    pub(crate) health: &'static str,
-    /// Whether the machine's mount responds, or `None` if nothing is mounted.
-    pub(crate) mounted: Option<bool>,
-    pub(crate) remarks: Vec<String>,
-}
-
-/// This machine's cluster membership, as stored in its data directory.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-pub(crate) struct LocalMembership {
-    /// The addresses (`HOST:PORT,…`) through which the leader is found.
-    host: String,
-    mount: PathBuf,
-    /// The ID of this machine's storage node. The next field is the node's listen address. Both fields are
-    /// `None` on a client-only machine, which stores no data.
-    node: Option<u16>,
-    addr: Option<SocketAddr>,
-    /// Whether the node listens on all addresses of the machine.
-    #[serde(default)]
-    everywhere: bool,
-    /// The number of job agents to start, as last set with `--agents`.
-    #[serde(default)]
-    agents: u32,
-    /// The FUSE backend to use, as last set with `--session`.
-    session: Option<String>,
-}
 
 pub(crate) fn run(args: &cli::Join) -> Outcome {
     let done = join_cluster(args)?;
@@ -186,27 +155,11 @@ fn resolve(hosts: &str) -> Outcome<Vec<SocketAddr>> {
 
 /// Resolves the requested mount point, or the default if none was given.
 fn mount_dir(requested: Option<&Path>) -> Outcome<PathBuf> {
-    let wanted = requested.unwrap_or_else(|| Path::new(cli::MOUNT_DEFAULT));
+    let wanted = requested.unwrap_or_else(|| Path::new(locations::MOUNT_DEFAULT));
     mounts::resolve(wanted).map_err(|error| Failure::io("find the mount directory", wanted, &error))
 }
 
 impl LocalMembership {
-    /// Loads the membership from a data directory. Returns `None` if the machine has not joined a cluster.
-    pub(crate) fn load(data_dir: &DataDir) -> Outcome<Option<Self>> {
-        Self::read(&data_dir.path)
-    }
-
-    /// Reads the membership file in `dir`, if there is one.
-    pub(crate) fn read(dir: &Path) -> Outcome<Option<Self>> {
-        let path = dir.join(JOINED);
-        let text = match std::fs::read_to_string(&path) {
-            Ok(text) => text,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(Failure::io("read", &path, &error)),
-        };
-        toml::from_str(&text).map(Some).map_err(|error| Failure::new(format!("{}: {error}", path.display())))
-    }
-
     /// Stores `--agents` and `--session` in the membership file, if they were given. If kosfs is already
     /// running on this machine, keeps the old values and tells the user to restart.
     pub(crate) fn with_options(
@@ -241,51 +194,6 @@ impl LocalMembership {
     ) -> Outcome<Self> {
         let addr = address::find_free(None, seen_as.ip())?;
         Ok(Self { host: leader.to_string(), mount, node: Some(node.0), addr: Some(addr), ..Self::default() })
-    }
-
-    pub(crate) fn write(&self, data_dir: &DataDir) -> io::Result<()> {
-        data_dir.write(JOINED, self.to_toml().as_bytes())
-    }
-
-    /// Returns the ID of this machine's node, or 0 if the machine only mounts.
-    pub(crate) fn node_id(&self) -> u16 {
-        self.node.unwrap_or(0)
-    }
-
-    fn to_toml(&self) -> String {
-        let Self { host, mount, node, addr, everywhere, agents, session } = self;
-        let mut text = format!(
-            "# How this machine belongs to a cluster; kos join wrote it.\nhost = {host:?}\nmount = {mount:?}\n"
-        );
-        // Writing to a string does not fail.
-        if let Some((node, addr)) = node.zip(*addr) {
-            let _ = write!(text, "node = {node}\naddr = \"{addr}\"\n");
-        }
-        if *agents > 0 {
-            let _ = writeln!(text, "agents = {agents}");
-        }
-        if let Some(session) = session {
-            let _ = writeln!(text, "session = {session:?}");
-        }
-        if *everywhere {
-            text.push_str("everywhere = true\n");
-        }
-        text
-    }
-
-    /// Returns this machine's storage nodes with their data directories. The main node comes first, then any
-    /// additional nodes created with `kos up --nodes`.
-    pub(crate) fn nodes(&self, data_dir: &DataDir) -> Outcome<Vec<(MemberEntry, DataDir)>> {
-        let Some((id, addr)) = self.node.zip(self.addr) else { return Ok(Vec::new()) };
-        let node = |id, port, dir: DataDir| {
-            (MemberEntry { id, addr: SocketAddr::new(addr.ip(), port), state: Some(dir.path.clone()) }, dir)
-        };
-        let mut all = vec![node(id, addr.port(), data_dir.clone())];
-        for dir in nodes::local_dirs(data_dir)? {
-            let local = Self::load(&dir)?.and_then(|local| local.node.zip(local.addr));
-            all.extend(local.map(|(id, addr)| node(id, addr.port(), dir)));
-        }
-        Ok(all)
     }
 
     /// Implements `kos up` on a cluster member.
@@ -392,63 +300,6 @@ impl LocalMembership {
         leaderless::diagnose(data_dir).map_or_else(String::new, |why| format!("; {why}")) + NEW_ADDRESS_ADVICE
     }
 
-    /// Returns this machine's own health for `kos status`. The cluster's health is read separately, through
-    /// the mount.
-    pub(crate) fn status(&self, data_dir: &DataDir) -> Outcome<MemberHealth> {
-        let (mounted, is_running) = (self.mount_responds()?, nodes::all_running(&self.nodes(data_dir)?)?);
-        let mut remarks = Vec::new();
-        let leaderless =
-            (is_running && mounted != Some(true)).then(|| leaderless::diagnose(data_dir)).flatten();
-        if let Some(why) = leaderless {
-            remarks.push(why);
-        } else if mounted != Some(true) {
-            let what = if mounted.is_some() { "does not answer" } else { "is not mounted" };
-            remarks.push(format!("{} {what}; run: kos up", self.mount.display()));
-        }
-        if !is_running {
-            remarks.push("the node on this machine is not running; run: kos up".to_owned());
-        }
-        remarks.extend(self.no_jobs_reason(data_dir)?);
-        let set_aside = crate::node::status::read_local(data_dir).and_then(|mut own| own.remove("set_aside"));
-        remarks
-            .extend(set_aside.and_then(|lines| Vec::<String>::deserialize(lines).ok()).unwrap_or_default());
-        remarks.extend(rejoin::old_data_dirs(data_dir)?.iter().map(|old| {
-            let word = shell_quote(old.as_os_str());
-            format!(
-                "this machine still has old data from when it was the leader; once you have checked your \
-                 files, delete it with: sudo rm -r {word}"
-            )
-        }));
-        let health = match (mounted, is_running) {
-            (Some(true), true) => "ok",
-            (None, false) => "down",
-            (None, _) if self.node.is_none() => "down",
-            _ => "degraded",
-        };
-        if !recover::uses_raft(data_dir) {
-            remarks.push(format!("this machine belongs to the cluster of {}", self.leader_address(data_dir)));
-        }
-        Ok(MemberHealth { health, mounted, remarks })
-    }
-
-    /// Returns the last known address of the leader.
-    fn leader_address(&self, data_dir: &DataDir) -> String {
-        saved_leader_addr(&data_dir.path).map_or_else(|| self.host.clone(), |leader| leader.to_string())
-    }
-
-    /// Refuses a command that works only on the leader. The error tells the user where the leader is.
-    pub(crate) fn refuse_leader_only<T>(&self, data_dir: &DataDir, command: &str) -> Outcome<T> {
-        let leader = self.leader_address(data_dir);
-        Err(Failure::new(format!(
-            "this machine belongs to the cluster of {leader}; run `kos {command}` on that machine"
-        )))
-    }
-
-    /// Returns whether this machine runs a storage node, as opposed to only mounting.
-    pub(crate) const fn stores_data(&self) -> bool {
-        self.node.is_some()
-    }
-
     /// Starts this machine's storage node unless it is already running.
     pub(crate) fn start_node(&self, data_dir: &DataDir) -> Outcome<()> {
         nodes::start(self.nodes(data_dir)?, memory_tier::size(data_dir, &nodes::local_dirs(data_dir)?, None)?)
@@ -457,39 +308,5 @@ impl LocalMembership {
     /// Stops this machine's storage node and waits for it to exit.
     pub(crate) fn stop_node(&self, data_dir: &DataDir) -> Outcome<()> {
         nodes::stop(self.nodes(data_dir)?).map(drop)
-    }
-
-    pub(crate) fn mount(&self) -> &Path {
-        &self.mount
-    }
-
-    /// Returns the address at which other machines reach this machine's node.
-    pub(crate) const fn addr(&self) -> Option<SocketAddr> {
-        self.addr
-    }
-
-    pub(crate) fn host(&self) -> &str {
-        &self.host
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn membership_round_trips_through_toml() {
-        let whole = LocalMembership {
-            host: "a.example:7660".into(),
-            mount: "/k \"o\" s".into(),
-            node: Some(3),
-            addr: "10.0.0.3:7660".parse().ok(),
-            everywhere: true,
-            agents: 3,
-            session: Some("uring".into()),
-        };
-        for joined in [LocalMembership { node: None, addr: None, ..whole.clone() }, whole] {
-            assert_eq!(toml::from_str::<LocalMembership>(&joined.to_toml()).expect("parses"), joined);
-        }
     }
 }

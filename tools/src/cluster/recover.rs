@@ -10,12 +10,13 @@
 mod survey;
 
 use crate::cli::{self, Exit, Failure, Outcome, print_line};
-use crate::cluster::join::LocalMembership;
+use crate::cluster::local_metadata::uses_raft;
+use crate::cluster::membership::LocalMembership;
 use crate::node::backup;
 use crate::node::data_dir::{DataDir, DataDirCondition};
 use kos_rpc::cluster_files::{CLUSTER_FILES, REPLICA_DIR};
 use kos_rpc::{Address, CertificateAuthority, Identity};
-use kos_types::state_files::{FORCE_TAKEOVER_MARKER, LEADER_MARKER, RAFT_STATE_FILE};
+use kos_types::state_files::{FORCE_TAKEOVER_MARKER, LEADER_MARKER};
 use serde_json::Value;
 use std::fs::File;
 use std::io::{self, IsTerminal as _};
@@ -128,20 +129,6 @@ fn confirm(replicas: &[survey::SurveyedReplica]) -> Outcome<String> {
     } else {
         Err(Failure::new("nothing was changed"))
     }
-}
-
-/// Returns the directory that holds the leader's state, or `None` if this machine is not the leader. The
-/// directory is inside the data directory, and is the one that holds this machine's metadata replica.
-pub(crate) fn local_leader_dir(data_dir: &DataDir) -> Outcome<Option<DataDir>> {
-    let replica_dir = DataDir::resolve(&data_dir.path.join(REPLICA_DIR))
-        .map_err(|error| Failure::io("find", &data_dir.path, &error))?;
-    Ok(Some(replica_dir).filter(|replica_dir| replica_dir.path.join(LEADER_MARKER).exists()))
-}
-
-/// Returns whether this machine belongs to a Raft cluster, as opposed to a cluster that uses the older
-/// protocol.
-pub(crate) fn uses_raft(data_dir: &DataDir) -> bool {
-    data_dir.path.join(REPLICA_DIR).join(RAFT_STATE_FILE).exists()
 }
 
 /// Polls until the callback `has_started` returns true. On a timeout, fails with the message given in

@@ -9,7 +9,8 @@
 //! so applications keep their open files.
 
 use crate::cli::{self, Exit, Failure, Outcome};
-use crate::cluster::join::{Conversion, LocalMembership};
+use crate::cluster::join::Conversion;
+use crate::cluster::membership::LocalMembership;
 use crate::cluster::rejoin;
 use crate::node::data_dir::DataDir;
 use std::process::{Command, Stdio};

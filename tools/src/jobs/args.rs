@@ -2,8 +2,9 @@
 //! the job specification.
 
 use super::options::{JobOption, job_options};
-use crate::cli::{self, Failure, MOUNT_DEFAULT, Outcome};
-use crate::cluster::join::LocalMembership;
+use crate::cli::locations::MOUNT_DEFAULT;
+use crate::cli::{self, Failure, Outcome};
+use crate::cluster::membership::LocalMembership;
 use crate::node::data_dir::DataDir;
 use clap::{Arg, ArgAction, ArgMatches, FromArgMatches, Subcommand};
 use kos_types::JobState;

@@ -28,12 +28,8 @@ pub(crate) mod wait;
 pub(crate) use args::{Command, MountSelector};
 
 use crate::cli::{Exit, Failure, Outcome, print_error, print_line};
-use crate::node::up;
-pub(crate) use kos_view::status;
+use crate::process::launch;
 use rustix::process::geteuid;
-use rustix::termios::tcgetwinsize;
-use std::io::IsTerminal;
-use std::os::fd::AsFd;
 use std::path::Path;
 use std::process;
 use tree::{JobHandle, JobsDir};
@@ -71,7 +67,7 @@ fn print_paths(args: &args::Jobs) -> Outcome {
 /// `kos-kernel` program prints the list.
 fn kernels(place: &MountSelector) -> Outcome {
     JobsDir::open(place)?;
-    let program = up::daemon_binary()?.with_file_name("kos-kernel");
+    let program = launch::daemon_binary()?.with_file_name("kos-kernel");
     let ended = process::Command::new(&program).env("KOS_MOUNT", place.dir()?).status();
     let ended = ended.map_err(|e| Failure::io("start", &program, &e))?;
     Ok(if ended.success() { Exit::Done } else { Exit::Failed })
@@ -132,11 +128,4 @@ fn for_each_job(
         }
     }
     exit
-}
-
-/// Returns the width of the terminal, or `None` if the stream is not a terminal.
-pub(crate) fn terminal_width(of: &(impl AsFd + IsTerminal)) -> Option<usize> {
-    const UNKNOWN: usize = 80;
-    let size = || tcgetwinsize(of).ok().map(|size| size.ws_col.into()).filter(|&columns| columns > 0);
-    of.is_terminal().then(|| size().unwrap_or(UNKNOWN))
 }

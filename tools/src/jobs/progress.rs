@@ -1,8 +1,9 @@
 //! Formats the progress line that is shown while waiting for jobs.
 
-use super::status::{StatusFields, format_span};
 use crate::cli::progress::bar;
 use std::time::SystemTime;
+
+use kos_view::status::{StatusFields, format_span};
 
 const SPINNER: [char; 4] = ['|', '/', '-', '\\'];
 

@@ -5,11 +5,12 @@
 //! it reads each job's own files, and for many it reads the table `sched/jobs`.
 
 use super::args::Ps;
-use super::status::{StatusFields, format_span};
+use super::table;
 use super::tree::{JobHandle, JobsDir};
-use super::{table, terminal_width};
+use crate::cli::progress::terminal_width;
 use crate::cli::{Exit, Failure, Outcome, print_error, print_line};
 use kos_types::{JOBS_VIEWS, JobState};
+use kos_view::status::{StatusFields, format_span};
 pub(crate) use kos_view::{names, users};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet, HashMap};

@@ -4,7 +4,8 @@ use super::args::{Command, Jobs, MountSelector};
 use super::find::find;
 use super::tree::JobsDir;
 use super::{cancel_all, ps, send_command, submit, wait};
-use crate::cli::{self, Args, Exit, Outcome};
+use crate::cli::commands::Args;
+use crate::cli::{Exit, Outcome, commands};
 use clap::Parser;
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -78,7 +79,7 @@ fn line<T>(outcome: Outcome<T>) -> String {
 fn job_options_require_a_command() {
     let typed = |words: &str| Args::try_parse_from(words.split(' '));
     let submit = typed("kos submit --wait --after=3 --cpus 4 --after=x -- /bin/ls -l --wait");
-    let Ok(Args { command: cli::Command::Jobs(Command::Submit(submit)) }) = submit else {
+    let Ok(Args { command: commands::Command::Jobs(Command::Submit(submit)) }) = submit else {
         panic!("{submit:?}")
     };
     assert_eq!(

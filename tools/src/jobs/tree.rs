@@ -1,9 +1,9 @@
 //! Access to a mount's `jobs` directory and to the files of individual jobs.
 
 use super::args::MountSelector;
-use super::status::StatusFields;
 use crate::cli::{Failure, Outcome};
 use kos_core::job::spec::{self, Spec};
+use kos_view::status::StatusFields;
 use rustix::io::Errno;
 use std::ffi::OsStr;
 use std::fs::{self, File};

@@ -5,8 +5,9 @@ use super::args::Usage;
 use super::ps::names;
 use super::table;
 use super::tree::JobsDir;
-use super::{status::StatusFields, terminal_width};
+use crate::cli::progress::terminal_width;
 use crate::cli::{Exit, Failure, Outcome, print_line};
+use kos_view::status::StatusFields;
 use serde_json::Value;
 use std::{fs, io, iter};
 

@@ -2,15 +2,16 @@
 
 use super::args::Jobs;
 use super::find::find;
-use super::status::StatusFields;
+use super::progress;
 use super::tree::{JobHandle, JobsDir};
-use super::{progress, terminal_width};
-use crate::cli::progress::draw;
+use crate::cli::progress::{draw, terminal_width};
 use crate::cli::{Exit, Outcome, print_error};
 use std::io;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, SystemTime};
 use std::{fs, panic, thread};
+
+use kos_view::status::StatusFields;
 
 /// The interval between updates of the progress line.
 const PERIOD: Duration = Duration::from_millis(200);

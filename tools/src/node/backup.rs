@@ -2,10 +2,10 @@
 //! this module also advises the user to restore it. It runs `fabricd` as a subprocess to read the backups.
 
 use crate::cli::{Failure, Outcome};
-use crate::cluster::join::LocalMembership;
+use crate::cluster::membership::LocalMembership;
 use crate::node::data_dir::DataDir;
 use crate::node::nodes;
-use crate::node::up::daemon_binary;
+use crate::process::launch::{self, daemon_binary};
 use kos_rpc::backups;
 use std::io::{self, Read as _};
 use std::process::{Command, Stdio};
@@ -20,7 +20,7 @@ const POLL: Duration = Duration::from_millis(20);
 
 /// Restores the newest backup, so that the node uses it at its next start. The node must be stopped.
 pub(crate) fn restore(state: &DataDir) -> Outcome<()> {
-    crate::node::up::run_offline(state, &[MODE])
+    launch::run_offline(state, &[MODE])
 }
 
 /// Asks the user to confirm the loss of all changes made since the newest backup. Does not ask if there is no

@@ -9,13 +9,12 @@
 //! permissions.
 
 use crate::cli::{Failure, Outcome, print_error, print_line};
-use crate::cluster::join::LocalMembership;
+use crate::cluster::membership::LocalMembership;
 use crate::node::data_dir::{DataDir, LOGS};
-use crate::node::up;
-use crate::process::daemon;
 use crate::process::mount_servers::exits_within;
 use crate::process::mounts;
 use crate::process::notify;
+use crate::process::{daemon, launch};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with, sockopt};
 use rustix::process::{Pid, PidfdFlags, Signal, geteuid, pidfd_open, pidfd_send_signal};
@@ -140,7 +139,7 @@ pub(crate) fn address_for_mount(mount: &Path) -> Option<String> {
 }
 
 fn program() -> Outcome<PathBuf> {
-    Ok(up::daemon_binary()?.with_file_name(PROGRAM))
+    Ok(launch::daemon_binary()?.with_file_name(PROGRAM))
 }
 
 /// Builds the command that runs the web console, `kos-serve`, for a mount. The optional second argument is

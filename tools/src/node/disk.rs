@@ -4,13 +4,12 @@
 //! This module also decides which directories a node starts with.
 
 use crate::cli::{self, DiskChange, Exit, Failure, Outcome, print_error, print_line, shell_quote};
-use crate::cluster::join::LocalMembership;
-use crate::cluster::recover;
+use crate::cluster::local_metadata;
+use crate::cluster::membership::LocalMembership;
 use crate::jobs::table;
 use crate::node::data_dir::{DataDir, DataDirCondition};
-use crate::node::fstab;
-use crate::node::status;
 use crate::node::up::refuse_overlaps;
+use crate::node::{fstab, status_file};
 use crate::process::daemon::DaemonProcess;
 use crate::process::mounts;
 use kos_rpc::Disks;
@@ -117,7 +116,7 @@ pub(crate) fn run(args: &cli::Disk) -> Outcome {
              run `kos disk` on a machine that stores data",
         ));
     }
-    if joined.is_some() && !recover::uses_raft(&node) {
+    if joined.is_some() && !local_metadata::uses_raft(&node) {
         return Err(Failure::new(
             "a machine that joined can have only one data directory until the cluster supports automatic \
              failover; see kos status",
@@ -262,7 +261,7 @@ fn drain(node: &DataDir, mut disks: Disks, dir: &Path) -> Outcome {
 /// Checks that the data in `dir` has somewhere to go before the directory is drained. Fails if this is the
 /// only node and its remaining disks have too little space.
 fn check_drain_space(node: &DataDir, disks: &Disks, dir: &Path) -> Outcome<()> {
-    let others = status::read_local(node).and_then(|body| Some(body["nodes"].as_array()?.len() > 1));
+    let others = status_file::read_local(node).and_then(|body| Some(body["nodes"].as_array()?.len() > 1));
     let space = |dir: &Path| Some((dir.metadata().ok()?.dev(), space(dir)?.1));
     let (Some((own, _)), false) = (space(dir), others == Some(true)) else { return Ok(()) };
     let used = disks.all().iter().filter(|disk| disk.is_active() && disk.dir != dir);
@@ -284,7 +283,7 @@ fn check_drain_space(node: &DataDir, disks: &Disks, dir: &Path) -> Outcome<()> {
 
 /// Returns the daemon's status of each disk, or `None` if the daemon does not report disks.
 fn reported_disks(node: &DataDir) -> Option<Vec<Value>> {
-    status::read_local(node)?.get("disks")?.as_array().cloned()
+    status_file::read_local(node)?.get("disks")?.as_array().cloned()
 }
 
 fn find(all: &[Value], dir: &Path) -> Option<Value> {

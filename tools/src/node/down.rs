@@ -6,19 +6,19 @@
 mod risks;
 
 use crate::cli::{self, Exit, Failure, Outcome, print_line};
-use crate::cluster::join::LocalMembership;
+use crate::cluster::membership::LocalMembership;
 use crate::node::console;
 use crate::node::data_dir::{DataDir, DataDirCondition, LOST_FOUND, MARKER};
 use crate::node::flush;
 use crate::node::gpu_memory;
+use crate::node::leftovers::clean_leftovers;
+use crate::node::memory_tier::unmount_memory_tier;
 use crate::node::mount_point;
 use crate::node::nodes;
 use crate::node::status;
-use crate::node::up::PROBE_TIMEOUT;
 use crate::process::daemon::{self, DaemonProcess};
 use crate::process::mounts;
 use crate::process::notify::ProgressDeadline;
-use kos_fuse::probe;
 use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -29,9 +29,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(12);
 const PROGRESS: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(20);
-/// The maximum number of dead mounts to remove from one mount point. Several mounts can be stacked on the
-/// same directory.
-const STACKED_MAX: usize = 16;
 
 pub(crate) fn run(args: &cli::Down) -> Outcome {
     let place = args.at.place()?;
@@ -198,51 +195,6 @@ fn await_exit(node: &DataDir, daemon: &DaemonProcess) -> Outcome<()> {
     Ok(())
 }
 
-/// Cleans up after a stopped daemon, and returns whether there was anything to clean up.
-///
-/// It stops the remaining agents, unmounts the dead mount and removes `run.json`. It removes the mount point
-/// too, if `kos up` created it. The last argument can name a second directory to check for a dead mount.
-pub(crate) fn clean_leftovers(node: &DataDir, also: Option<&Path>) -> Outcome<bool> {
-    let failed = |error: io::Error| Failure::io("clean up after the last run in", &node.path, &error);
-    let agents = daemon::stop_agents(node).map_err(failed)?;
-    let mut any = agents > 0;
-    if any {
-        let what = if agents == 1 { "an agent".to_owned() } else { format!("{agents} agents") };
-        print_line(format_args!("stopped {what} that the previous daemon left running"));
-    }
-    if let Some(run) = node.run_file().map_err(failed)? {
-        print_line(format_args!(
-            "the last daemon (pid {}) ended without a clean stop; cleaning up after it",
-            run.pid
-        ));
-        unmount_dead(&run.mount)?;
-        any = true;
-    }
-    // Remove `run.json` even if it could not be parsed.
-    node.remove_run_file().map_err(failed)?;
-    if let Some(dir) = also {
-        any |= unmount_dead(dir)?;
-    }
-    any |= mount_point::remove_created(node).map_err(failed)?;
-    Ok(any)
-}
-
-fn unmount_dead(dir: &Path) -> Outcome<bool> {
-    let failed = |error: io::Error| Failure::io("unmount the dead mount at", dir, &error);
-    let dir = mounts::resolve(dir).map_err(failed)?;
-    for nth in 0..STACKED_MAX {
-        let Some(mount) = mounts::at(&dir).map_err(failed)?.filter(mounts::MountEntry::is_kosfs) else {
-            return Ok(nth > 0);
-        };
-        if !probe::statfs(&dir, PROBE_TIMEOUT).map_err(failed)?.is_dead() {
-            return Ok(nth > 0);
-        }
-        mounts::detach(&mount).map_err(failed)?;
-        print_line(format_args!("unmounted the dead kosfs mount at {}", dir.display()));
-    }
-    Err(failed(io::Error::other("too many mounts are stacked on this directory")))
-}
-
 /// Empties all directories of a stopped node. Everything is checked before anything is deleted.
 fn wipe_all(node: &DataDir, given: &[DataDir]) -> Outcome<()> {
     let failed = |error: io::Error| Failure::io("wipe", &node.path, &error);
@@ -287,19 +239,6 @@ fn wipe_all(node: &DataDir, given: &[DataDir]) -> Outcome<()> {
     for data_dir in ours {
         wipe(&data_dir.path).map_err(|error| Failure::io("wipe", &data_dir.path, &error))?;
         print_line(format_args!("wiped {}", data_dir.path.display()));
-    }
-    Ok(())
-}
-
-/// Unmounts the tmpfs in which the node keeps data in RAM (the memory tier). A killed daemon leaves it
-/// mounted.
-pub(crate) fn unmount_memory_tier(data_dir: &DataDir) -> Outcome<()> {
-    if crate::node::memory_tier::is_mounted(data_dir)? {
-        let ram = data_dir.path.join("ram");
-        // Unmount lazily, because programs may still be reading sealed files directly from this tmpfs. The
-        // memory of those files is freed when the programs close them.
-        rustix::mount::unmount(&ram, rustix::mount::UnmountFlags::DETACH)
-            .map_err(|errno| Failure::io("unmount", &ram, &errno.into()))?;
     }
     Ok(())
 }

@@ -9,8 +9,8 @@
 
 use crate::cli::{Failure, Outcome, print_error, print_line};
 use crate::node::data_dir::DataDir;
+use crate::node::mount_probe::responsive_mount;
 use crate::node::nodes;
-use crate::node::up::responsive_mount;
 use crate::process::daemon::RunFile;
 use kos_fuse::probe::{self, ProbeOutcome};
 use kos_rpc::MemberEntry;

@@ -3,8 +3,8 @@
 
 use crate::cli::{Failure, Outcome, print_error, print_line};
 use crate::node::data_dir::DataDir;
-use crate::node::up::spawn;
 use crate::process::daemon;
+use crate::process::launch::spawn;
 use kos_kernels::gpu_memory::{socket, status};
 use rustix::process::Signal;
 use std::ffi::OsString;
@@ -13,8 +13,6 @@ use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The subcommand that runs `fabricd` as the GPU memory process.
-pub(crate) const MODE: &str = "gpu-memory";
 const TIER: &str = "--tier-gpu";
 /// The time allowed for startup, which includes the driver's enumeration of the GPUs.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -56,8 +54,13 @@ pub(crate) fn start(data_dir: &DataDir, bytes: u64) -> Outcome<()> {
         return Ok(());
     }
     let (log, log_end) = data_dir.open_log().map_err(failed)?;
-    let args: [OsString; 5] =
-        [MODE.into(), "--state".into(), data_dir.path.clone().into(), TIER.into(), bytes.to_string().into()];
+    let args: [OsString; 5] = [
+        daemon::GPU_MEMORY.into(),
+        "--state".into(),
+        data_dir.path.clone().into(),
+        TIER.into(),
+        bytes.to_string().into(),
+    ];
     let mut child = spawn(&args, std::slice::from_ref(data_dir), log)?;
     let (started, socket) = (Instant::now(), socket(&data_dir.path).map_err(failed)?);
     while status(&socket, RESPONSE_TIMEOUT).is_err() {

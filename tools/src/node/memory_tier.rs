@@ -151,6 +151,19 @@ fn memory(meminfo: &str, key: &str) -> Option<u64> {
     kib.checked_mul(1024)
 }
 
+/// Unmounts the tmpfs in which the node keeps data in RAM (the memory tier). A killed daemon leaves it
+/// mounted.
+pub(crate) fn unmount_memory_tier(data_dir: &DataDir) -> Outcome<()> {
+    if is_mounted(data_dir)? {
+        let ram = data_dir.path.join("ram");
+        // Unmount lazily, because programs may still be reading sealed files directly from this tmpfs. The
+        // memory of those files is freed when the programs close them.
+        rustix::mount::unmount(&ram, rustix::mount::UnmountFlags::DETACH)
+            .map_err(|errno| Failure::io("unmount", &ram, &errno.into()))?;
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

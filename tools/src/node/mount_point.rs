@@ -5,7 +5,7 @@
 
 use crate::cli::{self, Failure, Outcome, print_line, shell_quote};
 use crate::node::data_dir::DataDir;
-use crate::node::up::PROBE_TIMEOUT;
+use crate::node::mount_probe::PROBE_TIMEOUT;
 use crate::process::mounts;
 use crate::process::notify;
 use kos_fuse::probe;

@@ -2,8 +2,8 @@
 
 use crate::cli::{Failure, Outcome, print_line};
 use crate::node::data_dir::{DataDir, DataDirCondition};
-use crate::node::up::spawn;
 use crate::process::daemon::{self, DaemonProcess};
+use crate::process::launch::spawn;
 use crate::process::netns;
 use crate::process::notify::ProgressDeadline;
 use kos_rpc::{CertificateAuthority, MemberEntry, MemberList};

@@ -2,8 +2,8 @@
 
 use crate::cli::{self, Exit, Failure, Outcome, shell_quote};
 use crate::node::data_dir::DataDir;
-use crate::node::up::daemon_binary;
 use crate::process::daemon::{DaemonProcess, RESCUE};
+use crate::process::launch::daemon_binary;
 use std::process::Command;
 
 /// The exit code of `fabricd --rescue` if some files are damaged or lost.

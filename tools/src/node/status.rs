@@ -11,10 +11,12 @@ pub(crate) mod reading;
 
 use self::reading::read_within;
 use crate::cli::{self, Exit, Failure, Outcome, print_line};
-use crate::cluster::join::{LocalMembership, MemberHealth};
-use crate::cluster::recover;
+use crate::cluster::join::health::MemberHealth;
+use crate::cluster::local_metadata;
+use crate::cluster::membership::LocalMembership;
 use crate::node::console;
 use crate::node::data_dir::{DataDir, DataDirCondition};
+use crate::node::status_file::{defaults, parse_with_defaults, read_local, remarks_in};
 use crate::process::daemon::DaemonProcess;
 use crate::process::mounts;
 use kos_fuse::probe::{self, ProbeOutcome};
@@ -124,19 +126,6 @@ pub(crate) fn try_read_cluster(mount: &Path) -> Option<Map<String, Value>> {
     parse_with_defaults(&read_within(&mount.join(STATUS), PROBE_TIMEOUT).ok()??)
 }
 
-/// Returns the status that the daemon last wrote to its data directory, if it is readable.
-pub(crate) fn read_local(node: &DataDir) -> Option<Map<String, Value>> {
-    parse_with_defaults(&std::fs::read(node.status_file()).ok()?)
-}
-
-/// Returns the name of the daemon's built-in job worker, given the daemon's PID. Only older versions run jobs
-/// inside the daemon.
-pub(crate) fn in_process_worker(node: &DataDir, pid: i32) -> Option<String> {
-    let body = read_local(node)?;
-    let own = body["workers"].as_array()?.iter().find(|worker| worker["pid"] == pid)?;
-    own["name"].as_str().map(str::to_owned)
-}
-
 #[derive(Debug)]
 struct StatusReport {
     body: Map<String, Value>,
@@ -149,37 +138,6 @@ fn exit_of(body: &Value) -> Exit {
         Some("down") => Exit::NotRunning,
         _ => Exit::Degraded,
     }
-}
-
-/// Returns a status that is filled with default values. It has every field that must always appear in the
-/// JSON output of `kos status`.
-fn defaults(health: &str) -> Map<String, Value> {
-    let body = json!({
-        "health": health,
-        "mounts": [],
-        "mount_source": null,
-        "nodes": [],
-        "nodes_up": 0,
-        "workers": [],
-        "leader": null,
-        "leader_pid": null,
-        "supervisor_pid": null,
-        "under_replicated_stripes": null,
-        "under_spread_stripes": null,
-    });
-    match body {
-        Value::Object(fields) => fields,
-        _ => Map::new(),
-    }
-}
-
-/// Parses the daemon's status and fills in defaults for missing fields. Returns `None` if it is not a JSON
-/// object.
-fn parse_with_defaults(written: &[u8]) -> Option<Map<String, Value>> {
-    let Ok(Value::Object(fields)) = serde_json::from_slice(written) else { return None };
-    let mut body = defaults("degraded");
-    body.extend(fields);
-    Some(body)
 }
 
 fn running_report(node: &DataDir, daemon: &DaemonProcess) -> io::Result<StatusReport> {
@@ -226,17 +184,6 @@ fn running_report(node: &DataDir, daemon: &DaemonProcess) -> io::Result<StatusRe
     Ok(StatusReport { body, remarks })
 }
 
-/// Returns the `remarks` of a status. These are messages to show to the user.
-fn remarks_in(body: &Map<String, Value>) -> Vec<String> {
-    let reported = body.get("remarks").and_then(Value::as_array);
-    reported.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
-}
-
-/// Reads the daemon's status file, and returns the messages in it that are meant for the user.
-pub(crate) fn remarks(node: &DataDir) -> Vec<String> {
-    read_local(node).map_or_else(Vec::new, |body| remarks_in(&body))
-}
-
 fn mark_mount(body: &mut Map<String, Value>, dir: &str, state: &str) {
     let mounts = body.get_mut("mounts").and_then(Value::as_array_mut);
     for mount in mounts.into_iter().flatten().filter(|mount| mount["dir"] == dir) {
@@ -280,7 +227,7 @@ fn member_report(state: &DataDir, joined: &LocalMembership) -> Outcome<StatusRep
     body.insert("mounts".to_owned(), mounted.map(mount).into_iter().collect());
     body.insert("mount_source".to_owned(), Value::Null);
     // Show this machine's disks rather than the leader's.
-    let own = recover::uses_raft(state).then(|| read_local(state)?.remove("disks")).flatten();
+    let own = local_metadata::uses_raft(state).then(|| read_local(state)?.remove("disks")).flatten();
     body.extend(own.map(|disks| ("disks".to_owned(), disks)));
     body.insert("remarks".to_owned(), remarks.clone().into());
     Ok(StatusReport { body, remarks })

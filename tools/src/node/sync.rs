@@ -1,7 +1,7 @@
 //! `kos sync`: calls fsync on the mount's root directory, which returns once all earlier writes are durable.
 
 use crate::cli::{self, Exit, Failure, Outcome, print_line};
-use crate::cluster::join::LocalMembership;
+use crate::cluster::membership::LocalMembership;
 use crate::node::data_dir::{DataDir, DataDirCondition};
 use crate::process::daemon::DaemonProcess;
 use crate::process::mounts;

@@ -1,34 +1,34 @@
 //! `kos up`: checks the data directories and the mount point, starts the daemon, and waits until the mount
 //! responds.
 
-use crate::cli::{self, Exit, Failure, Outcome, print_line};
+use crate::cli::{self, Exit, Failure, Outcome, locations, print_line};
 use crate::cluster::failure_timeout;
-use crate::cluster::join::{Conversion, LocalMembership};
+use crate::cluster::join::Conversion;
+use crate::cluster::membership::LocalMembership;
 use crate::cluster::rack;
 use crate::cluster::rejoin;
-use crate::node::backup;
 use crate::node::console;
 use crate::node::data_dir::{DataDir, DataDirCondition};
 use crate::node::disk;
-use crate::node::down::clean_leftovers;
 use crate::node::fstab;
 use crate::node::gpu_memory;
 use crate::node::hardware;
+use crate::node::leftovers::clean_leftovers;
 use crate::node::memory_tier;
 use crate::node::mount_point;
+use crate::node::mount_probe::responsive_mount;
 use crate::node::nodes;
-use crate::node::status;
+use crate::node::{backup, status_file};
 use crate::process::daemon::{self, DaemonProcess, RunFile};
+use crate::process::launch::spawn;
 use crate::process::mounts;
 use crate::process::notify::{self, ProgressDeadline};
 use kos_fuse::FuseBackendKind;
-use kos_fuse::probe::{self, ProbeOutcome};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 use std::time::{Duration, Instant};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,7 +36,6 @@ const SERVICE_START_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long `kos up` waits if it finds a daemon already running. The wait ends when that daemon's mount
 /// responds, or when the daemon exits.
 const RUNNING_TIMEOUT: Duration = Duration::from_secs(10);
-pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const PROGRESS: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(20);
 
@@ -85,7 +84,7 @@ fn up(args: &cli::Up) -> Outcome {
         return LocalMembership::resume(&data_dirs[0], args)
             .map_err(|failure| backup::add_restore_advice(&data_dirs[0], failure));
     }
-    let wanted = args.mount.clone().unwrap_or_else(|| PathBuf::from(cli::MOUNT_DEFAULT));
+    let wanted = args.mount.clone().unwrap_or_else(|| PathBuf::from(locations::MOUNT_DEFAULT));
     let mount =
         mounts::resolve(&wanted).map_err(|error| Failure::io("find the mount directory", &wanted, &error))?;
     refuse_overlaps(&data_dirs, &mount)?;
@@ -308,7 +307,7 @@ fn start(data_dirs: &[DataDir], mount: &Path, args: &[OsString]) -> Outcome {
                 "kosfs is up at {shown} after {seconds:.1} s (pid {pid}, data in {data_dir}, log in {})",
                 log.display()
             ));
-            status::remarks(node).iter().for_each(|remark| print_line(format_args!("note: {remark}")));
+            status_file::remarks(node).iter().for_each(|remark| print_line(format_args!("note: {remark}")));
             Ok(Exit::Done)
         }
         MountWait::Exited => {
@@ -341,49 +340,6 @@ fn still_runs(child: &mut Child, exit: &mut Option<String>) -> bool {
         }
         Err(_) => false,
     }
-}
-
-/// Returns the path of the `fabricd` binary in the same directory as `kos`.
-pub(crate) fn daemon_binary() -> Outcome<PathBuf> {
-    let own = std::env::current_exe()
-        .map_err(|error| Failure::new(format!("cannot find this program: {error}")))?;
-    let program = own.with_file_name(daemon::PROGRAM);
-    if program.is_file() {
-        return Ok(program);
-    }
-    let program = program.display();
-    Err(Failure::new(format!(
-        "{program} is missing; build both programs (make build) or install them (make install)"
-    )))
-}
-
-/// Starts `fabricd` with its output redirected to `log`. The child is deliberately not put into a new process
-/// group: it calls setsid(2), which fails for a process group leader.
-pub(crate) fn spawn(args: &[OsString], data_dirs: &[DataDir], log: File) -> Outcome<Child> {
-    let program = daemon_binary()?;
-    let failed = |error: io::Error| Failure::io("start", &program, &error);
-    let mut command = Command::new(&program);
-    command.arg0(daemon::PROGRAM).args(args);
-    command.stdin(Stdio::null()).stdout(log.try_clone().map_err(failed)?).stderr(log);
-    command.env_remove(notify::SOCKET);
-    if data_dirs.iter().all(|data_dir| data_dir.given.is_absolute()) {
-        // Run the daemon in `/`, so that it does not keep the user's working directory busy.
-        command.current_dir("/");
-    }
-    command.spawn().map_err(failed)
-}
-
-/// Runs a maintenance mode of `fabricd` on a data directory, and returns its error message if it fails.
-pub(crate) fn run_offline(data_dir: &DataDir, args: &[&str]) -> Outcome<()> {
-    let program = daemon_binary()?;
-    let ended =
-        Command::new(&program).args(args).arg("--").arg(&data_dir.path).stdout(Stdio::inherit()).output();
-    let ended = ended.map_err(|error| Failure::io("start", &program, &error))?;
-    if ended.status.success() {
-        return Ok(());
-    }
-    let why = String::from_utf8_lossy(&ended.stderr).trim_end().to_owned();
-    Err(Failure::new(if why.is_empty() { format!("{}: {}", program.display(), ended.status) } else { why }))
 }
 
 fn daemon_args(
@@ -448,14 +404,6 @@ fn await_mount(
         }
         std::thread::sleep(POLL);
     }
-}
-
-/// Returns the mount point if the daemon is running and its mount responds. Checks the daemon first, because
-/// an access to a mount that has no daemon may block until the next daemon starts.
-pub(crate) fn responsive_mount(node: &DataDir, run: &RunFile) -> io::Result<Option<PathBuf>> {
-    let dir = mounts::resolve(&run.mount)?;
-    let is_mounted = run.is_live(node) && mounts::at(&dir)?.is_some_and(|mount| mount.is_kosfs());
-    Ok((is_mounted && probe::statfs(&dir, PROBE_TIMEOUT)? == ProbeOutcome::Fuse).then_some(dir))
 }
 
 #[cfg(test)]

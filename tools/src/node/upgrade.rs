@@ -2,17 +2,16 @@
 //! then waits and reports the result. The supervisor decides what happens if the new binary fails.
 
 use crate::cli::{self, Exit, Failure, Outcome, print_line};
-use crate::cluster::finalize;
-use crate::cluster::join::LocalMembership;
-use crate::cluster::recover;
+use crate::cluster::membership::LocalMembership;
+use crate::cluster::{finalize, local_metadata};
 use crate::jobs;
-use crate::node::console;
 use crate::node::data_dir::{DataDir, DataDirCondition};
 use crate::node::flush::{self, FlushReport};
+use crate::node::mount_probe::responsive_mount;
 use crate::node::nodes;
-use crate::node::status;
-use crate::node::up::{daemon_binary, responsive_mount};
+use crate::node::{console, status_file};
 use crate::process::daemon::{self, DaemonProcess, RunFile};
+use crate::process::launch::daemon_binary;
 use kos_rpc::MemberEntry;
 use kos_types::NodeId;
 use rustix::process::Signal;
@@ -47,7 +46,7 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
     }
     let lock = node.lock()?;
     if let Some(joined) = LocalMembership::load(&node)? {
-        match recover::local_leader_dir(&node)? {
+        match local_metadata::local_leader_dir(&node)? {
             // This machine is the leader of a cluster. Validate the `--without` option, but otherwise ignore
             // it.
             //
@@ -55,7 +54,7 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
             // here. Another machine will become the leader, and the mounts will send their buffered writes to
             // it.
             Some(leader_dir) => refuse_unknown(&leader_dir, &args.without)?,
-            None if args.without.is_empty() || recover::uses_raft(&node) => {}
+            None if args.without.is_empty() || local_metadata::uses_raft(&node) => {}
             None => {
                 return Err(Failure::new(
                     "--without applies only on the leader, because no other machine waits for mounts \
@@ -94,7 +93,7 @@ fn confirm_job_restarts(node: &DataDir) -> Outcome<()> {
     let Some(run) = node.run_file().ok().flatten() else { return Ok(()) };
     let Ok(Some(mount)) = responsive_mount(node, &run) else { return Ok(()) };
     let count =
-        status::in_process_worker(node, run.pid).map_or(0, |worker| jobs::running_on(&mount, &worker));
+        status_file::in_process_worker(node, run.pid).map_or(0, |worker| jobs::running_on(&mount, &worker));
     if count == 0 {
         return Ok(());
     }

@@ -3,7 +3,6 @@
 
 use crate::cli::{Failure, Outcome};
 use crate::node::data_dir::DataDir;
-use crate::node::gpu_memory;
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::Deserialize;
@@ -31,6 +30,9 @@ const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// left, so `SIGINT` stops it safely.
 const SIGINT_DELAY: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(20);
+
+/// The subcommand that runs `fabricd` as the GPU memory process.
+pub(crate) const GPU_MEMORY: &str = "gpu-memory";
 
 /// The contents of `run.json`, which the daemon writes once its mount responds and removes on a clean exit.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -263,7 +265,7 @@ fn parse_cmdline(cmdline: &[u8]) -> Option<(ProcessRole, Vec<&Path>)> {
             role = ProcessRole::Agent;
         } else if word == STORE {
             role = ProcessRole::Store;
-        } else if word == gpu_memory::MODE {
+        } else if word == GPU_MEMORY {
             role = ProcessRole::GpuMemory;
         } else if word == "--socket" {
             data_dirs.extend(words.next().and_then(|socket| Path::new(socket).parent()));

@@ -1,11 +1,11 @@
 //! The names and values of the output columns of `squeue` and `sacct`.
 
-use super::PARTITION;
 use super::entries::{Label, SlurmEntry};
+use super::options::PARTITION;
 use super::state::SlurmState;
 use crate::jobs::ps::users;
-use crate::jobs::status::unix_seconds;
 use crate::jobs::tree::JobsDir;
+use kos_view::status::unix_seconds;
 use serde_json::Value;
 use std::cell::OnceCell;
 use std::collections::HashMap;

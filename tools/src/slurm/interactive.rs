@@ -1,9 +1,10 @@
 //! Interactive jobs, which `srun`, `salloc` and `kos shell` create. Such a job has no batch script. It holds
 //! resources and runs steps until the command that created it exits.
 
+use super::error::{SlurmResult, print_slurm_error};
+use super::sbatch;
 use super::step::allocation::Allocation;
 use super::step::{ledger, server};
-use super::{SlurmResult, print_slurm_error, sbatch};
 use crate::jobs::tree::{JobHandle, JobsDir};
 use crate::jobs::{CANCEL, submit};
 use kos_core::job::sched::is_unschedulable;

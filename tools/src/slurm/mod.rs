@@ -4,11 +4,13 @@
 //! Each command has its own module. They share these modules:
 //! - `options`: parses the arguments.
 //! - `entries` and `state`: translate jobs to Slurm's model.
+//! - `error`: reports failures.
 //! - `fields` and `cells`: format the output.
 //! - `step` and `interactive`: run job steps, and create the jobs of `srun`, `salloc` and `kos shell`.
 
 mod cells;
 mod entries;
+mod error;
 mod fields;
 mod install;
 mod interactive;
@@ -32,19 +34,15 @@ mod times;
 pub(crate) use install::{Install, run as install};
 pub(crate) use shell::{Shell, run as shell};
 
-use crate::cli::{Exit, Failure, Outcome, print_line};
+use crate::cli::{Exit, Outcome, print_line};
 use crate::jobs::MountSelector;
-use crate::jobs::ps::{uid_of, users};
 use crate::jobs::tree::JobsDir;
-use rustix::process::geteuid;
+use error::{SlurmError, print_slurm_error};
 use std::ffi::OsStr;
-use std::io::Write;
 use std::path::Path;
 
 /// The Slurm version to report. Clients use it to decide which options are available.
 const VERSION: &str = "slurm 22.05.8";
-/// The name of the only cluster and of its only partition.
-const PARTITION: &str = "kos";
 
 /// The Slurm commands that `kos` emulates. The last two do nothing, because kosfs has no Slurm accounts.
 pub(crate) const NAMES: [&str; 10] =
@@ -66,35 +64,6 @@ pub(crate) fn command_name(program: &OsStr) -> Option<&'static str> {
     let name = Path::new(program).file_name()?;
     NAMES.into_iter().find(|own| name == *own)
 }
-
-/// The error message of a Slurm command, which is printed after the command's name.
-struct SlurmError(String);
-
-impl From<String> for SlurmError {
-    fn from(why: String) -> Self {
-        Self(why)
-    }
-}
-
-impl From<&str> for SlurmError {
-    fn from(why: &str) -> Self {
-        Self(why.to_owned())
-    }
-}
-
-impl From<Failure> for SlurmError {
-    fn from(failure: Failure) -> Self {
-        Self(format!("error: {}", failure.message))
-    }
-}
-
-impl From<std::io::Error> for SlurmError {
-    fn from(error: std::io::Error) -> Self {
-        Self(format!("error: {error}"))
-    }
-}
-
-type SlurmResult<T = ()> = Result<T, SlurmError>;
 
 pub(crate) fn run(call: &Call) -> Outcome {
     let words = &call.words[..];
@@ -128,17 +97,4 @@ pub(crate) fn run(call: &Call) -> Outcome {
         print_slurm_error(&call.name, &why);
         Exit::Failed
     }))
-}
-
-/// Prints an error to stderr, prefixed with the command's name. Write errors are ignored.
-fn print_slurm_error(name: &str, why: &str) {
-    let _ignored = std::io::stderr().write_all(format!("{name}: {why}\n").as_bytes());
-}
-
-/// Resolves user names or numeric IDs to UIDs. If `me` is set, adds the current user.
-fn resolve_uids(names: &[&str], me: bool) -> SlurmResult<Vec<u64>> {
-    let users = users();
-    let mut uids = names.iter().map(|name| uid_of(name, &users)).collect::<Outcome<Vec<_>>>()?;
-    uids.extend(me.then(|| u64::from(geteuid().as_raw())));
-    Ok(uids)
 }

@@ -1,8 +1,6 @@
 //! An option parser with the getopt_long(3) behaviour that Slurm's clients rely on. Long options can be
 //! abbreviated, short options can be combined, and options can be mixed with positional arguments.
 
-use super::PARTITION;
-
 /// The definition of an option, parsed from text such as `jobs=j`. The text consists of the long name, a
 /// marker, and optionally the short letter. The marker says whether the option takes a value:
 /// - `,` means no value.
@@ -168,6 +166,9 @@ fn parse_short<'a>(
     }
     Ok(options)
 }
+
+/// The name of the only cluster and of its only partition.
+pub(super) const PARTITION: &str = "kos";
 
 #[cfg(test)]
 mod tests {

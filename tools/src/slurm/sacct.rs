@@ -2,11 +2,12 @@
 
 use super::cells::{Alignment, ColumnFormat};
 use super::entries::{SlurmFilter, find};
+use super::error::SlurmResult;
 use super::fields::{Field, FieldFormatter, by_sacct_name, timestamp};
-use super::selection::retain_selected;
+use super::options;
+use super::selection::{resolve_uids, retain_selected};
 use super::state::SlurmState;
 use super::times::parse_time;
-use super::{SlurmResult, options, resolve_uids};
 use crate::cli::print_line;
 use crate::jobs::tree::JobsDir;
 

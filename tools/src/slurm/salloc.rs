@@ -1,8 +1,9 @@
 //! `salloc`: allocates resources, and then opens a shell in the job or runs a command on this machine.
 
+use super::error::{SlurmResult, print_slurm_error};
 use super::interactive::InteractiveJob;
 use super::step::allocation::Allocation;
-use super::{SlurmResult, options, print_slurm_error, sbatch, shell, srun_options};
+use super::{options, sbatch, shell, srun_options};
 use crate::jobs::tree::JobsDir;
 use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGTERM};

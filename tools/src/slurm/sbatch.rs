@@ -1,14 +1,14 @@
 //! `sbatch`: submits a script and prints the job ID. Command-line options are appended to the script's header
 //! as `#SBATCH` lines, so that they override the script's own.
 
+use super::error::{SlurmError, SlurmResult, print_slurm_error};
 use super::options::{self, ParsedArgs};
-use super::{SlurmError, SlurmResult, print_slurm_error};
 use crate::cli::{Exit, Failure, print_line};
-use crate::jobs::status::unix_seconds;
 use crate::jobs::tree::JobsDir;
 use crate::jobs::{ps, submit, wait};
 use kos_core::job::spec::{self, Array, Spec};
 use kos_types::limits::JOB_SPEC_BYTES_MAX;
+use kos_view::status::unix_seconds;
 use rustix::process::geteuid;
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Read};

@@ -1,10 +1,11 @@
 //! `scancel`: cancels or signals jobs, array tasks and steps. Cancelling a finished job is not an error.
 
 use super::entries::{SlurmFilter, find};
+use super::error::{SlurmResult, print_slurm_error};
 use super::options::{self, ParsedArgs};
-use super::selection::retain_selected;
+use super::selection::{resolve_uids, retain_selected};
 use super::state::SlurmState;
-use super::{SlurmResult, print_slurm_error, resolve_uids, step_entries};
+use super::step_entries;
 use crate::cli::print_line;
 use crate::jobs::CANCEL;
 use crate::jobs::tree::JobsDir;

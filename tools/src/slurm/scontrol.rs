@@ -1,8 +1,10 @@
 //! `scontrol`: the queries that workflow tools use, and commands that update, pause and requeue jobs.
 
 use super::entries::{SlurmFilter, find};
+use super::error::SlurmResult;
 use super::fields::{Field, FieldFormatter};
-use super::{PARTITION, SlurmResult, options, sinfo};
+use super::options::PARTITION;
+use super::{options, sinfo};
 use crate::cli::{Failure, print_line};
 use crate::jobs::tree::JobsDir;
 use kos_core::job::spec::expand_hostlist;

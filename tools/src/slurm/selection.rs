@@ -1,11 +1,14 @@
 //! The options that `squeue`, `sacct` and `scancel` share for selecting jobs by label and by node.
 
-use super::PARTITION;
 use super::entries::{Label, SlurmEntry};
+use super::error::SlurmResult;
 use super::fields::FieldFormatter;
-use super::options::ParsedArgs;
+use super::options::{PARTITION, ParsedArgs};
+use crate::cli::Outcome;
+use crate::jobs::ps::{uid_of, users};
 use crate::jobs::tree::JobsDir;
 use kos_core::job::spec::expand_hostlist;
+use rustix::process::geteuid;
 
 /// Keeps the entries that match `--partition`, `--account`, `--qos` and `--nodelist`.
 pub(super) fn retain_selected(
@@ -36,4 +39,12 @@ pub(super) fn retain_selected(
         });
     }
     Ok(())
+}
+
+/// Resolves user names or numeric IDs to UIDs. If `me` is set, adds the current user.
+pub(super) fn resolve_uids(names: &[&str], me: bool) -> SlurmResult<Vec<u64>> {
+    let users = users();
+    let mut uids = names.iter().map(|name| uid_of(name, &users)).collect::<Outcome<Vec<_>>>()?;
+    uids.extend(me.then(|| u64::from(geteuid().as_raw())));
+    Ok(uids)
 }

@@ -1,9 +1,10 @@
 //! `kos shell`: opens an interactive shell in a new job.
 
+use super::error::{SlurmError, SlurmResult};
 use super::interactive::InteractiveJob;
+use super::srun;
 use super::srun_options::SrunOptions;
 use super::step::allocation::Allocation;
-use super::{SlurmError, SlurmResult, srun};
 use crate::cli::{Exit, Failure, Outcome};
 use crate::jobs::MountSelector;
 use crate::jobs::tree::JobsDir;

@@ -1,9 +1,9 @@
 //! `sinfo`: shows the only partition and its workers.
 
 use super::cells::{parse_format, unsupported_field};
+use super::error::SlurmResult;
 use super::fields::hosts;
-use super::options::ParsedArgs;
-use super::{PARTITION, SlurmResult, options};
+use super::options::{self, PARTITION, ParsedArgs};
 use crate::cli::{Failure, print_line};
 use crate::jobs::tree::JobsDir;
 use kos_core::job::spec::expand_hostlist;

@@ -2,9 +2,10 @@
 
 use super::cells::{Alignment, ColumnFormat, FormatPart, parse_format, unsupported_field};
 use super::entries::{SlurmEntry, SlurmFilter, find};
+use super::error::SlurmResult;
 use super::fields::{Field, FieldFormatter, by_letter, by_name, timestamp};
-use super::selection::retain_selected;
-use super::{SlurmResult, options, resolve_uids, step_entries};
+use super::selection::{resolve_uids, retain_selected};
+use super::{options, step_entries};
 use crate::cli::print_line;
 use crate::jobs::tree::JobsDir;
 use std::cmp::Reverse;

@@ -1,6 +1,8 @@
 //! `srun`: runs a program as a step of a job. Outside a job, it first creates one.
 
+use super::error::{SlurmResult, print_slurm_error};
 use super::interactive::InteractiveJob;
+use super::sbatch;
 use super::srun_options::SrunOptions;
 use super::step::allocation::Allocation;
 use super::step::ledger::{RunningStep, StepRecord};
@@ -8,7 +10,6 @@ use super::step::messages::{Input, Launch, TaskLaunch};
 use super::step::output::{Destination, OutputStyle, StepOutput};
 use super::step::placement::{GpuRequest, JobShape, StepPlan};
 use super::step::{environment, server, supervisor, terminal};
-use super::{SlurmResult, print_slurm_error, sbatch};
 use crate::jobs::tree::JobsDir;
 use kos_core::job::spec::file_pattern::{PatternValues, StepValues, fill_for_step};
 use std::io::{self, IsTerminal};

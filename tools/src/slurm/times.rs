@@ -1,6 +1,6 @@
 //! Parses the points in time that `sacct` accepts. They are in UTC.
 
-use crate::jobs::status::unix_seconds;
+use kos_view::status::unix_seconds;
 
 const DAY_SECS: u64 = 86_400;
 const UNITS: [(&str, u64); 5] =

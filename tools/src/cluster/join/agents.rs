@@ -8,11 +8,10 @@ use kos_rpc::AgentCommand;
 use kos_rpc::cluster_files::next_agent_file;
 use kos_types::NodeId;
 
-use super::LocalMembership;
 use crate::cli::{Failure, Outcome};
+use crate::cluster::membership::LocalMembership;
 use crate::node::data_dir::DataDir;
-use crate::node::up;
-use crate::process::daemon;
+use crate::process::{daemon, launch};
 
 impl LocalMembership {
     pub(super) fn agent_count(&self) -> u32 {
@@ -24,7 +23,7 @@ impl LocalMembership {
     pub(crate) fn start_agents(&self, state: &DataDir) -> Outcome<()> {
         let failed = |error| Failure::io("find the agents of", &state.path, &error);
         let Some(node) = self.node else { return Ok(()) };
-        let (mut running, program) = (daemon::agents(state).map_err(failed)?, up::daemon_binary()?);
+        let (mut running, program) = (daemon::agents(state).map_err(failed)?, launch::daemon_binary()?);
         let has_number = |pid: i32, number: u32| {
             daemon::option_value(pid, AgentCommand::PART) == self.agent_share(number)
                 && daemon::option_value(pid, AgentCommand::NEXT)
@@ -52,7 +51,7 @@ impl LocalMembership {
                     state.remove(&next).map_err(failed)?;
                     let (log, _) =
                         state.open_log().map_err(|error| Failure::io("open", &state.log_file(), &error))?;
-                    up::spawn(&args, std::slice::from_ref(state), log)?;
+                    launch::spawn(&args, std::slice::from_ref(state), log)?;
                 }
             }
         }

@@ -11,15 +11,14 @@ use std::path::Path;
 use kos_rpc::cluster_files;
 use kos_types::NodeId;
 
-use super::LocalMembership;
 use crate::cli::{Failure, Outcome};
-use crate::cluster::address;
-use crate::cluster::recover;
+use crate::cluster::membership::LocalMembership;
 use crate::cluster::rejoin;
+use crate::cluster::{address, local_metadata};
 use crate::node::data_dir::DataDir;
 use crate::node::nodes;
-use crate::node::up;
 use crate::process::daemon::DaemonProcess;
+use crate::process::launch;
 
 /// The state of a node at the time when it is converted into a cluster member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,14 +34,14 @@ pub(crate) enum Conversion {
 
 /// Runs `fabricd --migrate`.
 pub(crate) fn migrate(state: &DataDir, option: Option<&str>) -> Outcome<()> {
-    up::run_offline(state, &["--migrate"].into_iter().chain(option).collect::<Vec<_>>())
+    launch::run_offline(state, &["--migrate"].into_iter().chain(option).collect::<Vec<_>>())
 }
 
 /// Starts migrating an older cluster to Raft, if this machine became its leader in a failover. Such a machine
 /// originally joined the cluster as a regular member.
 pub(super) fn migrate_elected_leader(state: &DataDir) -> Outcome<()> {
-    let Some(leader) = recover::local_leader_dir(state)? else { return Ok(()) };
-    let is_migrated = leader.path.join(cluster_files::BOOTSTRAP).exists() || recover::uses_raft(state);
+    let Some(leader) = local_metadata::local_leader_dir(state)? else { return Ok(()) };
+    let is_migrated = leader.path.join(cluster_files::BOOTSTRAP).exists() || local_metadata::uses_raft(state);
     // Skip the migration if it is already done, or if the leader still runs as a separate daemon process.
     // Release 0.1.0 starts such a process after a failover. That process runs until the machine is upgraded.
     if is_migrated || DaemonProcess::find(&leader)?.is_some() { Ok(()) } else { migrate(state, None) }

@@ -2,8 +2,7 @@
 //! status. It then tries a TCP connection to each replica's machine.
 
 use crate::node::data_dir::DataDir;
-use crate::node::flush;
-use crate::node::status;
+use crate::node::{flush, status_file};
 use kos_types::NodeId;
 use serde::Deserialize;
 use std::net::SocketAddr;
@@ -22,7 +21,8 @@ struct ReplicaMachine {
 /// Explains to the user why no leader can be elected. Returns `None` if an election is possible or the
 /// replicas are unknown.
 pub(super) fn diagnose(data_dir: &DataDir) -> Option<String> {
-    let replicas = Vec::<ReplicaMachine>::deserialize(status::read_local(data_dir)?.get("copies")?).ok()?;
+    let replicas =
+        Vec::<ReplicaMachine>::deserialize(status_file::read_local(data_dir)?.get("copies")?).ok()?;
     let reachable: Vec<bool> = thread::scope(|scope| {
         let call = |addr: Option<SocketAddr>| {
             scope.spawn(move || addr.is_some_and(|addr| flush::try_connect(addr).is_ok()))

@@ -1,7 +1,8 @@
 //! `kos down` and `kos upgrade` on a cluster member, and management of the agent that runs the member's jobs.
 
-use super::{LocalMembership, convert, staged_upgrade};
+use super::{convert, staged_upgrade};
 use crate::cli::{Exit, Failure, Outcome, print_line};
+use crate::cluster::membership::LocalMembership;
 use crate::node::data_dir::DataDir;
 use crate::node::nodes;
 use crate::node::upgrade::not_running;

@@ -13,9 +13,9 @@ use std::time::Duration;
 use kos_rpc::cluster_files::REPLICA_DIR;
 use kos_types::state_files::METADATA_DIR;
 
-use super::LocalMembership;
 use crate::cli::{Exit, Failure, Outcome, print_line};
-use crate::cluster::recover;
+use crate::cluster::local_metadata;
+use crate::cluster::membership::LocalMembership;
 use crate::node::data_dir::DataDir;
 use crate::process::daemon::DaemonProcess;
 
@@ -25,9 +25,9 @@ const STAGGER: Duration = Duration::from_secs(3);
 
 pub(super) fn is_needed(state: &DataDir) -> Outcome<bool> {
     let has_legacy_replica =
-        !recover::uses_raft(state) && state.path.join(REPLICA_DIR).join(METADATA_DIR).exists();
+        !local_metadata::uses_raft(state) && state.path.join(REPLICA_DIR).join(METADATA_DIR).exists();
     Ok(has_legacy_replica
-        && recover::local_leader_dir(state)?.is_none()
+        && local_metadata::local_leader_dir(state)?.is_none()
         && DaemonProcess::find_store(state)?.is_some())
 }
 

@@ -1,11 +1,11 @@
 //! `kos up` on a cluster member. Under systemd, the command keeps running as the service's main process. It
 //! watches the storage node, the mount process and the job agents, and restarts any of them that exits.
 
-use super::LocalMembership;
 use crate::cli::{self, Exit, Failure, Outcome};
+use crate::cluster::membership::LocalMembership;
 use crate::node::data_dir::DataDir;
+use crate::node::mount_probe::PROBE_TIMEOUT;
 use crate::node::nodes;
-use crate::node::up::PROBE_TIMEOUT;
 use crate::process::daemon;
 use crate::process::notify;
 use kos_fuse::probe::{self, ProbeOutcome};

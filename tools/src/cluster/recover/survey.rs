@@ -2,7 +2,7 @@
 
 use crate::cli::{Failure, Outcome};
 use crate::node::data_dir::DataDir;
-use crate::node::up::daemon_binary;
+use crate::process::launch::daemon_binary;
 use kos_view::status::format_span;
 use serde::Deserialize;
 use std::process::Command;

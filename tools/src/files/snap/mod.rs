@@ -22,7 +22,8 @@ mod tree;
 
 pub(crate) use attributes::have_same_attributes;
 
-use crate::cli::{MOUNT_DEFAULT, Outcome};
+use crate::cli::Outcome;
+use crate::cli::locations::MOUNT_DEFAULT;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use stream::StreamPosition;

@@ -2,9 +2,9 @@
 
 use super::checks::Probe;
 use crate::cli::{Failure, Outcome};
-use crate::jobs::status::{StatusFields, unix_seconds};
 use crate::jobs::submit::submit;
 use crate::jobs::tree::{JobHandle, JobsDir};
+use kos_view::status::{StatusFields, unix_seconds};
 use serde_json::{Value, json};
 use std::fs;
 use std::net::SocketAddr;

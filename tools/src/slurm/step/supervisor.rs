@@ -8,7 +8,7 @@ use super::messages::{CHUNK_BYTES, Control, EVENTS_MAX, Event, Input, Launch};
 use super::output::StepOutput;
 use super::terminal::{self, RawMode};
 use super::{spawn, tasks};
-use crate::slurm::print_slurm_error;
+use crate::slurm::error::print_slurm_error;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGWINCH};
 use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;

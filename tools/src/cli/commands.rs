@@ -1,0 +1,240 @@
+//! The list of `kos` commands.
+//!
+//! The doc comments of commands and options become the help text. Every visible command also needs a group
+//! and an example in `examples.rs`. Tests check this.
+
+use clap::{Parser, Subcommand};
+
+use super::{
+    Csi, Disk, Down, Forget, GoOn, History, Init, Join, Login, Logout, NearArgs, Probe, Recover, Rescue,
+    Restore, Sched, Seal, Serve, Status, Sync, Units, Up, Upgrade,
+};
+use crate::cluster::drain;
+use crate::files::{du, info, policy, quota, snap, warm};
+use crate::node::doctor;
+use crate::{jobs, slurm};
+
+/// kosfs is a distributed POSIX filesystem with a built-in job scheduler.
+#[derive(Debug, Parser)]
+#[command(name = "kos", version = kos_rpc::version::text())]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Start kosfs on this machine and mount it
+    ///
+    /// If kosfs is already running, the command starts only the parts that have stopped. If you omit an option, its
+    /// value comes from the environment or, failing that, from /etc/kosfs.toml.
+    Up(Up),
+    /// Start a cluster, or create a token that lets another machine join
+    ///
+    /// The command starts kosfs if necessary, listens for other machines, and prints the `kos join` command to run on those machines.
+    Init(Init),
+    /// Add this machine to an existing cluster and mount the filesystem
+    ///
+    /// First run `kos init` on a machine of the cluster. It prints the complete `kos join` command, including the
+    /// address and the token. Root on a joined machine has root access to all files, unless the token was created with
+    /// `kos init --share`.
+    Join(Join),
+    /// Make this machine the leader after a permanent loss of quorum
+    ///
+    /// A cluster elects a new leader automatically as long as it has a quorum, a majority of its metadata replicas. Use
+    /// this command when so many machines are lost that no quorum is left, and only if you know that those machines are
+    /// not running. Data that was stored only on those machines is missing afterwards.
+    Recover(Recover),
+    /// Permanently remove a machine from the cluster
+    ///
+    /// The cluster closes its connections to the machine and no longer accepts the machine's certificate. Run `kos
+    /// drain` first, because `kos forget` does not move the machine's data to other machines.
+    Forget(Forget),
+    /// Flush all writes, unmount and stop kosfs on this machine
+    ///
+    /// The data stays on disk. Programs that still use the mount are disconnected, and running jobs are stopped and
+    /// queued again.
+    Down(Down),
+    /// Show health, mounts, nodes and free space
+    Status(Status),
+    /// Check the machines for common problems and suggest fixes
+    ///
+    /// The command checks the kernel, FUSE, ports, clock, user and group IDs, disks and GPUs of each machine. To make
+    /// these checks, it submits a short job with the lowest priority to each worker (a process that runs jobs). A
+    /// worker is reported as not checked if it is down or drained, or if its job does not finish within 20 seconds. If
+    /// kosfs is not running, only the kernel, FUSE and GPUs of this machine are checked. Warnings do not change the
+    /// exit code.
+    Doctor(doctor::Doctor),
+    /// List, add or drain the disks of this machine
+    ///
+    /// Programs and jobs keep running while data moves between disks.
+    Disk(Disk),
+    /// Flush all buffered writes and wait until they are durable
+    ///
+    /// Files that you have set to `durability=memory` or `durability=scratch` with `kos set` are an exception: they
+    /// stay in RAM and do not survive a power failure.
+    Sync(Sync),
+    /// Switch this machine to the installed version without unmounting
+    ///
+    /// Install the new binaries first. The command replaces the running daemon with the `fabricd` binary that is
+    /// installed in the same directory as `kos`. Upgrade a cluster one machine at a time.
+    Upgrade(Upgrade),
+    /// Make files immutable, so that machines can cache them in RAM
+    ///
+    /// Each file is flushed first. You can still rename or delete a sealed file, but nobody can change its contents.
+    /// Sealing fails while a program has the file open for writing.
+    Seal(Seal),
+    /// Make sealed files writable again
+    ///
+    /// The cached copies of the files are dropped. Unsealing can fail while a program has the file open.
+    Unseal(Seal),
+    /// Cache sealed files on this machine and show which nodes cache them
+    Near(NearArgs),
+    /// Load sealed files into the RAM cache of this machine or of all machines
+    ///
+    /// The command waits until the cached copies are complete. It searches directories recursively and skips unsealed
+    /// files in them. Nodes do not cache files smaller than 64 KiB, so the command reads such files into this machine's
+    /// Linux page cache instead.
+    Warm(warm::Warm),
+    /// Set the storage policies of a file or directory
+    ///
+    /// A policy is one of the KEY=VALUE settings below. Files and subdirectories inherit each policy from their
+    /// directory unless they set it themselves. A change affects new writes at once, and existing data when background
+    /// compaction next runs. If you give several policies and one cannot be set, the command undoes the others.
+    ///
+    /// `durability=disk|memory|scratch` chooses where data is stored. `memory` and `scratch` use RAM and do not survive
+    /// a power failure; `scratch` also has no parity.
+    ///
+    /// `ec=K+M` sets the erasure code: K data shards (1 to 16) and M parity shards (0 to 4).
+    ///
+    /// `compress=auto|lz4|none` controls LZ4 compression. `auto` compresses only if a sample of the data shrinks.
+    ///
+    /// `pin=ram` keeps `memory` and `scratch` files in RAM even when the memory tier is full (root only). `pin=none`,
+    /// the default, lets them spill to disk.
+    ///
+    /// `seal=on-close`, set on a directory, seals each file (makes it immutable) when the file's last writer closes it.
+    /// `seal=0` turns automatic sealing off.
+    ///
+    /// `near=all` caches sealed files on all nodes before anyone reads them, and `near=NODE,…` does so on the listed
+    /// nodes. With `near=readers`, the default, a node caches a file only when it reads the file.
+    ///
+    /// `tier=gpu` seals each file when it is closed and loads it into GPU memory. `tier=none`, the default, turns this off.
+    ///
+    /// `consistency=strong|release|eventual` chooses how soon other mounts see a write. With `strong`, the default,
+    /// they see it at once. With `release`, they see it if they open or lock the file after the writer has closed,
+    /// synced or unlocked it. With `eventual`, they see it within a few seconds.
+    ///
+    /// `type=NAME` applies a memory type, such as AI_MODEL (root only). A memory type is a preset that combines
+    /// `durability`, `pin` and a limit on RAM use. The `[memory]` tables in /kos/sched/quotas define the memory types.
+    Set(policy::Set),
+    /// Show how a file or directory is stored
+    ///
+    /// The command shows the path's storage policies (the settings that you change with `kos set`), its redundancy and
+    /// its cached copies. The placement and redundancy in the output are calculated from the current policies. Data
+    /// that was written before a policy changed can differ: it keeps its old layout until background compaction
+    /// rewrites it.
+    Info(info::Info),
+    /// Show how much space directories use
+    ///
+    /// The sizes exclude holes and parity. For a directory that has a quota, the command reports the usage that kosfs
+    /// tracks for the quota, which does not include unflushed writes. For any other directory, the command adds up the
+    /// sizes of the files.
+    Du(du::Du),
+    /// Show or set the quotas of directories and users
+    ///
+    /// Without arguments, the command lists the usage of all users and of all directories that have a quota. A quota
+    /// has two limits, `--bytes` and `--inodes`. Setting one leaves the other unchanged.
+    Quota(quota::Quota),
+    /// Move all data off a node and wait until it is safe to stop
+    ///
+    /// The node receives no new data or jobs. The command waits until the node's data has moved to other nodes and the
+    /// node's running jobs have finished. A service job does not finish by itself, so you must cancel it. If you press
+    /// Ctrl-C, the command exits and the node keeps draining.
+    Drain(drain::Drain),
+    /// Let a drained node receive data and jobs again
+    Undrain(drain::Target),
+    /// List the versions of a file in snapshots
+    ///
+    /// The command also works for a deleted file. If several snapshots contain the same version, that version is listed
+    /// once, with the name of the newest of those snapshots.
+    History(History),
+    /// Restore a file or directory from a snapshot
+    ///
+    /// If PATH still exists, the command first renames it to PATH.before-restore. The restored files share their data
+    /// with the snapshot, so they need no extra space.
+    Restore(Restore),
+    /// Create, list, delete, send and receive snapshots
+    Snap(snap::Snap),
+    /// Copy files out of data directories when kosfs cannot start
+    ///
+    /// The command reads the data directories of one or more machines and does not modify them. It writes
+    /// rescue.txt, which lists each file as whole, damaged or lost.
+    Rescue(Rescue),
+    /// Compare scheduling policies in a simulation
+    #[command(subcommand)]
+    Sched(Sched),
+    /// Run the web console in the foreground
+    ///
+    /// `kos up` and `kos join` already start a console. Use this command on a machine that has a mount but no console.
+    /// Press Ctrl-C to stop it.
+    Serve(Serve),
+    /// Print a login link for the web console, or create an API token
+    ///
+    /// A login link works once, within 10 minutes. The browser that opens the link is logged in as you for 12 hours.
+    Login(Login),
+    /// End your browser sessions, or revoke an API token
+    Logout(Logout),
+    /// Show a live view of the cluster in the terminal
+    ///
+    /// Press `?` for the list of keys. If the output is not a terminal, the command prints the overview once.
+    Top(jobs::MountSelector),
+    /// Run the CSI driver that provides Kubernetes volumes
+    ///
+    /// Each volume is a directory on kosfs, and the size of the volume is the quota of that directory.
+    Csi(Csi),
+    #[command(flatten)]
+    Jobs(jobs::Command),
+    /// Open an interactive shell in a new job
+    ///
+    /// The shell runs on any machine that has the requested resources, with network access and with your environment
+    /// variables. The job ends when the shell exits.
+    Shell(slurm::Shell),
+    /// Install sbatch, squeue and other Slurm-compatible commands
+    ///
+    /// The command creates links named sbatch, squeue, sacct, scancel, sinfo, scontrol, salloc and srun in DIR. It
+    /// never replaces the programs of a real Slurm installation.
+    Slurm(slurm::Install),
+    /// Run a Slurm-compatible command (internal)
+    #[command(hide = true, alias = "slurm-command")]
+    SlurmCall(slurm::Call),
+    /// Check whether a mount responds (internal)
+    #[command(hide = true)]
+    Probe(Probe),
+    /// Connect a former leader's mount to the new leader (run by the supervisor)
+    #[command(hide = true)]
+    GoOn(GoOn),
+    /// Make the systemd service wait for the disks in /etc/kosfs.toml (run by systemd)
+    #[command(hide = true)]
+    Units(Units),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::help;
+    use std::path::PathBuf;
+
+    #[test]
+    fn the_command_line_is_consistent() {
+        help::command().debug_assert();
+    }
+
+    #[test]
+    fn states_repeat_in_order() {
+        let args = Args::try_parse_from(["kos", "up", "--state", "/b", "--state", "/a", "--tier-ram", "1G"]);
+        let Ok(Args { command: Command::Up(up) }) = args else { panic!("refused: {args:?}") };
+        assert_eq!(up.place.states, [PathBuf::from("/b"), PathBuf::from("/a")]);
+        assert_eq!(up.tier_ram, Some(1 << 30));
+        assert!(Args::try_parse_from(["kos", "up", "--nodes", "0"]).is_err());
+    }
+}

@@ -1,0 +1,16 @@
+//! The settings that tell `kos` where to find the mount, the data directories and the configuration file.
+
+use std::path::PathBuf;
+
+pub(crate) const MOUNT_DEFAULT: &str = "/kos";
+
+/// The environment variable that selects a different configuration file.
+pub(crate) const CONFIG_VARIABLE: &str = "KOS_CONFIG";
+
+/// The `--state` option, which gives a node's data directories.
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct DataDirArgs {
+    /// Data directory of the node. For a node with several disks, repeat the option; the first directory identifies the node
+    #[arg(long = "state", value_name = "DIR", env = "KOS_STATE", default_value = "/var/lib/kosfs")]
+    pub(crate) states: Vec<PathBuf>,
+}
