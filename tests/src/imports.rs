@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Source directories of the crates that are checked for import cycles.
-const CRATES: [&str; 3] = ["fabricd/src", "fabricd/core/src", "fuse/src"];
+const CRATES: [&str; 5] = ["fabricd/src", "fabricd/core/src", "fabricd/rpc/src", "fuse/src", "tools/src"];
 
 /// The layering rules. Each rule has three parts:
 /// - A crate's source directory.
@@ -37,7 +37,7 @@ const FORBIDDEN_IMPORTS: [(&str, &str, &[&str]); 17] = [
 ];
 
 /// Maximum number of files in an import cycle. Small cycles among related files are tolerated.
-const CYCLE_FILES_MAX: usize = 7;
+const CYCLE_FILES_MAX: usize = 5;
 
 type Module = Vec<String>;
 
@@ -48,8 +48,13 @@ fn modules(root: &Path, at: &Module, found: &mut BTreeMap<Module, PathBuf>) {
     for entry in fs::read_dir(&dir).expect("a folder of sources") {
         let path = entry.expect("an entry").path();
         let name = path.file_stem().expect("a name").to_string_lossy().into_owned();
+        // A binary is a separate crate, in which `crate::` does not refer to the library.
+        if name == "main" || path.join("main.rs").exists() {
+            continue;
+        }
         let module = match name.as_str() {
-            "lib" | "main" | "mod" => at.clone(),
+            // `kos.rs` is the root of the library in `tools`.
+            "lib" | "kos" | "mod" => at.clone(),
             _ => [&at[..], &[name]].concat(),
         };
         if path.is_dir() {
@@ -101,7 +106,9 @@ fn paths<'a>(text: &'a str, above: &Module, out: &mut Vec<Module>) -> &'a str {
 /// Finds the Rust paths by which a file refers to other items of its crate. Test code is ignored. Returns two
 /// lists: the paths that the file uses, and the paths that it re-exports.
 fn referenced_paths(module: &Module, text: &str, all: &BTreeMap<Module, PathBuf>) -> [Vec<Module>; 2] {
-    let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or(text);
+    let test_modules = ["", "pub(super) ", "pub(crate) "]
+        .map(|visibility| format!("#[cfg(test)]\n{visibility}mod tests {{"));
+    let code = &text[..test_modules.iter().find_map(|start| text.find(start)).unwrap_or(text.len())];
     let code = code.lines().map(|line| line.split("//").next().unwrap_or(line));
     let code: String = code.flat_map(|line| [line, "\n"]).collect();
     let (mut used, mut reexported) = (Vec::new(), Vec::new());
@@ -110,7 +117,9 @@ fn referenced_paths(module: &Module, text: &str, all: &BTreeMap<Module, PathBuf>
         let begins = code[..at].rfind(|c| !is_part(c)).map_or(0, |before| before + 1);
         let first = &code[begins..at];
         let is_child = || all.contains_key(&[&module[..], &[first.to_owned()]].concat());
-        if !code[..begins].ends_with("::") && (matches!(first, "crate" | "super" | "self") || is_child()) {
+        // The path in `pub(in path)` limits visibility and imports nothing.
+        let starts_path = !code[..begins].ends_with("::") && !code[..begins].ends_with("pub(in ");
+        if starts_path && (matches!(first, "crate" | "super" | "self") || is_child()) {
             let statement = code[..begins].rsplit([';', '}']).next().unwrap_or("").trim_start();
             let is_reexport = statement.starts_with("pub") && statement.trim_end().ends_with("use");
             paths(&code[begins..], module, if is_reexport { &mut reexported } else { &mut used });
