@@ -181,7 +181,8 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     let tracked: Arc<dyn KernelCache> =
         Arc::new(TrackedCaches { fs: Arc::clone(&fs), kernel: Arc::clone(&caches) });
     let cache = MountCache { fs: Arc::clone(&fs), kernel: Arc::clone(&tracked) };
-    let lease = || lease(Arc::new(cache));
+    // Install the client at once. After a crash, its threads use it as soon as `recover` has finished.
+    let lease = || Ok(lease(Arc::new(cache))?.inspect(|leases| fs.leases.set_client(leases)));
     let leases = if resumes {
         recover(&fs, &backend, &inherited.handover_state, lease)?
     } else {
@@ -195,7 +196,6 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     }
     let mut threads = None;
     if let Some(leases) = &leases {
-        fs.leases.set_client(leases);
         threads = Some(CacheThreads::start(&fs, Arc::clone(leases), Arc::clone(&tracked))?);
     }
     if resumes {

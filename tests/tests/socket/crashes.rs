@@ -78,6 +78,8 @@ fn requests_that_a_crash_interrupts_take_effect_once() {
             log.write_all(line.as_bytes()).expect("append");
             expected += &line;
         }
+        // The mount may still be restarting. Until it is back, other mounts do not see its buffered writes.
+        log.sync_all().expect("fsync");
         assert_eq!(fs::read_to_string(daemon.mem().join(name).join("log")).expect("read"), expected);
     };
     thread::scope(|scope| {
