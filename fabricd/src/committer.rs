@@ -174,7 +174,8 @@ impl NodeState {
         let jobs = ChangedJobs::records_in(&changes);
         let written =
             if changes.is_empty() { Ok(()) } else { self.db.write_by(by, db::join(changes, index)) };
-        if written.is_err() {
+        if let Err(e) = &written {
+            kos_types::log!("fabricd: cannot commit a batch of {} operations: {e}", ran.len());
             // The failed write may or may not have taken effect, so invalidate the caches.
             self.policies.invalidate_all();
             self.changed_jobs.mark_all();

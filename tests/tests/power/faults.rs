@@ -56,6 +56,14 @@ fn fault_fired(machine: &PowerCutNode) -> bool {
     machine.daemon.log().contains("fault: ")
 }
 
+/// Returns how many operations were part of the first metadata write that failed.
+fn failed_operations(machine: &PowerCutNode) -> usize {
+    let log = machine.daemon.log();
+    // A write that bypasses the committer belongs to a single operation.
+    let Some((_, rest)) = log.split_once("cannot commit a batch of ") else { return 1 };
+    rest.split(' ').next().and_then(|count| count.parse().ok()).expect("a count")
+}
+
 /// Runs the workloads until the fault has fired. Returns the error that each workload saw, if any.
 fn run(machine: &mut PowerCutNode, workers: &mut [FileWorkload]) -> Vec<Option<io::Error>> {
     let stop = AtomicBool::new(false);
@@ -131,8 +139,8 @@ fn error_at_any_failpoint_is_reported_and_loses_nothing() {
             // directory. The other two failpoints affect only garbage collection.
             fault::APPEND | fault::COLLECTED | fault::FREE => assert_eq!(errors, 0, "{point}"),
             fault::SHARD_DIR_SYNC | fault::SHARDS_DURABLE | fault::LOG_SYNC => assert!(errors > 0, "{point}"),
-            // At most one workload sees the error. None does if the error hit the garbage collector instead.
-            _ => assert!(errors <= 1, "{point}"),
+            // Concurrent operations share one metadata write. Only those in the failed write may see the error.
+            _ => assert!(errors <= failed_operations(&machine), "{point}"),
         }
         for worker in &mut workers {
             worker.check_now().unwrap_or_else(|e| panic!("{point}: {e}"));
