@@ -11,6 +11,8 @@ export ROCKSDB_LIB_DIR := $(CARGO_TARGET_DIR)/rocksdb
 export ROCKSDB_STATIC := 1
 # Tests wait more than they compute.
 export RUST_TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
+# `kos --version` and `kos status` show this commit. It is empty outside a git checkout.
+export KOS_COMMIT ?= $(shell git rev-parse --short=8 HEAD 2>/dev/null)
 PREFIX ?= /usr/local
 # mount(8) looks for helpers nowhere else.
 SBIN ?= /sbin
@@ -52,6 +54,7 @@ TEST_DEPS += python3-pip python3-hatchling# build and install the Python package
 TEST_DEPS += sudo# the tutorials run as an ordinary user
 TEST_DEPS += pocl-opencl-icd ocl-icd-libopencl1# an OpenCL device that needs no GPU
 TEST_DEPS += googletest# an example: a real C++ project to compile
+TEST_DEPS += ccache# shares a cache directory between two machines
 # For the long suites only: it is large, and brings a server of its own
 SOAK_DEPS += postgresql# initdb, pgbench, recovery and checksums
 SOAK_DEPS += systemd-container mmdebstrap# a Debian of its own that boots with the package
@@ -60,6 +63,7 @@ SOAK_DEPS += nfs-ganesha nfs-ganesha-vfs libnfs-utils# exports a mount, and read
 SOAK_DEPS += openmpi-bin libopenmpi-dev python3-torch# programs over several machines
 SOAK_DEPS += ffmpeg# an example: a video is transcoded in pieces
 SOAK_DEPS += slurmctld slurmd slurm-client munge# the real Slurm, for comparison
+SOAK_DEPS += buildah skopeo# build the container images that jobs run
 # For the benchmark only
 BENCH_DEPS += ocl-icd-opencl-dev# builds the reference OpenCL program
 BENCH_DEPS += task-spooler# a queue for programs of one machine
@@ -232,6 +236,7 @@ soak-failover:
 soak-chaos:
 	@$(STEP) chaos $(CHAOS) --minutes 30
 	@$(STEP) chaos-five $(CHAOS) --machines 5 --minutes 15 --rebuild-delay 10
+	@$(STEP) chaos-caches $(CHAOS) --loads caches --faults halt --minutes 3
 
 soak-overload:
 	@$(STEP) chaos-seven $(CHAOS) --machines 7 --rebuild-delay 10 --faults long,second-fault,old-image,clone,recover,flip-bits
@@ -240,6 +245,7 @@ soak-overload:
 soak-versions:
 	@$(STEP) before tests/chaos/before.sh "$(CARGO_TARGET_DIR)/before"
 	@$(STEP) versions $(CHAOS) --before "$(CARGO_TARGET_DIR)/before/release" --faults upgrade,kill-daemon --minutes 4
+	@$(STEP) slurm-upgrade $(MACHINES) tests/slurm/upgrade.sh "$(CARGO_TARGET_DIR)/before/release"
 
 soak-rdma:
 	@tools/deps.sh qemu-system-x86 busybox-static kmod ibverbs-utils ibverbs-providers
@@ -249,7 +255,10 @@ soak-tools:
 	@$(STEP) slurm $(MACHINES) tests/slurm/compare.py
 	@$(STEP) workflows $(SUDO) env CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)" tests/slurm/workflows.py
 	@$(STEP) manifests tests/suites/manifests.sh
-	@$(STEP) python-video $(MACHINES) tests/python/run.sh --video
+	@$(STEP) python-video $(MACHINES) tests/python/run.sh --video --torch
+	@$(STEP) gpu-hang $(TEST) --test jobs -- --ignored soak_driver
+	@$(STEP) lmcache $(MACHINES) tests/lmcache/run.sh
+	@$(STEP) images $(MACHINES) tests/suites/images.sh
 	@$(STEP) parallel $(MACHINES) tests/slurm/parallel.sh
 	@$(STEP) tutorials $(TUTORIALS) docs/tutorials/{serve-a-model,distributed-training}.md docs/guides/{python-environments,huggingface-cache}.md
 
@@ -272,7 +281,7 @@ bench: test-deps build
 	@tests/suites/tools.sh
 	@$(STEP) bench $(AS_ROOT) $(foreach name,KOS_BENCH_ONLY KOS_BENCH_SCALE,$(if $($(name)),$(name)="$($(name))")) "$(BIN)/kos-bench"
 	@$(STEP) opencl $(SUDO) benches/opencl/compare.py "$(BIN)"
-	@for name in small-files large-files; do \
+	@for name in small-files large-files cache-dirs; do \
 		[[ $$name = *"$(KOS_BENCH_ONLY)"* ]] || continue; \
 		$(STEP) "$$name" $(MACHINES) benches/cluster/run.py "$$name" --scale "1/$(or $(KOS_BENCH_SCALE),1)"; \
 	done

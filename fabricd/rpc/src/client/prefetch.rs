@@ -1,6 +1,6 @@
 //! Fetches the metadata and contents of a directory's files before programs ask for them.
 //!
-//! A program that lists a directory usually goes on to stat or read many of the entries. The client therefore
+//! A program that lists a directory usually stats or reads many of the entries next. The client therefore
 //! divides each listing into groups. A cache miss on one entry also fetches other entries of its group, and
 //! each further miss fetches more of them. The groups are only hints, so they need no lease.
 
