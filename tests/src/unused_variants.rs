@@ -9,7 +9,8 @@ use crate::retired_names::rust_files;
 const ENUMS: [(&str, &str); 2] =
     [("Op", "fabricd/types/src/command.rs"), ("ClusterEntry", "fabricd/core/src/cluster/entry.rs")];
 
-/// The known exception. `Op::Fence` keeps the later operations' numbers on the wire.
+/// The variants that are allowed to be unused. Removing `Op::Fence` would change the numbers that encode the
+/// later operations on the wire.
 const UNUSED: [&str; 1] = ["Op::Fence"];
 
 fn is_word(c: char) -> bool {

@@ -1,6 +1,7 @@
 //! Cache directories, whose files the leader may delete at any time: their limits, and queries about them.
 //!
-//! A cache directory is a quota tree whose root has the flag `CACHE_ROOT`. Three rules confine eviction to it:
+//! A cache directory is a quota tree whose root has the flag `CACHE_ROOT`. Three rules confine eviction to
+//! it:
 //!
 //! - Only an empty directory can become a cache, or stop being one.
 //! - An inode has the flag `EVICTABLE` exactly if it was created below a cache directory.
@@ -92,7 +93,8 @@ fn evictable<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Option<Inode>> {
     Ok(inode.filter(|inode| inode.attr.is_evictable()))
 }
 
-/// Returns an inode if it has a name below a cache directory. Its field `tree` is that directory.
+/// Returns the inode `ino` if it still has a name below a cache directory. The inode's `tree` field
+/// identifies that cache directory.
 pub fn entry<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Option<Inode>> {
     Ok(evictable(tables, ino)?.filter(|inode| inode.attr.nlink > 0))
 }
@@ -108,7 +110,8 @@ pub fn names<T: MetadataRead>(tables: &T, ino: Ino, max: usize) -> Result<Vec<Ev
     Ok(tables.scan(&prefix, &keys::prefix_end(&prefix), max)?.into_iter().map(name).collect())
 }
 
-/// Whether a versioned record describes an inode below a cache directory, or a name of such an inode.
+/// Whether snapshots omit this metadata record. They omit the records of inodes below a cache directory, and
+/// the directory entries that refer to such inodes.
 pub(crate) fn is_omitted_from_snapshots<T: MetadataRead>(
     tables: &T,
     key: &[u8],

@@ -1,5 +1,5 @@
-//! The eviction policy of cache directories: decides which files go, from their order of use, the usage and
-//! the time. All times are microseconds since 1970.
+//! The eviction policy of cache directories. It chooses the files to evict, based on when each file was last
+//! used and on how full the cache is. All times are microseconds since 1970.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,8 @@ pub fn stored_use(attr: &Attr, now: u64) -> u64 {
     micros(attr.atime.max(attr.ctime)).min(now)
 }
 
-/// Whether a use of a file must be stored in its access time, so that the next leader knows about it.
+/// Whether a file's stored access time lags so far behind its last use, `used`, that it must be updated. A
+/// new leader rebuilds the eviction order from the stored times.
 #[must_use]
 pub fn is_access_time_due(attr: &Attr, used: u64, limits: CacheLimits) -> bool {
     let lag_max = limits.idle_secs.map_or(u64::MAX, |idle| idle * SECOND / 10).min(ACCESS_TIME_LAG_MAX);
@@ -39,7 +40,7 @@ pub fn is_access_time_due(attr: &Attr, used: u64, limits: CacheLimits) -> bool {
 pub fn is_protected(attr: &Attr, now: u64) -> bool {
     let is_recent = match attr.kind {
         FileKind::Dir => now.saturating_sub(micros(attr.ctime)) < EMPTY_DIR_AGE,
-        // A new, empty file may be about to be opened by the program that has created it.
+        // Protect a new, empty file, because the program that created it may be about to open it.
         _ => attr.size == 0 && now.abs_diff(micros(attr.btime)) < SECOND,
     };
     is_recent || attr.mode & (IMMUTABLE | APPEND_ONLY) != 0
@@ -116,7 +117,8 @@ fn over_watermark(used: u64, limit: Option<u64>, is_evicting: bool) -> u64 {
 }
 
 impl EvictionGoal {
-    /// Computes the goal for a cache's current usage. `unfinished` is what was left of the previous goal.
+    /// Computes how much a cache must evict at its current usage. `unfinished` is the remainder of the
+    /// previous goal, so that an eviction that has started continues down to the low watermark.
     #[must_use]
     pub fn new(cache: &CacheDir, unfinished: Self, now: u64) -> Self {
         let limit = Excess {
@@ -127,7 +129,8 @@ impl EvictionGoal {
         Self { limit, pool: Excess::default(), idle_before }
     }
 
-    /// Extends the goal for a waiting write of `bytes`. `reserved` is the size of the buffered writes.
+    /// Raises the eviction goal so that a waiting write of `bytes` fits within the cache's limit. `reserved`
+    /// is the space that buffered writes have already reserved in the cache.
     pub fn make_room(&mut self, cache: &CacheDir, reserved: u64, bytes: u64) {
         // Evict nothing for a write that is larger than the whole cache.
         let Some(limit) = cache.limits.bytes.filter(|&limit| bytes <= limit) else { return };
@@ -137,8 +140,8 @@ impl EvictionGoal {
         }
     }
 
-    /// Extends the goal for a write of `bytes` that has found the storage pool full. At least a tenth of the
-    /// cache goes, so that the following writes need not wait too.
+    /// Raises the eviction goal for a write of `bytes` that found the storage pool full. At least a tenth of
+    /// the cache is evicted, so that the following writes do not have to wait as well.
     pub fn relieve_pool(&mut self, cache: &CacheDir, bytes: u64) {
         self.pool.bytes = bytes.max(cache.bytes / 10);
     }
@@ -151,13 +154,15 @@ impl EvictionGoal {
         }
     }
 
-    /// Whether all files can stay that were last used at the time `used` or later.
+    /// Whether eviction can stop at a file that was last used at the time `used`. If so, all more recently
+    /// used files can stay too.
     #[must_use]
     pub fn is_met(&self, used: u64) -> bool {
         self.reason(used, 1).is_none()
     }
 
-    /// Returns why a file of the given size has to go, or `None` if evicting it would not help.
+    /// Returns the reason to evict a file of size `bytes` that was last used at the time `used`. Returns
+    /// `None` if evicting the file would not help to meet the goal.
     #[must_use]
     pub const fn reason(&self, used: u64, bytes: u64) -> Option<EvictionReason> {
         if used < self.idle_before {

@@ -1,9 +1,9 @@
 //! The core logic of kosfs, without any I/O.
 //!
-//! The filesystem's metadata is a deterministic state machine over an ordered key-value store (`MetadataRead`).
-//! `apply` turns one command into a reply and a set of changes, which the caller writes atomically. The crate
-//! is `no_std` and has no clock, threads, sockets, files or randomness, so the same code runs in the daemon
-//! and in simulations.
+//! The filesystem's metadata is a deterministic state machine over an ordered key-value store
+//! (`MetadataRead`). `apply` turns one command into a reply and a set of changes, which the caller writes
+//! atomically. The crate is `no_std` and has no clock, threads, sockets, files or randomness, so the same
+//! code runs in the daemon and in simulations.
 //!
 //! - `keys` and `record` define the stored format, and `read` implements queries.
 //! - `namespace`, `extents`, `quota`, `history` and `session` implement the commands.

@@ -497,7 +497,8 @@ impl Drop for LeaseServer {
     fn drop(&mut self) {
         lock(&self.shared.state).stopping = true;
         self.shared.wake.notify_one();
-        // The server's own thread drops the last reference if it fences the last session. It cannot join itself.
+        // The server's own thread drops the last reference if it fences the last session. It cannot join
+        // itself.
         let other = self.thread.take().filter(|thread| thread.thread().id() != thread::current().id());
         if other.is_some_and(|thread| thread.join().is_err()) {
             kos_types::log!("kos-lease: the lease server's thread panicked");

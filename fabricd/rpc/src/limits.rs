@@ -66,8 +66,8 @@ pub const METADATA_CACHE_BYTES_MAX: usize = 64 << 20;
 /// How many bytes a client must write to a file before it starts reserving space for future writes. The count
 /// restarts at each flush. Small files therefore reserve no extra space.
 pub const RESERVE_AHEAD_THRESHOLD: u64 = 64 << 10;
-/// The most space that a client reserves for future writes to one file. A larger value saves reservation requests,
-/// but other writers may run out of space this many bytes early.
+/// The most space that a client reserves for future writes to one file. A larger value saves reservation
+/// requests, but other writers may run out of space this many bytes early.
 pub const RESERVE_AHEAD_MAX: u64 = 16 << 20;
 /// The maximum combined length of the mount point and source name that a client reports.
 pub const MOUNT_INFO_BYTES_MAX: usize = 8192;

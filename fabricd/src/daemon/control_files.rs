@@ -517,8 +517,8 @@ impl DaemonView {
         others.iter().map(|other| (other.id, other.id.name())).chain(hosts).collect()
     }
 
-    /// Returns the control files of the current storage nodes. An elected leader's [`Self::control_files`] omits
-    /// them, because its nodes can change.
+    /// Returns the control files of the current storage nodes. An elected leader's [`Self::control_files`]
+    /// omits them, because its nodes can change.
     pub(super) fn member_files(self: &Arc<Self>) -> Vec<ControlFile> {
         self.directories().into_iter().flat_map(|(id, dir)| self.storage_node_files(id, &dir)).collect()
     }
@@ -694,7 +694,8 @@ impl DaemonView {
             ControlFile { path: format!("bin/{name}"), read, live: false, write: None, query: None }
         };
         files.extend(fabricd::SLURM_COMMANDS.map(script));
-        // A file's position determines its inode number, which open descriptors keep across an upgrade.
+        // List the files of release 0.1.0 first, so that their inode numbers do not change. A file's position
+        // determines its inode number, and open descriptors keep using that number across an upgrade.
         files.sort_by_key(|file| !is_in_first_release(&file.path));
         files
     }

@@ -1,9 +1,8 @@
 //! Starts and stops what a machine runs while it is the cluster's leader: the metadata server, the listener
-//! for mounts, and the job runner. This is the daemon's part of a failover.
-//! Besides the metadata, a leader needs the *cluster files*, such as the TLS keys and the member list. The
-//! leader sends them as one bundle to the machines that hold replicas, so that any of those machines can take
-//! over. From cluster version 2, Raft also holds the members, join tokens, guests and allowed keys, and overrides
-//! the bundle.
+//! for mounts, and the job runner. This is the daemon's part of a failover. Besides the metadata, a leader
+//! needs the *cluster files*, such as the TLS keys and the member list. The leader sends them as one bundle
+//! to the machines that hold replicas, so that any of those machines can take over. From cluster version 2,
+//! Raft also holds the members, join tokens, guests and allowed keys, and overrides the bundle.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -108,7 +107,8 @@ fn install_cluster_files(local: LocalNode<'_>, dir: &Path) -> io::Result<MemberL
         fs::copy(state.join(CERTIFICATES).join(name), dir.join(CERTIFICATES).join(name))?;
     }
     let mut cluster = MemberList::load(dir).map_err(io::Error::other)?;
-    // Prefer what Raft has committed, because this machine may have missed the last bundle.
+    // Prefer the membership that Raft has committed to the local cluster files, because this machine may have
+    // missed the previous leader's last update of those files.
     if let Some(committed) = replica.cluster_state().filter(|committed| !committed.access.is_empty()) {
         access_records::restore(&committed.access, dir)?;
         let members = committed.current_machines().filter_map(|(node, machine)| {
@@ -268,8 +268,8 @@ impl Leadership {
         known.extend(now);
     }
 
-    /// Performs the leader's periodic work on sessions, status and membership. Returns true if the metadata server
-    /// must restart, which is how machines of release 0.1.0 learn that the members have changed.
+    /// Performs the leader's periodic work on sessions, status and membership. Returns true if the metadata
+    /// server must restart, which is how machines of release 0.1.0 learn that the members have changed.
     pub(super) fn poll(&mut self, replica: &Replica) -> bool {
         self.await_mount();
         self.previous_leader =
@@ -296,7 +296,8 @@ impl Leadership {
         let committed = applied.and_then(|_| self.commit_membership(replica));
         let published = self.view.sessions.expire(Instant::now()).and_then(|()| self.publish_state(replica));
         if !waiters.is_empty() && committed.is_ok() {
-            // A new signing key travels only in the bundle, and `kos recover` reads only the bundle.
+            // Deliver the cluster files before reporting success. The Raft commit is not enough: only those
+            // files carry a new CA key, and `kos recover` reads only those files.
             self.deliver_cluster_files(replica);
         }
         // A send fails only if the request has timed out.
@@ -309,8 +310,8 @@ impl Leadership {
         needs_restart
     }
 
-    /// Passes the stored member list to the metadata server. Returns whether a member was added or removed, or has a
-    /// new address.
+    /// Passes the stored member list to the metadata server. Returns whether a member was added or removed,
+    /// or has a new address.
     fn apply_members(&mut self) -> Result<bool> {
         let cluster = MemberList::load(&self.dir)?;
         if cluster.members.is_empty() {

@@ -1,5 +1,10 @@
 //! The job runner's scheduling round: records the results that workers have reported, calls the scheduler,
 //! and starts the tasks that it has placed.
+//!
+//! - `connections` tracks attempts as workers connect and disconnect.
+//! - `outcomes` records the results of attempts.
+//! - `rank_failures` finds the cause when a distributed job with GPUs fails.
+//! - `scheduling` calls the scheduler and carries out its decisions.
 
 mod connections;
 mod gpus;

@@ -1,15 +1,16 @@
 //! The scripts behind the Slurm commands in the mount's `bin` directory.
 //!
 //! They normally run `kos`. In release 0.1.0, however, `srun` was a shell script with a different protocol
-//! between machines. An attempt must use one `srun` from start to end and on all machines, so attempts that start
-//! before an upgrade is complete keep using that script.
+//! between machines. An attempt must use one `srun` from start to end and on all machines, so attempts that
+//! start before an upgrade is complete keep using that script.
 
 /// The commands in the mount's `bin` directory.
 pub const SLURM_COMMANDS: [&str; 8] =
     ["srun", "salloc", "sbatch", "squeue", "sacct", "scancel", "sinfo", "scontrol"];
 
-/// Runs the command in `kos`, unless the calling job uses the old `srun` and therefore lacks `KOS_SRUN`. In a
-/// container image, `KOS_LOADER` names the machine's dynamic loader, which is beside the machine's libraries.
+/// The start of every script. It passes the command to `kos`, unless the calling job uses the `srun` of
+/// release 0.1.0 and therefore lacks `KOS_SRUN`. In a container image, `KOS_LOADER` is the path of the host's
+/// dynamic loader, and the host's libraries are in the same directory.
 const RUN_KOS: &str = r#"#!/bin/bash -p
 kos_run() {
     set -- "${KOS_PROGRAM:-kos}" slurm-command --mount "${KOS_MOUNT:-${0%/*}/..}" "${0##*/}" -- "$@"
@@ -20,8 +21,8 @@ kos_run() {
 [ "$KOS_SRUN" ] && type -P "${KOS_PROGRAM:-kos}" >/dev/null && kos_run "$@"
 "#;
 
-/// Runs the next command of the same name in `PATH`. Jobs found that command in release 0.1.0, where the
-/// mount provided only `srun`.
+/// The fallback for commands other than `srun`: it runs another command of the same name from `PATH`. This
+/// preserves the behaviour of release 0.1.0, whose mount provided only `srun`.
 const RUN_INSTALLED: &str = r#"mapfile -t kos_found < <(type -aP "${0##*/}")
 for kos_command in "${kos_found[@]}"; do [ "$kos_command" -ef "$0" ] || exec "$kos_command" "$@"; done
 kos_run "$@"
@@ -35,7 +36,8 @@ const LEGACY_SRUN: &str = include_str!("srun-0.1.0.sh");
 #[must_use]
 pub fn slurm_script(command: &str) -> String {
     match LEGACY_SRUN.find("\nset -u\n").filter(|_| command == "srun") {
-        // Replace only the old script's opening comment, and pad to its length.
+        // Replace only the old script's opening comment, and pad the replacement to the same length. The
+        // remaining code thus keeps its byte offsets, on which a running bash relies.
         Some(width) => format!("{RUN_KOS:#<width$}{}", &LEGACY_SRUN[width..]),
         None => [RUN_KOS, RUN_INSTALLED].concat(),
     }

@@ -16,8 +16,8 @@ const PERIOD: Duration = Duration::from_millis(20);
 /// The pause after a failed round.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Starts the workers of all remote nodes, and returns the worker that owns them. Returns `None` if there are no
-/// such nodes. `port` is where the leader accepts connections from other machines.
+/// Starts the workers of all remote nodes, and returns the worker that owns them. Returns `None` if there are
+/// no such nodes. `port` is where the leader accepts connections from other machines.
 pub(crate) fn start(state: &Arc<NodeState>, port: Option<u16>) -> Result<Option<Worker>> {
     let set = state.stripes.tiers().nodes.current();
     if set.nodes.is_empty() {
@@ -49,7 +49,8 @@ impl NodeWorkers {
         if nodes.has_unassessed_change() {
             let set = nodes.current();
             self.adjust_to(&set)?;
-            // A further change ends the scan early. It has a higher version, so the next round scans again.
+            // Stop the scan early if the membership changes again. The new node set has a higher version than
+            // the set that is marked as assessed below, so the next round repeats the scan.
             state
                 .stripes
                 .reassess_where(|_| true, || !stop.is_set() && nodes.current().version == set.version)?;

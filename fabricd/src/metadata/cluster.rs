@@ -366,11 +366,13 @@ pub fn sync_membership(
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         member.propose(&ClusterEntry::State { node, state: MachineRole::Gone, now }, COMMIT_TIMEOUT)?;
     }
-    // Commit the access records last. Once they exist, a new leader also trusts the state's list of machines.
+    // Commit the access records after the machines. A new leader that finds access records in the cluster
+    // state assumes that the state's list of machines is complete too.
     let records =
         access_records::read(dir).map_err(|e| Error::io("read the join tokens, guests and keys", &e))?;
     let Some(entry) = cluster_state.access_change(term, records) else { return Ok(()) };
-    // Try the entry on a copy first, so that the log does not fill up with an entry that is always rejected.
+    // Apply the entry to a clone of the state first, so that retries of an invalid entry do not fill the Raft
+    // log.
     ClusterState::clone(&cluster_state).apply(entry.clone())?;
     member.propose(&entry, COMMIT_TIMEOUT)
 }

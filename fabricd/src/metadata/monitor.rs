@@ -15,8 +15,8 @@ use crate::sync::thread::{Stop, Worker};
 
 /// The interval between health checks of the metadata store.
 const PERIOD: Duration = Duration::from_secs(1);
-/// The delay before retrying after a mirror could not be created. An attempt can read the whole primary database,
-/// so the delay lasts at least as long as the attempt did.
+/// The delay before retrying after a mirror could not be created. An attempt can read the whole primary
+/// database, so the delay lasts at least as long as the attempt did.
 const RETRY: Duration = Duration::from_secs(10);
 /// How long a problem must persist before a restart is requested. Transient errors clear sooner.
 const RESTART_AFTER: Duration = Duration::from_secs(10);

@@ -1,4 +1,5 @@
-//! The metadata server's handling of cache directories: writes that need room, and opens of unavailable files.
+//! The metadata server's handling of cache directories: writes that need room, and opens of unavailable
+//! files.
 
 use std::sync::atomic::Ordering;
 use std::thread;
@@ -13,7 +14,8 @@ use crate::committer::now;
 use crate::storage::availability::Availability;
 use crate::storage::cache_dirs::{CacheDirState, Shortage};
 
-/// How long a request waits for room in a full cache. The wait is short because the mount retries the request.
+/// How long a request waits for room in a full cache. The wait is short because the mount retries the
+/// request.
 const REQUEST_WAIT: Duration = Duration::from_millis(100);
 /// In a cluster, how long to wait for the nodes to report freed space before more files are evicted.
 const SPACE_REPORT_WAIT: Duration = Duration::from_secs(1);
@@ -62,7 +64,8 @@ impl MetadataServer {
                 reserve()
             }
             Kind::NoSpace => {
-                // Do not empty the caches for a request that would not fit anyway, such as a huge fallocate(2).
+                // Do not empty the caches for a request that would not fit anyway, such as a huge
+                // fallocate(2).
                 let cached = self.cached_bytes()?;
                 if cached == 0 || bytes > cached.saturating_add(self.bytes_free()?) {
                     return Err(error);

@@ -7,8 +7,8 @@ use super::MetadataServer;
 use crate::storage::nodes::RemoteNode;
 
 impl MetadataServer {
-    /// Makes an elected leader use these storage nodes from now on. The shards of removed nodes are rebuilt in the
-    /// background. Calls must not overlap.
+    /// Makes an elected leader use these storage nodes from now on. The shards of removed nodes are rebuilt
+    /// in the background. Calls must not overlap.
     ///
     /// # Errors
     /// If `identity` cannot be used to connect to a new node. The members are then unchanged.

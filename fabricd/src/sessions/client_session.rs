@@ -178,7 +178,8 @@ impl Session {
         self.sessions.node.counters().mount_requests.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Applies several changes together. An inode that is still open is not freed now, but at its last close.
+    /// Applies several changes together. If an `Op::Reap` would free an inode that is still open, it is
+    /// deferred until the inode's last close.
     pub(super) fn propose_batch(&self, ops: Vec<(Origin, Op)>) -> Vec<Result<Reply>> {
         let is_reap = |(_, op): &(Origin, Op)| matches!(op, Op::Reap { .. });
         if !ops.iter().any(is_reap) {

@@ -70,7 +70,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How long to wait for all mounts to flush their buffered writes. The flush works by recalling their leases,
 /// so this is longer than any mount's deadline for answering a recall.
 const RECALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the leader waits for the report of a close, before it refuses a request because a file is open.
+/// How long the leader waits for a mount to report that it has closed a file. After that time, the leader
+/// refuses a request that needs the file to be closed.
 const CLOSE_WAIT: Duration = Duration::from_millis(250);
 
 /// Timeout for flushing all mounts before the daemon is replaced. It is long enough for an unresponsive mount
@@ -83,8 +84,8 @@ fn recall_timeout() -> Duration {
     RECALL_TIMEOUT * kos_types::overload_factor()
 }
 
-/// Waits briefly until the callback `is_open` returns false, and returns whether it did. A mount reports a close
-/// with a short delay, so a file that counts as open may have been closed already.
+/// Waits briefly until the callback `is_open` returns false, and returns whether it did. A mount reports a
+/// close with a short delay, so a file that counts as open may have been closed already.
 fn await_close(is_open: impl Fn() -> bool) -> bool {
     let started = Instant::now();
     while is_open() {
@@ -614,8 +615,8 @@ impl Session {
         (self.lock_holder, self.origin.session)
     }
 
-    /// Fails with `InUse` (ETXTBSY) if the file is running as a program on another mount. The kernel itself makes
-    /// this check for programs on the same mount.
+    /// Fails with `InUse` (ETXTBSY) if the file is running as a program on another mount. The kernel itself
+    /// makes this check for programs on the same mount.
     fn check_not_running(&self, ino: Ino) -> Result<()> {
         let is_running = || {
             let table = lock(&self.sessions.table);

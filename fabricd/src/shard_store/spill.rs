@@ -70,8 +70,8 @@ pub(super) fn move_stripes(store: &ShardNodeState, ids: &[StripeId], to: TierMov
         TierMove::Disk => (TierId::Memory, TargetTier::Disk),
         TierMove::Memory(_) => (TierId::Disk, TargetTier::Pinned),
     };
-    // A spill blocks writes throughout, so that they cannot fill the memory faster than it is freed. A move into
-    // memory blocks them only while it changes the index.
+    // A move to disk blocks writes for its whole duration, so that they cannot fill the memory tier faster
+    // than it is freed. A move into memory blocks writes only while it updates the index.
     let exclude = || store.move_lock.write().unwrap_or_else(PoisonError::into_inner);
     let spilling = (to == TierMove::Disk).then(exclude);
     let ((mut used, total), mut moving, mut replaced) =

@@ -1,6 +1,6 @@
-//! Examines the *strays* of a disk that has returned: old copies of shards that this node received again while
-//! the disk was missing. A stray is freed only if the newer copy is intact. Otherwise it goes back into the
-//! index, and the leader decides whether it is needed.
+//! Examines the *strays* of a disk that has returned: old copies of shards that this node received again
+//! while the disk was missing. A stray is freed only if the newer copy is intact. Otherwise it goes back into
+//! the index, and the leader decides whether it is needed.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -46,13 +46,15 @@ pub(super) fn start(store: Arc<ShardNodeState>) -> Result<Worker> {
 }
 
 impl ShardNodeState {
-    /// Frees a stray, sets it aside, or puts it back into use. Returns true if the index may have changed. After
-    /// an error, the stray is still in place.
+    /// Handles a stray, which is an old copy of a shard on a disk that has returned. The stray is freed, set
+    /// aside for `kos rescue`, or put back into use. Returns true if the index may have changed. After an
+    /// error, the stray is still in place.
     fn resolve_stray(&self, stray: Stray) -> Result<bool> {
         let Stray { name, location, is_doubtful, .. } = stray;
         let current = self.shards.locate(name.0, name.1)?;
         if current.is_some() && is_intact(self.shards.check(name.0, name.1))? {
-            // A power cut must not undo the write that made the stray unnecessary.
+            // Make the newer copy and its index entry durable before freeing the old copy. Otherwise a power
+            // cut could lose both copies.
             let on_disk = current.filter(|at| at.tier == TierId::Disk).map(|at| at.shard_dir);
             self.shards.sync_dirs(&on_disk.into_iter().collect())?;
             self.sync_index()?;
@@ -65,7 +67,8 @@ impl ShardNodeState {
         Ok(false)
     }
 
-    /// Points the index at a stray, provided that the index still has the entry `damaged`.
+    /// Puts an old copy of a shard back into use, in place of a damaged or missing copy. Fails with `Busy` if
+    /// the shard's location in the index is no longer `damaged`.
     fn adopt(&self, stray: Stray, damaged: Option<ShardLocation>) -> Result<()> {
         let Stray { name: (id, index), location, .. } = stray;
         let _guards = (self.move_lock(), lock(&self.index_lock));
@@ -80,7 +83,8 @@ impl ShardNodeState {
                 .chain([(shards::key(id, index), location.encode())]),
         ) {
             Ok(()) => lock(&self.unfreed).extend(damaged),
-            // The write may still take effect. Do not retry it, because a retry could free the copy in use.
+            // The failed index write may still take effect. Only log the error, because a retry could free
+            // the copy to which the index then points.
             Err(e) => kos_types::log!(
                 "fabricd: cannot put an old shard back into use: {e}; the next start tries again"
             ),
@@ -91,7 +95,8 @@ impl ShardNodeState {
     }
 }
 
-/// Interprets the check of a shard. A stalled or busy disk says nothing about the shard, so it is an error.
+/// Returns whether a shard passed its verification. Fails if the disk was stalled or busy, because the
+/// shard's state is then unknown.
 fn is_intact<T>(checked: Result<T>) -> Result<bool> {
     match checked {
         Err(e) if matches!(e.kind(), Kind::TimedOut | Kind::Busy) => Err(e),

@@ -9,7 +9,7 @@ use kos_types::{Ino, NodeId, Result, StripeId, Time};
 
 use super::stripes::Stripes;
 
-/// A cache gives up the data on a node that has been unreachable for this many seconds.
+/// Data in a cache directory counts as lost once its node has been unreachable for this many seconds.
 const OUTAGE_SECS_MAX: u64 = 60;
 
 /// Whether data can be read, ordered from best to worst.

@@ -1,4 +1,5 @@
-//! The state that request handlers share with the evictor, the thread that evicts files from cache directories.
+//! The state that request handlers share with the evictor, the thread that evicts files from cache
+//! directories.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,7 +9,8 @@ use std::time::Duration;
 
 use kos_types::{EvictedName, Ino, Op, Pin, Reply, Result, Time, lock, xattr};
 
-/// The maximum number of used inodes that wait for the evictor. Beyond it, the evictor reloads all caches.
+/// The maximum number of inodes whose recent uses are queued for the evictor. If the queue overflows, the
+/// evictor reloads all cache directories from the metadata.
 const USES_MAX: usize = 1 << 20;
 /// The maximum number of writes that wait for the evictor. Further writes do not wait.
 const WAITERS_MAX: usize = 4096;
@@ -46,7 +48,8 @@ pub(crate) struct WaitingWrite {
 /// The events since the evictor's last round.
 #[derive(Default)]
 pub(crate) struct CacheActivity {
-    /// The inodes that were opened, changed or removed, with the time of the last use and the number of opens.
+    /// The inodes that were opened, changed or removed, with the time of the last use and the number of
+    /// opens.
     pub(crate) uses: HashMap<Ino, (Time, u64)>,
     /// True if some changes are missing from `uses`.
     pub(crate) is_incomplete: bool,

@@ -301,8 +301,8 @@ impl Defects {
         changed.iter().for_each(|(id, defect)| state.count(*id, defect, |count, by| *count += by));
     }
 
-    /// Records that only files in cache directories use a stripe. Its defects then do not affect the cluster's
-    /// health, and reads do not wait for its nodes to return.
+    /// Records that only files in cache directories use a stripe. Its defects then do not affect the
+    /// cluster's health, and reads do not wait for its nodes to return.
     pub(crate) fn mark_expendable(&self, id: StripeId) {
         let mut state = self.state();
         if let Some(defect) = state.defects.get(&id).copied() {

@@ -381,7 +381,8 @@ impl Stripes {
     pub(super) fn publish_moves(&self, mut moves: Vec<ShardMove>, log: &dyn StorageLog) -> Result<()> {
         let dead = {
             let _collecting_waits = self.repairing();
-            // Look up the replaced copies again, because a hung move may have changed them since they were read.
+            // Look up each shard's old location again. An earlier move whose commit hung may have taken
+            // effect since the location was read.
             let refresh =
                 |one: &mut ShardMove| self.shards.locate(one.id, one.index).map(|old| one.old = old);
             let ready = self.settle_moves().and_then(|()| moves.iter_mut().try_for_each(refresh));
@@ -411,8 +412,9 @@ impl Stripes {
         replaced.into_iter().map(|location| self.retire(location)).fold(result, Result::and)
     }
 
-    /// Finds out which moves took effect although their commit failed, and queues the unused copies for
-    /// freeing. Fails while that commit still hangs. The caller must hold the lock of `repairing`.
+    /// Resolves the shard moves whose commit failed but may still have taken effect. For each move, queues
+    /// the copy that the index does not point to for freeing. Fails while that commit still hangs. The caller
+    /// must hold the `repairing` lock.
     pub(crate) fn settle_moves(&self) -> Result<()> {
         let mut moves = lock(&self.unsettled_moves);
         while let Some(one) = moves.last() {

@@ -518,7 +518,8 @@ impl Shards {
         }
     }
 
-    /// Returns the record of [`mark_absent`] if a shard that is being replaced is on a missing or stalled disk.
+    /// If `old`, the location of a shard that is being replaced, is on a missing or stalled disk, returns the
+    /// index record that marks its shard directory as absent; see [`mark_absent`].
     pub(crate) fn mark_if_absent(&self, old: Option<ShardLocation>) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
         old.filter(|old| old.tier == TierId::Disk && !self.tiers.holds(old) && !self.tiers.has_lost(old))
             .map(|old| mark_absent(old.shard_dir))

@@ -35,9 +35,9 @@ pub(crate) fn marked_dirs(db: &MetadataStore) -> Result<Vec<usize>> {
 }
 
 impl Shards {
-    /// Returns the shards in a range that the index does not list, and frees the rest of the range. That includes
-    /// shards with a damaged header: without their name, length and hash, not even `kos rescue` can use them.
-    /// Changes nothing if a read fails.
+    /// Returns the shards in a range that the index does not list, and frees the rest of the range. That
+    /// includes shards with a damaged header: without their name, length and hash, not even `kos rescue` can
+    /// use them. Changes nothing if a read fails.
     pub(crate) fn find_strays(&self, range: ShardLocation) -> Result<Vec<Stray>> {
         let Location { segment, offset, len: end } = range.location;
         let part =

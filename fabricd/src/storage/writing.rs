@@ -399,7 +399,8 @@ impl Stripes {
         for &id in &durable.in_ram {
             self.lru.insert(id);
         }
-        // A node may have been removed during the commit, too late for the stripe to be found by the removal's scan.
+        // Also reassess stripes that have a shard on a node that was removed during the commit. The scan that
+        // follows a removal may have missed these stripes, because they were not committed yet.
         let is_gone = |at: &ShardLocation| at.as_remote().is_some() && !self.tiers().holds(at);
         let affected =
             durable.stripes.iter().filter(|claimed| claimed.locations.iter().flatten().any(is_gone));

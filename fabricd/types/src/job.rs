@@ -10,15 +10,17 @@ pub const JOBS: Ino = Ino(8);
 /// link points to the newest job that was submitted under that name.
 pub const JOBS_BY_NAME: Ino = Ino(9);
 
-/// Returns the name that a user's link in [`JOBS_BY_NAME`] gets when another user submits a file of the same name.
-/// The result starts with a dot, unlike the name of any job file. Returns `None` if it would be too long.
+/// Returns the name that a user's link in [`JOBS_BY_NAME`] gets when another user submits a file of the same
+/// name. The result starts with a dot, unlike the name of any job file. Returns `None` if it would be too
+/// long.
 #[must_use]
 pub fn displaced_link_name(uid: u32, file_name: &[u8]) -> Option<Vec<u8>> {
     Some([format!(".{uid}.").as_bytes(), file_name].concat())
         .filter(|name| name.len() <= crate::limits::NAME_BYTES_MAX)
 }
 
-/// A read-only extended attribute of a job file that has been accepted but is still open. It holds the job's ID.
+/// A read-only extended attribute of a job file that has been accepted but is still open. It holds the job's
+/// ID.
 pub const JOB_ID_XATTR: &str = "system.kos.job";
 /// `/kos/jobs/rejected`: the rejected job files, with the reason for each rejection.
 pub const JOBS_REJECTED: Ino = Ino(10);

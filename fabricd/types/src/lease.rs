@@ -66,8 +66,8 @@ pub struct Span {
 impl Span {
     /// The range that covers every possible offset.
     pub const ALL: Self = Self { start: 0, end: u64::MAX };
-    /// A range far beyond any data. Every change of a file's size needs a lease that includes it, so a lease on
-    /// this range alone keeps the size fixed.
+    /// A range far beyond any data. Every change of a file's size needs a lease that includes it, so a lease
+    /// on this range alone keeps the size fixed.
     pub const END: Self = Self { start: 1 << 62, end: u64::MAX };
 
     /// Expands the range `off..off + len` to stripe boundaries.
@@ -230,8 +230,9 @@ pub enum ToLeader {
         ino: Ino,
         /// Always `Lane::Attr`, which read leases use.
         lane: Lane,
-        /// Holds the serial number of this release in its `counter` field. The leader reports the latest
-        /// number whenever it grants read leases, so that the mount can tell which came first.
+        /// The `counter` field holds the serial number of this `Release` message. Each grant of read leases
+        /// includes the latest number that the leader has received, so the mount can tell whether the grant
+        /// or the release came first.
         stamp: GrantId,
     },
     /// Acknowledges a recall, the leader's request to give leases back. The client has committed the affected

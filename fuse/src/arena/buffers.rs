@@ -34,11 +34,11 @@ const REQUEST_BYTES_MAX: usize = 640 << 20;
 pub(super) const REGION_BYTES: usize = ALLOCATED_BYTES_MAX + (64 << 20) + REQUEST_BYTES_MAX;
 /// The pseudo-inode that marks a buffer as holding a FUSE request instead of file data.
 const REQUESTS: Ino = Ino(u64::MAX);
-/// The pseudo-inode that marks a buffer as holding a note for the next process. Release 0.1.0 takes such a buffer
-/// for the data of a deleted file, and frees it.
+/// The pseudo-inode that marks a buffer as holding a note, which is state saved as text for the mount's next
+/// process. Release 0.1.0 treats such a buffer as the data of a deleted file, and frees it.
 const NOTES: Ino = Ino(u64::MAX).in_view(0);
-/// The maximum amount of memory that free buffers keep for reuse. Reuse avoids page faults, which cost more than
-/// copying the data. The memory is released gradually once programs stop writing.
+/// The maximum amount of memory that free buffers keep for reuse. Reuse avoids page faults, which cost more
+/// than copying the data. The memory is released gradually once programs stop writing.
 const CACHED_BYTES_MAX: usize = DIRTY_BYTES_MAX;
 /// The minimum amount of memory that is worth releasing from small buffers. A buffer is small if it is
 /// shorter than a page. The `trim` method compares this threshold with the total memory of all buffers of one
@@ -174,7 +174,8 @@ impl BufferPool {
         self.take_inherited(|ino| ino == REQUESTS)
     }
 
-    /// Returns the notes that the previous mount process left behind, oldest first. Later calls return nothing.
+    /// Returns the notes that the previous mount process left behind, oldest first. Later calls return
+    /// nothing.
     pub(crate) fn inherited_notes(self: &Arc<Self>) -> Vec<InheritedBuffer> {
         self.take_inherited(|ino| ino == NOTES)
     }

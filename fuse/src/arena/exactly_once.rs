@@ -23,8 +23,9 @@ use super::{Arena, ArenaSlot, SlotTable};
 /// - `OFFSET` holds the file offset of an append, plus one. 0 means that no offset is recorded.
 const REQUEST: usize = 0;
 const OFFSET: usize = 1;
-/// If this bit is set, the `OFFSET` word identifies a change that a client mount has sent to the leader. An append
-/// sends no such change, so the two uses never meet.
+/// If this bit is set, a request's `OFFSET` word identifies a metadata change that a client mount has sent to
+/// the leader. Otherwise the word holds the offset of an append. An append sends no such change, so no
+/// request needs both.
 const IS_CHANGE: u64 = 1 << 63;
 
 /// Tracks the FUSE requests that one mount is currently serving.
@@ -153,13 +154,14 @@ pub(super) fn save_change(change: u64) {
     set_progress(IS_CHANGE | change);
 }
 
-/// Returns the recorded change of the current request, but only if the request is being replayed after a crash.
+/// Returns the recorded change of the current request, but only if the request is being replayed after a
+/// crash.
 pub(super) fn saved_change() -> Option<u64> {
     progress().filter(|_| with_current(|tracked| tracked.is_replay) == Some(true))?.checked_sub(IS_CHANGE)
 }
 
-/// Makes the current request choose a new offset for its append, unless the callback approves the offset that an
-/// earlier attempt chose.
+/// Checks the offset that an earlier attempt of the current append recorded. If `is_usable` rejects that
+/// offset, erases it, so that the append chooses a new one.
 pub(crate) fn verify_append(is_usable: impl FnOnce(u64) -> kos_types::Result<bool>) -> kos_types::Result<()> {
     if let Some(off) = progress().and_then(|word| word.checked_sub(1))
         && !is_usable(off)?

@@ -8,7 +8,8 @@ use kos_types::fabric::{CrashJournal, SavedSession};
 
 use super::{Arena, FILESYSTEM_AT, SESSION_AT, exactly_once};
 
-/// A change is stored in 63 bits: this many for its sequence number, and the rest for the low bits of its session ID.
+/// The number of bits for a change's sequence number. The journal stores a change in 63 bits, and uses the
+/// remaining bits for the low bits of the session ID.
 const SEQ_BITS: u32 = 43;
 const SESSION_MASK: u64 = (1 << (63 - SEQ_BITS)) - 1;
 
@@ -34,7 +35,8 @@ impl CrashJournal for ArenaJournal {
 
     fn saved_change(&self, current: SessionId) -> Option<(SessionId, u64)> {
         let saved = exactly_once::saved_change()?;
-        // Session IDs only grow, so choose the latest ID up to the current one that has the saved low bits.
+        // Reconstruct the session ID from its saved low bits. Session IDs only grow, so choose the highest
+        // matching ID that is not greater than the current ID.
         let age = current.0.wrapping_sub(saved >> SEQ_BITS) & SESSION_MASK;
         Some((SessionId(current.0.wrapping_sub(age)), saved % (1 << SEQ_BITS)))
     }

@@ -1,4 +1,5 @@
-//! Notes: lines of text in shared memory, which tell the mount's next process about state that changes rarely.
+//! Notes: lines of text in shared memory, which tell the mount's next process about state that changes
+//! rarely.
 //!
 //! The code that owns a piece of state keeps a [`Note`] beside it. `fs/hand_over.rs` parses the notes after a
 //! crash or an upgrade.

@@ -32,7 +32,8 @@ const PATH_BYTES_MAX: usize = 512;
 #[derive(Debug)]
 pub(crate) struct LossLog {
     buffers: Arc<BufferPool>,
-    /// Tells the mount's next process which losses `kos sync` has reported: those whose notes are older.
+    /// A marker in shared memory for the mount's next process. `kos sync` has already reported all lost
+    /// writes whose notes are older than this marker.
     synced: Note,
     unsynced: HashMap<Ino, Note>,
     /// The latest losses, oldest first.
@@ -59,7 +60,9 @@ impl LossLog {
         }
     }
 
-    /// Returns a note that reports a loss if this process crashes before it has called [`Self::add`].
+    /// Records in shared memory that a file's buffered writes are about to be discarded. Keep the returned
+    /// note until [`Self::add`] has run, so that the next process reports the loss if this one crashes in
+    /// between.
     pub(super) fn announce(&self, ino: Ino) -> Note {
         Note::new(&self.buffers, &format!("lost {0}\nloss {1} inode {0}\n", ino.0, unix_time().as_micros()))
     }

@@ -342,8 +342,8 @@ impl<F: Fabric> FileTable<F> {
         self.get_or_insert(ino).read((&*self.fabric, Some(&self.read_cache)), off, out, self.deadline())
     }
 
-    /// Records a read of the given offset and length. If the file is being read sequentially, starts reading the
-    /// following data in the background.
+    /// Records a read of the given offset and length. If the file is being read sequentially, starts reading
+    /// the following data in the background.
     pub(crate) fn read_ahead(&self, ino: Ino, read: (u64, u64))
     where
         F: 'static,
@@ -526,8 +526,8 @@ impl<F: Fabric> FileTable<F> {
         self.find(ino).map_or(Ok(()), |file| self.flush_file(&file))
     }
 
-    /// Commits a file's buffered writes, and makes the leader sync its log in the same round trip. Returns the
-    /// outcome of the sync, or `None` if there was nothing to commit and therefore no sync.
+    /// Commits a file's buffered writes, and makes the leader sync its log in the same round trip. Returns
+    /// the outcome of the sync, or `None` if there was nothing to commit and therefore no sync.
     pub(crate) fn flush_and_sync(&self, ino: Ino) -> Result<Option<Result<()>>> {
         let (file, synced) = (self.find(ino), std::cell::Cell::new(None));
         let send = |ops| {

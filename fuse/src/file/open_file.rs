@@ -89,8 +89,9 @@ impl OpenFile {
         Ok(state)
     }
 
-    /// Returns the key that keeps the current request's change from being applied again after a crash. A file with
-    /// buffered writes gets no key. Recovery commits those older writes first, so the change must be repeated.
+    /// Returns the idempotency key that keeps the current request's change from being applied twice after a
+    /// crash. Returns `None` if the file has buffered writes: recovery commits those older writes first, so
+    /// the change must then be applied again on top of them.
     fn replay_key(&self) -> Option<kos_types::IdempotencyKey> {
         exactly_once::request_id().filter(|_| self.state().is_clean())
     }
@@ -401,8 +402,8 @@ impl OpenFile {
         bytes
     }
 
-    /// Tries to buffer an attribute change until the file's first commit. Returns the resulting attributes, or
-    /// `None` if the change must be sent to the leader now.
+    /// Tries to buffer an attribute change until the file's first commit. Returns the resulting attributes,
+    /// or `None` if the change must be sent to the leader now.
     pub(crate) fn buffer_attributes<F: Fabric>(&self, fabric: &F, set: &SetAttr) -> Result<Option<Attr>> {
         let is_eligible = |state: &FileState| {
             state.is_new && !state.is_clean() && state.users.consistency == kos_types::Consistency::Strong
@@ -430,7 +431,8 @@ impl OpenFile {
         let _no_flush = self.lock_flush(deadline)?;
         let (size, mtime) = (set.size, set.mtime);
         let _truncating = size.is_some().then(|| self.begin_truncate());
-        // Clearing the setuid bits is only a side effect of another change, which needs the request's key itself.
+        // Use no idempotency key if this call only clears the setuid and setgid bits. That is a side effect
+        // of another change in the same FUSE request, and that change needs the key.
         let once = self.replay_key().filter(|_| set != SetAttr { kill_suidgid: true, ..SetAttr::default() });
         let attr = fabric.propose_once(Op::SetAttr { ino: self.ino(), set }, once)?.into_attr()?;
         let mut state = self.state();

@@ -18,7 +18,7 @@ const CHUNK_BYTES: u64 = 1 << 20;
 /// The maximum number of chunks that one mount buffers.
 const CHUNKS_MAX: usize = 128;
 const WORKERS_MAX: usize = 16;
-/// Read-ahead starts when a program continues after this many consecutive bytes.
+/// Read-ahead starts once a program has read this many consecutive bytes and continues to read sequentially.
 const WINDOW_BYTES_MIN: u64 = 64 << 10;
 /// The maximum distance that the mount reads ahead, for each worker thread.
 const WINDOW_BYTES_PER_WORKER: u64 = 4 << 20;
@@ -147,8 +147,8 @@ impl ReadAhead {
         chunk.data.get_or_init(read).as_deref()
     }
 
-    /// Fills `out` from offset `at` of a stripe. Uses the data that was read ahead, and reads the rest now. That
-    /// includes a range whose background read has failed, so the caller gets a current error.
+    /// Fills `out` from offset `at` of a stripe. Uses the data that was read ahead, and reads the rest now.
+    /// That includes a range whose background read has failed, so the caller gets a current error.
     pub(super) fn read(
         &self,
         fabric: &impl Stripes,
@@ -169,7 +169,8 @@ impl ReadAhead {
         if out.is_empty() { Ok(()) } else { fabric.read_stripe(stripe, at, out) }
     }
 
-    /// Returns the chunk in which a read starts. Removes the chunk from the table if the read reaches its end.
+    /// Returns the chunk in which a read starts. Removes the chunk from the table if the read reaches its
+    /// end.
     fn find(&self, stripe: StripeId, read: Range<u64>) -> Option<Arc<Chunk>> {
         let chunks = &mut lock(&self.state).chunks;
         let found = chunks.range((stripe, 0)..=(stripe, read.start)).next_back();

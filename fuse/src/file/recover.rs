@@ -25,10 +25,12 @@ impl OpenFile {
 }
 
 impl<F: Fabric> FileTable<F> {
-    /// Restores a line that `save_note` wrote in the previous process. Returns `None` if the line is malformed.
+    /// Restores a line that `save_note` wrote in the previous process. Returns `None` if the line is
+    /// malformed.
     pub(crate) fn inherit(&self, line: &str) -> Option<()> {
         let (ino, fact) = line.split_once(' ')?;
-        // Without buffered writes the line is obsolete: the writes were committed or discarded just before the crash.
+        // Without buffered writes the line is obsolete: the writes were committed or discarded just before
+        // the crash.
         let Some(file) = self.find(Ino(ino.parse().ok()?)).filter(|file| !file.state().is_clean()) else {
             return Some(());
         };
@@ -43,8 +45,8 @@ impl<F: Fabric> FileTable<F> {
         Some(())
     }
 
-    /// Takes over a loss that the previous process had not reported yet. The file's next fsync fails, and so does
-    /// the close of a descriptor that is open now.
+    /// Records that the previous process lost buffered writes of this file and had not reported the loss yet.
+    /// The file's next fsync fails, and so does the close of a descriptor that is open now.
     pub(crate) fn inherit_loss(&self, ino: Ino) {
         if let Some(file) = self.find(ino) {
             let mut state = file.state();

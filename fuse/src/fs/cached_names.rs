@@ -78,8 +78,8 @@ impl<F: Fabric> Fs<F> {
         Ok(wants)
     }
 
-    /// Returns the inode that a name refers to, from the cache if possible. The result stays true only while the
-    /// caller holds a lease on the directory.
+    /// Returns the inode that a name refers to, from the cache if possible. The result stays true only while
+    /// the caller holds a lease on the directory.
     pub(super) fn name_target(&self, (dir, name): (Ino, &[u8])) -> Result<NameTarget> {
         self.leases.names.target(dir, name).map_or_else(
             || match self.lookup((dir, name)) {
@@ -154,7 +154,8 @@ impl<F: Fabric> Fs<F> {
             && (may_fetch || self.fabric.is_listing_cached(dir, after))
         {
             let entries = self.fabric.list(dir, after, LIST_ENTRIES_MAX)?;
-            // A short part is probably the last one. One more call confirms that.
+            // A response with fewer entries than requested probably ends the listing. Allow another request
+            // in that case, because only an empty response confirms the end.
             may_fetch &= entries.len() < LIST_ENTRIES_MAX;
             self.leases.names.insert_listing(version, entries);
         }

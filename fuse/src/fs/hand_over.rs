@@ -83,7 +83,8 @@ impl<F: Fabric> Fs<F> {
         let orphans = self.kernel_inodes.all().into_iter().filter(|&ino| self.kernel_inodes.is_orphan(ino));
         let mut lines: Vec<String> = orphans.map(|ino| format!("unnamed {}\n", ino.0)).collect();
         lines.extend(self.files.queued_reaps()?.iter().map(|ino| format!("unnamed {}\n", ino.0)));
-        // The remaining lines repeat the notes, because release 0.1.0 cannot read notes after a rollback.
+        // The following state is also saved as notes in shared memory. Serialize it here as well, because a
+        // rollback may start release 0.1.0, which cannot read notes.
         let outputs = self.handles.files().into_iter().filter(|&(handle, _)| self.outputs.has(handle));
         lines.extend(outputs.map(|(handle, _)| format!("output {handle}\n")));
         lines.extend(self.confined.serialize().iter().map(|job| format!("confined {job}\n")));

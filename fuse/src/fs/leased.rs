@@ -156,7 +156,8 @@ impl<F: Fabric> Fs<F> {
         self.try_lease_for_write(ino, (at, len), range, TRIES, run);
     }
 
-    /// Returns the lease for a write that bypasses the page cache, but only if the mount already holds that lease.
+    /// Returns the lease for a write that bypasses the page cache, but only if the mount already holds that
+    /// lease.
     pub(crate) fn held_lease_for_write(
         &self,
         ino: Ino,
@@ -167,7 +168,8 @@ impl<F: Fabric> Fs<F> {
         }
         let (leases, want) =
             (self.leases.client.get()?.upgrade()?, self.lease_for_write(ino, Some(off), len).ok()?);
-        // If the lease has to be requested from the leader, the send fails later and so releases the guard.
+        // If the mount does not hold the lease yet, the callback runs after this function has returned. Its
+        // send then fails, which drops the lease guard.
         let (grant, granted) = std::sync::mpsc::sync_channel(1);
         leases.with_leases(
             &[want],

@@ -82,8 +82,8 @@ impl<F: Fabric> Fs<F> {
         Ok((attr, is_open))
     }
 
-    /// Sends an operation that adds or removes one directory entry to the leader. Then updates the mount's cache of
-    /// that directory.
+    /// Sends an operation that adds or removes one directory entry to the leader. Then updates the mount's
+    /// cache of that directory.
     fn change_name(&self, name: Name<'_>, op: Op, opens: Option<Access>) -> Result<DirOpReply> {
         let context = DirOpContext { opens, removed: self.cached_inode(name), ..DirOpContext::new(name.0) };
         let mut changed = self.fabric.propose_in(op, exactly_once::request_id(), context);
@@ -92,7 +92,8 @@ impl<F: Fabric> Fs<F> {
             Ok(Reply::Unlinked(_)) => Some(None),
             _ => None,
         };
-        // A reply without the directory's attributes may come from an earlier session. The name may have changed since.
+        // Cache the name's new target only if the reply includes the directory's attributes. A reply without
+        // them may come from an earlier session, and the name may have changed since then.
         let dir = changed.as_mut().ok().and_then(|changed| changed.dir.take());
         self.leases.names.changed(name, target.filter(|_| dir.is_some()), dir);
         changed.map_err(|e| self.error_in_dir(name.0, e, Kind::NotFound))
@@ -200,14 +201,15 @@ impl<F: Fabric> Fs<F> {
             .retry_after_reap(|| self.fabric.propose_in(op.clone(), exactly_once::request_id(), context));
         let dir = changed.as_ref().ok().and_then(|changed| changed.dir.clone());
         let renamed = changed.and_then(|changed| changed.reply.into_renamed());
-        // Update both names in the name cache. Remove the moved inode and any replaced inode from it, because they may be
-        // cached directories.
+        // Update both names in the name cache. Remove the moved inode and any replaced inode from it, because
+        // they may be cached directories.
         let cache = &self.leases.names;
         match &renamed {
             Ok((moved, replaced))
                 if mode != RenameMode::Exchange && (dir.is_some() || !self.is_client_mount) =>
             {
-                // The old name remains if both names were hard links to the same file, or if a whiteout takes its place.
+                // The old name remains if both names were hard links to the same file, or if a whiteout takes
+                // its place.
                 let is_gone =
                     mode != RenameMode::Whiteout && (moved.kind == FileKind::Dir || moved.nlink == 1);
                 cache.changed(from, is_gone.then_some(None), None);

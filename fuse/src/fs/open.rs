@@ -105,8 +105,8 @@ impl<F: Fabric> Fs<F> {
     /// If a file is being opened for execve(2), asks the leader to keep other mounts from writing to it.
     pub(super) fn register_program(&self, ino: Ino, flags: i32) -> Result<()> {
         match (flags & FMODE_EXEC != 0).then(|| self.fabric.open(ino, kos_types::Access::Execute)) {
-            // The leader rejects this access mode if it runs release 0.1.0, or if this mount is a read-only guest. The
-            // program then runs unprotected.
+            // The leader rejects this access mode if it runs release 0.1.0, or if this mount is a read-only
+            // guest. The program then runs unprotected.
             Some(Err(e)) if e.kind() != Kind::Invalid => Err(e),
             _ => Ok(()),
         }

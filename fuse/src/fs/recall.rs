@@ -205,8 +205,9 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
         if let Some(leases) =
             self.fs.leases.client.get().and_then(Weak::upgrade).filter(|_| self.fs.is_client_mount)
         {
-            // Skip the pages that page faults have locked. They hold no data yet, and failing a fault would kill its
-            // program. The first pass makes all readers fault, so that the second pass knows which pages to skip.
+            // Drop the cached pages, except those that a page fault has locked. Locked pages hold no data
+            // yet, and failing the fault would kill its program. `freeze` first makes all readers fault, so
+            // that the loop knows which pages to skip.
             self.freeze();
             for ino in self.clear_local_caches() {
                 let (_, unlocked) = split_locked(&[(ino, Span::ALL)], |ino| leases.pages_held(ino));

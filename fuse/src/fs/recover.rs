@@ -11,7 +11,8 @@ use super::Fs;
 use super::handles::StoredHandle;
 use crate::kernel_cache::{Backing, KernelCache};
 
-/// The longest time that a restarted mount waits for its buffered writes to be reclaimed before it reports readiness.
+/// The longest time that a restarted mount waits for its buffered writes to be reclaimed before it reports
+/// readiness.
 const RECLAIM_WAIT: Duration = Duration::from_secs(30);
 
 impl<F: Fabric> Fs<F> {
@@ -28,7 +29,8 @@ impl<F: Fabric> Fs<F> {
                 kos_types::log!("kos-fuse: cannot reopen inode {} after the restart: {e}", opened.ino.0);
                 self.handles.remove(number);
                 if opened.writes && e.kind() != Kind::Stale {
-                    // Make further writes through the descriptor fail, because its close would not commit them.
+                    // Make further writes through the descriptor fail, because its close would not commit
+                    // them.
                     self.locks.mark_handle(number, opened.ino);
                 }
             }
@@ -113,8 +115,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Commits all buffered writes. After a crash, this first waits until the writes are reclaimed from the old
-    /// session, so that an immediate unmount cannot lose them.
+    /// Commits all buffered writes. After a crash, this first waits until the writes are reclaimed from the
+    /// old session, so that an immediate unmount cannot lose them.
     fn flush_when_reclaimed(&self) -> Result<()> {
         let started = Instant::now();
         loop {

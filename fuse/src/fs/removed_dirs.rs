@@ -8,7 +8,8 @@ use kos_types::{Attr, Cache, Error, Fabric, FileKind, Ino, Kind, Result};
 
 use super::{Fs, InodeDomain};
 
-/// The mount remembers between this many and twice this many directories. Older ones fail with ESTALE.
+/// The number of directories in one generation of `RecentDirs`, which keeps two generations. Requests for a
+/// removed directory that is no longer remembered fail with ESTALE.
 const DIRS_GENERATION: usize = 8192;
 
 /// The last known attributes of the directories that the kernel has used recently.

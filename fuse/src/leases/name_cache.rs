@@ -13,11 +13,11 @@ use kos_types::{Attr, Dirent, FileKind, Ino, Time, lock};
 /// The maximum number of cached names and directories, counted together. That many entries use a few
 /// megabytes. When the limit is reached, directories are evicted until a quarter of the room is free.
 const NAMES_MAX: usize = 65_536;
-/// After every this many lookups that the cache could not answer, the mount fetches the next part of the
-/// directory's listing. A complete listing also answers lookups of names that do not exist.
+/// The number of lookups that must miss the cache before the mount fetches the next part of the directory's
+/// listing. A complete listing also answers lookups of names that do not exist.
 const MISSES_BEFORE_LISTING: u32 = 4;
-/// The maximum number of parts of a listing that lookups fetch. Listing all of a huge directory would cost more
-/// than it saves.
+/// The maximum number of parts of a listing that lookups fetch. Listing all of a huge directory would cost
+/// more than it saves.
 const LISTINGS_MAX: u32 = 8;
 
 /// A directory's lease counts as useful if it served at least this many cache hits before it was recalled.
@@ -158,7 +158,8 @@ impl NameCache {
         self.state().dirs.contains_key(&dir)
     }
 
-    /// Caches the result of a lookup. Returns true if the caller should now fetch the next part of the listing.
+    /// Caches the result of a lookup. Returns true if the caller should now fetch the next part of the
+    /// listing.
     pub(crate) fn insert_name(&self, dir: DirVersion, name: &[u8], target: NameTarget) -> bool {
         let keep = |dir: &mut CachedDir| {
             dir.names.insert(name.to_vec(), Some(target));
@@ -176,7 +177,8 @@ impl NameCache {
         self.state().change(dir, |dir| (!dir.is_complete && has_room(dir)).then_some(dir.listed_to))?
     }
 
-    /// Caches the entries that follow the cookie from [`Self::listed_to`]. An empty list completes the listing.
+    /// Caches the entries that follow the cookie from [`Self::listed_to`]. An empty list completes the
+    /// listing.
     pub(crate) fn insert_listing(&self, dir: DirVersion, entries: Vec<Dirent>) {
         let target = |entry: Dirent| (entry.name, Some(Some((entry.attr.ino, entry.attr.kind))));
         let mut state = self.state();
@@ -192,8 +194,8 @@ impl NameCache {
         self.state().change(dir, |dir| dir.attr = Some(attr));
     }
 
-    /// Updates a name that this mount may have changed. `target` is the name's new state, and `attr` holds the
-    /// directory's new attributes. Each is `None` if it is unknown.
+    /// Updates a name that this mount may have changed. `target` is the name's new state, and `attr` holds
+    /// the directory's new attributes. Each is `None` if it is unknown.
     pub(crate) fn changed(&self, (dir, name): (Ino, &[u8]), target: Option<NameTarget>, attr: Option<Attr>) {
         let state = &mut *self.state();
         state.make_room();

@@ -40,8 +40,8 @@ const INSPECT_AFTER: Duration = Duration::from_secs(5);
 /// directory, and each modification holds that lock.
 const QUIET: Duration = Duration::from_secs(5);
 /// The mount assumes that programs have left a directory once they have made this many changes in other
-/// directories. The kernel may then cache the directory's attributes and subdirectories before `QUIET` has passed.
-/// A program such as tar thus walks through the upper levels of its tree without any request.
+/// directories. The kernel may then cache the directory's attributes and subdirectories before `QUIET` has
+/// passed. A program such as tar thus walks through the upper levels of its tree without any request.
 const CHANGES_ELSEWHERE: u64 = 8;
 /// The maximum number of entries in each of the tracker's tables: threads, inodes and names. If an item does
 /// not fit, the kernel is not allowed to cache it.
@@ -88,9 +88,10 @@ pub(super) struct UnconfirmedReply {
 #[derive(Debug, Clone, Copy)]
 struct DirChange {
     at: Instant,
-    /// The number of directory modifications that the mount had made by then.
+    /// The mount's count of modifications in all directories, at the time of this modification.
     number: u64,
-    /// True if a path walk has had to wait for a stale name since the series of modifications began.
+    /// True if a path lookup has had to wait for the invalidation of a stale name during the current series
+    /// of modifications in this directory.
     is_contended: bool,
 }
 
@@ -281,8 +282,8 @@ impl TtlTracker {
         self.was_recently_changed(now, dir) && self.changed.get(&dir).is_some_and(is_active)
     }
 
-    /// Whether this mount has modified the directory within the last `QUIET` period. If so, the kernel must not
-    /// cache the names of its files.
+    /// Whether this mount has modified the directory within the last `QUIET` period. If so, the kernel must
+    /// not cache the names of its files.
     pub(crate) fn was_recently_changed(&self, now: Instant, dir: Ino) -> bool {
         self.changed.get(&dir).is_some_and(|change| now < change.at + QUIET)
     }

@@ -161,7 +161,8 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     apply_options(&mut fs, options);
     let fs = Arc::new(fs);
     if resumes && options.remote {
-        // Never drop the filesystem. If this start fails, the inherited write buffers must remain for the next one.
+        // Leak a reference, so that the filesystem is never dropped. If this process fails to start, the
+        // inherited write buffers must remain for the next process.
         std::mem::forget(Arc::clone(&fs));
     }
     let backend = if resumes {
@@ -181,7 +182,8 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     let tracked: Arc<dyn KernelCache> =
         Arc::new(TrackedCaches { fs: Arc::clone(&fs), kernel: Arc::clone(&caches) });
     let cache = MountCache { fs: Arc::clone(&fs), kernel: Arc::clone(&tracked) };
-    // Install the client at once. After a crash, its threads use it as soon as `recover` has finished.
+    // Install the lease client as soon as it is created. After a crash, the client's threads need to find it
+    // in `fs.leases` the moment that `recover` finishes.
     let lease = || Ok(lease(Arc::new(cache))?.inspect(|leases| fs.leases.set_client(leases)));
     let leases = if resumes {
         recover(&fs, &backend, &inherited.handover_state, lease)?
@@ -205,8 +207,8 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     let hand_over = hand_over(&fs, &backend);
     let backend_ended = serve(backend, ended)?;
     let connection = match fs.arena.server() {
-        // Reuse the connection number that the previous process saved. Looking it up by path could go wrong, because
-        // the mount may have been moved or covered by another mount.
+        // Reuse the connection number that the previous process saved. Looking it up by path could go wrong,
+        // because the mount may have been moved or covered by another mount.
         Some((_, connection)) if options.remote => connection,
         _ => find_connection(&options.dir, was_gone)?,
     };

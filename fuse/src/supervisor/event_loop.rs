@@ -54,7 +54,8 @@ pub fn supervise(program: &Path, args: &[OsString], upgrade: &Path) -> ExitCode 
     exit_code(run(program, Box::new(command), Some(upgrade)))
 }
 
-/// Runs a client mount's process, and restarts it after crashes. The callback builds the command for a given binary.
+/// Runs a client mount's process, and restarts it after crashes. The callback builds the command for a given
+/// binary.
 pub fn supervise_client(command: impl Fn(&Path) -> Command + 'static) -> ExitCode {
     exit_code(run(Path::new("/proc/self/exe"), Box::new(command), None))
 }
@@ -138,7 +139,8 @@ struct SupervisedDaemon {
 
 struct MountSupervisor {
     command: CommandFactory,
-    /// The file that names the daemon's next binary. `None` for a client mount, which upgrades itself with exec.
+    /// The file that names the daemon's next binary. `None` for a client mount, which upgrades itself with
+    /// exec.
     upgrade: Option<PathBuf>,
     /// Keeps a client mount's new binary open, because `program` refers to it by descriptor number.
     upgraded_binary: Option<OwnedFd>,

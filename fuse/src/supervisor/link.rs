@@ -51,7 +51,8 @@ pub fn holds_client_mount() -> bool {
 }
 
 impl Inherited {
-    /// Returns the session that the previous process had with the leader, if that process was a network client.
+    /// Returns the session that the previous process had with the leader, if that process was a network
+    /// client.
     ///
     /// # Errors
     /// Fails if the shared memory cannot be mapped.
@@ -179,7 +180,8 @@ impl SupervisorLink {
         self.send(LinkMessageKind::Device, Some(device))
     }
 
-    /// Tells the supervisor to use this process's binary for future restarts. Call this after an upgrade by exec.
+    /// Tells the supervisor to use this process's binary for future restarts. Call this after an upgrade by
+    /// exec.
     ///
     /// # Errors
     /// `BrokenPipe` if the supervisor has exited.

@@ -107,8 +107,8 @@ impl Watchdog {
         }
     }
 
-    /// Aborts the mount because no process will serve it again. An invalidation that waits for a page would otherwise
-    /// keep this process and the FUSE connection alive forever.
+    /// Aborts the mount because no process will serve it again. An invalidation that waits for a page would
+    /// otherwise keep this process and the FUSE connection alive forever.
     pub(super) fn give_up(&self) {
         let connection = self.arena.server().filter(|_| !crate::mount::is_disconnected(&self.device));
         if let Some(Err(e)) = connection.map(|(_, connection)| abort(connection)) {

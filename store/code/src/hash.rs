@@ -1,4 +1,5 @@
-//! The hash of a shard's whole payload. Scrub, repair and rescue use it to find damage that the block checksums miss.
+//! The hash of a shard's whole payload. Scrub, repair and rescue use it to find damage that the block
+//! checksums miss.
 
 use twox_hash::XxHash3_128;
 
@@ -7,8 +8,8 @@ use twox_hash::XxHash3_128;
 pub enum HashKind {
     /// Header version 2, which every release can read.
     Blake3 = 2,
-    /// Header version 3, which release 0.1.0 cannot read. XXH3-128 takes a fraction of BLAKE3's CPU time. It is not
-    /// cryptographic, but a hash without a key never protected against an attacker anyway.
+    /// Header version 3, which release 0.1.0 cannot read. XXH3-128 takes a fraction of BLAKE3's CPU time. It
+    /// is not cryptographic, but a hash without a key never protected against an attacker anyway.
     Xxh3 = 3,
 }
 

@@ -329,7 +329,8 @@ fn job_runs_as_submitter_and_inherits_nothing() {
     daemon.stop();
 }
 
-/// `kos submit` removes a job file whose writer seems dead. That writer may only have been cut off.
+/// `kos submit` removes a job file whose writer seems dead. That writer may only have been disconnected, so
+/// its job must still run.
 #[test]
 fn writer_keeps_its_job_when_another_mount_takes_the_name() {
     let mut daemon = Daemon::start();

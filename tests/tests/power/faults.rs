@@ -139,7 +139,8 @@ fn error_at_any_failpoint_is_reported_and_loses_nothing() {
             // directory. The other two failpoints affect only garbage collection.
             fault::APPEND | fault::COLLECTED | fault::FREE => assert_eq!(errors, 0, "{point}"),
             fault::SHARD_DIR_SYNC | fault::SHARDS_DURABLE | fault::LOG_SYNC => assert!(errors > 0, "{point}"),
-            // Concurrent operations share one metadata write. Only those in the failed write may see the error.
+            // Concurrent operations share one metadata write. Only those in the failed write may see the
+            // error.
             _ => assert!(errors <= failed_operations(&machine), "{point}"),
         }
         for worker in &mut workers {

@@ -87,8 +87,9 @@ fn model_of_two_mounts_keeps_hot_files_within_the_limit() {
             scope.spawn(|| work(1));
             work(0);
         });
-        // Read the hot blocks on both mounts. Up to six random opens may still be unreported, so the
-        // count of this round's opens is not exact. Reading three times makes up for that.
+        // Read the hot blocks on both mounts, and wait until the leader knows about it. The `opens` counter
+        // may also include up to six late reports of the random reads above. Reading each block three times
+        // makes up for that error.
         let before = status(&daemon, "opens");
         for dir in [&dirs[0], &dirs[1], &dirs[0]] {
             assert!(hot.clone().all(|key| load(dir, key)), "a hot block was evicted");

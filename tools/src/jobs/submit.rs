@@ -104,8 +104,8 @@ fn command(tree: &JobsDir, args: &Submit) -> Outcome<JobHandle> {
 /// name for that file.
 ///
 /// The function keeps two descriptors for the file. Closing the first creates the job, and the second is used
-/// to ask for the job's ID. A mount of release 0.1.0 cannot answer that, so the job is then looked up by name.
-/// The second descriptor keeps the name taken during that lookup.
+/// to ask for the job's ID. A mount of release 0.1.0 cannot answer that, so the job is then looked up by
+/// name. The second descriptor keeps the name taken during that lookup.
 pub(crate) fn submit(tree: &JobsDir, path: &Path, text: &[u8], mode: u32) -> Outcome<JobHandle> {
     let refused = |why: String| Failure::new(format!("{}: {why}", path.display()));
     let name = path.file_name().ok_or_else(|| refused("not a valid job name; use a file name".to_owned()))?;
@@ -123,8 +123,8 @@ pub(crate) fn submit(tree: &JobsDir, path: &Path, text: &[u8], mode: u32) -> Out
     })?;
     let own = file.metadata().map_err(failed)?.ino();
     let withdraw = |e| {
-        // Remove the file, so that a partially written script does not run. After an outage, however, the name
-        // may belong to another submission.
+        // Remove the file, so that a partially written script does not run. After an outage, however, the
+        // name may belong to another submission.
         if fs::metadata(&job_file).is_ok_and(|found| found.ino() == own) {
             let _left = fs::remove_file(&job_file);
         }

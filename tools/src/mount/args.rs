@@ -59,7 +59,8 @@ pub(crate) struct MountArgs {
 }
 
 impl MountArgs {
-    /// Whether the mount gets a supervisor. Only the `dev` backend can pass a FUSE connection to another process.
+    /// Whether the mount gets a supervisor. Only the `dev` backend can pass a FUSE connection to another
+    /// process.
     pub(crate) fn is_supervised(&self) -> bool {
         self.backend == FuseBackendKind::Dev
     }

@@ -119,7 +119,8 @@ pub(crate) enum InitialLeases {
     /// The previous mount process lost its session with the leader, and its leases with it. The caches and
     /// write buffers that this process inherits may therefore be stale.
     AfterLoss,
-    /// The previous mount process crashed. This process reclaims its locks and buffered writes in a new session.
+    /// The previous mount process crashed. This process reclaims its locks and buffered writes in a new
+    /// session.
     AfterCrash,
     /// This process continues the previous process's session with the leader, and inherits these leases.
     Resumed(LeaseHandoff),

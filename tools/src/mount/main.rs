@@ -92,7 +92,8 @@ fn main() -> ExitCode {
                     report_startup_failure(&why);
                 }
                 eprintln!("mount.kosfs: {}: {why}", args.dir.display());
-                // A failure status makes the supervisor try again. That is useful only for an inherited mount.
+                // The supervisor restarts this process if it exits with a failure status. A restart is useful
+                // only for a mount inherited from an earlier process, so exit with 0 for a new mount.
                 if origin == MountOrigin::New { 0 } else { FAILED }
             }
         };

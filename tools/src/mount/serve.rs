@@ -49,8 +49,8 @@ enum MountEvent {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MountOrigin {
     New,
-    /// A supervisor kept the mount open and passed it to this process. The previous process was a standalone daemon, or
-    /// a `mount.kosfs` process that crashed.
+    /// A supervisor kept the mount open and passed it to this process. The previous process was a standalone
+    /// daemon, or a `mount.kosfs` process that crashed.
     TakenOver,
     /// This process was already serving the mount, and has just switched to a new binary with exec.
     Upgraded,
@@ -249,7 +249,8 @@ fn serve(args: &MountArgs, client: &Arc<Client>, startup: MountStartup) -> Outco
             _ => break flush_and_detach(mounted, &dir),
         }
     };
-    // Log an error instead of returning it, because the supervisor must not restart a mount that was unmounted.
+    // Log an error instead of returning it, because the supervisor must not restart a mount that was
+    // unmounted.
     if let Err(why) = stopped {
         kos_types::log!("mount.kosfs: {}: {why}", dir.display());
     }

@@ -1,4 +1,5 @@
-//! The parent of the serving process. It keeps the mount alive, and restarts the serving process after a crash.
+//! The parent of the serving process. It keeps the mount alive, and restarts the serving process after a
+//! crash.
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -13,8 +14,8 @@ use crate::args::{MountArgs, MountSource, SERVE};
 
 /// The environment variable that holds the directory in which the user ran the mount command.
 const WORKDIR_VARIABLE: &str = "KOS_MOUNT_WORKDIR";
-/// The environment variable that holds the canonical path of the mount point. A restarted process cannot resolve
-/// the path itself, because that would access the mount that it has yet to serve.
+/// The environment variable that holds the canonical path of the mount point. A restarted process cannot
+/// resolve the path itself, because that would access the mount that it has yet to serve.
 const DIR_VARIABLE: &str = "KOS_MOUNT_POINT";
 
 /// Supervises the serving process until the mount is gone.
@@ -38,8 +39,8 @@ pub(crate) fn run(words: &[OsString], args: &MountArgs) -> Result<ExitCode, Stri
     }))
 }
 
-/// Gives up the caller's working directory and standard output. Returns the standard output, on which the first
-/// serving process reports whether it has mounted the filesystem.
+/// Gives up the caller's working directory and standard output. Returns the standard output, on which the
+/// first serving process reports whether it has mounted the filesystem.
 fn release_caller() -> io::Result<Stdio> {
     let output = io::stdout().as_fd().try_clone_to_owned()?;
     rustix::stdio::dup2_stdout(File::options().write(true).open("/dev/null")?)?;
@@ -47,7 +48,8 @@ fn release_caller() -> io::Result<Stdio> {
     Ok(output.into())
 }
 
-/// In a serving process that has a supervisor, replaces the relative paths in the arguments with absolute ones.
+/// In a serving process that has a supervisor, replaces the relative paths in the arguments with absolute
+/// ones.
 pub(crate) fn resolve_paths(args: &mut MountArgs) {
     if let [Some(workdir), Some(dir)] = [WORKDIR_VARIABLE, DIR_VARIABLE].map(std::env::var_os) {
         (args.dir, args.data_dir) = (dir.into(), Path::new(&workdir).join(&args.data_dir));

@@ -36,8 +36,8 @@ pub enum ClusterEntry {
     State { node: NodeId, state: MachineRole, now: u64 },
     /// Raises the cluster version, which is the protocol version that all machines use.
     Raise { version: u32 },
-    /// Adds, replaces and removes [`super::ClusterState::access`] records in one step. Rejected unless `term` is
-    /// the current leader's term. Requires cluster version 2.
+    /// Adds, replaces and removes [`super::ClusterState::access`] records in one step. Rejected unless `term`
+    /// is the current leader's term. Requires cluster version 2.
     Access { term: u64, remove: BTreeSet<String>, put: BTreeMap<String, String> },
 }
 

@@ -69,7 +69,8 @@ pub fn replicas(cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) -> BTree
     } else if is_ready {
         next
     } else {
-        // A removed machine cannot stay, because the cluster state rejects a set of replicas that includes one.
+        // Drop the replicas of machines that were removed from the cluster, because the cluster state rejects
+        // a replica set that includes such a machine.
         let is_current = |node: NodeId| cluster.current_machines().any(|(other, _)| other == node);
         let stay = cluster.copies.iter().filter(|node| !unreachable.contains(node) && is_current(**node));
         next.iter().chain(stay).copied().collect()

@@ -59,12 +59,14 @@ pub struct ClusterState {
     pub copies: BTreeSet<NodeId>,
     /// The machines whose replicas have every acknowledged change.
     pub in_sync: BTreeSet<NodeId>,
-    /// Always empty, like `guests`. Release 0.1.0 cannot decode a state without these two tables.
+    /// This map and `guests` are always empty. They exist only because release 0.1.0 cannot decode a cluster
+    /// state without them.
     tokens: BTreeMap<String, String>,
     guests: BTreeMap<String, String>,
-    /// The *access records*: one named text for each join token, guest, and admitted or revoked key, and one
-    /// for the drained nodes. Only the leader interprets them. Empty until a leader of cluster version 2 has
-    /// committed them.
+    /// The *access records*, which say who may use the cluster, as a map from name to text. Each join token,
+    /// guest, admitted key and revoked key has a record, and one more record lists the drained nodes. Only
+    /// the leader interprets the text. The map is empty until a leader at cluster version 2 commits the
+    /// records.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub access: BTreeMap<String, String>,
 }
@@ -151,8 +153,9 @@ impl ClusterState {
         let terms = self.leader.map_or(self.terms, |(term, _)| term);
         let before =
             [self.id].into_iter().chain(self.before.iter().copied()).take(PREDECESSORS_MAX).collect();
-        // Drop the access records, which may be outdated on this machine. A recovery fetches the newest cluster
-        // files, and the next leader commits the records from those.
+        // Drop the access records (join tokens, guests and keys), because this machine's copy may be
+        // outdated. Recovery fetches the newest cluster files, from which the next leader rebuilds and
+        // commits the records.
         let access = BTreeMap::new();
         Self {
             id,
@@ -250,8 +253,9 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Whether the cluster version rules out machines of release 0.1.0. Those machines cannot read access
-    /// records, and notice a change of the members only if the leader restarts.
+    /// Whether the membership can change without a restart of the leader. This needs a cluster version that
+    /// excludes release 0.1.0, whose machines cannot read access records and notice a membership change only
+    /// when the leader restarts.
     #[must_use]
     pub const fn has_live_membership(&self) -> bool {
         self.version >= ACCESS_VERSION

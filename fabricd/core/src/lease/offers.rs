@@ -20,11 +20,12 @@ const RECALLS_MAX: usize = 1024;
 const QUEUED_OFFER: u64 = 1 << 62;
 
 impl LeaseTable {
-    /// Grants those of the wanted leases that conflict with no other lease. Returns `None` if the session
-    /// cannot get any lease now.
+    /// Grants each lease in `wants` that conflicts with no other lease. Returns `None` if the session cannot
+    /// get any lease now.
     ///
-    /// A shared lease that does conflict is queued as if the mount had requested it. The leader thus recalls
-    /// a whole directory's files from their writer at once. Call [`Self::step`] afterwards to send the recalls.
+    /// A shared lease that does conflict is queued as if the mount had requested it. When a mount prefetches
+    /// a directory's files, the leader can thus recall the writer's leases on all of them at once. Call
+    /// [`Self::step`] afterwards to send the recalls.
     pub fn offer(
         &mut self,
         now: u64,

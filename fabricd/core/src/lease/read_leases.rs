@@ -42,9 +42,10 @@ impl LeaseTable {
         !(self.read_leases.is_listening && self.has_unreported_leases() || inodes.iter().any(is_leased))
     }
 
-    /// Grants read leases in the response to a request, as far as they are available. Returns the leased
-    /// inodes, and the serial number of the latest `Release` message from the mount. If the mount has released
-    /// one of the inodes in a later message, that message will end the new lease too.
+    /// Grants the available read leases on `inodes`, for delivery in the response to a request. Returns the
+    /// leased inodes, and the serial number of the latest `Release` message received from the mount. The
+    /// mount needs that number because a later `Release`, which may still be in transit, also ends the new
+    /// lease on its inode.
     pub fn grant_read_leases(
         &mut self,
         (session, epoch): (SessionId, Epoch),
@@ -57,11 +58,12 @@ impl LeaseTable {
         (inodes, self.sessions[&session].last_release)
     }
 
-    /// Ends read leases that a mount gives up in a request, so that its own change needs no recall. `sent_at`
-    /// is the mount's latest serial number when it sent the request.
+    /// Ends the read leases that a mount gives up when it requests a change, so that the leader need not
+    /// recall them. `sent_at` is the mount's latest lease serial number when it sent the request.
     ///
-    /// A request that was delayed on a broken connection could otherwise end newer leases. The mount releases
-    /// all read leases when a connection breaks, so this ignores any request from before that release.
+    /// Does nothing if the mount has released all its read leases since `sent_at`, as it does when a
+    /// connection breaks. Otherwise a request that was delayed on the broken connection could end leases that
+    /// were granted later.
     pub fn surrender_read_leases(&mut self, session: SessionId, sent_at: u64, inodes: &[Ino]) {
         if self.sessions.get(&session).is_some_and(|state| state.last_full_release <= sent_at) {
             inodes.iter().for_each(|&ino| self.release_read_lease(session, ino));
@@ -78,8 +80,8 @@ impl LeaseTable {
         self.release_read_lease(session, ino);
     }
 
-    /// Answers an `Acquire` message for a read lease at once. Only mounts of release 0.1.0 request read leases
-    /// in this way.
+    /// Answers an `Acquire` message for a read lease at once. Only mounts of release 0.1.0 request read
+    /// leases in this way.
     pub(super) fn grant_read_lease(&mut self, session: SessionId, request: RequestId, ino: Ino) {
         if !self.try_read_lease(session, ino) {
             return self.send(session, ToClient::Refused { request });

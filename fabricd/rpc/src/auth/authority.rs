@@ -101,8 +101,8 @@ impl CertificateAuthority {
         Self::finish_rotation(state)
     }
 
-    /// Replaces the CA key of an elected leader, and renews the certificate of its node, whose data directory is
-    /// `own`. The node keeps its private key, which other machines never receive.
+    /// Replaces the CA key of an elected leader, and renews the certificate of its node, whose data directory
+    /// is `own`. The node keeps its private key, which other machines never receive.
     pub(crate) fn rotate_key_in_cluster(&self, state: &Path, node: NodeId, own: &Path) -> io::Result<()> {
         self.replace_key(state)?;
         let next = Self::open_or_create(state)?;

@@ -1,5 +1,6 @@
 //! TLS 1.3 for the service traffic that agents forward to each other's *gateway* ports. Each agent has a
-//! self-signed certificate whose key exists only in memory. Other agents learn its fingerprint from the leader.
+//! self-signed certificate whose key exists only in memory. Other agents learn its fingerprint from the
+//! leader.
 
 use std::io;
 use std::sync::Arc;

@@ -27,7 +27,8 @@ pub(crate) fn call_leader_at(
     let connector = TlsConnector::new(&Identity::load(state)?, PROTOCOL, ANY_NODE_ID)?;
     let tls =
         connector.connect(leader, CONNECT_TIMEOUT, FRAME_DEADLINE).map_err(|e| Error::io("connect", &e))?;
-    // A new allowlist may come with a new signing key. Machines that join later trust only that key.
+    // The key of the certificate authority (CA) may have changed along with the allowlist. If so, renew this
+    // machine's certificate, because machines that join later trust only the new key.
     if matches!(request, JoinRequest::Allowlist) {
         renewal::renew_if_ca_changed(state, leader, &tls.peer().unwrap_or_default());
     }

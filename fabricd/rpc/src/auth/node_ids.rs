@@ -1,5 +1,5 @@
-//! Allocates the ID of a new node. The ID is higher than any that the member list or the allowlist contains,
-//! and than any that was allocated before.
+//! Allocates the ID of a new node. The new ID is higher than every ID in the member list or the allowlist,
+//! and higher than every ID that was allocated before.
 
 use std::io;
 use std::path::Path;

@@ -1,8 +1,8 @@
 //! Recovers a client's session after the mount process has crashed.
 //!
-//! The new process treats the crash as a network outage. It waits until the leader has fenced the old session,
-//! which settles the outcome of all running requests. It then reclaims the locks and buffered writes in a new
-//! session; see the `reclaim` module.
+//! The new process treats the crash as a network outage. It waits until the leader has fenced the old
+//! session, which settles the outcome of all running requests. It then reclaims the locks and buffered writes
+//! in a new session; see the `reclaim` module.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,14 +13,16 @@ use kos_types::{Error, Kind, Op, Reply, Result, SessionId, lock};
 use super::{Client, ClientOptions};
 use crate::protocol::message::{MountRequest, SessionClaim};
 
-/// The longest wait for the leader to fence the crashed session. A fence normally takes three seconds. If the wait
-/// times out, the leader refuses the reclaim, and the mount reports its locks and buffered writes as lost.
+/// The longest wait for the leader to fence the crashed session. A fence normally takes three seconds. If the
+/// wait times out, the leader refuses the reclaim, and the mount reports its locks and buffered writes as
+/// lost.
 const FENCE_WAIT: Duration = Duration::from_secs(30);
 /// A guest may not ask whether its session was fenced, so it waits for this long instead.
 const GUEST_FENCE_WAIT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Returns the claim with which a client used a session. A client never continues a session beyond its first epoch.
+/// Returns the session ID and epoch with which a client identified its session to the leader. The epoch is
+/// always 1, because a client never continues a session beyond its first epoch.
 const fn claim(session: SessionId) -> SessionClaim {
     SessionClaim { session, epoch: 1 }
 }
@@ -35,7 +37,8 @@ impl Client {
         wait: Duration,
         crashed: SavedSession,
     ) -> Result<Self> {
-        // Wait with a client that has no mount point. Such a client needs no session, so it cannot be fenced itself.
+        // Use a temporary client to wait until the crashed session is fenced. That client has no mount point
+        // and therefore needs no session, so it cannot be fenced itself.
         let observer = Self::connect(ClientOptions { dir: String::new(), ..options.clone() }, wait)?;
         if observer.filesystem_id() != crashed.filesystem {
             return Err(Error::new(
@@ -57,7 +60,8 @@ impl Client {
 
     fn await_fence(&self, session: SessionId) {
         let started = Instant::now();
-        // Ask about a sequence number that was never used. Its outcome is unknown until the session is fenced.
+        // Detect the fence by asking for the outcome of a sequence number that was never used. The leader
+        // returns an error until the session is fenced.
         while let Err(e) = self.call(&MountRequest::OutcomeOfFenced(claim(session), u64::MAX)) {
             let limit = if e.kind() == Kind::Io { FENCE_WAIT } else { GUEST_FENCE_WAIT };
             if started.elapsed() > limit * kos_types::overload_factor() {
@@ -67,8 +71,9 @@ impl Client {
         }
     }
 
-    /// Writes the ID of the current session to the crash journal. The journal keeps the previous ID until that
-    /// session's locks are reclaimed, because a later reclaim must cover the whole time without them.
+    /// Writes the ID of the current session to the crash journal, unless the locks of a lost session have yet
+    /// to be reclaimed. The journal then keeps the lost session's ID, because a reclaim after a crash must
+    /// check for conflicts during the whole time since the locks were lost.
     pub(super) fn save_session(&self) {
         let locks = lock(&self.locks);
         let current =
@@ -78,8 +83,9 @@ impl Client {
         }
     }
 
-    /// Prepares to send the change of the calling thread's FUSE request. Returns the reply if the leader has already
-    /// applied the change in an earlier session. Otherwise writes the new sequence number to the crash journal.
+    /// Keeps a metadata change from being applied twice when the calling thread's FUSE request is replayed
+    /// after a crash. Returns the reply if the leader already applied the change in an earlier session.
+    /// Otherwise writes `seq` to the crash journal, and the caller must send the change.
     pub(super) fn begin_once(&self, seq: u64, op: &Op) -> Result<Option<Reply>> {
         let (Some(journal), Ok((SessionClaim { session: current, .. }, _))) =
             (self.journal.get(), self.session())

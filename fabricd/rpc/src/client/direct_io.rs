@@ -26,8 +26,8 @@ impl Client {
         self.options.server.locator().ok_or_else(local)
     }
 
-    /// Chooses the hash for new shards. Data that lives in memory gets the faster hash once the upgrade from release
-    /// 0.1.0 is finalized.
+    /// Chooses the hash for new shards. Data that lives in memory gets the faster hash once the upgrade from
+    /// release 0.1.0 is finalized.
     fn hash_kind(&self, policy: Policy) -> HashKind {
         let DirectIo { has_fast_hash, version_backoff, .. } = &self.nodes;
         if policy.class == kos_types::Class::Disk {

@@ -75,7 +75,8 @@ impl Fabric for Client {
     }
 
     fn with_read_lease(&self, attr: &Attr, act: &mut dyn FnMut(Duration)) {
-        // A directory's attributes may come from the mount's name cache, which holds no read lease.
+        // Fetch a directory's read lease if it is missing. `attr` may come from the mount's name cache, which
+        // holds no read leases.
         if attr.kind == kos_types::FileKind::Dir && attr.nlink > 0 {
             self.fetch_leases(|cache, now| {
                 Vec::from_iter(cache.attr(now, attr.ino).is_none().then_some((attr.ino, LeasePurpose::Query)))
@@ -296,8 +297,8 @@ impl Client {
             if leased.is_some() && (leased != *lock(&self.leased_session) || locks.is_suspended()) {
                 return Ok(LockOutcome::Waiting);
             }
-            // Ask again if the client has restored its locks on a new leader meanwhile. The grant may come from the
-            // previous leader, and the restored locks did not include it.
+            // Ask again if the client has restored its locks on a new leader meanwhile. The grant may come
+            // from the previous leader, and the restored locks did not include it.
             if locks.restorations != restorations {
                 drop(locks);
                 return self.take_lock(request, ino, wanted);

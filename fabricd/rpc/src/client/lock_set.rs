@@ -81,7 +81,8 @@ impl LockSet {
         self.held.get(&(ino, owner, flock)).cloned().unwrap_or_default()
     }
 
-    /// Returns the locks on which one owner relies. They include locks of a lost session that await their reclaim.
+    /// Returns the locks that `owner` believes it holds on a file. They include the locks of a lost session
+    /// that have not been reclaimed yet.
     pub(crate) fn relied_on(&self, ino: Ino, owner: u64, flock: bool) -> Vec<FileLock> {
         let mut suspended = Self::default();
         let changes = self.suspension.iter().flat_map(|lost| lost.locks.iter().chain(&lost.released));

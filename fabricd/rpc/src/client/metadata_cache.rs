@@ -1,8 +1,9 @@
 //! The client's cache of inode metadata.
 //!
-//! The client may cache an inode while it holds the inode's *read lease*. The leader recalls that lease before
-//! the inode changes. The client asks for the lease in the trailer of an ordinary request, and the response
-//! brings both the lease and the metadata. The client stops asking for inodes that other mounts keep changing.
+//! The client may cache an inode while it holds the inode's *read lease*. The leader recalls that lease
+//! before the inode changes. The client asks for the lease in the trailer of an ordinary request, and the
+//! response brings both the lease and the metadata. The client stops asking for inodes that other mounts keep
+//! changing.
 //!
 //! Recalls and releases travel on another connection than responses, so a lease may have ended before its
 //! metadata arrives. The cache detects this with serial numbers; see the `history` module.
@@ -32,8 +33,8 @@ use crate::protocol::trailer::{
 /// The most cache misses that the client waits for before it requests an inode's read lease. Each inode has
 /// its own threshold, which grows from 1 to this value if other mounts keep changing the inode.
 const MISSES_MAX: u32 = 256;
-/// The number of cache hits that make a read lease worthwhile. With fewer hits, the recall costs more than the
-/// cache saves.
+/// The number of cache hits that make a read lease worthwhile. With fewer hits, the recall costs more than
+/// the cache saves.
 const BREAK_EVEN_HITS: u32 = 16;
 /// The maximum number of inodes in the cache. It is lower than the leader's limit, to leave room for leases
 /// whose release is still in transit.
@@ -57,7 +58,8 @@ struct ReadLease {
     cached: Option<Box<CachedInode>>,
     /// The number of further cache misses to wait for before requesting the lease again.
     misses_left: u32,
-    /// The length of the latest such wait, or 0 if the last lease was worthwhile.
+    /// The value from which `misses_left` last started to count down, or 0 if the last lease produced enough
+    /// cache hits to be worthwhile.
     backoff: u32,
     hits: u32,
     /// The reference bit for CLOCK eviction: set by a hit, and cleared by the eviction scan.
@@ -65,8 +67,8 @@ struct ReadLease {
 }
 
 impl ReadLease {
-    /// Records a recall or a refusal. If the lease produced too few cache hits, the client waits four times as
-    /// long as before until it asks again.
+    /// Records that the leader recalled or refused the lease. If the lease produced too few cache hits, the
+    /// client waits for four times as many misses as before until it requests the lease again.
     fn back_off(&mut self) {
         let was_worthwhile = std::mem::take(&mut self.hits) >= BREAK_EVEN_HITS;
         self.backoff = if was_worthwhile { 0 } else { (self.backoff * 4).clamp(4, MISSES_MAX) };
@@ -110,8 +112,9 @@ impl MetadataCache {
 
     /// Sets the session's expiry time. 0 means that the session may have expired.
     pub(crate) fn set_valid_until(&mut self, until: u64) {
-        // Clear the cache when a session begins, too. The session's `Hello` message ends all read leases, and
-        // only a numbered release lets the client recognize the leases that were granted before it.
+        // Clear the cache both when a session may have expired and when one begins. A new session's `Hello`
+        // message ends all read leases, but has no serial number. Clearing sends a `Release` that has one, so
+        // the client can recognize outdated grants that are still in transit.
         if std::mem::replace(&mut self.valid_until, until) == 0 || until == 0 {
             self.clear();
         }
@@ -155,8 +158,8 @@ impl MetadataCache {
         self.cached(now, ino)?.space_rule(self.settings_age(now))
     }
 
-    /// Records a miss of a file's extents. Returns the size of the aligned range that the client should fetch,
-    /// or `None` if it should fetch only the range that it needs.
+    /// Records a cache miss on a file's extents. Returns the size of the aligned file range whose extents the
+    /// client should fetch, or `None` if it should fetch only the extents that it needs now.
     pub(crate) fn extent_window(&mut self, ino: Ino) -> Option<u64> {
         self.inodes.get_mut(&ino)?.cached.as_mut()?.extents.next_window()
     }
@@ -191,8 +194,8 @@ impl MetadataCache {
         }
     }
 
-    /// Ends a request, and caches the metadata that came with the response. `grants` is `None` if the response
-    /// had no trailer. `query` holds a query and its response, which is cached as well if possible.
+    /// Ends a request, and caches the metadata that came with the response. `grants` is `None` if the
+    /// response had no trailer. `query` holds a query and its response, which is cached as well if possible.
     pub(crate) fn complete(
         &mut self,
         now: u64,
@@ -204,7 +207,8 @@ impl MetadataCache {
         if let Some(grants) = grants {
             let is_refused =
                 |ino: &Ino| grants.inodes.iter().all(|(leased, data)| leased != ino || data.is_none());
-            // A refused prefetch does not count, because the leader may still grant the lease for a query.
+            // Back off from requesting the leases that were refused. Skip prefetches (`Stat` and `Read`),
+            // because the leader may still grant those leases for an ordinary query.
             request
                 .wanted
                 .iter()
@@ -272,7 +276,8 @@ impl MetadataCache {
         self.cached(now, ino).is_some_and(|inode| inode.spare_open.is_some())
     }
 
-    /// Hands an unused open of the file to a program, and returns it with the file's attributes.
+    /// Takes the file's spare open, which is an open that the leader has registered but no program uses.
+    /// Returns it with the file's attributes.
     pub(crate) fn take_spare_open(&mut self, now: u64, ino: Ino) -> Option<(Attr, SpareOpen)> {
         let attr = self.attr(now, ino)?.clone();
         Some((attr, self.inodes.get_mut(&ino)?.cached.as_mut()?.spare_open.take()?))

@@ -133,7 +133,7 @@ pub struct Client {
     reservations: Mutex<WriteReservations>,
     siblings: Siblings,
     journal: OnceLock<Box<dyn CrashJournal>>,
-    /// Limits read-ahead to one connection to the leader, so that it cannot delay other requests.
+    /// Limits read-ahead to a single leader connection at a time, so that it cannot delay other requests.
     read_ahead_turn: Mutex<()>,
     /// The reports of discarded buffers and unanswered requests that have not reached the leader yet.
     unsent_reports: Mutex<Vec<MountRequest>>,
@@ -266,8 +266,9 @@ impl Client {
         self.call_once(&MountRequest::WriteControl(kos_types::calls::REPORT.to_owned(), json)).map(drop)
     }
 
-    /// Lists the control files, without waiting for an unreachable leader. If `reconnects` is true, the request
-    /// uses a new connection, whose handshake updates the nodes' addresses and this machine's certificate.
+    /// Lists the control files, without waiting for an unreachable leader. If `reconnects` is true, the
+    /// request uses a new connection, whose handshake updates the nodes' addresses and this machine's
+    /// certificate.
     ///
     /// # Errors
     /// `Io` if the leader is unreachable.
@@ -339,7 +340,8 @@ impl Client {
         }
     }
 
-    /// Builds the trailer for a request, or returns `None` if the connected leader does not understand trailers.
+    /// Builds the trailer for a request, or returns `None` if the connected leader does not understand
+    /// trailers.
     fn trailer(&self, connection: &Connection, out: &mut Attachments<'_>) -> Option<RequestTrailer> {
         out.registration = connection.registration;
         connection.sends_trailers.then(|| {

@@ -1,8 +1,8 @@
-//! Tracks open files, and saves requests for opens and closes.
+//! Tracks open files, and avoids sending a request for every open and close.
 //!
-//! A close is reported in the trailer of the next request. A cached file that was only read even stays open at
-//! the leader, so that the next open needs no request either. Both are safe, because the leader may count a
-//! closed file as open, but never an open file as closed.
+//! A close is reported in the trailer (extra data) of the next request. If a cached file was only read, it
+//! even stays open at the leader, so that the next open needs no request either. Both shortcuts are safe:
+//! they can make the leader count a closed file as open, but never an open file as closed.
 
 use kos_types::{Access, Attr, Error, Ino, Kind, Result, lock};
 
@@ -53,7 +53,7 @@ impl Client {
         Ok(attr)
     }
 
-    /// Opens a file without a request, if the leader already counts an unused open of it.
+    /// Opens a file without a request, by reusing an open that the leader has registered but no program uses.
     fn use_spare_open(&self, ino: Ino, access: Access) -> Option<Attr> {
         if access != Access::Read || lock(&self.loans).is_stale(ino) {
             return None;
@@ -68,7 +68,8 @@ impl Client {
     pub(super) fn close_file(&self, ino: Ino, access: Access) {
         let uses_trailers = self.has_current_leader();
         let mut open_files = lock(&self.open_files);
-        // The file has no entry if the leader refused to register it as a running program.
+        // The entry is missing if the file was opened for execution and the leader refused to register that
+        // open.
         let Some(open) = open_files.get_mut(&(ino, access)).filter(|open| open.count > 0) else { return };
         open.count -= 1;
         let seal = open.seal;
@@ -83,8 +84,8 @@ impl Client {
             });
         drop(open_files);
         if !is_deferred {
-            // Ignore a failure. A queued close travels with the next request, and a new leader learns only of the files
-            // that are still open.
+            // Ignore a failure. A queued close travels with the next request, and a new leader learns only of
+            // the files that are still open.
             drop(self.call_once(&if uses_trailers {
                 MountRequest::Empty
             } else {
@@ -98,8 +99,8 @@ impl Client {
         self.call_once(&MountRequest::Empty).map(drop)
     }
 
-    /// Puts back closes that were taken from the queue but not sent. They are obsolete if the client has sent a
-    /// new list of its open files meanwhile.
+    /// Puts back closes that were taken from the queue but not sent. They are obsolete if the client has sent
+    /// a new list of its open files meanwhile.
     pub(super) fn requeue_closes(&self, registration: u64, closes: Vec<(Ino, Access)>) {
         self.metadata_cache.with(|cache, _| {
             if cache.registration == registration {

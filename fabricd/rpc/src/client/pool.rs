@@ -43,7 +43,8 @@ pub(crate) struct Connection {
     pub(crate) id: u64,
     /// True if the leader understands trailers after requests.
     pub(super) sends_trailers: bool,
-    /// False if the leader runs release 0.1.0, or if this client is a guest (a machine with restricted access).
+    /// False if the leader runs release 0.1.0, or if this client is a guest (a machine with restricted
+    /// access).
     pub(crate) grants_read_leases: bool,
     /// How often the client had sent its list of open files to a leader when it made this connection.
     pub(super) registration: u64,
@@ -62,7 +63,8 @@ impl Client {
     /// next opens a connection, its handshake tells the server to ignore those requests. No request is
     /// retried before that handshake.
     pub(crate) fn mark_broken(&self, number: u64) {
-        // Release all read leases. A lost response may have granted some, and a delayed request could end others.
+        // Release all read leases, because the client no longer knows which ones it holds. A lost response
+        // may have granted leases, and a delayed request may still give leases up.
         self.metadata_cache.with(|cache, _| cache.clear());
         let mut pool = lock(&self.pool);
         pool.broken.push(number);

@@ -48,7 +48,8 @@ impl Client {
             cache.request(now, wanted)
         });
         if !leases.wanted.is_empty() {
-            // A failure only leaves the cache unfilled. The request that needs the metadata reports the error.
+            // A failure only leaves the cache unfilled. The request that needs the metadata reports the
+            // error.
             drop(self.call_with_leases(&MountRequest::Empty, leases, Duration::ZERO));
         }
     }

@@ -9,8 +9,9 @@ use super::{Client, answer, unexpected};
 use crate::protocol::message::{MountRequest, MountResponse, from_wire};
 use crate::protocol::trailer::LeasePurpose;
 
-/// The client makes the leader keep this many replies that it has already received. A mount may crash before it has
-/// passed a reply on to the kernel, and its next process then asks for that reply again.
+/// The number of replies that the leader must keep even though the client has already received them. A mount
+/// may crash before it passes a reply to the kernel, and the restarted process then asks for that reply
+/// again.
 const RETAINED_REPLIES: u64 = 256;
 
 /// Returns the inodes that an operation changes, and what the mount will probably do with them next.
@@ -22,8 +23,8 @@ fn changed_inodes(op: &Op) -> impl Iterator<Item = (Ino, LeasePurpose)> {
 }
 
 impl Client {
-    /// Allocates `count` sequence numbers for the duration of the callback. The callback receives the first of
-    /// them, and the number up to which all changes have been answered.
+    /// Allocates `count` sequence numbers for the duration of the callback. The callback receives the first
+    /// of them, and the number up to which all changes have been answered.
     fn with_numbers<R>(&self, count: usize, send: impl FnOnce(u64, u64) -> R) -> R {
         let (seq, answered) = {
             let mut proposals = lock(&self.proposals);

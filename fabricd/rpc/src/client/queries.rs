@@ -1,5 +1,5 @@
-//! Sends requests through the metadata cache. A cached query needs no request, and any other request may bring
-//! back leases and metadata for the cache.
+//! Sends requests through the metadata cache. A cached query needs no request, and any other request may
+//! bring back leases and metadata for the cache.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -75,7 +75,8 @@ impl Client {
         )
     }
 
-    /// Lists a directory. If the listing can be cached, this fetches a full page even if fewer entries are wanted.
+    /// Lists a directory. If the listing can be cached, this fetches a full page even if fewer entries are
+    /// wanted.
     pub(super) fn list_entries(&self, dir: Ino, after: u64, max: usize) -> Result<Vec<Dirent>> {
         let request = |max: usize| MountRequest::List { dir, after, max: max.min(LIST_ENTRIES_MAX) as u32 };
         if let Some(response) = self.cached(&request(max)) {
@@ -91,7 +92,8 @@ impl Client {
         Ok(entries)
     }
 
-    /// Returns the extents of a file range. After a few misses, this fetches those of a much larger range.
+    /// Returns the extents of a file range. After a few cache misses on the file, this also fetches the
+    /// extents of a much larger range, to avoid further requests.
     pub(super) fn file_extents(&self, ino: Ino, off: u64, len: u64) -> Result<ExtentMap> {
         let request = MountRequest::Extents { ino, off, len };
         if let Some(response) = self.cached(&request) {

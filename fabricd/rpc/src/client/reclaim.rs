@@ -13,8 +13,8 @@ use crate::limits::LOCKS_PER_MESSAGE_MAX;
 use crate::protocol::message::to_wire;
 use crate::protocol::message::{MountRequest, MountResponse, SessionClaim};
 
-/// The maximum number of reports that wait for the leader. A loss whose report does not fit is still shown by the
-/// mount's log, fsync(2) and `kos sync`.
+/// The maximum number of reports that are queued while the leader is unreachable. If a report of lost writes
+/// does not fit, the mount's log, fsync(2) and `kos sync` still show the loss.
 const UNSENT_REPORTS_MAX: usize = 1024;
 
 impl Client {
@@ -118,8 +118,8 @@ impl Client {
         }
     }
 
-    /// Sends the queued reports. A report stays queued if the leader is unreachable, and is dropped if the leader
-    /// runs release 0.1.0 and rejects it.
+    /// Sends the queued reports. A report stays queued if the leader is unreachable, and is dropped if the
+    /// leader runs release 0.1.0 and rejects it.
     pub(crate) fn resend_reports(&self) {
         let next = || lock(&self.unsent_reports).pop();
         while let Some(report) = next() {

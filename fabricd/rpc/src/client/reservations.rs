@@ -3,7 +3,8 @@
 //! A write reserves its space at the leader, so that a full pool fails the write and not the later flush.
 //! Unless a quota applies, the client avoids most of these requests in two ways:
 //!
-//! - The first bytes of a file use a *credit*, which is space that the leader sets aside for the whole session.
+//! - The first bytes of a file use a *credit*, which is space that the leader sets aside for the whole
+//!   session.
 //! - A series of writes reserves extra space in advance. The next flush releases the unused part.
 
 use kos_types::{Ino, Kind, Result, lock};

@@ -8,7 +8,8 @@ use kos_types::Ino;
 use crate::limits::{RESERVE_AHEAD_MAX, RESERVE_AHEAD_THRESHOLD, SESSION_CREDIT_BYTES};
 use crate::protocol::trailer::SpaceRule;
 
-/// The most that one file may use of the session's credit.
+/// The maximum number of bytes that one file may use of the session's credit, which is the space that the
+/// leader sets aside for a mount's small writes.
 const FILE_CREDIT_BYTES: u64 = SESSION_CREDIT_BYTES / 16;
 
 /// The space for one file's buffered writes.
@@ -32,8 +33,8 @@ pub(super) struct WriteReservations {
 }
 
 impl WriteReservations {
-    /// Tries to cover a write with space that the client already has, and returns `None` on success. Otherwise
-    /// returns the number of extra bytes that the caller should reserve in advance.
+    /// Tries to cover a write with space that the client already has, and returns `None` on success.
+    /// Otherwise returns the number of extra bytes that the caller should reserve in advance.
     pub(super) fn take(&mut self, ino: Ino, bytes: u64, rule: SpaceRule) -> Option<u64> {
         let used_credit = self.files.get(&ino).map_or(0, |file| file.on_credit);
         let credit = (FILE_CREDIT_BYTES - used_credit).min(SESSION_CREDIT_BYTES - self.on_credit);
@@ -54,8 +55,9 @@ impl WriteReservations {
         Some(if is_due { written.min(RESERVE_AHEAD_MAX.saturating_sub(file.ahead)) } else { 0 })
     }
 
-    /// Releases space, and all of the file's advance reservation. Returns the number of bytes to release at the
-    /// leader.
+    /// Releases `bytes` of a file's reserved space, plus all space that was reserved for it in advance.
+    /// Returns the number of bytes to release at the leader, which excludes the bytes that return to the
+    /// session's credit.
     pub(super) fn release(&mut self, ino: Ino, bytes: u64) -> u64 {
         let file = self.files.remove(&ino).unwrap_or_default();
         let repaid = file.on_credit.min(bytes);

@@ -174,7 +174,8 @@ impl Client {
         })
     }
 
-    /// Whether the most recently connected leader understands the requests that release 0.1.0 lacks.
+    /// Whether the leader to which the client last connected understands the requests that were added after
+    /// release 0.1.0.
     pub(super) fn has_current_leader(&self) -> bool {
         lock(&self.registration).version.is_some_and(|(_, is_understood)| is_understood)
     }
@@ -250,7 +251,8 @@ impl Client {
     fn restore_opens(&self, stream: &Stream) -> std::result::Result<(), String> {
         let open_files: Vec<_> = {
             let open_files = lock(&self.open_files);
-            // The server learns only of the files that programs have open, so no other open needs to be closed.
+            // Discard the queued closes and the opens that no program uses. The server will learn only of the
+            // files that programs have open, so it has nothing else to close.
             self.metadata_cache.with(|cache, _| {
                 cache.registration += 1;
                 cache.take_unused_opens()

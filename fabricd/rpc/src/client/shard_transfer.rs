@@ -26,8 +26,8 @@ use crate::transport::buffers::PayloadBufferPool;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The timeout for reading from a shard, after which the read goes through the leader.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the mount keeps the shard locations of a stripe that has an unreachable node. After that time, the
-/// leader may have rebuilt the shard elsewhere.
+/// How long the mount keeps the shard locations of a stripe that has an unreachable node. After that time,
+/// the leader may have rebuilt the shard elsewhere.
 const DEGRADED_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The initial backoff after a failure of direct I/O. It doubles with each further failure.
@@ -209,8 +209,9 @@ impl LocatedStripe {
         (0..self.nodes.len()).filter(|&shard| self.node(shard).is_ok())
     }
 
-    /// Reads a range of the stripe. If a node is unreachable, decodes its data from the other shards. Any other error,
-    /// such as a checksum mismatch, is returned so that the leader reads the stripe and repairs it.
+    /// Reads a range of the stripe. If a node is unreachable, decodes its data from the other shards. Any
+    /// other error, such as a checksum mismatch, is returned so that the leader reads the stripe and repairs
+    /// it.
     pub(super) fn read(&self, at: usize, out: &mut [u8]) -> Result<()> {
         match self.read_data_shards(at, out) {
             Err(e) if e.kind() == Kind::TimedOut => self.read_degraded(at, out),

@@ -92,8 +92,8 @@ impl SharedMetadataCache {
         }
     }
 
-    /// Waits for closed files that no request has reported within `CLOSE_DELAY`. Returns true if there are any, in
-    /// which case the caller must report them. Returns false while the leader may be unreachable.
+    /// Waits for closed files that no request has reported within `CLOSE_DELAY`. Returns true if there are
+    /// any, in which case the caller must report them. Returns false while the leader may be unreachable.
     pub(crate) fn await_overdue_closes(&self, wait: Duration) -> bool {
         let is_pending = |(cache, ..): &SharedCacheState| !cache.closes.is_empty() && cache.is_live(now());
         let waited = self.closable.wait_timeout_while(lock(&self.state), wait, |state| !is_pending(state));

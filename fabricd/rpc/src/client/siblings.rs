@@ -9,9 +9,10 @@ use kos_types::{Cache, Dirent, FileKind, Ino, lock};
 use crate::limits::{PREFETCH_BYTES_MAX, PREFETCH_FILE_BYTES_MAX, READ_LEASES_PER_REQUEST_MAX};
 use crate::protocol::trailer::SpareOpen;
 
-/// The client remembers the groups of between this many and twice this many directory entries.
+/// The number of directory entries in one generation of the `Siblings` cache. The cache keeps two
+/// generations, so it holds up to twice this number.
 const ENTRIES_GENERATION: usize = 32 << 10;
-/// Each cache miss in a group fetches this many times as many entries as the previous miss.
+/// The factor by which the number of prefetched entries grows with each cache miss in a group.
 const GROWTH: usize = 8;
 /// The number of entries whose attributes are fetched at a group's first miss.
 const FIRST_ATTRIBUTES: usize = 16;

@@ -222,8 +222,8 @@ pub(crate) enum MountRequest {
     /// and the change's sequence number. The response is `MountResponse::Reply` if the change was applied,
     /// and `MountResponse::Done` if it was not.
     OutcomeOfFenced(SessionClaim, u64),
-    /// Applies several changes to files in one write of the metadata log. The changes have consecutive sequence
-    /// numbers, starting at `seq`. If `sync` is true, the leader then syncs the log to disk.
+    /// Applies several changes to files in one write of the metadata log. The changes have consecutive
+    /// sequence numbers, starting at `seq`. If `sync` is true, the leader then syncs the log to disk.
     ProposeAll {
         seq: u64,
         answered: u64,
@@ -234,8 +234,8 @@ pub(crate) enum MountRequest {
     Empty,
     /// Opens a file for writing, unless the file is running as a program on another mount.
     OpenWriter(Ino),
-    /// Reports that a request on a broken connection got no response, so that the leader can correct its count of
-    /// open files. `sent` and `closes` repeat the fields of that request's trailer.
+    /// Reports that a request on a broken connection got no response, so that the leader can correct its
+    /// count of open files. `sent` and `closes` repeat the fields of that request's trailer.
     Settle {
         connection: u64,
         sent: u64,
@@ -243,7 +243,8 @@ pub(crate) enum MountRequest {
     },
     /// Reports the files in cache directories that programs have opened, each as (file, number of opens).
     CacheOpens(Vec<(Ino, u32)>),
-    /// Asks for the cluster version, which says which formats all machines can read. The response is a `Count`.
+    /// Asks for the cluster version, which says which formats all machines can read. The response is a
+    /// `Count`.
     ClusterVersion,
 }
 

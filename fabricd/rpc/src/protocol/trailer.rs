@@ -20,7 +20,8 @@ pub(crate) struct RequestTrailer {
 /// The read leases that a mount gives up and asks for in one request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReadLeaseRequest {
-    /// The latest serial number of the mount's metadata cache when it prepared this request.
+    /// The mount's latest lease serial number when it prepared this request. The number is not a time: it
+    /// orders the request relative to the mount's `Release` messages.
     pub(crate) sent_at: u64,
     /// The leased inodes that the request will change. The mount has already dropped them from its cache.
     pub(crate) surrendered: Vec<Ino>,
@@ -54,7 +55,8 @@ pub struct LeaseGrants {
     pub offer: Option<LeaseOffer>,
 }
 
-/// An inode's metadata. The leader reads it after granting the read lease, so any later change causes a recall.
+/// An inode's metadata. The leader reads it after granting the read lease, so any later change causes a
+/// recall.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InodeMetadata {
     pub attr: Attr,

@@ -69,11 +69,11 @@ pub trait ClientSession: Fabric + 'static {
     /// `Invalid` if there are too many changes, or if one of them cannot be part of a batch.
     fn propose_all_numbered(&self, seq: u64, answered: u64, ops: Vec<Op>) -> Result<Vec<Result<Reply>>>;
 
-    /// Ends read leases that the client has given up. `sent_at` orders the request among the client's lease
-    /// messages.
+    /// Ends read leases that the client has given up in a request. `sent_at` is a serial number that orders
+    /// the request relative to the client's `Release` messages.
     fn surrender_read_leases(&self, sent_at: u64, inodes: &[Ino]);
 
-    /// Grants those of the wanted leases that are available now, and returns them with the inodes' metadata.
+    /// Grants each lease in `wanted` that is available now, and returns the leases with the inodes' metadata.
     fn grant_leases(&self, wanted: &[(Ino, LeasePurpose)]) -> LeaseGrants;
 
     /// Returns the leader's term.
@@ -192,8 +192,8 @@ pub trait RpcBackend: Send + Sync + 'static {
         self.is_leader()
     }
 
-    /// Waits until the latest changes to the members, join tokens and guests are in effect and would survive a
-    /// failover. A standalone node has nothing to wait for.
+    /// Waits until the latest changes to the members, join tokens and guests are in effect and would survive
+    /// a failover. A standalone node has nothing to wait for.
     ///
     /// # Errors
     /// If the changes cannot be replicated. They may still take effect.

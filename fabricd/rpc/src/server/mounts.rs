@@ -46,12 +46,13 @@ const GATE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub(crate) struct ConnectedMounts<S> {
     sessions: Mutex<HashMap<ClientId, Weak<S>>>,
     gates: Mutex<HashMap<(ClientId, u64), Arc<ConnectionGate>>>,
-    /// The last request of each recent connection. An entry must outlive its connection, because the client settles an
-    /// unanswered request only after the connection has broken.
+    /// For each recent connection, the effect of its last request on the open files. An entry must outlive
+    /// its connection, because the client reports an unanswered request (with `Settle`) only after the
+    /// connection has broken.
     ledgers: Cache<(ClientId, u64), Arc<ConnectionOpens<S>>>,
 }
 
-/// Applies the decisions of a connection's `OpenLedger` to the connection's session.
+/// A connection's `OpenLedger`, and the session in which to close the files that the ledger returns.
 struct ConnectionOpens<S> {
     session: Weak<S>,
     ledger: Mutex<OpenLedger>,

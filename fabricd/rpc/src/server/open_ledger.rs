@@ -1,9 +1,9 @@
 //! Corrects the leader's count of a mount's open files after a connection breaks.
 //!
 //! A client that gets no response cannot know whether the leader executed the request. The request may have
-//! reported closed files, and the lost response may have announced opened ones. The server therefore remembers the
-//! last request of each connection, and the client later asks it to *settle* that request. Settling makes sure
-//! that the closes have happened, and undoes the opens.
+//! reported closed files, and the lost response may have announced opened ones. The server therefore
+//! remembers the last request of each connection, and the client later asks it to *settle* that request.
+//! Settling makes sure that the closes have happened, and undoes the opens.
 
 use kos_types::{Access, Ino};
 

@@ -1,4 +1,5 @@
-//! Converts between the files that decide who may use a cluster, and the *access records* that Raft replicates.
+//! Converts between the files that decide who may use a cluster, and the *access records* that Raft
+//! replicates.
 //!
 //! The leader works on the files, as a standalone node does. It commits each change as records before it
 //! reports success, and a new leader restores the files from the records. No record holds a secret.
@@ -21,7 +22,7 @@ pub type AccessRecords = BTreeMap<String, String>;
 
 const ALLOWLIST: &str = "tls/keys";
 const TOKENS: &str = "tls/tokens/";
-/// The files that become records, and the directories whose files do.
+/// The files that are replicated as access records. The files in the directories `DIRS` are replicated too.
 const FILES: [&str; 3] = ["drained", "tls/last-node", ALLOWLIST];
 const DIRS: [&str; 2] = ["tls/guests/", TOKENS];
 /// No token or certificate is issued while the records are larger than this. The cluster state can hold twice
@@ -47,7 +48,8 @@ fn file_names(state: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Whether a file becomes a record. Tokens and guests have hexadecimal names, unlike temporary files.
+/// Whether a file is replicated as an access record. The files of tokens and guests have hexadecimal names,
+/// which distinguishes them from temporary files.
 fn is_recorded(name: &str) -> bool {
     let is_hash = |name: &str| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_hexdigit());
     FILES.contains(&name) || DIRS.iter().any(|dir| name.strip_prefix(dir).is_some_and(is_hash))

@@ -64,7 +64,8 @@ impl MemberList {
         self.listen.is_some() && self.members.iter().any(|member| member.state.is_none())
     }
 
-    /// Returns the ID and the data directory of the elected leader's own node, or `None` on a standalone node.
+    /// Returns the ID and the data directory of the elected leader's own node, or `None` on a standalone
+    /// node.
     pub(crate) fn elected_leader(&self) -> Option<(NodeId, &Path)> {
         self.members
             .iter()

@@ -1,7 +1,7 @@
 //! The cipher that protects TLS records, from whichever library is faster on this CPU.
 //!
-//! aws-lc uses the vector AES instructions (VAES) only together with AVX-512. On a CPU that has VAES but no AVX-512,
-//! ring is faster, even though it needs an extra copy. Both libraries produce the same bytes.
+//! aws-lc uses the vector AES instructions (VAES) only together with AVX-512. On a CPU that has VAES but no
+//! AVX-512, ring is faster, even though it needs an extra copy. Both libraries produce the same bytes.
 
 use std::io::{self, ErrorKind};
 
@@ -32,7 +32,8 @@ const fn is_ring_faster() -> bool {
 }
 
 impl Cipher {
-    /// Returns the cipher for the negotiated secrets, and the initialization vector from which nonces are derived.
+    /// Returns the cipher for the negotiated secrets, and the initialization vector from which nonces are
+    /// derived.
     pub(super) fn new(secrets: ConnectionTrafficSecrets) -> io::Result<(Self, Iv)> {
         Self::with_library(secrets, is_ring_faster())
     }
@@ -60,8 +61,8 @@ impl Cipher {
         Ok((cipher.ok_or_else(|| io::Error::other("the TLS key has the wrong length"))?, iv))
     }
 
-    /// Encrypts a record's content followed by its type byte, and appends the result and the tag to `out`. Returns
-    /// `None` if the library fails.
+    /// Encrypts a record's content followed by its type byte, and appends the result and the tag to `out`.
+    /// Returns `None` if the library fails.
     pub(super) fn encrypt(
         &self,
         (nonce, header): RecordContext,

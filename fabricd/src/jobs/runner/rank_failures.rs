@@ -1,8 +1,9 @@
 //! Finds the cause when a distributed job with GPUs fails.
 //!
-//! The first exit that is recorded decides whether such a job fails or restarts. When a GPU breaks, a rank on a
-//! healthy GPU often exits first, because it loses its peer. The runner therefore stops the other ranks before it
-//! records any exit. Their agents then check their GPUs, and an exit that blames a GPU is recorded first.
+//! The first exit that is recorded decides whether such a job fails or restarts. When a GPU breaks, a rank on
+//! a healthy GPU often exits first, because it loses its peer. The runner therefore stops the other ranks
+//! before it records any exit. Their agents then check their GPUs, and an exit that blames a GPU is recorded
+//! first.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -12,7 +13,8 @@ use kos_kernels::{Attempt, Ended};
 use super::{AttemptOutcome, RunnerState, attempt, id};
 use crate::jobs::agent_protocol::GPU_LOST;
 
-/// How long a failed rank's exit waits for the other ranks. That is enough to kill them and to check their GPUs.
+/// How long the runner delays recording a failed rank's exit while it waits for the job's other ranks. The
+/// time is enough to kill those ranks and to check their GPUs.
 const WAIT_MAX: Duration = Duration::from_mins(1);
 
 /// The unrecorded exits of a job in which a rank has failed. There is at most one exit for each rank.
@@ -56,7 +58,8 @@ impl RunnerState {
             if failure.awaited.remove(&ended.attempt) {
                 return failure.exits.push((worker, ended));
             }
-            // An agent repeats its exits when it reconnects, and it then has a new worker ID.
+            // An agent reports its exits again when it reconnects. It then has a new worker ID, so update
+            // only that ID.
             if let Some(exit) = failure.exits.iter_mut().find(|(_, known)| known.attempt == ended.attempt) {
                 exit.0 = worker;
                 return;
@@ -76,7 +79,8 @@ impl RunnerState {
         for (_, mut failure) in self.rank_failures.extract_if(.., |_, failure| failure.is_decided(now)) {
             if let Some(at) = failure.gpu_fault() {
                 failure.exits.swap(0, at);
-                // Treat the rank on the faulty GPU as if it had failed by itself, so that it counts as lost.
+                // Forget that the runner terminated the rank on the faulty GPU, so that its attempt counts as
+                // lost.
                 let cause = failure.exits[0].1.attempt;
                 if let Some(assigned) = self.runs.get_mut(&id(cause)).filter(|own| attempt(&own.run) == cause)
                 {

@@ -166,8 +166,8 @@ impl RunnerState {
         // Sync the metadata, which now records these attempts as started, before launching them. Otherwise a
         // power cut could erase the record of an attempt that has already run and had side effects.
         let synced = self.node.sync();
-        // Keep to the old `srun` while any machine runs release 0.1.0. That machine could become the leader,
-        // and would then serve the old script to all jobs.
+        // Keep using the `srun` script of release 0.1.0 while any machine runs that release. Such a machine
+        // could become the leader, and would then serve the old script to all jobs.
         let is_upgraded = self.workers().all_support(SLURM_STEPS);
         for (job, index, worker) in &started {
             let attempt = Attempt { job: job.id.0, task: *index, number: job.attempt };

@@ -21,7 +21,8 @@ const ROUND_INODES_MAX: usize = 4096;
 #[derive(Default)]
 struct EvictionBatch {
     names: Vec<EvictedName>,
-    /// The inodes that the names refer to. Directories have no reason, because only files are counted.
+    /// The inodes that the names refer to, each with the reason for its eviction. The reason is `None` for a
+    /// directory, because the eviction counters count only files.
     inodes: Vec<(Attr, Option<EvictionReason>)>,
 }
 
@@ -143,7 +144,8 @@ impl<'a> CacheIndex<'a> {
             match self.attr(ino)? {
                 _ if batch.room() == 0 => break,
                 Some(attr) if self.try_add(batch, &attr, Some(EvictionReason::Lost), now)? => {}
-                // The file is gone, or must stay for now. In the second case, a later scan finds it again.
+                // The file was deleted, or cannot be evicted yet. If it still exists, a later scan for lost
+                // data finds it again.
                 _ => _ = self.lost.remove(&ino),
             }
         }

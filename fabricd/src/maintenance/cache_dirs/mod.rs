@@ -27,7 +27,7 @@ use crate::sync::thread::Worker;
 
 /// The interval between rounds while there is nothing to evict.
 const PERIOD: Duration = Duration::from_millis(50);
-/// The interval at which the evictor checks for a first cache directory.
+/// While no cache directory exists, the evictor checks at this interval whether one has been created.
 const DORMANT_PERIOD: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The interval between estimates of the disk space that the caches use.
@@ -124,7 +124,8 @@ impl Evictor<'_> {
         Ok(if is_busy { (EVICTION_PACE * evicted).saturating_sub(started.elapsed()) } else { PERIOD })
     }
 
-    /// Updates the order of use, and stores the access times that have fallen behind.
+    /// Updates the eviction order with the recent uses of files. Also updates each stored access time that
+    /// lags too far behind the file's last use.
     fn record_uses(&mut self, uses: &HashMap<Ino, (Time, u64)>) -> Result<()> {
         let (mut due, now) = (Vec::new(), now());
         for (&ino, &(time, opens)) in uses {
@@ -165,7 +166,8 @@ impl Evictor<'_> {
                 goal.make_room(cache, reserved, bytes);
                 served.push(Shortage::Cache(cache.root));
             }
-            // Only the largest cache that can evict anything shrinks for a write that found the pool full.
+            // If a write found the storage pool full, shrink only one cache: the largest that has anything to
+            // evict.
             for shortage in [Pin::None, node.policies.of(&*node.db, cache.root)?.pin].map(Shortage::Pool) {
                 if let Some(bytes) =
                     largest_write(waiters, shortage).filter(|_| !relieved.contains(&shortage))

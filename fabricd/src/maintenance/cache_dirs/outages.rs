@@ -1,5 +1,5 @@
-//! Finds the files in cache directories whose data is unreachable or lost. No index leads from a stripe to its
-//! files, so all files are scanned whenever the state of the nodes changes.
+//! Finds the files in cache directories whose data is unreachable or lost. No index leads from a stripe to
+//! its files, so all files are scanned whenever the state of the nodes changes.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
@@ -54,8 +54,9 @@ impl OutageScan {
         let count = ROUND_FILES_MAX - self.to_recall.len();
         for (root, ino) in self.unchecked.split_off(self.unchecked.len().saturating_sub(count)) {
             self.checked_at = Some(Instant::now());
-            // Small files share stripes, also with files outside the caches. A stripe is expendable only if
-            // all of its references come from caches.
+            // Small files share stripes, so a stripe may also hold data of files outside the cache
+            // directories. Mark a stripe as expendable (safe to lose) only if all references to it come from
+            // cache directories.
             let count_reference = |stripe, total| {
                 let found = self.references.entry(stripe).or_default();
                 *found += 1;
@@ -97,7 +98,8 @@ impl OutageScan {
         (self.failures, self.references, self.unchecked) = (failures, HashMap::new(), Vec::new());
         if is_due && (!outages.is_empty() || defects.has_lost()) {
             self.checked_at = Some(Instant::now());
-            // Include the files that are evicted but not freed yet, so that their stripes do not count as lost.
+            // Include the files that are evicted but not freed yet, so that their stripes do not count as
+            // lost.
             for ino in read::orphans(&*node.db)? {
                 match read::inode(&*node.db, ino) {
                     Ok(inode) if inode.attr.is_evictable() => self.unchecked.push((inode.tree, ino)),

@@ -49,7 +49,8 @@ pub(crate) struct RemoteNodes {
     set: RwLock<NodeSet>,
     /// The version of the set against which the redundancy of all stripes was last assessed.
     assessed_version: AtomicU64,
-    /// The leader's cluster and term, which its requests to free shards carry.
+    /// The leader's cluster ID and term. Requests to free shards include them, so that nodes can reject a
+    /// deposed leader.
     leadership: Option<ClusterTerm>,
     /// The cluster's current ID, followed by its earlier IDs.
     cluster_ids: Vec<u64>,

@@ -82,7 +82,8 @@ pub trait Files: Send + Sync {
     /// leases in one request, together with those of other entries in the same directory.
     fn prefetch(&self, _ino: Ino, _what: Prefetch) {}
 
-    /// Whether [`Self::list`] can return the entries after the cookie `after` without a request to the leader.
+    /// Whether [`Self::list`] can return the entries after the cookie `after` without a request to the
+    /// leader.
     fn is_listing_cached(&self, _dir: Ino, _after: u64) -> bool {
         false
     }

@@ -80,8 +80,8 @@ pub enum Access {
     Read,
     /// Write-only or read-write.
     Write,
-    /// A program that the kernel is executing. No other mount may write to the file meanwhile. Such a file is also
-    /// open with `Read` access.
+    /// A program that the kernel is executing. No other mount may write to the file meanwhile. Such a file is
+    /// also open with `Read` access.
     Execute,
 }
 

@@ -145,8 +145,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         self.fs.requests.begin(context.unique)
     }
 
-    /// Tracks a request that is harmless to repeat, unless another machine changes the file in between. That can
-    /// happen only on a client mount, because the embedded mount recovers before other mounts may continue.
+    /// Like `exactly_once`, but tracks the request only on a client mount. Use this for a request that is
+    /// safe to replay after a crash unless another machine has changed the file meanwhile. That cannot happen
+    /// on the embedded mount, which recovers before other mounts may continue.
     fn once_on_client(&self, context: RequestContext) -> exactly_once::TrackedRequest {
         if self.fs.is_client_mount {
             self.exactly_once(context)

@@ -1,8 +1,9 @@
 //! Acquires the lease for setting a file's size.
 //!
 //! The kernel writes back no page of a file while it sets the size. A mount with dirty pages thus cannot
-//! complete a recall, although its own lease request may be queued behind that recall. The lease client breaks
-//! this deadlock by failing the request with `Busy` whenever a recall is slow. This module then tries again.
+//! complete a recall, although its own lease request may be queued behind that recall. The lease client
+//! breaks this deadlock by failing the request with `Busy` whenever a recall is slow. This module then tries
+//! again.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,10 +15,11 @@ use super::retrying::LeasedWork;
 use crate::fs::Fs;
 use crate::leases::whole_file;
 
-/// How long to retry a real change of the size if the file may have dirty pages. This is short, because in a
-/// deadlock other mounts wait too.
+/// How long to retry the lease request if the size would change and the file may have dirty pages. The time
+/// is short because other mounts are blocked too if there is a deadlock.
 const CHANGE_RETRY_LIMIT: Duration = Duration::from_millis(250);
-/// How long to retry otherwise. This must be less than the time that the leader allows for a recall.
+/// How long to retry the lease request if the size stays the same or the file has no dirty pages. This must
+/// be less than the time that the leader allows for a recall.
 const RETRY_LIMIT: Duration = Duration::from_secs(3);
 
 /// Calls `run` under a lease that allows setting the file's size to `size`.

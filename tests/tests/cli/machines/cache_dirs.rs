@@ -5,7 +5,8 @@ use kos_view::status::StatusFields;
 
 use super::{Machine, cluster};
 
-/// Compiles the numbered programs `$1` to `$2`, each to an object file of 200 kB, and prints ccache's counters.
+/// Compiles the numbered programs `$1` to `$2`, each to an object file of 200 kB, and prints ccache's
+/// counters.
 const COMPILE: &str = r#"
     export CCACHE_DIR=/var/lib/ccache CCACHE_REMOTE_STORAGE=file:/kos/mem/cache CCACHE_REMOTE_ONLY=1
     export CCACHE_NOCOMPRESS=1 CCACHE_NODIRECT=1

@@ -261,7 +261,8 @@ fn membership_survives_failover_to_a_machine_with_outdated_files() {
     });
     let former = machines.remove(0);
     let used = machines[0].kos(&["init"]);
-    // A file that is a mount point cannot be replaced, so the followers keep their present bundles.
+    // Keep the followers from storing newer cluster files. Bind-mounting the bundle of those files onto
+    // itself does that, because a mount point cannot be replaced.
     machines.iter().for_each(|machine| drop(machine.expect(&["mount", "--bind", bundle, bundle])));
     node.kos(&[&join_args(&used)[..], &["--tier-ram", "64M"]].concat());
     former.write("file", b"shared");

@@ -65,7 +65,8 @@ impl Allocation {
         Ok(Self { ledger: Ledger::new(job.dir.join(name)), job, hosts, local_node: Some(node), variables })
     }
 
-    /// Returns the address at which the job's nodes reach this process, unless it runs outside the job.
+    /// Returns the address at which the job's nodes can reach this process, or `None` if this process runs
+    /// outside the job.
     pub(crate) fn local_address(&self) -> Option<String> {
         let node = self.local_node?;
         if self.hosts.len() == 1 {

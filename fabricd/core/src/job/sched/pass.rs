@@ -230,9 +230,12 @@ impl SchedulingPass<'_> {
         }
     }
 
-    /// Evens out a gang that prefers to share nodes, and has therefore filled one node after the other. The gang
-    /// stays on the same nodes, with consecutive tasks together. `before` is the index of its first decision.
-    /// Returns false if the tasks no longer fit.
+    /// Spreads a gang (tasks that must start together) evenly over the nodes that were chosen for it. This
+    /// applies to a gang that prefers to share nodes, because its first placement fills one node after
+    /// another. Consecutive tasks stay together.
+    ///
+    /// `before` is the index of the gang's first entry in `self.decisions`. Returns false if the tasks no
+    /// longer fit.
     fn balance(&mut self, tasks: &[usize], before: usize) -> bool {
         let request = self.items[tasks[0]].request;
         if !(request.gang && request.constraints.together.contains(&request.name)) {

@@ -1,4 +1,4 @@
-//! Finds keys that are valid alone but contradict each other.
+//! Finds keys in a job file that are valid on their own but contradict each other.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -13,7 +13,7 @@ pub(super) type KeyLines = Vec<(String, usize)>;
 
 /// Completes a specification whose keys have all been set, and reports all conflicts among them.
 pub(super) fn finalize(spec: &mut Spec, lines: &KeyLines) -> Result<(), SpecError> {
-    // Report the last line that sets any of the keys, which are separated by spaces.
+    // `keys` is a space-separated list. The error points to the last line that sets any of those keys.
     let error = |keys: &str, why: &str| {
         let set = lines.iter().filter(|(key, _)| keys.split(' ').any(|one| one == key));
         spec_error(set.map(|(_, line)| *line).max().unwrap_or(1), why)

@@ -107,7 +107,8 @@ impl AllowlistData {
         let mut count = 0;
         for (key, entry) in self.machine.iter_mut().filter(|(_, entry)| !entry.forgotten) {
             entry.forgotten = match target {
-                // Spare the leader's own keys. A standalone leader can have the same name as a removed predecessor.
+                // Never revoke the leader's own keys. A standalone leader can have the same node name as an
+                // earlier leader that was removed.
                 RevocationTarget::Node(node) => !own.contains(key) && entry.who == node.name(),
                 RevocationTarget::Mounts(at) => entry.at == Some(at) && !entry.who.starts_with("node"),
             };

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use kos_types::{Extent, ExtentMap, Source};
 
-/// The number of misses that fetch only the range that a program reads. A file that keeps changing loses its
-/// cached extents before it has this many misses, so the client never fetches much of it in vain.
+/// For this many cache misses on a file, the client fetches only the extents that the program reads. Later
+/// misses fetch a larger range. A file that keeps changing is dropped from the cache before it reaches this
+/// count, so little is fetched in vain.
 const EXACT_MISSES: u32 = 3;
-/// The size of the aligned range that later misses fetch.
+/// The size of the aligned file range whose extents are fetched after more than `EXACT_MISSES` misses.
 const WINDOW_BYTES: u64 = 256 << 20;
 /// If a range has too many extents for one response, the next range is smaller by this factor.
 const SHRINK_FACTOR: u64 = 16;

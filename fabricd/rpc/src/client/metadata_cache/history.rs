@@ -3,7 +3,8 @@
 //! A client ends a read lease in one of two ways, and either can cross a grant in transit:
 //!
 //! - It sends a `Release` message on the lease connection. These messages have serial numbers, and each grant
-//!   names the latest one that the leader had received. A release with a higher number ends the granted lease.
+//!   names the latest one that the leader had received. A release with a higher number ends the granted
+//!   lease.
 //! - It gives the lease up in a request that changes the inode. The order of two requests at the leader is
 //!   unknown, so the client distrusts a grant if its request overlapped such a change in time.
 
@@ -53,8 +54,8 @@ impl LeaseHistory {
         self.serial
     }
 
-    /// Raises the serial number to the current time in microseconds. A process that takes over a session in an
-    /// upgrade thus uses higher numbers than its predecessor did.
+    /// Raises the serial number to the current time in microseconds. A process that takes over a session in
+    /// an upgrade thus uses higher numbers than its predecessor did.
     pub(super) fn advance_to(&mut self, now: u64) {
         self.serial = self.serial.max(now);
     }

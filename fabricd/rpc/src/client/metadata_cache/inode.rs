@@ -32,10 +32,11 @@ pub(crate) fn queried_inode(request: &MountRequest) -> Option<Ino> {
     }
 }
 
-/// Says when inherited settings were fetched, or when they are being used.
+/// A point in time, used to decide whether an inode's cached inherited settings are still valid. The cache
+/// compares the value from when it fetched the settings with the current value.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SettingsAge {
-    /// The number of times that the leader had recalled all inherited settings by then.
+    /// How often the leader had recalled the read lease on all inherited settings at this point in time.
     pub(super) generation: u64,
     pub(super) time: u64,
 }
@@ -85,7 +86,9 @@ impl CachedInode {
     /// Adds the optional parts of the metadata that came with a lease.
     pub(super) fn update(&mut self, metadata: InodeMetadata, age: SettingsAge) {
         if let Some(mut settings) = metadata.inherited {
-            // Keep the earlier knowledge about quotas, but do not extend the lifetime of a space credit.
+            // If the response does not say how writes must reserve space, keep the cached rule. Look that
+            // rule up at the time `u64::MAX`, so that the short-lived permission to use the session's credit
+            // counts as expired and is not renewed.
             settings.space =
                 settings.space.or_else(|| self.space_rule(SettingsAge { time: u64::MAX, ..age }));
             self.inherited = Some((settings, age));
