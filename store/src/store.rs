@@ -170,7 +170,9 @@ impl Store {
         let until = Instant::now() + scaled_timeout(OPEN_TIMEOUT);
         let begin = |(number, dir): &(usize, PathBuf)| {
             let live = claims.remove(number).unwrap_or_default();
-            (*number, OpeningShardDir::begin(dir, *number, !live.is_empty(), medium), live)
+            // A disk that was missing earlier may still be unmounted, so do not initialize its mount point.
+            let must_exist = !live.is_empty() || retaining.contains(number);
+            (*number, OpeningShardDir::begin(dir, *number, must_exist, medium), live)
         };
         let begun: Vec<_> = dirs.iter().map(begin).collect();
         let open = |(number, begun, live): (usize, OpeningShardDir, _)| {

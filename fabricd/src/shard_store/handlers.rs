@@ -158,7 +158,8 @@ impl ShardStore for ShardNodeState {
         for name in BTreeSet::from_iter(shards) {
             locations.extend(self.shards.locate(name.0, name.1)?);
         }
-        self.db.write(shards.iter().map(|name| (shards::key(name.0, name.1), None)))?;
+        let marks = locations.iter().filter_map(|&location| self.shards.mark_if_absent(Some(location)));
+        self.db.write(marks.chain(shards.iter().map(|name| (shards::key(name.0, name.1), None))))?;
         drop(index_guard);
         for name in shards {
             self.shards.invalidate(name.0, name.1);

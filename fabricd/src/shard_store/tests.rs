@@ -315,3 +315,19 @@ fn returning_disk_replaces_damaged_rebuilt_shards_and_frees_the_others() {
     }
     store.close().expect("closes");
 }
+
+#[test]
+fn mount_point_of_a_missing_disk_is_not_used_after_its_shards_were_freed() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let options = options(&dir);
+    let (disk, store) = (options.shard_dirs().remove(0), ShardNode::open(&options).expect("opens"));
+    put(&store, 0..1);
+    store.close().expect("closes");
+
+    std::fs::rename(&disk, dir.path().join("away")).expect("unmounts the disk");
+    let store = ShardNode::open(&options).expect("opens");
+    store.inner.free(&[(StripeId(0), 0)]).expect("frees");
+    store.close().expect("closes");
+    ShardNode::open(&options).expect("opens").close().expect("closes");
+    assert!(!disk.exists());
+}
