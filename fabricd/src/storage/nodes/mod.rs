@@ -11,7 +11,7 @@ mod requests;
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::thread;
 use std::time::Duration;
@@ -62,7 +62,7 @@ pub(crate) struct RemoteNodes {
     is_colocated: bool,
     /// Determines what `NodeId::FIRST` means in a stripe record. If true, it is the ID of one of these remote
     /// nodes. If false, it stands for the leader's own disks and memory.
-    first_id_is_remote: bool,
+    first_id_is_remote: AtomicBool,
     /// The rack of this machine.
     rack: Rack,
 }
@@ -113,7 +113,7 @@ impl RemoteNodes {
             leadership,
             cluster_ids: cluster_ids.to_vec(),
             is_colocated,
-            first_id_is_remote,
+            first_id_is_remote: first_id_is_remote.into(),
             rack,
         })
     }
@@ -121,6 +121,8 @@ impl RemoteNodes {
     /// Switches to a new member list while requests continue. A node keeps its connections and its health
     /// unless its address has changed. Calls must not overlap.
     pub(crate) fn set_members(&self, members: &[MemberEntry], identity: &Identity) -> Result<()> {
+        self.first_id_is_remote
+            .fetch_or(members.iter().any(|member| member.id == NodeId::FIRST.0), Ordering::Relaxed);
         let connect = |member: &MemberEntry| match self.find(NodeId(member.id)) {
             Ok(known) if known.client.addr() == member.addr => Ok(known),
             known => {
@@ -235,7 +237,8 @@ impl RemoteNodes {
     /// Interprets a node ID from a stripe record. Returns the ID unchanged if it names a remote node. Returns
     /// `None` if it stands for the leader's own storage or marks a missing shard.
     pub(crate) fn remote_id(&self, node: NodeId) -> Option<NodeId> {
-        (node != NodeId::NONE && (node != NodeId::FIRST || self.first_id_is_remote)).then_some(node)
+        (node != NodeId::NONE && (node != NodeId::FIRST || self.first_id_is_remote.load(Ordering::Relaxed)))
+            .then_some(node)
     }
 
     /// Whether the leader shares its storage with another node on the same machine. That is the case if the
