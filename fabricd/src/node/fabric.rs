@@ -235,7 +235,10 @@ impl fabric::Stripes for MetadataServer {
             result => result,
         };
         match reserved.or_else(|e| self.reserve_by_evicting(e, (ino, bytes), reserve)) {
-            Err(e) if e.kind() == Kind::NoSpace => self.reserve_by_deleting_snapshots((ino, bytes), reserve),
+            // A file in a cache is not worth a snapshot. Evicted files can take a minute to free their space.
+            Err(e) if e.kind() == Kind::NoSpace && !read::inode(&*state.db, ino)?.attr.is_evictable() => {
+                self.reserve_by_deleting_snapshots((ino, bytes), reserve)
+            }
             result => result,
         }
     }

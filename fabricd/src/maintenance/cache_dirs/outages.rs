@@ -33,8 +33,9 @@ pub(super) struct OutageScan {
     checked_at: Option<Instant>,
     /// The files that are left to check, as (cache directory, file). Recently used files are checked first.
     unchecked: Vec<(Ino, Ino)>,
-    /// For each unavailable stripe, the number of references to it that this scan has found.
-    references: HashMap<StripeId, u32>,
+    /// For each unavailable stripe, the number of references to it that this scan has found, and the highest
+    /// reference count that it has seen.
+    references: HashMap<StripeId, (u32, u32)>,
     /// Unavailable files that mounts may still be able to open without asking the leader.
     to_recall: Vec<Ino>,
 }
@@ -58,9 +59,10 @@ impl OutageScan {
             // directories. Mark a stripe as expendable (safe to lose) only if all references to it come from
             // cache directories.
             let count_reference = |stripe, total| {
-                let found = self.references.entry(stripe).or_default();
-                *found += 1;
-                if *found == total {
+                // Compare with the highest total, because files that were already counted may have been evicted since.
+                let (found, highest) = self.references.entry(stripe).or_default();
+                (*found, *highest) = (*found + 1, u32::max(*highest, total));
+                if found == highest {
                     node.stripes.defects.mark_expendable(stripe);
                 }
             };
