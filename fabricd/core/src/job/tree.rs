@@ -149,10 +149,7 @@ pub(super) fn add_name_link<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job) ->
         && let Some(hidden) = displaced_link_name(uid, &job.file_name)
     {
         unlink_and_reap(txn, JOBS_BY_NAME, &hidden)?;
-        // The other user's quota must not make this submission fail.
-        let ignored_quotas = core::mem::replace(&mut txn.ignores_quotas, true);
         create_link(txn, (JOBS_BY_NAME, &hidden), Cred { uid, gid }, &target)?;
-        txn.ignores_quotas = ignored_quotas;
     }
     create_link(txn, (JOBS_BY_NAME, &job.file_name), owner(job), &link_target(job))
 }
