@@ -9,7 +9,10 @@ pub(crate) fn run(data: &[u8]) {
     let Ok(spec) = parse(data) else {
         let refused = parse(data).expect_err("refused again");
         let has_lines = !is_binary && data.len() <= limits::JOB_SPEC_BYTES_MAX;
-        assert!(refused.kind() == Kind::Invalid && refused.step().starts_with("line ") == has_lines, "{refused}");
+        assert!(
+            refused.kind() == Kind::Invalid && refused.step().starts_with("line ") == has_lines,
+            "{refused}"
+        );
         return;
     };
     let is_script = normalize(data).expect("the file was accepted").starts_with(b"#!");
