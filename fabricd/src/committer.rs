@@ -8,9 +8,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
+use kos_core::upstream::LinkRecord;
 use kos_core::{MetadataRead, Overlay, keys, read};
 use kos_store::fault;
 use kos_types::limits::{INLINE_BYTES_MAX, INLINE_COMMIT_MAX};
+use kos_types::upstream::UpstreamOp;
 use kos_types::{
     Command, Error, ExtentPut, Ino, JobChange, Kind, NodeId, Op, Origin, Pin, Placement, Policy, Reply,
     Result, SessionId, Share, StripeId, Time, lock,
@@ -32,6 +34,7 @@ use crate::storage::local_cache::LocalSealedCache;
 use crate::storage::reservations::{Reservations, coded};
 use crate::storage::snapshots::AutoSnapshotState;
 use crate::storage::stripes::{StripeIdAllocator, Stripes};
+use crate::storage::upstreams::{LINK_ERROR_BYTES_MAX, UpstreamFiles, Upstreams};
 use crate::storage::writing::DurableStripes;
 use crate::storage::{IndexChanges, StorageLog};
 use crate::sync::change_counter::ChangeCounter;
@@ -59,6 +62,7 @@ pub(crate) struct NodeState {
     pub(crate) staged: StagedBytes,
     pub(crate) snapshots: AutoSnapshotState,
     pub(crate) cache_dirs: CacheDirState,
+    pub(crate) upstreams: Upstreams,
     /// The cache of sealed files in this process's memory tier.
     pub(crate) sealed_cache: LocalSealedCache,
     /// Tracks which other nodes cache which sealed files.
@@ -224,6 +228,13 @@ impl NodeState {
         self.reservations.applied(op, reply);
         self.staged.applied(op, reply);
         self.cache_dirs.applied(op, reply);
+        self.upstreams.applied(op, reply);
+        if let Op::Upstream { op: UpstreamOp::Release(files), .. } = op {
+            for &ino in files {
+                self.sealed_cache.forget(ino);
+                self.remote_sealed_caches.forget(ino);
+            }
+        }
         if matches!(op, Op::DropSnapshot { .. } | Op::TakeDueSnapshot) {
             self.prune.store(true, Ordering::Relaxed);
         }
@@ -250,6 +261,7 @@ impl NodeState {
     /// cached storage policies, the memory tier's quotas and the jobs.
     pub(crate) fn after_late_commit(&self) {
         self.cache_dirs.request_reload();
+        self.upstreams.request_reload();
         self.policies.invalidate_all();
         self.update_memory_shares();
         self.prune.store(true, Ordering::Relaxed);
@@ -313,6 +325,21 @@ impl NodeState {
     /// evicted.
     pub(crate) fn evict_from_memory(&self, share: Share, bytes: u64) -> Result<()> {
         eviction::make_space(&self.stripes, &self.sealed_cache, self, share, bytes)
+    }
+
+    pub(crate) fn upstream_files(&self, root: Ino) -> UpstreamFiles<'_> {
+        UpstreamFiles { db: &self.db, stripes: &self.stripes, outages: self.stripes.outages(now()), root }
+    }
+
+    /// Shows a problem as a linked directory's last error. Adds an event unless the message repeats.
+    pub(crate) fn report_link_error(&self, link: &LinkRecord, message: &str) {
+        let message =
+            message[..message.floor_char_boundary(LINK_ERROR_BYTES_MAX)].replace(char::is_control, " ");
+        if self.upstreams.with(link, |state| std::mem::replace(&mut state.error, message.clone())) != message
+        {
+            let path = read::path_below_mount(&*self.db, link.root).unwrap_or_default();
+            self.events.add("upstream", &format!("{path}: {message}"));
+        }
     }
 
     /// Locks and returns the scheduler's in-memory state.

@@ -41,6 +41,9 @@ pub use settings::HardwareSettings;
 /// the same directory as the launcher's executable. Jobs can run it even if they cannot access that
 /// directory.
 pub const KERNEL: &str = "kos-kernel";
+/// The name of the executable that transfers the data of upstream and export directories. It is found in the same
+/// way as [`KERNEL`].
+pub const FETCHER: &str = "kos-upstream";
 
 /// Identifies one execution of one task of a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -154,6 +157,10 @@ pub struct Image {
 }
 
 impl Task {
+    pub(crate) fn is_fetcher(&self) -> bool {
+        self.argv.first().is_some_and(|program| program == FETCHER)
+    }
+
     /// Returns whether `reads` or `writes` restricts the task's access to the mount.
     pub(crate) const fn has_path_restrictions(&self) -> bool {
         !(self.reads.is_empty() && self.writes.is_empty())

@@ -76,7 +76,8 @@ fn prepare_process(task: &Task, sandboxes: &SandboxFactory, is_full: bool) -> io
     };
     limit(Resource::Memlock, locked_bytes.unwrap_or(libc::RLIM_INFINITY))?;
     if let Some(bytes) = task.mem_bytes.filter(|_| !sandboxes.has_controller("memory", is_full)) {
-        limit(Resource::As, bytes)?;
+        // A fetcher's threads reserve far more address space than they use, so limit only its writable memory.
+        limit(if task.is_fetcher() { Resource::Data } else { Resource::As }, bytes)?;
     }
     let user_home = task.user_home.as_deref().map(|home| (home, home::make(home, task)));
     let rules = sandboxes.become_submitter(task, is_full)?;

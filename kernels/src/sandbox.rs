@@ -49,7 +49,7 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions, kill_process, pidfd_open, waitpid};
 
 use crate::image::ImageConfig;
-use crate::{AttemptCommand, KERNEL, Sandbox, Task, gpu_memory, program};
+use crate::{AttemptCommand, FETCHER, KERNEL, Sandbox, Task, gpu_memory, program};
 use cgroups::{JobCgroup, LauncherCgroups};
 use networks::{NetworkNamespace, NetworkNamespacePool};
 use slurm_commands::SlurmCommands;
@@ -161,6 +161,8 @@ pub(crate) struct SandboxFactory {
     networks: NetworkNamespacePool,
     /// The `kos-kernel` executable, if it is installed.
     kernel: Option<File>,
+    /// The `kos-upstream` executable, once a task has needed it.
+    fetcher: Option<File>,
     /// Cached Landlock rulesets, each with its creation time. Index 1 is for tasks that run as the launcher's
     /// user. Index 0 is for all other users.
     ///
@@ -223,6 +225,7 @@ impl SandboxFactory {
             groups,
             networks,
             kernel,
+            fetcher: None,
             shared_rules: common,
         })
     }
@@ -233,6 +236,13 @@ impl SandboxFactory {
 
     /// Starts an attempt. The sandbox is set up in the child process, because that may hang.
     pub(crate) fn start(&mut self, task: &Task) -> io::Result<SandboxProcess> {
+        if task.is_fetcher() {
+            // Open the executable for each task, because it may have been installed or upgraded in the meantime.
+            let path = std::env::current_exe()?.with_file_name(FETCHER);
+            let what = format!("{FETCHER} must be installed at {}", path.display());
+            self.fetcher = Some(with_context(&what, File::open(path))?);
+            self.shared_rules = [None, None];
+        }
         if self.kernel.is_none() && task.argv.iter().any(|word| word == KERNEL) {
             self.kernel = kernel_program();
             // Discard the cached rulesets and the sandboxes prepared in advance, because they have no access
@@ -325,9 +335,9 @@ impl SandboxFactory {
 
     fn rules(&self, task: &Task, is_full: bool) -> io::Result<Rc<landlock::LandlockRuleset>> {
         let rules = landlock::LandlockRuleset::of(task, &self.config, is_full)?;
-        // Allow `kos-kernel` by descriptor, because the sandbox may hide its directory, for example under
+        // Allow our programs by descriptor, because the sandbox may hide their directory, for example under
         // `/tmp`.
-        self.kernel.as_ref().map_or(Ok(()), |kernel| rules.allow_program(kernel))?;
+        self.kernel.iter().chain(&self.fetcher).try_for_each(|program| rules.allow_program(program))?;
         Ok(Rc::new(rules))
     }
 
@@ -341,12 +351,14 @@ impl SandboxFactory {
 
     /// Returns the path through which to execute the program `name`.
     pub(crate) fn program(&self, name: &str) -> PathBuf {
-        match &self.kernel {
-            // Execute `kos-kernel` through its open descriptor, because the job's user may have no access to
-            // the directory that contains it.
-            Some(kernel) if name == KERNEL => format!("/proc/self/fd/{}", kernel.as_raw_fd()).into(),
-            _ => name.into(),
-        }
+        let opened = match name {
+            KERNEL => self.kernel.as_ref(),
+            FETCHER => self.fetcher.as_ref(),
+            _ => None,
+        };
+        // Execute our programs through their open descriptors, because the job's user may have no access to
+        // the directory that contains them.
+        opened.map_or_else(|| name.into(), |file| format!("/proc/self/fd/{}", file.as_raw_fd()).into())
     }
 
     /// Sets up sandboxes in advance, for future tasks that have the same settings as `task`.

@@ -11,6 +11,7 @@ If a `text` block follows, the commands must print that text, apart from white s
     machines N            start N machines on which kosfs is installed but not running
     cluster N             the same, with kosfs running on all N
     halt N, boot N        cut the power of machine N, or turn it on again
+    online N              connect machine N and its jobs to the internet; later blocks there must not use `internet`
 
 or apply to the next `sh` block:
 
@@ -38,7 +39,7 @@ RETRY_SECONDS_MAX = 180
 PIECE = re.compile(
     r"^<!-- test: (?P<directive>[^\n]*) -->$|^```(?P<language>\w*)\n(?P<body>.*?)^```$", re.MULTILINE | re.DOTALL
 )
-IMMEDIATE = ("machines", "cluster", "halt", "boot")
+IMMEDIATE = ("machines", "cluster", "halt", "boot", "online")
 DEFERRED = ("match", "retry", "capture", "internet", "skip")
 # The variables that tell download clients about the host's proxies, mirrors and certificates.
 DOWNLOAD_VARIABLE = re.compile(r"PIP_(INDEX_URL|CERT)|HF_HUB_.*|HF_ENDPOINT|SSL_CERT_.*|.*_CA_BUNDLE|(?i:.*_proxy)")
@@ -136,7 +137,7 @@ class Machines:
 
     def act(self, action: Action) -> None:
         """Carries out a directive."""
-        if action.name in ("halt", "boot"):
+        if action.name in ("halt", "boot", "online"):
             self.control(action.name, str(action.number))
             return
         self.control("machines", str(action.number))

@@ -235,6 +235,7 @@ impl Export {
             "sys/held",
             "sys/copies",
             "sys/caches",
+            "sys/upstreams",
         ];
         let mut files = Fields::new();
         for file in tables.into_iter().filter(|file| source.read_optional(file).is_some()) {

@@ -215,7 +215,7 @@ fn reasons(counts: &JobCounts) -> String {
         ("turn", "their turn"),
         ("quota", "quota"),
         ("after", "another job"),
-        ("data", "the node that caches their input"),
+        ("data", "their input data"),
         ("retry", "a retry"),
         ("suspended", "`kos resume`"),
     ];

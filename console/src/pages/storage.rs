@@ -37,8 +37,10 @@ pub(crate) struct StoragePage {
     /// One row per node: its name, and the number and total size of the sealed (immutable) files that it
     /// caches.
     pub(crate) copies: Vec<[String; 3]>,
-    /// The largest cache directories. The cells are inodes, opens, evictions and the age at eviction.
-    pub(crate) caches: Vec<(LimitedUsage, [String; 4])>,
+    /// The largest cache directories. The cells are inodes, opens, hit rate, evictions and age at eviction.
+    pub(crate) caches: Vec<(LimitedUsage, [String; 5])>,
+    pub(crate) upstreams: Vec<UpstreamRow>,
+    pub(crate) upstreams_more: usize,
     pub(crate) calls: Vec<CallLatency>,
     /// One row per slow call: duration, operation, host, user and age.
     pub(crate) slow: Vec<[String; 5]>,
@@ -98,6 +100,38 @@ impl DiskRow {
     }
 }
 
+/// One row of the table of upstream and export directories.
+#[derive(Debug)]
+pub(crate) struct UpstreamRow {
+    path: String,
+    is_export: bool,
+    address: String,
+    /// Files, size, bytes in the cluster, bytes downloaded and hit rate. An export has only the first two.
+    cells: [String; 5],
+    state: String,
+    error: String,
+}
+
+impl UpstreamRow {
+    fn of(row: &StatusFields) -> Self {
+        let (is_export, opens) = (row.display("kind") == "export", row.count("opens"));
+        let [bytes, here, fetched] = ["bytes", "bytes_here", "bytes_fetched"].map(|key| size(row.count(key)));
+        let rate = hit_rate(opens.saturating_sub(row.count("misses")), opens);
+        let mut cells = [count(row.count("files")), bytes, here, fetched, rate];
+        if is_export {
+            cells[2..].fill(String::new());
+        }
+        let [path, address, state] = ["path", "address", "state"].map(|key| truncated(&row.display(key), 80));
+        let error = Some(row.display("error")).filter(|error| error != "-").unwrap_or_default();
+        Self { path, is_export, address, cells, state, error: truncated(&error, 200) }
+    }
+}
+
+/// Formats a hit rate as a percentage. Returns an empty string if there were no accesses.
+fn hit_rate(hits: u64, accesses: u64) -> String {
+    hits.saturating_mul(100).checked_div(accesses).map(|percent| format!("{percent}%")).unwrap_or_default()
+}
+
 impl StoragePage {
     pub(crate) fn of(source: &MountAccess) -> io::Result<Self> {
         let cluster = ClusterStatus::of(source)?;
@@ -112,6 +146,10 @@ impl StoragePage {
             [disks.len().saturating_sub(DISKS_MAX), quotas.len().saturating_sub(QUOTAS_MAX)];
         disks.truncate(DISKS_MAX);
         quotas.truncate(QUOTAS_MAX);
+        let mut upstreams = source.rows("sys/upstreams");
+        upstreams.sort_by_cached_key(|row| {
+            (row.display("state") != "failed", std::cmp::Reverse(row.count("bytes")))
+        });
         Ok(Self {
             frame: PageFrame::new(source, &cluster, "/storage", "Storage"),
             shares: shares(names.iter().map(|name| source.read_node_file(name, "memory"))),
@@ -123,6 +161,8 @@ impl StoragePage {
             held: held(&source.rows("sys/held")),
             copies: copies(&source.rows("sys/copies")),
             caches: caches(&source.rows("sys/caches")),
+            upstreams: upstreams.iter().take(ROWS_MAX).map(UpstreamRow::of).collect(),
+            upstreams_more: upstreams.len().saturating_sub(ROWS_MAX),
             calls: metrics.calls(),
             slow: source.rows("sys/slow").iter().take(ROWS_MAX).map(|call| slow(call, &users)).collect(),
             quotas,
@@ -198,7 +238,7 @@ fn copies(rows: &[StatusFields]) -> Vec<[String; 3]> {
 }
 
 /// Builds the table of cache directories from the rows of `sys/caches`, largest first.
-fn caches(rows: &[StatusFields]) -> Vec<(LimitedUsage, [String; 4])> {
+fn caches(rows: &[StatusFields]) -> Vec<(LimitedUsage, [String; 5])> {
     let cache = |row: &StatusFields| {
         let usage = LimitedUsage {
             name: truncated(&row.display("path"), 80),
@@ -212,7 +252,10 @@ fn caches(rows: &[StatusFields]) -> Vec<(LimitedUsage, [String; 4])> {
             (files > 0).then(|| format!("{} ({reason})", count(files)))
         });
         let age = integer(row, "evicted_age_seconds").map(format_span).unwrap_or_default();
-        (usage, [inodes, count(row.count("opens")), evicted.collect::<Vec<_>>().join(", "), age])
+        // In a cache, a miss is a file that was created instead of opened.
+        let opens = row.count("opens");
+        let rate = integer(row, "misses").map(|misses| hit_rate(opens, opens.saturating_add(misses)));
+        (usage, [inodes, count(opens), rate.unwrap_or_default(), evicted.collect::<Vec<_>>().join(", "), age])
     };
     let mut caches: Vec<_> = rows.iter().map(cache).collect();
     caches.sort_by_key(|(usage, _)| std::cmp::Reverse(usage.used));

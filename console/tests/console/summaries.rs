@@ -96,6 +96,22 @@ fn cache_directories_are_listed_with_their_evictions() {
 }
 
 #[test]
+fn caches_and_upstreams_are_listed_with_their_hit_rates() {
+    let caches = "path\topens\tmisses\n\"/mem/kv\"\t4\t1\n";
+    let upstreams = "path\tkind\taddress\topens\tmisses\tstate\terror\n\
+        \"/mem/model\"\t\"upstream\"\t\"hf://a/b\"\t4\t1\t\"idle\"\t\"\"\n\
+        \"/mem/out\"\t\"export\"\t\"s3://c\"\t0\t0\t\"failed\"\t\"no such bucket\"\n";
+    let _console = Staged::serve(&json!({}), &[("sys/caches", caches), ("sys/upstreams", upstreams)]);
+    curl(&[], "/storage")
+        .assert_contains(">80%<")
+        .assert_contains(">75%<")
+        .assert_contains("from <code>hf://a/b")
+        .assert_contains("to <code>s3://c")
+        .assert_contains(">idle</td>")
+        .assert_contains("✕ no such bucket");
+}
+
+#[test]
 fn empty_history_is_explained() {
     let _console = Staged::serve(&json!({}), &[("sys/history", "time\tcores\n")]);
     curl(&[], "/").assert_status(200).assert_contains("There are no samples yet.");

@@ -8,6 +8,7 @@ use kos_types::{Attr, Command, Cred, Error, FileKind, Ino, JOBS, Kind, Op, ROOT,
 use crate::extents::CommitParts;
 use crate::record::{Inode, QuotaUsage, StateRecord};
 use crate::txn::{CommandEffect, Txn};
+use crate::upstream;
 use crate::{
     Changes, MetadataRead, Overlay, auto_snapshots, extents, fences, history, job, keys, namespace, quota,
     session,
@@ -50,6 +51,7 @@ pub fn apply<T: MetadataRead>(tables: &T, command: &Command) -> Result<Applied> 
     if command.op.effects().inodes.iter().flatten().any(|ino| ino.view() != 0) {
         return Err(Error::new(Kind::ReadOnly, "snapshots are read-only"));
     }
+    upstream::check_read_only(&txn, &command.op)?;
     let reply = run(&mut txn, &command.op)?;
     fences::record_change(&mut txn, &command.op);
     quota::charge_changes(&mut txn)?;
@@ -87,7 +89,11 @@ fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
         Op::SetXattr { ino, name, value, mode } => {
             namespace::set_xattr(txn, *ino, name, value, *mode).map(|()| Reply::Done)
         }
-        Op::RemoveXattr { ino, name } => namespace::remove_xattr(txn, *ino, name).map(|()| Reply::Done),
+        Op::RemoveXattr { ino, name } => {
+            namespace::remove_xattr(txn, *ino, name)?;
+            upstream::attribute_removed(txn, *ino, name).map(|()| Reply::Done)
+        }
+        Op::Upstream { root, op } => upstream::run(txn, *root, op).map(|()| Reply::Done),
         Op::Commit { ino, stripes, holes, extents, inline, size_min, mtime, may_exceed_quota: promised } => {
             txn.ignores_quotas = *promised;
             let puts = CommitParts { stripes, holes, extents, inline };

@@ -67,12 +67,17 @@ pub struct CacheDir {
     pub bytes: u64,
     /// The number of inodes, including the cache directory itself.
     pub inodes: u64,
+    /// True for an upstream directory. Eviction then frees a file's data, but keeps its name.
+    pub is_upstream: bool,
 }
 
 impl CacheDir {
     fn load<T: MetadataRead>(tables: &T, root: Ino, value: &[u8]) -> Result<Self> {
         let used = usage(tables, Account::Tree(root))?.unwrap_or_default();
-        Ok(Self { root, limits: CacheLimits::parse(value)?, bytes: used.bytes, inodes: used.inodes })
+        // Only an upstream directory can be without limits.
+        let limits = if value.is_empty() { CacheLimits::default() } else { CacheLimits::parse(value)? };
+        let is_upstream = tables.get(&keys::link(root))?.is_some();
+        Ok(Self { root, limits, bytes: used.bytes, inodes: used.inodes, is_upstream })
     }
 }
 

@@ -132,6 +132,10 @@ impl EvictionGoal {
     /// Raises the eviction goal so that a waiting write of `bytes` fits within the cache's limit. `reserved`
     /// is the space that buffered writes have already reserved in the cache.
     pub fn make_room(&mut self, cache: &CacheDir, reserved: u64, bytes: u64) {
+        if cache.is_upstream {
+            // Fetched data also gives way to a quota on the owner or on a parent directory.
+            self.limit.bytes = self.limit.bytes.max(bytes);
+        }
         // Evict nothing for a write that is larger than the whole cache.
         let Some(limit) = cache.limits.bytes.filter(|&limit| bytes <= limit) else { return };
         if cache.bytes.saturating_add(reserved).saturating_add(bytes) > limit {
@@ -148,9 +152,9 @@ impl EvictionGoal {
 
     /// Extends the goal if all caches together have too many inodes, and this cache has the most.
     pub fn limit_total_inodes(&mut self, cache: &CacheDir, all: &[CacheDir]) {
-        if all.iter().max_by_key(|other| other.inodes).is_some_and(|largest| largest.root == cache.root) {
-            self.pool.inodes =
-                all.iter().map(|other| other.inodes).sum::<u64>().saturating_sub(CACHE_INODES_MAX);
+        let all = all.iter().filter(|other| !other.is_upstream);
+        if all.clone().max_by_key(|other| other.inodes).is_some_and(|largest| largest.root == cache.root) {
+            self.pool.inodes = all.map(|other| other.inodes).sum::<u64>().saturating_sub(CACHE_INODES_MAX);
         }
     }
 

@@ -365,6 +365,26 @@ pub(crate) fn clone<T: MetadataRead>(
     Ok(txn.put_inode(inode))
 }
 
+/// Makes `len` bytes of the file `to`, at the offset `to_off`, share their data with the file `from`. Ignores
+/// seals. Fails if the source range has a hole.
+pub(crate) fn share_range<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    (from, from_off): (Ino, u64),
+    (to, to_off): (&mut Inode, u64),
+    len: u64,
+) -> Result<()> {
+    let (mut next, end) = (from_off, end_of(from_off, len)?);
+    while next < end {
+        let found = read::overlapping(&txn.tables, from, next, end, 1)?.pop().filter(|(off, _)| *off <= next);
+        let (off, record) =
+            found.ok_or_else(|| Error::new(Kind::Io, "part of the downloaded data is missing"))?;
+        let record = record.slice(txn.seq(), next - off, (off + record.len).min(end) - next);
+        insert_extent(txn, to, to_off + (next - from_off), &record)?;
+        next += record.len;
+    }
+    Ok(())
+}
+
 /// Unmaps `off..end` of a file, splitting extents that cross either boundary. Returns the number of bytes
 /// that were mapped in the range.
 pub(crate) fn unmap_range<T: MetadataRead>(

@@ -307,6 +307,15 @@ pub fn cache_dir(dir: Ino) -> Vec<u8> {
     [CACHE_DIRS, &dir.0.to_be_bytes()].concat()
 }
 
+/// The key prefix of the records of upstream and export directories.
+pub const LINKS: &[u8] = b"Yo";
+
+/// `Yo|dir`: the key of an upstream or export directory's record.
+#[must_use]
+pub fn link(dir: Ino) -> Vec<u8> {
+    [LINKS, &dir.0.to_be_bytes()].concat()
+}
+
 /// The key prefix of all service port assignments.
 pub const PORTS: &[u8] = b"Yp";
 

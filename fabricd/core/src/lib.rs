@@ -9,6 +9,7 @@
 //! - `namespace`, `extents`, `quota`, `history` and `session` implement the commands.
 //! - `attributes` validates the `user.kos.*` attributes, and `policy` resolves their inheritance.
 //! - `cache_dir` defines cache directories, and `cache_eviction` decides what they evict.
+//! - `upstream` defines the directories that are linked to a bucket or a model hub.
 //! - `job` has the job lifecycle and the scheduler.
 //! - `lease` keeps the caches of mounts coherent.
 //! - `cluster` has the rules for replication and failover.
@@ -45,6 +46,7 @@ mod snapshot_usage;
 mod snapshot_view;
 mod txn;
 mod units;
+pub mod upstream;
 mod usage;
 
 pub use apply::{Applied, apply, initialise, initialise_for};

@@ -72,7 +72,7 @@ impl PolicySettings {
             on_gpu: setting(TIER)?.map(|v| on_gpu(&v)).transpose()?,
             consistency: setting(CONSISTENCY)?.map(|v| consistency(&v)).transpose()?,
         };
-        if setting(CACHE)?.is_none() {
+        if tables.get(&crate::keys::cache_dir(ino))?.is_none() {
             return Ok(own);
         }
         // Apply the defaults of a cache directory. Each stripe is then one shard in the RAM of one machine.

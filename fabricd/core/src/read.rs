@@ -1,5 +1,6 @@
 //! Read-only metadata queries, used by mounts, the daemon and the state machine itself.
 
+use alloc::string::String;
 use alloc::vec::Vec;
 
 use kos_types::xattr::SEAL;
@@ -7,6 +8,7 @@ use kos_types::{
     Attr, Dirent, Error, Extent, ExtentMap, FileKind, Ino, Kind, ROOT, Result, Seal, SessionId, Source,
     StripeId, limits,
 };
+use kos_types::{HOMES, JOBS, KERNELS};
 
 use crate::record::{Dentry, ExtentLocation, ExtentRecord, Inode, SessionRecord, StateRecord, Stripe, birth};
 use crate::{MetadataRead, keys};
@@ -148,6 +150,17 @@ pub fn path<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Vec<u8>> {
         out.extend_from_slice(name);
     }
     Ok(out)
+}
+
+/// Returns one path of `ino` that starts at the mount point, such as `/mem/file`. Returns `None` if the inode has no
+/// name or its path cannot be read.
+pub fn path_below_mount<T: MetadataRead>(tables: &T, ino: Ino) -> Option<String> {
+    let tops = [(ROOT, "/mem"), (JOBS, "/jobs"), (HOMES, "/home"), (KERNELS, "/kernels")];
+    let (dir, top) = tops.into_iter().find(|(dir, _)| is_below(tables, ino, *dir) == Ok(true))?;
+    let path = path(tables, ino).ok()?;
+    // The other top-level directories have no stored name, so their paths start with a placeholder.
+    let path = if dir == ROOT { &path } else { path.strip_prefix(b"/?")? };
+    Some([top, &String::from_utf8_lossy(path)].concat())
 }
 
 /// Returns a directory that has an entry for `ino`. If the inode is the root or has no name, returns `ino`
@@ -356,7 +369,8 @@ pub fn starting<T: MetadataRead>(
 /// # Errors
 /// `Stale` if the inode no longer exists.
 pub fn extents<T: MetadataRead>(tables: &T, ino: Ino, off: u64, len: u64) -> Result<ExtentMap> {
-    let size = inode(tables, ino)?.attr.size;
+    let attr = inode(tables, ino)?.attr;
+    let (size, gap) = (attr.size, if attr.is_upstream() { Source::Upstream } else { Source::Hole });
     let end = off.saturating_add(len).min(size);
     let mut map = ExtentMap { size, extents: Vec::new() };
     let mut at = off;
@@ -369,7 +383,7 @@ pub fn extents<T: MetadataRead>(tables: &T, ino: Ino, off: u64, len: u64) -> Res
     for (start, record) in found {
         let (from, to) = (start.max(off), (start + record.len).min(end));
         if from > at {
-            map.extents.push(Extent { off: at, len: from - at, source: Source::Hole });
+            map.extents.push(Extent { off: at, len: from - at, source: gap.clone() });
         }
         if inline >= limits::INLINE_RESPONSE_MAX - limits::INLINE_BYTES_MAX {
             complete = false;
@@ -386,7 +400,7 @@ pub fn extents<T: MetadataRead>(tables: &T, ino: Ino, off: u64, len: u64) -> Res
         at = to;
     }
     if complete && at < end {
-        map.extents.push(Extent { off: at, len: end - at, source: Source::Hole });
+        map.extents.push(Extent { off: at, len: end - at, source: gap });
     }
     Ok(map)
 }

@@ -60,7 +60,7 @@ impl<'a> RecordReader<'a> {
         let kind = self.u8()?;
         let sealed = kind & SEALED != 0;
         let kind = *KINDS
-            .get(usize::from(kind & !(SEALED | IN_CACHE_TREE)))
+            .get(usize::from(kind & !SEALED))
             .ok_or_else(|| Error::new(Kind::Io, "inode record: unknown kind"))?;
         Ok(Attr {
             ino,
@@ -93,6 +93,9 @@ const FORMAT: u64 = 0x6b6f_7300_0000_0005;
 /// stored on a node other than the original node (`NodeId::FIRST`). Versions of kosfs without cluster support
 /// reject this marker.
 const CLUSTER_FORMAT: u64 = FORMAT + 1;
+/// The format marker of a filesystem that has had a cache, upstream or export directory. Release 0.1.0 rejects
+/// this marker. It would otherwise read unfetched data as zeros, and move evictable files out of their cache.
+const CACHE_FORMAT: u64 = FORMAT + 2;
 
 /// The state machine's global counters, which every command updates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -113,6 +116,8 @@ pub struct StateRecord {
     pub session: u64,
     /// True if shards have ever been stored on a node other than `NodeId::FIRST`.
     pub is_cluster: bool,
+    /// True if the filesystem has ever had a cache, upstream or export directory.
+    pub has_cache_format: bool,
     /// True if the daemon shut down cleanly. The ID counters in this record can then be trusted: they account
     /// for every ID that was handed out. `None` if an older kosfs version wrote the record.
     pub is_clean: Option<bool>,
@@ -153,12 +158,17 @@ impl StateRecord {
     pub fn encode(&self) -> Vec<u8> {
         // Sequence numbers start at 1, so 0 can mean that there is no snapshot.
         let snapshot = self.snapshot.map_or(0, |seq| seq.0);
-        let format = if self.is_cluster { CLUSTER_FORMAT } else { FORMAT };
+        let format = match (self.has_cache_format, self.is_cluster) {
+            (true, _) => CACHE_FORMAT,
+            (false, true) => CLUSTER_FORMAT,
+            (false, false) => FORMAT,
+        };
         let fields = [format, self.seq.0, self.batch, self.inodes, snapshot, self.view, self.session];
         let tracking = self.is_clean.and(self.tracking).into_iter().flat_map(TrackingPeriod::encode);
         fields
             .iter()
             .flat_map(|v| v.to_le_bytes())
+            .chain(self.has_cache_format.then_some(self.is_cluster.into()))
             .chain(self.is_clean.map(u8::from))
             .chain(tracking)
             .collect()
@@ -171,7 +181,7 @@ impl StateRecord {
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         let mut r = RecordReader(bytes);
         let format = r.u64()?;
-        if format != FORMAT && format != CLUSTER_FORMAT {
+        if !(FORMAT..=CACHE_FORMAT).contains(&format) {
             let what = "the data directory was written by another version of kosfs; use that version, \
                  or delete all data with `kos down --wipe`";
             return Err(Error::new(Kind::Unsupported, what));
@@ -179,11 +189,23 @@ impl StateRecord {
         let (seq, batch, inodes) = (Seq(r.u64()?), r.u64()?, r.u64()?);
         let snapshot = Some(Seq(r.u64()?)).filter(|seq| seq.0 > 0);
         let (view, session) = (r.u64()?, r.u64()?);
-        let is_cluster = format == CLUSTER_FORMAT;
+        let has_cache_format = format == CACHE_FORMAT;
+        let is_cluster = if has_cache_format { r.u8()? != 0 } else { format == CLUSTER_FORMAT };
         // The remaining fields are optional: older versions neither write nor read them.
         let is_clean = if r.0.is_empty() { None } else { Some(r.u8()? != 0) };
         let tracking = if r.0.is_empty() { None } else { Some(TrackingPeriod::read(&mut r)?) };
-        Ok(Self { seq, batch, inodes, snapshot, view, session, is_cluster, is_clean, tracking })
+        Ok(Self {
+            seq,
+            batch,
+            inodes,
+            snapshot,
+            view,
+            session,
+            is_cluster,
+            has_cache_format,
+            is_clean,
+            tracking,
+        })
     }
 }
 
@@ -197,7 +219,7 @@ pub struct Inode {
     /// The directory whose quota applies to this inode, or 0 if there is none. If the inode has a quota of
     /// its own, this is the inode itself. Otherwise it is the nearest ancestor that has a quota.
     pub tree: Ino,
-    /// Target of a symbolic link.
+    /// The target of a symbolic link. A file in an upstream directory stores its object's version here.
     pub target: Vec<u8>,
 }
 
@@ -214,15 +236,10 @@ const KINDS: [FileKind; 7] = [
 /// The bit that marks a file as sealed. It is stored in the same byte as the file type.
 const SEALED: u8 = 0x80;
 
-/// The bit in the file type's byte that marks a cache directory and everything below it. Release 0.1.0
-/// cannot decode such an inode. After a rollback, it therefore cannot move evictable files out of a cache.
-const IN_CACHE_TREE: u8 = 0x40;
-
 /// Encodes all attributes except the inode number.
 pub(crate) fn put_attr(out: &mut Vec<u8>, a: &Attr) {
     // KINDS holds every kind, so the position exists and is below 7.
     let kind = KINDS.iter().position(|k| *k == a.kind).map_or(0, |i| i as u8);
-    let kind = kind | if a.is_in_cache_tree() { IN_CACHE_TREE } else { 0 };
     out.push(kind | if a.sealed { SEALED } else { 0 });
     for v in [a.mode, a.nlink, a.uid, a.gid, a.rdev] {
         out.extend_from_slice(&v.to_le_bytes());

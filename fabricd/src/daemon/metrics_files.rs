@@ -6,7 +6,7 @@ use fabricd::{MetadataServer, Workers};
 use kos_core::job::{JobListFilter, why_kind};
 use kos_fuse::{ControlFile, FIND, QueryControl, search_table};
 
-pub(super) fn all(node: &Arc<MetadataServer>, workers: &Arc<Workers>) -> [ControlFile; 9] {
+pub(super) fn all(node: &Arc<MetadataServer>, workers: &Arc<Workers>) -> [ControlFile; 10] {
     let file = |path: &str, make: fn(&MetadataServer, &Workers) -> String| {
         let (node, workers) = (Arc::clone(node), Arc::clone(workers));
         let read = Box::new(move || make(&node, &workers).into_bytes());
@@ -24,6 +24,7 @@ pub(super) fn all(node: &Arc<MetadataServer>, workers: &Arc<Workers>) -> [Contro
         file("sys/held", |node, _| node.snapshot_usage()),
         file("sys/copies", |node, _| node.sealed_cache_table()),
         file("sys/caches", |node, _| node.cache_dir_table()),
+        file("sys/upstreams", |node, _| node.upstream_table()),
         file("sched/counts", |node, _| node.job_counts()),
         file("sched/running", MetadataServer::running_jobs),
         ControlFile { query: Some(find), ..file(FIND, |_, _| JobListFilter::HELP.to_owned()) },

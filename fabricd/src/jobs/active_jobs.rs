@@ -136,6 +136,10 @@ impl ActiveJobs {
         open.iter().filter_map(parts).collect()
     }
 
+    pub(super) fn is_fetcher(&self, id: JobId) -> bool {
+        self.jobs.get(&id).is_some_and(|entry| entry.spec.upstream.is_some())
+    }
+
     /// Returns the jobs that have exceeded a job-wide deadline or failure limit, and are not cancelled yet.
     pub(super) fn to_terminate(&self, now: Time) -> Vec<JobId> {
         let is_candidate =

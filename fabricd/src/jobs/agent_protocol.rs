@@ -29,8 +29,10 @@ pub const GPU_LOST: &str = "its GPU is out of service";
 pub const EMPTY_DIRS: &str = "empty-dirs";
 /// The capability to handle [`LeaderMessage::Listen`].
 pub const PUBLIC_ADDRESSES: &str = "public-addresses";
+/// The capability to run the fetchers of upstream and export directories.
+pub const FETCHERS: &str = "fetchers";
 /// The named capabilities of this version's agents.
-pub const FEATURES: [&str; 3] = [SLURM_STEPS, EMPTY_DIRS, PUBLIC_ADDRESSES];
+pub const FEATURES: [&str; 4] = [SLURM_STEPS, EMPTY_DIRS, PUBLIC_ADDRESSES, FETCHERS];
 
 /// The interval at which an agent renews its lease.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);

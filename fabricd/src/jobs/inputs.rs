@@ -3,7 +3,7 @@
 //! inputs.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use kos_core::job::sched::CachedInput;
 use kos_core::job::spec::Spec;
 use kos_core::job::{InputFinder, NAMES_MAX};
 use kos_core::sealed_cache::CacheReason;
-use kos_types::{Ino, Job, JobId, NodeId, Submitter};
+use kos_types::{Ino, Job, JobId, NodeId, Result, Submitter};
 
 use crate::committer::NodeState;
 use crate::storage::eviction::LOW_WATERMARK;
@@ -125,6 +125,12 @@ impl InputLocator {
             inputs.push(input);
         }
         JobInputs(inputs)
+    }
+
+    /// Returns the inodes of the job's `reads` that are in upstream directories.
+    pub(super) fn upstream(&self, job: &Job, spec: &Spec) -> Result<BTreeSet<Ino>> {
+        let finder = InputFinder { tables: &*self.node.db, mount: &self.mount, user: &job.submitter };
+        spec.reads.iter().take(NAMES_MAX).filter_map(|path| finder.upstream(path).transpose()).collect()
     }
 
     fn lookup<T: kos_core::MetadataRead>(

@@ -27,6 +27,7 @@ mod services;
 mod slurm;
 pub(crate) mod slurm_scripts;
 mod task;
+mod upstream_inputs;
 mod user;
 pub(crate) mod workers;
 

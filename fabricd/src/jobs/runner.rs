@@ -7,6 +7,7 @@
 //! - `scheduling` calls the scheduler and carries out its decisions.
 
 mod connections;
+mod fetchers;
 mod gpus;
 mod outcomes;
 mod rank_failures;
@@ -26,6 +27,7 @@ use kos_types::{Job, JobId, JobOp, JobState, Kind, NodeId, Op, Reply, Result, li
 use super::active_jobs::{ActiveJob, ActiveJobs, millis, or_default};
 use super::inputs::InputLocator;
 use super::services::{Instance, ServiceManager};
+use super::upstream_inputs::UpstreamInputs;
 use super::{PERIOD, RunnerOptions};
 use crate::committer::NodeState;
 use crate::jobs::agent_protocol::takeover_wait;
@@ -49,6 +51,8 @@ struct RunningAttempt {
     worker: u64,
     /// The scheduler's ID for the GPU of which the attempt has a fraction.
     shared_gpu: Option<u32>,
+    /// Whether the attempt makes its worker busy. A fetcher does not, so a drain does not wait for it.
+    takes_slot: bool,
 }
 
 /// An attempt (one execution of a task) that may still be running on a worker that is not connected. The
@@ -81,6 +85,7 @@ pub(super) struct RunnerState {
     options: RunnerOptions,
     active: ActiveJobs,
     inputs: InputLocator,
+    upstream_inputs: UpstreamInputs,
     services: ServiceManager,
     runs: BTreeMap<TaskKey, RunningAttempt>,
     disconnected: BTreeMap<TaskKey, DisconnectedAttempt>,
@@ -126,6 +131,7 @@ impl RunnerState {
             options,
             active,
             inputs,
+            upstream_inputs: UpstreamInputs::default(),
             services,
             runs,
             disconnected,
@@ -188,7 +194,7 @@ impl RunnerState {
         self.control_attempts();
         self.split_jobs()?;
         let again_ms = self.schedule()?;
-        self.workers().restart_outdated();
+        self.workers().restart_outdated(|id| self.runs.values().all(|assigned| assigned.worker != id));
         let due_ms = self.runs.values().filter_map(|assigned| assigned.run.due_ms());
         let due_ms = due_ms.chain(again_ms).chain(poll_ms).min();
         let left = due_ms.map(|due| Duration::from_millis(due.saturating_sub(self.now_ms()).max(1)));

@@ -14,6 +14,7 @@ use kos_types::{Job, JobId, JobState};
 
 use super::active_jobs::{millis, request};
 use super::hardware;
+use super::upstream_inputs::FetchedBytes;
 use crate::committer::now;
 
 /// The maximum number of waiting jobs listed in `sched/queue`.
@@ -68,8 +69,8 @@ pub(crate) struct Schedule {
     pub(super) counters: SchedulerCounters,
     now_ms: u64,
     pub(super) tasks: Vec<ScheduledTask>,
-    /// Jobs that are backing off after a failed attempt, each with the earliest time for its retry.
-    retries: BTreeMap<JobId, (Arc<SchedRequest>, Delay)>,
+    /// The ready jobs that were withheld from the scheduler, each with the reason.
+    delayed: BTreeMap<JobId, (Arc<SchedRequest>, Delay)>,
     pub(super) nodes: Vec<NodeView>,
     /// The status text of each service, which is appended to the job's `why` file.
     pub(super) services: BTreeMap<JobId, String>,
@@ -81,23 +82,32 @@ fn next_reason() -> String {
     "it is to be started next".to_owned()
 }
 
-/// The time before which a job may not start, because of a retry's backoff or because of `--begin`.
+/// Why a ready job is withheld from the scheduler.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Delay {
-    pub(super) until_ms: u64,
-    pub(super) is_retry: bool,
+pub(super) enum Delay {
+    /// The job was submitted with `--begin`.
+    Begin { until_ms: u64 },
+    /// The job is backing off after a failed attempt.
+    Retry { until_ms: u64 },
+    /// The job's inputs are being fetched into an upstream directory.
+    Fetch(FetchedBytes),
+    /// The job is a fetcher, and no connected worker can run one.
+    NoWorker,
 }
 
 impl Delay {
     fn reason(self) -> String {
-        if !self.is_retry {
-            return format!(
-                "it begins after {}Z, as requested",
-                kos_types::utc((self.until_ms / 1000).cast_signed())
-            );
+        match self {
+            Self::Begin { until_ms } => {
+                format!("it begins after {}Z, as requested", kos_types::utc((until_ms / 1000).cast_signed()))
+            }
+            Self::Retry { until_ms } => {
+                let left = sched::format_estimate(until_ms.saturating_sub(millis(now())));
+                format!("its last attempt failed; the next one begins in {left}")
+            }
+            Self::Fetch(bytes) => bytes.reason(),
+            Self::NoWorker => "no node has a job agent that can run a fetcher".to_owned(),
         }
-        let left = sched::format_estimate(self.until_ms.saturating_sub(millis(now())));
-        format!("its last attempt failed; the next one begins in {left}")
     }
 }
 
@@ -110,18 +120,18 @@ impl Schedule {
         self.tasks.iter().map(item).collect()
     }
 
-    /// Runs the scheduler on `tasks` and `nodes`, and returns its decisions. `retries` lists the jobs that
-    /// await a retry, with their retry times.
+    /// Runs the scheduler on `tasks` and `nodes`, and returns its decisions. `delayed` lists the jobs that
+    /// may not start yet.
     pub(super) fn round(
         &mut self,
         now_ms: u64,
         tasks: Vec<ScheduledTask>,
-        retries: BTreeMap<JobId, (Arc<SchedRequest>, Delay)>,
+        delayed: BTreeMap<JobId, (Arc<SchedRequest>, Delay)>,
         nodes: Vec<NodeView>,
         data: &LocalityLookup<'_>,
     ) -> Round {
         self.account(now_ms);
-        (self.now_ms, self.tasks, self.retries, self.nodes) = (now_ms, tasks, retries, nodes);
+        (self.now_ms, self.tasks, self.delayed, self.nodes) = (now_ms, tasks, delayed, nodes);
         self.reasons.take();
         let mut memory = std::mem::take(&mut self.memory);
         let round =
@@ -216,7 +226,7 @@ impl Schedule {
 
     /// Explains why `job` is waiting. Returns `None` if it was not part of the last round.
     pub(crate) fn why_known(&self, job: JobId) -> Option<String> {
-        if let Some((_, delay)) = self.retries.get(&job) {
+        if let Some((_, delay)) = self.delayed.get(&job) {
             return Some(delay.reason());
         }
         // `tasks` is sorted by job ID.
@@ -233,7 +243,9 @@ impl Schedule {
     /// Predicts why a newly submitted job will have to wait. The job has not been through a scheduling round
     /// yet.
     fn why_new(&self, job: &Job, spec: &[u8]) -> Option<String> {
-        let request = request(job, &spec::parse(spec).ok()?, None, &self.policy.quotas);
+        // A fetcher does not wait in the queue.
+        let spec = spec::parse(spec).ok().filter(|spec| spec.upstream.is_none())?;
+        let request = request(job, &spec, None, &self.policy.quotas);
         let tasks = if request.gang { job.tasks.total } else { 1 };
         let new = (0..tasks).map(|index| SchedTask {
             request: &request,
@@ -250,7 +262,7 @@ impl Schedule {
     pub(crate) fn reasons_of_jobs(&self) -> Vec<(JobId, &'static str, String)> {
         let waiting = self.tasks.iter().filter(|task| !matches!(task.state, SchedState::Running { .. }));
         let jobs: BTreeSet<_> =
-            waiting.map(|task| task.request.job).chain(self.retries.keys().copied()).collect();
+            waiting.map(|task| task.request.job).chain(self.delayed.keys().copied()).collect();
         let reason = |job| self.why_known(job).and_then(|line| Some((job, why_kind(&line)?, line)));
         jobs.into_iter().filter_map(reason).collect()
     }
@@ -281,7 +293,7 @@ impl Schedule {
     /// Returns the highest ID among the jobs that the last scheduling round considered.
     pub(crate) fn newest(&self) -> JobId {
         let last = self.tasks.last().map(|task| task.request.job);
-        last.max(self.retries.keys().next_back().copied()).unwrap_or(JobId(0))
+        last.max(self.delayed.keys().next_back().copied()).unwrap_or(JobId(0))
     }
 
     /// Returns the waiting jobs in scheduling order. Each job's string holds its name, a tab, and the reason
@@ -292,9 +304,9 @@ impl Schedule {
         let waiting = self.tasks.iter().enumerate().filter(|(_, task)| waits(task));
         let jobs = waiting.filter(|(_, task)| last.replace(task.request.job) != Some(task.request.job));
         let turns = jobs.map(|(at, task)| (&task.request, self.why_at(at).unwrap_or_default()));
-        let retries = self.retries.values().map(|(request, delay)| (request, delay.reason()));
+        let delayed = self.delayed.values().map(|(request, delay)| (request, delay.reason()));
         turns
-            .chain(retries)
+            .chain(delayed)
             .take(LISTED_MAX)
             .map(|(request, why)| (request.job, format!("{}\t{why}", request.name)))
             .collect()

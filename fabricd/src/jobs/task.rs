@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use kos_core::job::Variables;
 use kos_core::job::spec::{self, Array, Spec, expand};
-use kos_kernels::{Attempt, Image, KERNEL, ServiceEndpoint, Task};
+use kos_kernels::{Attempt, FETCHER, Image, KERNEL, ServiceEndpoint, Task};
 use kos_types::{Job, Time};
 
 use super::ranks::Ranks;
@@ -46,7 +46,7 @@ pub(super) fn build_task(
     let user = JobUser::lookup(job.submitter.uid, mount);
     // A job that declares `reads` or `writes` paths is restricted: it cannot access the rest of the mount.
     // Such a job uses its work directory as its home directory.
-    let (user_home, is_made) = if is_restricted { (work.clone(), false) } else { user.home(mount) };
+    let (user_home, is_made) = if is_restricted { (work.clone(), false) } else { home(&user, &spec, mount) };
     // Slurm scripts expect to start in the directory from which they were submitted.
     let submitted = Path::new(OsStr::from_bytes(&job.submitter.cwd));
     let uses_submit_dir = spec.slurm.is_some()
@@ -88,6 +88,9 @@ pub(super) fn build_task(
     });
     let begins_steps = attempt.task > 0 && spec.ranks.as_ref().is_some_and(|ranks| ranks.has_steps);
     let argv = spec::kernel_argv(KERNEL, &spec).unwrap_or_else(|| {
+        if let Some(path) = &spec.upstream {
+            return vec![FETCHER.to_owned(), "serve".to_owned(), text(mount) + path];
+        }
         if begins_steps {
             return vec![text(&mount.join("bin/srun")), "--serve".to_owned()];
         }
@@ -136,6 +139,12 @@ pub(super) fn build_task(
             door: String::new(),
         }),
     }
+}
+
+/// Returns the home directory of an unrestricted job, and whether the launcher must create it.
+fn home(user: &JobUser, spec: &Spec, mount: &Path) -> (PathBuf, bool) {
+    // A fetcher's credentials are always in `home/UID`, which its user has no permission to create.
+    if spec.upstream.is_some() { (user.default_home(mount), true) } else { user.home(mount) }
 }
 
 /// Returns the additional variables for each rank in a task. The result is empty unless the job sets `per_node`.

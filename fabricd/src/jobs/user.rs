@@ -23,12 +23,16 @@ impl JobUser {
         Self { name, home, uid }
     }
 
+    /// Returns `home/UID` on the mount.
+    pub(super) fn default_home(&self, mount: &Path) -> PathBuf {
+        mount.join("home").join(self.uid.to_string())
+    }
+
     /// Returns the home directory for the user's jobs, and whether that directory is a substitute.
     ///
     /// The user's real home is used if it is inside the kosfs mount. Otherwise, the substitute is
     /// `home/<uid>` in the mount.
     pub(super) fn home(&self, mount: &Path) -> (PathBuf, bool) {
-        let made = || mount.join("home").join(self.uid.to_string());
-        self.home.clone().map_or_else(|| (made(), true), |home| (home, false))
+        self.home.clone().map_or_else(|| (self.default_home(mount), true), |home| (home, false))
     }
 }

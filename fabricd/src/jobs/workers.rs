@@ -80,7 +80,7 @@ pub(crate) struct Worker {
     devices: Arc<DeviceStatus>,
     /// The worker's latest report of the resource usage of each job.
     in_use: Arc<[(u64, LiveUsage)]>,
-    /// The number of unfinished attempts assigned to the worker.
+    /// The number of unfinished attempts assigned to the worker, not counting fetchers.
     busy: usize,
 }
 
@@ -432,8 +432,8 @@ impl Workers {
 
     /// Restarts the agents on this machine that are idle and run an outdated binary. This function only tells
     /// them to exit. Their supervisor then starts them with the current binary.
-    pub(crate) fn restart_outdated(&self) {
-        let is_over = |_: &String, worker: &mut Worker| worker.is_outdated && worker.busy == 0;
+    pub(crate) fn restart_outdated(&self, is_idle: impl Fn(u64) -> bool) {
+        let is_over = |_: &String, worker: &mut Worker| worker.is_outdated && is_idle(worker.id);
         let ended: Vec<_> = self.table().connected.extract_if(.., is_over).collect();
         drop(ended);
     }

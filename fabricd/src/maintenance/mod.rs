@@ -16,6 +16,7 @@ pub(crate) mod cache_dirs;
 pub(crate) mod compaction;
 pub(crate) mod destage;
 pub(crate) mod disks;
+pub(crate) mod fetchers;
 pub(crate) mod garbage;
 pub(crate) mod hung_disks;
 pub(crate) mod members;

@@ -60,8 +60,8 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
 fn copy(node: &NodeState, stop: &Stop, ino: Ino, may_evict: bool) -> Result<()> {
     let attr = read::inode(&*node.db, ino)?.attr;
     let Some(path) = node.sealed_cache.temp_path() else { return Ok(()) };
-    if !attr.sealed || attr.size < BYTES_MIN {
-        return Err(Error::new(Kind::Stale, "cache: the file is not sealed, or is too small"));
+    if !attr.sealed || attr.size < BYTES_MIN || attr.has_unfetched_data() {
+        return Err(Error::new(Kind::Stale, "cache: the file is not sealed, too small or not fetched"));
     }
     let (bytes, dense) = cache_footprint(&attr);
     make_space(node, bytes, may_evict)?;
@@ -211,6 +211,7 @@ fn fill_extent(
         .map_err(|e| Error::new(Kind::NoSpace, format!("cache: cannot allocate memory: {e}")))?;
     match &extent.source {
         Source::Hole => (),
+        Source::Upstream => return Err(Error::new(Kind::Stale, "cache: the fetched data was evicted")),
         Source::Inline(bytes) => to[range].copy_from_slice(bytes),
         &Source::Stripe(id, from) => stripes.read(node, id, from, &mut to[range])?,
     }

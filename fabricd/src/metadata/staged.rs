@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 
 use kos_types::limits::INLINE_BYTES_MAX;
+use kos_types::upstream::UpstreamOp;
 use kos_types::{Ino, Op, Reply, lock};
 
 /// The limit on staged data. Small writes are staged (stored temporarily) in the metadata database, and moved
@@ -139,6 +140,13 @@ impl StagedBytes {
             (Op::Commit { ino, inline, .. }, Reply::Attr(attr)) if attr.size > INLINE_BYTES_MAX as u64 => {
                 let mut state = self.state();
                 inline.iter().for_each(|(off, bytes)| state.record(*ino, *off, bytes.len() as u64));
+            }
+            (Op::Upstream { op: UpstreamOp::Fill { from, pieces }, .. }, _) => {
+                let mut state = self.state();
+                pieces.iter().for_each(|piece| {
+                    state.clone_range((*from, piece.at), (piece.ino, piece.off), piece.len)
+                });
+                state.cut(*from, 0, u64::MAX);
             }
             (&Op::Clone { from, from_off, to, to_off, len }, _) => {
                 self.state().clone_range((from, from_off), (to, to_off), len);

@@ -16,13 +16,14 @@ const REASONS: [&str; 4] = ["limit", "idle", "pool", "lost"];
 type MetricValue = fn(&CacheDir, &CacheCounters) -> Option<u64>;
 
 /// The metrics that have one value per cache, as (name, type, value).
-const METRICS: [(&str, &str, MetricValue); 7] = [
+const METRICS: [(&str, &str, MetricValue); 8] = [
     ("kos_cache_bytes", "gauge", |cache, _| Some(cache.bytes)),
     ("kos_cache_bytes_max", "gauge", |cache, _| cache.limits.bytes),
     ("kos_cache_inodes", "gauge", |cache, _| Some(cache.inodes)),
     ("kos_cache_inodes_max", "gauge", |cache, _| cache.limits.inodes),
     ("kos_cache_idle_seconds", "gauge", |cache, _| cache.limits.idle_secs),
     ("kos_cache_opens_total", "counter", |_, counters| Some(counters.opens)),
+    ("kos_cache_misses_total", "counter", |_, counters| Some(counters.misses)),
     ("kos_cache_evicted_age_seconds", "gauge", |_, counters| counters.evicted_age.map(|age| age.as_secs())),
 ];
 
@@ -31,6 +32,7 @@ fn caches(node: &NodeState) -> Result<Vec<(CacheDir, CacheCounters)>> {
     let counters = lock(&node.cache_dirs.counters);
     Ok(caches
         .into_iter()
+        .filter(|cache| !cache.is_upstream)
         .map(|cache| (cache, counters.get(&cache.root).copied().unwrap_or_default()))
         .collect())
 }
@@ -51,8 +53,9 @@ pub(crate) fn table(node: &NodeState, path_of: impl Fn(Ino) -> Option<String>) -
         "evicted_pool",
         "evicted_lost",
         "evicted_age_seconds",
+        "misses",
     ]);
-    for (CacheDir { root, limits, bytes, inodes }, counters) in caches(node)? {
+    for (CacheDir { root, limits, bytes, inodes, .. }, counters) in caches(node)? {
         let [limit, idle, pool, lost] = counters.evicted;
         table.row([
             &TextCell(&path_of(root).unwrap_or_default()),
@@ -68,6 +71,7 @@ pub(crate) fn table(node: &NodeState, path_of: impl Fn(Ino) -> Option<String>) -
             &pool,
             &lost,
             &OptionalCell(counters.evicted_age.map(|age| age.as_secs())),
+            &counters.misses,
         ]);
     }
     Ok(table.text())

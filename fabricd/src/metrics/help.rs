@@ -13,6 +13,7 @@ const DESCRIPTIONS: &[(&str, &str)] = &[
     ("kos_cache_idle_seconds", "The time after which a cache directory evicts unused files."),
     ("kos_cache_inodes", "Files and directories in a cache directory, including itself."),
     ("kos_cache_inodes_max", "A cache directory's limit on inodes."),
+    ("kos_cache_misses_total", "Files that were added to a cache directory."),
     ("kos_cache_opens_total", "Opens of existing files in a cache directory."),
     ("kos_call_read_bytes_total", "Bytes that filesystem calls read, on all mounts."),
     ("kos_call_seconds", "Latency of filesystem calls on all mounts, in seconds."),
@@ -60,6 +61,11 @@ const DESCRIPTIONS: &[(&str, &str)] = &[
     ("kos_stripes_under_replicated", "Stripes that are missing at least one shard."),
     ("kos_stripes_under_spread", "Stripes with too many shards on one disk or machine."),
     ("kos_stripes_written_total", "Stripes that were written."),
+    ("kos_upstream_bytes", "Size of all files of an upstream directory, at its last listing."),
+    ("kos_upstream_bytes_here", "Bytes of an upstream directory that are stored in the cluster."),
+    ("kos_upstream_fetched_bytes_total", "Bytes that were downloaded into an upstream directory."),
+    ("kos_upstream_misses_total", "Files of an upstream directory for which a reader had to wait."),
+    ("kos_upstream_opens_total", "Opens of files in an upstream directory."),
 ];
 
 /// The `HELP` and `TYPE` lines that precede the samples of a metric family. `kind` is a Prometheus type, such as `counter`.

@@ -17,6 +17,7 @@ mod memory;
 mod running;
 mod sealed_cache;
 mod table;
+pub(crate) mod upstreams;
 
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, OnceLock};

@@ -63,16 +63,7 @@ impl MetadataServer {
     /// Returns a path of the file relative to the mount point, for use in messages. Returns `None` for an
     /// unlinked file.
     pub(crate) fn path_below_mount(&self, ino: Ino) -> Option<String> {
-        use kos_types::{HOMES, JOBS, KERNELS, ROOT};
-        let db = &*self.state.db;
-        let tops = [(ROOT, "/mem"), (JOBS, "/jobs"), (HOMES, "/home"), (KERNELS, "/kernels")];
-        let (dir, top) = tops.into_iter().find(|(dir, _)| read::is_below(db, ino, *dir) == Ok(true))?;
-        let path = read::path(db, ino).ok()?;
-        // Add the name of the top-level directory, such as `/mem`, to the front of the path. `read::path`
-        // cannot do that, because the metadata does not store those names. Outside `/mem`, it starts the path
-        // with the placeholder `/?`, so remove that first.
-        let path = if dir == ROOT { &path } else { path.strip_prefix(b"/?")? };
-        Some(format!("{top}{}", String::from_utf8_lossy(path)))
+        read::path_below_mount(&*self.state.db, ino)
     }
 }
 

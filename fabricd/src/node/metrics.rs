@@ -28,7 +28,9 @@ impl MetadataServer {
     /// Renders call latency, stripe redundancy and rebuild progress in the Prometheus text format.
     #[must_use]
     pub fn prometheus_metrics(&self) -> String {
-        self.metrics.metrics(&self.state) + &or_error_comment(metrics::cache_dirs::prometheus(&self.state))
+        self.metrics.metrics(&self.state)
+            + &or_error_comment(metrics::cache_dirs::prometheus(&self.state))
+            + &or_error_comment(metrics::upstreams::prometheus(&self.state))
     }
 
     /// Renders a table of the last hour's activity: throughput, p99 latency and the number of busy cores.
@@ -62,6 +64,12 @@ impl MetadataServer {
     #[must_use]
     pub fn snapshot_usage(&self) -> String {
         or_error_comment(self.metrics.snapshot_usage(&self.state))
+    }
+
+    /// Renders `sys/upstreams`, which lists the upstream and export directories.
+    #[must_use]
+    pub fn upstream_table(&self) -> String {
+        or_error_comment(metrics::upstreams::table(&self.state, |dir| self.path_below_mount(dir)))
     }
 
     /// Renders `sys/caches`, which lists the cache directories.

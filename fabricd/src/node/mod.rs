@@ -20,6 +20,7 @@ mod open;
 mod sealed_cache;
 mod shard_io;
 mod snapshots;
+mod upstreams;
 
 use std::fmt;
 use std::net::SocketAddr;

@@ -37,6 +37,7 @@ use crate::storage::reservations::Reservations;
 use crate::storage::snapshots::AutoSnapshotState;
 use crate::storage::stripes::{StripeIdAllocator, Stripes};
 use crate::storage::tiers::{Tiers, VolatileStorage};
+use crate::storage::upstreams::Upstreams;
 use crate::storage::{shards, strays};
 use crate::sync::group_commit::GroupCommit;
 use crate::sync::thread::Worker;
@@ -186,6 +187,7 @@ impl MetadataServer {
             staged: StagedBytes::default(),
             snapshots: AutoSnapshotState::default(),
             cache_dirs: CacheDirState::default(),
+            upstreams: Upstreams::default(),
             committer: GroupCommit::new(GROUP_MAX),
             sync: GroupSync::default(),
             ids: StripeIdAllocator::new(0),
@@ -261,6 +263,7 @@ impl MetadataServer {
         let starts = [
             garbage::start,
             crate::maintenance::cache_dirs::start,
+            crate::maintenance::fetchers::start,
             compaction::start,
             destage::start,
             sealed_copier::start,

@@ -279,6 +279,7 @@ impl<'a> RescueCopier<'a> {
                 let stripe;
                 let bytes = match &extent.source {
                     Source::Hole => continue,
+                    Source::Upstream => None,
                     Source::Inline(bytes) => Some(&bytes[..]),
                     Source::Stripe(id, from) => {
                         let record = read::stripe(self.tables, *id).ok().flatten();

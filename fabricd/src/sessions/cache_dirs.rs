@@ -30,7 +30,7 @@ impl SessionEviction {
     }
 }
 
-fn has_writer(table: &SessionTable, ino: Ino) -> bool {
+pub(super) fn has_writer(table: &SessionTable, ino: Ino) -> bool {
     table.opens.get(&ino).is_some_and(|opens| opens.values().any(|counts| counts.writes > 0))
 }
 
@@ -42,6 +42,7 @@ impl EvictionHooks for SessionEviction {
     fn evict(&self, cache: Ino, mut names: &[EvictedName]) -> Result<()> {
         let sessions = self.sessions()?;
         while !names.is_empty() {
+            let _only_change = lock(&sessions.node.cache_dirs().name_change);
             // Take as many names as one lease request can cover. A name needs up to two leases: one on its
             // parent, and one on the inode itself if that is a directory.
             let (mut dirs, mut batch) = (BTreeSet::new(), Vec::new());
@@ -80,22 +81,28 @@ impl Sessions {
         names.retain(|name| !has_writer(&table, name.ino));
         let inodes: BTreeSet<Ino> = names.iter().map(|name| name.ino).collect();
         self.node.propose(Op::Evict { cache, names })?;
+        self.reap_unlinked(&mut table, inodes)
+    }
+
+    /// Frees those of the inodes that have no name left. An open inode is freed after its last close.
+    pub(super) fn reap_unlinked(&self, table: &mut SessionTable, inodes: BTreeSet<Ino>) -> Result<()> {
         let mut reaps = Vec::new();
         for ino in inodes {
             let is_unlinked = found(self.node.attr(ino))?.is_some_and(|attr| attr.nlink == 0);
-            if is_unlinked && !self.defer_reap(&mut table, ino, Instant::now()) {
+            if is_unlinked && !self.defer_reap(table, ino, Instant::now()) {
                 reaps.push(Op::Reap { ino });
             }
         }
         self.node.propose_all(reaps).into_iter().try_for_each(|reply| reply.map(drop))
     }
 
-    /// Refuses to set `user.kos.cache` while a machine or mount may run a release without cache directories.
+    /// Refuses to make a cache, upstream or export directory while a machine or mount may run release 0.1.0.
     pub(super) fn check_cache_support(&self, op: &Op) -> Result<()> {
         let version = || self.node.cluster_version().unwrap_or_else(|| self.oldest_mount_version());
-        if matches!(op, Op::SetXattr { name, .. } if name == xattr::CACHE) && version() < CLUSTER_VERSION_MIN
-        {
-            let why = "cache directories need a finished upgrade: upgrade all machines and mounts, and run \
+        let is_new = matches!(op, Op::SetXattr { name, .. } if name == xattr::CACHE)
+            || matches!(op, Op::Upstream { .. });
+        if is_new && version() < CLUSTER_VERSION_MIN {
+            let why = "this attribute needs a finished upgrade: upgrade all machines and mounts, and run \
                        `kos upgrade --finish`";
             return Err(Error::new(Kind::Invalid, why));
         }
@@ -105,7 +112,12 @@ impl Sessions {
     /// Refuses to open a file in a cache directory for reading while its data is unavailable.
     pub(super) fn check_cache_hit(&self, attr: Attr, access: Access) -> Result<Attr> {
         // During the grace period, mounts register files that are already open. That must not fail.
-        if attr.is_evictable() && attr.nlink > 0 && access == Access::Read && !self.in_grace_period() {
+        if attr.is_evictable()
+            && !attr.is_upstream()
+            && attr.nlink > 0
+            && access == Access::Read
+            && !self.in_grace_period()
+        {
             self.node.check_available(attr.ino)?;
         }
         Ok(attr)

@@ -11,6 +11,7 @@ use std::time::Duration;
 use kos_core::rights::RequiredAccess;
 use kos_rpc::ClientSession as _;
 use kos_types::fabric;
+use kos_types::upstream::{UpstreamRequest, UpstreamResponse};
 use kos_types::xattr::COPIES;
 use kos_types::{
     Access, Attr, Dirent, ExtentMap, Fabric, FileLock, IdempotencyKey, Ino, Job, JobId, JobTask, LockOutcome,
@@ -60,6 +61,10 @@ impl Fabric for Session {
 
     fn flush_mounts(&self) -> Result<()> {
         self.sessions.flush_all()
+    }
+
+    fn upstream(&self, request: UpstreamRequest) -> Result<UpstreamResponse> {
+        self.upstream_request(request)
     }
 
     fn usage(&self) -> Result<SpaceUsage> {

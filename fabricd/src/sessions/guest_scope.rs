@@ -123,7 +123,7 @@ impl GuestScope {
         // them. Anyone who may write the file must therefore be allowed to remove that attribute.
         let is_any = name.starts_with(b"user.") || name.starts_with(b"security.");
         // The attribute that makes a directory a cache is an exception, and requires ownership.
-        Ok(if is_any && name != xattr::CACHE { RequiredAccess::Write } else { RequiredAccess::Own })
+        Ok(if is_any && !xattr::needs_owner(name) { RequiredAccess::Write } else { RequiredAccess::Own })
     }
 
     fn check_create(&self, kind: FileKind, cred: &mut Cred) -> Result<()> {
@@ -161,6 +161,7 @@ impl GuestScope {
             | Op::Prune { .. }
             | Op::Evict { .. }
             | Op::SetAccessTimes { .. }
+            | Op::Upstream { .. }
             | Op::TakeDueSnapshot
             | Op::ScheduleSnapshots { .. } => return Err(refused()),
             Op::Create { kind, cred, .. } => self.check_create(*kind, cred)?,

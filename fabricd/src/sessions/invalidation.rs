@@ -71,6 +71,7 @@ impl Sessions {
             {
                 found(self.node.attr(*ino))?.filter(is_dir).map(|_| POLICIES).into_iter().collect()
             }
+            Op::Upstream { .. } => vec![POLICIES],
             Op::Job(JobOp::Submit { again: Some(id), .. } | JobOp::Withdraw(id)) => self.job_inodes(*id)?,
             _ => Vec::new(),
         })

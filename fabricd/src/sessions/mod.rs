@@ -36,6 +36,7 @@ mod retention;
 mod seals;
 mod unnamed_files;
 mod unreachable_mounts;
+mod upstreams;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;

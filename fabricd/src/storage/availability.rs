@@ -39,6 +39,15 @@ impl Stripes {
         outages
     }
 
+    pub(crate) fn stripe_availability(
+        &self,
+        id: StripeId,
+        stripe: &Stripe,
+        outages: &Outages,
+    ) -> Availability {
+        if self.defects.is_lost(id) { Availability::Lost } else { availability(stripe, outages) }
+    }
+
     /// Returns the worst availability of a file's stripes. Calls `on_unavailable` for each extent that cannot
     /// be read, with its stripe and the stripe's reference count.
     pub(crate) fn file_availability(
@@ -57,11 +66,7 @@ impl Stripes {
                 from = off + extent.len;
                 let ExtentLocation::Stripe(id, _) = extent.location else { continue };
                 let Some(stripe) = read::stripe(&*self.db, id)? else { continue };
-                let found = if self.defects.is_lost(id) {
-                    Availability::Lost
-                } else {
-                    availability(&stripe, outages)
-                };
+                let found = self.stripe_availability(id, &stripe, outages);
                 if found != Availability::Readable {
                     on_unavailable(id, stripe.refs);
                 }

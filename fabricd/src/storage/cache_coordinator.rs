@@ -82,7 +82,7 @@ impl CacheCoordinator {
     /// Returns `None` if the file is not sealed or is too small to cache.
     fn cacheable_file<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Option<CacheableFile>> {
         let attr = read::inode(tables, ino)?.attr;
-        if attr.size < BYTES_MIN {
+        if attr.size < BYTES_MIN || attr.has_unfetched_data() {
             return Ok(None);
         }
         Ok(read::seal(tables, &attr)?.map(|seal| CacheableFile {

@@ -7,6 +7,7 @@ use std::sync::mpsc::{self, SyncSender};
 use std::sync::{Condvar, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use kos_types::upstream::UpstreamOp;
 use kos_types::{EvictedName, Ino, Op, Pin, Reply, Result, Time, lock, xattr};
 
 /// The maximum number of inodes whose recent uses are queued for the evictor. If the queue overflows, the
@@ -60,6 +61,8 @@ pub(crate) struct CacheActivity {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct CacheCounters {
     pub(crate) opens: u64,
+    /// The number of new files. Programs add a file to a cache after they have failed to find it there.
+    pub(crate) misses: u64,
     /// The number of evicted files, indexed by `EvictionReason`.
     pub(crate) evicted: [u64; 4],
     /// How long the most recently evicted file had been unused. Lost files do not count.
@@ -77,6 +80,9 @@ pub(crate) struct CacheDirState {
     pub(crate) disk_bytes: AtomicU64,
     /// Set when a directory becomes a cache. The evictor reads no metadata while there is no cache.
     pub(crate) has_new_cache: AtomicBool,
+    /// Held while the leader changes names in a cache or upstream directory. The leader has only one lease session
+    /// of its own, so only one such change can run at a time.
+    pub(crate) name_change: Mutex<()>,
 }
 
 impl CacheDirState {
@@ -100,7 +106,9 @@ impl CacheDirState {
         for attr in changed.into_iter().flatten().filter(|attr| attr.is_evictable()) {
             self.record_use(attr.ino, attr.ctime, 0);
         }
-        if matches!(op, Op::SetXattr { name, .. } if name == xattr::CACHE) {
+        if matches!(op, Op::SetXattr { name, .. } if name == xattr::CACHE)
+            || matches!(op, Op::Upstream { op: UpstreamOp::Link { .. }, .. })
+        {
             self.has_new_cache.store(true, Ordering::SeqCst);
         }
     }

@@ -51,6 +51,7 @@ pub(crate) mod strays;
 pub(crate) mod stripes;
 mod surplus;
 pub(crate) mod tiers;
+pub(crate) mod upstreams;
 pub(crate) mod writing;
 
 /// Changes to the shard index, to be written atomically with the related metadata change. A value of `None`

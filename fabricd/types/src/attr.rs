@@ -48,6 +48,9 @@ pub const APPEND_ONLY: u32 = 1 << 17;
 pub const EVICTABLE: u32 = 1 << 18;
 /// Flag in [`Attr::mode`]: the inode is a cache directory, which means that it has `user.kos.cache`.
 pub const CACHE_ROOT: u32 = 1 << 19;
+/// Flag in [`Attr::mode`]: the inode is an upstream directory, or was imported into one. Such a tree is also a
+/// cache, so the inode has `CACHE_ROOT` or `EVICTABLE` as well.
+pub const UPSTREAM: u32 = 1 << 20;
 
 /// The attributes of one inode.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -121,12 +124,34 @@ impl Attr {
         self.is_evictable() || self.is_cache_root()
     }
 
+    /// Whether the inode is an upstream directory, or was imported into one.
+    #[must_use]
+    pub const fn is_upstream(&self) -> bool {
+        self.mode & UPSTREAM != 0
+    }
+
+    /// Whether part of the file's data has yet to be fetched from its upstream.
+    #[must_use]
+    pub const fn has_unfetched_data(&self) -> bool {
+        self.is_upstream() && self.bytes < self.size
+    }
+
+    /// Returns `st_blocks`. Unfetched data counts as allocated, because tar and other tools would otherwise take it
+    /// for a hole, and copy zeros.
+    #[must_use]
+    pub const fn blocks(&self) -> u64 {
+        if self.is_upstream() { self.size } else { self.bytes }.div_ceil(512)
+    }
+
     /// Checks that the inode may be opened in the given access mode. On success, returns the attributes
     /// unchanged.
     ///
     /// # Errors
     /// `NotPermitted` for writing to a sealed or immutable file.
     pub fn check_open(self, access: Access) -> Result<Self> {
+        if self.is_upstream() && access == Access::Write {
+            return Err(Error::new(Kind::ReadOnly, "open: upstream directories are read-only"));
+        }
         if (self.sealed || self.mode & IMMUTABLE != 0) && access == Access::Write {
             return Err(Error::new(Kind::NotPermitted, "open: the file is sealed or immutable"));
         }

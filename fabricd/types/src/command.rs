@@ -9,6 +9,7 @@
 mod effects;
 mod reply;
 
+use crate::upstream::UpstreamOp;
 use crate::{FileKind, Ino, JobOp, NodeId, Placement, Policy, Seq, SessionId, StripeId, Time};
 
 pub use effects::{JobChange, OpEffects, PolicyChange};
@@ -314,6 +315,8 @@ pub enum Op {
     Evict { cache: Ino, names: Vec<EvictedName> },
     /// Advances the access times of files in cache directories. Skips all other inodes. Replies `Done`.
     SetAccessTimes { files: Vec<(Ino, Time)> },
+    /// Changes the upstream or export directory `root`. Replies `Done`.
+    Upstream { root: Ino, op: UpstreamOp },
 }
 
 /// A directory entry to remove from a cache directory.

@@ -38,11 +38,13 @@ mod priority;
 pub mod state_files;
 mod text;
 mod timeout_scale;
+pub mod upstream;
 pub mod xattr;
 
 pub use atomic_file::ignore_not_found;
 pub use attr::{
     APPEND_ONLY, Attr, CACHE_ROOT, Dirent, EVICTABLE, FileKind, IMMUTABLE, Snapshot, SpaceUsage, Time,
+    UPSTREAM,
 };
 pub use cache::{Cache, GenerationalCache};
 pub use calendar::{utc, utc_secs};

@@ -26,6 +26,13 @@ pub const NEAR: &[u8] = b"user.kos.near";
 /// Makes a directory a cache, which evicts its least recently used files. The value holds the limits.
 pub const CACHE: &[u8] = b"user.kos.cache";
 
+/// Makes a directory show a bucket or a hub repository. Hidden from listxattr(2).
+pub const UPSTREAM: &[u8] = b"user.kos.upstream";
+/// Makes a directory upload its files to a bucket. Hidden from listxattr(2).
+pub const EXPORT: &[u8] = b"user.kos.export";
+/// Reports how much of an upstream file or directory is fetched, as `BYTES/SIZE`. Hidden from listxattr(2).
+pub const HERE: &[u8] = b"user.kos.here";
+
 /// Sets the chattr(1) flags `i` (immutable) and `a` (append-only). Hidden from listxattr(2).
 pub const FLAGS: &[u8] = b"trusted.kos.flags";
 
@@ -54,4 +61,10 @@ pub fn is_quota(name: &[u8]) -> bool {
 #[must_use]
 pub fn is_policy(name: &[u8]) -> bool {
     name.starts_with(b"user.kos.")
+}
+
+/// Whether only a directory's owner may set or remove this attribute.
+#[must_use]
+pub fn needs_owner(name: &[u8]) -> bool {
+    matches!(name, CACHE | UPSTREAM | EXPORT)
 }

@@ -180,7 +180,7 @@ fn write<F: Fabric>(
     let is_inline = |job: &FileFlush<'_>| all_inline || job.inline;
     let dirty: Vec<_> =
         jobs.iter().map(|job| if is_inline(job) { &none } else { &*job.data.dirty }).collect();
-    let plan = pack(&dirty);
+    let plan = pack(&dirty, |file| jobs[file].data.keeps_zeros);
     let packed = &plan.stripes;
     let ids = write_stripes(fabric, policy, packed, deadline);
     // For each stripe, record which file's commit adds the stripe to the metadata. Several files can share a

@@ -37,6 +37,8 @@ pub(crate) struct FlushData {
     /// Whether some of the data was accepted although it exceeded a space or quota limit. If so, the commit
     /// must not enforce the quota.
     pub(crate) overcommitted: bool,
+    /// Blocks of zeros must not become holes.
+    pub(crate) keeps_zeros: bool,
 }
 
 /// The write buffer and usage state of a file that is open or dirty.
@@ -293,6 +295,9 @@ impl OpenFile {
                 end = extent.off + extent.len;
                 match &extent.source {
                     Source::Hole => part.fill(0),
+                    Source::Upstream => {
+                        return Err(Error::new(Kind::Busy, "read: the data has not been fetched"));
+                    }
                     Source::Inline(bytes) => part.copy_from_slice(bytes),
                     &Source::Stripe(id, at) => {
                         deadline.check("read: timed out waiting for the nodes")?;
@@ -349,6 +354,7 @@ impl OpenFile {
             mtime,
             attrs: state.attrs,
             overcommitted: promised,
+            keeps_zeros: state.users.keeps_zeros,
         })
     }
 

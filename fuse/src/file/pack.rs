@@ -70,13 +70,14 @@ fn next_run(off: u64, bytes: &[u8]) -> (&[u8], bool) {
 
 /// Divides the buffered data of `files` into stripes and holes. Contiguous data that can fill a whole stripe
 /// gets its own stripe. All remaining data is packed into shared stripes, ordered by file and offset.
-pub(crate) fn pack<'a>(files: &[&'a DirtyRanges]) -> FlushPlan<'a> {
+/// `keeps_zeros` receives the index of a file, and returns true if that file must get no holes.
+pub(crate) fn pack<'a>(files: &[&'a DirtyRanges], keeps_zeros: impl Fn(usize) -> bool) -> FlushPlan<'a> {
     let mut plan = FlushPlan::default();
     let mut rest = PackedStripe::default();
     let ranges = files.iter().enumerate().flat_map(|(i, dirty)| dirty.iter().map(move |(o, b)| (i, o, b)));
     for (file, mut off, mut bytes) in ranges {
         while !bytes.is_empty() {
-            let (run, zeros) = next_run(off, bytes);
+            let (run, zeros) = if keeps_zeros(file) { (bytes, false) } else { next_run(off, bytes) };
             if zeros {
                 plan.holes.push((file, off, run.len() as u64));
                 (off, bytes) = (off + run.len() as u64, &bytes[run.len()..]);
@@ -132,7 +133,7 @@ mod tests {
             file(&[]),
             file(&[(1, 16 << 10), (1 << 40, STRIPE_BYTES_MAX - 1)]),
         ];
-        let packed = pack(&files.each_ref()).stripes;
+        let packed = pack(&files.each_ref(), |_| false).stripes;
         assert!(packed.iter().all(|p| !p.data.is_empty() && p.data.len() <= STRIPE_BYTES_MAX));
         let stored: usize = packed.iter().map(|p| p.data.len()).sum();
         assert_eq!(stored, files.iter().map(DirtyRanges::bytes).sum::<usize>());
@@ -163,7 +164,7 @@ mod tests {
         insert(10 * block, &vec![7; HOLE_BYTES]);
         insert(11 * block, &vec![0; HOLE_BYTES]);
         let files = [&dirty];
-        let plan = pack(&files);
+        let plan = pack(&files, |_| false);
         assert_eq!(plan.holes(0), [(block, 2 * block), (11 * block, block)]);
         assert!(plan.holes(1).is_empty());
         let stored: usize = plan.stripes.iter().map(|p| p.data.len()).sum();

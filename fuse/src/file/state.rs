@@ -110,6 +110,11 @@ pub(crate) struct FileUsers {
     /// A `Seal` identifies a version of the file's contents. It changes if another mount unseals, modifies
     /// and reseals the file. This field is set only while other mounts exist.
     pub(crate) sealed: Option<(Seal, Attr)>,
+    /// The file was in an upstream directory when it was last opened.
+    pub(crate) is_upstream: bool,
+    /// Blocks of zeros are stored as data, not as holes. A fetcher's downloads need this, because the leader takes a
+    /// hole in them for lost data.
+    pub(crate) keeps_zeros: bool,
 }
 
 impl FileState {

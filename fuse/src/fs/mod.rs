@@ -32,6 +32,7 @@ mod relaxed;
 mod removed_dirs;
 mod seal;
 mod sync;
+mod upstream;
 mod xattrs;
 
 use std::sync::atomic::AtomicBool;
@@ -54,7 +55,7 @@ use crate::file::{FileTable, now};
 use crate::jobs::{ConfinedJobs, OutputHandles, PendingSubmissions};
 use crate::leases::LeaseState;
 use crate::pause::RequestPause;
-use crate::waiting::{InterruptTracker, JobWaiters, MountLocks};
+use crate::waiting::{FetchWaiters, InterruptTracker, JobWaiters, MountLocks};
 
 const SUID_SGID: u32 = 0o6000;
 
@@ -101,6 +102,9 @@ pub(crate) struct Fs<F> {
     submissions: PendingSubmissions,
     pub(crate) outputs: OutputHandles,
     pub(crate) job_waiters: Arc<JobWaiters>,
+    pub(crate) fetch_waiters: Arc<FetchWaiters>,
+    /// Set once a file in an upstream directory has been opened. Until then, reads need not check for such files.
+    has_upstream_files: AtomicBool,
     handles: Handles,
     recent_dirs: removed_dirs::RecentDirs,
     pub(crate) kernel_inodes: KernelInodes,
@@ -169,6 +173,8 @@ impl<F: Fabric> Fs<F> {
             submissions: PendingSubmissions::default(),
             outputs: OutputHandles::default(),
             job_waiters: Arc::new(JobWaiters::new(Arc::clone(&signals))),
+            fetch_waiters: Arc::new(FetchWaiters::new()),
+            has_upstream_files: AtomicBool::new(false),
             handles: Handles::new(&arena),
             recent_dirs: removed_dirs::RecentDirs::default(),
             requests: Arc::new(exactly_once::RequestTracker::new(&arena)),

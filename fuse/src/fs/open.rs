@@ -85,6 +85,7 @@ impl<F: Fabric> Fs<F> {
         let lend = || self.borrow_backing(&attr, register);
         let sealed = seal.map(|seal| (seal, attr.clone()));
         let (file, io_mode, backing) = self.files.open((ino, sealed), (access, cacheable, consistency), lend);
+        self.note_upstream_open(&file, &attr);
         if is_new {
             file.state().is_new = true;
         }

@@ -235,6 +235,11 @@ pub(crate) struct TrackedCaches<F> {
 
 impl<F: Fabric> KernelCache for TrackedCaches<F> {
     fn invalidate_range(&self, file: Ino, off: u64, len: u64) -> io::Result<()> {
+        // The pages of an upstream file are never stale. Dropping them would wait for the reads that are waiting for a
+        // fetcher, and the fetcher may in turn be waiting for this mount.
+        if self.fs.is_open_upstream(file) {
+            return Ok(());
+        }
         self.fs.kernel_inodes.invalidated(file);
         self.kernel.invalidate_range(file, off, len)
     }

@@ -62,10 +62,11 @@ impl<F: Fabric> Fs<F> {
 
     fn reopen(&self, opened: StoredHandle, backings: &mut HashMap<u32, Backing>) -> Result<()> {
         let StoredHandle { ino, io_mode, writes, flags, backing_id: id, .. } = opened;
-        self.fabric.open(ino, if writes { Access::Write } else { Access::Read })?;
+        let attr = self.fabric.open(ino, if writes { Access::Write } else { Access::Read })?;
         self.register_program(ino, flags)?;
         let consistency = self.consistency_of(ino)?;
         let file = self.files.get_or_insert(ino);
+        self.note_upstream_open(&file, &attr);
         {
             let mut state = file.state();
             state.opens.reopen(io_mode);

@@ -1,10 +1,14 @@
 //! Extended attributes. The `user.kos.*` attributes control how a file, or the files below a directory, are
 //! stored.
 
-use kos_types::xattr::{CACHE, COMPRESS, CONSISTENCY, DURABILITY, EC, LOSSES, PIN, SEAL, TIER, TYPE};
+use kos_types::upstream::LinkDirection;
+use kos_types::xattr::{
+    COMPRESS, CONSISTENCY, DURABILITY, EC, HERE, LOSSES, PIN, SEAL, TIER, TYPE, needs_owner,
+};
 use kos_types::{Error, Fabric, Ino, Kind, Op, Result, XattrMode};
 
 use super::domain::InodeDomain;
+use super::upstream::fetcher_query;
 use super::{Fs, is_privileged};
 use crate::arena::exactly_once;
 
@@ -41,7 +45,11 @@ impl<F: Fabric> Fs<F> {
             return Err(Error::new(Kind::NoAttr, "xattr"));
         }
         // Return the effective setting, which may be inherited from an ancestor directory.
+        if let Some(query) = fetcher_query(name) {
+            return self.answer_fetcher_query(ino, query);
+        }
         match name {
+            HERE => self.here_xattr(ino),
             DURABILITY => Ok(self.fabric.policy(ino)?.class.to_string().into_bytes()),
             COMPRESS => Ok(self.fabric.policy(ino)?.compress.to_string().into_bytes()),
             PIN => Ok(self.fabric.policy(ino)?.pin.to_string().into_bytes()),
@@ -67,6 +75,8 @@ impl<F: Fabric> Fs<F> {
         if names.iter().any(|name| name == SEAL) && self.fabric.attr(ino)?.sealed {
             names.retain(|name| name != SEAL);
         }
+        // Hide links to buckets. A copy of the directory would otherwise become read-only, or upload to the same place.
+        names.retain(|name| LinkDirection::of_xattr(name).is_none());
         Ok(names)
     }
 
@@ -91,29 +101,29 @@ impl<F: Fabric> Fs<F> {
         if value != b"none" {
             may_pin(name, uid)?;
         }
-        self.check_cache_owner(ino, name, uid)?;
+        self.check_owner(ino, name, uid)?;
         let op = Op::SetXattr { ino, name: name.to_vec(), value: value.to_vec(), mode };
         let set = self.fabric.propose_once(op, exactly_once::request_id());
         self.leases.names.forget_attr(ino);
-        if let Err(e) = set.as_ref()
-            && e.kind() == Kind::Invalid
-        {
-            // Log the reason for the failure as an event on the node. The calling program sees only an errno.
-            self.fabric.report("attribute", &format!("{}: {e}", String::from_utf8_lossy(name)));
-        }
         if name == TIER && set.is_ok() && self.fabric.attr(ino).is_ok_and(|attr| attr.sealed) {
             self.prefetch_to_gpu(ino);
         }
-        set.map(drop)
+        set.map(drop).inspect_err(|e| self.report_invalid_xattr(name, e))
     }
 
-    /// Checks that only a directory's owner or root changes `user.kos.cache`. The kernel would allow anyone
-    /// who may write to the directory.
-    fn check_cache_owner(&self, ino: Ino, name: &[u8], uid: u32) -> Result<()> {
-        if name == CACHE && !is_privileged(uid) && self.fabric.attr(ino)?.uid != uid {
+    /// Records as an event why an attribute was refused as invalid. The program sees only `EINVAL`.
+    pub(super) fn report_invalid_xattr(&self, name: &[u8], e: &Error) {
+        if e.kind() == Kind::Invalid {
+            self.fabric.report("attribute", &format!("{}: {e}", String::from_utf8_lossy(name)));
+        }
+    }
+
+    /// Checks that only a directory's owner or root changes an attribute that makes kosfs delete or upload its files.
+    fn check_owner(&self, ino: Ino, name: &[u8], uid: u32) -> Result<()> {
+        if needs_owner(name) && !is_privileged(uid) && self.fabric.attr(ino)?.uid != uid {
             return Err(Error::new(
                 Kind::NotPermitted,
-                "only the directory's owner can change user.kos.cache",
+                "only the directory's owner can change this attribute",
             ));
         }
         Ok(())
@@ -128,7 +138,7 @@ impl<F: Fabric> Fs<F> {
         // Check the permission to pin files in memory. Even removing an attribute can pin a file, because the
         // file then inherits its directory's setting.
         may_pin(name, uid)?;
-        self.check_cache_owner(ino, name, uid)?;
+        self.check_owner(ino, name, uid)?;
         let remove = Op::RemoveXattr { ino, name: name.to_vec() };
         let removed = self.fabric.propose_once(remove, exactly_once::request_id());
         self.leases.names.forget_attr(ino);

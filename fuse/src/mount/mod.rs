@@ -38,7 +38,7 @@ use crate::file::{Flusher, REQUEST_TIMEOUT};
 use crate::fs::{CacheThreads, Fs, MountCache, TrackedCaches};
 use crate::kernel_cache::KernelCache;
 use crate::supervisor::{Inherited, SupervisorLink};
-use crate::waiting::WaiterThread;
+use crate::waiting::{WaiterThread, fetches_changed};
 
 pub(crate) use self::attach::{Detach, abort, attach, detach};
 pub use self::attach::{detach_dead, program as fusermount};
@@ -217,6 +217,7 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     let waiter_threads = (
         WaiterThread::start(&fs.fabric, &fs.job_waiters, F::jobs_changed)?,
         WaiterThread::start(&fs.fabric, &fs.locks, F::locks_changed)?,
+        WaiterThread::start(&fs.fabric, &fs.fetch_waiters, fetches_changed)?,
     );
     Ok(Mounted {
         dir: options.dir.clone(),
@@ -249,7 +250,7 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
         }),
         drop_pages: Arc::new({
             let (fs, caches) = (Arc::clone(&fs), Arc::clone(&caches));
-            move || fs.drain().and_then(|()| write_back(&*caches, &fs.kernel_inodes.all()))
+            move || fs.drain().and_then(|()| write_back(&*caches, &fs.inodes_with_droppable_pages()))
         }),
         flush: Arc::new(move |user| fs.flush_all(user)),
         was_unmounted: was_gone,

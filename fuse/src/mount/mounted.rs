@@ -18,7 +18,7 @@ use crate::control::ControlFile;
 use crate::file::Flusher;
 use crate::fs::{CacheThreads, TTL};
 use crate::supervisor::Inherited;
-use crate::waiting::{JobWaiters, MountLocks, WaiterThread};
+use crate::waiting::{FetchWaiters, JobWaiters, MountLocks, WaiterThread};
 
 /// A function that flushes all files. Its argument is an optional user ID. If an ID is given, the function
 /// reports errors only for that user's files.
@@ -68,7 +68,8 @@ pub struct Mounted {
     /// and has dropped its reference to the `Fabric`.
     pub(super) ended: Receiver<()>,
     pub(super) _flusher: Flusher,
-    pub(super) _waiter_threads: (WaiterThread<JobWaiters>, WaiterThread<MountLocks>),
+    pub(super) _waiter_threads:
+        (WaiterThread<JobWaiters>, WaiterThread<MountLocks>, WaiterThread<FetchWaiters>),
     pub(super) _cache_threads: Option<CacheThreads>,
     pub(super) _leases: Option<Arc<dyn Leases>>,
 }

@@ -1,11 +1,12 @@
-//! Holds the requests that wait for a file lock or for the end of a job. The modules `locks` and
-//! `job_waiters` handle these two cases.
+//! Holds the requests that wait for a file lock, for the end of a job, or for data from an upstream. The modules
+//! `locks`, `job_waiters` and `fetches` handle these cases.
 //!
 //! These waits are unbounded, so they must not occupy the threads that serve FUSE requests. A waiting request
 //! is *parked* instead: its reply callback is stored in a list. One thread per list rechecks the requests
 //! whenever the node reports a change. That thread also checks periodically whether a caller has received a
 //! signal (see the `interrupts` module). Requests that are still waiting when the mount stops fail with EIO.
 
+mod fetches;
 mod interrupts;
 mod job_waiters;
 mod lock_holders;
@@ -17,6 +18,7 @@ use std::time::Duration;
 
 use kos_types::{Error, Fabric, Kind, Result, lock};
 
+pub(crate) use self::fetches::{FetchWaiters, fetches_changed};
 pub(crate) use self::interrupts::{InterruptTracker, Requester};
 pub(crate) use self::job_waiters::{JobWaiters, exit_status};
 pub(crate) use self::locks::MountLocks;

@@ -144,6 +144,7 @@ fn check(fs: &Fs, ino: Ino, model: &Model) {
     for extent in &map.extents {
         assert!(extent.off == found.len() as u64 && extent.len > 0, "gap-free: {map:?}");
         found.extend((0..extent.len).map(|byte| match &extent.source {
+            Source::Upstream => unreachable!("the file has no upstream"),
             Source::Hole => None,
             Source::Stripe(id, at) => Some(Byte::In(*id, at + byte)),
             Source::Inline(bytes) => Some(Byte::Inline(bytes[byte as usize])),

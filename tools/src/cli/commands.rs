@@ -10,7 +10,7 @@ use super::{
     Restore, Sched, Seal, Serve, Status, Sync, Units, Up, Upgrade,
 };
 use crate::cluster::drain;
-use crate::files::{du, info, policy, quota, snap, warm};
+use crate::files::{du, info, policy, quota, snap, upstream, warm};
 use crate::node::doctor;
 use crate::{jobs, slurm};
 
@@ -94,8 +94,33 @@ pub(crate) enum Command {
     ///
     /// The command waits until the cached copies are complete. It searches directories recursively and skips unsealed
     /// files in them. Nodes do not cache files smaller than 64 KiB, so the command reads such files into this machine's
-    /// Linux page cache instead.
+    /// Linux page cache instead. Files in upstream directories are fetched first.
     Warm(warm::Warm),
+    /// Show an S3 bucket or a Hugging Face repository as a directory
+    ///
+    /// The command waits until all names are listed. The files are read-only, and the cluster fetches their data when
+    /// it is first read. If the listing fails, the command undoes its changes. Without arguments, it lists all upstream
+    /// and export directories with their last errors.
+    ///
+    /// The credentials come from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN, or from HF_TOKEN.
+    /// Without them, requests are anonymous; files such as ~/.aws/credentials are not read. The command saves these
+    /// variables, and those for proxies and CA certificates, in a private file in /kos/home/UID/.kos-upstream. To renew
+    /// them, run the command again. With `--keys NAME`, it saves them only if the file NAME does not exist yet.
+    Upstream(upstream::commands::Upstream),
+    /// Download the files of an upstream directory now
+    ///
+    /// The command waits until the data is in the cluster. If you interrupt it, the data fetched so far remains.
+    Fetch(upstream::fetch::UpstreamPaths),
+    /// Free the downloaded data of an upstream directory
+    ///
+    /// The names remain, and the next read fetches the data again. Only the directory's owner and root may do this.
+    Release(upstream::fetch::UpstreamPaths),
+    /// Upload the files of a directory to an S3 bucket as they are written
+    ///
+    /// The command checks that the bucket can be listed, and returns. From then on, each file is uploaded once it is
+    /// closed and has been unchanged for 10 seconds. Symbolic links are skipped. An export never deletes an object, and
+    /// replaces only objects that it has written. Credentials are saved as for `kos upstream`.
+    Export(upstream::commands::Export),
     /// Set the storage policies of a file or directory
     ///
     /// A policy is one of the KEY=VALUE settings below. Files and subdirectories inherit each policy from their

@@ -43,6 +43,14 @@ pub(crate) fn parse() -> Outcome<Args> {
         let why = "--state and --mount both select a node; give only one of them";
         Args::command().error(ErrorKind::ArgumentConflict, why).exit();
     }
+    // clap cannot express this conflict, because it would also refuse a mount point that comes from KOS_MOUNT.
+    if let Some((name @ "upstream", matches)) = typed.subcommand()
+        && matches.contains_id("dir")
+        && NODE_SELECTORS.iter().any(|key| is_on_command_line(name, matches, key))
+    {
+        let why = "DIR already selects a mount; omit --state and --mount";
+        Args::command().error(ErrorKind::ArgumentConflict, why).exit();
+    }
     let settings = if unset.is_empty() { Settings::new() } else { read()? };
     let mut command = Args::command();
     for (key, values) in settings {

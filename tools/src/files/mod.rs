@@ -14,6 +14,7 @@ pub(crate) mod seal;
 pub(crate) mod sealed_cache;
 pub(crate) mod snap;
 pub(crate) mod snapshot_paths;
+pub(crate) mod upstream;
 pub(crate) mod warm;
 
 use crate::cli::{Failure, Outcome};

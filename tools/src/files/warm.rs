@@ -4,6 +4,7 @@ use crate::cli::progress::{Progress, Unit, size};
 use crate::cli::{Exit, Failure, Outcome, print_error, print_line, shell_quote};
 use crate::files::seal::{SEAL, is_lock_file};
 use crate::files::sealed_cache::CacheLocations;
+use crate::files::upstream::fetch::fetch_below;
 use crate::files::{attribute, cluster_status, locate, walk};
 use rustix::fs::{XattrFlags, setxattr};
 use std::fs::File;
@@ -43,6 +44,7 @@ pub(crate) fn run(args: &Warm) -> Outcome {
     for path in &args.paths {
         find_sealed(path, &mut files)?;
     }
+    args.paths.iter().try_for_each(|path| fetch_below(path))?;
     if args.all {
         for path in &args.paths {
             nodes.extend(nodes_up(&locate(path)?.mount)?);

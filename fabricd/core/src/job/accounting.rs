@@ -48,6 +48,10 @@ pub(super) fn store_task_resources<T: MetadataRead>(txn: &mut Txn<'_, T>, id: Jo
 
 /// Returns `[cores, whole GPUs, memory bytes, thousandths of a GPU]`. Release 0.1.0 uses only the first three.
 fn need(spec: &Spec) -> [u64; 4] {
+    if spec.upstream.is_some() {
+        // Nothing is allocated to a fetcher.
+        return [0; 4];
+    }
     [spec.cores().unwrap_or(1).into(), spec.gpus.into(), spec.mem_bytes.unwrap_or(0), spec.gpu_milli().into()]
 }
 

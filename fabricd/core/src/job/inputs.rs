@@ -126,6 +126,16 @@ impl<T: MetadataRead> InputFinder<'_, T> {
         })
     }
 
+    /// Returns the inode at `path` if it is in an upstream directory, or is one, and the user may read it.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn upstream(&self, path: &str) -> Result<Option<Ino>> {
+        let is_readable =
+            |attr: &Attr| self.has_permission(attr, if attr.kind == FileKind::Dir { 5 } else { 4 });
+        Ok(self.resolve(path)?.filter(|attr| attr.is_upstream() && is_readable(attr)).map(|attr| attr.ino))
+    }
+
     /// Returns true if `path` exists and the user can reach it.
     ///
     /// # Errors

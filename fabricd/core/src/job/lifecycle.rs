@@ -7,12 +7,15 @@
 use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;
+use alloc::vec::Vec;
 
-use kos_types::{EndCause, Error, JOBS, Job, JobId, JobState, JobTask, Kind, Result, Time, Usage, limits};
+use kos_types::{
+    EndCause, Error, JOBS, Job, JobId, JobState, JobTask, Kind, Result, TaskCounts, Time, Usage, limits,
+};
 
 use super::state::{EXIT_CANCELLED, finish_if_complete, mark_ended, recompute_state};
 use super::submit::put;
-use super::{accounting, address, dependencies, job_limits, read, record, spec};
+use super::{accounting, address, dependencies, fetcher, job_limits, read, record, spec};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys};
 
@@ -57,6 +60,25 @@ pub(super) fn ready<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId) -> Result<
         job.state = JobState::Ready;
         recompute_state(&mut job);
     }
+    put(txn, job)
+}
+
+/// Queues all tasks of a finished job again, and forgets their failures.
+///
+/// The attempt numbers continue. A disconnected worker may still report an attempt of the earlier run, which must not
+/// be mistaken for a new one.
+pub(super) fn rerun<T: MetadataRead>(txn: &mut Txn<'_, T>, mut job: Job) -> Result<Job> {
+    let total = job.tasks.total;
+    let recorded = read::tasks(&txn.tables, job.id, 0, total as usize)?;
+    let attempt = recorded.iter().map(|task| task.attempt).fold(job.attempt, u32::max);
+    for index in 0..total {
+        put_task(txn, job.id, &JobTask { attempt, ..new_task(index, txn.now) });
+    }
+    job.tasks = TaskCounts { total, started: total, requeued: total, running: 0, done: 0 };
+    (job.state, job.cancel, job.exit, job.failures) = (JobState::Ready, false, None, 0);
+    (job.submitted, job.started, job.ended) = (txn.now, None, None);
+    (job.reason, job.node, job.usage) = (String::new(), String::new(), Usage::default());
+    txn.tables.put(keys::job_active(job.id), Vec::new());
     put(txn, job)
 }
 
@@ -283,6 +305,9 @@ fn schedule_retry(spec: &spec::Spec, task: &mut JobTask, cause: EndCause, now: T
 pub(super) fn pause<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, pause: bool) -> Result<Job> {
     let mut job = read::job(&txn.tables, id)?;
     if !job.state.is_ended() {
+        if pause && let Ok(spec) = read::spec(&txn.tables, &job) {
+            fetcher::refuse(&spec, "suspend")?;
+        }
         job.pause = pause;
         recompute_state(&mut job);
     }

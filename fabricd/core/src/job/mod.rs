@@ -10,6 +10,7 @@
 //! - `submit` creates jobs, `lifecycle` advances their state, and `remove` deletes them.
 //! - `sched` decides where tasks run.
 //! - `plan` decides when running tasks are paused or stopped.
+//! - `fetcher` submits the jobs that serve upstream and export directories.
 //! - `rollout` updates a service to a new version.
 
 mod accounting;
@@ -19,6 +20,7 @@ mod callback;
 mod dependencies;
 mod environment;
 mod explain;
+mod fetcher;
 mod filter;
 mod image;
 mod inputs;
@@ -42,6 +44,7 @@ pub use accounting::{UsageAccount, UsageTotals, monthly_usage};
 pub use address::{SERVICES_MAX, port};
 pub use environment::{Variables, environment, is_exportable};
 pub use explain::{NOT_YET_SCHEDULED, WHY_KINDS, spec_warnings, state_kind, why, why_kind};
+pub(crate) use fetcher::submit_fetcher;
 pub use filter::JobListFilter;
 pub use image::{find_image, missing_image_hint};
 pub use inputs::{InputFinder, NAMES_MAX, SealedInputs, describe_cached_share};

@@ -12,7 +12,7 @@ use kos_types::{
 use super::read::{self, job};
 use super::record::{JobCounters, decode, encode};
 use super::tree::{self, add_name_link, create_inode};
-use super::{accounting, address, admission, callback, dependencies, environment, image, spec};
+use super::{accounting, address, admission, callback, dependencies, environment, fetcher, image, spec};
 use crate::extents::{self, CommitParts};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys, namespace};
@@ -68,6 +68,18 @@ pub(super) fn submit<T: MetadataRead>(
     text: &[u8],
 ) -> Result<Job> {
     let spec = spec::parse(text)?;
+    fetcher::refuse(&spec, "submit")?;
+    create(txn, dropped, submitter, mode, (text, &spec))
+}
+
+/// Like [`submit`], but takes a job file that is already parsed, and also accepts a fetcher.
+pub(super) fn create<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    dropped: &[u8],
+    submitter: &Submitter,
+    mode: u32,
+    (text, spec): (&[u8], &spec::Spec),
+) -> Result<Job> {
     let JobCounters { last, stored } = read::counters(&txn.tables)?;
     let (id, numbers) = (JobId(last + 1), spec.task_id_count());
     let counters = JobCounters { last: id.0 + u64::from(numbers), stored: stored + 1 };
@@ -97,7 +109,7 @@ pub(super) fn submit<T: MetadataRead>(
     };
     // Resolve the job's dependencies before adding its symbolic link to `jobs/by-name`. Dependencies are
     // looked up by name in that directory. The new link would hide the previous job with the same file name.
-    apply_spec(txn, &mut job, &spec, (text, &submitter.env))?;
+    apply_spec(txn, &mut job, spec, (text, &submitter.env))?;
 
     // Copy the read permissions of the submitted job file to the files in the job's directory. Only the owner
     // can write to those files.
@@ -113,7 +125,7 @@ pub(super) fn submit<T: MetadataRead>(
     for subdir in ["work", "result"] {
         create_inode(txn, job.dir, subdir.as_bytes(), new(FileKind::Dir, dir_mode))?;
     }
-    create_special_file(txn, &job, &spec)?;
+    create_special_file(txn, &job, spec)?;
     add_name_link(txn, &job)?;
 
     txn.tables.put(keys::job_active(id), Vec::new());
@@ -184,6 +196,7 @@ pub(super) fn resubmit<T: MetadataRead>(
     env: &[u8],
 ) -> Result<Option<Job>> {
     let spec = spec::parse(text)?;
+    fetcher::refuse(&spec, "submit")?;
     let mut job = job(&txn.tables, id)?;
     if job.state == JobState::New {
         let counters = read::counters(&txn.tables)?;

@@ -2,7 +2,7 @@
 
 use kos_types::{Error, Ino, JobState, Kind, Result};
 
-use super::{read, record, spec};
+use super::{fetcher, read, record, spec};
 use crate::txn::Txn;
 use crate::{MetadataRead, keys};
 
@@ -13,6 +13,7 @@ pub(crate) fn update<T: MetadataRead>(txn: &mut Txn<'_, T>, dir: Ino, text: &[u8
         return Err(Error::new(Kind::Invalid, "only a queued or running job can be updated"));
     };
     let (old, mut new) = (read::spec(&txn.tables, &job)?, spec::parse(&read::text(&txn.tables, job.id)?)?);
+    fetcher::refuse(&old, "update")?;
     spec::apply_update(&mut new, text)?;
     // The scheduler may have let this job overtake others because its time limit was short.
     let is_longer = new.time_secs.unwrap_or(u64::MAX) > old.time_secs.unwrap_or(u64::MAX);

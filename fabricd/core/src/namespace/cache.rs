@@ -2,6 +2,7 @@
 
 use alloc::format;
 
+use kos_types::UPSTREAM;
 use kos_types::limits::CACHE_DIRS_MAX;
 use kos_types::{CACHE_ROOT, Error, EvictedName, FileKind, HOMES, Ino, Kind, ROOT, Result, Time};
 
@@ -12,6 +13,9 @@ use crate::quota::{self, Account};
 use crate::record::Inode;
 use crate::txn::Txn;
 use crate::{keys, read};
+
+/// The lowest byte limit of an upstream directory. It leaves room for several pieces that are being fetched.
+const UPSTREAM_BYTES_MIN: u64 = 8 * kos_types::upstream::PIECE_BYTES;
 
 fn refused<R>(kind: Kind, why: &str) -> Result<R> {
     Err(Error::new(kind, format!("user.kos.cache: {why}")))
@@ -24,6 +28,32 @@ pub(super) fn set_limits<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, value:
     if !dir.attr.is_cache_root() {
         check_new_cache(&txn.tables, &dir)?;
     }
+    if dir.attr.is_upstream()
+        && (limits.inodes.is_some() || limits.bytes.is_some_and(|bytes| bytes < UPSTREAM_BYTES_MIN))
+    {
+        return refused(
+            Kind::Invalid,
+            "an upstream directory takes no inode limit, and needs at least bytes=64M",
+        );
+    }
+    store_limits(txn, ino, limits, value)
+}
+
+/// Makes an empty directory a cache without limits, for the files of an upstream.
+pub(crate) fn make_upstream_cache<T: MetadataRead>(txn: &mut Txn<'_, T>, mut dir: Inode) -> Result<()> {
+    check_new_cache(&txn.tables, &dir)?;
+    dir.attr.mode |= UPSTREAM;
+    let ino = txn.put_inode(dir).ino;
+    store_limits(txn, ino, CacheLimits::default(), b"")
+}
+
+fn store_limits<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    ino: Ino,
+    limits: CacheLimits,
+    value: &[u8],
+) -> Result<()> {
+    txn.state.has_cache_format = true;
     quota::limit_tree(txn, ino, (limits.bytes.unwrap_or(u64::MAX), limits.inodes.unwrap_or(u64::MAX)))?;
     let mut dir = txn.inode(ino)?;
     dir.attr.mode |= CACHE_ROOT;
@@ -36,6 +66,9 @@ fn check_new_cache<T: MetadataRead>(tables: &T, dir: &Inode) -> Result<()> {
     let ino = dir.attr.ino;
     if dir.attr.is_evictable() {
         return refused(Kind::Invalid, "the directory is already inside a cache directory");
+    }
+    if tables.get(&keys::link(ino))?.is_some() {
+        return refused(Kind::Invalid, "the directory is exported");
     }
     if matches!(ino, ROOT | HOMES)
         || !(read::is_below(tables, ino, ROOT)? || read::is_below(tables, ino, HOMES)?)
@@ -55,9 +88,12 @@ fn check_new_cache<T: MetadataRead>(tables: &T, dir: &Inode) -> Result<()> {
     Ok(())
 }
 
-/// Turns an empty cache directory into an ordinary directory.
+/// Turns an empty cache directory into an ordinary directory. An upstream directory only loses its limits.
 pub(super) fn remove_limits<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino) -> Result<()> {
     let mut dir = txn.live_dir(ino)?;
+    if dir.attr.is_upstream() {
+        return store_limits(txn, ino, CacheLimits::default(), b"");
+    }
     if !read::is_empty_dir(&txn.tables, ino)? {
         return refused(Kind::NotEmpty, "delete the cache's files before you remove the attribute");
     }

@@ -13,7 +13,7 @@ use crate::{MetadataRead, keys, read};
 
 /// The offset for new inode numbers. A new inode's number is this offset plus the sequence number of the
 /// command that creates it. Lower numbers are reserved for built-in inodes.
-const INO_BASE: u64 = 16;
+pub(crate) const INO_BASE: u64 = 16;
 
 /// The parameters of an inode to create.
 pub(crate) struct NewInode<'a> {

@@ -21,8 +21,8 @@ use alloc::vec::Vec;
 
 use kos_types::{Error, Ino, Kind, Result, limits};
 
-pub(crate) use cache::{evict, set_access_times};
-pub(crate) use create::{NewInode, create, create_unnamed};
+pub(crate) use cache::{evict, make_upstream_cache, set_access_times};
+pub(crate) use create::{INO_BASE, NewInode, create, create_unnamed};
 pub(crate) use link::link;
 pub(crate) use rename::rename;
 pub(crate) use setattr::set_attr;
@@ -102,6 +102,9 @@ fn drop_link<T: MetadataRead>(txn: &mut Txn<'_, T>, mut inode: Inode) -> Result<
     inode.attr.ctime = txn.now;
     if inode.attr.nlink == 0 {
         txn.tables.put(keys::orphan(inode.attr.ino), Vec::new());
+        if is_dir && txn.state.has_cache_format && txn.tables.get(&keys::link(inode.attr.ino))?.is_some() {
+            txn.tables.delete(keys::link(inode.attr.ino));
+        }
         if inode.attr.is_cache_root() {
             txn.tables.delete(keys::cache_dir(inode.attr.ino));
         } else if inode.attr.is_evictable() {

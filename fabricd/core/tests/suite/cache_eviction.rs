@@ -10,7 +10,7 @@ const NOW: u64 = 1000 * SECOND;
 const LIMITS: CacheLimits = CacheLimits { bytes: Some(1000), inodes: Some(100), idle_secs: Some(60) };
 
 const fn cache(bytes: u64, inodes: u64) -> CacheDir {
-    CacheDir { root: Ino(20), limits: LIMITS, bytes, inodes }
+    CacheDir { root: Ino(20), limits: LIMITS, bytes, inodes, is_upstream: false }
 }
 
 fn goal(cache: &CacheDir) -> EvictionGoal {

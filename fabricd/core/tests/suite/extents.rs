@@ -50,6 +50,7 @@ fn bytes(extents: &[Extent]) -> Vec<Option<u64>> {
     let each = extents.iter().flat_map(|extent| {
         (0..extent.len).map(|i| match &extent.source {
             Source::Stripe(_, at) => Some(at + i),
+            Source::Upstream => unreachable!("the file has no upstream"),
             Source::Hole => None,
             Source::Inline(bytes) => Some(u64::from(bytes[i as usize])),
         })

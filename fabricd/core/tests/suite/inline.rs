@@ -28,6 +28,7 @@ fn bytes<T: kos_core::MetadataRead>(tables: &T, ino: Ino) -> Vec<u8> {
         for extent in map.extents {
             match extent.source {
                 Source::Inline(bytes) => out.extend(bytes),
+                Source::Upstream => unreachable!("the file has no upstream"),
                 Source::Hole => out.resize(out.len() + extent.len as usize, 0),
                 Source::Stripe(id, _) => panic!("{id:?}"),
             }

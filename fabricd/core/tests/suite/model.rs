@@ -188,6 +188,7 @@ fn same_bytes<T: MetadataRead>(tables: &T, spec: &ReferenceFs, ino: Ino, what: &
         assert_eq!(extent.off, at, "a gap after {what}");
         at += extent.len;
         match extent.source {
+            Source::Upstream => unreachable!("the file has no upstream"),
             Source::Hole => (),
             Source::Stripe(id, from) => {
                 bytes.extend((0..extent.len).map(|i| (extent.off + i, Byte::In(id, from + i))));

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use kos_types::fabric::{self, DirOpContext, DirOpReply, Prefetch};
 use kos_types::lease::OnReadLeaseEnd;
+use kos_types::upstream::{UpstreamRequest, UpstreamResponse};
 use kos_types::{
     Access, Attr, Dirent, Error, ExtentMap, Fabric, FileLock, IdempotencyKey, Ino, Job, JobId, JobTask, Kind,
     LockOutcome, Op, Policy, Reply, Result, Seal, SessionId, Sharing, Snapshot, SpaceUsage, StripeId, lock,
@@ -60,6 +61,10 @@ impl Fabric for Client {
 
     fn is_unchanged_since(&self, fenced: SessionId, ino: Ino) -> Result<bool> {
         self.is_allowed(&MountRequest::UnchangedSince(fenced, ino))
+    }
+
+    fn upstream(&self, request: UpstreamRequest) -> Result<UpstreamResponse> {
+        answer!(Upstream, self.call(&MountRequest::Upstream(request)))
     }
 
     fn usage(&self) -> Result<SpaceUsage> {

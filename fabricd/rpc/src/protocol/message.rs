@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use kos_types::fabric::DirOpReply;
 use kos_types::lease::{Epoch, ToClient, ToLeader};
+use kos_types::upstream::{UpstreamRequest, UpstreamResponse};
 use kos_types::{
     Access, Attr, Dirent, Error, ExtentMap, FileLock, Geometry, Ino, Job, JobId, JobTask, Kind, LockOutcome,
     NodeId, Op, Policy, Reply, Result, Seal, SessionId, Sharing, Snapshot, SpaceUsage, StripeId, Time,
@@ -246,6 +247,8 @@ pub(crate) enum MountRequest {
     /// Asks for the cluster version, which says which formats all machines can read. The response is a
     /// `Count`.
     ClusterVersion,
+    /// A request about an upstream or export directory.
+    Upstream(UpstreamRequest),
 }
 
 impl MountRequest {
@@ -369,6 +372,7 @@ pub(crate) enum MountResponse {
     Allowed(bool),
     /// The outcome of each change in a `ProposeAll` request, and the outcome of the sync.
     Replies(Vec<WireResult<Reply>>, WireResult<()>),
+    Upstream(UpstreamResponse),
 }
 
 /// The wire form of a request's result.

@@ -55,6 +55,7 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
         MountRequest::Leases => return Err(Error::new(Kind::Invalid, "leases need their own connection")),
         MountRequest::Sync => session.sync().map(done)?,
         MountRequest::ClusterVersion => MountResponse::Count(session.cluster_version().into()),
+        MountRequest::Upstream(request) => MountResponse::Upstream(session.upstream(request)?),
         MountRequest::Usage => MountResponse::Usage(session.usage()?),
         MountRequest::Open(ino, access, times) => open_repeatedly(session, ino, access, times)?,
         MountRequest::Close(ino, access) => acknowledge(|| session.close(ino, access)),

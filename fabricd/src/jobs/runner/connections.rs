@@ -31,8 +31,10 @@ impl RunnerState {
                 let how = if run.since_ms.is_some() { AttemptCommand::Thaw } else { AttemptCommand::Freeze };
                 let shared_gpu =
                     worker.info.shared_gpus.iter().find(|(of, _)| *of == attempt).map(|(_, gpu)| *gpu);
-                self.runs.insert(id(attempt), RunningAttempt { run, worker: worker_id, shared_gpu });
-                self.workers().adjust_busy(worker_id, 1);
+                let takes_slot = !self.active.is_fetcher(run.id);
+                self.runs
+                    .insert(id(attempt), RunningAttempt { run, worker: worker_id, shared_gpu, takes_slot });
+                self.workers().adjust_busy(worker_id, takes_slot.into());
                 stop(&worker, attempt, how);
             } else {
                 stop(&worker, attempt, AttemptCommand::Force);

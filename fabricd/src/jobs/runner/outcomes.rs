@@ -118,7 +118,7 @@ impl RunnerState {
         if self.runs.get(&(id, task)).is_some_and(|assigned| assigned.run.attempt == attempt)
             && let Some(assigned) = self.runs.remove(&(id, task))
         {
-            self.workers().adjust_busy(assigned.worker, -1);
+            self.workers().adjust_busy(assigned.worker, -isize::from(assigned.takes_slot));
         }
         Ok(())
     }

@@ -24,7 +24,7 @@ const EXIT_CANNOT_RUN: i32 = 126;
 const QUEUE_LOOKAHEAD: usize = 8;
 
 /// A decision of the scheduler: the task, the action, and the ID of the shared GPU on which the task starts.
-type TaskDecision = (TaskKey, SchedAction, Option<u32>);
+pub(super) type TaskDecision = (TaskKey, SchedAction, Option<u32>);
 
 impl RunnerState {
     /// Sets the task count of jobs whose size depends on the cluster. A job that fits on no single node is
@@ -58,7 +58,14 @@ impl RunnerState {
         let mut tasks: Vec<ScheduledTask> = Vec::new();
         let (mut later, mut again_ms) = (BTreeMap::new(), None::<u64>);
         let cores: u32 = nodes.iter().map(|node| node.capacity.cpus).sum();
+        let mut fetchers = Vec::new();
         for (&job, entry) in &self.active.jobs {
+            if entry.spec.upstream.is_some() {
+                if !self.place_fetchers(entry, (&ids, &nodes), &mut fetchers) {
+                    later.insert(job, (Arc::clone(&entry.request), Delay::NoWorker));
+                }
+                continue;
+            }
             let task = |index, state, ran_ms| ScheduledTask {
                 request: Arc::clone(&entry.request),
                 index,
@@ -96,17 +103,26 @@ impl RunnerState {
             let max = self.services.may_start(job).unwrap_or(cores as usize + QUEUE_LOOKAHEAD);
             let (queued, at_ms) = entry.queued(now_ms, max);
             again_ms = again_ms.into_iter().chain(at_ms).min();
-            if let Some(at_ms) = at_ms.filter(|_| queued.is_empty() && entry.job.state == JobState::Ready) {
-                later.insert(
-                    job,
-                    (
-                        Arc::clone(&entry.request),
-                        Delay { until_ms: at_ms, is_retry: entry.job.started.is_some() },
-                    ),
-                );
+            if let Some(until_ms) = at_ms.filter(|_| queued.is_empty() && entry.job.state == JobState::Ready)
+            {
+                let delay = if entry.job.started.is_some() {
+                    Delay::Retry { until_ms }
+                } else {
+                    Delay::Begin { until_ms }
+                };
+                later.insert(job, (Arc::clone(&entry.request), delay));
+            }
+            if !entry.spec.reads.is_empty() && entry.job.started.is_none() && !queued.is_empty() {
+                let find = || self.inputs.upstream(&entry.job, &entry.spec);
+                let prefetch = |ino, ticket| self.node.upstreams.prefetch(&self.node.db, ino, ticket);
+                if let Some(bytes) = self.upstream_inputs.poll(job, now_ms, find, prefetch) {
+                    later.insert(job, (Arc::clone(&entry.request), Delay::Fetch(bytes)));
+                    continue;
+                }
             }
             tasks.extend(queued.into_iter().map(|index| task(index, SchedState::Queued, 0)));
         }
+        let poll_ms = self.upstream_inputs.end_round();
         let (wanted, turns_again_ms) = {
             let (copied, mut schedule) = (self.inputs.sample_prefetch(), self.node.schedule());
             if let Some((bytes, took_ms)) = copied {
@@ -118,10 +134,10 @@ impl RunnerState {
                 let task = &schedule.tasks[decision.item];
                 ((task.request.job, task.index), decision.action, decision.shared_gpu)
             });
-            (wanted.collect::<Vec<_>>(), round.next_round_ms)
+            (wanted.chain(fetchers).collect::<Vec<_>>(), round.next_round_ms)
         };
         self.apply_decisions(now_ms, wanted, &ids)?;
-        Ok(again_ms.into_iter().chain(turns_again_ms).min())
+        Ok(again_ms.into_iter().chain(turns_again_ms).chain(poll_ms).min())
     }
 
     /// Returns how much of the job's input data is cached on each worker's machine.
@@ -255,8 +271,9 @@ impl RunnerState {
             entry.job = job.clone();
         }
         let run = ActiveAttempt { attempt: job.attempt, ..run };
-        self.runs.insert((id, index), RunningAttempt { run, worker: worker.id, shared_gpu });
-        self.workers().adjust_busy(worker.id, 1);
+        let takes_slot = !self.active.is_fetcher(id);
+        self.runs.insert((id, index), RunningAttempt { run, worker: worker.id, shared_gpu, takes_slot });
+        self.workers().adjust_busy(worker.id, takes_slot.into());
         self.node.schedule().counters.started += 1;
         Ok(Some((job, index, worker)))
     }

@@ -9,7 +9,9 @@ use kos_core::cache_eviction::{
     EMPTY_DIR_AGE, EvictionGoal, EvictionReason, UseOrder, is_protected, micros, stored_use,
 };
 use kos_core::read;
+use kos_types::Op;
 use kos_types::limits::LIST_ENTRIES_MAX;
+use kos_types::upstream::UpstreamOp;
 use kos_types::{APPEND_ONLY, Attr, EvictedName, FileKind, IMMUTABLE, Ino, Kind, Result};
 
 use crate::committer::{NodeState, now};
@@ -17,6 +19,11 @@ use crate::storage::cache_dirs::{BATCH_NAMES_MAX, CacheCounters, EvictionHooks};
 
 /// The maximum number of inodes that one round loads, or examines for eviction.
 const ROUND_INODES_MAX: usize = 4096;
+
+/// Whether eviction can free anything of an inode. An upstream directory keeps its names, and frees only data.
+const fn is_evictable(attr: &Attr) -> bool {
+    !attr.is_upstream() || attr.bytes > 0
+}
 
 #[derive(Default)]
 struct EvictionBatch {
@@ -85,18 +92,21 @@ impl<'a> CacheIndex<'a> {
             };
             loaded += entries.len().max(1);
             self.unloaded.extend(entries.last().map(|last| (dir, last.cookie)));
-            entries.iter().for_each(|entry| self.record(&entry.attr, stored_use(&entry.attr, now)));
+            entries.iter().for_each(|entry| _ = self.record(&entry.attr, stored_use(&entry.attr, now)));
         }
         Ok(())
     }
 
-    /// Records that an inode was used at the given time. An unknown directory is queued for loading.
-    pub(super) fn record(&mut self, attr: &Attr, time: u64) {
+    /// Records that an inode was used at the given time. An unknown directory is queued for loading. Returns true if
+    /// the inode is a file that was not in the index.
+    pub(super) fn record(&mut self, attr: &Attr, time: u64) -> bool {
         if attr.kind != FileKind::Dir {
-            self.files.record(attr.ino, time);
-        } else if self.dirs.record(attr.ino, time) {
+            return is_evictable(attr) && self.files.record(attr.ino, time);
+        }
+        if self.dirs.record(attr.ino, time) {
             self.unloaded.push_back((attr.ino, 0));
         }
+        false
     }
 
     pub(super) fn forget(&mut self, ino: Ino) {
@@ -116,7 +126,12 @@ impl<'a> CacheIndex<'a> {
         if batch.names.is_empty() {
             return Ok(0);
         }
-        self.hooks.evict(self.cache.root, &batch.names)?;
+        if self.cache.is_upstream {
+            let op = UpstreamOp::Release(batch.names.iter().map(|name| name.ino).collect());
+            self.node.propose(Op::Upstream { root: self.cache.root, op })?;
+        } else {
+            self.hooks.evict(self.cache.root, &batch.names)?;
+        }
         for (attr, reason) in batch.inodes {
             // An inode survives if it was renamed or opened for writing meanwhile, or has further names.
             if self.attr(attr.ino)?.is_some() {
@@ -134,9 +149,9 @@ impl<'a> CacheIndex<'a> {
         Ok(batch.names.len() as u32)
     }
 
-    /// Returns an inode's attributes, or `None` if the inode no longer has a name in a cache directory.
+    /// Returns an inode's attributes, or `None` if nothing of the inode is left to evict.
     fn attr(&self, ino: Ino) -> Result<Option<Attr>> {
-        Ok(cache_dir::entry(&*self.node.db, ino)?.map(|inode| inode.attr))
+        Ok(cache_dir::entry(&*self.node.db, ino)?.map(|inode| inode.attr).filter(is_evictable))
     }
 
     fn choose_lost_files(&mut self, batch: &mut EvictionBatch, now: u64) -> Result<()> {

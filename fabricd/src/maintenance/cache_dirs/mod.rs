@@ -136,7 +136,8 @@ impl Evictor<'_> {
             let Some(index) = self.indexes.get_mut(&inode.tree) else { continue };
             // The time of a write comes from the clock of the writing machine, which may be ahead.
             let time = time.min(now);
-            index.record(&inode.attr, micros(time));
+            let is_new = index.record(&inode.attr, micros(time));
+            index.counters.misses += u64::from(is_new);
             index.counters.opens += opens;
             if is_access_time_due(&inode.attr, micros(time), index.cache.limits) {
                 due.push((ino, time));

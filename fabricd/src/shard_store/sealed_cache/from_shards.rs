@@ -155,6 +155,7 @@ impl ShardFetch<'_> {
             // Write zeros for a hole, because the buffer may not be clean. An earlier attempt to copy the
             // file from another node may have left a corrupted block in it.
             Source::Hole => to[range].fill(0),
+            Source::Upstream => return Err(Error::new(Kind::Stale, "cache: the fetched data was evicted")),
             Source::Inline(bytes) => to[range].copy_from_slice(bytes),
             &Source::Stripe(id, from) => self.client.read_stripe(id, from, &mut to[range])?,
         }

@@ -30,6 +30,7 @@ impl<'a> LocalShardReader<'a> {
             let to = end.min(extent.off + extent.len);
             let part = &mut out[(next - at) as usize..(to - at) as usize];
             let is_local = match &extent.source {
+                Source::Upstream => false,
                 Source::Hole => {
                     part.fill(0);
                     true

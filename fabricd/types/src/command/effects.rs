@@ -2,6 +2,7 @@
 //! operation has to be described only here.
 
 use super::{Op, RenameMode};
+use crate::upstream::UpstreamOp;
 use crate::{FileKind, Ino, JOBS, JobOp, xattr};
 
 /// The effects of an operation, as far as they are known before it is applied.
@@ -168,6 +169,13 @@ impl Op {
             | Self::ScheduleSnapshots { .. } => OpEffects::INTERNAL,
             Self::TakeSnapshot { .. } | Self::DropSnapshot { .. } => OpEffects::NOTHING,
             Self::Job(op) => OpEffects::job(op),
+            Self::Upstream { root, op: UpstreamOp::Link { .. } } => {
+                OpEffects { policies: PolicyChange::All, is_internal: true, ..OpEffects::inode(*root) }
+            }
+            Self::Upstream { op: UpstreamOp::StartFetcher { .. }, .. } => {
+                OpEffects { jobs: JobChange::Records, ..OpEffects::INTERNAL }
+            }
+            Self::Upstream { .. } => OpEffects::INTERNAL,
         }
     }
 }

@@ -19,6 +19,7 @@ pub use locks::{Locks, OnLocksLost};
 pub use sealed_cache::SealedCacheAccess;
 pub use stripes::Stripes;
 
+use crate::upstream::{UpstreamRequest, UpstreamResponse};
 use crate::{Attr, IdempotencyKey, Ino, Op, Reply, Result, SessionId, SpaceUsage, StripeId};
 
 /// Where the data of an extent is stored.
@@ -31,6 +32,8 @@ pub enum Source {
     Stripe(StripeId, u64),
     /// The data is stored inline in the metadata, and is included here.
     Inline(Vec<u8>),
+    /// The file is in an upstream directory, and this range has not been fetched.
+    Upstream,
 }
 
 /// A byte range of a file, and the location of its data.
@@ -51,6 +54,7 @@ impl Extent {
         let (skip, len) = (off - self.off, end.checked_sub(off).filter(|&len| len > 0)?);
         let source = match &self.source {
             Source::Hole => Source::Hole,
+            Source::Upstream => Source::Upstream,
             Source::Stripe(stripe, at) => Source::Stripe(*stripe, at + skip),
             Source::Inline(bytes) => {
                 Source::Inline(bytes.get(skip as usize..(skip + len) as usize)?.to_vec())
@@ -224,6 +228,14 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
     /// `Io` if the leader does not answer.
     fn is_unchanged_since(&self, _fenced: SessionId, _ino: Ino) -> Result<bool> {
         Ok(false)
+    }
+
+    /// Handles a request about an upstream or export directory. Every such request may be repeated.
+    ///
+    /// # Errors
+    /// `Stale` if the directory is no longer linked, or was linked again.
+    fn upstream(&self, _request: UpstreamRequest) -> Result<UpstreamResponse> {
+        Err(crate::Error::new(crate::Kind::Unsupported, "this backend has no upstream directories"))
     }
 
     /// Returns the capacity and usage of the storage pool.

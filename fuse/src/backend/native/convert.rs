@@ -44,7 +44,7 @@ const fn attr(attr: &Attr) -> reply::FuseAttr {
     reply::FuseAttr {
         ino: attr.ino.0,
         size: attr.size,
-        blocks: attr.bytes.div_ceil(512),
+        blocks: attr.blocks(),
         atime: time(attr.atime),
         mtime: time(attr.mtime),
         ctime: time(attr.ctime),

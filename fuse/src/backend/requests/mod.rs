@@ -15,6 +15,7 @@ mod replies;
 mod resizing;
 mod retrying;
 mod timeouts;
+mod upstream;
 mod writing;
 
 use std::io;
@@ -23,6 +24,7 @@ use std::thread;
 
 use kos_types::fabric::Prefetch;
 use kos_types::lease::{LeaseSpec, Mode};
+use kos_types::upstream::{CALL_XATTR, LinkDirection};
 use kos_types::{
     APPEND_ONLY, Consistency, Cred, Error, Fabric, FileLock, IMMUTABLE, Ino, Kind, LockKind, SetAttr,
     SetSize, XattrMode, xattr,
@@ -311,6 +313,17 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             };
             return self.fs.wait(node, context.requester(), off, Box::new(deliver));
         }
+        if self.fs.is_open_upstream(node) {
+            let read = upstream::UpstreamRead {
+                node,
+                handle,
+                off,
+                len: len as usize,
+                requester: context.requester(),
+            };
+            return read.run(&self.fs, reply);
+        }
+
         let answer = move |fs: &Fs<F>, leased: Result<(), Error>| {
             reply.fill(len as usize, |out| {
                 let wanted = out.len();
@@ -540,6 +553,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         if let Err(e) = self.check_attr_change(node, context) {
             return reply(Err(errno(&e)));
         }
+        if name == CALL_XATTR.as_bytes() {
+            return upstream::run_command(&self.fs, (node, value), context.requester(), reply);
+        }
         let mode = match flags {
             0 => XattrMode::Any,
             libc::XATTR_CREATE => XattrMode::Create,
@@ -559,7 +575,10 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let run = move |fs: &Arc<Fs<F>>| {
             retrying(fs, leases(want), reply, move |fs, leased, reply| {
                 let (_timeout, _current) = (&timeout, once.enter());
-                let set = |()| fs.set_xattr(node, &name, (&value, mode), context.uid());
+                let set = |()| match LinkDirection::of_xattr(&name) {
+                    Some(direction) => fs.link_dir(node, direction, (&value, mode), context.caller),
+                    None => fs.set_xattr(node, &name, (&value, mode), context.uid()),
+                };
                 unless_fenced(leased.and_then(set), reply, |reply, done| reply(map_errno(done)))
             });
         };

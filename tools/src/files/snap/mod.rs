@@ -9,9 +9,11 @@
 //! - `send`: writes the steps to the stream.
 //! - `receive`: reads the stream and tracks the progress.
 //! - `apply`: performs each received operation.
+//! - `bucket`: passes the stream to or from an S3 object.
 
 mod apply;
 mod attributes;
+mod bucket;
 mod bytes;
 mod manage;
 mod plan;
@@ -24,6 +26,7 @@ pub(crate) use attributes::have_same_attributes;
 
 use crate::cli::Outcome;
 use crate::cli::locations::MOUNT_DEFAULT;
+use crate::files::upstream::options::ServerOptions;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use stream::StreamPosition;
@@ -48,12 +51,12 @@ enum SnapCommand {
     List(manage::List),
     /// Delete snapshots
     Rm(manage::Remove),
-    /// Write a snapshot to standard output as a stream
+    /// Write a snapshot as a stream to standard output or to an S3 bucket
     ///
     /// Store the stream in a file, or pipe it to `kos snap receive` on another cluster. The stream includes owners,
     /// modes, times, links, holes, extended attributes, ACLs and seals.
     Send(Send),
-    /// Apply a snapshot stream from standard input to a directory
+    /// Apply a snapshot stream from standard input or from an S3 bucket to a directory
     ///
     /// Afterwards the directory has the same contents as the snapshot. If the transfer is interrupted, the command
     /// prints the `kos snap send --resume` command that continues it.
@@ -69,8 +72,14 @@ struct Send {
     #[arg(long, value_name = "OTHER")]
     since: Option<OsString>,
     /// Resume an interrupted transfer at the position that `kos snap receive` printed
-    #[arg(long, value_name = "STEP:BYTE")]
+    #[arg(long, value_name = "STEP:BYTE", conflicts_with_all = ["address", "ServerOptions"])]
     resume: Option<StreamPosition>,
+    /// Store the stream, of up to 2.9 TiB, as the new object s3://BUCKET/KEY. The object appears only if the stream is
+    /// complete. The credentials come from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN
+    #[arg(long = "to", value_name = "ADDRESS")]
+    address: Option<String>,
+    #[command(flatten)]
+    server: ServerOptions,
 }
 
 #[derive(Debug, clap::Args)]
@@ -78,6 +87,11 @@ struct Receive {
     /// Destination directory. It must be new or empty for the first stream; do not modify it between streams
     #[arg(value_name = "DIR")]
     dir: PathBuf,
+    /// Read the stream from the object s3://BUCKET/KEY. To resume an interrupted transfer, repeat the command
+    #[arg(long = "from", value_name = "ADDRESS")]
+    address: Option<String>,
+    #[command(flatten)]
+    server: ServerOptions,
 }
 
 pub(crate) fn run(args: &Snap) -> Outcome {
@@ -86,6 +100,6 @@ pub(crate) fn run(args: &Snap) -> Outcome {
         SnapCommand::List(list) => manage::list(&args.mount, list),
         SnapCommand::Rm(remove) => manage::remove(&args.mount, remove),
         SnapCommand::Send(send) => send::run(&args.mount, send),
-        SnapCommand::Receive(receive) => receive::run(&receive.dir),
+        SnapCommand::Receive(receive) => receive::run(&args.mount, receive),
     }
 }

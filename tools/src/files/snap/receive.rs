@@ -7,6 +7,7 @@
 use super::apply::ReceiveTarget;
 use super::attributes::{self, MARK, by_descriptor, grant_owner_access};
 use super::stream::{FrameReader, Snapshot, StreamHeader, StreamOp, StreamPosition};
+use super::{Receive, bucket};
 use crate::cli::{Exit, Failure, Outcome, print_line};
 use rustix::fs::{XattrFlags, fsetxattr};
 use serde::{Deserialize, Serialize};
@@ -78,11 +79,21 @@ fn decide(mark: Option<&TransferState>, is_empty: bool, head: &StreamHeader) -> 
     StreamDecision::Refuse(why)
 }
 
-pub(super) fn run(dir: &Path) -> Outcome {
+pub(super) fn run(mount: &Path, args: &Receive) -> Outcome {
+    match args.address.as_deref() {
+        Some(address) => {
+            bucket::download(mount, address, &args.server, |input| receive(&args.dir, input, Some(address)))
+        }
+        None => receive(&args.dir, io::stdin().lock(), None),
+    }
+}
+
+/// `address` names the object from which `input` comes, or is `None` for the standard input.
+fn receive(dir: &Path, input: impl Read, address: Option<&str>) -> Outcome {
     let (shown, failed) = (dir.display(), |error: io::Error| Failure::io("receive into", dir, &error));
-    let begun = match io::stdin().is_terminal() {
+    let begun = match address.is_none() && io::stdin().is_terminal() {
         true => Err(io::Error::other("it is a terminal; run: kos snap send NAME | kos snap receive DIR")),
-        false => FrameReader::begin(io::stdin().lock()),
+        false => FrameReader::begin(input),
     };
     let (mut stream, head) = begun.map_err(|error| {
         // Include the directory's state, so that a user who has lost the resume command can get it again.
@@ -97,7 +108,7 @@ pub(super) fn run(dir: &Path) -> Outcome {
             Ok(Some(TransferState::Has(received))) => format!("; {shown} contains the snapshot {received}"),
             _ => String::new(),
         };
-        Failure::new(format!("cannot read the standard input: {error}{more}"))
+        Failure::new(format!("cannot read {}: {error}{more}", address.unwrap_or("the standard input")))
     })?;
     let top = open_and_lock(dir).map_err(failed)?;
     let is_empty = fs::read_dir(dir).map_err(failed)?.next().is_none();
@@ -106,7 +117,9 @@ pub(super) fn run(dir: &Path) -> Outcome {
         StreamDecision::AlreadyReceived => {
             // Consume the rest of the stream, so that the sender does not fail with a broken pipe.
             drop(stream);
-            io::copy(&mut io::stdin(), &mut io::sink()).map_err(failed)?;
+            if address.is_none() {
+                io::copy(&mut io::stdin(), &mut io::sink()).map_err(failed)?;
+            }
             print_line(format_args!("{shown} already contains the snapshot {}", head.snapshot));
             return Ok(Exit::Done);
         }
@@ -128,13 +141,18 @@ pub(super) fn run(dir: &Path) -> Outcome {
         let path = dir.join(OsStr::from_bytes(&receiver.current_path));
         let checkpoint_error =
             receiver.checkpoint().err().map(|error| format!("; the last bytes could not be synced: {error}"));
-        let advice = resume_advice(&StreamHeader { from: receiver.checkpointed, ..receiver.head });
+        let advice = match address {
+            Some(_) => "to resume, run the same command again".to_owned(),
+            None => resume_advice(&StreamHeader { from: receiver.checkpointed, ..receiver.head }),
+        };
         return Err(Failure::new(format!(
             "{}: {error}{}; {advice}",
             path.display(),
             checkpoint_error.unwrap_or_default()
         )));
     }
+    // Dropping the stream erases its progress bar.
+    drop(stream);
     print_line(format_args!("{shown} now matches the snapshot {}", receiver.head.snapshot));
     Ok(Exit::Done)
 }

@@ -1,16 +1,16 @@
-//! `kos snap send`: writes a snapshot to stdout as a stream. The `plan` module computes the steps that the
+//! `kos snap send`: writes a snapshot as a stream. The `plan` module computes the steps that the
 //! receiver must perform. This module encodes each step, along with the file data and attributes that it
 //! needs.
 
 use super::plan::{PlanStep, plan};
 use super::stream::{FrameWriter, Hash, Snapshot, StreamHeader, StreamOp, StreamPosition};
 use super::tree::SnapshotTree;
-use super::{Send, attributes, bytes};
+use super::{Send, attributes, bucket, bytes};
 use crate::cli::{Exit, Failure, Outcome, shell_quote};
 use crate::files::snapshot_paths::{SNAPSHOTS, no_such_snapshot};
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::{self, BufWriter, IsTerminal as _};
+use std::io::{self, BufWriter, IsTerminal as _, Write};
 use std::os::fd::AsFd as _;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::MetadataExt as _;
@@ -22,7 +22,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 pub(super) fn run(mount: &Path, args: &Send) -> Outcome {
     let (snapshot, top) = find(mount, &args.name)?;
     let since = args.since.as_ref().map(|name| find(mount, name)).transpose()?;
-    if io::stdout().is_terminal() {
+    if args.address.is_none() && io::stdout().is_terminal() {
         let name = shell_quote(&args.name);
         let how =
             format!("kos snap send {name} > FILE, or kos snap send {name} | ssh HOST kos snap receive DIR");
@@ -38,12 +38,28 @@ pub(super) fn run(mount: &Path, args: &Send) -> Outcome {
         ));
     }
     let head = StreamHeader { plan: hash(&snapshot, since.as_ref(), &steps), snapshot, since, from };
-    let unwritten = |error: io::Error| Failure::new(format!("cannot write the stream: {error}"));
-    // Write to the descriptor directly, to avoid the line buffering of `Stdout`.
-    let out = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(unwritten)?);
-    let out = FrameWriter::begin(BufWriter::with_capacity(BUFFER_BYTES, out), &head).map_err(unwritten)?;
-    let mut sender = SnapshotSender { old, new, out, at: from, write_failed: false };
-    for &step in &steps[from.step as usize..] {
+    let write = |out: &mut dyn Write| write_stream(mount, &head, (old, new), &steps, out);
+    match &args.address {
+        Some(address) => bucket::upload(mount, address, &args.server, write),
+        // Write to the descriptor directly, to avoid the line buffering of `Stdout`.
+        None => write(&mut File::from(io::stdout().as_fd().try_clone_to_owned().map_err(unwritten)?)),
+    }
+}
+
+fn unwritten(error: io::Error) -> Failure {
+    Failure::new(format!("cannot write the stream: {error}"))
+}
+
+fn write_stream(
+    mount: &Path,
+    head: &StreamHeader,
+    (old, new): (SnapshotTree, SnapshotTree),
+    steps: &[PlanStep],
+    out: &mut dyn Write,
+) -> Outcome {
+    let out = FrameWriter::begin(BufWriter::with_capacity(BUFFER_BYTES, out), head).map_err(unwritten)?;
+    let mut sender = SnapshotSender { old, new, out, at: head.from, write_failed: false };
+    for &step in &steps[head.from.step as usize..] {
         sender.step(step).map_err(|error| match step {
             PlanStep::Make(nth) | PlanStep::Change(nth, _) | PlanStep::Attributes(nth)
                 if !sender.write_failed =>
@@ -95,16 +111,16 @@ fn hash(snapshot: &Snapshot, since: Option<&Snapshot>, steps: &[PlanStep]) -> Ha
     hasher.finalize().into()
 }
 
-struct SnapshotSender {
+struct SnapshotSender<'a> {
     old: SnapshotTree,
     new: SnapshotTree,
-    out: FrameWriter<BufWriter<File>>,
+    out: FrameWriter<BufWriter<&'a mut dyn Write>>,
     at: StreamPosition,
     /// True if writing the stream failed, as opposed to reading a file.
     write_failed: bool,
 }
 
-impl SnapshotSender {
+impl SnapshotSender<'_> {
     fn send_op(&mut self, op: &StreamOp) -> io::Result<()> {
         self.send_op_with_data(op, &[])
     }

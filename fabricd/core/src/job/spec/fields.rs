@@ -35,6 +35,8 @@ pub struct Spec {
     pub fuel: Option<u64>,
     /// The compute kernel to run instead of a program.
     pub kernel: Option<Kernel>,
+    /// Set if the job is a fetcher. The value is the path, below the mount point, of its upstream or export directory.
+    pub upstream: Option<String>,
     /// Further arguments for the command, or the arguments of the compute kernel.
     pub args: Vec<String>,
     /// Environment variables as `(name, value)` pairs.

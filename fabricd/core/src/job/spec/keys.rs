@@ -39,6 +39,7 @@ impl Default for Spec {
             is_wasm: false,
             fuel: None,
             kernel: None,
+            upstream: None,
             args: Vec::new(),
             env: Vec::new(),
             time_secs: None,

@@ -3,6 +3,7 @@
 //! - `script` and `slurm`: a script with `#KOS` or `#SBATCH` lines;
 //! - `toml` and `yaml`: a TOML, YAML or JSON document;
 //! - `kubernetes`: a Kubernetes Job;
+//! - `fetcher`: the job that serves an upstream or export directory;
 //! - `program`: a binary.
 //!
 //! All text formats are parsed into the value types of the `tree` module. The `keys` module then validates
@@ -14,6 +15,7 @@ mod array;
 mod begin;
 mod conflicts;
 mod error;
+mod fetcher;
 mod fields;
 pub mod file_pattern;
 mod hostlist;
@@ -112,6 +114,8 @@ fn document(spec: &mut Spec, text: &[u8]) -> core::result::Result<KeyLines, Spec
     let table = tree.as_table()?;
     if table.iter().any(|(key, _)| key == "apiVersion") {
         kubernetes::set(spec, table)?;
+    } else if table.iter().any(|(key, _)| key == "upstream") {
+        fetcher::set(spec, table)?;
     } else {
         keys::set_all(spec, table)?;
     }
@@ -121,7 +125,7 @@ fn document(spec: &mut Spec, text: &[u8]) -> core::result::Result<KeyLines, Spec
         spec.command.get_or_insert_default();
     }
     match (&spec.command, &spec.kernel) {
-        (None, None) => Err(spec_error(
+        (None, None) if spec.upstream.is_none() => Err(spec_error(
             1,
             "command is missing: set command = [\"PROGRAM\", \"ARG\", …] or a shell command line, or set \
              `kernel` or `image`",

@@ -384,3 +384,19 @@ fn control_characters_reach_neither_names_nor_errors() {
         assert!(!error.step().contains(char::is_control), "{error}");
     }
 }
+
+#[test]
+fn a_fetcher_has_fixed_settings() {
+    let spec = good("upstream = '/mem/a'\narray = 64");
+    assert_eq!((spec.upstream.as_deref(), spec.array.count), (Some("/mem/a"), 64));
+    assert_eq!((spec.network, spec.mem_bytes), (true, Some(1 << 30)));
+    for text in [
+        "upstream = 'mem/a'",
+        "upstream = '/mem/../..'",
+        "upstream = '/mem/a'\narray = 65",
+        "upstream = '/mem/a'\ncommand = 'true'",
+        "#!/bin/sh\n#KOS --upstream=/mem/a",
+    ] {
+        assert!(parse(text.as_bytes()).is_err(), "{text}");
+    }
+}

@@ -139,7 +139,11 @@ impl ReferenceFs {
                 self.free_unreferenced(&BTreeSet::new());
                 Ok(Reply::Pruned(None))
             }
-            Op::Evict { .. } | Op::SetAccessTimes { .. } | Op::Compact { .. } | Op::Destage { .. } => {
+            Op::Upstream { .. }
+            | Op::Evict { .. }
+            | Op::SetAccessTimes { .. }
+            | Op::Compact { .. }
+            | Op::Destage { .. } => {
                 panic!("they have tests of their own")
             }
             Op::TakeDueSnapshot | Op::ScheduleSnapshots { .. } => panic!("they have tests of their own"),

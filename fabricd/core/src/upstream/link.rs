@@ -1,0 +1,117 @@
+//! The commands that link a directory, unlink it, and start its fetcher.
+
+use alloc::format;
+use alloc::string::String;
+
+use kos_types::upstream::{LINKS_MAX, LinkDirection, LinkOwner, Remote, RemoteAddress};
+use kos_types::{Attr, CACHE_ROOT, EVICTABLE, Error, HOMES, Ino, Kind, ROOT, Result, UPSTREAM, xattr};
+
+use super::read::subtree;
+use super::record::LinkRecord;
+use crate::txn::Txn;
+use crate::{MetadataRead, job, keys, namespace, quota, read, units};
+
+/// The shortest interval between automatic listings.
+const REFRESH_SECS_MIN: u64 = 10;
+/// The maximum number of inodes that one command turns into ordinary ones.
+const DETACHED_MAX: usize = 100_000;
+
+/// Validates the value of a directory's attribute, and returns its interval between listings.
+fn parse_refresh(direction: LinkDirection, value: &str) -> core::result::Result<Option<u64>, String> {
+    let remote: Remote = value.parse()?;
+    let is_hub = matches!(remote.address, RemoteAddress::Hub { .. });
+    if direction == LinkDirection::Export && (is_hub || remote.refresh.is_some()) {
+        return Err("an export needs an s3:// address, and takes no refresh interval".into());
+    }
+    let secs = remote.refresh.filter(|text| text != "never").map(|text| units::seconds(&text)).transpose()?;
+    if secs.is_some_and(|secs| secs < REFRESH_SECS_MIN) {
+        return Err(format!("refresh: the shortest interval is {REFRESH_SECS_MIN}s"));
+    }
+    Ok(secs)
+}
+
+/// Links a directory, or changes the address or the options of a linked directory.
+pub(super) fn set<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    root: Ino,
+    direction: LinkDirection,
+    remote: &str,
+    owner: &LinkOwner,
+) -> Result<()> {
+    let refresh_secs = parse_refresh(direction, remote).map_err(|why| Error::new(Kind::Invalid, why))?;
+    let (dir, all) = (txn.live_dir(root)?, LinkRecord::all(&txn.tables)?);
+    if dir.attr.uid != owner.uid {
+        return Err(Error::new(Kind::NotPermitted, "only the directory's owner can set this attribute"));
+    }
+    let previous = all.iter().find(|link| link.root == root && link.direction == direction);
+    if previous.is_none() {
+        if dir.attr.is_in_cache_tree() {
+            return Err(Error::new(Kind::Invalid, "the directory is already part of a cache or an upstream"));
+        }
+        if !read::is_below(&txn.tables, root, ROOT)? && !read::is_below(&txn.tables, root, HOMES)? {
+            return Err(Error::new(Kind::Invalid, "the directory must be below mem/ or home/"));
+        }
+        if all.len() >= LINKS_MAX {
+            return Err(Error::new(
+                Kind::NoSpace,
+                format!("there are already {LINKS_MAX} upstreams and exports"),
+            ));
+        }
+        if direction == LinkDirection::Upstream {
+            namespace::make_upstream_cache(txn, dir)?;
+        }
+    }
+    txn.state.has_cache_format = true;
+    txn.put_xattr(root, direction.xattr(), remote.as_bytes());
+    let (job, extra_job) = previous.map_or((None, None), |link| (link.job, link.extra_job));
+    let (since, remote, owner) =
+        (Ino(txn.seq().0 + namespace::INO_BASE), remote.trim().into(), owner.clone());
+    LinkRecord { root, direction, remote, owner, since, refresh_secs, job, extra_job, synced: None }
+        .store(txn);
+    Ok(())
+}
+
+/// Ends a directory's link if `name` is the attribute that made the link.
+pub(crate) fn attribute_removed<T: MetadataRead>(txn: &mut Txn<'_, T>, root: Ino, name: &[u8]) -> Result<()> {
+    let Some(direction) = LinkDirection::of_xattr(name) else { return Ok(()) };
+    txn.tables.delete(keys::link(root));
+    if direction == LinkDirection::Upstream { detach(txn, root) } else { Ok(()) }
+}
+
+/// Turns a completely fetched upstream directory into an ordinary directory with sealed files.
+fn detach<T: MetadataRead>(txn: &mut Txn<'_, T>, root: Ino) -> Result<()> {
+    let too_many = || {
+        Error::new(Kind::TooLarge, format!("the directory has over {DETACHED_MAX} entries; copy it instead"))
+    };
+    let all = subtree(&txn.tables, root, DETACHED_MAX)?.ok_or_else(too_many)?;
+    if all.iter().any(Attr::has_unfetched_data) {
+        return Err(Error::new(Kind::InUse, "some files are not fetched; run `kos fetch` first"));
+    }
+    // The fetched data has no redundancy by default. Keep reporting that, instead of the parent's class.
+    if all.len() > 1 && read::own_xattr(&txn.tables, root, xattr::DURABILITY)?.is_none() {
+        txn.put_xattr(root, xattr::DURABILITY, b"scratch");
+    }
+    for attr in all {
+        let mut inode = txn.inode(attr.ino)?;
+        inode.attr.mode &= !(UPSTREAM | EVICTABLE | CACHE_ROOT);
+        inode.target.clear();
+        txn.put_inode(inode);
+    }
+    txn.tables.delete(keys::xattr(root, xattr::CACHE));
+    txn.tables.delete(keys::cache_dir(root));
+    quota::limit_tree(txn, root, (u64::MAX, u64::MAX))
+}
+
+pub(super) fn start_fetcher<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    root: Ino,
+    path: &str,
+    extra: Option<u32>,
+) -> Result<()> {
+    let mut link = LinkRecord::load(&txn.tables, root)?;
+    let (job, suffix) = if extra.is_some() { (&mut link.extra_job, "-extra") } else { (&mut link.job, "") };
+    let name = format!("upstream-{}{suffix}", root.0);
+    *job = Some(job::submit_fetcher(txn, *job, &name, &link.owner, path, extra.unwrap_or(1))?);
+    link.store(txn);
+    Ok(())
+}

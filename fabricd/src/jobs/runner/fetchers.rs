@@ -1,0 +1,95 @@
+//! Places the tasks of fetchers, the jobs that transfer the data of upstream and export directories.
+//!
+//! The scheduler never sees these tasks, so it cannot queue, freeze or preempt them. Otherwise, jobs that wait for
+//! data could occupy the resources that their fetcher needs.
+
+use kos_core::job::sched::{NodeView, SchedAction};
+use kos_types::NodeId;
+
+use super::RunnerState;
+use super::scheduling::TaskDecision;
+use crate::jobs::active_jobs::ActiveJob;
+use crate::jobs::agent_protocol::FETCHERS;
+
+/// A worker that can run fetchers.
+struct Candidate {
+    /// The worker's index in the round's list of nodes.
+    node: usize,
+    machine: Option<NodeId>,
+    is_draining: bool,
+    /// The worker's tasks of the job that is being placed.
+    own_tasks: usize,
+    /// The worker's tasks of all fetchers.
+    all_tasks: usize,
+}
+
+impl RunnerState {
+    /// Adds a decision to `starts` for each queued task of a fetcher. Returns false if no worker can run the tasks.
+    pub(super) fn place_fetchers(
+        &self,
+        entry: &ActiveJob,
+        (workers, nodes): (&[u64], &[NodeView]),
+        starts: &mut Vec<TaskDecision>,
+    ) -> bool {
+        // A fetcher has no backoff, so its tasks are due whatever the time.
+        let (job, (queued, _)) = (entry.job.id, entry.queued(u64::MAX, usize::MAX));
+        if queued.is_empty() {
+            return true;
+        }
+        let running: Vec<_> = self.runs.values().filter(|assigned| !assigned.takes_slot).collect();
+        let candidate = |node: usize| {
+            let here = running.iter().filter(|assigned| assigned.worker == workers[node]);
+            let starting = starts.iter().filter(|(_, action, _)| *action == SchedAction::Start { node });
+            Some(Candidate {
+                node,
+                machine: self.workers().get(workers[node])?.node().map(|id| self.inputs.machine(id)),
+                is_draining: nodes[node].draining,
+                own_tasks: here.clone().filter(|assigned| assigned.run.id == job).count(),
+                all_tasks: here.count() + starting.count(),
+            })
+        };
+        let capable =
+            (0..nodes.len()).filter(|&node| nodes[node].labels.iter().any(|label| label == FETCHERS));
+        let mut candidates: Vec<_> = capable.filter_map(candidate).collect();
+        for index in queued {
+            let Some(node) = assign(&mut candidates) else { return false };
+            starts.push(((job, index), SchedAction::Start { node }, None));
+        }
+        true
+    }
+}
+
+/// Assigns one task to the machine that has the fewest tasks of its job, and returns the worker's index.
+///
+/// A draining worker is the last resort. The jobs that it still runs may need data in order to finish.
+fn assign(candidates: &mut [Candidate]) -> Option<usize> {
+    let best = (0..candidates.len()).min_by_key(|&at| {
+        let Candidate { machine, is_draining, all_tasks, .. } = candidates[at];
+        let colocated = candidates.iter().filter(|other| other.machine == machine);
+        (is_draining, colocated.map(|other| other.own_tasks).sum::<usize>(), all_tasks)
+    })?;
+    candidates[best].own_tasks += 1;
+    candidates[best].all_tasks += 1;
+    Some(candidates[best].node)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fetchers_spread_over_machines_and_avoid_draining_ones() {
+        let mut candidates = [(0, 1, true, 0), (1, 2, false, 1), (2, 2, false, 0), (3, 3, false, 5)].map(
+            |(node, machine, is_draining, all_tasks)| Candidate {
+                node,
+                machine: Some(NodeId(machine)),
+                is_draining,
+                own_tasks: 0,
+                all_tasks,
+            },
+        );
+        assert_eq!([(); 4].map(|()| assign(&mut candidates)), [2, 3, 1, 3].map(Some));
+        assert_eq!(assign(&mut candidates[..1]), Some(0));
+        assert_eq!(assign(&mut []), None);
+    }
+}

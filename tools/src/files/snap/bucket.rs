@@ -1,0 +1,96 @@
+//! Passes a snapshot stream to or from an S3 object, through a child process that runs `kos-upstream`. The child
+//! prints its own warnings and errors.
+
+use crate::cli::progress::{Progress, Unit};
+use crate::cli::{Failure, Outcome};
+use crate::files::upstream::options::ServerOptions;
+use crate::process::launch;
+use kos_link::chunks::ChunkWriter;
+use kos_types::upstream::RemoteAddress;
+use std::io::{self, Read, Write};
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+
+const PROGRAM: &str = "kos-upstream";
+
+/// Shows how many bytes have passed through a pipe.
+struct CountedPipe<P> {
+    pipe: P,
+    bytes: u64,
+    progress: Progress,
+}
+
+impl<P> CountedPipe<P> {
+    fn new(label: &str, pipe: P) -> Self {
+        Self { pipe, bytes: 0, progress: Progress::new(label, Unit::Bytes) }
+    }
+
+    fn count(&mut self, len: usize) {
+        self.bytes += len as u64;
+        self.progress.update(self.bytes, 0);
+    }
+}
+
+impl<P: Write> Write for CountedPipe<P> {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        self.pipe.write(data).inspect(|&len| self.count(len))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.pipe.flush()
+    }
+}
+
+impl<P: Read> Read for CountedPipe<P> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.pipe.read(buffer).inspect(|&len| self.count(len))
+    }
+}
+
+fn command(verb: &str, mount: &Path, address: &str, server: &ServerOptions) -> Outcome<Command> {
+    let (value, remote) = server.remote(address, None)?;
+    let has_key = matches!(remote.address, RemoteAddress::Bucket { prefix, .. } if !prefix.is_empty());
+    if !has_key || address.ends_with('/') {
+        return Err(Failure::new(format!("{address} does not name an object; use s3://BUCKET/KEY")));
+    }
+    let mut command = Command::new(launch::daemon_binary()?.with_file_name(PROGRAM));
+    command.arg("--mount").arg(mount).args([verb, &value]);
+    Ok(command)
+}
+
+fn cannot_run(error: io::Error) -> Failure {
+    Failure::new(format!("cannot run {PROGRAM}: {error}"))
+}
+
+/// Stores what `write` writes as a new object. If `write` fails or this process dies, no object appears.
+pub(super) fn upload(
+    mount: &Path,
+    address: &str,
+    server: &ServerOptions,
+    write: impl FnOnce(&mut dyn Write) -> Outcome,
+) -> Outcome {
+    let (reader, writer) = io::pipe().map_err(cannot_run)?;
+    // In its own process group, the child survives Ctrl-C, and can discard the parts that it has uploaded.
+    let mut child =
+        command("put", mount, address, server)?.stdin(reader).process_group(0).spawn().map_err(cannot_run)?;
+    let mut out = ChunkWriter(CountedPipe::new("uploading", writer));
+    let failed = || Failure::new(format!("the upload to {address} has failed"));
+    let written = write(&mut out).and_then(|exit| out.finish().map(|()| exit).map_err(|_closed| failed()));
+    let status = child.wait().map_err(cannot_run)?;
+    written.and_then(|exit| if status.success() { Ok(exit) } else { Err(failed()) })
+}
+
+/// Passes an object's contents to `read`, which must itself detect a truncated stream.
+pub(super) fn download(
+    mount: &Path,
+    address: &str,
+    server: &ServerOptions,
+    read: impl FnOnce(Box<dyn Read + '_>) -> Outcome,
+) -> Outcome {
+    let (reader, writer) = io::pipe().map_err(cannot_run)?;
+    let mut child = command("get", mount, address, server)?.stdout(writer).spawn().map_err(cannot_run)?;
+    let result = read(Box::new(io::BufReader::new(CountedPipe::new("downloading", &reader))));
+    child.kill().and_then(|()| child.wait()).map_err(cannot_run)?;
+    result
+}

@@ -1,0 +1,234 @@
+//! Links a directory to a server, and removes the link. If linking fails, the directory and the saved keys are
+//! put back as they were.
+
+use super::wait::{LinkWatcher, POLL};
+use crate::cli::progress::{Progress, Unit};
+use crate::cli::{Failure, Outcome, print_error};
+use crate::files::{attribute, locate};
+use kos_link::calls::{self, Batch};
+use kos_link::keys::{INSTANCE, Keys, KeysDir, export_record_name};
+use kos_link::tree::{self, TreeEntry};
+use kos_link::{EXPORT_XATTR, UPSTREAM_XATTR};
+use kos_types::Ino;
+use kos_types::upstream::{FetcherCommand, Remote, SyncSummary};
+use rustix::fs::{XattrFlags, fremovexattr, fsetxattr};
+use rustix::io::Errno;
+use rustix::process::geteuid;
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::{io, thread};
+
+/// How often a directory is emptied again if a running listing keeps adding names to it.
+const CLEAR_ATTEMPTS_MAX: u32 = 1000;
+
+/// A directory that is linked, or is about to be.
+pub(super) struct LinkTarget {
+    pub(super) path: PathBuf,
+    pub(super) dir: File,
+    ino: Ino,
+    owner: u32,
+    keys_dir: KeysDir,
+    /// `user.kos.upstream` or `user.kos.export`.
+    xattr: &'static str,
+    /// The attribute's value when the directory was opened.
+    value: Option<String>,
+}
+
+/// Creates the directory if necessary, sets its attribute to `value`, and waits for the first pass.
+pub(super) fn create(path: &Path, xattr: &'static str, value: &str, remote: &Remote) -> Outcome<SyncSummary> {
+    let is_new = !path.exists();
+    if is_new {
+        locate(path.parent().filter(|parent| *parent != "").unwrap_or_else(|| Path::new(".")))?;
+        fs::create_dir(path).map_err(|error| Failure::io("create", path, &error))?;
+    }
+    let linked = LinkTarget::open(path, xattr)
+        .and_then(|target| target.link(value, remote).map_err(|error| Failure::io("link", path, &error)));
+    if linked.is_err() && is_new {
+        report_undo(path, fs::remove_dir(path));
+    }
+    linked
+}
+
+fn report_undo(path: &Path, result: io::Result<()>) {
+    if let Err(error) = result {
+        print_error(format_args!("cannot undo the changes to {}: {error}", path.display()));
+    }
+}
+
+impl LinkTarget {
+    fn open(given: &Path, xattr: &'static str) -> Outcome<Self> {
+        let (found, failed) = (locate(given)?, |error| Failure::io("open", given, &error));
+        let dir = File::open(found.path.join(".")).map_err(failed)?;
+        let metadata = dir.metadata().map_err(failed)?;
+        let (ino, owner, value) = (Ino(metadata.ino()), metadata.uid(), attribute(given, xattr)?);
+        Ok(Self {
+            path: found.path,
+            dir,
+            ino,
+            owner,
+            keys_dir: KeysDir::new(&found.mount, owner),
+            xattr,
+            value,
+        })
+    }
+
+    /// Opens a directory that must have the attribute `xattr`.
+    pub(super) fn open_linked(given: &Path, xattr: &'static str) -> Outcome<Self> {
+        let (target, kind) = (Self::open(given, xattr)?, xattr.trim_start_matches("user.kos."));
+        match target.value {
+            Some(_) => Ok(target),
+            None => Err(Failure::new(format!(
+                "{} is not an {kind} directory; `kos upstream` lists them",
+                given.display()
+            ))),
+        }
+    }
+
+    /// Returns the name of the keys file that belongs to this directory alone.
+    fn own_keys_name(&self) -> String {
+        format!("dir-{}", self.ino.0)
+    }
+
+    fn has_home(&self) -> bool {
+        fs::metadata(&self.keys_dir.home).is_ok_and(|home| home.uid() == self.owner)
+    }
+
+    fn link(&self, value: &str, remote: &Remote) -> io::Result<SyncSummary> {
+        if self.owner != geteuid().as_raw() {
+            let why = format!(
+                "its owner, user {}, must run this command, because the transfers use the owner's keys",
+                self.owner
+            );
+            return Err(io::Error::other(why));
+        }
+        let name = remote.keys.clone().unwrap_or_else(|| self.own_keys_name());
+        let old_keys = self.keys_dir.read(&name)?;
+        let new_keys = self.keys_to_save(remote, old_keys.as_deref())?;
+        let value = match (&remote.keys, &new_keys) {
+            (None, Some(_)) => format!("{value} keys={name}"),
+            _ => value.to_owned(),
+        };
+        let mut is_set = false;
+        let result = self
+            .save_and_set(&value, &name, new_keys.as_ref(), &mut is_set)
+            .and_then(|()| LinkWatcher::new(&self.dir)?.first_pass());
+        if result.is_err() && new_keys.is_some() {
+            let restored =
+                old_keys.map_or_else(|| self.keys_dir.remove(&name), |old| self.keys_dir.write(&name, &old));
+            report_undo(&self.keys_dir.path(&name), restored);
+        }
+        if result.is_err() && is_set {
+            report_undo(&self.path, self.value.as_ref().map_or_else(|| self.unlink(), |old| self.set(old)));
+        }
+        result
+    }
+
+    /// Returns the caller's variables if they have to be saved. `saved` is the keys file's current content.
+    fn keys_to_save(&self, remote: &Remote, saved: Option<&[u8]>) -> io::Result<Option<Keys>> {
+        let keys = Keys::from_environment(&remote.address, remote.keys.as_deref() == Some(INSTANCE))?;
+        if let Some(name) = &remote.keys {
+            let path = self.keys_dir.path(name);
+            // Other directories may use the same file, so it is never replaced.
+            if let Some(saved) = saved {
+                if keys.has_credentials() && saved != keys.text().as_bytes() {
+                    print_error(format_args!(
+                        "using {} instead of the credentials in the environment",
+                        path.display()
+                    ));
+                }
+                return Ok(None);
+            }
+            if name != INSTANCE && !keys.has_credentials() {
+                let why = format!(
+                    "{} does not exist, and the environment has no credentials to save there",
+                    path.display()
+                );
+                return Err(io::Error::other(why));
+            }
+        }
+        if keys == Keys::default() {
+            return Ok(None);
+        }
+        if !self.keys_dir.home.parent().is_some_and(|homes| homes.with_file_name("jobs").is_dir()) {
+            return Err(io::Error::other("saving credentials and network settings needs a full kosfs mount"));
+        }
+        Ok(Some(keys))
+    }
+
+    /// Saves the keys and sets the attribute. `is_set` tells the caller whether a failure has changed the attribute.
+    fn save_and_set(
+        &self,
+        value: &str,
+        name: &str,
+        keys: Option<&Keys>,
+        is_set: &mut bool,
+    ) -> io::Result<()> {
+        if let Some(keys) = keys {
+            // Users cannot create their home directories. The fetcher's job does so, and then waits for the keys
+            // file. The file `instance` is optional, so the fetcher must be given another name to wait for.
+            if !self.has_home() && !geteuid().is_root() {
+                let placeholder = value.strip_suffix(name).filter(|_| name == INSTANCE);
+                self.set(
+                    &placeholder
+                        .map_or_else(|| value.to_owned(), |start| format!("{start}{}", self.own_keys_name())),
+                )?;
+                *is_set = true;
+                let mut watcher = LinkWatcher::new(&self.dir)?;
+                while !self.has_home() {
+                    watcher.poll()?;
+                }
+            }
+            self.keys_dir.write(name, keys.text().as_bytes())?;
+        }
+        if !*is_set || name == INSTANCE {
+            self.set(value)?;
+            *is_set = true;
+        }
+        Ok(())
+    }
+
+    fn set(&self, value: &str) -> io::Result<()> {
+        fsetxattr(&self.dir, self.xattr, value.as_bytes(), XattrFlags::empty()).map_err(|errno| match errno {
+            Errno::INVAL if value.contains(" refresh=") => io::Error::other(
+                "--every must be `never` or at least 10s; if it is, see sys/events under the mount for the reason",
+            ),
+            Errno::INVAL => io::Error::other("this directory cannot be linked; see sys/events under the mount"),
+            Errno::OPNOTSUPP => io::Error::other("upgrade all machines, and run `kos upgrade --finish` first"),
+            _ => errno.into(),
+        })
+    }
+
+    /// Removes the attribute and the directory's own keys. An upstream directory is also emptied.
+    pub(super) fn unlink(&self) -> io::Result<()> {
+        if self.xattr == EXPORT_XATTR {
+            fremovexattr(&self.dir, EXPORT_XATTR)?;
+            self.keys_dir.remove(&export_record_name(self.ino))?;
+        } else {
+            self.clear_upstream()?;
+        }
+        self.keys_dir.remove(&self.own_keys_name())
+    }
+
+    fn clear_upstream(&self) -> io::Result<()> {
+        let handle = calls::open_handle(&self.dir)?;
+        let mut batch = Batch::new(&handle, FetcherCommand::Remove);
+        let (mut progress, mut removed) = (Progress::new("removing", Unit::Items("entries")), 0);
+        for _ in 0..CLEAR_ATTEMPTS_MAX {
+            tree::walk(&self.dir, &mut |path, entry| {
+                removed += 1;
+                progress.update(removed, 0);
+                match entry {
+                    TreeEntry::Unreadable(error) => Err(error),
+                    _ => batch.push(path.len(), path.to_owned()),
+                }
+            })?;
+            batch.flush()?;
+            match tree::is_empty(&self.dir)?.then(|| fremovexattr(&self.dir, UPSTREAM_XATTR)) {
+                None | Some(Err(Errno::BUSY)) => thread::sleep(POLL),
+                Some(result) => return Ok(result?),
+            }
+        }
+        Err(io::Error::other("a listing keeps adding names; try again when it has ended"))
+    }
+}

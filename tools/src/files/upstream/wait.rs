@@ -1,0 +1,135 @@
+//! Waits for a *pass*, which is a listing of an upstream directory or an upload of an export directory's changes.
+
+use crate::cli::print_error;
+use crate::cli::progress::{Progress, Unit};
+use kos_link::calls;
+use kos_types::Time;
+use kos_types::upstream::{FetcherCommand, LinkDirection, LinkStatus, SyncSummary};
+use std::fs::File;
+use std::time::Duration;
+use std::{io, thread};
+
+pub(super) const POLL: Duration = Duration::from_millis(25);
+/// The pause between export passes while files are pending.
+const PENDING_PAUSE: Duration = Duration::from_secs(2);
+
+/// Decides whether a pass that began after a request has ended. The leader reports only when the last pass ended,
+/// and a failover can lose the request.
+struct PassCounter {
+    was_syncing: bool,
+    last_end: Option<Time>,
+    ends: u32,
+}
+
+impl PassCounter {
+    fn has_new_pass(&mut self, last_end: Option<Time>, is_syncing: bool) -> bool {
+        self.ends += u32::from(last_end != self.last_end);
+        self.last_end = last_end;
+        // One end may belong to the pass that was running before the request. After a failover, that end may be
+        // reported late or twice, but the requested pass is then still outstanding.
+        self.ends > u32::from(self.was_syncing) + u32::from(is_syncing)
+    }
+}
+
+/// Polls a directory's status, and shows its progress and warnings.
+pub(super) struct LinkWatcher {
+    handle: File,
+    progress: Progress,
+    last_warning: String,
+}
+
+impl LinkWatcher {
+    pub(super) fn new(dir: &File) -> io::Result<Self> {
+        let handle = calls::open_handle(dir)?;
+        let status = calls::status(&handle)?;
+        let label = if status.direction == LinkDirection::Upstream { "listing" } else { "exporting" };
+        Ok(Self {
+            handle,
+            progress: Progress::new(label, Unit::Items("entries")),
+            last_warning: status.error,
+        })
+    }
+
+    /// Returns the status after a short pause. Fails if the last pass has failed and no other is under way.
+    pub(super) fn poll(&mut self) -> io::Result<LinkStatus> {
+        thread::sleep(POLL);
+        let status = calls::status(&self.handle)?;
+        if status.has_sync_failed && !status.is_syncing {
+            return Err(io::Error::other(status.error));
+        }
+        if !status.error.is_empty() {
+            self.warn(&status.error);
+        }
+        self.progress.update(status.inodes, 0);
+        Ok(status)
+    }
+
+    fn warn(&mut self, message: &str) {
+        if self.last_warning != message {
+            message.clone_into(&mut self.last_warning);
+            self.progress.clear();
+            print_error(format_args!("waiting: {}", message.replace(char::is_control, "?")));
+        }
+    }
+
+    /// Waits for the first pass after the directory's attribute was set.
+    pub(super) fn first_pass(mut self) -> io::Result<SyncSummary> {
+        loop {
+            if let Some((_, summary)) = self.poll()?.synced {
+                return Ok(summary);
+            }
+        }
+    }
+
+    /// Requests passes until one has begun after this call, and has left no file pending.
+    pub(super) fn refresh(mut self) -> io::Result<SyncSummary> {
+        loop {
+            match self.request_pass()? {
+                Some(summary) if summary.pending == 0 => return Ok(summary),
+                Some(SyncSummary { pending, .. }) => {
+                    self.warn(&format!("files that are open for writing or have just changed: {pending}"));
+                    thread::sleep(PENDING_PAUSE);
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// Returns `None` if the request may have been lost.
+    fn request_pass(&mut self) -> io::Result<Option<SyncSummary>> {
+        let before = calls::status(&self.handle)?;
+        let mut counter =
+            PassCounter { was_syncing: before.is_syncing, last_end: before.synced.unzip().0, ends: 0 };
+        calls::send(&self.handle, &FetcherCommand::Refresh)?;
+        loop {
+            let status = self.poll()?;
+            let (last_end, summary) = status.synced.unzip();
+            if counter.has_new_pass(last_end, status.is_syncing) {
+                return Ok(summary);
+            }
+            if !status.is_syncing {
+                return Ok(None);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn earlier_and_lost_passes_do_not_count() {
+        let first_success = |was_syncing, polls: &[(i64, bool)]| {
+            let mut counter = PassCounter { was_syncing, last_end: Some(Time::default()), ends: 0 };
+            polls.iter().position(|&(secs, is_syncing)| {
+                counter.has_new_pass(Some(Time { secs, nanos: 0 }), is_syncing)
+            })
+        };
+        assert_eq!(first_success(false, &[(0, true), (1, false)]), Some(1));
+        assert_eq!(first_success(false, &[(0, true), (0, false)]), None);
+        assert_eq!(first_success(true, &[(0, true), (1, false)]), None);
+        assert_eq!(first_success(true, &[(1, true), (2, false)]), Some(1));
+        assert_eq!(first_success(true, &[(1, true), (2, true), (3, true)]), Some(2));
+    }
+}

@@ -1,0 +1,208 @@
+//! The *keys file*, `home/UID/.kos-upstream/NAME` under the mount. It holds the credentials and the network
+//! settings of a fetcher, as lines of the form `VARIABLE=value`.
+
+use crate::calls;
+use kos_types::Ino;
+use kos_types::upstream::{FetcherQuery, RemoteAddress, UpstreamResponse};
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::{env, fmt};
+
+/// The name that selects the machine's cloud role. A keys file with this name is optional.
+pub const INSTANCE: &str = "instance";
+/// The maximum size of a keys file. Files up to this size are stored in the metadata, where the leader reads them.
+const FILE_BYTES_MAX: usize = 4096;
+
+const BUCKET_VARIABLES: &[&str] = &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
+const HUB_VARIABLES: &[&str] = &["HF_TOKEN"];
+const INSTANCE_VARIABLES: &[&str] = &["AWS_EC2_METADATA_SERVICE_ENDPOINT"];
+const PROXY_VARIABLES: &[&str] = &["HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY", "NO_PROXY"];
+/// The variables that name files or directories with additional CA certificates.
+pub const CA_VARIABLES: &[&str] = &["SSL_CERT_FILE", "SSL_CERT_DIR", "AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE"];
+
+/// The variables of a keys file.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Keys(BTreeMap<&'static str, String>);
+
+impl fmt::Debug for Keys {
+    /// Shows only the names, because the values are secret.
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_set().entries(self.0.keys()).finish()
+    }
+}
+
+impl Keys {
+    /// Collects the environment variables that apply to `address`.
+    pub fn from_environment(address: &RemoteAddress, is_instance: bool) -> io::Result<Self> {
+        let credentials = match address {
+            _ if is_instance => INSTANCE_VARIABLES,
+            RemoteAddress::Bucket { .. } => BUCKET_VARIABLES,
+            RemoteAddress::Hub { .. } => HUB_VARIABLES,
+        };
+        let mut keys = Self::default();
+        for name in [credentials, PROXY_VARIABLES, CA_VARIABLES].concat() {
+            let lowercase = env::var_os(name.to_lowercase()).filter(|_| PROXY_VARIABLES.contains(&name));
+            let Some(mut value) = lowercase.or_else(|| env::var_os(name)) else { continue };
+            if CA_VARIABLES.contains(&name) && !value.is_empty() {
+                value = std::path::absolute(value)?.into();
+            }
+            keys.insert(
+                name,
+                value.to_str().ok_or_else(|| io::Error::other(format!("{name} is not UTF-8")))?,
+            )?;
+        }
+        keys.validate()
+    }
+
+    /// Reads a keys file through the leader, bypassing the kernel's queue of reads.
+    pub fn load(path: &Path) -> io::Result<Self> {
+        let read = || match calls::query(&File::open(path)?, FetcherQuery::Contents)? {
+            UpstreamResponse::Contents(bytes) => Self::parse(&bytes),
+            _ => Err(calls::unexpected_response()),
+        };
+        match read() {
+            Err(error) if error.kind() == ErrorKind::NotFound && path.ends_with(INSTANCE) => {
+                Ok(Self::default())
+            }
+            keys => keys.map_err(|error| {
+                io::Error::new(error.kind(), format!("cannot read the keys in {}: {error}", path.display()))
+            }),
+        }
+    }
+
+    /// Error messages never quote a line, because other users can see them.
+    fn parse(bytes: &[u8]) -> io::Result<Self> {
+        let invalid = |(line, why): (usize, &str)| io::Error::other(format!("line {line}: {why}"));
+        let known =
+            [BUCKET_VARIABLES, HUB_VARIABLES, INSTANCE_VARIABLES, PROXY_VARIABLES, CA_VARIABLES].concat();
+        let mut keys = Self::default();
+        for (number, line) in (1..).zip(kos_types::utf8_text(bytes).map_err(invalid)?.lines().map(str::trim))
+        {
+            if line.is_empty() || line.starts_with('#') {
+                continue;
+            }
+            let (name, value) =
+                line.split_once('=').ok_or_else(|| invalid((number, "expected VARIABLE=value")))?;
+            let name = known.iter().find(|&&known| known == name.trim());
+            keys.insert(name.ok_or_else(|| invalid((number, "unknown variable")))?, value)?;
+        }
+        keys.validate()
+    }
+
+    fn insert(&mut self, name: &'static str, value: &str) -> io::Result<()> {
+        let value = value.trim();
+        if value.contains(char::is_control) {
+            return Err(io::Error::other(format!("{name} contains a control character")));
+        }
+        if !value.is_empty() && self.0.insert(name, value.to_owned()).is_some() {
+            return Err(io::Error::other(format!("{name} is given twice")));
+        }
+        Ok(())
+    }
+
+    fn validate(self) -> io::Result<Self> {
+        if self.get("AWS_ACCESS_KEY_ID").is_some() != self.get("AWS_SECRET_ACCESS_KEY").is_some() {
+            return Err(io::Error::other("AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY must be set together"));
+        }
+        if self.text().len() > FILE_BYTES_MAX {
+            return Err(io::Error::other(format!(
+                "the credentials and settings exceed {FILE_BYTES_MAX} bytes"
+            )));
+        }
+        Ok(self)
+    }
+
+    /// Returns the contents of a keys file with these variables.
+    #[must_use]
+    pub fn text(&self) -> String {
+        self.0.iter().map(|(name, value)| format!("{name}={value}\n")).collect()
+    }
+
+    pub fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+
+    #[must_use]
+    pub fn has_credentials(&self) -> bool {
+        let mut names = BUCKET_VARIABLES.iter().chain(HUB_VARIABLES).chain(INSTANCE_VARIABLES);
+        names.any(|name| self.0.contains_key(name))
+    }
+}
+
+/// A user's private directory for keys files and export records.
+#[derive(Debug)]
+pub struct KeysDir {
+    /// The directory `home/UID` under the mount.
+    pub home: PathBuf,
+}
+
+impl KeysDir {
+    #[must_use]
+    pub fn new(mount: &Path, uid: u32) -> Self {
+        Self { home: mount.join(format!("home/{uid}")) }
+    }
+
+    #[must_use]
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.home.join(".kos-upstream").join(name)
+    }
+
+    /// Returns a file's contents, or `None` if it does not exist.
+    pub fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
+        match fs::read(self.path(name)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            contents => contents.map(Some),
+        }
+    }
+
+    /// Creates or replaces a file atomically. Only its owner can read it.
+    pub fn write(&self, name: &str, contents: &[u8]) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(self.path(""))?;
+        let temporary = self.path(&format!(".new-{}", crate::hex(&crate::random::<8>()?)));
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
+        let written = file.write_all(contents).and_then(|()| file.sync_all());
+        match written.and_then(|()| fs::rename(&temporary, self.path(name))) {
+            Ok(()) => Ok(()),
+            Err(error) => fs::remove_file(&temporary).and(Err(error)),
+        }
+    }
+
+    /// Removes a file durably, if it exists.
+    pub fn remove(&self, name: &str) -> io::Result<()> {
+        match fs::remove_file(self.path(name)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed.and_then(|()| File::open(self.path(""))?.sync_all()),
+        }
+    }
+}
+
+/// Returns the name of the file in a [`KeysDir`] that records which files of `dir` have been exported.
+#[must_use]
+pub fn export_record_name(dir: Ino) -> String {
+    format!(".exported-{}", dir.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn comments_and_spaces_are_ignored() {
+        let keys = Keys::parse(b"# team\r\n\r\nHF_TOKEN = a=b \r\nNO_PROXY=\n").expect("valid");
+        assert_eq!(keys.text(), "HF_TOKEN=a=b\n");
+        assert!(!format!("{keys:?}").contains("a=b"));
+    }
+
+    #[test]
+    fn errors_do_not_reveal_values() {
+        let long = format!("HF_TOKEN={}", "secret".repeat(1000));
+        for text in
+            ["secret", "secret=", "AWS_ACCESS_KEY_ID=secret", "HF_TOKEN=secret\nHF_TOKEN=secret", &long]
+        {
+            assert!(!Keys::parse(text.as_bytes()).expect_err("invalid").to_string().contains("secret"));
+        }
+    }
+}

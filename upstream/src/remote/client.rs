@@ -1,0 +1,72 @@
+//! Lists and reads either kind of upstream.
+
+use super::bucket::Bucket;
+use super::hub::Hub;
+use super::object::{Page, invalid_listing};
+use super::retry::Retry;
+use crate::error::Result;
+use kos_link::keys::Keys;
+use kos_types::upstream::{Remote, RemoteAddress, RemoteObject};
+
+/// The maximum number of pages in one listing.
+const PAGES_MAX: usize = 1_000_000;
+
+pub(crate) enum Client {
+    Bucket(Bucket),
+    Hub(Hub),
+}
+
+impl Client {
+    pub(crate) fn new(remote: &Remote, keys: &Keys) -> Result<Self> {
+        match &remote.address {
+            RemoteAddress::Bucket { bucket, prefix } => {
+                Bucket::new(bucket, prefix, remote, keys).map(Self::Bucket)
+            }
+            RemoteAddress::Hub { is_dataset, repo, revision } => {
+                Hub::new(*is_dataset, repo, revision, remote, keys).map(Self::Hub)
+            }
+        }
+    }
+
+    /// Passes each page of a listing to `emit`. `first` governs the first request, and `retry` all others.
+    pub(crate) fn list(
+        &self,
+        first: Retry<'_>,
+        retry: Retry<'_>,
+        emit: impl Fn(Page) -> Result<()>,
+    ) -> Result<()> {
+        match self {
+            Self::Bucket(bucket) => {
+                paginate(|next| next.map_or(first, |_| retry).run(|| bucket.page(next)), emit)
+            }
+            Self::Hub(hub) => {
+                let commit = first.run(|| hub.commit())?;
+                paginate(|next| retry.run(|| hub.page(&commit, next)), emit)
+            }
+        }
+    }
+
+    /// Replaces the contents of `buffer` with the piece at `off`.
+    pub(crate) fn read(&self, object: &RemoteObject, off: u64, buffer: &mut Vec<u8>) -> Result<()> {
+        match self {
+            Self::Bucket(bucket) => bucket.read(object, off, buffer),
+            Self::Hub(hub) => hub.read(object, off, buffer),
+        }
+    }
+}
+
+fn paginate(fetch: impl Fn(Option<&str>) -> Result<Page>, emit: impl Fn(Page) -> Result<()>) -> Result<()> {
+    let mut next = None;
+    for _ in 0..PAGES_MAX {
+        let mut page = fetch(next.as_deref())?;
+        if next.is_some() && page.next == next {
+            return Err(invalid_listing("a page names itself as the next page"));
+        }
+        next = page.next.take();
+        emit(page)?;
+        if next.is_none() {
+            return Ok(());
+        }
+    }
+    Err(invalid_listing(format_args!("it has more than {PAGES_MAX} pages")))
+}

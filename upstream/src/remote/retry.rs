@@ -1,0 +1,66 @@
+//! Repeats requests after transient errors, with exponential backoff.
+
+use crate::error::{Error, Result};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// How long a request is normally repeated.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+const FIRST_CONTACT_PATIENCE: Duration = Duration::from_secs(12);
+const BACKOFF_MIN: Duration = Duration::from_millis(200);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy)]
+pub(crate) struct Retry<'a> {
+    /// No attempt starts later than this after the first one.
+    pub(crate) patience: Duration,
+    /// Receives each transient error.
+    pub(crate) warn: &'a (dyn Fn(&Error) + Sync),
+}
+
+impl Retry<'_> {
+    /// Gives up sooner. If a server has never answered, its address is probably wrong, and a user is waiting.
+    pub(crate) fn first_contact(self) -> Self {
+        Self { patience: FIRST_CONTACT_PATIENCE, ..self }
+    }
+
+    pub(crate) fn run<T>(self, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+        let (start, mut backoff) = (Instant::now(), BACKOFF_MIN);
+        loop {
+            let error = match attempt() {
+                Err(error) if error.is_transient() && start.elapsed() < self.patience => error,
+                result => return result,
+            };
+            (self.warn)(&error);
+            // Jitter keeps the threads from repeating their requests at the same moment.
+            let [jitter] = kos_link::random()?;
+            let delay =
+                (backoff / 2 + backoff * jitter.into() / 512).max(error.retry_after.unwrap_or_default());
+            let remaining = self.patience.saturating_sub(start.elapsed());
+            thread::sleep(delay.min(remaining));
+            if delay > remaining {
+                return Err(error);
+            }
+            backoff = BACKOFF_MAX.min(backoff * 2);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_transient_errors_are_retried_and_never_too_early() {
+        let recovers = |patience, error| {
+            let mut error = Some(error);
+            Retry { patience, warn: &|_| () }.run(|| error.take().map_or(Ok(()), Err)).is_ok()
+        };
+        assert!(recovers(PATIENCE, Error::transient("busy")));
+        assert!(!recovers(PATIENCE, Error::other("invalid")));
+        assert!(!recovers(Duration::ZERO, Error::transient("busy")));
+        let mut throttled = Error::transient("busy");
+        throttled.retry_after = Some(Duration::MAX);
+        assert!(!recovers(BACKOFF_MIN * 2, throttled));
+    }
+}

@@ -1,0 +1,79 @@
+//! Remembers the paths of a listing as 64-bit hashes, so that ten million files take 80 MB. A collision can only
+//! affect one name until the next listing, which uses other hashes.
+
+use kos_types::upstream::SyncSummary;
+use std::collections::HashSet;
+use std::hash::{BuildHasher as _, RandomState};
+
+#[derive(Default)]
+pub(super) struct ListedPaths {
+    hasher: RandomState,
+    files: Vec<u64>,
+    directories: HashSet<u64>,
+    previous: String,
+    /// The path length and the size of each file whose path is a prefix of `previous`. In a sorted listing, only
+    /// these files can still be hidden by a directory of the same name.
+    prefixes: Vec<(usize, u64)>,
+    pub(super) summary: SyncSummary,
+}
+
+impl ListedPaths {
+    /// Counts a file. It counts as skipped if a directory has the same path.
+    pub(super) fn add(&mut self, path: &str, size: u64) {
+        if self.has_directory(path) {
+            self.summary.skipped += 1;
+            return;
+        }
+        self.prefixes.retain(|&(len, _)| len < path.len() && path.starts_with(&self.previous[..len]));
+        for (_, size) in self.prefixes.extract_if(.., |(len, _)| path[*len..].starts_with('/')) {
+            self.summary.files -= 1;
+            self.summary.bytes = self.summary.bytes.saturating_sub(size);
+            self.summary.skipped += 1;
+        }
+        self.prefixes.push((path.len(), size));
+        path.clone_into(&mut self.previous);
+        for (end, _) in path.rmatch_indices('/') {
+            if !self.directories.insert(self.hasher.hash_one(&path[..end])) {
+                break;
+            }
+        }
+        self.files.push(self.hasher.hash_one(path));
+        self.summary.files += 1;
+        self.summary.bytes = self.summary.bytes.saturating_add(size);
+    }
+
+    /// Returns the number of files and directories.
+    pub(super) fn count(&self) -> u64 {
+        (self.files.len() + self.directories.len()) as u64
+    }
+
+    /// Ends the listing. This must precede [`Self::has_file`].
+    pub(super) fn finish(&mut self) {
+        self.files.sort_unstable();
+    }
+
+    pub(super) fn has_file(&self, path: &str) -> bool {
+        self.files.binary_search(&self.hasher.hash_one(path)).is_ok()
+    }
+
+    pub(super) fn has_directory(&self, path: &str) -> bool {
+        self.directories.contains(&self.hasher.hash_one(path))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_hides_a_file_in_either_order() {
+        let mut listed = ListedPaths::default();
+        for (path, size) in [("a", 1), ("a.txt", 2), ("a/b/c", 4), ("a/d", 8), ("é/f", 16), ("é", 32)] {
+            listed.add(path, size);
+        }
+        listed.finish();
+        assert_eq!(listed.summary, SyncSummary { files: 4, bytes: 30, skipped: 2, pending: 0 });
+        assert_eq!(["a/b/c", "a.txt", "a/b"].map(|path| listed.has_file(path)), [true, true, false]);
+        assert_eq!(["a", "a/b", "a.txt"].map(|path| listed.has_directory(path)), [true, true, false]);
+    }
+}
