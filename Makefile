@@ -34,6 +34,7 @@ DEPS += fuse3# fusermount3, for mounts and unmounts by users
 DEPS += attr# setfattr and getfattr: policies are extended attributes
 DEPS += acl# setfacl and getfacl
 DEPS += curl# tells of the end of jobs that ask for it
+DEPS += ca-certificates# verifies the servers of upstream directories
 # To test: programs that use the mount as their users would
 TEST_DEPS += sqlite3# databases in both journal modes
 TEST_DEPS += rsync# round trips with links, ACLs and xattrs
@@ -55,6 +56,7 @@ TEST_DEPS += sudo# the tutorials run as an ordinary user
 TEST_DEPS += pocl-opencl-icd ocl-icd-libopencl1# an OpenCL device that needs no GPU
 TEST_DEPS += googletest# an example: a real C++ project to compile
 TEST_DEPS += ccache# shares a cache directory between two machines
+TEST_DEPS += python3-botocore# fills the buckets of the upstream tests
 # For the long suites only: it is large, and brings a server of its own
 SOAK_DEPS += postgresql# initdb, pgbench, recovery and checksums
 SOAK_DEPS += systemd-container mmdebstrap# a Debian of its own that boots with the package
@@ -64,6 +66,7 @@ SOAK_DEPS += openmpi-bin libopenmpi-dev python3-torch# programs over several mac
 SOAK_DEPS += ffmpeg# an example: a video is transcoded in pieces
 SOAK_DEPS += slurmctld slurmd slurm-client munge# the real Slurm, for comparison
 SOAK_DEPS += buildah skopeo# build the container images that jobs run
+SOAK_DEPS += slirp4netns# lets the machines of a test reach the Hugging Face Hub
 # For the benchmark only
 BENCH_DEPS += ocl-icd-opencl-dev# builds the reference OpenCL program
 BENCH_DEPS += task-spooler# a queue for programs of one machine
@@ -113,7 +116,7 @@ build: deps rocksdb
 	cargo build --release --locked --workspace
 
 install: build
-	$(INSTALL) -t "$(PREFIX)/bin" "$(BIN)/kos" "$(BIN)/fabricd" "$(BIN)/kos-kernel" "$(BIN)/kos-serve" "$(BIN)/kos-csi"
+	$(INSTALL) -t "$(PREFIX)/bin" "$(BIN)/kos" "$(BIN)/fabricd" "$(BIN)/kos-kernel" "$(BIN)/kos-serve" "$(BIN)/kos-csi" "$(BIN)/kos-upstream"
 	$(INSTALL) "$(BIN)/mount-kosfs" "$(SBIN)/mount.kosfs"
 
 package: build
@@ -131,7 +134,7 @@ run: $(if $(IS_FIRST),first-build,install)
 	@$(KOS) up
 	@$(AS_ROOT) KOS="$(BIN)/kos" tools/demo.sh
 ifdef IS_FIRST
-	@printf '\nmake: it can be used now. What runs kernels and wasm programs, and the console, is built meanwhile:\n'
+	@printf '\nmake: it can be used now. What runs kernels and wasm programs, the console, and kos upstream are built meanwhile:\n'
 	@$(MAKE) --no-print-directory install
 	@$(KOS) up
 endif
@@ -165,6 +168,7 @@ test: test-deps rocksdb
 	@$(STEP) faults cargo build --release --locked --workspace --features fabricd/faults --bin fabricd-faults
 	@$(STEP) programs env RUSTC_WRAPPER="$(CURDIR)/tools/test-rustc.sh" cargo test --release --locked --workspace --no-run
 	@$(STEP) suites-programs tests/suites/tools.sh
+	@$(STEP) s3-servers tests/upstream/install.sh minio rclone
 	@$(MAKE) --no-print-directory -j test-own test-others test-fuzz || { $(STEP) end; exit 1; }
 	@$(STEP) stress tests/suites/run.sh stress
 	@$(STEP) chaos $(CHAOS) --pause 2 --rebuild-delay 10 --faults $(FAULTS)
@@ -181,6 +185,7 @@ test-others:
 	@$(STEP) machines $(TEST) --test cli -- --test-threads 2 machines::
 	@$(STEP) demo $(MACHINES) examples/serve/machines.sh
 	@$(STEP) python $(MACHINES) tests/python/run.sh
+	@$(STEP) upstream $(MACHINES) tests/upstream/run.py
 	@$(STEP) tutorials $(TUTORIALS) docs/tutorials/{one-machine,three-machines}.md docs/{JOBS,KERNELS}.md docs/guides/{slurm,services,small-file-datasets}.md
 	@$(STEP) suites tests/suites/run.sh --skip stress
 	@$(STEP) suites-cluster tests/suites/run.sh --nodes 6 --lose pjdfstest fio fsx-two-mounts sqlite-two-mounts
@@ -192,7 +197,7 @@ test-fuzz:
 	@$(STEP) --aside fuzz tests/fuzz/run.sh 3
 
 # The long suites take many hours in all. Each part also runs alone, as in `make soak-seeds` (docs/TESTING.md).
-SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale failover chaos overload versions tools rdma boot one-mount two-mounts nodes)
+SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale failover chaos overload versions tools upstream rdma boot one-mount two-mounts nodes)
 .PHONY: soak-setup $(SOAK_PARTS)
 
 soak:
@@ -262,6 +267,10 @@ soak-tools:
 	@$(STEP) parallel $(MACHINES) tests/slurm/parallel.sh
 	@$(STEP) tutorials $(TUTORIALS) docs/tutorials/{serve-a-model,distributed-training}.md docs/guides/{python-environments,huggingface-cache}.md
 
+soak-upstream:
+	@$(STEP) s3-servers tests/upstream/install.sh minio rclone seaweedfs
+	@$(STEP) upstream $(MACHINES) tests/upstream/run.py --soak
+
 soak-boot:
 	@$(STEP) package tools/package.sh
 	@$(STEP) boot tests/boot/run.sh kosfs_*.deb
@@ -285,6 +294,10 @@ bench: test-deps build
 		[[ $$name = *"$(KOS_BENCH_ONLY)"* ]] || continue; \
 		$(STEP) "$$name" $(MACHINES) benches/cluster/run.py "$$name" --scale "1/$(or $(KOS_BENCH_SCALE),1)"; \
 	done
+	@if [[ upstream = *"$(KOS_BENCH_ONLY)"* ]]; then \
+		tests/upstream/install.sh minio rclone s3fs; \
+		$(STEP) upstream $(MACHINES) benches/upstream/run.py --scale "1/$(or $(KOS_BENCH_SCALE),1)"; \
+	fi
 
 gpu:
 	@nvidia-smi -L 2>/dev/null | grep -q '^GPU' || { echo "make: no GPU here: nvidia-smi, which comes with NVIDIA's driver, shows none" >&2; exit 1; }

@@ -1,0 +1,45 @@
+#!/usr/bin/env bash
+# Installs S3 servers and clients from conda-forge into $CARGO_TARGET_DIR/suites/s3/NAME, unless they are there:
+#
+#   install.sh [minio] [rclone] [seaweedfs] [s3fs]
+#
+# Debian 12 has neither server, and its rclone is too old to serve S3. The script uses micromamba if that is installed,
+# and otherwise py-rattler, the conda project's installer on PyPI.
+set -euo pipefail
+here=$(cd "$(dirname "$0")" && pwd)
+root=${CARGO_TARGET_DIR:?make sets it}/suites/s3
+declare -A packages=(
+    [minio]=minio-server==2025.01.20.14.49.07 [rclone]=rclone==1.73.3 [seaweedfs]=seaweedfs==4.18 [s3fs]=s3fs-fuse==1.97
+)
+
+install_with_rattler() { # PREFIX PACKAGE
+    "$here/../../tools/deps.sh" python3-venv ca-certificates
+    python3 -m venv "$root/rattler"
+    "$root/rattler/bin/pip" install --quiet --disable-pip-version-check py-rattler==0.30.0
+    RATTLER_CACHE_DIR=$root/downloads "$root/rattler/bin/python" - "$@" <<'PYTHON'
+import asyncio, sys
+from rattler import VirtualPackage, install, solve
+
+async def main(prefix, package):
+    records = await solve(["conda-forge"], [package], virtual_packages=VirtualPackage.detect())
+    await install(records, prefix, show_progress=False)
+
+asyncio.run(main(*sys.argv[1:]))
+PYTHON
+}
+
+for name; do
+    package=${packages[$name]:?is not one of: ${!packages[*]}}
+    prefix=$root/$name
+    [ ! -e "$prefix/$package" ] || continue
+    echo "install.sh: installing $package"
+    rm -rf "$prefix"
+    if command -v micromamba >/dev/null; then
+        micromamba create --quiet --yes --root-prefix "$root/downloads" --prefix "$prefix" \
+            --override-channels --channel conda-forge "$package"
+    else
+        install_with_rattler "$prefix" "$package"
+    fi
+    touch "$prefix/$package"
+done
+rm -rf "$root/downloads" "$root/rattler"
