@@ -22,13 +22,14 @@ use crate::work::SCALE;
 use crate::{cpu_seconds, create_memory_dir, is_selected};
 use rows::{ClientConfig, ROWS, SHARED_BYTES};
 
-/// The subcommand that runs this program as a client.
+/// The subcommand with which the benchmark starts copies of itself. Each copy is a client that runs the
+/// measured operations.
 pub(crate) const CLIENT: &str = "client";
 /// The FUSE backends, as values of `KOS_SESSION`. The first is the baseline for all ratios.
 const BACKENDS: [&str; 3] = ["fuser", "dev", "uring"];
-/// Memory tier of each node.
+/// The size of each node's memory tier, the RAM in which it stores file data.
 const RAM_BYTES: u64 = 512 << 20;
-/// The number of runs behind each reported result.
+/// How many times each measurement is repeated. The reported rate is the median of these rounds.
 const ROUNDS: usize = 9;
 
 /// The main function of a client process. The benchmark controls this process through [`ClientProcess`]. The
@@ -166,7 +167,8 @@ fn measure(number: usize, clients: u64, targets: &[MeasuredFs]) {
     let row = &ROWS[number];
     let mut samples: Vec<Samples> = targets.iter().map(|_| Samples::default()).collect();
     for round in 0..ROUNDS {
-        // Interleave the filesystems, and rotate their order in each round.
+        // Measure every filesystem once per round. Rotate their order, so that none benefits from always
+        // running first or last.
         for at in 0..targets.len() {
             let at = (at + round) % targets.len();
             samples[at].add(number, &targets[at], clients);

@@ -19,7 +19,7 @@ use crate::{
 pub(crate) struct BenchCluster {
     root: PathBuf,
     pub(crate) pids: Vec<u32>,
-    /// The mount points of the client mounts that simulate other machines.
+    /// The paths of additional kosfs mounts, each of which simulates a client on another machine.
     remote_mount: Vec<PathBuf>,
     /// The tmpfs mounts that simulate a separate disk for each node.
     disks: Vec<PathBuf>,

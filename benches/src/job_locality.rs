@@ -12,7 +12,7 @@ use crate::is_selected;
 /// The RAM that each machine uses for file data. With this size, a machine can cache two of an example's six
 /// input files.
 const TIER: &str = "32M";
-/// How many times each example runs its six jobs.
+/// How many times each of the [`EXAMPLES`] repeats its set of six jobs.
 const ROUNDS: u32 = 20;
 /// The directory name and display name of each example.
 const EXAMPLES: [(&str, &str); 2] = [("word_count", "word count"), ("matrix_product", "matrix product")];
@@ -58,7 +58,8 @@ fn network_traffic(example: &str, variables: &str) -> (f64, f64) {
     let mut machines = Machines::start();
     let mut rounds =
         |count: u32| machines.run(&format!("{variables} ROUNDS={count} {}", script.display())) as f64 / 1e6;
-    // A run with zero rounds only writes the example's input files.
+    // With zero rounds, the example only writes its input files. Do that first, so that this traffic is not
+    // counted.
     rounds(0);
     (rounds(1), rounds(ROUNDS - 1))
 }

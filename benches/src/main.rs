@@ -27,7 +27,7 @@ use bindfs::Bindfs;
 use kos_tests::Daemon;
 use work::{ResultKind, WORKLOADS, Workload, WorkloadTarget};
 
-/// Memory tier of the benchmark's node.
+/// The size of the benchmark node's memory tier, the RAM in which it stores file data.
 const RAM_BYTES: u64 = 3 << 30;
 /// Each reported result is the best of this many runs.
 const ROUNDS: usize = 3;

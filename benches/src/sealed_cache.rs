@@ -21,7 +21,7 @@ use crate::work::{SCALE, TCP_BASELINE, WorkloadTarget};
 use crate::{ROUNDS, cpu_seconds, drop_caches, is_selected, measure, rate};
 
 const REQUEST: usize = 1 << 20;
-/// The size of the sealed file.
+/// The size of the sealed (immutable) file that the machines read.
 const BYTES: u64 = 512 << 20;
 /// The file size in the slow-link benchmark. In that benchmark, the network limits the speed and CPU time
 /// does not matter.
@@ -85,7 +85,7 @@ fn write(path: &Path, bytes: u64) {
     file.sync_all().expect("sync");
 }
 
-/// Unseals and reseals the file, so that no machine has any of it cached.
+/// Makes the file mutable and then immutable (sealed) again, which invalidates every machine's cached copy.
 fn reseal(path: &Path) {
     // Accept `ENODATA`: on the first call, the file has no seal to remove.
     assert!(matches!(unseal(path), Ok(()) | Err(Errno::NODATA)), "the file is still open");
@@ -142,7 +142,7 @@ pub(crate) fn concurrent_readers() {
         (2..=6).map(|node| cluster.remote_mount(&addr, node).0.join("mem/bench/model")).collect();
     write(&leader_path, bytes);
     (2..=6).for_each(|node| cluster.limit_bandwidth(node, RATE));
-    // Returns the total bytes sent to the five readers.
+    // Returns the total bytes sent to nodes 2 to 6, which are the machines that read the file.
     let received = || {
         let count = |node| {
             let link = cluster.link_name(node).expect("a veth link");

@@ -27,7 +27,7 @@ pub(crate) static SCALE: LazyLock<u64> = LazyLock::new(|| {
     std::env::var("KOS_BENCH_SCALE").map_or(1, |scale| scale.parse().expect("KOS_BENCH_SCALE: a number"))
 });
 
-/// The size of the large file in bytes.
+/// The size in bytes of the file that the large-file workloads read and write.
 fn large_file_bytes() -> u64 {
     (512 << 20) / *SCALE
 }

@@ -60,7 +60,8 @@ impl UserCredentials {
         }
     }
 
-    /// Runs `work` in a new thread that has exactly these credentials. The thread is never reused.
+    /// Runs `work` in a new thread that has this user's ID and groups. The thread is never reused, so no
+    /// other work runs with those credentials.
     pub(crate) fn run_as<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
         thread::scope(|scope| {
             let handle = thread::Builder::new().spawn_scoped(scope, || self.assume().map(|()| work()))?;

@@ -51,7 +51,8 @@ fn parse(text: &str) -> Vec<Event> {
     let event = |line: &str| {
         let mut words = line.splitn(3, ' ');
         let (time, kind, text) = (words.next()?, words.next()?, words.next()?);
-        // IDs must increase even if the clock went backwards.
+        // Derive the event's ID from its time, but keep it above the previous ID even if the clock went
+        // backwards.
         last = (last + 1).max(unix_seconds(time)? * IDS_PER_SECOND);
         Some(Event { id: last, time: time.to_owned(), kind: kind.to_owned(), text: text.to_owned() })
     };

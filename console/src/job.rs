@@ -66,7 +66,8 @@ impl JobDetails {
     pub(crate) fn of(source: &MountAccess, id: u64) -> io::Result<Self> {
         let path = |file: &str| format!("jobs/{id}/{file}");
         let status = StatusFields::parse(&source.read_head(&path("status"), TEXT_BYTES_MAX)?);
-        // Tolerate errors on the remaining files, because the job can be removed concurrently.
+        // Treat the job's other files as empty if they cannot be read, because the job can be removed
+        // concurrently.
         let text = |file: &str, max| source.read_head(&path(file), max).unwrap_or_default();
         let printed = |file: &str| {
             let end = source.read_tail(&path(file), TEXT_BYTES_MAX);

@@ -174,7 +174,8 @@ fn submit_job(source: &MountAccess, name: &str, text: &[u8], closed: bool) -> Ht
     let last = match file.try_clone().and_then(|last| file.write_all(text).map(|()| last)) {
         Ok(last) => last,
         Err(e) => {
-            // Unlink the file before it is closed, so that a partly written script does not run.
+            // Closing the file would submit the job. Unlink the file first, so that a partly written script
+            // does not run.
             unlinkat(source.dir("jobs")?.0, name, AtFlags::empty()).map_err(io::Error::from)?;
             return Err(e.into());
         }

@@ -129,7 +129,7 @@ fn search(source: &MountAccess, query: &str) -> Option<Vec<StatusFields>> {
 /// Job counts by state and by reason for waiting.
 #[derive(Debug)]
 pub(crate) struct JobCounts {
-    /// The number of jobs in each of the [`GROUPS`].
+    /// The number of jobs in each category of [`GROUPS`], such as running or queued.
     pub(crate) views: [u64; 5],
     /// The number of waiting jobs for each reason.
     pub(crate) why: Vec<(String, u64)>,

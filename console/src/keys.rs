@@ -17,7 +17,7 @@ use std::os::unix::fs::MetadataExt;
 use std::str::FromStr;
 
 const DIR: &str = ".kos-keys";
-/// The maximum number of keys per user.
+/// The maximum number of login keys and API tokens that one user may have in total.
 const KEYS_MAX: usize = 256;
 const FILE_BYTES_MAX: u64 = 1024;
 const SECRET_DIGITS: usize = 40;

@@ -28,7 +28,8 @@ use crate::calls::Driver;
 /// the mount.
 const CONNECTIONS_MAX: usize = 256;
 const CALLS_MAX: usize = 128;
-/// The timeout of a call, which is shorter than the kubelet's timeout.
+/// The time limit for a gRPC call. It is shorter than the kubelet's timeout, so that the kubelet receives the
+/// driver's error.
 const DEADLINE: Duration = Duration::from_secs(100);
 /// The size limit of a request, far above the size of any real request.
 const REQUEST_BYTES_MAX: usize = 64 << 10;

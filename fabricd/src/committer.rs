@@ -331,7 +331,8 @@ impl NodeState {
         UpstreamFiles { db: &self.db, stripes: &self.stripes, outages: self.stripes.outages(now()), root }
     }
 
-    /// Shows a problem as a linked directory's last error. Adds an event unless the message repeats.
+    /// Records `message` as the last error of a directory that is linked to external storage. Also logs an
+    /// event, unless the previous error was the same.
     pub(crate) fn report_link_error(&self, link: &LinkRecord, message: &str) {
         let message =
             message[..message.floor_char_boundary(LINK_ERROR_BYTES_MAX)].replace(char::is_control, " ");

@@ -35,7 +35,7 @@ pub struct Counters {
     pub scrub_bytes: AtomicU64,
     /// Shards that scrub found damaged or missing.
     pub scrub_bad: AtomicU64,
-    /// Passes of scrub over all shards.
+    /// The number of times that the scrubber has verified all shards.
     pub scrub_passes: AtomicU64,
     /// Extents that compaction has merged or rewritten.
     pub compact_extents: AtomicU64,

@@ -26,8 +26,8 @@ pub use health::{GpuFaults, GpuHealth};
 pub use usage::{metrics, usage_text};
 
 const PROC_GPUS: &str = "/proc/driver/nvidia/gpus";
-/// Discovery gives up after this many timeouts, which take a minute in total. The first query after boot can
-/// be slow, because the driver initializes every GPU.
+/// GPU discovery gives up after its query to the driver has timed out this many times, which takes a minute.
+/// The first query after boot can be slow, because the driver initializes every GPU.
 const DISCOVERY_TIMEOUTS_MAX: usize = 30;
 
 /// Returns the GPUs that the machine offers to jobs, which are all from one vendor. If no vendor is given, this

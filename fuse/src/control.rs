@@ -32,7 +32,7 @@ const PROGRAMS: &str = "bin/";
 /// The readdir cookie of the first entry in a control directory. `.` and `..` have lower cookies.
 const COOKIE_BASE: u64 = 16;
 
-/// A file of the control tree.
+/// A virtual file, such as `sys/status`, that shows status or accepts settings or commands.
 pub struct ControlFile {
     /// The path relative to the mount's root, without a leading slash. Parent directories are created
     /// automatically.
@@ -53,7 +53,8 @@ pub struct ControlFile {
     pub query: Option<QueryControl>,
 }
 
-/// Generates the contents of a query file from its name.
+/// A callback that answers a query. It receives the query as a file name, and returns the contents of that
+/// virtual file.
 pub type QueryControl = Box<dyn Fn(&str) -> Vec<u8> + Send + Sync>;
 
 /// The control files that hold settings. Users can edit them like regular text files.
@@ -102,7 +103,8 @@ impl SettingsEdit {
         format!("{file}?{}", Self::NAMES[usize::from(self.appends) + 2 * usize::from(self.only_checks)])
     }
 
-    /// The reverse of [`Self::path`].
+    /// Splits a path such as `sched/policy?append` into the settings file and the kind of edit. This is the
+    /// reverse of [`Self::path`].
     #[must_use]
     pub fn from_path(path: &str) -> Option<(&str, Self)> {
         let (file, name) = path.split_once('?')?;

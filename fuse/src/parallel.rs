@@ -41,7 +41,7 @@ pub(crate) fn run_parallel<T: Copy + Send + Sync + 'static>(
                     let nth = next.fetch_add(1, Ordering::Relaxed);
                     let Some(&item) = items.get(nth) else { return };
                     act(item);
-                    // The send fails if the caller has stopped waiting.
+                    // Ignore a failed send, which only means that the caller has stopped waiting.
                     _ = sender.send(nth);
                 }
             };

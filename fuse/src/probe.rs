@@ -16,14 +16,14 @@ pub const MODE: &str = "probe";
 const FUSE_SUPER_MAGIC: u64 = 0x6573_5546;
 const POLL: Duration = Duration::from_millis(5);
 
-/// The outcome of a probe.
+/// The result of checking whether a mount point responds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProbeOutcome {
-    /// The call succeeded on a FUSE filesystem.
+    /// The path responded, and is on a FUSE filesystem.
     Fuse,
-    /// The call succeeded on a filesystem other than FUSE.
+    /// The path responded, and is on a filesystem other than FUSE.
     Other,
-    /// The call failed.
+    /// Accessing the path failed with this error.
     Error(Errno),
     /// The probe gave no result in time.
     TimedOut,
@@ -47,7 +47,7 @@ impl ProbeOutcome {
     }
 }
 
-/// The format in which the child reports its result.
+/// The probe's child process prints its result to the parent in this format.
 impl fmt::Display for ProbeOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -59,7 +59,7 @@ impl fmt::Display for ProbeOutcome {
     }
 }
 
-/// A running probe child.
+/// A child process that is checking whether a mount responds.
 #[derive(Debug)]
 pub struct MountProbe(Child);
 

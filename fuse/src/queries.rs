@@ -18,7 +18,7 @@ const QUERIES_MAX: usize = 4096;
 /// Identifies a query file by its parent directory and its file name.
 type QueryName = (usize, Arc<str>);
 
-/// The most recent queries, by number.
+/// Maps inode numbers to the most recently used query files, which are virtual files whose name is a query.
 #[derive(Default)]
 pub(crate) struct QueryFiles {
     /// Hashes a query to its inode number. Each process uses a different seed. After a restart, the kernel

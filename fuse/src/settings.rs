@@ -12,7 +12,7 @@ use kos_types::{Error, Ino, Kind, Result, lock};
 
 use crate::control::{ControlFile, SettingsEdit, WriteControl};
 
-/// Size limit of a draft.
+/// The maximum size of a settings file while it is being edited.
 const BYTES_MAX: usize = 1 << 20;
 
 /// The edits to settings files that have been written but not applied yet, by file handle.

@@ -16,7 +16,7 @@ pub fn network_devices(task: &Task, settings: &HardwareSettings) -> Vec<PathBuf>
     if !task.network || settings.is_rdma_off {
         return Vec::new();
     }
-    // The directory is missing on a machine without RDMA.
+    // Treat an unreadable `RDMA_DIR` as empty, because it does not exist on a machine without RDMA.
     let entries = fs::read_dir(RDMA_DIR).into_iter().flatten().flatten();
     let rdma = entries
         .filter(|entry| entry.file_name().to_str().is_some_and(is_for_programs))

@@ -26,7 +26,7 @@ pub(crate) const RENDER_DIR: &str = "/dev/dri";
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum GpuVendor {
-    /// NVIDIA, the only vendor that release 0.1.0 supports.
+    /// NVIDIA. This is the default, because release 0.1.0 supports no other vendor.
     #[default]
     Nvidia,
     /// AMD.
@@ -56,7 +56,8 @@ impl GpuVendor {
 /// A task's fraction of a GPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GpuShare {
-    /// A number that the scheduler chose. A user's running tasks get the same GPU if they have the same number.
+    /// The scheduler's ID for the shared GPU. Running tasks that have the same user and the same ID share one
+    /// GPU.
     pub id: u32,
     /// The fraction in thousandths.
     pub milli: u32,

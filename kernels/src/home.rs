@@ -73,7 +73,7 @@ fn link_entries(from: &Path, to: &Path, left_out: &[&str]) -> io::Result<()> {
             continue;
         }
         match symlink(from.join(&name), to.join(&name)) {
-            // A concurrent job may have created the same link.
+            // Ignore `AlreadyExists`, because a concurrent job may have created the same link.
             Err(e) if e.kind() != ErrorKind::AlreadyExists => return Err(e),
             _ => {}
         }

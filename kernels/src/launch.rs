@@ -63,7 +63,8 @@ pub(crate) enum LauncherEvent {
     /// minor device numbers of its GPUs.
     Began(Attempt, u32, Vec<u32>),
     Ended(Ended),
-    /// The lease has expired, and all attempts are frozen.
+    /// The worker's lease (its time-limited permission to run tasks) has expired, so the launcher has
+    /// suspended all attempts.
     Lapsed,
 }
 
@@ -75,13 +76,13 @@ enum ShutdownReason {
     AgentStalled,
 }
 
-/// The state of the lease that permits the attempts to run.
+/// The state of the worker's lease, which is its time-limited permission to run tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Lease {
     /// The lease expires when the launcher's timer fires. If the timer has not been set, the lease does not
     /// expire.
     Timed,
-    /// The lease lasts as long as requests keep arriving.
+    /// The lease lasts as long as the agent keeps sending requests to the launcher.
     Open,
     /// The lease has expired, so the tasks may have been reassigned to other workers.
     Lapsed,
@@ -252,7 +253,8 @@ impl Launcher {
                 }
             },
             LauncherRequest::Stop(attempt, how) => {
-                // The attempt may have ended while the request was in transit.
+                // Ignore the request if the attempt is not running. It may have ended while the request was
+                // in transit.
                 if let Some(job) = self.running.iter_mut().find(|job| job.task.attempt == attempt) {
                     job.is_in_doubt &= !matches!(how, AttemptCommand::Thaw | AttemptCommand::Ask);
                     job.process.stop(how);

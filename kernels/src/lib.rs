@@ -41,8 +41,8 @@ pub use settings::HardwareSettings;
 /// the same directory as the launcher's executable. Jobs can run it even if they cannot access that
 /// directory.
 pub const KERNEL: &str = "kos-kernel";
-/// The name of the executable that transfers the data of upstream and export directories. It is found in the same
-/// way as [`KERNEL`].
+/// The name of the executable that transfers data between directories and remote buckets or model hubs. It is
+/// found in the same way as [`KERNEL`].
 pub const FETCHER: &str = "kos-upstream";
 
 /// Identifies one execution of one task of a job.
@@ -83,12 +83,14 @@ pub struct Task {
     pub user_home: Option<PathBuf>,
     /// The kind of sandbox that isolates the task.
     pub sandbox: Sandbox,
-    /// The CPU limit in thousandths of a core. It is enforced only in the full sandbox.
+    /// The CPU limit in thousandths of a core. It is enforced only with `Sandbox::Full`, which gives the task
+    /// a cgroup.
     pub cpu_milli: Option<u32>,
     /// The memory limit. With `Sandbox::Full`, it covers all of the task's processes together, plus their
     /// files in `/tmp`. With `Sandbox::Light`, it limits each process's address space separately.
     pub mem_bytes: Option<u64>,
-    /// The maximum number of processes and threads. It is enforced only in the full sandbox.
+    /// The maximum number of processes and threads. It is enforced only with `Sandbox::Full`, which gives the
+    /// task a cgroup.
     pub pids: Option<u32>,
     /// The paths on the mount that the task may read. If this list and the `writes` field are both empty,
     /// there is no restriction. The task can then access the mount like the user who submitted it.
@@ -116,8 +118,8 @@ pub struct Task {
     /// The paths at which to mount private, empty directories, each with an optional size limit in bytes.
     #[serde(default)]
     pub empty_dirs: Vec<(PathBuf, Option<u64>)>,
-    /// The RDMA and other device files that the task may open, as chosen by the agent. A task that has any may
-    /// also lock all of its memory.
+    /// The RDMA and other device files that the task may open, as chosen by the agent. If this list is not
+    /// empty, the task may also lock all of its memory, because RDMA needs locked buffers.
     #[serde(default)]
     pub devices: Vec<PathBuf>,
     /// If this list is not empty, the sandbox runs the program once for each entry. An entry holds the
@@ -133,7 +135,8 @@ pub struct ServiceEndpoint {
     pub port: u16,
     /// The HTTP path for health checks. Without it, the instance is healthy if it accepts connections.
     pub health: Option<String>,
-    /// How long the instance may take to answer a health check. Release 0.1.0 does not set it.
+    /// How long the instance may take to answer a health check. This is `None` in tasks from release 0.1.0,
+    /// and the default timeout then applies.
     #[serde(default)]
     pub health_timeout_secs: Option<u64>,
     /// The name of the abstract Unix socket that gives access to the instance's network namespace. The agent

@@ -30,7 +30,7 @@ pub struct NativeExecutor {
     gpus: Arc<Mutex<AssignedGpus>>,
 }
 
-/// The minor device numbers of the GPUs of each attempt that has any.
+/// Maps each attempt that uses GPUs to the minor device numbers of those GPUs.
 type AssignedGpus = BTreeMap<Attempt, Vec<u32>>;
 
 impl fmt::Debug for NativeExecutor {
@@ -75,8 +75,8 @@ impl NativeExecutor {
         Ok(Self { launcher, requests: Mutex::new(Some(requests)), reader, attempts, gpus })
     }
 
-    /// Returns the minor device numbers of each attempt's GPUs. An attempt is listed until it is
-    /// [recorded](Executor::recorded).
+    /// Returns the minor device numbers of each attempt's GPUs. An ended attempt stays listed until the
+    /// caller acknowledges its outcome with [`Executor::recorded`].
     #[must_use]
     pub fn assigned_gpus(&self) -> AssignedGpus {
         lock(&self.gpus).clone()

@@ -68,7 +68,8 @@ fn prepare_process(task: &Task, sandboxes: &SandboxFactory, is_full: bool) -> io
     rustix::process::setsid()?;
     limit(Resource::Core, 0)?;
     limit(Resource::Nofile, FILES_MAX)?;
-    // RDMA locks its buffers in memory. Tasks without RDMA devices may not exceed the launcher's soft limit.
+    // Let a task with RDMA devices lock all of its memory, because RDMA needs locked buffers. Other tasks may
+    // lock only as much as the launcher's soft limit allows.
     let locked_bytes = if task.devices.is_empty() {
         rustix::process::getrlimit(Resource::Memlock).current
     } else {
@@ -76,7 +77,8 @@ fn prepare_process(task: &Task, sandboxes: &SandboxFactory, is_full: bool) -> io
     };
     limit(Resource::Memlock, locked_bytes.unwrap_or(libc::RLIM_INFINITY))?;
     if let Some(bytes) = task.mem_bytes.filter(|_| !sandboxes.has_controller("memory", is_full)) {
-        // A fetcher's threads reserve far more address space than they use, so limit only its writable memory.
+        // For `kos-upstream`, which transfers data from and to buckets, limit only the writable memory. Its
+        // threads reserve far more address space than they use.
         limit(if task.is_fetcher() { Resource::Data } else { Resource::As }, bytes)?;
     }
     let user_home = task.user_home.as_deref().map(|home| (home, home::make(home, task)));

@@ -182,7 +182,8 @@ impl SandboxFactory {
     pub(crate) fn detect(mut sandbox_config: SandboxConfig) -> io::Result<Self> {
         init::block_signals()?;
         sandbox_config.slurm_commands = SlurmCommands::locate()?;
-        // Adopt the orphaned processes of light-sandbox jobs, so that they can be found and killed.
+        // Adopt the orphaned processes of jobs that have no PID namespace (`Sandbox::Light`), so that they
+        // can be found and killed.
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         let groups =
             LauncherCgroups::set_up().inspect_err(|e| kos_types::log!("kos-kernels: control groups: {e}"));
@@ -234,7 +235,8 @@ impl SandboxFactory {
         &self.config
     }
 
-    /// Starts an attempt. The sandbox is set up in the child process, because that may hang.
+    /// Starts an attempt. The child process sets up its own sandbox, so that a hang during setup cannot block
+    /// the launcher.
     pub(crate) fn start(&mut self, task: &Task) -> io::Result<SandboxProcess> {
         if task.is_fetcher() {
             // Open the executable for each task, because it may have been installed or upgraded in the meantime.
@@ -335,8 +337,8 @@ impl SandboxFactory {
 
     fn rules(&self, task: &Task, is_full: bool) -> io::Result<Rc<landlock::LandlockRuleset>> {
         let rules = landlock::LandlockRuleset::of(task, &self.config, is_full)?;
-        // Allow our programs by descriptor, because the sandbox may hide their directory, for example under
-        // `/tmp`.
+        // Allow the job to execute `kos-kernel` and `kos-upstream`. Identify them by descriptor, because the
+        // sandbox may hide their directory, for example under `/tmp`.
         self.kernel.iter().chain(&self.fetcher).try_for_each(|program| rules.allow_program(program))?;
         Ok(Rc::new(rules))
     }
@@ -356,8 +358,8 @@ impl SandboxFactory {
             FETCHER => self.fetcher.as_ref(),
             _ => None,
         };
-        // Execute our programs through their open descriptors, because the job's user may have no access to
-        // the directory that contains them.
+        // Execute `kos-kernel` and `kos-upstream` through their open descriptors, because the job's user may
+        // have no access to the directory that contains them.
         opened.map_or_else(|| name.into(), |file| format!("/proc/self/fd/{}", file.as_raw_fd()).into())
     }
 
@@ -397,7 +399,8 @@ impl SandboxFactory {
         self.release(spare.process);
     }
 
-    /// Kills all spare sandboxes, because they are out of date or no longer needed.
+    /// Kills all sandboxes that were prepared in advance. Call this when they are out of date or no longer
+    /// needed.
     pub(crate) fn discard_spares(&mut self) {
         std::mem::take(&mut self.spares).into_iter().for_each(|spare| self.discard_spare(spare));
     }
@@ -481,7 +484,8 @@ impl SandboxFactory {
     }
 }
 
-/// Completes a task for one process of its sandbox, by adding the rank's variables and the image's defaults.
+/// Returns `task` as process number `rank` of the sandbox should run it, with that process's environment
+/// variables and the container image's defaults added.
 fn task_for_process(mut task: Task, rank: usize, image: Option<&ImageConfig>) -> io::Result<Task> {
     task.env.extend(task.local_ranks.get(rank).into_iter().flatten().cloned());
     if let Some((config, asked)) = image.zip(task.image.clone()) {

@@ -20,7 +20,7 @@ pub struct HardwareSettings {
     pub gpu_vendor: Option<GpuVendor>,
     /// True if jobs get neither the RDMA devices nor those in `devices`.
     pub is_rdma_off: bool,
-    /// Further device files for tasks that have network access.
+    /// The device files, in addition to the RDMA devices, that tasks with network access may open.
     pub devices: Vec<PathBuf>,
 }
 

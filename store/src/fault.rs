@@ -11,7 +11,7 @@
 //!
 //! The actions `io` and `nospace` return disk errors, and `abort` kills the process.
 
-/// All failpoints, in the order in which written data passes them.
+/// All points at which tests can inject a fault, in the order in which written data passes them.
 pub const POINTS: [&str; 15] = [
     BATCH,
     SEGMENT,

@@ -42,7 +42,8 @@ pub(crate) struct SegmentInventory {
 }
 
 impl SegmentInventory {
-    /// Makes every range of the segments in `dir` live if it holds data. Syncs and returns the added ranges.
+    /// Protects data that the caller's index does not list from being freed. Finds the unlisted ranges that
+    /// hold data in the segment files of `dir`, and adds them to `live`. Syncs and returns those ranges.
     pub(crate) fn retain_unlisted(&mut self, dir: &Path) -> io::Result<Vec<Location>> {
         let (mut retained, round_down) = (Vec::new(), |at: u64| at - at % BLOCK_BYTES as u64);
         for (&segment, &end) in &self.files {
@@ -51,7 +52,8 @@ impl SegmentInventory {
             for (start, len) in gaps(live.clone(), round_down(end)) {
                 let offset = match seek(&file, SeekFrom::Data(start)) {
                     Err(Errno::NXIO) => break,
-                    // Not every filesystem supports `SEEK_DATA`.
+                    // If the seek fails, assume that the whole gap holds data. Not every filesystem supports
+                    // `SEEK_DATA`.
                     data => data.map_or(start, round_down),
                 };
                 let len = (start + len).min(round_down(end)).saturating_sub(offset);
@@ -209,7 +211,8 @@ impl SegmentLog {
                 Ok(location)
             }
             Err(e) => {
-                // If the punch fails, the blocks are freed when the segment is deleted.
+                // Free the blocks of the failed append by punching a hole. If that fails too, they are freed
+                // when the segment is deleted.
                 let _ = segment::punch(&file, location.offset, len);
                 lock(&self.state).unreserve(location);
                 self.finish_io(location, false);

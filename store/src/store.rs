@@ -34,7 +34,7 @@ pub struct Store {
 /// The total and free space of one or more disks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Usage {
-    /// Size of the filesystems.
+    /// The total size of the disks' filesystems.
     pub bytes_total: u64,
     /// The bytes that are available for appends.
     pub bytes_free: u64,
@@ -96,7 +96,7 @@ impl Store {
         Self::open_sized(dirs, live, medium, SEGMENT_BYTES)
     }
 
-    /// [`Self::open`] with segments of another size.
+    /// Like [`Self::open`], but lets the caller choose the size of segment files.
     pub(crate) fn open_sized(
         dirs: &[PathBuf],
         live: impl IntoIterator<Item = (usize, Location)>,
@@ -170,7 +170,8 @@ impl Store {
         let until = Instant::now() + scaled_timeout(OPEN_TIMEOUT);
         let begin = |(number, dir): &(usize, PathBuf)| {
             let live = claims.remove(number).unwrap_or_default();
-            // A disk that was missing earlier may still be unmounted, so do not initialize its mount point.
+            // Never initialize a directory that is expected to hold data. If it is empty, its disk may just
+            // be unmounted. That includes the directories in `retaining`, whose disks were missing earlier.
             let must_exist = !live.is_empty() || retaining.contains(number);
             (*number, OpeningShardDir::begin(dir, *number, must_exist, medium), live)
         };
@@ -349,8 +350,8 @@ impl Store {
         freed
     }
 
-    /// Returns the ranges that held data when the store was opened, and that were kept although the caller
-    /// did not list them as live. Each comes with its directory's number, and may be freed in pieces.
+    /// Returns the data ranges that the store kept at startup although the caller did not list them as live.
+    /// Each entry is (shard directory number, range). The caller may free a range all at once or in parts.
     #[must_use]
     pub fn retained(&self) -> Vec<(usize, Location)> {
         let ranges = |(number, dir): (usize, Arc<ShardDir>)| {

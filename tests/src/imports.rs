@@ -48,7 +48,7 @@ fn modules(root: &Path, at: &Module, found: &mut BTreeMap<Module, PathBuf>) {
     for entry in fs::read_dir(&dir).expect("a folder of sources") {
         let path = entry.expect("an entry").path();
         let name = path.file_stem().expect("a name").to_string_lossy().into_owned();
-        // A binary is a separate crate, in which `crate::` does not refer to the library.
+        // Skip binaries. Each is a separate crate, in which `crate::` does not refer to the library.
         if name == "main" || path.join("main.rs").exists() {
             continue;
         }

@@ -57,7 +57,7 @@ impl Proxy {
     /// Closes the client side of every connection. Data already in flight still reaches the server.
     pub fn cut(&self) {
         for connection in self.shared.current_connections() {
-            // The connection may already be closed.
+            // Ignore errors, because the connection may already be closed.
             let _closed = connection.client.shutdown(Shutdown::Both);
         }
     }

@@ -1,4 +1,4 @@
-//! The program's error type, and its way to exit.
+//! The error type of `kos-upstream`, and helpers for logging and exiting.
 
 use kos_types::upstream::FetchFailure;
 use std::fmt::{self, Display};
@@ -13,7 +13,8 @@ pub(crate) type Result<T> = std::result::Result<T, Error>;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Error {
-    /// What a reader is told. `TimedOut` marks the errors after which a request may be repeated.
+    /// The kind of failure to report to programs that are waiting to read the file. `TimedOut` stands for all
+    /// transient errors, after which the request may be retried.
     pub(crate) failure: FetchFailure,
     message: String,
     /// The delay that the server has asked for.
@@ -72,7 +73,8 @@ impl From<rustix::io::Errno> for Error {
 }
 
 impl From<object_store::Error> for Error {
-    /// Recovers the error that our transport has passed to the library, if there is one.
+    /// Converts an error of `object_store`. If it wraps an error from this crate's HTTP transport, returns
+    /// that original error.
     fn from(error: object_store::Error) -> Self {
         causes(&error).find_map(|cause| cause.downcast_ref().cloned()).unwrap_or_else(|| Self::other(&error))
     }

@@ -13,7 +13,7 @@ use std::os::fd::AsFd as _;
 use std::sync::mpsc::sync_channel;
 use std::thread;
 
-/// The number of pieces that are downloaded at the same time.
+/// The number of byte ranges of the object that are downloaded at the same time.
 const DOWNLOADS: u64 = 8;
 const RETRY: Retry<'static> =
     Retry { patience: PATIENCE, warn: &|error| log(format_args!("{error}; retrying")) };
@@ -34,7 +34,8 @@ fn connect<'a>(keys_dir: &KeysDir, remote: &'a Remote) -> Result<(Bucket, &'a st
 
 pub(crate) fn put(keys_dir: &KeysDir, remote: &Remote) -> Result<()> {
     let (bucket, path) = connect(keys_dir, remote)?;
-    // No existing object has a random writer, so none is replaced.
+    // An upload replaces only an object with the same writer ID. Use a random ID, so that no existing object
+    // is replaced.
     let id = kos_link::hex(&kos_link::random::<16>()?);
     let upload = Upload { bucket: &bucket, path, writer: &id, source: &id, retry: RETRY };
     if RETRY.first_contact().run(|| bucket.stat(path))?.is_some() {
@@ -50,7 +51,8 @@ pub(crate) fn get(keys_dir: &KeysDir, remote: &Remote) -> Result<()> {
     // Write to the descriptor directly, to avoid the line buffering of `Stdout`.
     let mut out = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     thread::scope(|scope| {
-        // The threads download the pieces round-robin, so their channels are read in turn.
+        // Thread `index` downloads every `DOWNLOADS`th range of the object. Reading the threads' channels in
+        // turn therefore yields the data in order.
         let start = |index| {
             let (sender, receiver) = sync_channel(0);
             scope.spawn(move || {

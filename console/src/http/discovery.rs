@@ -68,7 +68,8 @@ pub(super) async fn serve(listener: tokio::net::UnixListener, address: String, a
     }
 }
 
-/// Serves one request. The lines are short enough for a single read and a single write.
+/// Serves one request on the discovery socket. The request and the response are one short line each, so a
+/// single read and a single write suffice.
 async fn serve_connection(
     stream: &tokio::net::UnixStream,
     address: String,

@@ -31,7 +31,7 @@ const SECURITY_HEADERS: [(HeaderName, &str); 5] = [
 
 #[derive(Debug)]
 pub(super) struct RequestGuard {
-    /// This machine's names.
+    /// This machine's host names, which are accepted in a request's `Host` header.
     pub(super) host_names: Vec<String>,
     /// Whether to redirect plain HTTP requests from other machines to HTTPS. Without the redirect, other
     /// machines can read public data without TLS.
@@ -91,7 +91,7 @@ fn is_allowed_host(host: &str, own: &[String]) -> bool {
     let is_address = name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     !host.as_str().contains('@')
         && (is_address
-            // Subdomains of `localhost` also always resolve to the local machine.
+            // Accept `localhost` and its subdomains, because they always resolve to the local machine.
             || name.rsplit('.').next().is_some_and(|last| last.eq_ignore_ascii_case("localhost"))
             || own.iter().any(|own| own.eq_ignore_ascii_case(name)))
 }

@@ -113,7 +113,8 @@ pub(crate) fn error_page(why: &HttpError) -> HttpResponse {
     }
 }
 
-/// Returns the leader's remarks from `sys/status`, truncated to fit on a page.
+/// Returns the leader's messages about the cluster's condition (the `remarks` in `sys/status`), truncated to
+/// fit on a page.
 fn remarks(cluster: &ClusterStatus) -> Vec<String> {
     let mut remarks: Vec<_> =
         cluster.remarks.iter().take(REMARKS_MAX).map(|remark| truncated(remark, 400)).collect();
@@ -123,7 +124,7 @@ fn remarks(cluster: &ClusterStatus) -> Vec<String> {
     remarks
 }
 
-/// Returns a description and a progress bar if a rebuild is running.
+/// Returns a description and a progress bar if the cluster is rebuilding lost shards.
 fn rebuild(metrics: &MetricSamples) -> Option<(String, Bar)> {
     metrics.rebuild().map(|(text, done, all)| (text, Bar::new(&[("", done)], all)))
 }

@@ -148,7 +148,8 @@ fn sentence(cluster: &ClusterStatus) -> String {
         (some, all) if some == all => format!("All {} nodes are up", count(all as u64)),
         (some, all) => format!("{some} of {all} nodes are up"),
     };
-    // Services occupy no task slots, so there may be more tasks than slots.
+    // Show two separate counts instead of "N of M". Services occupy no task slots, so there may be more tasks
+    // than slots.
     format!("{nodes}. Running tasks: {}. Task slots: {}.", count(busy), count(slots))
 }
 

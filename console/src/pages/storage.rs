@@ -37,7 +37,8 @@ pub(crate) struct StoragePage {
     /// One row per node: its name, and the number and total size of the sealed (immutable) files that it
     /// caches.
     pub(crate) copies: Vec<[String; 3]>,
-    /// The largest cache directories. The cells are inodes, opens, hit rate, evictions and age at eviction.
+    /// One table row for each of the largest cache directories. The five strings are its inode count, open
+    /// count, hit rate, evictions and the age of files at eviction.
     pub(crate) caches: Vec<(LimitedUsage, [String; 5])>,
     pub(crate) upstreams: Vec<UpstreamRow>,
     pub(crate) upstreams_more: usize,
@@ -100,13 +101,15 @@ impl DiskRow {
     }
 }
 
-/// One row of the table of upstream and export directories.
+/// A table row that describes an upstream directory (which mirrors remote storage) or an export directory
+/// (which uploads to it).
 #[derive(Debug)]
 pub(crate) struct UpstreamRow {
     path: String,
     is_export: bool,
     address: String,
-    /// Files, size, bytes in the cluster, bytes downloaded and hit rate. An export has only the first two.
+    /// The row's cells: file count, total size, bytes stored in the cluster, bytes downloaded and hit rate.
+    /// The last three are empty for an export directory.
     cells: [String; 5],
     state: String,
     error: String,
@@ -225,7 +228,7 @@ fn held(rows: &[StatusFields]) -> Vec<[String; 3]> {
     rows.iter().rev().take(if rows.len() > 1 { ROWS_MAX } else { 0 }).enumerate().map(row).collect()
 }
 
-/// Sums the cached sealed files per node, and returns the nodes that cache the most bytes.
+/// Returns `[node, file count, size]` for the nodes that cache the most bytes of sealed (immutable) files.
 fn copies(rows: &[StatusFields]) -> Vec<[String; 3]> {
     let mut nodes: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     for row in rows {
@@ -252,7 +255,8 @@ fn caches(rows: &[StatusFields]) -> Vec<(LimitedUsage, [String; 5])> {
             (files > 0).then(|| format!("{} ({reason})", count(files)))
         });
         let age = integer(row, "evicted_age_seconds").map(format_span).unwrap_or_default();
-        // In a cache, a miss is a file that was created instead of opened.
+        // In a cache directory, opening an existing file counts as a hit, and creating a file counts as a
+        // miss.
         let opens = row.count("opens");
         let rate = integer(row, "misses").map(|misses| hit_rate(opens, opens.saturating_add(misses)));
         (usage, [inodes, count(opens), rate.unwrap_or_default(), evicted.collect::<Vec<_>>().join(", "), age])
@@ -338,7 +342,8 @@ fn disks(node: &str, text: &str) -> Vec<DiskRow> {
     found
 }
 
-/// Returns the data directory that contains a shard directory.
+/// Returns the node's data directory `DIR` for a path of the form `DIR/shards/N`. Other paths are returned
+/// unchanged.
 fn data_dir_of(shard_dir: &str) -> String {
     let above = shard_dir.rsplit_once("/shards/").filter(|(_, number)| number.parse::<u32>().is_ok());
     above.map_or(shard_dir, |(state, _)| state).to_owned()

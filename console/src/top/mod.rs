@@ -29,7 +29,7 @@ use text::TerminalTheme;
 use views::{TopView, ViewContent};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-/// The interval at which the UI thread checks for a result from the reader thread.
+/// The interval at which the UI thread checks for a result from the background thread that reads the mount.
 const POLL: Duration = Duration::from_millis(100);
 const POLL_WHILE_LOADING: Duration = Duration::from_millis(10);
 /// The output width when `kos top` does not run in a terminal.

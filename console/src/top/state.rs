@@ -23,7 +23,8 @@ pub(super) struct TopState {
     /// The scroll offset, in rows. It counts from the selected job, or from the top if no job is selected.
     pub(super) scrolled: usize,
     pub(super) prompt: Footer,
-    /// A job action that is waiting to be sent to the reader thread.
+    /// A job action, such as a cancellation, that has not yet been sent to the background thread that
+    /// performs it.
     pub(super) pending_action: Option<JobAction>,
     /// The shortcut key of a job action, if the user pressed one while viewing a job list. The UI first loads
     /// the selected job's page, and then handles the key.

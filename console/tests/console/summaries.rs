@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::node::{ConsoleNode, curl, run};
 
-/// A console that reads plain files instead of a mount.
+/// A console that reads ordinary files written by the test, instead of the control files of a real mount.
 struct Staged {
     server: Child,
     _node: ConsoleNode,

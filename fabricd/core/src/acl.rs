@@ -66,7 +66,7 @@ impl Acl {
                     _ => false,
                 }
         });
-        // Linux requires a fixed order of entries, which is the numeric order of their tags.
+        // Check that the entries are sorted by their numeric tags, because Linux requires that order.
         known
             && self.0.is_sorted_by_key(|e| e.tag)
             && [USER_OBJ, GROUP_OBJ, OTHER].into_iter().all(|tag| count(tag) == 1)

@@ -192,7 +192,8 @@ pub(crate) fn take_due<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<Reply> {
 /// N. The data is freed once the N oldest automatic snapshots are deleted.
 #[derive(Debug, Default)]
 pub struct ReclaimableSpace {
-    /// The stripes that would be freed.
+    /// The stripes that would be freed. Each tuple starts with the number of automatic snapshots, oldest
+    /// first, that must be deleted to free the stripe.
     pub stripes: Vec<(usize, StripeId, Stripe)>,
     /// The amounts of inline data (file contents stored in the metadata) that would be freed, in bytes.
     pub inline: Vec<(usize, u64)>,

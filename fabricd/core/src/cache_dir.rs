@@ -59,7 +59,7 @@ impl CacheLimits {
     }
 }
 
-/// A cache directory's limits and its committed usage.
+/// A cache directory's limits and its usage. The usage does not include writes that are still buffered.
 #[derive(Clone, Copy, Debug)]
 pub struct CacheDir {
     pub root: Ino,
@@ -67,14 +67,16 @@ pub struct CacheDir {
     pub bytes: u64,
     /// The number of inodes, including the cache directory itself.
     pub inodes: u64,
-    /// True for an upstream directory. Eviction then frees a file's data, but keeps its name.
+    /// True for an upstream directory, which mirrors remote storage. Eviction then frees a file's data but
+    /// keeps its name, because the data can be downloaded again.
     pub is_upstream: bool,
 }
 
 impl CacheDir {
     fn load<T: MetadataRead>(tables: &T, root: Ino, value: &[u8]) -> Result<Self> {
         let used = usage(tables, Account::Tree(root))?.unwrap_or_default();
-        // Only an upstream directory can be without limits.
+        // An empty value means that there are no limits. This occurs only for an upstream directory (a mirror
+        // of remote storage).
         let limits = if value.is_empty() { CacheLimits::default() } else { CacheLimits::parse(value)? };
         let is_upstream = tables.get(&keys::link(root))?.is_some();
         Ok(Self { root, limits, bytes: used.bytes, inodes: used.inodes, is_upstream })
@@ -104,7 +106,7 @@ pub fn entry<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Option<Inode>> {
     Ok(evictable(tables, ino)?.filter(|inode| inode.attr.nlink > 0))
 }
 
-/// Returns up to `max` of an inode's names.
+/// Returns up to `max` of the directory entries (hard links) that refer to an inode.
 pub fn names<T: MetadataRead>(tables: &T, ino: Ino, max: usize) -> Result<Vec<EvictedName>> {
     let prefix = keys::back_links(ino);
     let name = |(key, _): (Vec<u8>, _)| EvictedName {

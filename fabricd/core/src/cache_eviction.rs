@@ -100,7 +100,7 @@ impl Excess {
     }
 }
 
-/// What one cache still has to evict.
+/// How many bytes and inodes one cache directory still has to evict, and which of its files count as idle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EvictionGoal {
     limit: Excess,
@@ -109,7 +109,8 @@ pub struct EvictionGoal {
     idle_before: u64,
 }
 
-/// Returns how much to evict under one limit. Eviction starts above 90% of the limit and stops at 80%.
+/// Returns how many bytes or inodes to evict, given that `used` of `limit` are in use. Eviction starts above
+/// 90% of the limit. Once it has started (`is_evicting`), it continues down to 80%.
 fn over_watermark(used: u64, limit: Option<u64>, is_evicting: bool) -> u64 {
     let Some(limit) = limit else { return 0 };
     let (high, low) = (limit - limit.div_ceil(10), limit - limit.div_ceil(5));
@@ -118,7 +119,7 @@ fn over_watermark(used: u64, limit: Option<u64>, is_evicting: bool) -> u64 {
 
 impl EvictionGoal {
     /// Computes how much a cache must evict at its current usage. `unfinished` is the remainder of the
-    /// previous goal, so that an eviction that has started continues down to the low watermark.
+    /// previous goal. It lets an eviction that has started continue until usage falls to 80% of the limit.
     #[must_use]
     pub fn new(cache: &CacheDir, unfinished: Self, now: u64) -> Self {
         let limit = Excess {
@@ -133,7 +134,8 @@ impl EvictionGoal {
     /// is the space that buffered writes have already reserved in the cache.
     pub fn make_room(&mut self, cache: &CacheDir, reserved: u64, bytes: u64) {
         if cache.is_upstream {
-            // Fetched data also gives way to a quota on the owner or on a parent directory.
+            // In a mirror of remote storage, evict at least `bytes` even if the cache is within its own
+            // limit. The download may be blocked by the quota of the owner or of a parent directory.
             self.limit.bytes = self.limit.bytes.max(bytes);
         }
         // Evict nothing for a write that is larger than the whole cache.
@@ -150,7 +152,8 @@ impl EvictionGoal {
         self.pool.bytes = bytes.max(cache.bytes / 10);
     }
 
-    /// Extends the goal if all caches together have too many inodes, and this cache has the most.
+    /// If all caches together exceed `CACHE_INODES_MAX` and `cache` has the most inodes, makes it evict the
+    /// excess.
     pub fn limit_total_inodes(&mut self, cache: &CacheDir, all: &[CacheDir]) {
         let all = all.iter().filter(|other| !other.is_upstream);
         if all.clone().max_by_key(|other| other.inodes).is_some_and(|largest| largest.root == cache.root) {

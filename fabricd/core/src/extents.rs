@@ -56,7 +56,7 @@ fn end_of(off: u64, len: u64) -> Result<u64> {
     }
 }
 
-/// The parts of a commit, which are applied in the order of these fields.
+/// The changes that one commit makes to a file's data. They are applied in the order of the fields below.
 #[derive(Default)]
 pub(crate) struct CommitParts<'a> {
     pub(crate) stripes: &'a [(StripeId, Policy, u64)],
@@ -326,8 +326,9 @@ pub(crate) fn clone<T: MetadataRead>(
     let source = read::inode(&SnapshotView::for_inode(&txn.tables, from)?, from.in_view(0))?;
     check_kind(&source)?;
     let mut inode = writable_file(txn, to)?;
-    // Refuse to share stripes with a file in a cache directory. The kernel then copies the data instead. A
-    // copy out of the cache thus gets its own redundancy, and a copy into the cache waits for room.
+    // Refuse the clone if either file is in a cache directory. The kernel then copies the data instead. Data
+    // that leaves the cache thus gets the destination's redundancy, and data that enters the cache waits for
+    // free space like any other write.
     if source.attr.is_evictable() || inode.attr.is_evictable() {
         return Err(Error::new(Kind::CrossDevice, "clone: a file is in a cache directory"));
     }
@@ -365,8 +366,8 @@ pub(crate) fn clone<T: MetadataRead>(
     Ok(txn.put_inode(inode))
 }
 
-/// Makes `len` bytes of the file `to`, at the offset `to_off`, share their data with the file `from`. Ignores
-/// seals. Fails if the source range has a hole.
+/// Makes `len` bytes of the file `to`, at `to_off`, share the data of the file `from` at `from_off`. This
+/// works even if `to` is sealed (immutable). Fails if the source range has a hole.
 pub(crate) fn share_range<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     (from, from_off): (Ino, u64),
@@ -479,7 +480,7 @@ pub(crate) fn drop_ref<T: MetadataRead>(txn: &mut Txn<'_, T>, extent: &ExtentRec
         return Ok(());
     }
     txn.tables.delete(keys::stripe(id));
-    // If the clock shows a time before 1970, store 0.
+    // Record when the stripe became garbage. The key is unsigned, so a time before 1970 is stored as 0.
     let since = u64::try_from(txn.now.secs).unwrap_or(0);
     txn.tables.put(keys::garbage(since, id), record.encode());
     if is_batch_open(txn, id.batch()) {

@@ -66,7 +66,8 @@ pub fn back_link(ino: Ino, parent: Ino, name: &[u8]) -> Vec<u8> {
     key(b'P', &[ino.0, parent.0], name)
 }
 
-/// `P|ino`: the key prefix of all of an inode's back links.
+/// `P|ino`: the key prefix of an inode's back links, which record the directory entries that refer to the
+/// inode.
 #[must_use]
 pub fn back_links(ino: Ino) -> Vec<u8> {
     key(b'P', &[ino.0], &[])
@@ -173,7 +174,7 @@ pub fn history(of: &[u8], death: Seq) -> Vec<u8> {
     out
 }
 
-/// Given the key of an old record version (`H|key|death`), returns the record's original key.
+/// Extracts `key` from `H|key|death`, the key under which an old version of a record is kept for snapshots.
 #[must_use]
 pub fn original_key(key: &[u8]) -> &[u8] {
     key.get(1..key.len().saturating_sub(8)).unwrap_or_default()
@@ -307,10 +308,11 @@ pub fn cache_dir(dir: Ino) -> Vec<u8> {
     [CACHE_DIRS, &dir.0.to_be_bytes()].concat()
 }
 
-/// The key prefix of the records of upstream and export directories.
+/// The key prefix for directories that mirror remote storage (upstream directories) or upload to it (export
+/// directories).
 pub const LINKS: &[u8] = b"Yo";
 
-/// `Yo|dir`: the key of an upstream or export directory's record.
+/// `Yo|dir`: the key of the record that connects the directory `dir` to remote storage, such as a bucket.
 #[must_use]
 pub fn link(dir: Ino) -> Vec<u8> {
     [LINKS, &dir.0.to_be_bytes()].concat()

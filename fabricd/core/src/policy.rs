@@ -75,7 +75,8 @@ impl PolicySettings {
         if tables.get(&crate::keys::cache_dir(ino))?.is_none() {
             return Ok(own);
         }
-        // Apply the defaults of a cache directory. Each stripe is then one shard in the RAM of one machine.
+        // Fill unset fields with a cache directory's defaults: data is kept in the RAM of one machine,
+        // without redundancy or compression.
         Ok(own.or(Self {
             class: Some(Class::Scratch),
             geometry: Some(Geometry::new(1, 0)?),

@@ -97,7 +97,7 @@ pub(crate) fn set<T: MetadataRead>(
     limit_tree(txn, ino, limit(value)?).map(|()| true)
 }
 
-/// Sets the limits of the directory `ino`, and makes it a quota tree if it is not one yet.
+/// Sets the limits of the directory `ino`, and starts counting the usage below it if that is not counted yet.
 pub(crate) fn limit_tree<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     ino: Ino,
@@ -288,8 +288,8 @@ fn charge_one<T: MetadataRead>(txn: &mut Txn<'_, T>, account: Account, charge: C
     record.bytes = u64::try_from(i128::from(record.bytes) + charge.bytes).map_err(wrong)?;
     record.inodes = u64::try_from(i128::from(record.inodes) + charge.inodes).map_err(wrong)?;
     let is_root = account == Account::User(0);
-    // A cache directory's byte limit is enforced only when a write reserves space. If the limit was lowered
-    // since then, accept the data, because eviction will correct the excess.
+    // Do not enforce a cache directory's byte limit here. It was already checked when the write reserved its
+    // space. If the limit has been lowered since then, eviction will remove the excess.
     let is_cache = || match account {
         Account::Tree(dir) => cache_dir::find(&txn.tables, dir).map(|cache| cache.is_some()),
         Account::User(_) => Ok(false),

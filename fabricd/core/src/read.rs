@@ -158,7 +158,8 @@ pub fn path_below_mount<T: MetadataRead>(tables: &T, ino: Ino) -> Option<String>
     let tops = [(ROOT, "/mem"), (JOBS, "/jobs"), (HOMES, "/home"), (KERNELS, "/kernels")];
     let (dir, top) = tops.into_iter().find(|(dir, _)| is_below(tables, ino, *dir) == Ok(true))?;
     let path = path(tables, ino).ok()?;
-    // The other top-level directories have no stored name, so their paths start with a placeholder.
+    // Top-level directories other than `ROOT` have no stored name, so paths below them start with the
+    // placeholder `/?`. Replace it with the real name.
     let path = if dir == ROOT { &path } else { path.strip_prefix(b"/?")? };
     Some([top, &String::from_utf8_lossy(path)].concat())
 }

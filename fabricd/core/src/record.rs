@@ -93,8 +93,9 @@ const FORMAT: u64 = 0x6b6f_7300_0000_0005;
 /// stored on a node other than the original node (`NodeId::FIRST`). Versions of kosfs without cluster support
 /// reject this marker.
 const CLUSTER_FORMAT: u64 = FORMAT + 1;
-/// The format marker of a filesystem that has had a cache, upstream or export directory. Release 0.1.0 rejects
-/// this marker. It would otherwise read unfetched data as zeros, and move evictable files out of their cache.
+/// The format version of a filesystem that has ever had a cache, upstream or export directory. It makes
+/// release 0.1.0 refuse the filesystem. That release would read data that is not yet downloaded as zeros, and
+/// would let evictable files move out of their cache directory.
 const CACHE_FORMAT: u64 = FORMAT + 2;
 
 /// The state machine's global counters, which every command updates.
@@ -116,7 +117,8 @@ pub struct StateRecord {
     pub session: u64,
     /// True if shards have ever been stored on a node other than `NodeId::FIRST`.
     pub is_cluster: bool,
-    /// True if the filesystem has ever had a cache, upstream or export directory.
+    /// True if the filesystem has ever had a cache, upstream or export directory. This record is then stored
+    /// with a format version that release 0.1.0 rejects.
     pub has_cache_format: bool,
     /// True if the daemon shut down cleanly. The ID counters in this record can then be trusted: they account
     /// for every ID that was handed out. `None` if an older kosfs version wrote the record.
@@ -134,9 +136,9 @@ pub struct StateRecord {
 /// commit its buffered writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TrackingPeriod {
-    /// The first command of the period.
+    /// The sequence number of the first command whose changes are tracked.
     pub since: Seq,
-    /// The end of the period, in seconds since 1970.
+    /// The time at which the tracking of changes ends, in seconds since 1970.
     pub until: i64,
 }
 
@@ -219,7 +221,8 @@ pub struct Inode {
     /// The directory whose quota applies to this inode, or 0 if there is none. If the inode has a quota of
     /// its own, this is the inode itself. Otherwise it is the nearest ancestor that has a quota.
     pub tree: Ino,
-    /// The target of a symbolic link. A file in an upstream directory stores its object's version here.
+    /// The target of a symbolic link. A file that mirrors a remote object uses this field to store the
+    /// object's version instead.
     pub target: Vec<u8>,
 }
 
@@ -307,7 +310,7 @@ impl Dentry {
 pub enum ExtentLocation {
     /// The data is in a stripe. The second field is the offset within the stripe's file data.
     Stripe(StripeId, u64),
-    /// In the extent record itself.
+    /// The data is stored in the extent record itself.
     Inline(Vec<u8>),
 }
 

@@ -22,7 +22,7 @@ pub const ENTRIES_MAX: usize = 1024;
 /// enough, because the file may never be read again.
 const OPENS_MIN: u32 = 2;
 
-/// A sealed file that can be cached.
+/// A sealed (immutable) file that nodes can cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CacheableFile {
     /// Identifies the file and the immutable version of its contents. The value changes if the file is
@@ -38,7 +38,8 @@ pub struct CacheableFile {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CacheAssignment {
     pub file: CacheableFile,
-    /// The node whose cache to fetch from, or `None` to read the file's shards.
+    /// The node from whose cache the file should be copied, or `None` to read the file from the nodes that
+    /// store its shards.
     pub from: Option<NodeId>,
 }
 
@@ -139,7 +140,8 @@ impl TrackedFile {
         )
     }
 
-    /// Returns the priority of the entry assigned to `node`, if there is one.
+    /// Returns the priority of this file in the cache of `node`, or `None` if that node was not told to cache
+    /// it.
     fn priority_at(&self, node: NodeId) -> Option<CachePriority> {
         self.entries.get(&node).map(|entry| self.priority(entry.reason, self.entries.len() - 1))
     }
@@ -186,7 +188,8 @@ impl SealedCachePlanner {
 
     /// Like `assign`, for several files. Returns true if any assignment is new.
     pub fn assign_all(&mut self, files: &[CacheableFile], node: NodeId, reason: CacheReason) -> bool {
-        // The list of eviction candidates is built only if a file does not fit.
+        // `others` holds the node's eviction candidates. The list is built only when a file does not fit, and
+        // is then reused for the remaining files.
         let mut others = None;
         files.iter().filter(|file| self.assign_evicting(&mut others, **file, node, reason)).count() > 0
     }

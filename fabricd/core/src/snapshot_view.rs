@@ -117,7 +117,8 @@ impl<T: MetadataRead + ?Sized> MetadataRead for SnapshotView<'_, T> {
         if self.is_live() || !keys::is_versioned(from) {
             return self.tables.scan(from, to, max);
         }
-        // A scan of directory entries never spans two directories, so checking its first key is enough.
+        // Cache directories appear empty in snapshots. A scan of directory entries never spans two
+        // directories, so checking its first key is enough.
         if self.is_entry_of_cache(from)? {
             return Ok(Vec::new());
         }

@@ -94,7 +94,7 @@ struct LeaseClientState {
     ready: VecDeque<(ParkedCallback, std::result::Result<GrantedRequest, Kind>)>,
     recall_tasks: VecDeque<RecallTask>,
     session_tasks: VecDeque<SessionTask>,
-    /// When the timer thread wakes next.
+    /// The time at which the timer thread will next wake up, in microseconds.
     timer_at: u64,
     /// The session's expiry time, as last reported to the mount's cache.
     valid_until: u64,

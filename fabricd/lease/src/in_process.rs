@@ -15,7 +15,8 @@ use kos_types::{Error, Result, SessionId, lock};
 
 use crate::{LeaseClient, LeaseClientTransport, LeaseServer, OpenedSession, now};
 
-/// The session ID of the embedded mount. This session is not recorded in the metadata.
+/// The session ID of the mount that runs inside the leader's process. This session is not recorded in the
+/// metadata.
 const IN_PROCESS_SESSION: SessionId = SessionId(0);
 const EPOCH: Epoch = Epoch(1);
 /// The lease limits for the mount that runs inside the daemon. They turn off the lease client's own session

@@ -63,7 +63,7 @@ pub trait SessionStore: Send + Sync + 'static {
 /// stops while this machine is not certain to be the leader.
 struct LeaseClock {
     time: u64,
-    /// The system clock at the last update.
+    /// The system time at which this clock was last advanced, in microseconds.
     seen: u64,
 }
 
@@ -96,7 +96,7 @@ struct LeaseServerState {
     /// The queue of updates that still have to be written to the durable session store. Each update fences or
     /// closes one session.
     pending_writes: VecDeque<LeaseAction>,
-    /// When the background thread wakes next.
+    /// The time at which the background thread will next wake up, in microseconds.
     timer_at: u64,
     /// The number of metadata changes that are waiting for read leases to be returned.
     waiting_changes: usize,
@@ -497,8 +497,8 @@ impl Drop for LeaseServer {
     fn drop(&mut self) {
         lock(&self.shared.state).stopping = true;
         self.shared.wake.notify_one();
-        // The server's own thread drops the last reference if it fences the last session. It cannot join
-        // itself.
+        // Do not join the server's thread if this code is running on it. That happens when the thread cuts
+        // off (fences) the last session, and thereby drops the last reference to the server.
         let other = self.thread.take().filter(|thread| thread.thread().id() != thread::current().id());
         if other.is_some_and(|thread| thread.join().is_err()) {
             kos_types::log!("kos-lease: the lease server's thread panicked");
@@ -526,7 +526,8 @@ mod tests {
         assert!(actions.contains(&LeaseAction::Fence { session, epoch }));
     }
 
-    /// A store that drops the server when a session is fenced, and then reports that it is still running.
+    /// A session store whose `fence` method drops the server on the server's own thread. It then notifies the
+    /// test, to show that the thread survived.
     struct DroppingStore(Mutex<Option<(LeaseServer, std::sync::mpsc::Sender<()>)>>);
 
     impl SessionStore for DroppingStore {

@@ -430,7 +430,7 @@ fn recall_all_waits_for_sessions_to_reconnect() {
         send(ToLeader::Ack { recall: recall.expect("a recall"), seq: 0 });
         all.join().expect("no panic").expect("over");
     });
-    // A session that never reconnects is fenced.
+    // Session 7 never reconnects to the new server, so the server must fence it (cut it off).
     let log = Arc::clone(&fabric) as Arc<dyn SessionStore>;
     let server = LeaseServer::start(3, SHORT, [(SessionId(7), Epoch(1))], log).expect("a thread");
     server.recall_all(false, TIMEOUT).expect("over");

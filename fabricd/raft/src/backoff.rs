@@ -11,7 +11,7 @@ const INITIAL_ELECTION_DELAY: u64 = 500_000;
 const ELECTION_DOUBLINGS: u32 = 4;
 /// How long an election's result must last for the election to count as successful, in microseconds.
 ///
-/// After each vote, this machine waits for a backoff delay. This period starts when that delay ends. If the
+/// After each vote, this machine waits for a backoff delay. `STABLE` counts from when that delay ends. If the
 /// machine votes in a newer term before the period is over, the earlier election has failed.
 const STABLE: u64 = 3_000_000;
 /// The base delay before an overloaded machine may start an election, counted from the leader's last message.

@@ -5,7 +5,7 @@ const FIELD: &[u8] = br#","checksum":""#;
 const END: &[u8] = br#""}"#;
 const HASH_CHARS: usize = 2 * blake3::OUT_LEN;
 
-/// Adds the checksum to a JSON object that has at least one field.
+/// Appends a checksum field to a serialized JSON object, which must already have at least one field.
 pub(crate) fn append(mut object: Vec<u8>) -> Vec<u8> {
     assert_eq!(object.pop(), Some(b'}'), "the state is a JSON object");
     let hash = blake3::hash(&object).to_hex();
@@ -20,7 +20,7 @@ pub(crate) enum Checksum {
     Differs,
 }
 
-/// Compares a file with its checksum.
+/// Verifies a file's contents against the checksum field at its end.
 pub(crate) fn check(file: &[u8]) -> Checksum {
     let (covered, trailer) = file.split_at(file.len().saturating_sub(FIELD.len() + HASH_CHARS + END.len()));
     match trailer.strip_prefix(FIELD) {

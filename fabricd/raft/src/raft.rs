@@ -329,7 +329,8 @@ impl Raft {
     pub fn send_heartbeat(&self) {
         let core = self.core();
         self.runtime().spawn(async move {
-            // This fails only if Raft has stopped, which is reported as an event.
+            // Ignore the result. The call fails only if Raft has stopped, which is reported separately as an
+            // event.
             _ = core.trigger().heartbeat().await;
         });
     }
@@ -341,7 +342,8 @@ impl Raft {
         let (storage, core) = ((self.log.clone(), Arc::clone(&self.cluster_state)), Arc::clone(&self.core));
         self.runtime().spawn(async move {
             let before = lock(&core).clone();
-            // An error means that openraft had already failed, which was reported as an event.
+            // Ignore a shutdown error. It means that openraft had already failed, which was reported as an
+            // event.
             _ = before.shutdown().await;
             match open(node_id, network, storage, events.clone()).await {
                 Ok(next) => *lock(&core) = next,

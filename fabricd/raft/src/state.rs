@@ -90,7 +90,7 @@ impl ClusterStateMachine {
         let cluster_state = Arc::new(cluster_state);
         *self.cluster_state.write().expect("nothing panics under this lock") =
             Some(Arc::clone(&cluster_state));
-        // The receiver may already be gone during shutdown.
+        // Ignore a failed send, because the receiver may already be gone during shutdown.
         _ = self.events.send(RaftEvent::Applied(entry, cluster_state));
     }
 
@@ -131,7 +131,7 @@ impl RaftSnapshotBuilder<Types> for ClusterStateMachine {
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let stored = self.log.modify(|stored| stored.record.clone());
-        // Before the first entry the snapshot is empty.
+        // Use an empty snapshot if no entry has been applied yet.
         let empty =
             || (SnapshotMeta { last_log_id: None, last_membership: Membership::default() }, String::new());
         let (meta, snapshot) = stored.unwrap_or_else(empty);

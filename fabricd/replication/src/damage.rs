@@ -16,9 +16,9 @@ use crate::replica::{Replica, ReplicaInner};
 /// The name of the file that marks a replica's directory as damaged. The daemon replaces a marked replica at
 /// its next start.
 pub(crate) const DAMAGE_MARKER: &str = "KOSFS-RESYNC";
-/// The time between two scrubs.
+/// The time between two scrubs. A scrub reads the whole replica to detect damaged blocks.
 const SCRUB_INTERVAL: Duration = Duration::from_hours(6);
-/// The number of records that a scrub reads between two pauses.
+/// The number of records that the background check for damage reads between two pauses.
 const RECORDS: usize = 4096;
 const PAUSE: Duration = Duration::from_millis(50);
 /// How long a leader with a damaged replica waits for another replica to catch up and take over.
@@ -71,7 +71,7 @@ impl ReplicaInner {
 pub fn scrub(replica: &Replica, stop: &Receiver<()>) {
     let (mut next, mut began, mut errors) = (Some(Vec::new()), Instant::now(), 0);
     while stop.recv_timeout(if next.is_some() { PAUSE } else { IDLE }) == Err(RecvTimeoutError::Timeout) {
-        // The replica is unavailable during a resync.
+        // Try again later if the database is unavailable, as it is while a resync replaces it.
         let Ok(tables) = replica.replica_db() else { continue };
         if let Some(from) = &next {
             next = tables.verify(from, RECORDS).unwrap_or_else(|e| {

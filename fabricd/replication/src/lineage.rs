@@ -44,7 +44,7 @@ const SUMMARY_TIMEOUT: Duration = Duration::from_secs(2);
 /// writes a new marker. The default value means that no leader has written a marker yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Lineage {
-    /// The term that started the lineage.
+    /// The election term of the leader that created this lineage marker.
     pub term: u64,
     /// The time at which this marker was created, in nanoseconds since 1970. It tells apart two markers that
     /// have the same term. After a rollback, a cluster can use the same term number again.
@@ -112,7 +112,7 @@ pub(crate) fn was_abandoned(
 pub enum Divergence {
     /// Every member has responded, and none holds acknowledged changes that the leader lacks.
     None,
-    /// A machine has not answered.
+    /// Some machine has not responded, so it is unknown whether it holds changes that the leader lacks.
     Unknown,
     /// Some machine may hold acknowledged changes that the leader lacks. The changes are either in its
     /// current replica, or in an old replica that it keeps for `kos rescue`.
@@ -144,7 +144,7 @@ impl LeaderHandle {
                     if is_abandoned || report.has_abandoned { Divergence::Found } else { Divergence::None }
                 }
                 // The machine does not understand the request, which means that it runs release 0.1.0. Report
-                // no divergence, because that release does not keep diverged replicas.
+                // no divergence, because that release has already deleted any diverged replica.
                 Err(e) if e.kind() == Kind::Invalid => Divergence::None,
                 // Treat any other failure as `Unknown`, because the machine may hold changes that the leader
                 // lacks. For example, it may just have moved a diverged replica away for `kos rescue`. It

@@ -25,7 +25,7 @@ pub struct OfflineReplica<'a> {
     pub node_id: NodeId,
     /// The directory that holds the replica and the Raft state.
     pub dir: &'a Path,
-    /// How RocksDB opens the replica.
+    /// The RocksDB options with which the replica's database is opened.
     pub options: &'a Options,
     /// The transport to the other machines.
     pub network: &'a dyn ReplicationTransport,

@@ -389,7 +389,7 @@ impl ReplicaInner {
     }
 
     pub(crate) fn announce_role(&self, role: ReplicaRole) {
-        // The receiver may already be gone during shutdown.
+        // Ignore a failed send, because the receiver may already be gone during shutdown.
         _ = lock(&self.roles).send(role);
     }
 

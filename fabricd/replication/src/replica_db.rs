@@ -86,7 +86,8 @@ impl ReplicaDb {
             recent: Mutex::default(),
             damaged_since: OnceLock::new(),
         };
-        // A replica that was marked as damaged stays marked, unless all of it is readable again.
+        // If an earlier run marked this replica as damaged, read all of it again. Remove the mark only if
+        // that read succeeds.
         let marker = dir.join(damage::DAMAGE_MARKER);
         if marker.exists() {
             match replica.verify(&[], usize::MAX) {

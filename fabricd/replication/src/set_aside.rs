@@ -37,7 +37,7 @@ const FULL_BYTES: u64 = 256 << 20;
 /// is kept for a limited time, so that `kos rescue` can recover files from it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetAsideItem {
-    /// The path of the set-aside directory.
+    /// The directory that holds the old data, from which `kos rescue` can still recover files.
     pub path: PathBuf,
     /// Why the data was set aside.
     pub reason: String,
@@ -46,7 +46,8 @@ pub struct SetAsideItem {
     warned: Option<u64>,
 }
 
-/// How much space is left on the disk that holds the data kept for rescue.
+/// How full a disk is. The level decides whether old data on that disk, which only `kos rescue` can still
+/// use, is deleted early.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpaceLevel {
     /// At least 5% or at least 10 GiB are free.
@@ -72,14 +73,15 @@ impl SpaceLevel {
     }
 }
 
-/// What to do next with a directory that is kept for `kos rescue`.
+/// What to do next with a directory of old data. Such a directory is kept for a limited time, so that `kos
+/// rescue` can recover files from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expiry {
-    /// Leave the item as it is for now.
+    /// Keep the directory for now.
     Keep,
-    /// Warn that the item will be deleted.
+    /// Warn that the directory will be deleted.
     Warn,
-    /// Delete the item.
+    /// Delete the directory.
     Delete,
 }
 

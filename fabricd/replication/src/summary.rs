@@ -24,7 +24,8 @@ pub(crate) struct WireSummary {
     pub(crate) changed: Option<u64>,
     pub(crate) is_damaged: bool,
     pub(crate) lineage: Lineage,
-    /// True if the machine keeps an old replica for rescue. That replica may hold acknowledged changes.
+    /// True if the machine still stores an old replica that it no longer uses. That replica may hold
+    /// acknowledged changes, which `kos rescue` can recover.
     pub(crate) has_abandoned: bool,
 }
 
@@ -39,11 +40,12 @@ pub struct ReplicaSummary {
     pub position: RaftPosition,
     /// The replica's last change.
     pub last: LogPosition,
-    /// The marker that is compared between replicas to detect a rolled-back leader.
+    /// Identifies the history of changes that the replica belongs to. Replicas compare this value to detect a
+    /// leader that was rolled back to older metadata.
     pub lineage: Lineage,
     /// When the replica last synced a change, in seconds since 1970.
     pub changed: Option<u64>,
-    /// Part of the replica cannot be read.
+    /// True if part of the replica cannot be read.
     pub is_damaged: bool,
     /// An archive of the cluster's keys and member list, as stored on the peer that sent this summary. Empty
     /// if the peer does not have these files.

@@ -19,11 +19,11 @@ use crate::LeaderHandle;
 use crate::messages::{ReplicationMessage, ReplicationResponse};
 use crate::replica::ReplicaInner;
 
-/// The pause between two polls of all machines.
+/// The interval at which the leader asks all machines which cluster version they support.
 const POLL_PERIOD: Duration = Duration::from_secs(2);
 /// How long a machine may take to state its version.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long an entry may take to commit.
+/// The timeout for committing a step of an upgrade to the Raft log.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the leader knows about the versions in its cluster.

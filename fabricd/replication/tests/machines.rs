@@ -235,7 +235,7 @@ fn acknowledged_writes_survive_any_leader_failure() {
         key += 1;
         eprintln!("round {round}: a new leader answered after {:?}", began.elapsed());
         if round % 3 == 0 {
-            // The partitioned machine still believes that it is the leader.
+            // The partitioned machine still believes that it is the leader, but its writes must fail.
             assert!(machines[first].write_key(key).is_err(), "no follower has the change");
             key += 1;
         }

@@ -51,7 +51,8 @@ pub const SEND_QUEUE_MAX: usize = 4096;
 pub const READ_LEASES_PER_REQUEST_MAX: usize = 128;
 /// The maximum number of closed files that one request reports.
 pub const CLOSES_PER_REQUEST_MAX: usize = 1024;
-/// The space that a frame leaves for the trailer of a request.
+/// The bytes that a frame reserves for a request's trailer, the extra data that reports closed files and asks
+/// for read leases.
 pub const TRAILER_BYTES_MAX: usize = 32 << 10;
 /// The largest file whose contents a mount fetches before a program reads them.
 pub const PREFETCH_FILE_BYTES_MAX: u64 = 120 << 10;

@@ -25,7 +25,7 @@ pub(crate) fn bound_arenas() {
 /// Detects idle periods, and trims the heap during them.
 #[derive(Debug, Default)]
 pub(crate) struct AllocatorTrim {
-    /// The value of the activity counter at the last poll.
+    /// The value of the file I/O counter at the last poll. An unchanged value means that the daemon is idle.
     seen: u64,
     /// The number of idle polls since the last activity or trim.
     idle_polls: u32,

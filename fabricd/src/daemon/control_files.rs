@@ -269,7 +269,8 @@ impl DaemonView {
         Some(format!("no answer from node {away}: {what}"))
     }
 
-    /// Returns a message that names the nodes of a separately recovered cluster, if there are any.
+    /// Returns a warning that names the nodes, if any, on which `kos recover` was run separately from this
+    /// cluster. Their changes have diverged from this cluster's.
     fn rival_nodes_remark(&self) -> Option<String> {
         let rivals =
             format_node_ids(self.node.storage_nodes().iter().filter(|one| one.is_rival).map(|one| one.id))?;
@@ -517,8 +518,8 @@ impl DaemonView {
         others.iter().map(|other| (other.id, other.id.name())).chain(hosts).collect()
     }
 
-    /// Returns the control files of the current storage nodes. An elected leader's [`Self::control_files`]
-    /// omits them, because its nodes can change.
+    /// Returns the control files of the current storage nodes. In a Raft cluster, nodes can join and leave at
+    /// any time, so the fixed list from [`Self::control_files`] omits these files.
     pub(super) fn member_files(self: &Arc<Self>) -> Vec<ControlFile> {
         self.directories().into_iter().flat_map(|(id, dir)| self.storage_node_files(id, &dir)).collect()
     }
@@ -550,7 +551,8 @@ impl DaemonView {
         let view = Arc::clone(self);
         WriteControl::Commands(Box::new(move |bytes: &[u8], _: &dyn Fn() -> Result<()>| {
             match bytes.trim_ascii() {
-                // Opening the file with `O_TRUNC` arrives as an empty write.
+                // Accept an empty write, which the handler receives when a program opens the file with
+                // `O_TRUNC`.
                 b"" => Ok(()),
                 b"finish" => view.finalize_upgrade(),
                 _ => Err(Error::new(Kind::Invalid, "sys/upgrade accepts only the word finish")),

@@ -107,7 +107,7 @@ fn install_cluster_files(local: LocalNode<'_>, dir: &Path) -> io::Result<MemberL
         fs::copy(state.join(CERTIFICATES).join(name), dir.join(CERTIFICATES).join(name))?;
     }
     let mut cluster = MemberList::load(dir).map_err(io::Error::other)?;
-    // Prefer the membership that Raft has committed to the local cluster files, because this machine may have
+    // Overwrite the local membership files with the state that Raft has committed. This machine may have
     // missed the previous leader's last update of those files.
     if let Some(committed) = replica.cluster_state().filter(|committed| !committed.access.is_empty()) {
         access_records::restore(&committed.access, dir)?;
@@ -119,7 +119,8 @@ fn install_cluster_files(local: LocalNode<'_>, dir: &Path) -> io::Result<MemberL
     cluster.members.retain(|member| member.id != own.id);
     for member in &mut cluster.members {
         member.state = None;
-        // The member's address may have changed since the previous leader recorded it.
+        // Prefer the address that this machine knows, because the one that the previous leader recorded may
+        // be outdated.
         member.addr = store.address(NodeId(member.id)).unwrap_or(member.addr);
     }
     cluster.members.push(own.clone());
@@ -296,8 +297,9 @@ impl Leadership {
         let committed = applied.and_then(|_| self.commit_membership(replica));
         let published = self.view.sessions.expire(Instant::now()).and_then(|()| self.publish_state(replica));
         if !waiters.is_empty() && committed.is_ok() {
-            // Deliver the cluster files before reporting success. The Raft commit is not enough: only those
-            // files carry a new CA key, and `kos recover` reads only those files.
+            // Send the cluster files (TLS keys and member list) to the replicas before reporting success. The
+            // Raft commit is not enough: only those files carry a new CA key, and `kos recover` reads only
+            // those files.
             self.deliver_cluster_files(replica);
         }
         // A send fails only if the request has timed out.

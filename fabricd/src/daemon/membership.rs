@@ -9,7 +9,8 @@ use kos_types::{Error, Kind, Result};
 
 /// The maximum number of queued requests. Further requests wait for room.
 pub(super) const WAITERS_MAX: usize = 256;
-/// How long a request waits. The requesting machine gives up after ten seconds.
+/// How long a request waits for its membership change to be committed. This is below the ten seconds after
+/// which the requesting machine gives up.
 const TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -26,7 +27,8 @@ impl MembershipCommits {
         (Self(sender), receiver)
     }
 
-    /// Waits for a commit that starts after this call.
+    /// Asks the leader's main loop to commit all membership changes made before this call, and waits for the
+    /// result.
     pub(super) fn commit(&self) -> Result<()> {
         let until = Instant::now() + TIMEOUT;
         let failed = |why: &str| {

@@ -229,7 +229,7 @@ fn mount(
         view.control_files(),
         lease,
         move || {
-            // The receiver may already be gone if the daemon itself unmounts.
+            // Ignore a failed send. If the daemon itself unmounted, the receiver may already be gone.
             let _ = stop_sender.send(StopReason::Unmounted);
         },
     )?;

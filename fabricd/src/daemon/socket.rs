@@ -117,7 +117,8 @@ impl SocketHost {
         Self { view: Arc::clone(view), control: view.control_files(), membership }
     }
 
-    /// Returns the control files of a cluster's current members, if `path` can be one of them.
+    /// Returns the control files of the cluster's current nodes. Returns none on a standalone node, or if the
+    /// requested `path` is not under `nodes/`.
     fn member_files(&self, path: &str) -> Vec<ControlFile> {
         if self.view.leader_id.is_some() && path.starts_with(NODES) {
             self.view.member_files()

@@ -82,7 +82,7 @@ fn query_nvml() -> Result<Readings, NvmlError> {
             Ok((minor, memory)) => _ = readings.insert(minor, memory),
             // These errors mean that the library is too old, not that the GPU is faulty.
             Err(e @ (NvmlError::FailedToLoadSymbol(_) | NvmlError::NotSupported)) => return Err(e),
-            // A GPU without a reading counts as lost.
+            // Leave this GPU out of the readings, so that `fault` reports it as lost.
             Err(_) => {}
         }
     }

@@ -6,10 +6,11 @@ use std::process::Command;
 
 use kos_kernels::{Gpu, GpuVendor, KERNEL};
 
-/// The device's number in the `gpus` file. It is higher than the minor device number of any real GPU.
+/// The number under which the `gpus` control file lists the CPU's OpenCL device. It is higher than the minor
+/// device number of any real GPU.
 const NUMBER: u32 = 1000;
 
-/// Returns the device, or logs why there is none.
+/// Returns the OpenCL device that runs on the CPU, or logs why there is none.
 pub(super) fn find() -> Vec<Gpu> {
     query().inspect_err(|e| kos_types::log!("fabricd: --gpu-vendor cpu: {e}")).into_iter().collect()
 }
@@ -21,6 +22,7 @@ fn query() -> io::Result<Gpu> {
         return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
     }
     let uuid = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    // Keep the processor's name out of the model, where it would produce a label such as `gpu=amd`.
+    // Use a fixed model name. The model's words become scheduler labels, so the processor's real name would
+    // produce a misleading label such as `gpu=amd`.
     Ok(Gpu { minor: NUMBER, vendor: GpuVendor::Cpu, uuid, model: "OpenCL CPU".to_owned(), mem_bytes: 0 })
 }

@@ -22,7 +22,7 @@ pub(super) fn amd() -> Vec<Gpu> {
         let number = |name: &str| {
             text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<u32>().ok())
         };
-        // The driver also lists the processors, which have no SIMD units.
+        // Skip entries without SIMD units. They are CPUs, which the driver also lists.
         let minor = number("drm_render_minor").filter(|_| number("simd_count") > Some(0))?;
         let product = attribute(minor, "product_name").unwrap_or_else(|| "AMD GPU".to_owned());
         let architecture = number("gfx_target_version")
@@ -47,7 +47,8 @@ pub(super) fn is_integrated(gpu: &Gpu) -> bool {
         || gpu.vendor == GpuVendor::Amd && (1..=AMD_INTEGRATED_BYTES_MAX).contains(&gpu.mem_bytes)
 }
 
-/// Returns `None` if the GPU has no device file, as can happen in a container.
+/// Describes a GPU from its entries in `/sys`. Returns `None` if the GPU has no device file, as can happen in
+/// a container.
 fn describe(vendor: GpuVendor, minor: u32, model: String) -> Option<Gpu> {
     let uuid = fs::canonicalize(device_dir(minor)).ok()?.file_name()?.to_str()?.to_owned();
     let mem_bytes = attribute(minor, "mem_info_vram_total").and_then(|bytes| bytes.parse().ok()).unwrap_or(0);

@@ -29,7 +29,7 @@ const SCAN: usize = 256;
 pub(super) struct ActiveJob {
     pub(super) job: Job,
     pub(super) spec: Spec,
-    /// The changes from `scontrol update` that `spec` includes.
+    /// The changes that a user made to the job with `scontrol update`. They are already applied to `spec`.
     update: Option<Vec<u8>>,
     /// Why the job cannot run. For example, another kosfs version may have accepted a job file that this
     /// version cannot parse. The job's tasks fail with this error when they start.

@@ -29,9 +29,9 @@ pub const GPU_LOST: &str = "its GPU is out of service";
 pub const EMPTY_DIRS: &str = "empty-dirs";
 /// The capability to handle [`LeaderMessage::Listen`].
 pub const PUBLIC_ADDRESSES: &str = "public-addresses";
-/// The capability to run the fetchers of upstream and export directories.
+/// The capability to run *fetchers*, the jobs that copy a directory's files from or to external storage.
 pub const FETCHERS: &str = "fetchers";
-/// The named capabilities of this version's agents.
+/// The optional capabilities that an agent of this version announces when it registers.
 pub const FEATURES: [&str; 4] = [SLURM_STEPS, EMPTY_DIRS, PUBLIC_ADDRESSES, FETCHERS];
 
 /// The interval at which an agent renews its lease.
@@ -126,7 +126,7 @@ pub struct AgentInfo {
     /// Whether the agent can run and proxy services. Only such agents are sent service routes.
     #[serde(default)]
     pub has_services: bool,
-    /// The further capabilities of the agent, out of [`FEATURES`]. The scheduler treats them as node labels.
+    /// The names from [`FEATURES`] that this agent supports. The scheduler treats them as node labels.
     #[serde(default)]
     pub features: Vec<String>,
     /// Whether the agent can measure the resource usage of jobs. Only such agents are asked for usage
@@ -238,7 +238,8 @@ pub struct Serving {
     pub copies: Vec<(Attempt, InstanceHealth, String)>,
     /// The service ports on which the agent failed to listen, each with the error.
     pub deaf: Vec<(u16, String)>,
-    /// The fingerprint of the gateway's TLS certificate. Gateways of release 0.1.0 have no TLS.
+    /// The TLS certificate fingerprint of the agent's gateway, the port through which other agents reach its
+    /// service instances. `None` in release 0.1.0, whose gateways have no TLS.
     #[serde(default)]
     pub fingerprint: Option<String>,
     /// The instances whose latest health check has failed or is overdue, each with the problem.
@@ -266,7 +267,8 @@ pub struct InstanceRoute {
     pub attempt: Attempt,
     /// Whether and how the instance receives connections.
     pub way: RouteState,
-    /// The fingerprint of the TLS certificate of the instance's gateway, if the gateway has TLS.
+    /// The TLS certificate fingerprint of the agent that runs the instance, or `None` if that agent's proxy
+    /// has no TLS.
     #[serde(default)]
     pub fingerprint: Option<String>,
     /// True if the latest health check has failed or is overdue. Proxies then prefer other instances.
@@ -277,7 +279,8 @@ pub struct InstanceRoute {
 /// Whether a service instance receives new connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RouteState {
-    /// The instance is reachable through this gateway address, with this secret token.
+    /// The instance accepts connections. The fields are its agent's proxy address, and the secret token to
+    /// present there.
     Open(SocketAddr, String),
     /// The instance receives no new connections for now.
     Closed,
@@ -291,7 +294,8 @@ pub enum RouteState {
 /// The port of each service, with the routes to its instances.
 pub type Routes = Vec<(u16, Vec<InstanceRoute>)>;
 
-/// The addresses from the services' `listen` keys, each with the port that identifies its service.
+/// The public addresses that services request with `listen` in their job files. Each is paired with the
+/// service's own port, which identifies the service.
 pub type PublicAddresses = Vec<(SocketAddr, u16)>;
 
 /// What the leader sends to an agent. `Ok` holds a normal message. `Err` means that the leader has rejected

@@ -8,7 +8,7 @@ use kos_kernels::Gpu;
 
 use super::agent_protocol::DeviceStatus;
 
-/// The scheduler label of workers that can run several ranks in one sandbox.
+/// The scheduler label of workers that can run several ranks (processes of a distributed job) in one sandbox.
 pub(super) const PER_NODE: &str = "per_node";
 /// The scheduler label of workers that can share a GPU among tasks.
 pub(super) const GPU_SHARING: &str = "gpu_sharing";
@@ -22,8 +22,8 @@ pub(super) fn normalize_label(label: &str) -> String {
     if lower.trim_start_matches('!').starts_with("gpu=") { lower } else { label }
 }
 
-/// Returns the labels for a worker's devices. A word of a GPU's model becomes a label only if all of the worker's
-/// GPUs have that word, because a task may be given any of them.
+/// Returns the scheduler labels for a worker's devices. Each word in a GPU's model name becomes a `gpu=`
+/// label, but only if all of the worker's GPUs have that word, because a task may be given any of them.
 pub(super) fn labels(gpus: &[Gpu], devices: &DeviceStatus) -> impl Iterator<Item = String> {
     let of_gpu = |gpu: &Gpu| -> BTreeSet<String> {
         let words = gpu.model.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
@@ -35,8 +35,9 @@ pub(super) fn labels(gpus: &[Gpu], devices: &DeviceStatus) -> impl Iterator<Item
     common.into_iter().chain(network.into_iter().filter(|(has, _)| *has).map(|(_, label)| label.to_owned()))
 }
 
-/// Returns lines for a running job's `why` file, each starting with a newline. `used` has the node of each running
-/// task, and `has_ranks` is true for a distributed job.
+/// Returns warnings about the hardware that a running job was given, for the job's `why` status file. Each
+/// starts with a newline. `used` has the node of each running task, and `has_ranks` is true for a distributed
+/// job.
 pub(super) fn warnings(
     request: &SchedRequest,
     used: &[&NodeView],

@@ -44,7 +44,7 @@ struct InputPath {
     cached_by_machine: BTreeMap<NodeId, CachedBytes>,
 }
 
-/// The sealed files that a job declares as its inputs.
+/// The sealed (immutable) files that a job declares as its inputs.
 pub(super) struct JobInputs(Vec<Arc<InputPath>>);
 
 impl JobInputs {
@@ -127,7 +127,8 @@ impl InputLocator {
         JobInputs(inputs)
     }
 
-    /// Returns the inodes of the job's `reads` that are in upstream directories.
+    /// Returns the inodes of the job's declared inputs (`reads`) whose data is downloaded from external
+    /// storage.
     pub(super) fn upstream(&self, job: &Job, spec: &Spec) -> Result<BTreeSet<Ino>> {
         let finder = InputFinder { tables: &*self.node.db, mount: &self.mount, user: &job.submitter };
         spec.reads.iter().take(NAMES_MAX).filter_map(|path| finder.upstream(path).transpose()).collect()

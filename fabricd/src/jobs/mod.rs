@@ -89,7 +89,8 @@ impl fmt::Debug for Runner {
     }
 }
 
-/// A scheduling round that takes longer than this is followed by a pause.
+/// The runner pauses after a scheduling round that takes longer than this, so that a long job queue cannot
+/// keep a core fully busy.
 const SLOW_ROUND: Duration = Duration::from_millis(1);
 
 impl Runner {

@@ -49,9 +49,10 @@ type TaskKey = (JobId, u32);
 struct RunningAttempt {
     run: ActiveAttempt,
     worker: u64,
-    /// The scheduler's ID for the GPU of which the attempt has a fraction.
+    /// If the attempt uses only a fraction of a GPU, the scheduler's ID for that GPU.
     shared_gpu: Option<u32>,
-    /// Whether the attempt makes its worker busy. A fetcher does not, so a drain does not wait for it.
+    /// True if the attempt counts towards its worker's load, so that draining the worker waits for it. False
+    /// for fetchers, the jobs that copy files from or to external storage.
     takes_slot: bool,
 }
 
@@ -257,7 +258,8 @@ impl RunnerState {
         let now_ms = self.now_ms();
         for (id, assigned) in &mut self.runs {
             let (entry, run) = (self.active.jobs.get(&id.0), &mut assigned.run);
-            // `scontrol update` can shorten the time limit of a running job.
+            // Apply the job's current time limit if it is lower, because `scontrol update` can shorten it
+            // while the job runs.
             run.limit_ms =
                 run.limit_ms.into_iter().chain(entry.and_then(|entry| entry.request.limit_ms)).min();
             let is_cancelled = entry.is_some_and(|entry| entry.cancelled.contains(&id.1));
@@ -291,7 +293,8 @@ impl RunnerState {
                     AttemptCommand::Tell(checkpoint.signal)
                 }
                 AttemptAction::Terminate => {
-                    // A termination request also thaws the attempt, because a frozen process cannot exit.
+                    // A termination request also resumes a frozen (paused) attempt, because its processes
+                    // could not exit otherwise.
                     run.set_frozen(false, now_ms);
                     run.terminate_sent_ms = Some(now_ms);
                     AttemptCommand::Ask

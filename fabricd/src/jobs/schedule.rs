@@ -69,7 +69,7 @@ pub(crate) struct Schedule {
     pub(super) counters: SchedulerCounters,
     now_ms: u64,
     pub(super) tasks: Vec<ScheduledTask>,
-    /// The ready jobs that were withheld from the scheduler, each with the reason.
+    /// The jobs that are in the ready state but may not be scheduled yet, each with the reason.
     delayed: BTreeMap<JobId, (Arc<SchedRequest>, Delay)>,
     pub(super) nodes: Vec<NodeView>,
     /// The status text of each service, which is appended to the job's `why` file.
@@ -85,13 +85,13 @@ fn next_reason() -> String {
 /// Why a ready job is withheld from the scheduler.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Delay {
-    /// The job was submitted with `--begin`.
+    /// The start time that the job requested with `--begin` has not come yet.
     Begin { until_ms: u64 },
     /// The job is backing off after a failed attempt.
     Retry { until_ms: u64 },
-    /// The job's inputs are being fetched into an upstream directory.
+    /// The job's inputs are still being downloaded from external storage.
     Fetch(FetchedBytes),
-    /// The job is a fetcher, and no connected worker can run one.
+    /// The job copies files from or to external storage, and no connected worker supports such jobs.
     NoWorker,
 }
 
@@ -151,8 +151,8 @@ impl Schedule {
         starts.any(|decision| items[decision.item].request.job == job)
     }
 
-    /// Returns a running task of this job that, if restarted now, would move to a node with at least two fewer
-    /// of the job's tasks, without displacing any other task.
+    /// Returns a running task whose restart would spread the job more evenly. The scheduler would have to
+    /// place it on a node that runs at least two fewer of the job's tasks, without displacing any other task.
     pub(super) fn task_to_spread(&self, job: JobId) -> Option<u32> {
         let node_of = |task: &ScheduledTask| match task.state {
             SchedState::Running { node, .. } if task.request.job == job => Some(node),
@@ -219,7 +219,8 @@ impl Schedule {
             SchedState::Running { node, .. } | SchedState::Frozen { node } => Some(&self.nodes[node]),
             SchedState::Queued => None,
         });
-        // A Slurm job that was too large for one machine is distributed, although its script does not say so.
+        // Check `spread` too, because a Slurm job that is too large for one machine is distributed even if
+        // its script does not ask for that.
         let has_ranks = spec.ranks.is_some() || first.request.constraints.spread;
         hardware::warnings(&first.request, &used.collect::<Vec<_>>(), has_ranks, has_ranks || spec.network)
     }
@@ -243,7 +244,8 @@ impl Schedule {
     /// Predicts why a newly submitted job will have to wait. The job has not been through a scheduling round
     /// yet.
     fn why_new(&self, job: &Job, spec: &[u8]) -> Option<String> {
-        // A fetcher does not wait in the queue.
+        // Return `None` for a job that copies files from or to external storage, because such jobs bypass the
+        // queue.
         let spec = spec::parse(spec).ok().filter(|spec| spec.upstream.is_none())?;
         let request = request(job, &spec, None, &self.policy.quotas);
         let tasks = if request.gang { job.tasks.total } else { 1 };

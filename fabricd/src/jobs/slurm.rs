@@ -67,7 +67,8 @@ pub(super) struct SlurmAttempt<'a> {
     pub(super) start_dir: &'a Path,
     /// The attempt's start time.
     pub(super) now: Time,
-    /// False if the attempt uses the `srun` of release 0.1.0, whose mounts have no other Slurm command.
+    /// True if the attempt uses the `srun` and other Slurm commands that are built into `kos`. False if it
+    /// uses the `srun` shell script of release 0.1.0, whose mounts have no other Slurm command.
     pub(super) has_native_srun: bool,
 }
 

@@ -141,13 +141,16 @@ pub(super) fn build_task(
     }
 }
 
-/// Returns the home directory of an unrestricted job, and whether the launcher must create it.
+/// Returns the home directory for a job that may access the whole mount, and whether the launcher must create
+/// that directory.
 fn home(user: &JobUser, spec: &Spec, mount: &Path) -> (PathBuf, bool) {
-    // A fetcher's credentials are always in `home/UID`, which its user has no permission to create.
+    // A job that copies files from or to external storage always looks for its credentials in `home/UID`. The
+    // launcher must create that directory, because the user has no permission to.
     if spec.upstream.is_some() { (user.default_home(mount), true) } else { user.home(mount) }
 }
 
-/// Returns the additional variables for each rank in a task. The result is empty unless the job sets `per_node`.
+/// Returns the additional environment variables for each rank (process) that one task of a distributed job
+/// runs. The result is empty unless the job sets `per_node`, the number of ranks per task.
 fn local_ranks(spec: &Spec, ranks: &Ranks, task: u32) -> Vec<Variables> {
     let variables = |local| {
         let unset = ranks

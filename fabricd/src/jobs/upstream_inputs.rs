@@ -1,6 +1,7 @@
-//! Delays a job until the upstream files in its `reads` are fetched, so that its cores and GPUs do not idle during the
-//! download. Jobs with the same input share one prefetch. After an error the job starts anyway, and its reads
-//! fetch the data or report the error.
+//! Delays a job until its declared inputs (`reads`) are downloaded from external storage, so that its cores
+//! and GPUs do not idle during the download. Jobs with the same input share one download, called a
+//! *prefetch*. After an error the job starts anyway, and reading a file then fetches the data or reports the
+//! error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
@@ -11,7 +12,8 @@ use kos_types::{Ino, JobId, Result};
 
 /// The interval at which a prefetch is polled.
 const POLL_MS: u64 = 200;
-/// The maximum number of one job's inputs that are fetched at once. A directory allows only so many prefetches.
+/// At most this many inputs of one job are downloaded at once, because each directory limits its concurrent
+/// prefetches.
 const CONCURRENT_MAX: usize = 8;
 
 /// How much of a job's input has been fetched.
@@ -22,7 +24,7 @@ pub(super) struct FetchedBytes {
 }
 
 impl FetchedBytes {
-    /// Returns the line for the job's `why` file.
+    /// Describes the download's progress for the `why` file, which tells users why the job is waiting.
     pub(super) fn reason(self) -> String {
         const MB: u64 = 1_000_000;
         let total = self.total.map(|total| format!(" of {}", total.div_ceil(MB))).unwrap_or_default();
@@ -33,7 +35,7 @@ impl FetchedBytes {
 struct PendingInputs {
     unfinished: BTreeSet<Ino>,
     finished_bytes: u64,
-    /// True if the job was polled in the current round.
+    /// True if the job was polled in the current scheduling round. Otherwise `end_round` removes this entry.
     is_wanted: bool,
 }
 
@@ -41,11 +43,12 @@ struct SharedPrefetch {
     ticket: u64,
     progress: PrefetchProgress,
     due_ms: u64,
-    /// True if a job has needed the input in the current round.
+    /// True if a job has needed the input in the current scheduling round. Otherwise `end_round` removes this
+    /// entry.
     is_wanted: bool,
 }
 
-/// The upstream inputs of the queued jobs that have `reads`.
+/// Tracks the inputs that must be downloaded from external storage before queued jobs can start.
 #[derive(Default)]
 pub(super) struct UpstreamInputs {
     jobs: BTreeMap<JobId, PendingInputs>,
@@ -53,9 +56,11 @@ pub(super) struct UpstreamInputs {
 }
 
 impl UpstreamInputs {
-    /// Advances the prefetches of a queued job. Returns their progress, or `None` if the job may start.
+    /// Advances the downloads of a queued job's inputs. Returns their progress, or `None` if the job may
+    /// start.
     ///
-    /// `find` lists the job's upstream inputs, and is called once. `prefetch` takes an input and a ticket.
+    /// `find` lists the inputs to download, and is called once per job. `prefetch` starts or polls one
+    /// download. It receives the input's inode and a random number that identifies the download.
     pub(super) fn poll(
         &mut self,
         job: JobId,
@@ -84,7 +89,8 @@ impl UpstreamInputs {
             });
             shared.is_wanted = true;
             if shared.due_ms <= now_ms {
-                // Align the polls, so that one round serves all prefetches.
+                // Round the next poll time up to a multiple of `POLL_MS`, so that one scheduling round polls
+                // all downloads.
                 shared.due_ms = (now_ms + 1).next_multiple_of(POLL_MS);
                 shared.progress = prefetch(ino, shared.ticket).unwrap_or_else(|e| PrefetchProgress {
                     is_finished: true,

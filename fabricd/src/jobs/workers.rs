@@ -80,7 +80,8 @@ pub(crate) struct Worker {
     devices: Arc<DeviceStatus>,
     /// The worker's latest report of the resource usage of each job.
     in_use: Arc<[(u64, LiveUsage)]>,
-    /// The number of unfinished attempts assigned to the worker, not counting fetchers.
+    /// The number of unfinished attempts assigned to the worker. Jobs that copy files from or to external
+    /// storage (fetchers) do not count.
     busy: usize,
 }
 

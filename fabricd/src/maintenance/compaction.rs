@@ -212,7 +212,7 @@ impl CompactionPass<'_> {
                     }
                     continue;
                 };
-                // The stripe may have been deleted since the scan.
+                // Skip the extent if its stripe was deleted since the scan.
                 let Some(stripe) = read::stripe(db, id)? else { continue };
                 let put = ExtentPut { off, len: record.len, stripe: id, at };
                 if !act(ino, record.birth, put, stripe)? {
@@ -232,7 +232,7 @@ impl CompactionPass<'_> {
         let mut bytes = 0;
         match self.rewrite(ino, policy, extents, &mut bytes) {
             Ok(()) => counters.compact_extents.fetch_add(count, Ordering::Relaxed),
-            // The file was changed or deleted during the rewrite.
+            // The file was changed or deleted during the rewrite. Count the conflict, and skip these extents.
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale | Kind::NotFound) => {
                 counters.compact_conflicts.fetch_add(1, Ordering::Relaxed)
             }

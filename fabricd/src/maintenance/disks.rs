@@ -147,7 +147,7 @@ impl<O: DiskOwner> DiskListWatcher<O> {
     /// Returns the disk list if it has changed since it was last applied.
     fn changed_list(&mut self, first_dir: &Path) -> Result<Option<Disks>> {
         if self.queues.check().is_err() {
-            // The disk is hung. Another worker reports that.
+            // Do not read the list while its disk is hung. Another worker reports the hang.
             return Ok(None);
         }
         let (dir, seen) = (first_dir.to_owned(), self.seen);

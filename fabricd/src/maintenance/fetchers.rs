@@ -1,5 +1,7 @@
-//! The thread that starts a fetcher job for each upstream or export directory that has work. It also schedules
-//! export passes, and applies the timeouts of the fetch queues. Times are values of `uptime`.
+//! The thread that starts *fetchers*: the jobs that download files from external storage into an *upstream*
+//! directory, or upload them from an *export* directory. Each such directory gets a fetcher when it has work.
+//! The thread also schedules the uploads, and applies the timeouts of the fetch queues. Times are values of
+//! `uptime`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,16 +18,20 @@ use crate::storage::upstreams::{EXPORT_DELAY, SECOND, SYNC_RETRY_DELAY, uptime};
 use crate::sync::thread::Worker;
 
 const PERIOD: Duration = Duration::from_millis(50);
-/// The interval at which the thread checks for a first linked directory.
+/// While no directory is linked to external storage, the thread checks at this interval whether that has
+/// changed.
 const DORMANT_PERIOD: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// A fetcher that has not polled for this long loses its tasks.
+/// If a fetcher (data transfer job) has not polled the leader for this long, the leader takes back the
+/// transfers that it assigned to that fetcher.
 const SILENCE_MAX: u64 = 5 * SECOND;
-/// A running fetcher job that has not polled for this long is replaced.
+/// If a running fetcher (data transfer job) has not polled the leader for this long, it counts as hung and is
+/// replaced.
 const HANG_MAX: u64 = 15 * SECOND;
-/// The minimum interval between two starts of a directory's fetcher.
+/// The minimum interval between two starts of a directory's fetcher (data transfer job).
 const RESTART_DELAY: u64 = 2 * SECOND;
-/// A prefetch gets a fetcher on every machine if it lacks at least this many pieces.
+/// All machines help with a prefetch if it still has to download at least this many pieces of files. A piece
+/// has up to `PIECE_BYTES` bytes.
 const LARGE_BACKLOG: usize = 32;
 
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
@@ -51,7 +57,8 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-/// Serves all linked directories once. `monitors` is keyed by the `root` and `since` fields of their records.
+/// Checks each directory that is linked to external storage, and starts its transfer job if needed.
+/// `monitors` is keyed by the `root` and `since` fields of each directory's `LinkRecord`.
 fn round(node: &NodeState, monitors: &mut BTreeMap<(Ino, Ino), FetcherMonitor>) -> Result<()> {
     let links = LinkRecord::all(&*node.db)?;
     for ((root, since), _) in
@@ -64,7 +71,7 @@ fn round(node: &NodeState, monitors: &mut BTreeMap<(Ino, Ino), FetcherMonitor>) 
         let monitor =
             monitors.entry((link.root, link.since)).or_insert_with(|| FetcherMonitor::new(node, link));
         match monitor.serve(node, link) {
-            // The directory has just been removed or unlinked.
+            // Ignore a directory that was just removed, or is no longer linked to external storage.
             Err(e) if e.kind() == Kind::Stale => {}
             Err(e) => node.report_link_error(link, &format!("cannot start the fetcher: {e}")),
             Ok(()) => {}
@@ -73,7 +80,7 @@ fn round(node: &NodeState, monitors: &mut BTreeMap<(Ino, Ino), FetcherMonitor>) 
     Ok(())
 }
 
-/// Schedules a pass for each export directory in which something has changed.
+/// Schedules an upload for each changed directory that is exported to external storage.
 fn schedule_exports(node: &NodeState, links: &[LinkRecord]) -> Result<()> {
     let exports: Vec<_> = links.iter().filter(|link| link.direction == LinkDirection::Export).collect();
     node.upstreams.has_exports.store(!exports.is_empty(), Ordering::Relaxed);
@@ -90,20 +97,22 @@ fn schedule_exports(node: &NodeState, links: &[LinkRecord]) -> Result<()> {
     Ok(())
 }
 
-/// Watches the fetcher jobs of one directory.
+/// Starts and watches one directory's fetchers, the jobs that copy its files from or to external storage.
 struct FetcherMonitor {
-    /// When this leader last started the fetcher.
+    /// When this leader last started the directory's main transfer job.
     started_at: Option<u64>,
-    /// When this leader last started fetchers on the other machines.
+    /// When this leader last started the extra job with which the other machines help in a large download.
     extra_started_at: Option<u64>,
-    /// The last time at which a fetcher polled, was started or was not needed.
+    /// When the transfer job last polled the leader, was started or had no work. The timeout for a hung job
+    /// counts from this time.
     healthy_at: u64,
-    /// True from the start of a fetcher until its first poll.
+    /// True from the start of the transfer job until it first polls the leader.
     is_starting: bool,
 }
 
 impl FetcherMonitor {
-    /// Begins to watch a directory, and schedules its next automatic listing.
+    /// Creates the monitor for a directory. If the directory refreshes its list of files from external
+    /// storage periodically, also schedules the next refresh.
     fn new(node: &NodeState, link: &LinkRecord) -> Self {
         if let Some((interval, (listed, _))) = link.refresh_secs.zip(link.synced) {
             let left = interval.saturating_sub(now().secs.abs_diff(listed.secs));
@@ -176,7 +185,8 @@ fn start_job(node: &NodeState, root: Ino, extra: Option<u32>) -> Result<()> {
     node.propose(Op::Upstream { root, op: UpstreamOp::StartFetcher { path, extra } }).map(drop)
 }
 
-/// Fails the listings and prefetches that wait for a fetcher. Reads keep waiting until their own timeout.
+/// Reports that a directory's transfer job cannot run, and fails the listings and prefetches that wait for
+/// it. Reads keep waiting until their own timeout.
 fn give_up(node: &NodeState, link: &LinkRecord, error: &str) {
     node.report_link_error(link, error);
     node.upstreams.with(link, |state| {

@@ -16,8 +16,9 @@ const PERIOD: Duration = Duration::from_millis(20);
 /// The pause after a failed round.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Starts the workers of all remote nodes, and returns the worker that owns them. Returns `None` if there are
-/// no such nodes. `port` is where the leader accepts connections from other machines.
+/// Starts the background threads that look after each remote node, and returns the `Worker` that owns them.
+/// Returns `None` if there are no such nodes. `port` is where the leader accepts connections from other
+/// machines.
 pub(crate) fn start(state: &Arc<NodeState>, port: Option<u16>) -> Result<Option<Worker>> {
     let set = state.stripes.tiers().nodes.current();
     if set.nodes.is_empty() {

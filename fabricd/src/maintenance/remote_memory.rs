@@ -16,9 +16,11 @@ use crate::sync::thread::{Stop, Worker};
 
 /// The pause between two rounds.
 const PERIOD: Duration = Duration::from_millis(200);
-/// The pause after a failed round, and the minimum pause between two surveys of the nodes' memory.
+/// The pause after a failed round. It is also the minimum pause between two checks of which stripes the nodes
+/// hold in memory.
 const RETRY: Duration = Duration::from_secs(5);
-/// The pause after a survey also lasts this many times as long as the survey did, up to `PAUSE_MAX`.
+/// After a check of the nodes' memory, the pause is extended by the check's duration times this factor, but
+/// by at most `PAUSE_MAX`.
 const PAUSE_TIMES: u32 = 10;
 const PAUSE_MAX: Duration = Duration::from_mins(5);
 /// The number of stripes that one request moves. It is low so that a slow disk finishes within the timeout.
@@ -35,7 +37,8 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
             }
             let mut result =
                 promote(&node, &node.stripes.lru.take_promotions(STRIPES_MAX), Pin::None, stop).map(drop);
-            // A node's memory may have changed if it has restarted, or if it has received rebuilt shards.
+            // Detect whether a node has restarted or shards were rebuilt. Either can change what the nodes
+            // hold in memory, so all stripes must then be scanned again.
             let members = nodes.all();
             let runs =
                 members.iter().map(|node| if node.accepts_shards() { node.status().incarnation } else { 0 });
@@ -68,7 +71,8 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-/// Asks the nodes about the stripes that are charged to a share, because the nodes may have spilled some.
+/// Updates the usage of each share (named portion of the memory tier). Asks the nodes where the share's
+/// stripes are, because the nodes may have moved some to disk.
 fn recount_shares(node: &NodeState, stop: &Stop) -> Result<()> {
     let shares = &node.stripes.tiers().shares;
     let ids: Vec<_> = shares.all().into_iter().flat_map(|(share, _)| shares.stripes(share)).collect();
@@ -77,8 +81,8 @@ fn recount_shares(node: &NodeState, stop: &Stop) -> Result<()> {
         .try_for_each(|ids| node.stripes.move_remote(ids, None).map(drop))
 }
 
-/// Scans all stripes, charges those in memory to their shares, and loads the pinned ones. Returns false if a
-/// pinned stripe is still on disk.
+/// Scans all stripes. Counts each stripe in memory towards its share (named portion of the memory tier), and
+/// moves pinned stripes into memory. Returns false if a pinned stripe is still on disk.
 fn survey_all(node: &NodeState, stop: &Stop) -> Result<bool> {
     let (mut from, end, mut is_complete) = (keys::STRIPES.to_vec(), keys::prefix_end(keys::STRIPES), true);
     while !stop.is_set() {
@@ -115,7 +119,8 @@ fn promote(node: &NodeState, ids: &[StripeId], pin: Pin, stop: &Stop) -> Result<
             let (used, total) = tiers.ram_usage()?;
             let has_room = fits((used + tiers.pinned_reservation(), total))
                 && (pin == Pin::Ram || fits(tiers.shares.usage(stripe.policy.share)));
-            // A stripe that lacks shards stays on disk, where a reboot cannot take more of them.
+            // Leave a stripe on disk if it is missing shards. In memory, it could lose further shards when a
+            // node reboots.
             if bytes.disk == 0 || has_room && !stripes.defects.lacks_shards(id) {
                 moving.push(id);
                 planned += bytes.disk;

@@ -23,7 +23,7 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 const SLOW_NODE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 const HOUR: Duration = Duration::from_hours(1);
 
-/// Starts the worker of a remote node.
+/// Starts the worker that tells one remote node which sealed (immutable) files to cache.
 pub(super) fn start(state: Arc<NodeState>, node: Arc<RemoteNode>) -> Result<Worker> {
     Worker::start("near", move |stop| {
         let nodes = &state.stripes.tiers().nodes;

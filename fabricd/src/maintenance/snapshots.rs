@@ -95,8 +95,8 @@ fn take_if_due(node: &NodeState, last: Option<Instant>) -> Result<bool> {
 fn maintain_free_space(node: &NodeState) -> Result<()> {
     let held: u64 = reclaimable_bytes(node, Pin::None)?.values().sum();
     node.snapshots.reclaimable_bytes.store(held, Ordering::Relaxed);
-    // A stalled disk or an unreachable node makes the pool look fuller than it is. Snapshots are then deleted
-    // only for a write that does not fit.
+    // Delete no snapshots here while a disk is stalled or a node is unreachable, because the pool then looks
+    // fuller than it is. A write that does not fit can still trigger a deletion.
     if node.stripes.tiers().is_capacity_reduced() {
         return Ok(());
     }
@@ -150,7 +150,8 @@ pub(crate) fn reclaim_space(node: &NodeState, pin: Pin, bytes: u64) -> Result<bo
         (sum, count) = (sum + held, after);
     }
     if sum == 0 {
-        // Snapshots that hold no pinned data may still hold disk space.
+        // Remember that nothing can be freed at this commit, so that later calls return early. Do not do so
+        // if only pinned data was counted, because the snapshots may still hold disk space.
         *nothing_at = (pin == Pin::None).then_some(seq);
         return Ok(false);
     }

@@ -10,12 +10,13 @@ use kos_types::{Result, lock};
 use crate::committer::NodeState;
 use crate::sync::thread::Worker;
 
-/// The minimum pause between two passes.
+/// The minimum pause between two scans for shards that the index does not list.
 const PERIOD: Duration = Duration::from_secs(1);
-/// The pause after a pass also lasts this many times as long as the pass did.
+/// The pause after a scan is extended by the scan's duration times this factor, which limits the disk load.
 const PAUSE_TIMES: u32 = 2;
 
-/// Starts the worker. Shards that only `kos rescue` can use are set aside below `data_dir`.
+/// Starts the worker. If the filesystem no longer needs a shard but `kos rescue` could recover files from it,
+/// the worker keeps it in a directory under `data_dir`.
 pub(crate) fn start(node: &Arc<NodeState>, data_dir: &Path) -> Result<Worker> {
     let (node, data_dir) = (Arc::clone(node), data_dir.to_owned());
     Worker::start("strays", move |stop| {

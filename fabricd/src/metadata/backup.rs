@@ -176,7 +176,8 @@ pub(crate) fn last_commit_if_intact(dir: &Path) -> Result<Option<Seq>> {
     let Some(tables) = found.and_then(|found| found.db) else { return Ok(None) };
     let Ok(Some(state)) = tables.get(keys::STATE) else { return Ok(None) };
     let seq = match StateRecord::decode(&state) {
-        // The metadata is not damaged, but needs another version of kosfs.
+        // Return an error instead of `None`, because the metadata is not damaged. It only needs another
+        // version of kosfs.
         Err(e) if e.kind() == Kind::Unsupported => return Err(e),
         state => state.ok().map(|state| state.seq),
     };
@@ -200,7 +201,8 @@ mod tests {
         let [dir, path, to] = ["meta", "backup", "to"].map(|name| root.path().join(name));
         let copies = MirrorSet::new(dir.clone(), Epochs::default(), Vec::new());
         let db = MetadataStore::open(&dir, copies).expect("opens");
-        // Half of each record compresses.
+        // Fill each value with 1,000 random bytes and 1,000 zeros, so that it compresses to about half its
+        // size.
         let mut rng = Rng(7);
         let mut value = || (0..2000).map(|at| if at < 1000 { rng.below(256) as u8 } else { 0 }).collect();
         let pairs: Vec<Pair> = (0..5000_u32).map(|key| (key.to_be_bytes().to_vec(), value())).collect();

@@ -1,4 +1,4 @@
-//! Tells the current metadata from metadata that a rollback has abandoned.
+//! Distinguishes the current metadata from copies that were abandoned when the filesystem was rolled back.
 
 use kos_core::{Changes, MetadataRead, keys};
 use kos_types::Result;
@@ -6,15 +6,15 @@ use kos_types::Result;
 /// The database key of the [`Branch`].
 pub(crate) const BRANCH: &[u8] = b"w";
 
-/// Orders the histories into which rollbacks split the metadata. The current history has the highest value,
-/// even if an abandoned one has more commits.
+/// Identifies one history of the metadata. Each rollback starts a new history with a higher `Branch` value,
+/// so the current history ranks highest even if an abandoned one has more commits.
 ///
 /// The fields are times in seconds since 1970. They increase within a history even if the clock is set back.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Branch {
-    /// The latest `kos recover` or restore of a backup.
+    /// When `kos recover` last ran, or a backup was last restored.
     pub(crate) recovered: u64,
-    /// The latest start of a leader that could not prove that its metadata was the newest.
+    /// When a leader last started without being able to prove that its metadata was the newest.
     pub(crate) restarted: u64,
 }
 

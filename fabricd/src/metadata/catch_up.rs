@@ -77,7 +77,7 @@ mod tests {
         // the mirror and in the primary database. The numbers of a real mirror differ in the same way.
         newest.write(&[change(100), change(101)]).expect("writes");
         newest.write(&(0..50).map(change).collect::<Vec<_>>()).expect("writes");
-        // A mirror retains its log even after a flush.
+        // Flush the mirror with `end`, to check that its write-ahead log remains available for catching up.
         newest.end().expect("ends");
         newest.write(&[change(50)]).expect("writes");
         let mut tables = MirrorDb::open(own.path()).expect("opens");

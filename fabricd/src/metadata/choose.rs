@@ -16,8 +16,8 @@ pub(crate) struct MirrorCandidate {
     /// with more changes has a higher position. RocksDB's own sequence numbers are not used, because they
     /// cannot be compared between mirrors.
     pub(crate) position: Result<u64>,
-    /// The number of the filesystem's last commit, if it can be read. It is the only evidence of the age of a
-    /// mirror that has lost its epoch file.
+    /// The sequence number of the last commit in this mirror, if it can be read. Mirrors are normally
+    /// compared by their `epochs`. If that file is lost, only this number shows how recent the mirror is.
     pub(crate) last_commit: Option<u64>,
 }
 

@@ -328,8 +328,8 @@ pub fn bootstrap(state: &Path, member: &Replica, own: &MemberEntry) -> Result<()
 }
 
 /// Commits the members and the access records (join tokens, guests and keys) to the replicated cluster state.
-/// They are read from `dir`, the directory of the leader of `term`. `reported` supplies each node's host name
-/// and rack.
+/// They are read from the leader's directory `dir`. `term` is the term in which this machine leads, and
+/// `reported` supplies each node's host name and rack.
 ///
 /// # Errors
 /// `Stale` if another machine has become the leader; `TimedOut` without a quorum; `Io`.

@@ -586,7 +586,8 @@ impl MetadataStore {
     /// the mirror is complete.
     pub(crate) fn create_mirror(&self, dir: &Path, should_continue: impl Fn() -> bool) -> Result<bool> {
         self.mirror_queues.check()?;
-        // An old mirror may hold the only readable copy of some records, even if it is stale or damaged.
+        // Before overwriting an old mirror, check that the whole primary database is readable. Even a stale
+        // or damaged mirror may hold the only readable copy of some records.
         let current = dir.join("CURRENT");
         let has_old =
             self.mirror_queues.writes.submit(move || current.exists(), drop)?.wait_for(DISK_WRITE_TIMEOUT)?;

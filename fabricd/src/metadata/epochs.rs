@@ -25,7 +25,8 @@ const EPOCHS_MAX: usize = 1024;
 /// If a database has no epoch file, it is assumed to be complete, but older than any database that has one.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct Epochs {
-    /// The random IDs of the epochs that this mirror took part in, oldest first.
+    /// The random IDs of the epochs that this mirror took part in, oldest first. An epoch is a period in
+    /// which the set of in-sync mirrors stays the same.
     pub(crate) all: Vec<u64>,
     /// A correction for this database's RocksDB sequence numbers. Mirrors with the same contents can have
     /// different sequence numbers. Adding each mirror's offset makes the numbers comparable.

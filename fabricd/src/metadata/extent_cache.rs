@@ -16,7 +16,7 @@ use super::lookups::InFlightLookups;
 ///
 /// A window covers only a few stripes, so loading its map costs no more than a few reads.
 const WINDOW_BYTES: [u64; 2] = [64 << 20, 4 << 20];
-/// The maximum number of extents in a cached map.
+/// An extent map with more extents than this is not cached.
 const EXTENTS_MAX: usize = 256;
 /// The cache's capacity in extents, about 3 MiB. The whole cache is cleared when it is full.
 const CAPACITY: usize = 64 << 10;
@@ -58,7 +58,8 @@ impl ExtentCacheState {
             self.weight = 0;
         }
         self.weight += more;
-        // An entry may already exist if two threads looked up the window concurrently.
+        // If the new entry replaces an old one, subtract the old entry's weight. That happens when two
+        // threads have looked up the same file range concurrently.
         self.weight -= match map {
             Some(map) => {
                 let old = self.cached.entry(ino).or_default().insert(window, map);
@@ -330,7 +331,7 @@ mod tests {
         assert_eq!(seen(), 2001, "nothing was kept meanwhile");
         size.set(0);
         assert_eq!(seen(), 2001, "the map is cached now");
-        // The file changes while a lookup is in progress.
+        // Change the file while a lookup is in progress. The lookup's outdated result must not be cached.
         maps.change(&[FILE], || size.set(1));
         let slow = maps.extents(FILE, 0, 4096, |off, len| {
             let old = look_up(4096, size.get(), off, len);

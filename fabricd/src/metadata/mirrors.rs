@@ -72,7 +72,8 @@ pub(crate) fn clear(dir: &Path, epochs: &Epochs) -> Result<()> {
 /// `Mirror::await_sync`.
 pub(crate) type PendingSyncs = Vec<(Arc<Mirror>, u64)>;
 
-/// Generates a random epoch ID.
+/// Generates a random ID for a new epoch. An epoch is a period during which the set of in-sync mirrors stays
+/// the same.
 pub(super) fn new_epoch() -> Result<u64> {
     let mut bytes = [0; 8];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
@@ -176,7 +177,8 @@ impl MirrorSet {
                 // then lack synced changes, but still look up to date on disk.
                 let begun = self.begin_epoch_without(&is_lost);
                 self.set(|all| all.retain(|(mirror, _)| !is_lost(mirror)));
-                // Wake any other threads that are waiting for these mirrors to sync.
+                // Mark the lost mirrors as failed, which wakes any other threads that are waiting for them to
+                // sync.
                 lost.iter().for_each(|(mirror, e)| mirror.fail(e.clone()));
                 begun?;
             }

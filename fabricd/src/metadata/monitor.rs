@@ -87,7 +87,8 @@ impl MetadataMonitor {
                 kos_types::log!("fabricd: cannot sync the metadata: {e}");
             }
             let problem = self.current_problem();
-            // A restart can help only if the disk itself still accepts writes.
+            // Blame this process for a failure only if the disk itself still accepts writes. Otherwise
+            // restarting the daemon would not help.
             let is_process_fault = (problem.is_some() || self.db.has_failed_sync()) && self.db.disk_works();
             since = is_process_fault.then(|| since.unwrap_or_else(Instant::now));
             let lasts = since.is_some_and(|since: Instant| since.elapsed() >= scaled_timeout(RESTART_AFTER));

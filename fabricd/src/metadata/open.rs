@@ -81,8 +81,9 @@ pub(crate) fn open(state: &[PathBuf], accepts_loss: bool, report: impl Fn(&str))
     }
     drop(tables);
     if accepts_loss {
-        // A primary that has lost its epoch file continues the history of the other mirrors, so that they
-        // count as stale and not as diverged.
+        // The primary database may have lost its epoch file, which records its history. If another mirror's
+        // history extends the primary's, adopt it. That mirror then counts as out of date, rather than as
+        // diverged.
         for other in copies.iter().flatten().map(|mirror| &mirror.epochs) {
             if !epochs.covers(other) && other.covers(&epochs) {
                 epochs = other.clone();
@@ -146,7 +147,8 @@ mod tests {
 
     use super::*;
 
-    /// Creates two data directories. The first has commit 99, and the second a mirror that lacks it.
+    /// Creates two data directories. The first holds the primary database, at commit number 99. The second
+    /// holds an outdated mirror, which lacks that commit.
     fn with_stale_mirror(root: &tempfile::TempDir) -> [PathBuf; 2] {
         let state = ["a", "b"].map(|name| root.path().join(name));
         state.iter().for_each(|dir| fs::create_dir(dir).expect("creates"));

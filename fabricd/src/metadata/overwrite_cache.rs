@@ -258,7 +258,8 @@ mod tests {
             });
             let changes: Vec<Change> = records.collect();
             let changing = cache.begin_write(&[ino], &changes);
-            // A failed write may or may not have been stored.
+            // Let about one write in nine fail. A failed write may still have reached the database, so
+            // `is_there` decides at random whether it did.
             let (is_written, is_there) = (rng.below(9) > 0, rng.below(2) == 0);
             if is_written || is_there {
                 changes.into_iter().for_each(|change| tables.write([change].into()));

@@ -319,7 +319,8 @@ mod tests {
         assert_eq!(fs.policies.of(&fs.tables, made[0]).map(|policy| policy.class), Ok(Class::Scratch));
         fs.run(Op::Unlink { parent: top, name: b"first".to_vec() });
         fs.check(&made);
-        // A directory's own policy attribute disappears when the directory is deleted.
+        // Delete a directory from which an unnamed file inherits its policy. The directory's policy attribute
+        // disappears with it, so the cache must stop applying that attribute to the file.
         let last = fs.make(ROOT, "last", FileKind::Dir);
         fs.set_class(last, "memory");
         let op = Op::CreateUnnamed { parent: last, mode: 0o600, umask: 0, cred: Cred { uid: 0, gid: 0 } };

@@ -31,7 +31,8 @@ fn failed(e: std::io::Error) -> Error {
 /// If the database in `dir` is damaged, replaces it with a copy of its readable records. The original is kept
 /// unchanged as `meta.damaged`, with a number appended if that name is taken.
 ///
-/// The copy gets `epochs` before it is installed, so that a stale mirror cannot look newer after a crash.
+/// `epochs` is the history by which startup finds the newest mirror. It is written to the copy before the
+/// copy is installed, so that a stale mirror cannot look newer after a crash.
 pub(super) fn salvage(dir: &Path, epochs: &Epochs, report: impl Fn(&str)) -> Result<()> {
     let opened = inspect(dir.to_owned()).and_then(|found| found.db);
     if opened.is_some_and(|db| db.iterator(IteratorMode::Start).all(|record| record.is_ok())) {
@@ -141,7 +142,8 @@ fn copy_readable(tables: &DB, new: &Path) -> Result<u64> {
         }
         let Err(error) = iter.status() else { break };
         damaged += 1;
-        // Skip only this block. Readable records may lie between it and the next damaged one.
+        // Resume at the first key after the damaged block. Skip no further, because readable records may lie
+        // between this block and the next damaged one.
         let is_past = |key: &[u8]| {
             let mut probe = tables.raw_iterator();
             probe.seek(key);

@@ -71,7 +71,8 @@ pub(super) fn table(node: &NodeState, stored: &BytesByShare) -> Result<String> {
         (tiers.shares.all(), node.reservations.for_memory(), tiers.nodes.is_standalone());
     let mut table =
         TsvTable::new(["type", "total", "free", "used", "pinned", "dirty", "shared", "spilled", "stored"]);
-    // In a cluster, leave the `spilled` column empty. The leader tracks only the memory that each share uses.
+    // Only a standalone node knows some values, such as the bytes spilled to disk. In a cluster, leave those
+    // cells empty, because the leader tracks only how much memory is in use.
     let if_standalone = |bytes| Some(bytes).filter(|_| is_standalone);
     let mut row = |name: &str, total: Option<u64>, used: Option<u64>, includes: &dyn Fn(Share) -> bool| {
         let sum = |of: fn(&ShareBytes) -> u64| -> u64 {

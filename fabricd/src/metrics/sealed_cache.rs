@@ -16,7 +16,7 @@ pub(super) fn cache_entries(node: &NodeState) -> Result<Vec<(Attr, NodeId, u64)>
     let mut all = Vec::new();
     for ino in files {
         let attr = match read::inode(&*node.db, ino) {
-            // The file was deleted in the meantime.
+            // Skip a file that has been deleted since it was cached.
             Err(e) if e.kind() == Kind::Stale => continue,
             inode => inode?.attr,
         };

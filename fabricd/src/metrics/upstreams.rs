@@ -34,7 +34,7 @@ fn rows(node: &NodeState) -> Result<Vec<LinkRow>> {
     let mut rows = Vec::new();
     for link in LinkRecord::all(&*node.db)? {
         let status = match node.upstreams.status(&node.db, &link) {
-            // The directory has just been removed or unlinked.
+            // Skip a directory that has just been removed, or is no longer an upstream or export directory.
             Err(e) if e.kind() == Kind::Stale => continue,
             status => status?,
         };

@@ -105,8 +105,9 @@ fn prepare_joined(state: &Path, proof: Proof) -> Result<()> {
         let why = "another machine has continued with newer metadata; run `kos up` or `kos recover` there";
         return Err(Error::new(Kind::Stale, why));
     }
-    // This former leader's replica may hold changes that the next leader never received. It needs no copy
-    // here, because joining the Raft cluster sets it aside.
+    // Another machine has taken over, so remove this machine's leader marker. The local replica may hold
+    // changes that the new leader never received. No backup is needed here, because the replica is moved
+    // aside when this machine joins the Raft cluster.
     fs::remove_file(dir.join(LEADER_MARKER)).map_err(failed)
 }
 

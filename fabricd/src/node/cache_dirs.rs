@@ -31,7 +31,7 @@ impl MetadataServer {
         Ok(cache_dir::all(&*self.state.db)?.iter().map(|cache| cache.bytes).sum())
     }
 
-    /// Returns how many bytes of user data fit into the disk space that the cache directories use.
+    /// Returns how many more bytes of user data the disks could hold if all cache directories were emptied.
     pub(super) fn evictable_disk_bytes(&self) -> u64 {
         self.state.stripes.user_bytes(self.cache_dirs().disk_bytes.load(Ordering::Relaxed))
     }
@@ -46,8 +46,8 @@ impl MetadataServer {
         Ok(())
     }
 
-    /// Handles the error of a space reservation for `bytes` of the file `ino`. If evicting files from cache
-    /// directories can help, waits for that and calls `reserve` again.
+    /// Tries to recover after a reservation of `bytes` for the file `ino` has failed with `error`. If
+    /// evicting files from cache directories can make room, waits for the eviction and calls `reserve` again.
     pub(super) fn reserve_by_evicting(
         &self,
         error: Error,

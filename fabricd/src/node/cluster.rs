@@ -1,4 +1,4 @@
-//! Changes the members of a running leader, and decides whether a drained machine can be removed.
+//! Updates a running leader's list of cluster members, and decides whether a drained machine can be removed.
 
 use kos_rpc::{Identity, MemberEntry};
 use kos_types::Result;

@@ -55,7 +55,8 @@ impl MetadataServer {
         self.is_elected().then(|| self.state.db.cluster_state().map_or(1, |cluster| cluster.version))
     }
 
-    /// Sets space aside for one session's small writes, or frees that space again.
+    /// Reserves a fixed amount of disk space for one session, so that its small writes need no reservations
+    /// of their own. If `is_granted` is false, releases that space instead.
     pub(crate) fn set_session_credit(&self, is_granted: bool) {
         self.state.reservations.set_session_credit(is_granted);
     }
@@ -226,7 +227,9 @@ impl fabric::Stripes for MetadataServer {
             result => result,
         };
         match reserved.or_else(|e| self.reserve_by_evicting(e, (ino, bytes), reserve)) {
-            // A file in a cache is not worth a snapshot. Evicted files can take a minute to free their space.
+            // As a last resort, delete automatic snapshots to make room. Never do so for a file in a cache
+            // directory, because cached data is worth less than a snapshot. The shortage may also be
+            // temporary: evicted files can take a minute to free their space.
             Err(e) if e.kind() == Kind::NoSpace && !read::inode(&*state.db, ino)?.attr.is_evictable() => {
                 self.reserve_by_deleting_snapshots((ino, bytes), reserve)
             }

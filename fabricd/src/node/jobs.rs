@@ -179,7 +179,7 @@ fn resolve_id(table: &str, name: &str) -> Option<u32> {
         _ => return None,
     };
     let text = fs::read_to_string(file).ok()?;
-    // In both files, the name is the first field and the ID is the third.
+    // In both `/etc/passwd` and `/etc/group`, the name is the first field and the ID is the third.
     let found = text
         .lines()
         .map(|line| line.split(':'))

@@ -93,7 +93,8 @@ pub struct StorageNodeInfo {
     pub version: Option<String>,
     /// Whether the node responds to the leader.
     pub is_reachable: bool,
-    /// Whether the leader refuses the node, because it belongs to a separately recovered cluster.
+    /// True if the node belongs to another part of the original cluster, which was recovered separately with
+    /// `kos recover`. The leader refuses to use such a node.
     pub is_rival: bool,
     /// When and why the node went down, or `None` if it is up.
     pub outage: Option<NodeOutage>,
@@ -171,7 +172,8 @@ impl MetadataServer {
         garbage::collect(&self.state, (0, u64::MAX))
     }
 
-    /// Requests a scrub pass. Its completion shows in the metrics.
+    /// Requests a scrub, which reads and verifies every shard in the background. The metrics show when it has
+    /// finished.
     pub fn scrub(&self) {
         self.state.scrub.store(true, Ordering::Relaxed);
     }
@@ -187,7 +189,8 @@ impl MetadataServer {
         destage::destage(&self.state, true);
     }
 
-    /// Requests a compaction pass. Its completion shows in the metrics.
+    /// Requests a compaction, which merges small extents of files in the background. The metrics show when it
+    /// has finished.
     pub fn compact(&self) {
         self.state.compact.store(true, Ordering::Relaxed);
     }

@@ -1,5 +1,7 @@
-//! The metadata server's handling of fetchers and of reads that wait for them. Changes to names need leases, and
-//! are in `sessions::upstreams`.
+//! Serves *fetchers*, the jobs that transfer the files of upstream and export directories. Also serves the
+//! reads that wait for a download.
+//!
+//! Creating and removing directory entries needs leases, so `sessions::upstreams` handles that.
 
 use std::time::Duration;
 
@@ -15,11 +17,12 @@ use super::MetadataServer;
 use crate::committer::now;
 use crate::storage::upstreams::{EXPORT_DELAY, LINK_ERROR_BYTES_MAX, SECOND, SYNC_RETRY_DELAY, uptime};
 
-/// The maximum number of inodes that are read to answer `user.kos.here`.
+/// The maximum number of inodes to read when counting a directory's downloaded bytes for `user.kos.here`.
 const MEASURED_MAX: usize = 100_000;
 
 impl MetadataServer {
-    /// Returns the linked directory in which the temporary file `handle` was created.
+    /// Returns the record of the upstream or export directory in which the temporary file `handle` was
+    /// created.
     pub(crate) fn link_of_handle(&self, handle: Ino) -> Result<LinkRecord> {
         let db = &*self.state.db;
         let uid = read::inode(db, handle)?.attr.uid;
@@ -47,7 +50,8 @@ impl MetadataServer {
         self.state.upstreams.status(db, &link)
     }
 
-    /// Returns the value of `user.kos.here`.
+    /// Returns how much of an upstream file or directory has been downloaded, as `BYTES/SIZE`. This is the
+    /// value of the attribute `user.kos.here`.
     pub(crate) fn fetched_bytes(&self, ino: Ino) -> Result<Vec<u8>> {
         let too_many = || Error::new(Kind::TooLarge, "the directory has too many files to count");
         let (bytes, size) =
@@ -67,7 +71,8 @@ impl MetadataServer {
         upstream::resolve(&*self.state.db, root, path)
     }
 
-    /// Returns how many bytes a linked directory can hold, given the quotas and the size of the pool.
+    /// Returns how many bytes an upstream or export directory can hold, given the quotas and the size of the
+    /// pool.
     fn link_capacity(&self, link: &LinkRecord) -> Result<u64> {
         let db = &*self.state.db;
         let of_tree = quota::tightest(db, link.root, |_| 0)?.map_or(u64::MAX, |[(_, max), _]| max);
@@ -75,7 +80,8 @@ impl MetadataServer {
         Ok(self.state.stripes.space()?.0.min(of_tree).min(of_user))
     }
 
-    /// Returns whether a range of a file can be read, and has its missing pieces fetched.
+    /// Returns whether a byte range of a file can be read now. If data in the range has not been downloaded
+    /// yet, queues its download.
     pub(crate) fn want_range(&self, ino: Ino, off: u64, len: u64) -> Result<RangeState> {
         let (db, upstreams) = (&*self.state.db, &self.state.upstreams);
         let inode = read::inode(db, ino)?;
@@ -84,7 +90,8 @@ impl MetadataServer {
         }
         let (files, size) = (self.state.upstream_files(inode.tree), inode.attr.size);
         let mut result = RangeState::Present;
-        // The kernel's reads are shorter than a piece.
+        // Limit the range to `PIECE_BYTES`, the size of one download. Reads from the kernel are always
+        // shorter.
         let end = off.saturating_add(len.min(PIECE_BYTES)).min(size);
         for off in (off - off % PIECE_BYTES..end).step_by(PIECE_BYTES as usize) {
             let piece = Piece { ino, off };
@@ -96,7 +103,8 @@ impl MetadataServer {
             }
             let link = LinkRecord::load(db, inode.tree)?;
             let capacity = self.link_capacity(&link)?;
-            // Check again under the queue's lock. A piece that has just arrived would otherwise be fetched twice.
+            // Check again that the data is missing, this time under the download queue's lock. Data that has
+            // just arrived would otherwise be downloaded twice.
             let wanted = upstreams.with(&link, |state| {
                 files.is_present(piece).map(|is_present| {
                     (!is_present).then(|| state.queue.want(piece, (size, capacity), uptime()))
@@ -124,7 +132,8 @@ impl MetadataServer {
         Ok(UpstreamResponse::Tasks { tasks, changes })
     }
 
-    /// Stores the pieces in the temporary file `from`, and wakes the reads that wait for them.
+    /// Moves downloaded ranges (`pieces`) from the temporary file `from` into the files that they belong to.
+    /// Then wakes the reads that wait for them.
     pub(crate) fn fill_pieces(&self, link: &LinkRecord, from: Ino, pieces: &[FilledPiece]) -> Result<()> {
         let node = &self.state;
         node.propose(Op::Upstream {
@@ -145,14 +154,16 @@ impl MetadataServer {
         followed_up
     }
 
-    /// Tells the evictor about a file's new data. A file that is now complete is also verified and cached.
+    /// Marks a file as recently used after some of its data was downloaded. If the file is now complete, also
+    /// requests its caching and, where needed, the verification of its checksum.
     fn after_fill(&self, link: &LinkRecord, ino: Ino) -> Result<()> {
         let node = &self.state;
         node.cache_dirs.record_use(ino, now(), 0);
         let file = kos_core::cache_dir::entry(&*node.db, ino)?;
         let Some(file) = file.filter(|file| !file.attr.has_unfetched_data()) else { return Ok(()) };
         self.on_sealed(ino);
-        // The fetcher has already verified a file of one piece, before storing it.
+        // Queue a checksum verification only if the file needed several downloads. A smaller file was already
+        // verified before it was stored.
         if file.attr.size > PIECE_BYTES
             && let Some(object) =
                 upstream::object(&*node.db, link.root, ino)?.filter(|object| !object.commit.is_empty())
@@ -190,7 +201,8 @@ impl MetadataServer {
                     bytes += file.attr.bytes;
                 }
             }
-            // One command frees a limited amount. Stop if readers fetch the data again as fast as it is freed.
+            // Each iteration frees a limited amount, so repeat until no data is left. Also stop if there was
+            // no progress, because readers may download the data again as fast as it is freed.
             if bytes == 0 || bytes >= bytes_before {
                 return Ok(());
             }
@@ -207,7 +219,8 @@ impl MetadataServer {
         self.state.upstreams.changes.increase();
     }
 
-    /// Records the result of a listing or an export pass, and schedules the next one.
+    /// Records the result of a directory's sync, and schedules the next one. A sync lists the remote objects
+    /// of an upstream directory, or uploads the changed files of an export directory.
     pub(crate) fn end_link_sync(
         &self,
         link: &LinkRecord,

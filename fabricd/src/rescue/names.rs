@@ -20,7 +20,8 @@ const DAMAGED_SUFFIX: &str = ".damaged";
 pub(super) struct ReservedNames(HashSet<Vec<u8>>);
 
 impl ReservedNames {
-    /// Records an entry of the source directory.
+    /// Records a name that exists in the source directory, so that no temporary or damaged file is given the
+    /// same name.
     pub(super) fn reserve(&mut self, name: &[u8]) {
         let text = String::from_utf8_lossy(name);
         if text.starts_with(TEMP_FILE) || text.contains(DAMAGED_SUFFIX) {

@@ -62,7 +62,8 @@ impl OfflineMetadata {
 
     /// Returns a sort key that is higher for newer metadata, or `None` if this database is a shard index.
     fn recency(&self) -> Result<Option<(Branch, u64)>> {
-        // If the branch record is damaged, the store may still be the best source of the other records.
+        // `Branch` orders metadata across rollbacks. If that record is damaged, use the lowest value instead
+        // of failing, because this store may still be the best source of the other records.
         Ok(self.state()?.map(|state| (Branch::read(self).unwrap_or_default(), state.seq.0)))
     }
 

@@ -215,7 +215,8 @@ fn scan_segment(path: &Path, number: u32, entries: &mut Vec<ScannedShard>) -> io
                 (at, is_doubtful) = (data / BLOCK_BYTES as u64 * BLOCK_BYTES as u64, false);
             }
             Err(Errno::NXIO) => break,
-            // Not every filesystem supports `SEEK_DATA`.
+            // There is no hole to skip, or the filesystem does not support `SEEK_DATA`. Continue at the
+            // current offset.
             _ => {}
         }
         let len = match header_at(&file, at) {

@@ -84,7 +84,8 @@ impl Sessions {
         self.reap_unlinked(&mut table, inodes)
     }
 
-    /// Frees those of the inodes that have no name left. An open inode is freed after its last close.
+    /// Frees each inode in `inodes` that has no directory entry left. An open inode is freed after its last
+    /// close.
     pub(super) fn reap_unlinked(&self, table: &mut SessionTable, inodes: BTreeSet<Ino>) -> Result<()> {
         let mut reaps = Vec::new();
         for ino in inodes {
@@ -96,7 +97,8 @@ impl Sessions {
         self.node.propose_all(reaps).into_iter().try_for_each(|reply| reply.map(drop))
     }
 
-    /// Refuses to make a cache, upstream or export directory while a machine or mount may run release 0.1.0.
+    /// Rejects an operation that needs support for cache, upstream or export directories if any machine or
+    /// mount may still run release 0.1.0. That release lacks these features.
     pub(super) fn check_cache_support(&self, op: &Op) -> Result<()> {
         let version = || self.node.cluster_version().unwrap_or_else(|| self.oldest_mount_version());
         let is_new = matches!(op, Op::SetXattr { name, .. } if name == xattr::CACHE)
@@ -111,7 +113,8 @@ impl Sessions {
 
     /// Refuses to open a file in a cache directory for reading while its data is unavailable.
     pub(super) fn check_cache_hit(&self, attr: Attr, access: Access) -> Result<Attr> {
-        // During the grace period, mounts register files that are already open. That must not fail.
+        // Skip the check during the grace period after a restart or failover. Mounts then register the files
+        // that they already have open, which must not fail.
         if attr.is_evictable()
             && !attr.is_upstream()
             && attr.nlink > 0

@@ -320,7 +320,8 @@ impl fabric::SealedCacheAccess for Session {
     }
 
     fn borrow_cached(&self, ino: Ino) -> Option<File> {
-        // A file descriptor cannot be passed to another machine.
+        // A remote mount cannot borrow the cached copy, because a file descriptor cannot be passed to another
+        // machine.
         if self.is_remote_mount {
             return None;
         }

@@ -50,7 +50,8 @@ impl Session {
         let (mut offered, mut budget) = (Vec::new(), PREFETCH_BYTES_MAX);
         let has_policies = leased.last() == Some(&POLICIES);
         for &(ino, purpose) in wanted.iter().filter(|(ino, _)| leased.contains(ino)) {
-            // After an error the mount caches nothing. It gets the error when it queries the inode.
+            // If the inode cannot be read, send no metadata for it. The mount then caches nothing, and gets
+            // the error when it queries the inode itself.
             let metadata = self.describe(ino, purpose, has_policies, &mut budget).unwrap_or(None);
             offered.extend(metadata.iter().flat_map(|metadata| content_leases(metadata, purpose)));
             grants.inodes.push((ino, metadata));
@@ -79,7 +80,8 @@ impl Session {
     ) -> Result<Option<InodeMetadata>> {
         let node = &self.sessions.node;
         let attr = node.attr(ino)?;
-        // The leader deletes unlinked inodes, and symbolic links to jobs, without recalling any lease.
+        // Mounts must not cache unlinked inodes or symbolic links. The leader deletes unlinked inodes, and
+        // links to jobs, without recalling any lease, so a cached copy could become stale.
         if attr.nlink == 0 || attr.kind == FileKind::Symlink {
             return Ok(None);
         }

@@ -95,7 +95,8 @@ impl GuestScope {
         let node = &session.sessions.node;
         match node.lookup(dir, name) {
             Ok(named) if !non_root_may_remove(&node.attr(dir)?, &named) => Err(refused()),
-            // If the lookup failed, the operation itself returns the appropriate error.
+            // Allow the removal. That is safe even if the lookup failed, because the removal then fails with
+            // its own error.
             _ => Ok(()),
         }
     }
@@ -122,7 +123,8 @@ impl GuestScope {
         // A file's capabilities are stored in a `security.*` attribute, and every write to the file removes
         // them. Anyone who may write the file must therefore be allowed to remove that attribute.
         let is_any = name.starts_with(b"user.") || name.starts_with(b"security.");
-        // The attribute that makes a directory a cache is an exception, and requires ownership.
+        // A few `user.*` attributes, such as `user.kos.cache`, require ownership rather than just write
+        // access.
         Ok(if is_any && !xattr::needs_owner(name) { RequiredAccess::Write } else { RequiredAccess::Own })
     }
 
@@ -147,7 +149,7 @@ impl GuestScope {
         match &mut op {
             // Guests may not use jobs or snapshots, because both affect files outside the guest's directory.
             Op::Job(_) | Op::TakeSnapshot { .. } | Op::DropSnapshot { .. } => return Err(refused()),
-            // These operations are internal to the node.
+            // Guests may not send the following operations, which only the node itself issues.
             Op::OpenSession
             | Op::EndSession { .. }
             | Op::ForgetSession { .. }

@@ -17,9 +17,10 @@ use kos_types::{Error, Fabric, FileKind, Ino, Kind, Op, Result, lock};
 use super::cache_dirs::has_writer;
 use super::{Session, Sessions};
 
-/// How long a change of names waits for leases. It is longer than it takes to fence a silent mount.
+/// How long the leader waits for leases before it changes the entries of an upstream directory. The wait is
+/// long enough for an unresponsive mount to be fenced, which frees that mount's leases.
 const LEASE_WAIT: Duration = Duration::from_secs(5);
-/// The longest time for which a mount's request waits for fetches.
+/// The maximum time that a mount's request blocks while it waits for downloads.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 fn check_batch<T>(items: &[T]) -> Result<&[T]> {
@@ -69,7 +70,8 @@ impl Session {
         })
     }
 
-    /// Asks for one range of a batch. An error that concerns only this file does not fail the other ranges.
+    /// Returns whether a file range can be read, and queues its download if necessary. An error that concerns
+    /// only this file becomes `RangeState::Failed`, so that the request's other ranges can still succeed.
     fn want_range(&self, (ino, off, len): (Ino, u64, u64)) -> Result<RangeState> {
         match self
             .check_access(ino, RequiredAccess::Read)
@@ -93,7 +95,8 @@ impl Session {
             FetcherQuery::Prefetch { ticket } => {
                 sessions.node.prefetch_upstream(ino, ticket).map(UpstreamResponse::Progress)
             }
-            // A new leader does not know the open files until all mounts have reconnected.
+            // During the grace period, assume that the file has a writer. A new leader does not know which
+            // files are open until all mounts have reconnected.
             FetcherQuery::HasWriter => Ok(UpstreamResponse::Flag(
                 sessions.in_grace_period() || has_writer(&lock(&sessions.table), ino),
             )),

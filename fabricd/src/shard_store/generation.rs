@@ -90,7 +90,8 @@ fn write(dir: &Path, generation: u64) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Increments the generations of the shard directories while the node runs.
+/// Increments each shard directory's generation number as the directory is modified. Startup uses these
+/// numbers to detect an outdated shard index.
 pub(super) struct GenerationUpdater {
     /// Each shard directory's (write count, total shard bytes) at the time when its generation number was
     /// last incremented. If the current values differ, the directory has been modified since.

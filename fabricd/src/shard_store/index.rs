@@ -26,7 +26,8 @@ use crate::storage::location::{ShardLocation, TierId};
 /// The key that marks a database as a shard index. It cannot collide with the keys of `kos_core`, which start
 /// with capital letters.
 pub(super) const MARK: &[u8] = b"n";
-/// The value stored under `MARK`. Increment its number whenever the format of the index changes.
+/// Identifies the format of the shard index, and is stored under the key `MARK`. Increment the number in this
+/// string whenever the format changes.
 pub(super) const FORMAT: &[u8] = b"kosfs shards, format 1";
 use crate::storage::shards::{self, ShardIndexEntry};
 

@@ -98,8 +98,8 @@ pub(super) fn move_stripes(store: &ShardNodeState, ids: &[StripeId], to: TierMov
     store.free_replaced(replaced).and(moved).and(tracked)
 }
 
-/// Either pins a stripe's shards that are in memory, or lists the stripe for a later spill if it has such
-/// shards.
+/// Records whether a stripe's in-memory shards may be spilled to disk. If `pins` is true, pins them in
+/// memory. Otherwise adds the stripe to the LRU list, provided that it has such shards.
 fn track(store: &ShardNodeState, id: StripeId, pins: bool) -> Result<()> {
     let mut in_memory = shards::of_stripe(&store.db, id)?;
     in_memory.retain(|(.., at)| at.tier == TierId::Memory && store.shards.tiers.holds(at));

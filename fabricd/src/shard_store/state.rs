@@ -37,7 +37,8 @@ pub(super) struct ShardNodeState {
     /// request and its retry could both free the same location. The second free could destroy other shards.
     pub(super) index_lock: Mutex<()>,
     pub(super) owed: InFlightWrites,
-    /// The old copies of moved shards that wait for a successful sync of the index.
+    /// The old locations of shards that have been moved. They are freed once the updated index has been
+    /// synced.
     pub(super) unfreed: Mutex<Vec<ShardLocation>>,
     pub(super) unreadable: UnreadableShards,
     /// The stripes that can be spilled from memory to disk, in order of last use. A stripe is listed if it

@@ -14,10 +14,12 @@ use crate::storage::location::{ShardLocation, TierId};
 use crate::storage::shards::{self, Stray};
 use crate::sync::thread::Worker;
 
-/// The minimum pause between two passes. The pause also lasts as long as the pass did.
+/// The pause before the worker retries the shards that it could not handle. The duration of the last attempt
+/// is added to this pause.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Starts the worker. It exits when no strays are left.
+/// Starts the thread that examines strays, which are old copies of shards on a disk that has returned. The
+/// thread exits when none are left.
 pub(super) fn start(store: Arc<ShardNodeState>) -> Result<Worker> {
     Worker::start("strays", move |stop| {
         let (mut ranges, mut strays) = (store.shards.tiers.retained(), Vec::new());
@@ -31,7 +33,8 @@ pub(super) fn start(store: Arc<ShardNodeState>) -> Result<Worker> {
             strays.retain(|&stray| {
                 stop.is_set() || stays(store.resolve_stray(stray).map(|adopted| has_adopted |= adopted))
             });
-            // A new generation makes the leader compare this node's shards with the metadata.
+            // If an old shard was put back into use, increment `generation`. The leader notices the change,
+            // and compares this node's shards with the metadata.
             store.generation.fetch_add(u64::from(has_adopted), Ordering::Relaxed);
             if !std::mem::replace(&mut has_failed, failure.is_some())
                 && let Some(e) = failure
@@ -67,8 +70,8 @@ impl ShardNodeState {
         Ok(false)
     }
 
-    /// Puts an old copy of a shard back into use, in place of a damaged or missing copy. Fails with `Busy` if
-    /// the shard's location in the index is no longer `damaged`.
+    /// Puts an old copy of a shard back into use. `damaged` is the location of the copy to replace, or `None`
+    /// if the index lists none. Fails with `Busy` if the index entry has changed meanwhile.
     fn adopt(&self, stray: Stray, damaged: Option<ShardLocation>) -> Result<()> {
         let Stray { name: (id, index), location, .. } = stray;
         let _guards = (self.move_lock(), lock(&self.index_lock));

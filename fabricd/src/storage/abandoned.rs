@@ -65,7 +65,8 @@ fn fields<const N: usize>(tables: &impl MetadataRead, key: &[u8]) -> Result<Opti
     Ok(tables.get(key)?.map(|value| std::array::from_fn(|nth| keys::field(&value, 8 * nth))))
 }
 
-/// Whether a stripe was written before the latest recovery, so that discarded metadata may reference it.
+/// Whether a stripe was written before the latest metadata recovery. If so, the metadata that the recovery
+/// discarded may still reference the stripe.
 pub(super) fn precedes_recovery(tables: &impl MetadataRead, id: StripeId) -> Result<bool> {
     Ok(fields(tables, LAST_BATCH)?.is_some_and(|[last]| id.batch() <= last))
 }

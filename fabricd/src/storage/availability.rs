@@ -79,7 +79,8 @@ impl Stripes {
     }
 }
 
-/// A read needs any `k` shards, so a stripe is as available as its `k`th best shard.
+/// Returns whether a stripe can be read despite the given node outages. A read needs any `k` shards, so the
+/// result is the availability of the `k`th most available shard.
 fn availability(stripe: &Stripe, outages: &Outages) -> Availability {
     let of_shard = |shard| match stripe.placement.node(shard) {
         NodeId::NONE => Availability::Lost,

@@ -43,7 +43,7 @@ impl Stripes {
                 break;
             }
             progress.last = Some((id, index));
-            // A stripe that is being repaired is left for the next pass.
+            // Skip a stripe that is being repaired. The next scan of the index can move its shards.
             if location.tier == TierId::Disk
                 && from.contains(&location.shard_dir)
                 && self.repairing().insert(id)

@@ -35,7 +35,7 @@ struct CacheCoordinatorState {
     /// The version of the cache assignments, which say which node should cache which files. It is incremented
     /// whenever they change.
     version: u64,
-    /// The latest version of the assignments that each node has acknowledged.
+    /// For each node, the latest version of its list of files to cache that it has acknowledged.
     acknowledged: BTreeMap<NodeId, u64>,
     /// Files that are being unsealed, and must not be cached.
     unsealing: BTreeSet<Ino>,
@@ -113,7 +113,7 @@ impl CacheCoordinator {
         why: CacheReason,
     ) -> Result<()> {
         let found = files.filter_map(|ino| match Self::cacheable_file(tables, ino) {
-            // The file was deleted.
+            // Skip a file that has been deleted.
             Err(e) if e.kind() == Kind::Stale => None,
             found => found.transpose(),
         });
@@ -244,7 +244,8 @@ impl CacheCoordinator {
             .update_sealed_cache(is_new.then(|| files.clone()), STATUS_TIMEOUT)
             .and_then(|response| response.sealed_cache_status());
         let status = match response {
-            // The node has no memory tier, or its version does not support the cache.
+            // Treat the node as having no cache. It has no memory tier, or runs a version that does not
+            // support caching.
             Err(e) if matches!(e.kind(), Kind::Unsupported | Kind::Invalid) => SealedCacheStatus::default(),
             other => other.inspect_err(|_| *sent = SentAssignments::default())?,
         };

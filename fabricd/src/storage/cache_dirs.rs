@@ -15,7 +15,7 @@ use kos_types::{EvictedName, Ino, Op, Pin, Reply, Result, Time, lock, xattr};
 const USES_MAX: usize = 1 << 20;
 /// The maximum number of writes that wait for the evictor. Further writes do not wait.
 const WAITERS_MAX: usize = 4096;
-/// The maximum number of names that one command evicts.
+/// The maximum number of directory entries that one `Op::Evict` removes.
 pub(crate) const BATCH_NAMES_MAX: usize = 64;
 
 /// The steps of eviction that involve the mounts.
@@ -31,22 +31,24 @@ pub(crate) trait EvictionHooks: Send + Sync {
     fn recall(&self, files: Vec<Ino>) -> Result<()>;
 }
 
-/// The place where a write has found no room.
+/// The storage that is too full for a write: a cache directory or the whole pool.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Shortage {
     Cache(Ino),
-    /// The storage pool. With `Pin::Ram`, only evicting pinned files helps.
+    /// The storage pool is full. The value is the written file's pin setting. If it is `Pin::Ram`, only
+    /// evicting other pinned files can make room.
     Pool(Pin),
 }
 
 pub(crate) struct WaitingWrite {
     pub(crate) shortage: Shortage,
     pub(crate) bytes: u64,
-    /// Receives true if the evictor has evicted something or may still do so.
+    /// Tells the waiting write whether a retry is worthwhile. The eviction thread sends true if it has
+    /// evicted something or may still do so.
     pub(crate) progress: SyncSender<bool>,
 }
 
-/// The events since the evictor's last round.
+/// The activity in the cache directories since the eviction thread last checked.
 #[derive(Default)]
 pub(crate) struct CacheActivity {
     /// The inodes that were opened, changed or removed, with the time of the last use and the number of
@@ -61,11 +63,13 @@ pub(crate) struct CacheActivity {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct CacheCounters {
     pub(crate) opens: u64,
-    /// The number of new files. Programs add a file to a cache after they have failed to find it there.
+    /// The number of cache misses, estimated by counting new files. Programs add a file to a cache after they
+    /// have failed to find it there.
     pub(crate) misses: u64,
     /// The number of evicted files, indexed by `EvictionReason`.
     pub(crate) evicted: [u64; 4],
-    /// How long the most recently evicted file had been unused. Lost files do not count.
+    /// How long the most recently evicted file had been unused. Files that were evicted because their data
+    /// was lost do not count.
     pub(crate) evicted_age: Option<Duration>,
 }
 
@@ -73,12 +77,14 @@ pub(crate) struct CacheCounters {
 pub(crate) struct CacheDirState {
     activity: Mutex<CacheActivity>,
     waiter_added: Condvar,
-    /// Unset until the node serves mounts. Nothing is evicted before that.
+    /// The callbacks through which eviction coordinates with the mounts. They are set once the node serves
+    /// mounts, and nothing is evicted before that.
     pub(crate) hooks: OnceLock<Box<dyn EvictionHooks>>,
     pub(crate) counters: Mutex<BTreeMap<Ino, CacheCounters>>,
     /// A lower bound on the disk space that the caches use, after erasure coding.
     pub(crate) disk_bytes: AtomicU64,
-    /// Set when a directory becomes a cache. The evictor reads no metadata while there is no cache.
+    /// Tells the eviction thread that a directory has become a cache. The thread needs this signal because it
+    /// does not poll the metadata while there are no caches.
     pub(crate) has_new_cache: AtomicBool,
     /// Held while the leader changes names in a cache or upstream directory. The leader has only one lease session
     /// of its own, so only one such change can run at a time.
@@ -119,8 +125,8 @@ impl CacheDirState {
         self.has_new_cache.store(true, Ordering::SeqCst);
     }
 
-    /// Asks the evictor for room, and waits up to `timeout` for its next round. Returns false if waiting
-    /// longer is useless.
+    /// Asks the eviction thread to make room for `bytes`, and waits up to `timeout` for its answer. Returns
+    /// false if eviction cannot help, so that the caller should stop retrying.
     pub(crate) fn await_eviction(&self, shortage: Shortage, bytes: u64, timeout: Duration) -> bool {
         let (progress, outcome) = mpsc::sync_channel(1);
         let mut activity = lock(&self.activity);

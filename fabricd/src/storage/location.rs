@@ -171,7 +171,8 @@ pub(crate) struct PlacementView {
     pub(crate) unreachable: Vec<NodeId>,
     /// The number of nodes that are meant to hold shards, whether they are reachable or not.
     pub(crate) members: usize,
-    /// The nodes that share a machine. They count as one node in this struct's numbers and limits.
+    /// Records which nodes run on the same machine. The other fields count all nodes of one machine as a
+    /// single node.
     pub(crate) machines: Machines,
 }
 

@@ -11,8 +11,11 @@ use kos_types::NodeId;
 pub(crate) struct Machines(Arc<BTreeMap<NodeId, NodeId>>);
 
 impl Machines {
-    /// Groups the members by IP address. A node counts as a machine of its own if it has a loopback address,
-    /// or if all members are on one machine, so that stripes still survive the failure of a node.
+    /// Groups the members into machines by IP address.
+    ///
+    /// There are two exceptions, in which a node counts as a separate machine: it has a loopback address, or
+    /// all members share one address. Stripes are then still spread so that they survive the failure of a
+    /// node.
     pub(crate) fn new(members: &[MemberEntry]) -> Self {
         let (mut first_at, mut additional) = (BTreeMap::new(), BTreeMap::new());
         for member in members.iter().filter(|member| !member.addr.ip().is_loopback()) {

@@ -100,7 +100,7 @@ fn nodes_spare(good: &[Option<ShardLocation>], spare: i8, live: &PlacementView) 
         let Some(left) = spare.checked_sub(held) else { return nodes };
         spare = left;
     }
-    // The stripe would survive the failure of all remote nodes.
+    // The stripe would survive the failure of all remote nodes, so report that any number of them may fail.
     u8::MAX
 }
 
@@ -198,7 +198,8 @@ struct DefectTable {
     /// Lost stripes that only automatic snapshots still reference. No current file needs them, so they are
     /// left out of the statistics in the `counts` field.
     uncounted: BTreeSet<StripeId>,
-    /// Stripes that have been unavailable, and that only files in cache directories use.
+    /// Stripes whose loss does not affect the cluster's health, because only files in cache directories use
+    /// them. A stripe is added when it is found to be unavailable.
     expendable: BTreeSet<StripeId>,
 }
 

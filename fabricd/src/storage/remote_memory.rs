@@ -1,8 +1,9 @@
 //! Lets a cluster's leader manage the memory tiers of the nodes.
 //!
-//! Only the leader knows a stripe's storage policy, and only a node knows whether its shards are in memory.
-//! The leader charges a new stripe to its share by an estimate, and corrects the charge whenever it asks the
-//! nodes to move or to look up the stripe.
+//! Each stripe's memory use is charged to a *share*, a named part of the memory tier's capacity. Only the
+//! leader knows a stripe's storage policy, and only a node knows whether its shards are in memory. The leader
+//! therefore estimates the charge for a new stripe. It corrects the estimate whenever it asks the nodes to
+//! move or to look up the stripe.
 
 use kos_core::read;
 use kos_rpc::{TierBytes, TierMove};
@@ -13,8 +14,8 @@ use super::reservations::coded;
 use super::stripes::Stripes;
 
 impl Stripes {
-    /// Whether a cluster must write a new unpinned stripe to disk, because its share of the memory is over
-    /// the limit. If the disks are nearly full, the stripe goes to memory anyway, because the write was
+    /// Whether a cluster must write a new unpinned stripe to disk, because the memory budget `policy.share`
+    /// is exceeded. If the disks are nearly full, the stripe goes to memory anyway, because the write was
     /// already accepted.
     pub(super) fn exceeds_share(&self, policy: Policy) -> bool {
         self.tiers().nodes.is_colocated()
@@ -23,7 +24,7 @@ impl Stripes {
             && self.has_headroom() == Ok(true)
     }
 
-    /// Charges a new stripe with `len` bytes of data to its share of the memory.
+    /// Counts a new stripe with `len` bytes of data against the memory budget `policy.share`.
     pub(super) fn account_written(
         &self,
         id: StripeId,
@@ -38,8 +39,8 @@ impl Stripes {
         }
     }
 
-    /// Spills the first stripes of `ids`, until their charges add up to `bytes_max`. Returns that sum and
-    /// their number.
+    /// Moves stripes from memory to disk, in the order of `ids`, until their recorded memory use reaches
+    /// `bytes_max`. Returns (bytes of memory, number of stripes) for the stripes that it selected.
     pub(super) fn spill_remote(
         &self,
         ids: &[StripeId],
@@ -55,11 +56,13 @@ impl Stripes {
         Ok((bytes, count))
     }
 
-    /// Has the nodes move the given stripes to a tier, if any, and updates the stripes' charges. Returns the
-    /// bytes that the stripes occupy in each tier afterwards.
+    /// Asks the nodes to move the given stripes to the tier `to`, and updates each stripe's recorded memory
+    /// use. If `to` is `None`, nothing moves. Returns the bytes that the stripes occupy in each tier
+    /// afterwards.
     pub(crate) fn move_remote(&self, ids: &[StripeId], to: Option<TierMove>) -> Result<Vec<TierBytes>> {
         let found = self.tiers().nodes.move_to_tier(ids, to)?;
-        // Keep garbage collection from running, so that a deleted stripe is not charged again.
+        // Block garbage collection. It could otherwise delete a stripe just before this loop records the
+        // stripe's memory use.
         let _collecting_waits = self.repairing();
         for (&id, bytes) in ids.iter().zip(&found) {
             if let Some(policy) = read::stripe(&*self.db, id)?

@@ -171,7 +171,8 @@ impl Stripes {
         locations: impl IntoIterator<Item = &'a ShardLocation>,
     ) {
         let mut locations = locations.into_iter().peekable();
-        // In a cluster, a location does not show the tier. `Stripes::move_remote` learns it from the nodes.
+        // In a cluster, leave the stripe's recorded memory use unchanged, because a remote location does not
+        // show whether the shard is in memory. `Stripes::move_remote` gets that information from the nodes.
         if self.tiers().nodes.is_colocated() && locations.peek().is_some() {
             return;
         }
@@ -204,7 +205,7 @@ impl Stripes {
         for index in (0..).take(geometry.n()) {
             match self.shards.check(id, index) {
                 Ok(len) => (bytes, checked) = (bytes + len, checked + 1),
-                // The disk or node is not responding. The next scrub pass checks this shard.
+                // Skip the shard, because its disk or node is not responding. The next scrub checks it.
                 Err(e) if e.kind() == Kind::TimedOut => {}
                 Err(e) => bad.push((index, e)),
             }
@@ -412,9 +413,10 @@ impl Stripes {
         replaced.into_iter().map(|location| self.retire(location)).fold(result, Result::and)
     }
 
-    /// Resolves the shard moves whose commit failed but may still have taken effect. For each move, queues
-    /// the copy that the index does not point to for freeing. Fails while that commit still hangs. The caller
-    /// must hold the `repairing` lock.
+    /// Cleans up after shard moves whose commit reported an error but may still have taken effect. Each such
+    /// move has left two copies. The copy that the index does not reference is queued to be freed.
+    ///
+    /// Fails while the commit still hangs. The caller must hold the `repairing` lock.
     pub(crate) fn settle_moves(&self) -> Result<()> {
         let mut moves = lock(&self.unsettled_moves);
         while let Some(one) = moves.last() {
@@ -453,8 +455,8 @@ impl Stripes {
                 continue;
             };
             records.push((shards::key(*id, *index), new.encode()));
-            // The old copy cannot be freed now if its disk is missing or stalled. It may return with the
-            // disk.
+            // If the old copy's disk is missing or stalled, the copy cannot be freed now. Mark its directory
+            // as absent, so that the copy is examined if the disk returns.
             records.extend(self.shards.mark_if_absent(*old));
             let node = new.as_remote().map_or(NodeId::FIRST, |(node, _)| node);
             if record.placement.node(*index) != node {
@@ -512,7 +514,7 @@ impl Stripes {
                 break;
             }
             if !self.repairing().insert(id) {
-                // Another thread, such as a reader, is already repairing this stripe.
+                // Postpone this stripe, because another thread, such as a reader, is already repairing it.
                 self.defects.park(id);
                 continue;
             }

@@ -21,10 +21,11 @@ const FREE_AGE_MAX: Duration = Duration::from_millis(20);
 /// The estimated overhead of one shard: its header, checksums and padding.
 const SHARD_OVERHEAD_BYTES: u64 = 8 << 10;
 
-/// The disk space that is set aside for each session's small writes. It allows for the erasure code with the
-/// highest overhead, 1+4.
+/// The disk space that is set aside for each session's small writes. The factor 5 covers the most expensive
+/// erasure code, which has 1 data shard and 4 parity shards.
 const SESSION_CREDIT_SPACE: u64 = 5 * kos_rpc::limits::SESSION_CREDIT_BYTES;
-/// With less unreserved disk space than this, every write must reserve its own space.
+/// If less disk space than this is unreserved, even small writes must reserve space individually. They may
+/// then not use the space that is set aside for their session.
 const CREDIT_HEADROOM: u64 = 1 << 30;
 
 /// How long a file's storage policy and quota accounts are cached. After this time, they are looked up again.
@@ -137,7 +138,8 @@ impl Reservations {
         Ok(if has_headroom { SpaceRule::SessionCredit } else { SpaceRule::InAdvance })
     }
 
-    /// Sets space aside for one session's small writes, or frees that space again.
+    /// Reserves a fixed amount of disk space for one session, so that its small writes need no reservations
+    /// of their own. If `is_granted` is false, releases that space instead.
     pub(crate) fn set_session_credit(&self, is_granted: bool) {
         let disk = &mut self.state().disk;
         *disk = if is_granted { *disk + SESSION_CREDIT_SPACE } else { *disk - SESSION_CREDIT_SPACE };

@@ -23,7 +23,8 @@ fn failed(e: io::Error) -> Error {
     Error::io("set shards aside", &e)
 }
 
-/// A segment file that receives shards which are kept only for `kos rescue`.
+/// A file that holds copies of shards that the node no longer uses. The offline recovery tool `kos rescue`
+/// can still read them.
 pub(crate) struct SetAsideSegment {
     dir: PathBuf,
     file: File,

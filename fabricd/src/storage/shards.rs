@@ -85,7 +85,8 @@ pub(crate) struct ShardMove {
 pub(crate) struct Stray {
     pub(crate) name: ShardName,
     pub(crate) location: ShardLocation,
-    /// True if the copy follows a damaged region, so that it may be user data that only looks like a shard.
+    /// True if the copy was found after a damaged region of its segment file. It may then be user data that
+    /// only looks like a shard.
     pub(crate) is_doubtful: bool,
     /// True until the copy has been examined once.
     pub(super) is_new: bool,
@@ -97,10 +98,10 @@ impl Stray {
     }
 }
 
-/// Returns a record that stops startup from deleting the unlisted data in a shard directory that is missing
-/// now.
+/// Returns a database record that marks a shard directory as missing. If the directory returns, startup then
+/// keeps all of its shards, including those that the index does not list.
 ///
-/// The record is permanent, because an empty mount point cannot be told from a disk that has returned empty.
+/// The record is permanent, because an empty mount point looks the same as a disk that has returned empty.
 pub(crate) fn mark_absent(shard_dir: usize) -> (Vec<u8>, Option<Vec<u8>>) {
     ([&[ABSENT_DIRS][..], &(shard_dir as u64).to_be_bytes()].concat(), Some(Vec::new()))
 }
@@ -518,8 +519,8 @@ impl Shards {
         }
     }
 
-    /// If `old`, the location of a shard that is being replaced, is on a missing or stalled disk, returns the
-    /// index record that marks its shard directory as absent; see [`mark_absent`].
+    /// Returns a [`mark_absent`] record for the directory of `old` if its disk is missing or stalled. `old`
+    /// is the previous location of a shard that is being replaced.
     pub(crate) fn mark_if_absent(&self, old: Option<ShardLocation>) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
         old.filter(|old| old.tier == TierId::Disk && !self.tiers.holds(old) && !self.tiers.has_lost(old))
             .map(|old| mark_absent(old.shard_dir))

@@ -24,7 +24,8 @@ use crate::metadata::db::MetadataStore;
 /// The number of bytes read at a time while searching for the next shard header.
 const SEARCH_BYTES: u64 = 1 << 20;
 
-/// Returns the numbers of the shard directories that may hold strays, because they were once missing.
+/// Returns the numbers of the shard directories that were once missing. They may hold shards that the index
+/// does not list.
 pub(crate) fn marked_dirs(db: &MetadataStore) -> Result<Vec<usize>> {
     let mut dirs = Vec::new();
     db.each(&[ABSENT_DIRS], |key, _| {
@@ -35,9 +36,11 @@ pub(crate) fn marked_dirs(db: &MetadataStore) -> Result<Vec<usize>> {
 }
 
 impl Shards {
-    /// Returns the shards in a range that the index does not list, and frees the rest of the range. That
-    /// includes shards with a damaged header: without their name, length and hash, not even `kos rescue` can
-    /// use them. Changes nothing if a read fails.
+    /// Scans a segment file range that the shard index does not cover. Returns the shards found there, and
+    /// frees the rest of the range. Changes nothing if a read fails.
+    ///
+    /// Shards with a damaged header are freed too. Without their name, length and hash, not even `kos rescue`
+    /// can use them.
     pub(crate) fn find_strays(&self, range: ShardLocation) -> Result<Vec<Stray>> {
         let Location { segment, offset, len: end } = range.location;
         let part =
@@ -80,8 +83,9 @@ impl Shards {
 }
 
 impl Stripes {
-    /// Frees a stray, puts it back into use, or sets it aside below `data_dir`. Queues it again if its stripe
-    /// may need it later.
+    /// Handles a stray, which is a copy of a shard that the index does not list. The stray is freed, put back
+    /// into use, or saved below `data_dir` for `kos rescue`. If its stripe may need it later, it is queued
+    /// again.
     pub(crate) fn resolve_stray(&self, stray: Stray, data_dir: &Path, log: &dyn StorageLog) -> Result<()> {
         let Stray { name: (id, index), location, .. } = stray;
         if !self.repairing().insert(id) {
@@ -90,13 +94,15 @@ impl Stripes {
         }
         let decision = self.decide_stray(stray, data_dir).and_then(|decision| {
             if decision == SurplusDecision::Free {
-                // A power cut must not undo the change that made this copy unnecessary.
+                // Sync the metadata before freeing this copy. A power cut could otherwise undo the change
+                // that made the copy unnecessary.
                 self.db.check_writable().and_then(|()| log.sync())?;
             }
             Ok((decision, self.shards.locate(id, index)?))
         });
         let resolved = match decision {
-            // The commit of a move reported an error, but has taken effect after all.
+            // Keep this copy, because the index now points to it. The commit that moved the shard here
+            // reported an error, but has taken effect after all.
             Ok((_, current)) if current == Some(location) => Ok(()),
             Ok((SurplusDecision::Free, _)) => {
                 self.free(&[location]);
@@ -114,7 +120,8 @@ impl Stripes {
         resolved
     }
 
-    /// Decides the fate of a stray. If only `kos rescue` can use it, copies it aside and returns `Free`.
+    /// Decides whether to free, use or keep a copy of a shard that the index does not list. If only `kos
+    /// rescue` can use the copy, saves it below `data_dir` and returns `Free`.
     fn decide_stray(&self, stray: Stray, data_dir: &Path) -> Result<SurplusDecision> {
         let Stray { name, location, is_doubtful, is_new } = stray;
         let Some(stripe) = read::stripe(&*self.db, name.0)? else {
@@ -125,7 +132,8 @@ impl Stripes {
         };
         let mut decision = self.decide_surplus(location, name, &stripe)?;
         if decision == SurplusDecision::Keep && is_new {
-            // Look for damage that no read has found yet, because the stray may be able to repair it.
+            // Check the stripe for damage that no read has found yet, and then decide again. This extra copy
+            // may be able to replace a damaged shard.
             self.confirm_redundancy(name, &stripe)?;
             decision = self.decide_surplus(location, name, &stripe)?;
         }

@@ -57,8 +57,8 @@ pub(crate) struct Stripes {
     pub(crate) defects: Defects,
     /// The local shards that the index does not list and that are not freed yet, with one entry per shard.
     pub(crate) strays: Mutex<VecDeque<Stray>>,
-    /// The moves of a commit that failed or hung, and may or may not have taken effect. No other move is
-    /// committed and no stripe is collected until their outcome is known.
+    /// Shard moves whose commit failed or hung, and so may or may not have taken effect. Until their outcome
+    /// is known, no other move is committed and no stripe is garbage-collected.
     pub(super) unsettled_moves: Mutex<Vec<ShardMove>>,
     /// Which stripes are in memory, and when they were last used.
     pub(crate) lru: Lru,

@@ -67,8 +67,8 @@ impl Stripes {
         stripe: &record::Stripe,
     ) -> Result<Option<ShardMove>> {
         let ((id, index), new) = (name, ShardLocation::remote(node, name));
-        // Do not use a copy that is on a slow node. The copy would have to be synced first, and a slow sync
-        // would block any rebuild of the stripe.
+        // Do not put an extra copy of a shard into use if its node is slow. The copy must be synced before the
+        // metadata refers to it, and the stripe cannot be rebuilt during that sync.
         if self.tiers().nodes.find(node)?.is_straggler() || !self.shards.is_intact_at(name, new, stripe) {
             return Ok(None);
         }

@@ -421,8 +421,8 @@ impl Tiers {
         }))
     }
 
-    /// Returns the used and total bytes of the memory tier that this process divides into shares. A cluster's
-    /// leader has no tier of its own, and uses the sum of what all nodes last reported.
+    /// Returns the used and total bytes of the memory tier that this process manages. A cluster's leader has
+    /// no tier of its own, so it returns the sum of what all nodes last reported.
     pub(crate) fn ram_usage(&self) -> Result<(u64, u64)> {
         if !self.nodes.is_colocated() {
             return self.local_ram_usage();

@@ -17,16 +17,17 @@ use super::stripes::Stripes;
 use crate::metadata::db::MetadataStore;
 use crate::sync::change_counter::ChangeCounter;
 
-/// One second in the unit of [`uptime`].
+/// One second in microseconds, the unit of [`uptime`].
 pub(crate) const SECOND: u64 = 1_000_000;
-/// How long after a change an export directory is examined.
+/// The delay between a change in an export directory and the scan that uploads the changed files.
 pub(crate) const EXPORT_DELAY: u64 = 10 * SECOND;
-/// How long after a failure a listing or an export pass is repeated.
+/// The delay before retrying after a failure to list an upstream directory or to upload an export directory.
 pub(crate) const SYNC_RETRY_DELAY: u64 = 60 * SECOND;
-/// The length at which a fetcher's error message is cut off.
+/// Error messages about downloads and uploads are truncated to this many bytes.
 pub(crate) const LINK_ERROR_BYTES_MAX: usize = 1024;
 
-/// The maximum number of changed inodes that wait to be matched against the export directories.
+/// The maximum length of the queue of changed inodes. Each is later checked to see whether it is in an export
+/// directory, and so needs an upload.
 const CHANGED_MAX: usize = 4096;
 /// The maximum number of inodes that are read to find the total size of a prefetch.
 const MEASURED_MAX: usize = 10_000;
@@ -37,10 +38,12 @@ pub(crate) fn uptime() -> u64 {
     START.elapsed().as_micros() as u64
 }
 
-/// The state of one linked directory. It is reset when the directory's attribute is set again.
+/// The in-memory state of one upstream or export directory. It is reset when `user.kos.upstream` or
+/// `user.kos.export` is set again.
 #[derive(Debug, Default)]
 pub(crate) struct LinkState {
-    /// The `since` field of the record to which this state belongs.
+    /// A copy of `LinkRecord::since`. If the record's value changes, the directory was reconfigured and this
+    /// state is outdated.
     since: Option<Ino>,
     pub(crate) queue: FetchQueue,
     /// The last error, or an empty string.
@@ -61,15 +64,17 @@ pub(crate) struct Upstreams {
     links: Mutex<BTreeMap<Ino, LinkState>>,
     /// Increases whenever a fetch is requested or ends, to wake fetchers and waiting reads.
     pub(crate) changes: ChangeCounter,
-    /// Set when a directory may have been linked. No metadata is polled while there is no linked directory.
+    /// Set when there may be a new upstream or export directory. The leader needs this signal because it does
+    /// not poll the metadata while there are no such directories.
     pub(crate) has_new_link: AtomicBool,
-    /// Whether changed inodes are collected, which only export directories need.
+    /// True if any export directory exists. Changed inodes are recorded in `changed` only in that case.
     pub(crate) has_exports: AtomicBool,
     pub(crate) changed: Mutex<ChangedInodes>,
 }
 
 impl Upstreams {
-    /// Runs `act` on a directory's state. It must not commit anything, because all directories share one lock.
+    /// Runs `act` on a directory's state. `act` must not commit metadata changes, because it runs under a
+    /// lock that all directories share.
     pub(crate) fn with<R>(&self, link: &LinkRecord, act: impl FnOnce(&mut LinkState) -> R) -> R {
         let mut links = lock(&self.links);
         let state = links.entry(link.root).or_default();
@@ -82,12 +87,14 @@ impl Upstreams {
         act(state)
     }
 
-    /// Forgets a directory that is no longer linked, unless it was linked again after `since`.
+    /// Drops the state of `root`, which is no longer an upstream or export directory. `since` identifies the
+    /// configuration that was removed. The state of a newer configuration is kept.
     pub(crate) fn forget(&self, root: Ino, since: Ino) {
         lock(&self.links).retain(|&other, state| other != root || state.since > Some(since));
     }
 
-    /// Notes new links, and the changes that an export directory may have to upload.
+    /// Inspects a committed operation. Records whether it has set up an upstream or export directory, and
+    /// which changed inodes may need an upload.
     pub(crate) fn applied(&self, op: &Op, reply: &Reply) {
         let attr = match (op, reply) {
             (Op::Upstream { op: UpstreamOp::Link { .. }, .. }, _) => {
@@ -103,26 +110,27 @@ impl Upstreams {
             return;
         }
         changed.inodes.insert(attr.ino);
-        // An exchange also moves a second inode, into the first one's old directory.
+        // After a rename, also record the source directory, because `RENAME_EXCHANGE` moves a second inode
+        // into it.
         if let Op::Rename { parent, .. } = op {
             changed.inodes.insert(*parent);
         }
     }
 
-    /// Makes the leader examine all linked directories, because it may have missed changes.
+    /// Makes the leader examine all upstream and export directories, because it may have missed changes.
     pub(crate) fn request_reload(&self) {
         lock(&self.changed).is_incomplete = true;
         self.has_new_link.store(true, Ordering::SeqCst);
     }
 
-    /// Starts or continues to fetch a file or a directory tree. The caller repeats the call with the same ticket
-    /// until the fetch has finished.
+    /// Starts or continues the download of a file or a directory tree. `ticket` is an ID that the caller
+    /// chooses. The caller repeats the call with the same ID until the download has finished.
     pub(crate) fn prefetch(&self, db: &MetadataStore, ino: Ino, ticket: u64) -> Result<PrefetchProgress> {
         self.prefetch_with(db, (ino, ticket), false)
     }
 
-    /// Like [`Self::prefetch`]. If `is_thorough` is set, each piece is examined even if all files seem complete. That
-    /// takes longer, but finds the pieces whose node is down.
+    /// Like [`Self::prefetch`]. If `is_thorough` is set, also checks the data of files that seem fully
+    /// downloaded. That takes longer, but finds data that is unavailable because its node is down.
     pub(crate) fn prefetch_with(
         &self,
         db: &MetadataStore,
@@ -174,7 +182,8 @@ pub(crate) struct UpstreamFiles<'a> {
 
 impl PieceSource for UpstreamFiles<'_> {
     fn is_present(&self, Piece { ino, off }: Piece) -> Result<bool> {
-        // A piece is stored whole or not at all, so any extent in its range proves that it was fetched.
+        // A piece (one download of up to `PIECE_BYTES`) is stored whole or not at all. Any extent in its
+        // range therefore proves that all of it was downloaded.
         let extents = read::overlapping(self.db, ino, off, off + PIECE_BYTES, usize::MAX)?;
         for (_, extent) in &extents {
             if let ExtentLocation::Stripe(id, _) = extent.location

@@ -141,7 +141,8 @@ impl Stripes {
         self.uncommitted.begin(nodes, id);
         let mut scratch = self.buffers.take();
         let sealed = stripe::encode_framed(id, policy.geometry, &layout, &coded, &mut scratch);
-        // A node chooses the tier by the class that comes with the shard.
+        // If the stripe's memory budget is exceeded, send its shards with `Class::Disk`, which makes the
+        // nodes store them on disk.
         let stored =
             if self.exceeds_share(policy) { Policy { class: Class::Disk, ..policy } } else { policy };
         let locations = sealed.and_then(|sealed| self.append_all(id, stored, &sealed));

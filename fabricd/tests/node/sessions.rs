@@ -270,7 +270,7 @@ fn sessions_beyond_retention_limit_end_early() {
     let state = tempfile::tempdir().expect("temporary directory");
     let node = node(state.path());
     let sessions = Sessions::new(Arc::clone(&node)).expect("hub");
-    // Open four more sessions than the node retains. Its limit is `MOUNTS_MAX` + 256.
+    // The node retains at most `MOUNTS_MAX` + 256 sessions. Exceed that limit by four.
     let claims: Vec<_> = (0..MOUNTS_MAX + 260).map(|_| join(&sessions, None).claim()).collect();
     sessions.expire(Instant::now()).expect("expire");
     let left: Vec<_> = node.sessions().expect("sessions").into_iter().map(|(id, ..)| id).collect();

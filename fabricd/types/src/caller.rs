@@ -50,7 +50,8 @@ pub fn is_abandoned(waited: Duration) -> bool {
 /// EINTR from `read` or `stat`.
 #[must_use]
 pub fn is_killed(thread: u32) -> bool {
-    // The kernel turns every fatal signal into a pending SIGKILL for all threads of the process.
+    // Checking for SIGKILL is enough. The kernel turns every fatal signal into a pending SIGKILL for all
+    // threads of the process.
     let is_pending = || signal_masks(thread).is_some_and(|mask| mask("SigPnd") & 1 << (SIGKILL - 1) != 0);
     // Also check for a thread that is already exiting. By the time a killed thread closes its files, the
     // signal is no longer pending.

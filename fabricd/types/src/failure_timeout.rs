@@ -11,7 +11,7 @@ use std::{fmt, fs, io};
 
 use crate::{Error, Result, atomic_file};
 
-/// The file in the data directory that stores the setting.
+/// The file in the data directory that stores the failure timeout.
 const FILE: &str = "failure-timeout";
 
 static CURRENT: OnceLock<FailureTimeout> = OnceLock::new();
@@ -34,7 +34,7 @@ impl FailureTimeout {
     /// it rebuilds an unreachable machine's data.
     const MAX_SECS: u32 = 30;
 
-    /// The value that this process has loaded, or the default.
+    /// Returns the failure timeout that this process has loaded, or the default if it has loaded none.
     #[must_use]
     pub fn current() -> Self {
         CURRENT.get().copied().unwrap_or_default()
@@ -80,7 +80,8 @@ impl FailureTimeout {
         time * self.0 as u64 / Self::MIN_SECS as u64
     }
 
-    /// The inverse of [`Self::scale`].
+    /// Converts a timeout back to the value that it would have with the default `failure-timeout` setting.
+    /// This is the inverse of [`Self::scale`].
     #[must_use]
     pub const fn unscale(self, time: u64) -> u64 {
         time * Self::MIN_SECS as u64 / self.0 as u64

@@ -10,9 +10,11 @@ pub const JOBS: Ino = Ino(8);
 /// link points to the newest job that was submitted under that name.
 pub const JOBS_BY_NAME: Ino = Ino(9);
 
-/// Returns the name that a user's link in [`JOBS_BY_NAME`] gets when another user submits a file of the same
-/// name. The result starts with a dot, unlike the name of any job file. Returns `None` if it would be too
-/// long.
+/// Returns the fallback name, `.UID.FILE_NAME`, for a user's link in [`JOBS_BY_NAME`]. Returns `None` if that
+/// name would be too long.
+///
+/// The link gets this name when another user submits a job file of the same name. The leading dot prevents
+/// collisions, because no job file's name starts with one.
 #[must_use]
 pub fn displaced_link_name(uid: u32, file_name: &[u8]) -> Option<Vec<u8>> {
     Some([format!(".{uid}.").as_bytes(), file_name].concat())

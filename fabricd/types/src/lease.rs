@@ -66,8 +66,8 @@ pub struct Span {
 impl Span {
     /// The range that covers every possible offset.
     pub const ALL: Self = Self { start: 0, end: u64::MAX };
-    /// A range far beyond any data. Every change of a file's size needs a lease that includes it, so a lease
-    /// on this range alone keeps the size fixed.
+    /// A range far beyond any data, which stands for the file's size. Every change of the size needs a lease
+    /// that includes this range. Leasing just this range therefore stops other mounts from resizing the file.
     pub const END: Self = Self { start: 1 << 62, end: u64::MAX };
 
     /// Expands the range `off..off + len` to stripe boundaries.

@@ -73,7 +73,8 @@ fn set_session_niceness(niceness: i32) {
         return;
     }
     match fs::write("/proc/self/autogroup", niceness.to_string()) {
-        // The kernel has no autogroups, or the process lacks `CAP_SYS_NICE`.
+        // Ignore the expected failures: the kernel lacks autogroup scheduling, or the process lacks
+        // `CAP_SYS_NICE`.
         Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) => {}
         Err(e) => crate::log!("cannot change the priority of the session: {e}"),
         Ok(()) => {}
@@ -85,7 +86,7 @@ fn set_session_niceness(niceness: i32) {
 struct SmoothedLoad(f64);
 
 impl SmoothedLoad {
-    /// Adds a sample and returns the overload factor.
+    /// Adds a load sample to the average. Returns the factor by which failure timeouts should be multiplied.
     fn observe(&mut self, threads_per_cpu: f64) -> u32 {
         self.0 += SMOOTHING * (threads_per_cpu - self.0);
         ((self.0 / THREADS_PER_STEP) as u32).clamp(1, FACTOR_MAX)

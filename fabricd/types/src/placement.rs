@@ -32,7 +32,8 @@ const SHARDS_MAX: usize = 20;
 pub struct Placement([NodeId; SHARDS_MAX]);
 
 impl Placement {
-    /// The placement with every shard on node 1, as on a standalone node.
+    /// The placement with every shard on `NodeId::FIRST`, the node that created the filesystem. A standalone
+    /// node stores its stripes this way.
     pub const FIRST: Self = Self([NodeId::FIRST; SHARDS_MAX]);
 
     /// Returns the node that stores a shard.

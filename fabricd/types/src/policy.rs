@@ -175,7 +175,7 @@ impl fmt::Display for Consistency {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Sharing {
-    /// A file is sealed when the last of its writers closes it.
+    /// If true, a file is sealed (made immutable) when its last writer closes it.
     pub seal_on_close: bool,
     /// True if the file should also be cached in GPU memory once it is sealed.
     pub on_gpu: bool,
@@ -193,7 +193,8 @@ pub struct Policy {
     pub compress: Compress,
     /// Whether the data must stay in memory. Always `None` for `Class::Disk`.
     pub pin: Pin,
-    /// The share of the memory tier that the stripes are charged to. Always `NONE` for `Class::Disk`.
+    /// The named part of the memory tier whose limit the stripes count against. Always `NONE` for
+    /// `Class::Disk`.
     pub share: Share,
 }
 

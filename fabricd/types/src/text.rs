@@ -12,7 +12,8 @@ pub fn plain_text(bytes: &[u8]) -> Result<Cow<'_, [u8]>, (usize, &'static str)> 
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => Cow::Owned(decode_utf16(rest, u16::from_le_bytes)?),
         [0xfe, 0xff, rest @ ..] => Cow::Owned(decode_utf16(rest, u16::from_be_bytes)?),
-        // Some editors write UTF-16 without a byte-order mark.
+        // Some editors write UTF-16 without a byte-order mark. Recognize it by the zero byte in each of the
+        // first two characters.
         [1..=255, 0, 1..=255, 0, ..] => Cow::Owned(decode_utf16(bytes, u16::from_le_bytes)?),
         [0, 1..=255, 0, 1..=255, ..] => Cow::Owned(decode_utf16(bytes, u16::from_be_bytes)?),
         _ => Cow::Borrowed(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes)),

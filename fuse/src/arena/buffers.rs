@@ -174,8 +174,8 @@ impl BufferPool {
         self.take_inherited(|ino| ino == REQUESTS)
     }
 
-    /// Returns the notes that the previous mount process left behind, oldest first. Later calls return
-    /// nothing.
+    /// Returns the buffers in which the previous mount process saved state as text, oldest first. Later calls
+    /// return nothing.
     pub(crate) fn inherited_notes(self: &Arc<Self>) -> Vec<InheritedBuffer> {
         self.take_inherited(|ino| ino == NOTES)
     }

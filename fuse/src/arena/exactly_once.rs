@@ -154,8 +154,8 @@ pub(super) fn save_change(change: u64) {
     set_progress(IS_CHANGE | change);
 }
 
-/// Returns the recorded change of the current request, but only if the request is being replayed after a
-/// crash.
+/// If the current request is being replayed after a crash, returns the ID of the metadata change that its
+/// earlier attempt recorded. Otherwise returns `None`.
 pub(super) fn saved_change() -> Option<u64> {
     progress().filter(|_| with_current(|tracked| tracked.is_replay) == Some(true))?.checked_sub(IS_CHANGE)
 }
@@ -226,7 +226,7 @@ mod tests {
         let _current = other.enter();
         assert_ne!(request_id().expect("an id").slot, before.slot);
         assert_eq!(append_at(500), 500);
-        // A killed process runs no destructors.
+        // Leak the request to simulate a killed process, which runs no destructors.
         std::mem::forget(killed);
     }
 

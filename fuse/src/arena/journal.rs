@@ -1,4 +1,5 @@
-//! Stores a network client's session and its running changes in shared memory, for recovery after a crash.
+//! Saves the IDs of a network client's session and of its in-flight metadata changes. They are kept in shared
+//! memory, for recovery after a crash.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,8 +9,8 @@ use kos_types::fabric::{CrashJournal, SavedSession};
 
 use super::{Arena, FILESYSTEM_AT, SESSION_AT, exactly_once};
 
-/// The number of bits for a change's sequence number. The journal stores a change in 63 bits, and uses the
-/// remaining bits for the low bits of the session ID.
+/// The journal identifies a metadata change by a 63-bit value. This many low bits hold the change's sequence
+/// number. The other 20 bits hold the low bits of the session ID.
 const SEQ_BITS: u32 = 43;
 const SESSION_MASK: u64 = (1 << (63 - SEQ_BITS)) - 1;
 

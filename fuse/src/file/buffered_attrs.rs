@@ -18,8 +18,9 @@ pub(crate) struct BufferedAttrs {
 }
 
 impl BufferedAttrs {
-    /// Adds a change to a file that currently has the attributes `attr`. Returns `None` if the leader must
-    /// apply the change itself. That is so for a new size, a new owner, and any mode with special bits.
+    /// Merges `set` into the buffered changes of a file whose current attributes are `attr`. Returns `None`
+    /// if the change cannot be buffered and must go to the leader. That applies to a new size, a new owner,
+    /// and any mode with the setuid, setgid or sticky bit.
     pub(super) fn with(self, set: &SetAttr, attr: &Attr, now: Time) -> Option<Self> {
         let mode = set.mode.map(|mode| mode & 0o7777);
         let is_plain = (attr.mode | mode.unwrap_or(0)) & !PERMISSION_BITS == 0;
@@ -41,7 +42,7 @@ impl BufferedAttrs {
         attr.ctime = attr.ctime.max(self.ctime);
     }
 
-    /// Formats the changes as five words. A dash stands for an attribute that is unchanged.
+    /// Formats the changes as `MODE GID ATIME MTIME CTIME`. A dash stands for an attribute that is unchanged.
     pub(super) fn to_words(self) -> String {
         let ids = [self.mode, self.gid].map(|id| id.map(|id| id.to_string()));
         let times = [self.atime, self.mtime, Some(self.ctime)]

@@ -15,7 +15,8 @@ use kos_types::{Error, Ino, Kind, Loss, Losses as Report, Result};
 
 use crate::arena::{BufferPool, Note};
 
-/// The maximum number of unreported losses that the mount remembers across a crash of its process.
+/// The maximum number of files whose unreported lost writes are saved in shared memory, so that fsync can
+/// still report them after a crash.
 const NOTES_MAX: usize = 1 << 16;
 
 /// The maximum number of files that the mount marks as having lost writes. The next fsync of a marked file
@@ -32,8 +33,8 @@ const PATH_BYTES_MAX: usize = 512;
 #[derive(Debug)]
 pub(crate) struct LossLog {
     buffers: Arc<BufferPool>,
-    /// A marker in shared memory for the mount's next process. `kos sync` has already reported all lost
-    /// writes whose notes are older than this marker.
+    /// A marker in shared memory, which tells the mount's next process that `kos sync` has already reported
+    /// all earlier lost writes.
     synced: Note,
     unsynced: HashMap<Ino, Note>,
     /// The latest losses, oldest first.
@@ -93,7 +94,8 @@ impl LossLog {
         self.total += 1;
     }
 
-    /// Restores a `loss` note of the mount's previous process. Returns `None` if the note is malformed.
+    /// Restores one entry of the log of lost writes, from the text that the mount's previous process saved.
+    /// Returns `None` if the text is malformed.
     pub(crate) fn inherit(&mut self, note: &str) -> Option<()> {
         match note.split_once(' ') {
             Some((micros, path)) => self.list(Duration::from_micros(micros.parse().ok()?), path.to_owned()),

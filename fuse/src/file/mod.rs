@@ -122,7 +122,7 @@ impl<F: Fabric> FileTable<F> {
         }
     }
 
-    /// Returns how long a request may wait for any one thing, such as a flush.
+    /// Returns the timeout for each separate wait within a request, such as a wait for a flush.
     pub(crate) const fn timeout(&self) -> Duration {
         self.timeout
     }
@@ -291,7 +291,8 @@ impl<F: Fabric> FileTable<F> {
             let state = entry.get().state();
             let idle = !state.opens.any() && state.is_clean() && state.bytes() == 0;
             drop(state);
-            // If the table holds the only reference, no request is using the file.
+            // Evict the file only if the table holds the sole reference to it. Any other reference belongs to
+            // a request that is still using the file.
             if idle && Arc::strong_count(entry.get()) == 1 {
                 self.evictions.fetch_add(1, Ordering::SeqCst);
                 entry.remove();
@@ -354,7 +355,8 @@ impl<F: Fabric> FileTable<F> {
         else {
             return;
         };
-        // After an error nothing is read ahead. The program gets the error when it reads that range.
+        // Skip read-ahead if the extents cannot be looked up. The program gets the error when it reads that
+        // range itself.
         let Ok(map) = self.fabric.extents(ino, range.start, range.end - range.start) else { return };
         for extent in map.extents {
             if let Source::Stripe(stripe, at) = extent.source
@@ -452,7 +454,7 @@ impl<F: Fabric> FileTable<F> {
         Ok(at)
     }
 
-    /// Wakes the flusher, so that it flushes large buffers now.
+    /// Wakes the background flush thread, so that it flushes large buffers now.
     fn wake_flusher(&self) {
         if let Some(flusher) = self.flusher.get() {
             // Ignore a failed send. Either a wake-up is already queued, or the mount is stopping and will
@@ -539,7 +541,8 @@ impl<F: Fabric> FileTable<F> {
         failed.into_iter().next().map_or_else(|| Ok(synced.take()), |(_, e)| Err(e))
     }
 
-    /// Flushes the file if it has buffered attribute changes, so that a later change cannot overtake them.
+    /// Flushes the file if it has buffered attribute changes, so that they reach the leader before any later
+    /// change does.
     pub(crate) fn commit_attributes(&self, ino: Ino) -> Result<()> {
         self.find(ino)
             .filter(|file| file.state().attrs.is_some())

@@ -37,7 +37,7 @@ pub(crate) struct FlushData {
     /// Whether some of the data was accepted although it exceeded a space or quota limit. If so, the commit
     /// must not enforce the quota.
     pub(crate) overcommitted: bool,
-    /// Blocks of zeros must not become holes.
+    /// If true, the flush stores blocks of zeros as data instead of turning them into holes.
     pub(crate) keeps_zeros: bool,
 }
 
@@ -320,7 +320,8 @@ impl OpenFile {
             }
             let size = map.size.max(state.size.unwrap_or(0));
             let wanted = size.min(off.saturating_add(len));
-            // If the extent list was truncated, return only the bytes that it covers.
+            // The list of extents may end before the requested range does. In that case, return a short read
+            // that stops at `end`, where the list stops.
             let complete = end >= wanted.min(map.size);
             let upto = if complete { wanted } else { end };
             let out = &mut out[..upto.saturating_sub(off) as usize];
@@ -408,8 +409,8 @@ impl OpenFile {
         bytes
     }
 
-    /// Tries to buffer an attribute change until the file's first commit. Returns the resulting attributes,
-    /// or `None` if the change must be sent to the leader now.
+    /// Tries to buffer an attribute change of a new file, so that it is committed together with the file's
+    /// first data. Returns the resulting attributes, or `None` if the change must be sent to the leader now.
     pub(crate) fn buffer_attributes<F: Fabric>(&self, fabric: &F, set: &SetAttr) -> Result<Option<Attr>> {
         let is_eligible = |state: &FileState| {
             state.is_new && !state.is_clean() && state.users.consistency == kos_types::Consistency::Strong

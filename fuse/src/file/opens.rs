@@ -8,7 +8,7 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OpenAccess {
     Read,
-    /// Reading and writing, or appending.
+    /// The descriptor is open for both reading and writing, or for appending.
     Write,
     /// Write access that should bypass the page cache if possible. This is typical of write-only descriptors.
     Stream,

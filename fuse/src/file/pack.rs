@@ -12,7 +12,7 @@ use super::zeros::is_zero;
 /// size is small enough for sparse images, and large enough to keep the number of extents low.
 pub(super) const HOLE_BYTES: usize = 64 << 10;
 
-/// A range of a file and where its bytes are in the stripe.
+/// Maps `len` bytes at offset `off` of a file to offset `at` of a stripe.
 #[derive(Debug)]
 struct PackedRange {
     /// Index of the file in the list that is being packed.
@@ -22,7 +22,7 @@ struct PackedRange {
     at: u64,
 }
 
-/// The bytes of one new stripe and the file ranges in it.
+/// A stripe that is ready to be written. `ranges` says which file each part of `data` belongs to.
 #[derive(Debug, Default)]
 pub(crate) struct PackedStripe<'a> {
     pub(crate) data: Cow<'a, [u8]>,

@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Where the data of a completed read is.
+/// The result of a read, which says whether the data is in the caller's buffer or in the cache.
 #[derive(Debug)]
 pub(crate) enum ReadData {
     /// This many bytes were written to the start of the caller's buffer.

@@ -20,7 +20,7 @@ const CHUNKS_MAX: usize = 128;
 const WORKERS_MAX: usize = 16;
 /// Read-ahead starts once a program has read this many consecutive bytes and continues to read sequentially.
 const WINDOW_BYTES_MIN: u64 = 64 << 10;
-/// The maximum distance that the mount reads ahead, for each worker thread.
+/// The maximum read-ahead distance is this many bytes times the maximum number of worker threads.
 const WINDOW_BYTES_PER_WORKER: u64 = 4 << 20;
 /// The number of sequential readers that are tracked for each file.
 const STREAMS_MAX: usize = 16;
@@ -41,8 +41,9 @@ struct Stream {
 pub(super) struct Streams(VecDeque<Stream>);
 
 impl Streams {
-    /// Records a read, and returns the file range to read ahead, if any. The distance equals the amount that
-    /// the reader has read before, up to `window_max`. That limits the waste if the reader stops.
+    /// Records a read, and returns the file range to read ahead, if any. The read-ahead distance equals the
+    /// number of bytes that the program has read sequentially so far, up to `window_max` bytes. Little is
+    /// therefore wasted if the program stops early.
     pub(super) fn observe(&mut self, (off, len): (u64, u64), window_max: u64) -> Option<Range<u64>> {
         let known = self.0.iter().position(|stream| stream.next == off).and_then(|at| self.0.remove(at));
         let mut stream = known.unwrap_or(Stream { start: off, next: off, requested_to: off });
@@ -64,7 +65,8 @@ struct Chunk {
     stripe: StripeId,
     range: Range<u64>,
     created: Instant,
-    /// The data, or `None` if the read failed. The first thread that needs the data reads it.
+    /// The chunk's data, or `None` if reading it failed. The first thread that needs the data reads it from
+    /// the stripe.
     data: OnceLock<Option<Vec<u8>>>,
 }
 
@@ -97,7 +99,8 @@ impl ReadAhead {
         self.workers_max as u64 * WINDOW_BYTES_PER_WORKER
     }
 
-    /// Starts reading a range of a stripe in the background, as far as there is room for it.
+    /// Starts reading a range of a stripe in the background. Skips whatever does not fit into the read-ahead
+    /// buffers.
     pub(super) fn request<F: Stripes + 'static>(
         self: &Arc<Self>,
         fabric: &Arc<F>,
@@ -147,8 +150,8 @@ impl ReadAhead {
         chunk.data.get_or_init(read).as_deref()
     }
 
-    /// Fills `out` from offset `at` of a stripe. Uses the data that was read ahead, and reads the rest now.
-    /// That includes a range whose background read has failed, so the caller gets a current error.
+    /// Fills `out` from offset `at` of a stripe. Uses the data that was read ahead, and reads the rest now. A
+    /// range whose background read failed is read again, so the caller never gets an outdated error.
     pub(super) fn read(
         &self,
         fabric: &impl Stripes,

@@ -25,12 +25,12 @@ impl OpenFile {
 }
 
 impl<F: Fabric> FileTable<F> {
-    /// Restores a line that `save_note` wrote in the previous process. Returns `None` if the line is
-    /// malformed.
+    /// Restores a file's state from one line of text that the mount's previous process saved with
+    /// `save_note`. Returns `None` if the line is malformed.
     pub(crate) fn inherit(&self, line: &str) -> Option<()> {
         let (ino, fact) = line.split_once(' ')?;
-        // Without buffered writes the line is obsolete: the writes were committed or discarded just before
-        // the crash.
+        // Ignore the saved state if the file has no buffered writes. Its writes were committed or discarded
+        // just before the crash, so the state is obsolete.
         let Some(file) = self.find(Ino(ino.parse().ok()?)).filter(|file| !file.state().is_clean()) else {
             return Some(());
         };
@@ -192,7 +192,8 @@ mod tests {
             let mut expected = committed.clone();
             for nth in 0..300 {
                 let step = Step::random(&mut rng);
-                // As in the real mount, the committed data changes before the buffer.
+                // Apply the step to the committed data before applying it to the write buffer, as the real
+                // mount does.
                 match &step {
                     Step::Commit => file.flushing.overlay(0, &mut committed),
                     // Skip a removal during a flush. In the real mount, a removal waits until the flush has
@@ -225,7 +226,7 @@ mod tests {
                     continue;
                 }
                 cut_off += 1;
-                // The recovering process may crash too.
+                // Simulate crashes during recovery too, and retry until one recovery completes.
                 while !recover_and_die(&memory, rng.below(40)) {
                     cut_off_again += 1;
                 }

@@ -96,7 +96,7 @@ pub(crate) struct FileUsers {
     pub(crate) writers: u32,
     /// The number of writable descriptors for which the mount is currently handling a RELEASE request.
     pub(crate) closing: u32,
-    /// A descriptor was closed since the last write.
+    /// True if a descriptor of the file has been closed since the last write.
     pub(crate) closed_since_write: bool,
     /// The number of running operations that may seal the file. A request to open the file for writing waits
     /// until this is zero.
@@ -110,10 +110,11 @@ pub(crate) struct FileUsers {
     /// A `Seal` identifies a version of the file's contents. It changes if another mount unseals, modifies
     /// and reseals the file. This field is set only while other mounts exist.
     pub(crate) sealed: Option<(Seal, Attr)>,
-    /// The file was in an upstream directory when it was last opened.
+    /// True if, at its last open, the file was in an upstream directory (one that mirrors a bucket or model
+    /// hub).
     pub(crate) is_upstream: bool,
-    /// Blocks of zeros are stored as data, not as holes. A fetcher's downloads need this, because the leader takes a
-    /// hole in them for lost data.
+    /// If true, blocks of zeros are stored as data, not as holes. Files that kosfs downloads from a bucket or
+    /// model hub need this, because the leader treats a hole in such a file as lost data.
     pub(crate) keeps_zeros: bool,
 }
 

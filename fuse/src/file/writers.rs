@@ -10,7 +10,8 @@ use std::path::Path;
 /// The placeholder for an unknown thread ID. It is used if the kernel did not identify the writer, or if
 /// `THREADS_MAX` writers are already recorded.
 pub(super) const UNKNOWN: u32 = 0;
-/// Number of writer threads that are tracked individually.
+/// The maximum number of thread IDs that are recorded as writers of one file. Further writers are recorded as
+/// `UNKNOWN`.
 const THREADS_MAX: usize = 16;
 
 #[derive(Debug, Clone, Default)]

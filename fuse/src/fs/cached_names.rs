@@ -70,7 +70,8 @@ impl<F: Fabric> Fs<F> {
                 // file must be flushed before it is renamed over another file.
                 Ok(Some((ino, FileKind::File))) => add(whole_file(ino, Mode::Shared)),
                 Ok(_) => {}
-                // Ignore the error here. The namespace change will hit the same error and report it.
+                // The directory is gone or is not a directory. Ignore that here, because the operation that
+                // needs the leases will fail with the same error.
                 Err(e) if matches!(e.kind(), Kind::Stale | Kind::NotDir) => {}
                 Err(e) => return Err(e),
             }

@@ -34,8 +34,8 @@ impl<F: Fabric> Fs<F> {
         Ok(ReadData::Filled(len))
     }
 
-    /// Whether this process caches the handle's reads. It does so if the mount, and not the program, has
-    /// chosen to bypass the page cache.
+    /// Whether reads through this handle use the mount's own read cache. They do if other mounts exist and
+    /// the handle bypasses the kernel's page cache, unless the program asked for that with `O_DIRECT`.
     fn uses_read_cache(&self, handle: u64) -> bool {
         let is_direct =
             |opened: StoredHandle| opened.io_mode != IoMode::Cached && opened.flags & libc::O_DIRECT == 0;
@@ -93,8 +93,8 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Whether an append that a crash interrupted can be repeated at its old offset. That is not so if
-    /// another mount has meanwhile truncated the file or written other data there.
+    /// Whether an append that was interrupted by a crash can be repeated at its original offset `off`.
+    /// Returns false if another mount has since truncated the file or written different data there.
     fn can_repeat_append(&self, ino: Ino, off: u64, data: &[u8]) -> Result<bool> {
         let mut found = vec![0; data.len()];
         let len = self.files.read(ino, off, &mut found)?;

@@ -83,8 +83,8 @@ impl<F: Fabric> Fs<F> {
         let orphans = self.kernel_inodes.all().into_iter().filter(|&ino| self.kernel_inodes.is_orphan(ino));
         let mut lines: Vec<String> = orphans.map(|ino| format!("unnamed {}\n", ino.0)).collect();
         lines.extend(self.files.queued_reaps()?.iter().map(|ino| format!("unnamed {}\n", ino.0)));
-        // The following state is also saved as notes in shared memory. Serialize it here as well, because a
-        // rollback may start release 0.1.0, which cannot read notes.
+        // The remaining state is already saved in shared memory for crash recovery. Serialize it here as
+        // well, because a rollback may start release 0.1.0, which cannot read that copy.
         let outputs = self.handles.files().into_iter().filter(|&(handle, _)| self.outputs.has(handle));
         lines.extend(outputs.map(|(handle, _)| format!("output {handle}\n")));
         lines.extend(self.confined.serialize().iter().map(|job| format!("confined {job}\n")));
@@ -92,7 +92,8 @@ impl<F: Fabric> Fs<F> {
         Some(lines.concat())
     }
 
-    /// Restores the notes of the previous process, and the text that it produced with `handover_state`.
+    /// Restores the state of the mount's previous process from two sources: the records that it saved in
+    /// shared memory, and `leftovers`, the text that it produced with `handover_state`.
     pub(crate) fn inherit(&self, leftovers: &str) -> Result<()> {
         let take = |line: &str| match line.split_once(' ')? {
             ("unnamed", ino) => ino.parse().ok().map(|ino| self.mark_orphan(Ino(ino))),
@@ -117,7 +118,8 @@ impl<F: Fabric> Fs<F> {
                 format!("mount: cannot parse the state left by the previous process: {line:?}"),
             )
         };
-        // Keep the old notes until new ones are written, in case this process crashes too.
+        // `notes` holds the state that the previous process saved in shared memory. Keep it until this
+        // process has saved its own copy, in case this process crashes too.
         let notes = self.files.buffers.inherited_notes();
         let noted: String = notes.iter().map(|note| String::from_utf8_lossy(&note.buf)).collect();
         noted

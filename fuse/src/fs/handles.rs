@@ -92,7 +92,7 @@ fn decode([_, ino, how, _, backing_id]: [u64; WORDS]) -> Handle {
     }
     let io_mode = [IoMode::Cached, IoMode::DirectRead, IoMode::DirectWrite, IoMode::Passthrough]
         [(how >> IO_MODE_SHIFT) as usize & 3];
-    // The casts recover the 32-bit values that were encoded.
+    // The casts lose nothing, because each value was stored in the low 32 bits of its word.
     let (flags, backing_id) = ((how as u32).cast_signed(), backing_id as u32);
     Handle::File(StoredHandle {
         ino: Ino(ino),

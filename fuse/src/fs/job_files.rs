@@ -33,8 +33,9 @@ impl<F: Fabric> Fs<F> {
         Ok(self.fabric.job_of(parent)?.map(|id| (id, file)))
     }
 
-    /// Looks up a name in `jobs/by-name`, preferring the caller's own job. Returns `None` for other
-    /// directories. The result may depend on the caller because the kernel never caches these names.
+    /// Looks up a name in `jobs/by-name`. If several users have a job of that name, the caller's own job is
+    /// preferred. Returns `None` for other directories.
+    /// It is safe to give each caller a different result, because the kernel never caches these names.
     pub(crate) fn job_link(&self, (parent, name): Name<'_>, caller: Caller) -> Option<Result<Attr>> {
         if parent != JOBS_BY_NAME || matches!(name, b"." | b"..") {
             return None;

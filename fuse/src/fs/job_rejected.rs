@@ -47,7 +47,8 @@ impl<F: Fabric> Fs<F> {
     pub(super) fn move_to_rejected(&self, name: &[u8], ino: Ino) -> Result<()> {
         let attr = match self.fabric.lookup(JOBS, name) {
             Ok(attr) if attr.ino == ino => attr,
-            // An earlier close has already moved the file.
+            // An earlier close has already moved the file to `rejected/`, so only its old inode remains to be
+            // freed.
             _ => {
                 if let Ok(attr) = self.fabric.attr(ino) {
                     self.free_if_unused(&attr);
@@ -102,7 +103,7 @@ impl<F: Fabric> Fs<F> {
     pub(crate) fn recover_submissions(&self, resumes: bool) -> Result<()> {
         let mut after = 0;
         match self.fabric.attr(JOBS) {
-            // This node has no jobs directory.
+            // This node has no `jobs/` directory, so there are no submissions to recover.
             Err(e) if e.kind() == Kind::Stale => return Ok(()),
             other => other?,
         };

@@ -326,7 +326,7 @@ impl<F: Fabric> Fs<F> {
         let attr = match self.fabric.lookup(JOBS, name) {
             Ok(attr) if attr.ino == ino => attr,
             Err(e) if e.kind() != Kind::NotFound => return Err(e),
-            // The file was already removed, or replaced by a rename.
+            // There is nothing to unlink, because the file was already removed, or replaced by a rename.
             _ => return Ok(()),
         };
         self.submissions.recent.add(name, attr);

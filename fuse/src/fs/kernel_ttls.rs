@@ -84,7 +84,8 @@ impl<F: Fabric> Fs<F> {
         size_accepted: bool,
     ) -> Duration {
         if InodeDomain::of(dir) == InodeDomain::Control {
-            // The entries of control directories, such as the mount's root, never change.
+            // Allow the longest caching time, because the entries of control directories, such as the mount's
+            // root, never change.
             return TTL_MAX;
         }
         self.note_entry_reply((dir, name), attr);

@@ -201,7 +201,8 @@ impl<F: Fabric> Fs<F> {
             Ok(want) => want,
             Err(e) => return run(self, Err(e)),
         };
-        // A write that bypasses the page cache locks no pages.
+        // Record which pages the kernel keeps locked while this write waits for its lease. There are none if
+        // the file bypasses the page cache.
         let holds =
             if self.files.is_cached(ino) { HeldPages::Written(to_span(range)) } else { HeldPages::Nothing };
         self.acquire_holding_pages(vec![want], holds, Some(range), move |fs, leased| {
@@ -274,7 +275,8 @@ impl<F: Fabric> Fs<F> {
             return Ok(Vec::new());
         }
         let entries = match self.fabric.list(dir, after, LISTED_MAX) {
-            // The listing itself will report this error.
+            // If `dir` is gone or is not a directory, request no leases. The readdir that follows will report
+            // the error.
             Err(e) if matches!(e.kind(), Kind::Stale | Kind::NotDir) => Vec::new(),
             other => other?,
         };

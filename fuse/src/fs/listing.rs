@@ -92,7 +92,8 @@ impl<F: Fabric> Fs<F> {
             after = last.cookie;
             for mut entry in entries {
                 if sizes && entry.attr.kind == FileKind::File {
-                    // The file may have been deleted since the listing was fetched.
+                    // Refresh the entry's attributes. Skip the entry if its file has been deleted since the
+                    // listing was fetched.
                     match self.attr(entry.attr.ino) {
                         Ok(attr) => entry.attr = attr,
                         Err(e) if e.kind() == Kind::Stale => continue,

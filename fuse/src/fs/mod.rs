@@ -129,9 +129,9 @@ pub(crate) struct Fs<F> {
     /// If true, the leader manages file locks, so they apply across all mounts. If false, the local kernel
     /// manages them.
     pub(crate) share_locks: bool,
-    /// See [`crate::MountOptions::idmapped`].
+    /// Whether ID-mapped mounts are allowed. See [`crate::MountOptions::idmapped`].
     pub(crate) idmapped: bool,
-    /// See [`crate::MountOptions::gpu_prefetch`].
+    /// The queue of files to load into GPU memory. See [`crate::MountOptions::gpu_prefetch`].
     pub(crate) gpu_prefetch: Option<SyncSender<Ino>>,
     /// Set once a file with `release` or `eventual` consistency is opened while other mounts exist. From then
     /// on, opening such a file always drops its cached pages. The pages may be stale even after the other
@@ -206,7 +206,8 @@ impl<F: Fabric> Fs<F> {
         if attr.kind != FileKind::File && InodeDomain::of(attr.ino) == InodeDomain::Control {
             return TTL;
         }
-        // The leader evicts entries of cache directories without notifying a mount that uses no leases.
+        // Do not let the kernel cache this inode if it is under a cache directory, whose files the leader
+        // deletes automatically. A mount that uses no leases is not notified of those deletions.
         if attr.is_in_cache_tree() {
             return Duration::ZERO;
         }

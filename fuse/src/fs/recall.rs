@@ -206,8 +206,9 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
             self.fs.leases.client.get().and_then(Weak::upgrade).filter(|_| self.fs.is_client_mount)
         {
             // Drop the cached pages, except those that a page fault has locked. Locked pages hold no data
-            // yet, and failing the fault would kill its program. `freeze` first makes all readers fault, so
-            // that the loop knows which pages to skip.
+            // yet, and failing the fault would kill its program.
+            // Call `freeze` first. It forces the programs that read cached pages into page faults, so that
+            // the loop can tell which pages are locked.
             self.freeze();
             for ino in self.clear_local_caches() {
                 let (_, unlocked) = split_locked(&[(ino, Span::ALL)], |ino| leases.pages_held(ino));
@@ -235,8 +236,9 @@ pub(crate) struct TrackedCaches<F> {
 
 impl<F: Fabric> KernelCache for TrackedCaches<F> {
     fn invalidate_range(&self, file: Ino, off: u64, len: u64) -> io::Result<()> {
-        // The pages of an upstream file are never stale. Dropping them would wait for the reads that are waiting for a
-        // fetcher, and the fetcher may in turn be waiting for this mount.
+        // Skip a file that mirrors a bucket or model hub, because its pages are never stale. Dropping them
+        // could also deadlock: it would wait for reads that are waiting for a download, and the download may
+        // be waiting for this mount.
         if self.fs.is_open_upstream(file) {
             return Ok(());
         }

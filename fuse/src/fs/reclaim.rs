@@ -59,8 +59,9 @@ impl<F: Fabric> Fs<F> {
     /// a lock was lost.
     pub(super) fn resume(&self) -> Result<()> {
         self.fabric.reclaim_locks(&|lost| {
-            // Discard the writes before forgetting the locks. After a crash in between, the next process then
-            // finds the locks, fails to reclaim them, and discards the remaining writes.
+            // Discard the buffered writes before marking the locks as lost. This order is safe if the process
+            // crashes in between: the next process still finds the locks, fails to reclaim them, and discards
+            // the remaining writes.
             self.files.discard_all(&Error::new(Kind::Io, "the mount lost a lock while it was fenced"));
             self.locks.mark_lost(lost);
         })?;

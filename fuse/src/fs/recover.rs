@@ -11,8 +11,8 @@ use super::Fs;
 use super::handles::StoredHandle;
 use crate::kernel_cache::{Backing, KernelCache};
 
-/// The longest time that a restarted mount waits for its buffered writes to be reclaimed before it reports
-/// readiness.
+/// How long a restarted mount waits for its recovered writes to be accepted into its new session with the
+/// leader. After this time, the mount reports that it is ready anyway.
 const RECLAIM_WAIT: Duration = Duration::from_secs(30);
 
 impl<F: Fabric> Fs<F> {
@@ -29,8 +29,8 @@ impl<F: Fabric> Fs<F> {
                 kos_types::log!("kos-fuse: cannot reopen inode {} after the restart: {e}", opened.ino.0);
                 self.handles.remove(number);
                 if opened.writes && e.kind() != Kind::Stale {
-                    // Make further writes through the descriptor fail, because its close would not commit
-                    // them.
+                    // The handle could not be restored, so closing it would commit nothing. Make further
+                    // writes through it fail, by marking it as if it had lost a lock.
                     self.locks.mark_handle(number, opened.ino);
                 }
             }
@@ -116,8 +116,9 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Commits all buffered writes. After a crash, this first waits until the writes are reclaimed from the
-    /// old session, so that an immediate unmount cannot lose them.
+    /// Commits all buffered writes, so that an unmount right after a restart cannot lose them. Writes from
+    /// before a crash fail with `Fenced` until the mount's new session has taken them over, so this retries
+    /// for up to `RECLAIM_WAIT`.
     fn flush_when_reclaimed(&self) -> Result<()> {
         let started = Instant::now();
         loop {

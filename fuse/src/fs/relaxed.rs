@@ -90,7 +90,8 @@ impl<F: Fabric> Fs<F> {
         let open = if self.fabric.shared() { self.files.eventual_files() } else { HashSet::new() };
         seen.retain(|ino, _| open.contains(ino));
         for ino in open {
-            // The file was deleted or the node did not respond. The next call checks again.
+            // Skip the file if it was deleted or the node did not respond. The next periodic check tries
+            // again.
             let Ok(attr) = self.fabric.attr(ino) else { continue };
             // Compare the mtime too, because the contents can change without a new ctime. That happens if a
             // write is buffered before a chmod(2) and committed after it.

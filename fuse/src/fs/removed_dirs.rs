@@ -8,7 +8,7 @@ use kos_types::{Attr, Cache, Error, Fabric, FileKind, Ino, Kind, Result};
 
 use super::{Fs, InodeDomain};
 
-/// The number of directories in one generation of `RecentDirs`, which keeps two generations. Requests for a
+/// `RecentDirs` remembers up to twice this many directories, in two generations of this size. Requests for a
 /// removed directory that is no longer remembered fail with ESTALE.
 const DIRS_GENERATION: usize = 8192;
 

@@ -216,7 +216,7 @@ impl<F: Fabric> Fs<F> {
         let asked = self.fabric.sharing(ino).map(|sharing| sharing.seal_on_close);
         match asked.and_then(|seals| if seals { self.files.flush(ino).map(|()| true) } else { Ok(false) }) {
             Ok(seals) => seals,
-            // The file's directory has been removed.
+            // The file's directory has been removed, so skip sealing without reporting a failure.
             Err(e) if e.kind() == Kind::Stale => false,
             Err(e) => {
                 self.report_seal_failure(ino, &e);
@@ -252,7 +252,8 @@ impl<F: Fabric> Fs<F> {
     /// when the kernel's RELEASE request arrives. That happens after close(2) has returned to the program.
     pub(crate) fn await_release(&self, ino: Ino) {
         if let Some(file) = self.files.find(ino) {
-            // Ignore a timeout. No RELEASE arrives while a duplicate of the descriptor is still open.
+            // A timeout is not an error here. The kernel sends no RELEASE request while a duplicate of the
+            // closed descriptor is still open.
             file.await_close(RELEASE_WAIT_MAX, |users| users.writers == 0 || !users.closed_since_write);
         }
     }

@@ -59,8 +59,8 @@ impl<F: Fabric> Fs<F> {
         // Sync the disks only for the durability class `disk`. Data in the classes `memory` and `scratch` only has
         // to survive a process crash.
         let needs_sync = self.fabric.policy(ino).map(|policy| policy.class == Class::Disk);
-        // On a client mount, combine the flush and the sync to save a round trip. The embedded mount has no
-        // round trip to save, and would only hold the flush lock for longer.
+        // On a client mount, combine the flush and the sync to save a round trip to the leader. A mount in
+        // the leader's own process has no round trip to save, and would only hold the flush lock for longer.
         let flushed = if self.is_client_mount && needs_sync == Ok(true) {
             self.files.flush_and_sync(ino)
         } else {

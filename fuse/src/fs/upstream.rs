@@ -1,4 +1,5 @@
-//! Links directories to buckets and model hubs, and passes their fetchers' messages to the leader.
+//! Connects directories to remote buckets and model hubs. Also forwards messages to the leader from fetchers,
+//! the processes that transfer the data of those directories.
 
 use std::sync::atomic::Ordering;
 
@@ -11,7 +12,8 @@ use kos_types::{Attr, Error, Fabric, FileKind, Ino, Kind, Result, XattrMode};
 use super::{Caller, Fs, InodeDomain, is_privileged};
 use crate::file::OpenFile;
 
-/// Decodes the query in an attribute's name. Returns `None` if the name holds no query.
+/// Decodes a query from a fetcher, the process that downloads a directory's data from a bucket or model hub.
+/// The query is hex-encoded in the name of an extended attribute. Returns `None` if the name holds no query.
 pub(super) fn fetcher_query(name: &[u8]) -> Option<FetcherQuery> {
     let hex = name.strip_prefix(CALL_XATTR.as_bytes())?.strip_prefix(b".")?;
     let bytes = hex.chunks(2).map(|digits| u8::from_str_radix(str::from_utf8(digits).ok()?, 16).ok());
@@ -19,7 +21,8 @@ pub(super) fn fetcher_query(name: &[u8]) -> Option<FetcherQuery> {
 }
 
 impl<F: Fabric> Fs<F> {
-    /// Remembers whether a newly opened file belongs to an upstream directory, or may be a fetcher's download.
+    /// Records two facts about a newly opened file: whether it mirrors a file in a bucket or model hub, and
+    /// whether it may be the temporary file of a download. A download's zeros must not be stored as holes.
     pub(super) fn note_upstream_open(&self, file: &OpenFile, attr: &Attr) {
         if attr.is_upstream() {
             self.has_upstream_files.store(true, Ordering::Relaxed);
@@ -28,7 +31,7 @@ impl<F: Fabric> Fs<F> {
         (users.is_upstream, users.keeps_zeros) = (attr.is_upstream(), attr.is_evictable() && attr.nlink == 0);
     }
 
-    /// Whether `ino` is an open file of an upstream directory.
+    /// Whether `ino` is an open file in an upstream directory (one that mirrors a bucket or model hub).
     pub(crate) fn is_open_upstream(&self, ino: Ino) -> bool {
         self.has_upstream_files.load(Ordering::Relaxed)
             && self.files.find(ino).is_some_and(|file| {
@@ -37,12 +40,14 @@ impl<F: Fabric> Fs<F> {
             })
     }
 
-    /// Returns the inodes that the kernel knows, except those whose pages may be locked until a fetch ends.
+    /// Returns the inodes that the kernel knows, except open files that mirror a bucket or model hub. The
+    /// pages of those files may stay locked until a download ends.
     pub(crate) fn inodes_with_droppable_pages(&self) -> Vec<Ino> {
         self.kernel_inodes.all().into_iter().filter(|&ino| !self.is_open_upstream(ino)).collect()
     }
 
-    /// Sets `user.kos.upstream` or `user.kos.export`.
+    /// Makes `dir` mirror a remote location (`user.kos.upstream`) or upload its files to one
+    /// (`user.kos.export`). `direction` selects the attribute, and `value` names the location.
     pub(crate) fn link_dir(
         &self,
         dir: Ino,
@@ -57,7 +62,8 @@ impl<F: Fabric> Fs<F> {
             _ => {}
         }
         let (attr, user) = (self.fabric.attr(dir)?, caller.submitter(self.idmapped));
-        // The fetcher runs as the directory's owner, even if root makes the link. The leader refuses other users.
+        // The process that transfers the directory's data runs as the directory's owner, even if root sets
+        // the attribute. The leader refuses any caller other than root and the owner.
         let owner = if is_privileged(user.uid) && attr.uid != user.uid {
             LinkOwner { uid: attr.uid, gid: attr.gid, groups: Vec::new() }
         } else {
@@ -106,7 +112,8 @@ impl<F: Fabric> Fs<F> {
         Ok(contents)
     }
 
-    /// Returns the value of `user.kos.here`.
+    /// Returns the value of `user.kos.here`, which reports how much data has been downloaded from a bucket or
+    /// model hub.
     pub(super) fn here_xattr(&self, ino: Ino) -> Result<Vec<u8>> {
         let is_upstream = ino.view() == 0 && self.fabric.attr(ino)?.is_upstream();
         match is_upstream.then(|| self.fabric.upstream(UpstreamRequest::Here(ino))).transpose()? {

@@ -44,7 +44,8 @@ impl<F: Fabric> Fs<F> {
         if !InodeDomain::of(ino).is_stored() {
             return Err(Error::new(Kind::NoAttr, "xattr"));
         }
-        // Return the effective setting, which may be inherited from an ancestor directory.
+        // Some attributes are computed instead of stored. For a setting such as durability, return the
+        // effective value, which may be inherited from an ancestor directory.
         if let Some(query) = fetcher_query(name) {
             return self.answer_fetcher_query(ino, query);
         }
@@ -75,7 +76,8 @@ impl<F: Fabric> Fs<F> {
         if names.iter().any(|name| name == SEAL) && self.fabric.attr(ino)?.sealed {
             names.retain(|name| name != SEAL);
         }
-        // Hide links to buckets. A copy of the directory would otherwise become read-only, or upload to the same place.
+        // Hide `user.kos.upstream` and `user.kos.export`, so that tools such as cp do not copy them. A copy
+        // of the directory would otherwise become read-only, or upload to the same bucket.
         names.retain(|name| LinkDirection::of_xattr(name).is_none());
         Ok(names)
     }
@@ -111,14 +113,16 @@ impl<F: Fabric> Fs<F> {
         set.map(drop).inspect_err(|e| self.report_invalid_xattr(name, e))
     }
 
-    /// Records as an event why an attribute was refused as invalid. The program sees only `EINVAL`.
+    /// Logs a cluster event that explains why an attribute's value was invalid, because the program sees only
+    /// `EINVAL`.
     pub(super) fn report_invalid_xattr(&self, name: &[u8], e: &Error) {
         if e.kind() == Kind::Invalid {
             self.fabric.report("attribute", &format!("{}: {e}", String::from_utf8_lossy(name)));
         }
     }
 
-    /// Checks that only a directory's owner or root changes an attribute that makes kosfs delete or upload its files.
+    /// Some attributes make kosfs delete or upload a directory's files. If `name` is one of them, checks that
+    /// `uid` is the directory's owner or root.
     fn check_owner(&self, ino: Ino, name: &[u8], uid: u32) -> Result<()> {
         if needs_owner(name) && !is_privileged(uid) && self.fabric.attr(ino)?.uid != uid {
             return Err(Error::new(

@@ -167,7 +167,8 @@ impl ConfinedJobs {
         Ok(())
     }
 
-    /// Saves the records in shared memory, so that the jobs stay confined if this process crashes.
+    /// Saves each job's write restrictions in shared memory, so that they still apply if this process
+    /// crashes.
     pub(crate) fn save_notes(&self, buffers: &Arc<BufferPool>) {
         let mut notes = lock(&self.notes);
         *notes =

@@ -37,7 +37,7 @@ const SETTERS: &[libc::c_long] = &[
     libc::SYS_utimensat,
     libc::SYS_setxattr,
     libc::SYS_lsetxattr,
-    // fchmodat2 and setxattrat, which are newer than some C libraries.
+    // The numbers of fchmodat2 and setxattrat. Some C libraries are too old to define constants for them.
     452,
     463,
 ];
@@ -90,7 +90,7 @@ impl SubmittedFile {
 
 #[derive(Debug, Default)]
 struct SubmittedFiles {
-    /// The remembered files. Expired entries stay until the map is full.
+    /// The recently submitted job files, by inode. Expired entries stay until the map is full.
     all: HashMap<Ino, SubmittedFile>,
     /// The most recently submitted file for each name.
     names: HashMap<Vec<u8>, Ino>,

@@ -147,7 +147,8 @@ impl PendingSubmissions {
         Some(taken.submission)
     }
 
-    /// Records that a job file was closed and validated, so that its RELEASE is expected shortly.
+    /// Records that a job file was closed and validated. The kernel's RELEASE request for the file should
+    /// follow shortly.
     pub(crate) fn mark_closing(&self, ino: Ino) {
         if let Some(entry) = lock(&self.all).get_mut(&ino) {
             entry.closing = true;

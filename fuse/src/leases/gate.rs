@@ -22,7 +22,7 @@ pub(crate) struct SoleMountGate {
     slots: [PaddedCounter; SLOTS],
 }
 
-/// A request that runs without leases.
+/// Counts one request as running without leases, until the guard is dropped.
 #[derive(Debug)]
 pub(crate) struct SoleMountGuard<'a>(&'a PaddedCounter);
 
@@ -32,7 +32,7 @@ impl Drop for SoleMountGuard<'_> {
     }
 }
 
-/// This thread's slot.
+/// Returns the index of the request counter that this thread uses.
 fn slot() -> usize {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     thread_local! {

@@ -96,7 +96,8 @@ pub(crate) const fn whole_file(ino: Ino, mode: Mode) -> LeaseSpec {
 impl LeaseState {
     /// Installs the lease client, after which requests can acquire leases.
     pub(crate) fn set_client(&self, leases: &Arc<dyn Leases>) {
-        // Set once, when the mount begins.
+        // Ignore the result. `set` cannot fail, because this function is called only once, when the mount
+        // starts.
         drop(self.client.set(Arc::downgrade(leases)));
     }
 

@@ -16,8 +16,8 @@ const NAMES_MAX: usize = 65_536;
 /// The number of lookups that must miss the cache before the mount fetches the next part of the directory's
 /// listing. A complete listing also answers lookups of names that do not exist.
 const MISSES_BEFORE_LISTING: u32 = 4;
-/// The maximum number of parts of a listing that lookups fetch. Listing all of a huge directory would cost
-/// more than it saves.
+/// The maximum number of listing requests that cache misses may trigger for one directory. Listing all of a
+/// huge directory would cost more than it saves.
 const LISTINGS_MAX: u32 = 8;
 
 /// A directory's lease counts as useful if it served at least this many cache hits before it was recalled.
@@ -27,12 +27,13 @@ const USEFUL_HITS: u32 = 16;
 /// than `USEFUL_HITS` cache hits. If that happens twice within this window, the mount pauses caching the
 /// directory.
 const BOUNCE_WINDOW: Duration = Duration::from_secs(1);
-/// Length of the first pause in caching a directory. Each further pause doubles, up to `PAUSE_MAX`.
+/// How long the mount stops caching a directory whose lease keeps being recalled. The time doubles with each
+/// further pause, up to `PAUSE_MAX`.
 const PAUSE_FIRST: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// A pause in caching ends early if the directory stays unchanged for this many lookups.
 const QUIET_LOOKUPS: u32 = 256;
-/// Maximum number of directories whose recent recalls are tracked.
+/// The maximum number of directories for which the mount remembers recent lease recalls.
 const BOUNCES_MAX: usize = 4096;
 
 /// A name in a directory.

@@ -27,7 +27,7 @@ pub(crate) const BLOCKED_AFTER: Duration = Duration::from_millis(5);
 /// during an invalidation, and queue its range for another round. These ranges must always fit. Otherwise the
 /// next round would start over with the whole file, instead of covering less than the previous round.
 const RANGES_MAX: usize = 1024;
-/// The wake-up interval of idle threads.
+/// The longest time that a thread of this module sleeps before it checks for work again.
 const IDLE: Duration = Duration::from_secs(1);
 
 /// An offset and a length. A length of 0 means to the end of the file.
@@ -227,7 +227,9 @@ impl PageInvalidator {
         }
     }
 
-    /// Records the completion of a request that was started to unblock an invalidation.
+    /// Records that a request has finished after it was allowed to run during a page invalidation, which was
+    /// waiting for the request's locked pages. `range` is the part of the file that the request accessed,
+    /// which must be invalidated again.
     pub(crate) fn admitted_request_done(&self, ino: Ino, range: Option<OffsetLen>) {
         if let Some(round) = self.state().rounds.get_mut(&ino) {
             round.running -= 1;
@@ -295,7 +297,8 @@ impl PageInvalidator {
             }
             state = self.state();
         }
-        // Reply without notifying the kernel. The mount is stopping, so stale pages no longer matter.
+        // Reply to the remaining requests without invalidating their pages first. The mount is stopping, so
+        // stale pages no longer matter.
         let waiting = std::mem::take(&mut state.waiting);
         drop(state);
         waiting.into_iter().for_each(|(.., then)| then());

@@ -50,7 +50,8 @@ struct SweeperState {
     kernel: Option<Arc<dyn KernelCache>>,
     walks: Vec<BlockedWalk>,
     sweeping: HashSet<Ino>,
-    /// Counts path walks that found no stale name, modulo `WALKS_PER_SWEEP`.
+    /// Counts the path walks that found no stale name. Each time the count reaches `WALKS_PER_SWEEP`, it is
+    /// reset, and the mount invalidates the cached names of one directory whose lease has ended.
     valid_walks: u32,
 }
 

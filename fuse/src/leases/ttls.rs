@@ -39,9 +39,10 @@ const INSPECT_AFTER: Duration = Duration::from_secs(5);
 /// Names in a busy directory are hard to invalidate. An invalidation needs the kernel's lock on the
 /// directory, and each modification holds that lock.
 const QUIET: Duration = Duration::from_secs(5);
-/// The mount assumes that programs have left a directory once they have made this many changes in other
-/// directories. The kernel may then cache the directory's attributes and subdirectories before `QUIET` has
-/// passed. A program such as tar thus walks through the upper levels of its tree without any request.
+/// The number of changes in other directories after which the mount assumes that programs have finished
+/// modifying a directory. The kernel may then cache that directory's attributes and subdirectories without
+/// waiting for the `QUIET` period. This lets a program such as tar resolve the upper levels of its tree
+/// without FUSE requests.
 const CHANGES_ELSEWHERE: u64 = 8;
 /// The maximum number of entries in each of the tracker's tables: threads, inodes and names. If an item does
 /// not fit, the kernel is not allowed to cache it.
@@ -76,7 +77,7 @@ impl SentReply {
     }
 }
 
-/// A thread that may not have processed its last reply yet.
+/// The latest FUSE reply to a thread, which the kernel may not have applied to its caches yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct UnconfirmedReply {
     pub(super) thread: u32,
@@ -117,7 +118,7 @@ struct SentInode {
 }
 
 impl SentInode {
-    /// Whether the kernel is known to have accepted this version.
+    /// Whether the kernel is known to have stored this version of the inode's attributes.
     fn is_confirmed(&self) -> bool {
         self.confirmation.as_ref().is_some_and(|proof| proof.processed_by().is_some())
     }

@@ -367,7 +367,8 @@ fn write_back(caches: &dyn KernelCache, files: &[Ino]) -> Result<()> {
 }
 
 fn raise_readahead(dev: u64) -> io::Result<()> {
-    // The sysfs name of a `fuseblk` mount has a suffix.
+    // In sysfs, the directory of a `fuseblk` mount has the suffix `-fuseblk`. Only such a mount has a nonzero
+    // major device number.
     let kind = if major(dev) == 0 { "" } else { "-fuseblk" };
     let path = format!("/sys/class/bdi/{}:{}{kind}/read_ahead_kb", major(dev), minor(dev));
     fs::write(path, READAHEAD_KIB.to_string())

@@ -197,7 +197,8 @@ impl Mounted {
         }
         let gone = match detach(&self.dir, Detach::Unused) {
             Err(e) if e.kind() == io::ErrorKind::ResourceBusy => self.force_unmount(),
-            // `umount -l` has already detached the mount, but programs are still using it.
+            // Treat EINVAL as success. It means that `umount -l` has already detached the mount, although
+            // programs are still using it.
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => Ok(()),
             other => other.map_err(|e| Error::io("unmount", &e)),
         };
@@ -234,7 +235,7 @@ impl Mounted {
 
     fn abort_connection(&self) -> Result<()> {
         match self.abort.as_ref().map_or_else(|| abort(self.connection), AbortHandle::abort) {
-            // The connection has already ended.
+            // The connection has already ended, so there is nothing to abort.
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
             other => other.map_err(|e| Error::io("unmount: abort", &e)),
         }

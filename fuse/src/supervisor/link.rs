@@ -43,7 +43,8 @@ pub fn holds_mount() -> bool {
     wire::peek(stdin()).and_then(|message| message.kind).is_some_and(|kind| kind != LinkMessageKind::End)
 }
 
-/// Whether the supervisor has a mount that a `mount.kosfs` process has served before. Consumes no message.
+/// Whether the supervisor is handing this process an existing client mount, which an earlier `mount.kosfs`
+/// process served. Only peeks at the supervisor's first message, so that message can still be received.
 #[must_use]
 pub fn holds_client_mount() -> bool {
     let memory = wire::peek(stdin()).and_then(|first| first.descriptor);

@@ -55,9 +55,9 @@ pub(super) enum SupervisorEvent {
     /// The daemon reported that it has finished starting.
     Ready,
     Exited(DaemonExit),
-    /// SIGTERM or SIGINT.
+    /// The supervisor received SIGTERM or SIGINT, which asks it to stop the daemon.
     Stop,
-    /// SIGHUP.
+    /// The supervisor received SIGHUP, which asks it to upgrade the daemon.
     Upgrade,
     /// A timer tick. It has an effect only once [`RestartPolicy::deadline`] has passed.
     Tick,
@@ -215,7 +215,8 @@ impl RestartPolicy {
                     SupervisorAction::Exit(how.code()),
                 ]
             }
-            // The daemon completed the requested shutdown, although with an error.
+            // The daemon was asked to stop, and exited with an error. Exit with the same code instead of
+            // restarting it.
             (DaemonPhase::Serving, DaemonExit::Code(code)) if self.stop => vec![SupervisorAction::Exit(code)],
             _ if served => self.start(now, true, BinaryChoice::Same, format!("{how}; restarting it")),
             _ => self.failed_start(now, how),
@@ -273,7 +274,8 @@ impl RestartPolicy {
             DaemonPhase::Serving | DaemonPhase::HandingOver { .. } => {
                 vec![SupervisorAction::SignalDaemon(SignalDaemon::Stop)]
             }
-            // There is no mount to preserve, so just forward the signal.
+            // The supervisor holds no mount yet, so it can stop the daemon without waiting for its startup to
+            // finish.
             DaemonPhase::Starting { .. } if !holds_mount => {
                 vec![SupervisorAction::SignalDaemon(SignalDaemon::Stop)]
             }

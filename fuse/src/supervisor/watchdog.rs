@@ -71,7 +71,7 @@ fn holds_connection(main: &str, thread: &str) -> bool {
 /// Returns the current time in microseconds of CLOCK_BOOTTIME, the clock of [`Arena::valid_until`].
 fn now() -> u64 {
     let time = clock_gettime(ClockId::Boottime);
-    // The time since boot is never negative.
+    // `unsigned_abs` only converts the type here, because the time since boot is never negative.
     time.tv_sec.unsigned_abs() * 1_000_000 + time.tv_nsec.unsigned_abs() / 1000
 }
 
@@ -89,7 +89,7 @@ pub(super) struct Watchdog {
     /// The time of the last session expiry that the watchdog has handled. It keeps the watchdog from
     /// invalidating the caches twice for the same expiry.
     handled_expiry: u64,
-    /// When the killed mount process was first found unable to exit.
+    /// When the watchdog first noticed that the mount's process had been killed but could not exit.
     stuck_since: Option<Instant>,
 }
 
@@ -107,8 +107,9 @@ impl Watchdog {
         }
     }
 
-    /// Aborts the mount because no process will serve it again. An invalidation that waits for a page would
-    /// otherwise keep this process and the FUSE connection alive forever.
+    /// Aborts the mount's FUSE connection. Call this when no process will serve the mount again. Without the
+    /// abort, a cache invalidation that is blocked on a locked page would keep this process and the
+    /// connection alive forever.
     pub(super) fn give_up(&self) {
         let connection = self.arena.server().filter(|_| !crate::mount::is_disconnected(&self.device));
         if let Some(Err(e)) = connection.map(|(_, connection)| abort(connection)) {
@@ -214,7 +215,7 @@ fn watch_socket(socket: &OwnedFd) -> io::Result<()> {
                 wire::wait(&mut [PollFd::new(socket, PollFlags::IN)], Some(timeout))?;
                 watchdog.iter_mut().for_each(Watchdog::check);
             }
-            // The mount's process has ended.
+            // The mount's process has ended, so the watchdog exits too.
             Err(_) => return Ok(()),
         }
     }

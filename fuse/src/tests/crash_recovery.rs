@@ -51,7 +51,8 @@ fn restart_recovers_data_sizes_and_times() {
             before.write(ino, Some(off as u64), &rng.bytes(len)).expect("write");
         }
     }
-    // File `b` is partly committed, and file `d` is deleted.
+    // Before the crash, leave file `b` (`inos[1]`) with both committed and buffered data, and delete file
+    // `d`.
     before.flush(inos[1]).expect("flush");
     before.write(inos[1], None, b"more").expect("append");
     fs.unlink((ROOT, b"d")).expect("unlink");
@@ -135,7 +136,7 @@ fn handle_fails_if_its_inherited_lock_cannot_be_restored() {
     let (arena, handle) = (super::arena(), 7);
     let (ino, owner, start, end, pid) = (2, 1, 0, 1, 1);
     arena.locks().insert([ino, owner, start, end, pid, handle]).expect("a free slot");
-    // The model refuses all locks.
+    // Restoring the saved lock will fail, because `ModelFabric` refuses all lock requests.
     let fs = crate::fs::Fs::<ModelFabric>::new(Arc::default(), Vec::new(), arena);
     fs.locks.recover(&*fs.fabric);
     assert!(fs.locks.check(handle).is_err() && fs.locks.check(handle + 1).is_ok());

@@ -49,7 +49,7 @@ impl LiveMount {
 
     fn start(threads: usize, environment: &[(&str, &str)]) -> Self {
         let dir = tempfile::Builder::new().prefix("kos-fuse").tempdir().expect("temporary directory");
-        // Some tests access the mount as other users.
+        // Make the directory accessible to everyone, because some tests access the mount as other users.
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).expect("chmod");
         let mut server = Command::new(std::env::current_exe().expect("own path"))
             .args(["--ignored", "--exact", "tests::live::serve", "--nocapture", "--test-threads=1"])

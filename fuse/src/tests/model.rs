@@ -49,7 +49,8 @@ pub(super) struct ModelFabric {
     pub(super) syncs: AtomicU64,
     /// Whether to report that the filesystem has other mounts.
     pub(super) shared: AtomicBool,
-    /// Whether sealed files are cached. Reads from the cache return [`CACHED_BYTE`] bytes.
+    /// Whether sealed (immutable) files are served from a simulated cache. Every byte read from that cache
+    /// has the value [`CACHED_BYTE`].
     pub(super) caches_sealed: AtomicBool,
 }
 

@@ -93,7 +93,7 @@ fn one_call_copies_more_than_four_gibibytes() {
         assert!(len > 0);
         (copied, calls) = (copied + len, calls + 1);
     }
-    // Linux itself limits each call to 2 GiB minus one page.
+    // Copying 6 GiB takes four calls, because Linux itself limits each call to 2 GiB minus one page.
     assert!(calls <= 4, "{calls} calls");
     let target = File::open(live.path("target")).expect("open");
     assert_eq!(target.metadata().expect("stat").len(), LEN);

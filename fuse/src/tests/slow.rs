@@ -116,7 +116,7 @@ fn slow_read_is_not_starved_by_flushes() {
 /// A program that keeps retrying a failed write must not exhaust the mount's memory.
 #[test]
 fn a_write_that_fails_has_buffered_nothing() {
-    // The timeout is long enough to flush everything once the injected delay is removed.
+    // The timeout of 2000 ms is long enough to flush everything once the test removes its injected delay.
     let (model, fs) = with_timeout(2000);
     let file = create(&fs, "a");
     let part = Rng::seeded(2).bytes(1 << 20);

@@ -138,7 +138,7 @@ fn unlinked_tmpfile_is_deleted_on_last_close() {
     );
     program.kill().and_then(|()| program.wait()).expect("kill");
     wait_until_nothing_is_left(&mut live);
-    // The file is deleted at unmount.
+    // A temporary file that is still open at unmount must be deleted too.
     let cut_off = open_tmpfile(&live.mem(), 0).expect("O_TMPFILE");
     cut_off.write_all_at(&bytes, 0).expect("write");
     live.remount();

@@ -1,4 +1,5 @@
-//! Holds the reads that wait for data from an upstream, and the fetchers that wait for work.
+//! Holds the reads that wait for data to be downloaded from a bucket or model hub. Also holds the requests
+//! with which fetchers, the processes that do the downloading, wait for work.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,26 +10,31 @@ use kos_types::{Error, Fabric, Ino, Kind, Result, caller, lock};
 
 use super::{Deliver, PERIOD, Requester, WaitList, WaitSource, Waiter};
 
-/// How long a fetcher waits for work before it polls anyway.
+/// How long an idle download process (a fetcher) waits to be notified of work before it polls the leader
+/// anyway.
 const FETCHER_WAIT: Duration = Duration::from_millis(800);
 
 /// A byte range, as (file, offset, length).
 type FileRange = (Ino, u64, u64);
 
 pub(crate) enum FetchWait {
-    /// A read waits for this range. `checked` is when its program was last seen to be alive.
+    /// A read is waiting for `range` to be downloaded. `checked` is when the reading program was last seen to
+    /// be alive.
     Data { range: FileRange, checked: Instant },
-    /// A fetcher waits until the leader's change counter differs from `seen`.
+    /// An idle download process is waiting for work. It wakes when the leader's count of download events
+    /// differs from `seen`.
     Work { seen: u64, since: Instant },
 }
 
 pub(crate) struct FetchWaiters {
     waiting: WaitList<FetchWait, RangeState>,
-    /// The last known value of the leader's change counter.
+    /// The last known value of the leader's change counter, which increases whenever a download is requested
+    /// or ends.
     changes: AtomicU64,
 }
 
-/// Sends a request that the leader answers with the states of ranges and with its change counter.
+/// Sends `request` to the leader. Returns the download state of each requested range, and the leader's count
+/// of download events.
 fn ask(fabric: &impl Fabric, request: UpstreamRequest) -> Result<(Vec<RangeState>, u64)> {
     match fabric.upstream(request)? {
         UpstreamResponse::Ranges { states, changes } => Ok((states, changes)),
@@ -36,7 +42,8 @@ fn ask(fabric: &impl Fabric, request: UpstreamRequest) -> Result<(Vec<RangeState
     }
 }
 
-/// Waits until a fetch is requested or ends, and returns the leader's count of such changes.
+/// Waits up to `wait` for a download to be requested or to end. Returns the leader's count of such events.
+/// `seen` is the last count that the caller knows.
 pub(crate) fn fetches_changed<F: Fabric>(fabric: &F, seen: u64, wait: Duration) -> Result<u64> {
     ask(fabric, UpstreamRequest::Changed { seen, wait }).map(|(_, changes)| changes)
 }
@@ -46,7 +53,8 @@ impl FetchWaiters {
         Self { waiting: WaitList::new(), changes: AtomicU64::new(0) }
     }
 
-    /// Has a range fetched, and calls `deliver` once the range is present or its fetch has failed.
+    /// Asks the leader for a file range to be downloaded. Calls `deliver` once the data is present or the
+    /// download has failed.
     pub(crate) fn await_data(
         &self,
         fabric: &impl Fabric,
@@ -54,7 +62,9 @@ impl FetchWaiters {
         requester: Requester,
         deliver: Deliver<RangeState>,
     ) {
-        // Give all reads within one piece the same range, so that the leader is asked only once about them.
+        // Files are downloaded in aligned pieces of `PIECE_BYTES`. If the read lies within one piece, ask
+        // only for that piece's first byte. All reads of the piece then wait for the same range, so the mount
+        // needs to check it only once.
         let start = off - off % PIECE_BYTES;
         let range = if off + len <= start + PIECE_BYTES { (ino, start, 1) } else { (ino, off, len) };
         match ask(fabric, UpstreamRequest::Want(vec![range])).map(|(mut states, _)| states.pop()) {
@@ -68,7 +78,8 @@ impl FetchWaiters {
         }
     }
 
-    /// Calls `deliver` once the leader may have new work for a fetcher.
+    /// Calls `deliver` once the leader may have new work for a download process, which is when its change
+    /// counter differs from `seen`.
     pub(crate) fn await_work(&self, seen: u64, requester: Requester, deliver: Deliver<RangeState>) {
         if self.changes.load(Ordering::SeqCst) != seen {
             return deliver(Ok(RangeState::Present));
@@ -76,9 +87,10 @@ impl FetchWaiters {
         self.park(Waiter { target: FetchWait::Work { seen, since: Instant::now() }, requester, deliver });
     }
 
-    /// Records the value of the leader's change counter that a fetcher's poll has returned.
+    /// Stores `changes`, the leader's count of download events, which a download process has just received by
+    /// polling. `before` is the value that was stored when the poll began.
     pub(crate) fn polled(&self, before: u64, changes: u64) {
-        // The exchange fails if the waiter thread has stored a value during the poll, which may be newer.
+        // If another thread has updated the counter during the poll, keep its value, which may be newer.
         _ = self.changes.compare_exchange(before, changes, Ordering::SeqCst, Ordering::SeqCst);
     }
 
@@ -119,7 +131,8 @@ impl WaitSource for FetchWaiters {
 
     fn answer_ready<F: Fabric>(&self, fabric: &F) {
         let states = match self.range_states(fabric) {
-            // The mount is about to get a new session.
+            // The mount has lost its session with the leader, and is about to get a new one. Let the reads
+            // keep waiting instead of failing them.
             Err(e) if e.kind() == Kind::Fenced => Ok(BTreeMap::new()),
             states => states,
         };
@@ -132,7 +145,8 @@ impl WaitSource for FetchWaiters {
                 (FetchWait::Data { range, checked }, Ok(states)) => match states.get(range) {
                     Some(&state) if state != RangeState::Fetching => Some(Ok(state)),
                     _ if checked.elapsed() < PERIOD => None,
-                    // Only a fatal signal ends the wait. A failed page fault would kill the program with SIGBUS.
+                    // Interrupt the read only if its program is being killed. The read may come from a page
+                    // fault, and failing it for any other signal would kill the program with SIGBUS.
                     _ => {
                         *checked = Instant::now();
                         caller::is_killed(waiter.requester.thread)

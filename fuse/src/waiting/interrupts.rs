@@ -35,7 +35,7 @@ pub(crate) struct Requester {
 pub(crate) struct InterruptTracker {
     /// Whether the FUSE backend delivers INTERRUPT requests. If not, pending signals are read from /proc.
     from_backend: AtomicBool,
-    /// Requests that were interrupted.
+    /// The ID of each interrupted request, with the time at which the interrupt arrived.
     requests: Mutex<VecDeque<(u64, Instant)>>,
     /// The number of entries in `requests`. If it is 0, a check for interrupts need not lock that queue.
     count: AtomicUsize,

@@ -31,9 +31,9 @@ const PERIOD: Duration = Duration::from_millis(200);
 /// A callback that replies to a waiting request.
 pub(crate) type Deliver<A> = Box<dyn FnOnce(Result<A>) + Send>;
 
-/// A request that waits.
+/// A FUSE request whose reply is postponed until an event occurs.
 pub(crate) struct Waiter<T, A> {
-    /// The lock or job that the request is waiting for.
+    /// What the request is waiting for: a lock, a job or a download.
     pub(crate) target: T,
     pub(crate) requester: Requester,
     pub(crate) deliver: Deliver<A>,

@@ -5,7 +5,7 @@ const MESSAGE: &[u8] =
     b"kernel: the kernel accessed memory outside its files, wrote to a file with direction = \"in\", or \
      divided by zero\n";
 
-/// Installs handlers that print the explanation on SIGSEGV, SIGBUS and SIGFPE.
+/// Installs handlers for SIGSEGV, SIGBUS and SIGFPE that print the likely causes of the crash.
 pub(super) fn install_handlers() {
     for signal in [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE] {
         #[expect(unsafe_code, reason = "no safe wrapper sets a signal's action")]

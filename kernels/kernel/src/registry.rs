@@ -48,7 +48,8 @@ pub(crate) fn dir() -> PathBuf {
 /// version.
 pub(crate) fn resolve_for_job(name: &str) -> Result<RegistryKernel, KernelError> {
     let link = std::env::var_os("KOS_RESULT").map(|result| Path::new(&result).join("kernel"));
-    // The link exists if another task or an earlier attempt has already chosen a version.
+    // If another task or an earlier attempt of this job has already chosen a kernel version, use the same
+    // one. The symbolic link `kernel` in the job's result directory records that choice.
     let pinned_version =
         || Some(fs::read_link(link.as_ref()?).ok()?.file_name()?.to_string_lossy().into_owned());
     if let Some(version) = pinned_version() {

@@ -25,7 +25,7 @@ pub struct GpuMemoryStatus {
     pub bytes_total: u64,
     /// The bytes of GPU memory that files currently occupy.
     pub bytes_used: u64,
-    /// Whether the GPU has been drained, and therefore accepts no files.
+    /// Whether the GPU has been taken out of service (drained), and therefore accepts no files.
     pub is_drained: bool,
     /// The files that are resident on the GPU, largest first.
     pub files: Vec<GpuResidentFile>,

@@ -37,7 +37,8 @@ pub(super) struct GpuAllocation {
     _node: Arc<File>,
 }
 
-/// A request to the helper process. An unnamed `u64` is the size in bytes.
+/// A request to the helper process that allocates and copies GPU memory. The `u64` in `Allocate` and `Save`
+/// is the size in bytes.
 pub(super) enum MoverCommand<'a> {
     /// Allocates GPU memory and uploads the file into it at `offset`.
     Load { file: &'a File, size: u64, offset: u64 },
@@ -161,7 +162,7 @@ impl GpuDevice {
             // Wait for the helper to exit, because it has the file open for writing until then.
             end();
         } else {
-            // Reap the helper in the background, so that the client gets its memory sooner.
+            // Reap the helper in the background, so that the response does not wait for its exit.
             thread::Builder::new().name("mover".into()).spawn(end)?;
         }
         response

@@ -103,7 +103,7 @@ impl GpuMemoryListener {
         thread::Builder::new().name("loads".into()).spawn(move || preload_all(&loader, &waiting))?;
         let (socket, users) = (self.socket.try_clone()?, ConnectionCounts::default());
         let accept = move || {
-            // Client ID 0 is reserved for preloading.
+            // Number the clients from 1, because the thread that preloads files uses client ID 0.
             for number in 1.. {
                 match accept_with(&socket, SocketFlags::CLOEXEC) {
                     Ok(connection) => {
@@ -201,7 +201,7 @@ fn preload_all(service: &GpuMemoryService, waiting: &Receiver<InodeHandle>) {
     let preloader = GpuClientId(0);
     for file in waiting {
         match handle::open(&file).and_then(|file| service.preload(preloader, file)) {
-            // The file was deleted after it was queued.
+            // Skip the file silently, because it was deleted after it was queued.
             Err(e) if e.raw_os_error() == Some(Errno::STALE.raw_os_error()) => {}
             Err(e) => kos_types::log!(
                 "kos-kernels: GPU memory: inode {} of {}: {e}",

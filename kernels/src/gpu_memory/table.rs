@@ -400,7 +400,8 @@ mod tests {
         }
         let refused = AllocationError::InUse { wanted: UNIT_BYTES, free: 0 };
         assert_eq!(acquire(&mut table, 9, &wanted(4, 1)), Err(refused));
-        // A second client starts using file 1.
+        // Client 8 also starts using file 1, which protects that file from eviction after clients 1 to 3
+        // disconnect.
         assert_eq!(acquire(&mut table, 8, &wanted(1, 1)), Ok(1));
         (1..=3).for_each(|program| table.disconnect(GpuClientId(program)));
         assert_eq!(acquire(&mut table, 9, &wanted(4, 1)), Ok(4));

@@ -78,7 +78,8 @@ impl<'a> Archive<'a> {
                 )));
             }
             match entry.link_name_bytes() {
-                // A duplicate layer is stored as a link to the first occurrence.
+                // An archive stores a duplicate layer as a link to its first occurrence. Remember the link,
+                // and resolve it after all entries have been read.
                 Some(other) => links.push((name, String::from_utf8_lossy(&other).replace("../", ""))),
                 None => drop(members.insert(name, (entry.raw_file_position(), entry.size()))),
             }

@@ -170,7 +170,8 @@ impl LayerWriter {
                 Err(Errno::NOENT) => {
                     let name = path.file_name().ok_or(Errno::NOENT)?.to_owned();
                     let dir = self.dir(parent_of(path))?;
-                    // EEXIST can occur here if the name is a dangling symbolic link.
+                    // Ignore EEXIST, which occurs if the name is a dangling symbolic link. The following
+                    // `open` then reports the error.
                     ignore(mkdirat(dir, &name, Mode::from_raw_mode(0o755)), Errno::EXIST)?;
                     self.open(path, OFlags::PATH | OFlags::DIRECTORY)
                 }
@@ -210,7 +211,7 @@ impl LayerWriter {
     /// Creates an entry, replacing any existing entry at `path`. If both entries are directories, the
     /// existing contents are preserved.
     pub(super) fn create(&mut self, path: &Path, new: ImageEntry, mut data: impl Read) -> io::Result<()> {
-        // The root directory exists already.
+        // A path without a file name is the image's root directory, which does not need to be created.
         let Some(name) = path.file_name() else { return Ok(()) };
         let ImageEntry { kind, mode, mtime, link } = new;
         let (at, mode) = (parent_of(path), Mode::from_raw_mode(mode & 0o777));

@@ -61,7 +61,7 @@ struct SquashFs<'a> {
     file: &'a File,
     begin: u64,
     block_bytes: u64,
-    /// `GZIP` or `ZSTD`.
+    /// The ID of the compression algorithm, either `GZIP` or `ZSTD`.
     compressor: u64,
     /// The offset of the inode table. The next two fields locate the directory table and the fragment table.
     inodes: u64,

@@ -343,7 +343,9 @@ fn sif(dir: &Path, options: &[&str]) -> Vec<u8> {
     put(32, b"SIF_MAGIC");
     put(88, &2_u64.to_le_bytes());
     put(96, &4096_u64.to_le_bytes());
-    // The second descriptor describes the root partition.
+    // Describe the root partition in the second SIF descriptor. The descriptors start at offset 4096 and are
+    // 585 bytes long. The three writes set the object's type, its offset in the file, and its filesystem and
+    // partition types.
     put(4096 + 585, &[4, 0x40, 0, 0, 1]);
     put(4096 + 585 + 17, &BEGIN.to_le_bytes());
     put(4096 + 585 + 201, &[1, 0, 0, 0, 2]);

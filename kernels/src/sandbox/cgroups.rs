@@ -128,7 +128,7 @@ impl LauncherCgroups {
             group.dirs.push(dir.clone());
             for (file, value) in settings {
                 match write(&dir.path, file, &value) {
-                    // The swap limit files are missing if swap accounting is disabled.
+                    // Skip a swap limit if its file is missing, as it is when swap accounting is disabled.
                     Err(e) if e.kind() == ErrorKind::NotFound && file.contains("sw") => (),
                     other => other?,
                 }
@@ -183,7 +183,8 @@ impl Hierarchy {
         })?;
         let mut mount_fields = mount_fields.split(' ').skip(3);
         let (root, mount) = (unescaped(mount_fields.next()?), unescaped(mount_fields.next()?));
-        // In a container, the mount may expose only a subtree of the hierarchy.
+        // Make the cgroup's path relative to the root of the cgroup mount. In a container, that mount may
+        // expose only a subtree of the hierarchy.
         let below = Path::new(path).strip_prefix(root).unwrap_or_else(|_| Path::new(""));
         Some(Self { group: mount.join(below), mount, is_unified, controllers })
     }
@@ -346,7 +347,7 @@ fn move_to_leaf(group: &Path) -> io::Result<()> {
             return Ok(());
         }
         for pid in left.lines() {
-            // Ignore errors: the process may have exited, and otherwise the next pass retries it.
+            // Ignore errors. Either the process has exited, or the enclosing loop tries to move it again.
             let _ = write(&below, "cgroup.procs", pid);
         }
     }

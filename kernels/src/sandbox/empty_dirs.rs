@@ -11,7 +11,8 @@ use super::users::as_submitter;
 use super::with_context;
 use crate::Task;
 
-/// Returns the place where each directory is mounted first. The job's user cannot change these paths, so
+/// Returns the internal path at which the tmpfs of each `emptyDir` volume is mounted, before it is
+/// bind-mounted at the path that the job requested. The job's user cannot change the internal paths, so
 /// access rules can safely refer to them.
 pub(super) fn sources(task: &Task) -> impl Iterator<Item = PathBuf> {
     (0..task.empty_dirs.len()).map(|index| format!("/run/kos-volumes/{index}").into())

@@ -162,7 +162,8 @@ fn unpack_once(source: &File, version: &File, dir: &Path) -> io::Result<()> {
     ignore_not_found(fs::remove_dir_all(&new))?;
     fs::create_dir_all(&new)?;
     let done = unpack(source, &new)
-        // On kosfs, this one sync also makes all previously closed files durable.
+        // Make the unpacked files durable before the rename. On kosfs, syncing the directory is enough,
+        // because that also syncs all previously closed files.
         .and_then(|()| File::open(&new)?.sync_all())
         .and_then(|()| fs::rename(&new, dir));
     // On failure, remove the partly unpacked image, which would otherwise count against the user's quota.

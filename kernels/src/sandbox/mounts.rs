@@ -31,7 +31,7 @@ pub(super) const SCRATCH: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
 /// This directory is hidden, because a job could use the system services' sockets in it to escape the
 /// sandbox.
 pub(super) const RUN_DIR: &str = "/run";
-/// The DNS configuration. It may be a link into the hidden `/run`.
+/// The DNS configuration file. It may be a symbolic link into `/run`, which the sandbox hides.
 const RESOLVER: &str = "/etc/resolv.conf";
 /// The machine's static table of host names.
 pub(super) const HOSTS: &str = "/etc/hosts";
@@ -54,7 +54,8 @@ pub(super) fn set_up(
     // namespace. The job would then keep that filesystem alive.
     for other in kosfs_mount_points()?.iter().filter(|other| **other != sandbox_config.mount) {
         match unmount(other, UnmountFlags::DETACH) {
-            // The mount was unmounted concurrently, and its directory may have been removed too.
+            // Ignore EINVAL and ENOENT. They mean that another process has just unmounted this mount, and
+            // perhaps removed its directory.
             Err(Errno::INVAL | Errno::NOENT) | Ok(()) => (),
             failed => with_context(&other.display().to_string(), failed)?,
         }
@@ -188,7 +189,8 @@ fn preserved_mounts(
                     is_writable,
                 )?);
             }
-            // Mount the job's own directory last, because it may be inside one of the listed paths.
+            // Mount the job's own directory last, so that a mount for a path in `reads` or `writes` cannot
+            // cover it.
             preserved.push(take(&task.home, true)?);
         }
     }

@@ -55,24 +55,27 @@ pub(super) fn open(service: &ServiceEndpoint) -> io::Result<OwnedFd> {
     Ok(listener)
 }
 
-/// Forks the helper process, which hands out sockets until the job ends.
+/// Forks a helper process that runs until the job ends. It creates TCP sockets in the job's network
+/// namespace, and passes them to the clients of `listener`.
 pub(super) fn spawn_helper(listener: OwnedFd) -> io::Result<()> {
     if fork(0)?.is_some() {
         return Ok(());
     }
     if init::close_others(&listener).is_ok() {
         while let Ok(connection) = accept(&listener) {
-            // On an error, the client sees the connection close.
+            // Ignore errors. The client notices a failure when its connection closes without delivering a
+            // socket.
             let _ = send_socket(&connection);
         }
     }
-    // The service instance is now unreachable, so it will fail its health checks and be replaced.
+    // The helper has failed, so exit. The service instance is then unreachable, fails its health checks, and
+    // is replaced.
     exit_child(1)
 }
 
 fn send_socket(connection: &OwnedFd) -> io::Result<()> {
     check_peer(connection)?;
-    // The second socket is missing if the machine has no IPv6.
+    // Send an IPv4 socket, and also an IPv6 socket if the machine supports IPv6.
     let sockets = [Some(socket(AddressFamily::INET)?), socket(AddressFamily::INET6).ok()];
     let fds: Vec<_> = sockets.iter().flatten().map(OwnedFd::as_fd).collect();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];

@@ -1,4 +1,4 @@
-//! Makes the machine's filesystems read-only within a full sandbox, regardless of file permissions.
+//! Makes the machine's filesystems read-only within a job's mount namespace, regardless of file permissions.
 #![expect(unsafe_code, reason = "no safe wrapper sets the flags of many mounts at once")]
 
 use std::io;

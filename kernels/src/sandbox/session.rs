@@ -8,7 +8,7 @@ use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, WaitOptions, kill_process, kill_process_group, waitid, waitpid,
 };
 
-/// The maximum number of passes for killing a session whose processes keep forking.
+/// How many times to send SIGKILL to a Unix session whose processes keep forking, before giving up.
 const ROUNDS: usize = 100;
 
 /// Sends SIGTERM to the session, followed by SIGCONT so that stopped processes can handle it.

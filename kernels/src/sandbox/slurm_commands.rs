@@ -1,4 +1,5 @@
-//! Makes the `kos` executable available to Slurm jobs, whose commands such as `srun` it implements.
+//! Makes the `kos` executable available to Slurm jobs. They need it because it implements `srun` and the
+//! other Slurm commands.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -6,7 +7,8 @@ use std::{env, fs, io};
 
 use crate::Task;
 
-/// The directory at which a full sandbox shows `kos`. The job may be unable to reach the original directory.
+/// The directory in a job's mount namespace into which the `kos` executable is bind-mounted. The job may be
+/// unable to reach the directory in which `kos` is installed.
 const DIR: &str = "/run/kos-commands";
 const PROGRAM: &str = "kos";
 const LOADER: &str = "ld.so";
@@ -18,15 +20,17 @@ pub(super) fn is_needed(task: &Task) -> bool {
     task.env.iter().any(|(name, _)| name == "SLURM_CLUSTER_NAME")
 }
 
-/// The paths of `kos`, of the dynamic loader and of the libraries on this machine, each with its name in [`DIR`].
+/// The files needed to run `kos`: the executable, the dynamic loader and the shared libraries. Each entry
+/// holds the file's name in [`DIR`] and its path on the host.
 #[derive(Debug)]
 pub(crate) struct SlurmCommands(Vec<(&'static str, PathBuf)>);
 
 impl SlurmCommands {
     pub(super) const NONE: Self = Self(Vec::new());
 
-    /// Finds the files beside those of this process. Call this in the launcher: in a sandbox's mount namespace,
-    /// the paths in `/proc/self` can be wrong.
+    /// Finds `kos` next to this process's executable, and finds the dynamic loader and the libraries from
+    /// this process's memory mappings. Call this in the launcher: in a sandbox's mount namespace, the paths
+    /// in `/proc/self` can be wrong.
     pub(super) fn locate() -> io::Result<Self> {
         let mut files = vec![(PROGRAM, env::current_exe()?.with_file_name(PROGRAM))];
         let maps = fs::read("/proc/self/maps")?;
@@ -44,8 +48,9 @@ impl SlurmCommands {
         Ok(Self(files))
     }
 
-    /// Returns the files to mount into a full sandbox, each as its path inside and its path on the machine. A
-    /// container image may have an incompatible C library, so it also gets the loader and the libraries.
+    /// Returns the files to bind-mount so that the task can run `kos`, as (path in the sandbox, path on the
+    /// host). A container image may have an incompatible C library, so a task with an image also gets the
+    /// host's dynamic loader and libraries.
     pub(super) fn files(&self, task: &Task) -> Vec<(PathBuf, &Path)> {
         let wanted = self.0.iter().filter(|(name, path)| {
             (*name == PROGRAM || task.image.is_some()) && is_needed(task) && path.exists()
@@ -53,7 +58,8 @@ impl SlurmCommands {
         wanted.map(|(name, path)| (Path::new(DIR).join(name), path.as_path())).collect()
     }
 
-    /// Returns the variables that tell the scripts in the mount's `bin` how to run `kos`. Call this in the sandbox.
+    /// Returns the environment variables that tell the Slurm wrapper scripts, in the kosfs mount's `bin`
+    /// directory, how to run `kos`. Call this inside the sandbox.
     pub(crate) fn variables(&self, task: &Task) -> Vec<(&'static str, PathBuf)> {
         if !is_needed(task) {
             return Vec::new();

@@ -71,7 +71,7 @@ impl SpareKind {
 pub(super) struct SpareSandbox {
     pub(super) kind: SpareKind,
     pub(super) process: SandboxProcess,
-    /// The pipe through which the spare receives its task.
+    /// The pipe through which the launcher sends a task to this prepared sandbox.
     pub(super) task_writer: File,
 }
 
@@ -92,7 +92,8 @@ pub(super) fn task_pipe() -> io::Result<(File, File)> {
     Ok((order.into(), writer.into()))
 }
 
-/// Blocks in the spare sandbox until its task arrives.
+/// Waits for the launcher to send a task through the pipe `order`. This runs inside a sandbox that was
+/// prepared in advance.
 pub(super) fn receive(order: File) -> io::Result<Task> {
     let mut line = Vec::new();
     BufReader::new(order).read_until(b'\n', &mut line)?;

@@ -45,7 +45,9 @@ pub(crate) fn foreign_and_unlisted_files_are_denied(fixture: &ExecutorFixture) {
         mv $MOUNT/named/file file && mv file $MOUNT/named/file && echo moved
         echo x > /var/lib/kos-test || echo x > /etc/kos-test || cat /dev/vda /dev/sda /dev/mem || echo the machine is as it was";
     for sandbox in [Sandbox::Full, Sandbox::Light] {
-        // The light sandbox does not bind the mount at `/kos`, so all accesses there fail.
+        // Builds the expected output of the script, which tries four files under `$MOUNT` and again under
+        // `/kos`. `Sandbox::Light` does not bind the mount at `/kos`, so those four tries fail and print only
+        // a space each.
         let doubled = |once: &str| {
             if sandbox == Sandbox::Full { once.repeat(2) } else { format!("{once}{}", " ".repeat(4)) }
         };

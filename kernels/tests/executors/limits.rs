@@ -49,7 +49,8 @@ pub(crate) fn cpu_time_is_bounded(fixture: &ExecutorFixture) {
     let began = Instant::now();
     let used = fixture.run(&task).usage.cpu_ms;
     let elapsed = began.elapsed().as_millis();
-    // Allow a quarter of a core, plus a margin for the last quota period.
+    // The task is limited to a quarter of a core. Allow 150 ms more for the cgroup's last, incomplete quota
+    // period.
     assert!(u128::from(used) < elapsed / 4 + 150, "{used} ms of {elapsed}");
 }
 

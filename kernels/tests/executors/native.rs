@@ -137,7 +137,8 @@ fn cgroups_of_other_containers_are_not_swept() {
         assert!(fixture.is_quiet());
         fs::write(task.cwd.join("go"), "").expect("go");
         assert_eq!((fixture.end(task).exit, fixture.run(&fixture.script("true")).exit), (0, 0));
-        // Cgroup limits must still be enforced.
+        // This launcher's cgroups must still enforce memory limits after the other launchers have come and
+        // gone.
         let mut hog = fixture.script("x=$(head -c 200M /dev/zero | tr '\\0' x)");
         hog.mem_bytes = Some(64 << 20);
         assert_eq!(fixture.run(&hog).reason, "used more than its 64M of memory");

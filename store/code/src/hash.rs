@@ -1,15 +1,16 @@
-//! The hash of a shard's whole payload. Scrub, repair and rescue use it to find damage that the block
-//! checksums miss.
+//! The hash of a shard's whole payload. Background verification, repair and data recovery use it to find
+//! damage that the per-block checksums miss.
 
 use twox_hash::XxHash3_128;
 
 /// The hash function that a shard uses. The version number in the shard's header selects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HashKind {
-    /// Header version 2, which every release can read.
+    /// BLAKE3, used by shards with header version 2. Every release can read these shards.
     Blake3 = 2,
-    /// Header version 3, which release 0.1.0 cannot read. XXH3-128 takes a fraction of BLAKE3's CPU time. It
-    /// is not cryptographic, but a hash without a key never protected against an attacker anyway.
+    /// XXH3-128, used by shards with header version 3, which release 0.1.0 cannot read. It takes a fraction
+    /// of BLAKE3's CPU time. It need not be cryptographic, because an attacker who can modify a shard can
+    /// also recompute any unkeyed hash.
     Xxh3 = 3,
 }
 

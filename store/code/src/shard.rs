@@ -363,7 +363,8 @@ mod tests {
             assert!(decode_header(&block[..len]).is_err());
         }
         for seed in 0..500 {
-            // Random field values with a valid magic number and checksum.
+            // Decoding must not panic on a header that has a valid magic number and checksum but random
+            // fields.
             let random = noise(seed, field::HEADER_CRC);
             let _ = forged(|b| b[field::VERSION + 4..field::HEADER_CRC].copy_from_slice(&random[12..]));
             assert!(decode_header(&noise(seed, HEADER_BYTES)).is_err());

@@ -380,7 +380,8 @@ mod tests {
     fn matrix() -> [[u8; 4]; 6] {
         let vandermonde: [[u8; 4]; 6] =
             std::array::from_fn(|r| std::array::from_fn(|c| (0..c).fold(1, |power, _| mul(power, r as u8))));
-        // Gauss-Jordan on [top | identity].
+        // Invert the top four rows of the Vandermonde matrix by Gauss-Jordan elimination. Start with the
+        // identity matrix appended on their right.
         let mut rows: [[u8; 8]; 4] = std::array::from_fn(|r| {
             std::array::from_fn(|c| if c < 4 { vandermonde[r][c] } else { u8::from(c - 4 == r) })
         });

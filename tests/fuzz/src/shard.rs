@@ -10,7 +10,8 @@ use kos_types::{Geometry, StripeId, limits};
 use crate::input::Input;
 
 pub(crate) fn run(data: &[u8]) {
-    // Raw input is almost never a valid header.
+    // First try the raw input as a header. It is almost never valid, so the later checks build headers from
+    // the input instead.
     if let Ok(header) = shard::decode_header(data) {
         assert_eq!(shard::encode_header(&header)[..], data[..HEADER_BYTES]);
     }

@@ -20,7 +20,7 @@ pub(crate) fn run(data: &[u8]) {
     let words = spec.command.iter().flatten().chain(&spec.args);
     let values = spec.env.iter().flat_map(|(name, value)| [name, value]);
     assert!(words.chain(values).all(|text| !text.contains('\0')));
-    // An empty command selects the image's default program.
+    // The command may be empty only if the job has a container image, whose default program then runs.
     let has_image = spec.image.is_some() || spec.kubernetes.as_ref().is_some_and(|job| job.image.is_some());
     assert!(spec.command.iter().all(|words| words.first().map_or(has_image, |program| !program.is_empty())));
     assert!(spec.env.iter().all(|(name, _)| !name.is_empty() && !name.contains('=') && name != "PATH"));

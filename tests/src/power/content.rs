@@ -52,7 +52,7 @@ impl Content {
         self.size
     }
 
-    /// Bytes allocated.
+    /// Returns the number of bytes allocated to the file, which excludes holes.
     pub(crate) fn bytes(&self) -> u64 {
         self.blocks.len() as u64 * BLOCK
     }

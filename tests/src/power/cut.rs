@@ -25,7 +25,8 @@ pub enum PowerCut {
 }
 
 impl PowerCut {
-    /// Picks a kind of power cut at random, favouring `Prefix` and `Pieces`.
+    /// Picks a kind of power cut at random. It favours `Prefix` and `Pieces`, in which only some unsynced
+    /// changes survive.
     #[must_use]
     pub fn choose(rng: &mut Rng) -> Self {
         match rng.below(6) {
@@ -129,7 +130,8 @@ fn apply_pieces(content: &mut Content, change: &ContentChange, percent: u64, rng
                 }
                 from = to;
             }
-            // The new file size may reach the disk before the data does.
+            // Sometimes extend the file even though the end of the write was lost, because a new file size
+            // can reach the disk before the data does.
             if kept() && content.size() < end {
                 content.resize(end);
             }

@@ -40,7 +40,7 @@ pub struct PowerFs {
 
 #[derive(Debug)]
 struct SharedDisk {
-    /// None while there is no power.
+    /// The simulated disk, or `None` while its power is cut.
     disk: Mutex<Option<SimulatedDisk>>,
     stalls: Arc<StallQueue>,
 }

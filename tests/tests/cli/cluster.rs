@@ -33,7 +33,8 @@ impl LocalCluster {
         self.0.state().join("nodes").join(node.to_string())
     }
 
-    /// Returns the PID of a storage node (node 2 or higher), if it is running.
+    /// Returns the PID of one of the additional storage nodes, if it is running. Their IDs start at 2,
+    /// because node 1 is the main daemon.
     pub(crate) fn pid_of(&self, node: u64) -> Option<u32> {
         let names = fs::read_dir("/proc").expect("/proc").map(|entry| entry.expect("/proc").file_name());
         let mut pids = names.filter_map(|name| name.to_str()?.parse().ok());
@@ -465,7 +466,7 @@ fn shards_of_node_that_stays_down_are_rebuilt() {
             && after.contains(" rebuilt 0 stripes lack shards")
     };
     wait_for("the rebuilding", || rebuilt(1));
-    // The data is now spread over the five remaining nodes.
+    // The rebuild has put each stripe's six shards on five nodes, so only one more node may fail at a time.
     cluster.wait_for_fault_tolerance(1);
     // Lose two more nodes. The rebuilds let the data survive three failures in total.
     cluster.kill(4);

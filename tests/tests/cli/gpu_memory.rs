@@ -49,7 +49,8 @@ const FAKE_GPU_SETUP: &str = r#"
 /// A node with a fake GPU. The test thread and the processes that it starts share the node's mount namespace.
 struct GpuNode {
     place: TestEnv,
-    /// The directory through which the test controls and observes `mover.py`.
+    /// The directory through which the test controls and observes `mover.py`, a fake of the helper process
+    /// that manages GPU memory.
     mover: PathBuf,
 }
 
@@ -82,7 +83,7 @@ impl GpuNode {
         fs::write(self.mover.join("wish"), behavior).expect("wish");
     }
 
-    /// Returns the requests that `mover.py` has received so far.
+    /// Returns the requests that the fake GPU helper, `mover.py`, has received so far.
     fn mover_requests(&self) -> Vec<String> {
         let orders = fs::read_to_string(self.mover.join("orders")).unwrap_or_default();
         orders.lines().map(str::to_owned).collect()
@@ -177,7 +178,7 @@ impl GpuTestClient {
         memory.unwrap_or_else(|| panic!("{response}"))
     }
 
-    /// Requests a file's GPU memory, expects a refusal, and returns the error message.
+    /// Asks for the copy of `file` in GPU memory, expects a refusal, and returns the error message.
     fn refused(&self, file: &File) -> String {
         let (response, memory) = self.request(&format!("take {GPU}"), &[file.as_fd()]);
         assert!(memory.is_none(), "{response}");
@@ -367,7 +368,7 @@ fn files_of_a_directory_are_loaded_when_they_are_closed() {
     assert_eq!((bytes(&memory, 2), machine.mover_requests().len()), (vec![1; 2], 1));
 }
 
-/// A job that requests a file's GPU memory and prints its first two bytes.
+/// A job that asks for the copy of a file in GPU memory, and prints the first two bytes of that copy.
 const JOB: &str = r#"#!/usr/bin/env python3
 #KOS --gpus=1
 import os, socket

@@ -19,7 +19,8 @@ use rustix::mount::{UnmountFlags, unmount};
 
 use crate::test_env::{LEN, TestEnv};
 
-/// An ordinary user ID. A guest may act as any user except root.
+/// An ordinary user ID. A guest (a machine that may mount only one shared directory) may act as any user
+/// except root.
 const USER: u32 = 1234;
 const NOBODY: u32 = 65534;
 

@@ -328,7 +328,8 @@ fn submit_wait_shows_progress_on_a_terminal() {
         env.write("go", b"");
         waiting.join().expect("script")
     });
-    // The progress line may end with the state "done", which contains the job's output "one".
+    // The job prints "one", which must not appear here. Remove the state "done" from the progress line first,
+    // because that word also contains "one".
     assert!(!waiting.replace(" done ", " ").contains("one"), "the job's output is not mixed in: {waiting}");
     env.kos(&["down"], 0);
 }

@@ -235,7 +235,7 @@ fn rescue_recovers_files_after_losing_two_nodes() {
     assert_eq!(describe_tree(&to.join("mem/files")), before);
     assert_eq!(modification_listing(&state), untouched);
 
-    // Simulate an interrupted rescue. A second run must resume it without copying finished files again.
+    // Simulate an interrupted `kos rescue`. A second run must resume without copying finished files again.
     let (kept, gone) = (to.join("mem/files/large"), to.join("mem/files/later"));
     let inode = fs::metadata(&kept).expect("stat").ino();
     fs::remove_file(&gone).expect("unlink");

@@ -202,7 +202,8 @@ fn random_changes_survive_random_interruptions() {
         done += (0..60).filter(|_| change(&top, &mut rng).is_ok()).count();
         let since = if round == 0 { String::new() } else { format!("--since {}", round - 1) };
         let len = transfer.send(&round.to_string(), &since);
-        // Choose two interruption points after the stream's header.
+        // Choose two offsets at which to cut off the stream. Skip the first 200 bytes, which contain its
+        // header.
         let [early, late] = [(); 2].map(|()| 200 + rng.below(len - 200));
         transfer.receive_truncated(early.min(late));
         // Save the attribute in which the receiver records its progress. Writing this old value back later
@@ -234,7 +235,8 @@ fn checkpoints(stream: &[u8], bytes: u64) -> usize {
         if end as u64 > bytes {
             return count;
         }
-        // A checkpoint message consists of only a varint step number and the message kind.
+        // Count the message if it is a checkpoint: a step number (a varint of one or two bytes) followed by
+        // the byte `CHECKPOINT`.
         count += usize::from(matches!(message, [0..128, CHECKPOINT] | [128..=255, 0..128, CHECKPOINT]));
         at = end;
     }

@@ -277,7 +277,7 @@ fn jobs_survive_node_restart() {
     submit_script(&jobs, "again", &again);
     let attempt_runs =
         |n: u32| wait_for("attempt", || jobs.by_name("again").join(format!("work/run-{}", n - 1)).exists());
-    // The attempt number is 0 until the job starts.
+    // Wait for the job to start, because the loop below needs its attempt number, which is 0 until then.
     wait_for("the first attempt", || jobs.status("again", "attempt") == "1");
     for end in [Daemon::kill, Daemon::stop] {
         wait_for("output", || jobs.read("lost", "stdout") == "begun\n");

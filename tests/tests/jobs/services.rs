@@ -206,7 +206,8 @@ fn old_instances_free_resources_and_return_if_update_is_cancelled() {
 fn public_address_needs_permission_and_limits_are_configurable() {
     let mut daemon = Daemon::start();
     let jobs = JobsDir::of(&daemon);
-    // Reserve a port on one loopback address, and give the service the same port on another.
+    // Find a free port and keep it bound on 127.0.0.1, so that other tests do not pick it. The service uses
+    // the same port on 127.0.0.2.
     let reserved = std::net::TcpListener::bind("127.0.0.1:0").expect("bind");
     let port = reserved.local_addr().expect("address").port();
     let (public, policy) = (format!("127.0.0.2:{port}"), daemon.mount().join("sched/policy"));

@@ -13,7 +13,8 @@ use crate::{JobsDir, status_value};
 
 const PLACEHOLDERS: [&str; 6] = ["@JOB@", "@DIR@", "@USER@", "@NODE@", "@RUN@", "@TWO_DAYS_AGO@"];
 
-/// Replays one tool's calls in a directory on the mount that jobs can write to.
+/// Replays the recorded Slurm commands of one workflow tool. They run in `dir`, a directory on the mount that
+/// jobs can write to.
 struct SlurmToolReplay<'a> {
     commands: &'a Path,
     mount: PathBuf,

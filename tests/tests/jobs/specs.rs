@@ -44,7 +44,7 @@ fn sample_specs_match_expected_results() {
         let spec = parse(&fs::read(specs.join(name)).expect("reads")).expect("a specification");
         assert_eq!(requested_resources(&spec), [*cores, mem, time, tasks], "{name}");
         if *state == "ready" {
-            // The job waits only if the host has no GPU.
+            // This job needs a GPU, so it is expected to stay queued. Skip the check if the host has a GPU.
             if !Path::new("/dev/nvidia0").exists() {
                 wait_for("why it waits", || jobs.read(name, "why").contains(expected));
             }

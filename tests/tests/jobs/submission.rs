@@ -329,8 +329,8 @@ fn job_runs_as_submitter_and_inherits_nothing() {
     daemon.stop();
 }
 
-/// `kos submit` removes a job file whose writer seems dead. That writer may only have been disconnected, so
-/// its job must still run.
+/// A program's job must still run if another mount replaces the job file while the program has it open. `kos
+/// submit` does that when the file's writer seems dead, but the writer may only be disconnected.
 #[test]
 fn writer_keeps_its_job_when_another_mount_takes_the_name() {
     let mut daemon = Daemon::start();

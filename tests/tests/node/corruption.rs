@@ -52,7 +52,7 @@ fn assert_reads_and_repairs(daemon: &mut Daemon, data: &[u8]) {
     daemon.spawn();
     let path = daemon.mem().join("file");
     assert!(fs::read(&path).expect("read") == data, "wrong bytes");
-    // Either the read or the background rebuild performs the repair.
+    // Wait until the damaged shards are repaired, either by the read above or by the background rebuild.
     wait_for("repair", || daemon.metric("kos_stripes_under_replicated") == 0);
     for counter in ["kos_shards_bad_total", "kos_shards_repaired_total"] {
         assert!(daemon.metric(counter) > 0, "{counter}");

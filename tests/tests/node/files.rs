@@ -345,7 +345,7 @@ fn zeros_are_holes() {
     file.read_exact_at(&mut end, i64::MAX as u64 - 3).expect("read");
     assert_eq!((&end, file.metadata().expect("stat").len()), (b"end", i64::MAX as u64));
     let error = file.write_all_at(b"xx", i64::MAX as u64 - 1).expect_err("beyond");
-    // The VFS returns `EINVAL` here for every filesystem.
+    // The kernel rejects a write that ends beyond `i64::MAX` with `EINVAL`, on every filesystem.
     assert_eq!(error.raw_os_error(), Some(libc::EINVAL));
     daemon.stop();
 }

@@ -18,7 +18,8 @@ fn trees_may_be_deeper_than_a_path_is_long() {
     let mut daemon = Daemon::start();
     let name = "d".repeat(250);
     let mut dir: OwnedFd = File::open(daemon.mem()).expect("mem").into();
-    // The kernel accepts paths of at most 4095 bytes.
+    // Compute how many nested directories fit into the kernel's path limit of 4095 bytes. Each takes 251
+    // bytes: its name and a slash.
     let levels = (4095 - daemon.mem().as_os_str().len() - "/file".len()) / 251;
     let mut path = daemon.mem();
     let write = |dir: &OwnedFd| {
@@ -109,7 +110,8 @@ fn low_open_file_limit_is_raised_or_refused() {
     let stderr = String::from_utf8_lossy(&refused.stderr);
     assert!(!refused.status.success() && stderr.contains("256 open files is too low"), "{stderr}");
 
-    // A low soft limit is common. The daemon must raise it to the hard limit.
+    // Start with a soft limit of 40 open files and a hard limit of 1024. Low soft limits are common, so the
+    // daemon must raise its own to the hard limit.
     let mut child = limited("40:1024").stderr(Stdio::null()).spawn().expect("prlimit");
     wait_for("start", || daemon.state().join("run.json").exists());
     let limits = fs::read_to_string(format!("/proc/{}/limits", child.id())).expect("limits");

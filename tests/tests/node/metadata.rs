@@ -147,7 +147,8 @@ fn corrupted_sst_blocks_startup_until_loss_is_accepted() {
     daemon.stop();
 }
 
-/// An extended attribute whose value is not read during startup.
+/// An extended attribute for tests to damage on disk. Startup does not read its value, so the daemon finds
+/// the damage only while it is running.
 const ATTRIBUTE: &str = "user.large";
 
 /// Starts a node on which one of two metadata mirrors is damaged.

@@ -43,7 +43,7 @@ fn a_small_file_grows_and_shrinks() {
     let path = daemon.mem().join("file");
     let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path).expect("create");
     let mut expected = Vec::new();
-    // Grow the file beyond the small-file limit with synced appends.
+    // Append and sync until the file has 6000 bytes, which is too large to count as a small file.
     for part in 0..60_u8 {
         let data = [part; 100];
         file.write_all_at(&data, expected.len() as u64).expect("write");

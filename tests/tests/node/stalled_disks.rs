@@ -237,7 +237,8 @@ fn stalled_metadata_sync_fails_changes_then_recovers() {
     assert_eq!(with_timeout("stat", move || fs::metadata(path)).expect("known").len(), LEN as u64);
     drop(stall);
     machine.wait_until_healthy();
-    // A mkdir that timed out may or may not have been applied.
+    // Repeat each mkdir that timed out. Accept `AlreadyExists`, because the first attempt may have taken
+    // effect.
     for number in 0..3 {
         let dir = mem.join(format!("dir{number}"));
         let made = with_timeout("mkdir", move || fs::create_dir(dir)).map_err(|e| e.kind());

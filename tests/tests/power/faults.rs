@@ -59,7 +59,7 @@ fn fault_fired(machine: &PowerCutNode) -> bool {
 /// Returns how many operations were part of the first metadata write that failed.
 fn failed_operations(machine: &PowerCutNode) -> usize {
     let log = machine.daemon.log();
-    // A write that bypasses the committer belongs to a single operation.
+    // If the log mentions no failed batch, the write was not batched, so it belonged to a single operation.
     let Some((_, rest)) = log.split_once("cannot commit a batch of ") else { return 1 };
     rest.split(' ').next().and_then(|count| count.parse().ok()).expect("a count")
 }

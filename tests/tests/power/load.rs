@@ -281,7 +281,7 @@ impl FileWorkload {
         Ok(())
     }
 
-    /// Rewrites a file of several stripes with several writes and one fsync.
+    /// Overwrites a file that spans several stripes. Uses a series of writes, followed by a single fsync.
     fn large(&mut self) -> io::Result<()> {
         let data = self.rng.bytes(LARGE);
         let file = &mut self.files[0];

@@ -36,7 +36,7 @@ fn contents(key: u64) -> Vec<u8> {
     Rng::new(key).bytes(4096).repeat(BLOCK as usize / 4096)
 }
 
-/// Writes a block under a temporary name, and renames it to its key.
+/// Adds the cache entry `key`: writes its contents to a temporary file, and renames that file to `key`.
 fn store(dir: &Path, key: u64) {
     let temporary = dir.join(format!("{key}.tmp"));
     let mut file = File::create(&temporary).expect("create");
@@ -44,7 +44,7 @@ fn store(dir: &Path, key: u64) {
     fs::rename(&temporary, dir.join(key.to_string())).expect("rename");
 }
 
-/// Reads and verifies a block. Returns false if it is not in the cache.
+/// Reads the cache entry `key` and verifies its contents. Returns false if the entry does not exist.
 fn load(dir: &Path, key: u64) -> bool {
     match fs::read(dir.join(key.to_string())) {
         Err(e) if e.kind() == ErrorKind::NotFound => return false,
@@ -87,9 +87,9 @@ fn model_of_two_mounts_keeps_hot_files_within_the_limit() {
             scope.spawn(|| work(1));
             work(0);
         });
-        // Read the hot blocks on both mounts, and wait until the leader knows about it. The `opens` counter
-        // may also include up to six late reports of the random reads above. Reading each block three times
-        // makes up for that error.
+        // Read the `hot` entries on both mounts, and wait until the leader has counted these opens, so that
+        // it treats the entries as recently used. Up to six of the counted opens may be late reports of the
+        // random reads above. Read each entry three times to make up for that.
         let before = status(&daemon, "opens");
         for dir in [&dirs[0], &dirs[1], &dirs[0]] {
             assert!(hot.clone().all(|key| load(dir, key)), "a hot block was evicted");

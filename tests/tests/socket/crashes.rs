@@ -78,7 +78,8 @@ fn requests_that_a_crash_interrupts_take_effect_once() {
             log.write_all(line.as_bytes()).expect("append");
             expected += &line;
         }
-        // The mount may still be restarting. Until it is back, other mounts do not see its buffered writes.
+        // Sync before reading through the other mount. The crashed mount may still be restarting, and until
+        // it is back, other mounts do not see its buffered writes.
         log.sync_all().expect("fsync");
         assert_eq!(fs::read_to_string(daemon.mem().join(name).join("log")).expect("read"), expected);
     };
@@ -119,7 +120,8 @@ fn lock_that_another_mount_took_stays_lost_across_crashes() {
     daemon.stop();
 }
 
-/// Stores into a mapping, kills the mount's process, and then faults on other pages while the mount restarts.
+/// A script that writes to a mapped file and kills the mount's process. It then reads the file's other pages,
+/// which causes page faults while the mount restarts.
 const MAPPER: &str = "
 import mmap, os, sys
 with open(sys.argv[1], 'r+b') as file, mmap.mmap(file.fileno(), 0) as pages:

@@ -188,7 +188,8 @@ fn blocked_invalidation_blocks_neither_stat_nor_exit() {
     };
     let (other, mut tries) = (mount_pid_at(&all.0, third.dir()), 0);
     assert_ne!(other, all.2);
-    // Retry, because on a busy machine the dentry may expire before it needs invalidating.
+    // Try to block the mount's `sweep` thread, which invalidates the kernel's cached directory entries.
+    // Retry, because on a busy machine the entry may expire before it needs invalidating.
     wait_for("a sweep that waits", || {
         tries += 1;
         let dirs = create_cached_tree(&all, &tries.to_string());

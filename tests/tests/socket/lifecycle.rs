@@ -230,7 +230,8 @@ fn requests_in_flight_at_crash_are_applied_once() {
         let names = scope.spawn(|| {
             let mut count = 0_u32;
             while !ended.load(Ordering::Relaxed) {
-                // If applied twice, the mkdir would fail with `EEXIST` and the rename with `ENOENT`.
+                // Detect a request that is applied twice after a crash: a repeated mkdir would fail with
+                // `EEXIST`, and a repeated rename with `ENOENT`.
                 let (from, to) = (other.join(format!("a{count}")), other.join(format!("b{count}")));
                 fs::create_dir(&from).unwrap_or_else(|e| panic!("mkdir {count}: {e}"));
                 fs::rename(from, to).unwrap_or_else(|e| panic!("rename {count}: {e}"));

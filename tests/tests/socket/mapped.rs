@@ -51,7 +51,8 @@ fn set_word(map: &mut MmapMut, nth: usize, value: u64) {
     unsafe { std::ptr::write_volatile(map.as_mut_ptr().cast::<u64>().add(nth), value) }
 }
 
-/// Returns the indices of all words that process `owner` (0 or 1) writes.
+/// Returns the indices of the file's 64-bit words that process `owner` writes. Process 0 writes the even
+/// indices, and process 1 the odd ones.
 fn own(owner: usize) -> impl Iterator<Item = usize> {
     (0..PAGES * OWN).map(move |nth| nth * 2 + owner)
 }
@@ -70,7 +71,8 @@ fn maps() {
             assert_eq!(word(&map, nth), round - 1, "word {nth} of {owner}: a store was lost");
             set_word(&mut map, nth, round);
         }
-        // The other process has finished the round once it has written its last word.
+        // If the processes take turns, wait for the other one to finish this round. It has finished once its
+        // last word in the mapping holds the round number.
         let other = own(1 - owner).last().expect("words");
         while turns && word(&map, other) < round {
             assert!(start.elapsed() < DEADLINE, "round {round}: the other's stores are not seen");

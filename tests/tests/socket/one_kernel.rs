@@ -1,4 +1,5 @@
-//! Tests of guarantees that programs get from a single kernel, and still expect across mounts.
+//! Tests of rules that the kernel enforces within one mount, and that must also hold across mounts. For
+//! example, a running program's file cannot be overwritten.
 
 use std::fs::{self, File};
 use std::process::{Command, Stdio};

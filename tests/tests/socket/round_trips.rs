@@ -42,7 +42,8 @@ fn attributes(path: &Path) -> (u32, u32, i64) {
 fn small_files_take_few_requests() {
     let (mut daemon, writer) = mounted(true);
     fs::create_dir(writer.mem().join("set")).expect("mkdir");
-    // The create and the commit take one request each. On a slow machine the close needs a third.
+    // Expect fewer than four requests per file: one to create it, one to commit its data and, on a slow
+    // machine, one to close it.
     let writes = requests_per_file(&daemon, |name| drop(unpack(&writer.mem().join("set").join(name), name)));
     assert!(writes < 3.9, "{writes}");
     writer.umount(false);

@@ -136,7 +136,8 @@ fn watchdog_exits_with_its_mount() {
         // Wait until the daemon's status no longer lists the mount from the previous round. Otherwise
         // `mount_pid` could return the PID of that old mount.
         wait_for_mounts(&daemon, 1);
-        // With the default backend, the supervisor does the work of the watchdog.
+        // Use the `fuser` backend to get a separate watchdog process. With the default backend, the mount's
+        // supervisor acts as the watchdog.
         let second = SecondMount::mount_with(&daemon, "", "session=fuser");
         let process = mount_pid(&daemon);
         let children = format!("/proc/{0}/task/{0}/children", process.as_raw_nonzero());

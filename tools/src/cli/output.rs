@@ -49,7 +49,7 @@ impl Failure {
         Self { exit: Exit::NotRunning, message: line.into(), denied: false }
     }
 
-    /// No working kosfs mount was found at `mount`.
+    /// Returns the error for a command that finds no working kosfs mount at `mount`.
     pub(crate) fn not_mounted(mount: &Path) -> Self {
         Self::not_running(format!(
             "kosfs is not mounted at {}; start it with `kos up`, or give its mount point with --mount or KOS_MOUNT",
@@ -108,7 +108,8 @@ pub(crate) fn sudo_command() -> String {
     words.join(" ")
 }
 
-/// Returns `kos`, or the executable's full path if it is not in root's usual `PATH`.
+/// Returns how to name this program in a suggested command: `kos` if it is in root's usual `PATH`, and
+/// otherwise its full path.
 fn program_word() -> String {
     const FOUND_BY_ROOT: [&str; 4] = ["/usr/local/bin", "/usr/bin", "/bin", "/usr/local/sbin"];
     match std::env::current_exe() {

@@ -9,7 +9,7 @@ use crate::cluster::membership::LocalMembership;
 use crate::node::data_dir::DataDir;
 use crate::process::daemon::DaemonProcess;
 
-/// Stores the setting if one was given.
+/// Stores the value of `--failure-timeout` in the data directory, if the option was given.
 pub(crate) fn store(data_dir: &DataDir, timeout: Option<FailureTimeout>) -> Outcome<()> {
     let is_stored = |timeout: &FailureTimeout| {
         FailureTimeout::read(&data_dir.path).is_ok_and(|stored| stored == *timeout)

@@ -29,8 +29,8 @@ pub(crate) fn run(args: &cli::GoOn) -> Outcome {
     if args.prepare {
         return prepare(args, &data_dir);
     }
-    // If only the mount process has crashed, leave the node and the agents alone. `kos down` may be stopping
-    // them.
+    // If this machine is already a cluster member and only its mount process has crashed, just resume serving
+    // the mount. Do not start the node and the job agents, because `kos down` may be stopping them.
     if kos_fuse::supervisor::holds_client_mount()
         && let Some(joined) = LocalMembership::load(&data_dir)?
     {

@@ -115,7 +115,7 @@ fn copy(from: &Path, to: &Path, survey: &Survey) -> io::Result<()> {
     let mut command = Command::new("cp");
     command.args(["--archive", "--update", "--verbose", "--no-target-directory", "--"]).arg(from).arg(to);
     let mut child = command.stdout(Stdio::piped()).spawn()?;
-    // cp prints one line for each file or directory.
+    // Measure progress by counting the lines of `cp --verbose`, which prints one for each file or directory.
     let mut lines = BufReader::new(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?).split(b'\n');
     let (mut progress, mut done) = (Progress::new("restoring", Unit::Items("files")), 0);
     while lines.next().transpose()?.is_some() {

@@ -90,7 +90,7 @@ pub(crate) fn snapshots(dir: &Path) -> Outcome<Vec<ListedSnapshot>> {
                         taken: (found.ctime(), found.ctime_nsec()),
                     });
                 }
-                // The snapshot was deleted during the listing.
+                // Skip a snapshot that was deleted during the listing.
                 Err(error) if is_missing(&error) => {}
                 Err(error) => return Err(error),
             }
@@ -130,6 +130,6 @@ fn resolve_parents(path: &Path) -> io::Result<PathBuf> {
             Err(error) => return Err(error),
         }
     }
-    // The path ends in `..` or is the root.
+    // `dir` is the root or ends in `..`, so it has no name to split off. Resolve it as a whole.
     dir.canonicalize()
 }

@@ -19,7 +19,7 @@ const FILES_MAX: usize = 1_000_000;
 /// The number of files that are requested at the same time.
 const WINDOW: usize = 8;
 const POLL: Duration = Duration::from_millis(50);
-/// The wait fails after this long without progress.
+/// `kos warm` fails if caching makes no progress for this long.
 const STALL_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]

@@ -33,7 +33,8 @@ pub(super) fn warn_about_relative_paths(command: &[String]) {
     if std::env::current_dir().is_ok_and(names_current) {
         return;
     }
-    // A program name without a slash is looked up in PATH, not in the current directory.
+    // Skip the program's name if it has no slash, because it is then looked up in PATH, not in the current
+    // directory.
     let skipped = usize::from(command.first().is_some_and(|program| !program.contains('/')));
     let is_relative_file = |word: &&String| {
         let path = Path::new(word);

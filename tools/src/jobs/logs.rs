@@ -124,7 +124,7 @@ pub(super) fn print(bytes: &[u8]) -> Outcome<bool> {
 pub(super) fn pause() -> bool {
     let out = io::stdout();
     let mut watched = [PollFd::new(&out, PollFlags::empty())];
-    // An interruption by a signal only shortens the sleep.
+    // Ignore an error from `poll`, because an interruption by a signal only shortens the sleep.
     poll(&mut watched, Some(&PERIOD)).map_or(true, |closed| closed == 0)
 }
 

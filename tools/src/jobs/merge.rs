@@ -84,7 +84,7 @@ impl Source {
     /// line fills a whole chunk.
     fn read(&mut self, tail: Option<usize>, is_last: bool) -> io::Result<Vec<u8>> {
         let mut file = match File::open(&self.path) {
-            // The task has not started yet.
+            // The task has not started yet, so it has no output. Read its file from the start once it exists.
             Err(e) if e.kind() == ErrorKind::NotFound => {
                 self.offset = Some(0);
                 return Ok(Vec::new());

@@ -123,8 +123,8 @@ pub(crate) fn submit(tree: &JobsDir, path: &Path, text: &[u8], mode: u32) -> Out
     })?;
     let own = file.metadata().map_err(failed)?.ino();
     let withdraw = |e| {
-        // Remove the file, so that a partially written script does not run. After an outage, however, the
-        // name may belong to another submission.
+        // Remove the job file, so that a partially written script does not run. Check its inode number first,
+        // because after an outage another submission may have reused the name.
         if fs::metadata(&job_file).is_ok_and(|found| found.ino() == own) {
             let _left = fs::remove_file(&job_file);
         }
@@ -137,7 +137,8 @@ pub(crate) fn submit(tree: &JobsDir, path: &Path, text: &[u8], mode: u32) -> Out
         None => failed(e),
     })?;
     if let Some(id) = accepted_job(&last) {
-        // Dropping the descriptor queues the job, even if another submission has removed the file meanwhile.
+        // Returning closes `last`, the file's last descriptor. That queues the job, even if another
+        // submission has removed the file meanwhile.
         return Ok(tree.job(id));
     }
 

@@ -10,7 +10,8 @@ use kos_kernels::gpu_memory;
 use kos_rpc::{Client, ControlInfo, cluster_files};
 use kos_types::{Kind, Result, lock};
 
-/// The interval at which the mount checks for a new leader, and a cluster member's mount for new nodes.
+/// The interval at which the mount checks for a new leader. On a cluster member, the mount also checks for
+/// new nodes at this interval.
 const PERIOD: Duration = Duration::from_secs(1);
 /// The interval at which every mount of a cluster refreshes its list of nodes. It is long, because a cluster
 /// can have many machines that only mount.

@@ -23,7 +23,8 @@ pub(crate) fn start(client: Arc<Client>) -> Sender<()> {
         while stopped.recv_timeout(PERIOD) == Err(RecvTimeoutError::Timeout) {
             match refresh(&client, &saved) {
                 Ok(current) => saved = current,
-                // Guests may not read control files.
+                // Stop if this machine is a guest, which may access only one shared directory and no control
+                // files.
                 Err(e) if e.kind() == Kind::NotPermitted => return,
                 // Try again later. The leader is unreachable, or runs release 0.1.0, which does not accept
                 // saved samples.

@@ -22,7 +22,7 @@ const DIR_VARIABLE: &str = "KOS_MOUNT_POINT";
 pub(crate) fn run(words: &[OsString], args: &MountArgs) -> Result<ExitCode, String> {
     crate::serve::detach_from_terminal();
     let (words, dir) = (words.to_vec(), crate::serve::directory(&args.dir)?);
-    // The working directory may have been deleted. Absolute paths work without it.
+    // Ignore an error, because the working directory may have been deleted, and only relative paths need it.
     let workdir = std::env::current_dir().unwrap_or_default();
     let startup_output =
         Cell::new(Some(release_caller().map_err(|e| format!("cannot start the supervisor: {e}"))?));
@@ -39,8 +39,8 @@ pub(crate) fn run(words: &[OsString], args: &MountArgs) -> Result<ExitCode, Stri
     }))
 }
 
-/// Gives up the caller's working directory and standard output. Returns the standard output, on which the
-/// first serving process reports whether it has mounted the filesystem.
+/// Detaches from the caller by changing to `/` and redirecting standard output to /dev/null. Returns the
+/// original standard output, on which the first serving process reports whether mounting succeeded.
 fn release_caller() -> io::Result<Stdio> {
     let output = io::stdout().as_fd().try_clone_to_owned()?;
     rustix::stdio::dup2_stdout(File::options().write(true).open("/dev/null")?)?;

@@ -35,7 +35,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const LINE_BYTES_MAX: u64 = 1024;
-/// Lists the Unix sockets of this network namespace.
+/// The file that lists the Unix sockets of this network namespace.
 const SOCKETS: &str = "/proc/net/unix";
 const LOG_BYTES_MAX: u64 = 1 << 20;
 

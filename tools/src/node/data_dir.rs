@@ -111,7 +111,7 @@ impl DataDir {
                 name.to_str().is_some_and(|name| name.starts_with(MARKER) && name.ends_with(TEMP_SUFFIX));
             if name != LOST_FOUND && !temporary {
                 if self.file(MARKER).exists() {
-                    // A concurrent `kos up` has initialized the directory since the marker was checked.
+                    // A concurrent `kos up` has just initialized the directory, so examine it again.
                     return self.condition();
                 }
                 return Err(Failure::new(format!(

@@ -122,7 +122,8 @@ pub(crate) fn run(args: &cli::Disk) -> Outcome {
              failover; see kos status",
         ));
     }
-    // A machine that joined a cluster starts with one data directory and no disk list.
+    // A machine that has joined a cluster may have no disk list yet. Its data directory is then its only
+    // disk.
     let listed =
         node.disks()?.or_else(|| joined.as_ref().map(|_| Disks::initial(std::slice::from_ref(&node.path))));
     let is_initialized = node.condition()? == DataDirCondition::Initialized;

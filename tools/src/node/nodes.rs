@@ -31,7 +31,7 @@ pub(crate) fn write(leader_dir: &DataDir, cluster: &MemberList) -> Outcome<()> {
     cluster.write(&leader_dir.path).map_err(|error| Failure::io("write to", &leader_dir.path, &error))
 }
 
-/// Returns the additional nodes on this machine, with their data directories.
+/// Returns the storage nodes that `kos up --nodes` has added on this machine, with their data directories.
 pub(crate) fn local(leader_dir: &DataDir) -> Outcome<Vec<(MemberEntry, DataDir)>> {
     let at = |member: MemberEntry| {
         let path = member.state.clone()?;
@@ -41,7 +41,8 @@ pub(crate) fn local(leader_dir: &DataDir) -> Outcome<Vec<(MemberEntry, DataDir)>
     cluster(leader_dir)?.members.into_iter().filter_map(at).collect()
 }
 
-/// Loads or creates the cluster's certificate authority, and issues a certificate for node 1.
+/// Loads or creates the cluster's certificate authority, and issues a certificate for the cluster's first
+/// node, whose data directory is `leader_dir`.
 pub(crate) fn authority(leader_dir: &DataDir) -> Outcome<CertificateAuthority> {
     let made = CertificateAuthority::open_or_create(&leader_dir.path).and_then(|authority| {
         authority.issue_credentials(NodeId::FIRST, &leader_dir.path).map(|()| authority)

@@ -89,7 +89,7 @@ pub(crate) fn run(args: &cli::Upgrade) -> Outcome {
 /// Only older daemons are affected, because they run jobs themselves instead of through a separate agent
 /// process.
 fn confirm_job_restarts(node: &DataDir) -> Outcome<()> {
-    // A hung daemon is replaced without checking its jobs.
+    // Skip the check if the daemon does not respond, so that an upgrade can still replace a hung daemon.
     let Some(run) = node.run_file().ok().flatten() else { return Ok(()) };
     let Ok(Some(mount)) = responsive_mount(node, &run) else { return Ok(()) };
     let count =

@@ -23,7 +23,7 @@ pub(super) struct SlurmJob {
     spec: OnceCell<Spec>,
 }
 
-/// The `#SBATCH` options that kosfs treats only as labels.
+/// The `#SBATCH` options that kosfs uses only to display and filter jobs, not to schedule them.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Label {
     Partition,
@@ -124,7 +124,8 @@ pub(super) fn find<'a>(tree: &JobsDir, filter: &SlurmFilter<'a>) -> Outcome<(Vec
     }
     for &id in &filter.jobs {
         if let Some((job, step)) = id.split_once('.') {
-            // Slurm's named steps, such as `12.batch`, have no records.
+            // Skip a step that has a name instead of a number, such as `12.batch`. kosfs records only
+            // numbered steps.
             let Ok(step) = step.parse() else { continue };
             let (uids, names) = (filter.uids.clone(), filter.names.clone());
             let of_job =

@@ -32,7 +32,8 @@ pub(super) struct InteractiveJob {
 }
 
 impl InteractiveJob {
-    /// Submits the job, calls `work` once it runs, and ends the job with the exit status that `work` returns.
+    /// Submits the job, waits for it to start, and calls `work`. Then ends the job with the exit status that
+    /// `work` returns.
     pub(super) fn run(
         &self,
         tree: &JobsDir,

@@ -16,7 +16,8 @@ const UNSUPPORTED: &str =
     "array chdir error export input open-mode output parsable requeue test-only wait wrap";
 const VARIABLES: &str = "ACCOUNT CONSTRAINT GPUS GPUS_PER_NODE GPUS_PER_TASK GRES MEM_PER_CPU MEM_PER_NODE=mem PARTITION \
     QOS TIMELIMIT=time";
-/// The job's variables that describe a process inside the job. A command on this machine must not get them.
+/// The environment variables that identify a task within the job. They are not passed to the command that
+/// `salloc` runs locally, because that command is not a task.
 const TASK_VARIABLES: [&str; 4] = ["SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID", "SLURM_GTIDS"];
 
 pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult<u8> {

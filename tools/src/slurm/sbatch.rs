@@ -146,8 +146,9 @@ fn with_options(script: &str, name: &str, parsed: &ParsedArgs, mount: &Path) -> 
     Ok(append_to_header(script, &lines))
 }
 
-/// Prints a warning that names the job's options which have no effect, not even as labels. By default, it
-/// does so only on a terminal, because workflow tools expect Slurm's exact output.
+/// Warns about the job's Slurm options that kosfs ignores. Partition, account and QOS are not reported,
+/// because jobs can be filtered by them. Unless `is_verbose` is set, warns only on a terminal, because
+/// workflow tools expect Slurm's exact output.
 pub(super) fn warn_about_ignored(command: &str, requested: &Spec, is_verbose: bool) {
     let ignored = requested.slurm.iter().flat_map(|slurm| &slurm.ignored).map(String::as_str);
     let ignored: Vec<_> =
@@ -214,7 +215,7 @@ pub(super) fn remove_old_periodically(tree: &JobsDir, new_job: u64) -> SlurmResu
     let mut ended = ps::owned_by(tree, geteuid().as_raw(), true)?;
     ended.sort_unstable();
     for job in ended.into_iter().map(|id| tree.job(id)) {
-        // Another process may have removed the job.
+        // Skip a job whose status cannot be read, because another process may have removed it.
         let Ok(status) = job.status() else { continue };
         let is_old = |key: &str| {
             let at = status.0.get(key).and_then(|at| unix_seconds(at.as_str()?));

@@ -61,7 +61,8 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
         (["partition", "account", "qos"].map(|name| parsed.list(name)).concat(), parsed.list("nodelist"));
     let names = parsed.list(if parsed.has("jobname") { "jobname" } else { "name" });
     let ids = expand_hostlist(&parsed.positional.join(",")).ok();
-    // An empty argument, as from an unset variable, must not select all jobs.
+    // Reject arguments that contain no job ID, as in `scancel "$UNSET"`, because an empty list of IDs would
+    // match all jobs.
     let ids = ids.filter(|ids| ids.is_empty() == parsed.positional.is_empty());
     let ids = ids.ok_or_else(|| format!("error: Invalid job id {}", parsed.positional.join(" ")))?;
     let jobs: Vec<_> = ids.iter().map(String::as_str).collect();

@@ -139,7 +139,8 @@ fn update(tree: &JobsDir, words: &[&str]) -> SlurmResult {
     if job.status()?.has_ended() {
         return Err(format!("error: job {id} has already finished").into());
     }
-    // Validate here too, because the mount can return only an error number.
+    // Validate the update before sending it, to get a useful message. The mount would return only an error
+    // number.
     apply_update(&mut job.spec()?, lines.as_bytes()).map_err(|e| format!("error: {e}"))?;
     match setxattr(
         &job.dir,

@@ -79,7 +79,7 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
     if parsed.has("steps") {
         for job in std::mem::take(&mut entries) {
             match step_entries::running(tree, &job) {
-                // Only a job's owner and root can see its steps.
+                // Skip the steps of other users' jobs, which only the owner and root may see.
                 Err(e) if e.kind() == std::io::ErrorKind::PermissionDenied => {}
                 steps => entries.extend(steps?),
             }

@@ -18,9 +18,10 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::{env, fs};
 
-/// Returns the highest exit status of the tasks.
+/// Runs `srun` with the arguments `words`, and returns the highest exit status of its tasks.
 pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult<u8> {
-    // A job that started before an upgrade from release 0.1.0 was complete must use that release's script.
+    // A job without `KOS_SRUN` started before the cluster had finished upgrading from release 0.1.0. Such a
+    // job must use that release's `srun`, which is the script `bin/srun` on the mount.
     if env::var_os("KOS_JOB_ID").is_some_and(|id| !id.is_empty()) && env::var_os("KOS_SRUN").is_none() {
         return Err(Command::new(sbatch::mount(tree).join("bin/srun")).args(words).exec().into());
     }
@@ -88,7 +89,8 @@ pub(super) fn run_step(job: &Allocation, options: &SrunOptions) -> SlurmResult<u
     Ok(status.and_then(|status| finished.map(|()| status))?)
 }
 
-/// A step that has its ID and its nodes. A `position` is the index of a node within the step.
+/// A step (one call of `srun`) that has been assigned an ID and nodes. In its methods, `position` is an index
+/// into the step's list of nodes.
 struct PlacedStep<'a> {
     job: &'a Allocation,
     options: &'a SrunOptions,
@@ -165,7 +167,8 @@ impl PlacedStep<'_> {
         let (parsed, share) = (&self.options.parsed, &self.record.shares[position]);
         let is_external = self.job.local_node.is_none();
         let mut environment = environment::exported(&parsed.list("export"), is_external);
-        // An interactive shell takes the place of a batch script, so it gets only the job's variables.
+        // Do not set the step's and the task's environment variables for an interactive shell. Like a batch
+        // script, it gets only those of the job.
         let is_shell = parsed.has("interactive");
         if !is_shell {
             let (step, preserves_size) = ((self.plan, self.record), parsed.has("preserve-env"));

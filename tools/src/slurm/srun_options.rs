@@ -48,7 +48,7 @@ fn gpus(parsed: &ParsedArgs) -> Result<Option<GpuRequest>, String> {
         None => None,
         Some("none") => Some(0),
         Some("gpu") => Some(1),
-        // A value such as `gpu:a100` has a type but no count.
+        // Default to one GPU if the value has a type but no count, as in `gpu:a100`.
         Some(value) if value.starts_with("gpu:") && !value.contains(',') => {
             Some(count("gres", value).unwrap_or(1))
         }
@@ -112,9 +112,10 @@ impl SrunOptions {
         Ok(Self { wait_max: immediate(&parsed)?, parsed, request, limits })
     }
 
-    /// Returns the given options that describe a new job.
+    /// Returns the command-line options to apply to the job, for when `srun` has to create one.
     pub(super) fn for_job(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
-        // With `--overcommit`, the tasks share one core on each node, so their number does not size the job.
+        // With `--overcommit`, leave out the task counts. The tasks then share one core on each node, so the
+        // job must not reserve a core for each task.
         let is_shared = |name: &str| {
             options::defines(SHARED_OPTIONS, name) && !(self.request.overcommits && name.contains("tasks"))
         };

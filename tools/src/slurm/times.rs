@@ -6,7 +6,8 @@ const DAY_SECS: u64 = 86_400;
 const UNITS: [(&str, u64); 5] =
     [("seconds", 1), ("minutes", 60), ("hours", 3600), ("days", DAY_SECS), ("weeks", 7 * DAY_SECS)];
 
-/// Returns the seconds since the Unix epoch.
+/// Parses a time argument of `sacct`, such as `today`. The result and `now` are in seconds since the Unix
+/// epoch.
 pub(super) fn parse_time(text: &str, now: u64) -> Result<u64, String> {
     let time = match text {
         "now" => Some(now),

@@ -10,7 +10,7 @@ use std::fs::File;
 use std::time::Duration;
 use std::{io, mem, thread};
 
-/// How often a call is repeated after an error that a leader failover can cause.
+/// The maximum number of retries of a call that fails with an error which a leader failover can cause.
 const RETRIES_MAX: u32 = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// An upper bound on the encoded size of a batch's item, not counting the contents of its strings.
@@ -26,7 +26,8 @@ fn with_retries<T>(mut call: impl FnMut() -> rustix::io::Result<T>) -> io::Resul
     Ok(call()?)
 }
 
-/// Creates a *handle* in a linked directory: a temporary file through which commands are sent.
+/// Creates a *handle* in the upstream or export directory `dir`. A handle is a temporary file through which
+/// commands about that directory are sent to the leader.
 pub fn open_handle(dir: &File) -> io::Result<File> {
     let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
     with_retries(|| openat(dir, ".", flags, Mode::RUSR | Mode::WUSR)).map(File::from)
@@ -53,7 +54,7 @@ pub fn unexpected_response() -> io::Error {
     io::Error::other("the leader's response does not match the query")
 }
 
-/// Returns the status of the linked directory to which `file` belongs.
+/// Returns the status of the upstream or export directory to which `file` belongs.
 pub fn status(file: &File) -> io::Result<LinkStatus> {
     match query(file, FetcherQuery::Status)? {
         UpstreamResponse::Status(status) => Ok(status),

@@ -1,5 +1,6 @@
-//! The *keys file*, `home/UID/.kos-upstream/NAME` under the mount. It holds the credentials and the network
-//! settings of a fetcher, as lines of the form `VARIABLE=value`.
+//! Reads and writes *keys files*, which are stored as `home/UID/.kos-upstream/NAME` under the mount. A keys
+//! file holds the credentials and network settings for reaching S3 or a model hub, as lines of the form
+//! `VARIABLE=value`.
 
 use crate::calls;
 use kos_types::Ino;
@@ -11,9 +12,11 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::{env, fmt};
 
-/// The name that selects the machine's cloud role. A keys file with this name is optional.
+/// The value of `--keys` that takes the credentials from the machine's cloud role (its EC2 instance profile).
+/// A credentials file of this name need not exist.
 pub const INSTANCE: &str = "instance";
-/// The maximum size of a keys file. Files up to this size are stored in the metadata, where the leader reads them.
+/// The maximum size of a credentials file. The leader reads the file from the metadata store, which holds the
+/// contents of files only up to this size.
 const FILE_BYTES_MAX: usize = 4096;
 
 const BUCKET_VARIABLES: &[&str] = &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"];
@@ -23,7 +26,7 @@ const PROXY_VARIABLES: &[&str] = &["HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY", "NO
 /// The variables that name files or directories with additional CA certificates.
 pub const CA_VARIABLES: &[&str] = &["SSL_CERT_FILE", "SSL_CERT_DIR", "AWS_CA_BUNDLE", "REQUESTS_CA_BUNDLE"];
 
-/// The variables of a keys file.
+/// Credentials and network settings, keyed by the names of their environment variables.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Keys(BTreeMap<&'static str, String>);
 
@@ -57,7 +60,8 @@ impl Keys {
         keys.validate()
     }
 
-    /// Reads a keys file through the leader, bypassing the kernel's queue of reads.
+    /// Reads a credentials file by asking the leader for its contents. An ordinary read could deadlock,
+    /// because the kernel may queue it behind reads that are waiting for this process to download their data.
     pub fn load(path: &Path) -> io::Result<Self> {
         let read = || match calls::query(&File::open(path)?, FetcherQuery::Contents)? {
             UpstreamResponse::Contents(bytes) => Self::parse(&bytes),
@@ -73,7 +77,8 @@ impl Keys {
         }
     }
 
-    /// Error messages never quote a line, because other users can see them.
+    /// Parses `VARIABLE=value` lines. Errors never quote a line, because it may hold a secret and other users
+    /// can see the error.
     fn parse(bytes: &[u8]) -> io::Result<Self> {
         let invalid = |(line, why): (usize, &str)| io::Error::other(format!("line {line}: {why}"));
         let known =
@@ -132,7 +137,7 @@ impl Keys {
     }
 }
 
-/// A user's private directory for keys files and export records.
+/// A user's private directory for credentials files, and for the lists of files that have been exported.
 #[derive(Debug)]
 pub struct KeysDir {
     /// The directory `home/UID` under the mount.

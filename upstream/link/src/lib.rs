@@ -11,9 +11,11 @@ pub mod chunks;
 pub mod keys;
 pub mod tree;
 
-/// The extended attribute that makes a directory an upstream directory.
+/// The extended attribute that makes a directory an *upstream directory*, which shows the files of an S3
+/// bucket or a model repository.
 pub const UPSTREAM_XATTR: &str = "user.kos.upstream";
-/// The extended attribute that makes a directory an export directory.
+/// The extended attribute that makes a directory an *export directory*, whose files are uploaded to an S3
+/// bucket.
 pub const EXPORT_XATTR: &str = "user.kos.export";
 
 /// Formats bytes as lowercase hexadecimal digits.
@@ -24,7 +26,7 @@ pub fn hex(bytes: &[u8]) -> String {
 
 /// Returns random bytes from the kernel.
 pub fn random<const N: usize>() -> std::io::Result<[u8; N]> {
-    // The kernel always fills a buffer of up to 256 bytes completely.
+    // One call to getrandom(2) is enough, because it always fills a buffer of up to 256 bytes completely.
     const { assert!(N <= 256) };
     let mut bytes = [0; N];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())?;

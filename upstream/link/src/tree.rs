@@ -49,7 +49,8 @@ pub fn walk(top: &File, visit: &mut Visitor<'_>) -> io::Result<()> {
     walk_below(&mut Dir::read_from(top)?, top, "", visit)
 }
 
-/// The limit on a path's length bounds the depth of the recursion.
+/// Recursively visits the entries of `parent`, whose paths start with `prefix`. `PATH_BYTES_MAX` bounds the
+/// depth of the recursion.
 fn walk_below(entries: &mut Dir, parent: &File, prefix: &str, visit: &mut Visitor<'_>) -> io::Result<()> {
     for entry in entries {
         let entry = entry?;
@@ -72,7 +73,8 @@ fn walk_below(entries: &mut Dir, parent: &File, prefix: &str, visit: &mut Visito
     Ok(())
 }
 
-/// Returns `None` if the directory is gone, or is the top of an upstream directory.
+/// Opens a subdirectory for walking. Returns `None` if it no longer exists, or is the root of an upstream
+/// directory.
 fn open_directory(parent: &File, name: &str) -> io::Result<Option<(File, Dir)>> {
     let Some(dir) = open_entry(parent, name)? else { return Ok(None) };
     match fgetxattr(&dir, crate::UPSTREAM_XATTR, &mut [0_u8; 0]) {

@@ -20,15 +20,16 @@ use std::sync::Arc;
 pub(crate) struct Bucket {
     transport: Transport,
     name: String,
-    /// The start of all keys. It is empty, or ends with a slash.
+    /// The prefix that turns a file's path into its object key. It is empty, or ends with a slash.
     prefix: String,
     endpoint: Option<String>,
     region: Mutex<String>,
-    /// `None` if requests are unsigned.
+    /// The credentials with which requests are signed, or `None` for anonymous access.
     credentials: Option<AwsCredentialProvider>,
 }
 
-/// Switches the library's retries off, because they ignore `Retry-After` and cannot report warnings.
+/// Returns a builder for an S3 client. The retries of `object_store` are disabled, because they ignore
+/// `Retry-After` and cannot report warnings.
 fn builder(bucket: &str, transport: Transport) -> AmazonS3Builder {
     let retry = RetryConfig { max_retries: 0, ..RetryConfig::default() };
     AmazonS3Builder::new().with_bucket_name(bucket).with_http_connector(transport).with_retry(retry)
@@ -48,7 +49,9 @@ fn version(result: &GetResult) -> Result<&str> {
 impl Bucket {
     pub(crate) fn new(name: &str, prefix: &str, remote: &Remote, keys: &Keys) -> Result<Self> {
         let credentials = if remote.keys.as_deref() == Some(INSTANCE) {
-            // A builder without credentials asks the metadata service, which must be reached without a proxy.
+            // Get the credentials from the EC2 instance metadata service, which a builder uses if it is given
+            // none. Create the transport with empty settings, because that service must be reached without a
+            // proxy.
             let mut builder = builder(name, Transport::new(&Keys::default())?);
             if let Some(endpoint) = keys.get("AWS_EC2_METADATA_SERVICE_ENDPOINT") {
                 builder = builder.with_metadata_endpoint(endpoint.trim_end_matches('/'));
@@ -102,7 +105,7 @@ impl Bucket {
         }
     }
 
-    /// Makes one call to the library.
+    /// Runs `call` with an `object_store` client for this bucket, and waits for the result.
     pub(super) fn call<T>(&self, call: impl AsyncFn(AmazonS3) -> object_store::Result<T>) -> Result<T> {
         self.call_with_headers(&HeaderMap::new(), call)
     }
@@ -113,8 +116,9 @@ impl Bucket {
         call: impl AsyncFn(AmazonS3) -> object_store::Result<T>,
     ) -> Result<T> {
         self.in_region(|region, credential| {
-            // Always give the builder credentials, so that it never falls back to the metadata service. Building
-            // is cheap, because the connections belong to the transport.
+            // Always give the builder credentials, so that it never falls back to the EC2 instance metadata
+            // service. Building a client for each call is cheap, because the shared transport owns the
+            // connections.
             let store = builder(&self.name, self.transport.clone())
                 .with_credentials(
                     self.credentials.clone().unwrap_or_else(|| static_credentials("", "", None)),
@@ -127,8 +131,9 @@ impl Bucket {
         })
     }
 
-    /// Requests a page of the listing. The library only signs this request, because its own listing fails
-    /// entirely at a key such as `a//b`, and omits the storage class.
+    /// Requests one page of the bucket's listing. `token` comes from the previous page. `object_store` is
+    /// used only to sign the request, because its own listing fails entirely at a key such as `a//b`, and
+    /// omits the storage class.
     pub(crate) fn page(&self, token: Option<&str>) -> Result<Page> {
         let token = token.map(|token| format!("continuation-token={}&", escape(token))).unwrap_or_default();
         let query = format!("{token}encoding-type=url&list-type=2&prefix={}", escape(&self.prefix));
@@ -152,7 +157,8 @@ impl Bucket {
     pub(crate) fn stat(&self, path: &str) -> Result<Option<(RemoteObject, Attributes)>> {
         let result = match self.get(path, &GetOptions::new().with_head(true)) {
             Err(error) if error.failure == FetchFailure::Changed => return Ok(None),
-            // The response to a HEAD request has no body, so repeat it as a GET to learn the reason.
+            // Repeat the failed HEAD request as a GET, because only a response with a body explains the
+            // error.
             Err(error) if !error.is_transient() => {
                 return Err(self.get(path, &GetOptions::new()).err().unwrap_or(error));
             }
@@ -168,14 +174,16 @@ impl Bucket {
         Ok(Some((object, result.attributes)))
     }
 
-    /// Replaces the contents of `buffer` with the piece at `off`.
+    /// Downloads up to `PIECE_BYTES` of `object`, starting at byte `off`. The data replaces the contents of
+    /// `buffer`.
     pub(crate) fn read(&self, object: &RemoteObject, off: u64, buffer: &mut Vec<u8>) -> Result<()> {
         let range = piece_range(object, off);
         let len = range.end - off;
         let options = GetOptions::new()
             .with_if_match(Some(format!("\"{}\"", object.version)))
             .with_range((len < object.size).then_some(range));
-        // The library checks the response's range. Some servers ignore `If-Match`, so check the version here.
+        // Check that the object has not changed, because some servers ignore `If-Match`. `object_store`
+        // already checks the response's byte range.
         let result = self.get(&object.path, &options)?;
         if version(&result)? != object.version || result.meta.size != object.size {
             return Err(Error::new(FetchFailure::Changed, "the object has changed since it was listed"));

@@ -9,7 +9,8 @@ use serde::Deserialize;
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ListBucketResult {
-    /// This field is required, so that an unrelated document is not taken for an empty listing.
+    /// Whether more pages follow. The field has no default, so that an unrelated XML document is not taken
+    /// for an empty listing.
     is_truncated: bool,
     next_continuation_token: Option<String>,
     encoding_type: Option<String>,
@@ -46,9 +47,10 @@ pub(super) fn parse(xml: &[u8], prefix: &str) -> Result<Page> {
         };
         let is_archived = matches!(listed.storage_class.as_str(), "GLACIER" | "DEEP_ARCHIVE");
         match key.as_deref().and_then(|key| key.strip_prefix(prefix)) {
-            // Many tools mark a folder with an empty object.
+            // Ignore the empty objects that many tools create to represent folders.
             Some(path) if listed.size == 0 && (path.is_empty() || path.ends_with('/')) => {}
-            // The library cannot request a key that contains control characters.
+            // Leave out archived objects, and keys with control characters, which `object_store` cannot
+            // request.
             Some(path) if !is_archived && !path.contains(|c: char| c.is_ascii_control()) => {
                 page.push(RemoteObject {
                     path: path.to_owned(),

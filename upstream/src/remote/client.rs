@@ -1,4 +1,4 @@
-//! Lists and reads either kind of upstream.
+//! A common interface for listing and reading an S3 bucket or a Hugging Face repository.
 
 use super::bucket::Bucket;
 use super::hub::Hub;
@@ -28,7 +28,8 @@ impl Client {
         }
     }
 
-    /// Passes each page of a listing to `emit`. `first` governs the first request, and `retry` all others.
+    /// Lists the server's files, and passes each page to `emit`. `first` is the retry policy for the first
+    /// request, and `retry` is the policy for all later ones.
     pub(crate) fn list(
         &self,
         first: Retry<'_>,
@@ -46,7 +47,8 @@ impl Client {
         }
     }
 
-    /// Replaces the contents of `buffer` with the piece at `off`.
+    /// Downloads up to `PIECE_BYTES` of `object`, starting at byte `off`. The data replaces the contents of
+    /// `buffer`.
     pub(crate) fn read(&self, object: &RemoteObject, off: u64, buffer: &mut Vec<u8>) -> Result<()> {
         match self {
             Self::Bucket(bucket) => bucket.read(object, off, buffer),

@@ -22,13 +22,15 @@ const TARGETS_MAX: usize = 1024;
 
 pub(crate) struct Hub {
     transport: Transport,
-    /// The repository's URL in the API. Only its origin receives the token.
+    /// The repository's URL in the hub's API. The access token is sent only to URLs with the same scheme,
+    /// host and port.
     api: Url,
     /// The URL below which the repository's files are downloaded.
     files: String,
     revision: String,
     token: Option<String>,
-    /// Where each file's URL has redirected to. The hub limits the rate of requests, but its CDN does not.
+    /// A cache of the CDN URL to which the hub has redirected each file. Requesting that URL directly avoids
+    /// the hub's rate limit.
     targets: Mutex<HashMap<String, Arc<Mutex<Option<Url>>>>>,
 }
 
@@ -103,7 +105,8 @@ impl Hub {
         }
         let slot = Arc::clone(targets.entry(url.to_owned()).or_default());
         drop(targets);
-        // The first request for a file holds this lock, so that concurrent requests can use its redirect.
+        // The first request for a file holds this lock until it has learned the redirect target. Concurrent
+        // requests wait here, and then reuse that target.
         let mut target =
             slot.try_lock_for(SILENCE_MAX).ok_or_else(|| Error::transient("the hub is silent"))?;
         let Some(cached) = target.clone() else {
@@ -113,7 +116,7 @@ impl Hub {
         };
         drop(target);
         match self.get(cached.as_str(), Some(range)) {
-            // The target's signature has probably expired.
+            // The cached URL is signed, and has probably expired. Ask the hub for a new one.
             Err(error) if !error.is_transient() => {
                 let (found, response) = self.get(url, Some(range))?;
                 *slot.lock() = Some(found);
@@ -123,7 +126,8 @@ impl Hub {
         }
     }
 
-    /// Replaces the contents of `buffer` with the piece at `off`.
+    /// Downloads up to `PIECE_BYTES` of `object`, starting at byte `off`. The data replaces the contents of
+    /// `buffer`.
     pub(super) fn read(&self, object: &RemoteObject, off: u64, buffer: &mut Vec<u8>) -> Result<()> {
         let path: Vec<String> = object.path.split('/').map(escape).collect();
         let url = format!("{}/{}/{}", self.files, object.commit, path.join("/"));

@@ -7,7 +7,8 @@ use kos_types::Time;
 use kos_types::upstream::RemoteObject;
 use serde::Deserialize;
 
-/// Marks a version that is the checksum of the contents. The hub has one for each file in Git LFS.
+/// The prefix of a file's version string if that version is the SHA-256 of the contents. The hub lists such a
+/// checksum for each file in Git LFS.
 const SHA256_PREFIX: &str = "sha256:";
 
 /// The commit to which a revision refers.
@@ -59,7 +60,8 @@ pub(super) fn parse(json: &[u8], commit: &Commit) -> Result<Page> {
     for item in serde_json::from_slice::<Vec<TreeItem>>(json).map_err(invalid_listing)? {
         match item {
             TreeItem::File { path, size, oid, lfs } => {
-                // If the hub withholds the hashes, the commit still identifies the contents.
+                // Use the hash of the file's contents as its version. If the hub withholds the hashes, use
+                // the commit ID, which also identifies the contents.
                 let version = match lfs {
                     Some(lfs) if is_hash(&lfs.oid) => format!("{SHA256_PREFIX}{}", lfs.oid),
                     _ if is_hash(&oid) => oid,

@@ -1,4 +1,5 @@
-//! Pages of listings, and the names, times and pieces of objects.
+//! What the S3 and Hugging Face clients share: the type for one page of a listing, and helpers for URLs,
+//! timestamps and byte ranges.
 
 use crate::error::{Error, Result};
 use chrono::DateTime;
@@ -21,7 +22,7 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    /// Adds an object, or counts it as skipped.
+    /// Adds an object to the page. An object that cannot be shown as a file is only counted in `skipped`.
     pub(super) fn push(&mut self, object: RemoteObject) {
         if is_valid_path(&object.path) && (1..=VERSION_BYTES_MAX).contains(&object.version.len()) {
             self.objects.push(object);
@@ -31,7 +32,7 @@ impl Page {
     }
 }
 
-/// Returns the byte range of the piece that starts at `off`.
+/// Returns the byte range to download in one request: `PIECE_BYTES` from `off`, or less at the object's end.
 pub(super) fn piece_range(object: &RemoteObject, off: u64) -> Range<u64> {
     off..object.size.min(off + PIECE_BYTES)
 }

@@ -4,7 +4,7 @@ use crate::error::{Error, Result};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long a request is normally repeated.
+/// How long to keep retrying a failed request, by default.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 const FIRST_CONTACT_PATIENCE: Duration = Duration::from_secs(12);
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
@@ -12,14 +12,15 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy)]
 pub(crate) struct Retry<'a> {
-    /// No attempt starts later than this after the first one.
+    /// How long to keep retrying, measured from the first attempt.
     pub(crate) patience: Duration,
     /// Receives each transient error.
     pub(crate) warn: &'a (dyn Fn(&Error) + Sync),
 }
 
 impl Retry<'_> {
-    /// Gives up sooner. If a server has never answered, its address is probably wrong, and a user is waiting.
+    /// Returns a policy that gives up sooner, for the first request to a server. If that request keeps
+    /// failing, the address is probably wrong, and a user is waiting for the result.
     pub(crate) fn first_contact(self) -> Self {
         Self { patience: FIRST_CONTACT_PATIENCE, ..self }
     }

@@ -52,7 +52,8 @@ pub(super) async fn within<T>(limit: Duration, future: impl Future<Output = T>) 
 pub(super) struct Transport(reqwest::Client);
 
 impl Transport {
-    /// Uses the proxies in `keys`, and never those in the environment.
+    /// Creates an HTTP client with the proxy settings in `keys`. Proxy variables in this process's
+    /// environment are ignored.
     pub(super) fn new(keys: &Keys) -> Result<Self> {
         let mut proxies = Vec::new();
         for name in ["HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY"] {
@@ -67,7 +68,8 @@ impl Transport {
             proxies.push(proxy.no_proxy(keys.get("NO_PROXY").and_then(NoProxy::from_string)));
         }
         let builder = || {
-            // HTTP/2 would put all requests on one connection, whose throughput servers limit.
+            // Use HTTP/1. HTTP/2 would put all requests on one connection, and servers limit the throughput
+            // of each connection.
             let builder = reqwest::Client::builder()
                 .http1_only()
                 .no_proxy()
@@ -78,7 +80,8 @@ impl Transport {
         };
         let roots = extra_roots(keys);
         let client = builder().tls_certs_merge(roots.clone()).build().or_else(|error| {
-            // A machine without CA certificates can still use plain HTTP.
+            // Try again without the system's CA certificates. A machine that has none can still use plain
+            // HTTP.
             log(root_cause(&error));
             builder().tls_certs_only(roots).build()
         });
@@ -106,13 +109,15 @@ impl Transport {
         if has_range && head.headers.contains_key(CONTENT_RANGE) {
             head.status = StatusCode::PARTIAL_CONTENT;
         }
-        // The library would reject an object whose metadata is not ASCII.
+        // Blank out header values that are not ASCII, because `object_store` would reject an object with such
+        // metadata.
         for value in head.headers.values_mut().filter(|value| value.to_str().is_err()) {
             *value = http::HeaderValue::from_static("");
         }
         if !is_read {
             let document = read_document(body, DOCUMENT_BYTES_MAX).await?;
-            // S3 can report a failed multipart upload with the status 200.
+            // Look for an error in the body too, because S3 can report a failed multipart upload with the
+            // status 200.
             if String::from_utf8_lossy(&document).contains("<Error>") {
                 return Err(response::to_error(head.status, &head.headers, &document));
             }
@@ -135,8 +140,9 @@ impl HttpConnector for Transport {
     }
 }
 
-/// Loads the CA certificates that `keys` names. The paths may come from another machine, so an unreadable one is
-/// only logged. That can make fewer servers trusted, but never more.
+/// Loads the additional CA certificates whose paths are in `keys`. An unreadable path is logged and skipped,
+/// because it may have been saved on another machine. Skipping is safe: it can only reduce the set of trusted
+/// servers.
 fn extra_roots(keys: &Keys) -> Vec<Certificate> {
     let mut roots = Vec::new();
     for path in CA_VARIABLES.iter().filter_map(|name| keys.get(name)).flat_map(std::env::split_paths) {

@@ -21,7 +21,8 @@ use std::thread;
 
 /// The smallest part of a multipart upload. Files up to this size are uploaded in one request.
 pub(crate) const PART_BYTES_MIN: u64 = 8 << 20;
-/// The memory for the parts that are in flight. It also bounds one part of a file, but not of a stream.
+/// The memory budget for the parts that one upload sends concurrently. A single part may exceed it only for a
+/// stream, whose total size is unknown.
 const BUFFER_BYTES: u64 = 128 << 20;
 /// S3's limit on the number of parts.
 const PARTS_MAX: u64 = 10_000;
@@ -32,9 +33,11 @@ const SOURCE: Attribute = Attribute::Metadata(Cow::Borrowed("kos-source"));
 pub(crate) struct Upload<'a> {
     pub(crate) bucket: &'a Bucket,
     pub(crate) path: &'a str,
-    /// Only an object with the same writer is replaced.
+    /// An ID of the uploader, stored in the object's metadata. An existing object is replaced only if it has
+    /// the same ID.
     pub(crate) writer: &'a str,
-    /// Identifies the contents.
+    /// An ID of the contents, stored in the object's metadata. An object that already has this ID is up to
+    /// date.
     pub(crate) source: &'a str,
     pub(crate) retry: Retry<'a>,
 }
@@ -56,7 +59,9 @@ struct PartReader<R> {
 }
 
 impl<R: Read> PartReader<R> {
-    /// Returns the next part for a thread. If the parts are large, only the first threads get any.
+    /// Reads the next part for the upload thread with the index `thread`, and returns the part's index and
+    /// data. Returns `None` at the end of the input. To stay within `BUFFER_BYTES`, also returns `None` to
+    /// higher-numbered threads if the parts are large.
     fn read(&mut self, thread: u64) -> Result<Option<(u64, PutPayload)>> {
         let has_memory =
             |index: &mut u64| thread == 0 || (thread + 1) * part_bytes(self.size, *index) <= BUFFER_BYTES;
@@ -80,7 +85,8 @@ impl Upload<'_> {
         Ok(self.retry.run(|| self.condition())?.is_none())
     }
 
-    /// Returns the condition under which the object may be written, or `None` if it is up to date.
+    /// Returns the precondition that keeps the upload from overwriting a concurrent change, or `None` if the
+    /// object is already up to date.
     fn condition(&self) -> Result<Option<PutMode>> {
         let Some((object, metadata)) = self.bucket.stat(self.path)? else { return Ok(Some(PutMode::Create)) };
         let has = |name, value: &str| metadata.get(&name).is_some_and(|found| found.as_ref() == value);
@@ -93,8 +99,9 @@ impl Upload<'_> {
         Ok((!has(SOURCE, self.source)).then_some(PutMode::Update(version)))
     }
 
-    /// Runs the request that makes the object visible. Checking just before each attempt also protects objects
-    /// on servers that ignore conditions, except against a write between the two requests.
+    /// Runs `request`, the conditional write that makes the object visible. Each attempt first checks who
+    /// wrote the existing object. This protects other writers' objects even if the server ignores
+    /// preconditions, unless they are written between the check and the request.
     fn commit<T>(&self, request: impl Fn(PutMode) -> Result<T>) -> Result<()> {
         self.retry.run(|| self.condition()?.map(&request).transpose()).map(drop)
     }
@@ -165,7 +172,8 @@ impl Upload<'_> {
 
     fn complete(&self, key: &Path, id: &MultipartId, parts: &[PartId]) -> Result<()> {
         self.commit(|mode| {
-            // The library has no parameter for the condition of a multipart upload.
+            // Set the precondition header directly, because `object_store` has no parameter for it in a
+            // multipart upload.
             let (name, value) = match &mode {
                 PutMode::Update(UpdateVersion { e_tag: Some(etag), .. }) => (IF_MATCH, etag.as_str()),
                 _ => (IF_NONE_MATCH, "*"),

@@ -1,4 +1,5 @@
-//! The directory that a fetcher serves, with its connections to the leader and to the server.
+//! The upstream or export directory that this process serves, with its connections to the leader and to the
+//! remote server.
 
 use crate::error::{Error, Result, exit};
 use crate::remote::client::Client;
@@ -13,12 +14,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The minimum interval between warnings, each of which becomes an event.
+/// The minimum interval between warnings, so that they do not flood the cluster's event log.
 const WARNING_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) struct LinkedDir {
     pub(super) top: File,
-    /// The handle for the commands of all workers.
+    /// The temporary file through which all worker threads send commands to the leader.
     pub(super) handle: File,
     pub(super) keys_dir: KeysDir,
     remote: Remote,
@@ -27,20 +28,24 @@ pub(super) struct LinkedDir {
     last_warning: Mutex<Option<Instant>>,
 }
 
-/// Ends the process if a call to the leader has failed, so that the leader reassigns the fetcher's tasks.
+/// Unwraps the result of a call to the leader. Exits if the call has failed, so that the leader reassigns
+/// this process's tasks.
 pub(super) fn or_exit<T>(result: io::Result<T>) -> T {
     result.unwrap_or_else(|error| match error.kind() {
-        // The directory's attribute has been changed or removed.
+        // The directory's upstream or export setting has been changed or removed, so this process is no
+        // longer needed.
         ErrorKind::StaleNetworkFileHandle => exit(Ok(())),
         _ => exit(Err(Error::other(error).context("a call to the leader failed"))),
     })
 }
 
 impl LinkedDir {
-    /// Also returns a second handle, for polling.
+    /// Opens the upstream or export directory at `path`. Also returns a separate handle through which to poll
+    /// the leader for tasks.
     pub(super) fn open(keys_dir: KeysDir, path: &Path) -> Result<(Self, File)> {
         let top = File::open(path)?;
-        // Create both handles before reading the address. If the address changes later, both become stale.
+        // Create both handles before reading the server's address. Any later change of the address then makes
+        // them stale, so this process cannot keep using an outdated address.
         let (handle, poll_handle) = (calls::open_handle(&top)?, calls::open_handle(&top)?);
         let remote = or_exit(calls::status(&handle)).remote.parse().map_err(Error::other)?;
         let dir =
@@ -48,7 +53,7 @@ impl LinkedDir {
         Ok((dir, poll_handle))
     }
 
-    /// Sends a command without which the fetcher cannot continue.
+    /// Sends a command to the leader, and exits the process if that fails.
     pub(super) fn report(&self, command: &FetcherCommand) {
         or_exit(calls::send(&self.handle, command));
     }
@@ -80,8 +85,9 @@ impl LinkedDir {
         Ok(client)
     }
 
-    /// Waits briefly for a missing file. If this is the user's first job, it has only just created the home
-    /// directory, and `kos upstream` is about to save the keys there.
+    /// Loads the directory's credentials, and waits briefly if their file is missing. A user's home directory
+    /// is created by the user's first job. If this is that job, `kos upstream` is only now able to save the
+    /// file there.
     fn load_keys(&self) -> Result<Keys> {
         let Some(name) = &self.remote.keys else { return Ok(Keys::default()) };
         let keys = Retry { patience: PATIENCE, warn: &|_| () }.first_contact().run(|| {

@@ -1,8 +1,9 @@
-//! An export pass: walks an export directory, and uploads the files that have changed.
+//! Runs an export *pass*, which walks an export directory and uploads the files that have changed.
 //!
-//! The *record*, a file next to the owner's keys, lists the fingerprints of the exported files. It only saves
-//! requests: for a file that is not in it, the pass asks the server. A pass removes the record before it changes
-//! any object, so a crash cannot leave an outdated record.
+//! The *record* is a file, stored next to the owner's credentials, that lists the fingerprints of the files
+//! already uploaded. It is only a cache: if a file is not in the record, the pass asks the server whether the
+//! file needs uploading. A pass removes the record before it changes any object, so a crash cannot leave an
+//! outdated record.
 
 use super::directory::LinkedDir;
 use super::export_file::{ChangedFile, Exporter, Fingerprint, fingerprint, hash};
@@ -24,7 +25,8 @@ use std::{io, mem, thread};
 const QUIET_MILLISECONDS: u64 = 10_000;
 /// The number of files that are uploaded at the same time.
 const UPLOADERS: usize = 8;
-/// The maximum number of fingerprints in the record. Each further file costs one request in every pass.
+/// The maximum number of files that are remembered as already uploaded. Each file beyond this limit costs one
+/// request to the server whenever the directory is scanned.
 const RECORDED_FILES_MAX: usize = 2_000_000;
 /// A pass stops uploading after the server has refused this many files in a row.
 const REFUSALS_MAX: u32 = 100;
@@ -59,10 +61,11 @@ impl PassTotals {
 struct ExportPass<'a> {
     dir: &'a LinkedDir,
     bucket: &'a Bucket,
-    /// The first pass uploads nothing, so that `kos export` learns quickly whether the bucket is accessible.
+    /// True for the directory's first scan. That scan uploads nothing, so that `kos export` learns quickly
+    /// whether the bucket is accessible.
     is_first: bool,
     record_name: String,
-    /// The sorted fingerprints from the record.
+    /// The sorted fingerprints of the files that are known to be uploaded already.
     recorded: &'a [Fingerprint],
     totals: Mutex<PassTotals>,
 }
@@ -78,7 +81,8 @@ pub(super) fn run(dir: &LinkedDir, status: &LinkStatus) -> Result<SyncSummary> {
         retry.first_contact().run(|| bucket.page(None))?;
         dir.keys_dir.remove(&record_name)?;
     }
-    // The record ends with a hash of the address for which it is valid.
+    // Load the fingerprints of the files already uploaded. The list ends with a hash of the bucket's address,
+    // and is ignored if that address has changed.
     let (record, address) = (dir.keys_dir.read(&record_name)?.unwrap_or_default(), hash(&status.remote));
     let recorded = record.strip_suffix(&address).unwrap_or_default().as_chunks().0;
     let pass = ExportPass { dir, bucket, is_first, record_name, recorded, totals: Mutex::default() };
@@ -138,10 +142,12 @@ impl ExportPass<'_> {
         Ok(has_changes)
     }
 
-    /// Opens a file if it is due for an upload, and otherwise counts it.
+    /// Opens a file if it should be uploaded now. Otherwise, counts the file as exported or pending, and
+    /// returns `None`.
     fn examine(&self, parent: &File, name: &str, path: &str) -> io::Result<Option<ChangedFile>> {
         let stat = match statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) {
-            // The file may have been renamed, so another pass has to look for it.
+            // The file has disappeared, perhaps through a rename. Count it as pending, so that the directory
+            // is scanned again.
             Err(Errno::NOENT) => {
                 self.totals.lock().summary.pending += 1;
                 return Ok(None);
@@ -153,7 +159,8 @@ impl ExportPass<'_> {
             self.totals.lock().add_exported(fingerprint, size);
             return Ok(None);
         }
-        // A ctime far in the future comes from a wrong clock, and must not delay the upload.
+        // Upload only files that have not changed recently. Use the absolute time difference, so that a ctime
+        // far in the future, from a wrong clock, does not delay the upload.
         let changed = stat.st_ctime * 1000 + (stat.st_ctime_nsec / 1_000_000) as i64;
         let is_quiet = chrono::Utc::now().timestamp_millis().abs_diff(changed) >= QUIET_MILLISECONDS;
         let file = if is_quiet && !self.is_first { tree::open_entry(parent, name)? } else { None };

@@ -16,10 +16,11 @@ use rustix::io::Errno;
 use std::fs::File;
 use std::io::Read as _;
 
-/// Holds a random ID that distinguishes an export directory from those of other clusters.
+/// The extended attribute that holds an export directory's random ID. The ID distinguishes the directory's
+/// uploads from those of other clusters.
 const WRITER_XATTR: &str = "user.kos-writer";
 
-/// A hash that identifies one state of the file at one path.
+/// A hash of a file's path, inode number, size and timestamps, which is used to detect changes.
 pub(super) type Fingerprint = [u8; 16];
 
 pub(super) fn hash(text: &str) -> Fingerprint {
@@ -27,13 +28,14 @@ pub(super) fn hash(text: &str) -> Fingerprint {
     std::array::from_fn(|index| digest.as_ref()[index])
 }
 
-/// Includes the ctime, because a program can restore the mtime after a change.
+/// Computes a file's fingerprint. It includes the ctime, because a program can restore the mtime after a
+/// change.
 pub(super) fn fingerprint(path: &str, stat: &Stat) -> Fingerprint {
     let times = (stat.st_mtime, stat.st_mtime_nsec, stat.st_ctime, stat.st_ctime_nsec);
     hash(&format!("{} {} {}.{} {}.{} {path}", stat.st_ino, stat.st_size, times.0, times.1, times.2, times.3))
 }
 
-/// A file as the walk has found it.
+/// A file to upload, with the size and fingerprint that it had when the directory was scanned.
 pub(super) struct ChangedFile {
     pub(super) file: File,
     pub(super) path: String,
@@ -42,7 +44,7 @@ pub(super) struct ChangedFile {
 }
 
 impl ChangedFile {
-    /// Whether the file has no writer, and is still as the walk found it.
+    /// Whether the file is not open for writing, and has not changed since the directory was scanned.
     fn is_stable(&self) -> Result<bool> {
         let is_same = |stat: Stat| {
             FileType::from_raw_mode(stat.st_mode).is_file()
@@ -54,7 +56,8 @@ impl ChangedFile {
         }
     }
 
-    /// Returns `None` if the file has changed.
+    /// Clones the file into an unnamed temporary file in `dir`. Returns `None` if the file has changed or is
+    /// open for writing.
     fn clone_in(&self, dir: &File) -> Result<Option<File>> {
         let clone =
             openat(dir, ".", OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR)?;
@@ -75,7 +78,7 @@ pub(super) struct Exporter<'a> {
     retry: Retry<'a>,
     /// Identifies the export directory.
     id: String,
-    /// Held during a multipart upload, which has threads and buffers of its own.
+    /// Allows only one multipart upload at a time, because each needs its own threads and large buffers.
     multipart: Mutex<()>,
 }
 
@@ -90,14 +93,17 @@ impl<'a> Exporter<'a> {
             }
             len => len?,
         };
-        // A copy of the directory has the same attribute, but another inode number.
+        // Include the inode number in the ID, because a copy of the directory would have the same random
+        // value.
         let id = format!("{} {}", hex(&random[..len]), fstat(top)?.st_ino);
         Ok(Self { top, bucket, retry, id, multipart: Mutex::default() })
     }
 
-    /// Returns true if the object now matches the file, and false if the file must wait for a later pass.
+    /// Uploads a file unless its object is up to date. Returns true if the object now matches the file, and
+    /// false if the file is being modified and must be tried again later.
     pub(super) fn export(&self, changed: &ChangedFile) -> Result<bool> {
-        // The writer includes the path, because a copy of an object keeps the original's metadata.
+        // Include the path in the writer ID. A copy of an object keeps the original's metadata, and this
+        // export must not mistake somebody's copy for its own upload.
         let (writer, source) =
             (&hex(&hash(&format!("{} {}", self.id, changed.path))), &hex(&changed.fingerprint));
         let upload = Upload { bucket: self.bucket, path: &changed.path, writer, source, retry: self.retry };

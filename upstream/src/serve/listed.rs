@@ -1,5 +1,6 @@
-//! Remembers the paths of a listing as 64-bit hashes, so that ten million files take 80 MB. A collision can only
-//! affect one name until the next listing, which uses other hashes.
+//! Remembers which paths a server has listed. The paths are stored as 64-bit hashes, so that ten million
+//! files take 80 MB. A hash collision affects only one path, and only until the next listing, which uses a
+//! new random seed.
 
 use kos_types::upstream::SyncSummary;
 use std::collections::HashSet;
@@ -11,14 +12,16 @@ pub(super) struct ListedPaths {
     files: Vec<u64>,
     directories: HashSet<u64>,
     previous: String,
-    /// The path length and the size of each file whose path is a prefix of `previous`. In a sorted listing, only
-    /// these files can still be hidden by a directory of the same name.
+    /// The listed files that may yet clash with a directory, as `a` would with a later `a/b`. Listings are
+    /// sorted, so these are the files whose paths are prefixes of `previous`. Each entry is `(path length,
+    /// file size)`.
     prefixes: Vec<(usize, u64)>,
     pub(super) summary: SyncSummary,
 }
 
 impl ListedPaths {
-    /// Counts a file. It counts as skipped if a directory has the same path.
+    /// Records a listed file and adds it to `summary`. If a directory has the same path, the file counts as
+    /// skipped.
     pub(super) fn add(&mut self, path: &str, size: u64) {
         if self.has_directory(path) {
             self.summary.skipped += 1;
@@ -47,7 +50,7 @@ impl ListedPaths {
         (self.files.len() + self.directories.len()) as u64
     }
 
-    /// Ends the listing. This must precede [`Self::has_file`].
+    /// Sorts the hashes for lookup. Call this after adding the last file, and before [`Self::has_file`].
     pub(super) fn finish(&mut self) {
         self.files.sort_unstable();
     }

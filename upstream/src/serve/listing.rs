@@ -56,7 +56,8 @@ fn import(dir: &LinkedDir, is_first: bool) -> Result<ListedPaths> {
     })
 }
 
-/// Returns true if a removed directory had the path of a listed file, which therefore has not been imported.
+/// Removes the files and directories that the server no longer lists. Returns true if the import must be
+/// repeated, because a removed directory was in the way of a listed file with the same path.
 fn remove_unlisted(dir: &LinkedDir, listed: &ListedPaths) -> Result<bool> {
     let (mut batch, mut hid_file) = (Batch::new(&dir.handle, FetcherCommand::Remove), false);
     let walked = tree::walk(&dir.top, &mut |path, entry| {

@@ -1,9 +1,10 @@
-//! The fetcher. Its main thread polls the leader, and passes the tasks to worker threads.
+//! The *fetcher*: the job that transfers the data of one upstream or export directory. Its main thread polls
+//! the leader for tasks, and passes them to worker threads.
 //!
 //! - `directory` holds what all tasks share.
-//! - `pieces` fetches pieces, and `verify` checks complete files.
-//! - `listing` imports a listing, and `listed` remembers its paths.
-//! - `export` runs an export pass, and `export_file` uploads one file.
+//! - `pieces` downloads *pieces*, the 8 MiB units in which files are fetched. `verify` checks complete files.
+//! - `listing` imports the server's list of files, and `listed` remembers their paths.
+//! - `export` finds the files to upload, and `export_file` uploads one file.
 
 mod directory;
 mod export;
@@ -29,7 +30,8 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The number of threads that fetch or list. Each has one request in flight, and a buffer for one piece.
+/// The number of threads that download data or list the server's files. Each has one request in flight, and
+/// one download buffer.
 const WORKERS: usize = 16;
 /// The maximum number of files that wait to be verified.
 const VERIFY_QUEUE_MAX: usize = 16_384;
@@ -39,30 +41,35 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 enum SyncState {
     Idle,
     Running,
-    /// A new leader has assigned `Sync` during a pass. That pass began too early to answer it.
+    /// A new leader has requested a listing or export while one was already running. The running one may miss
+    /// recent changes, so it must be repeated.
     Superseded,
 }
 
 struct Fetcher {
     dir: LinkedDir,
-    /// The pieces that are queued or being downloaded. A new leader may assign them again.
+    /// The inode and byte offset of each download that is queued or running. This set detects duplicates,
+    /// because a new leader may assign the same download again.
     pieces: Mutex<HashSet<(Ino, u64)>>,
-    /// Locked during each poll and while `Synced` is sent, so that the two cannot overtake each other.
+    /// Whether a listing or export is running. The lock is held while polling the leader and while reporting
+    /// `Synced`, so that both sides see those two calls in the same order.
     sync: Mutex<SyncState>,
     /// The number of tasks that are queued or running.
     unfinished: AtomicUsize,
 }
 
 pub(crate) fn run(keys_dir: KeysDir, path: &Path) -> Result<()> {
-    // A walk holds two descriptors for each level of the tree.
+    // Raise the limit on open files, because walking a directory tree holds two descriptors for each level.
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
     let (dir, handle) = LinkedDir::open(keys_dir, path).map_err(|error| error.context(path.display()))?;
     let sync = Mutex::new(SyncState::Idle);
     let fetcher = Fetcher { dir, pieces: Mutex::default(), sync, unfinished: AtomicUsize::new(0) };
-    // There is room for all assigned pieces and one `Sync`.
+    // The queue has room for everything that can be assigned at once: one download for each worker, and one
+    // `Sync` task.
     let (transfers, transfer_queue) = sync_channel(WORKERS + 1);
-    // Verification has its own thread, because its reads may wait for the workers.
+    // Verify checksums on a separate thread with its own queue. Reading a file may wait for a download, so it
+    // must not occupy a download thread.
     let (checks, check_queue) = sync_channel(VERIFY_QUEUE_MAX);
     let (transfer_queue, check_queue) = (Mutex::new(transfer_queue), Mutex::new(check_queue));
     thread::scope(|scope| {
@@ -116,7 +123,8 @@ impl Fetcher {
         Ok(())
     }
 
-    /// Records a task. Returns false if a worker already has it.
+    /// Marks a task from the leader as in progress. Returns false if the same task is already queued or
+    /// running.
     fn admit(&self, task: &FetcherTask, sync: &mut SyncState) -> bool {
         match task {
             FetcherTask::Fetch { ino, off, .. } => self.pieces.lock().insert((*ino, *off)),
@@ -136,8 +144,9 @@ impl Fetcher {
                 FetcherTask::Sync => self.sync(),
                 FetcherTask::Fetch { ino, off, object } => {
                     let downloaded = pieces::download(&self.dir, &object, off, &mut buffer);
-                    // Forget the piece before ending its task. Ending it triggers a poll, which must ask for a
-                    // replacement, and may be assigned the same piece again.
+                    // Remove the download from `pieces` before reporting its result, because the report
+                    // triggers a new poll of the leader. That poll must count this worker as free, and may be
+                    // assigned the same download again.
                     self.pieces.lock().remove(&(ino, off));
                     if let Err(error) = downloaded.and_then(|()| pieces::fill(&self.dir, ino, off, &buffer)) {
                         pieces::fail(&self.dir, ino, off, &object, error);

@@ -1,5 +1,6 @@
-//! Downloads a piece, and hands it to the leader in a temporary file. The piece's own file is never opened,
-//! because a waiting reader holds locks on its pages.
+//! Downloads one *piece* (up to 8 MiB) of an upstream file, and hands it to the leader in a temporary file.
+//! The upstream file itself is never opened, because a reader that waits for the data holds locks on its
+//! pages.
 
 use super::directory::LinkedDir;
 use crate::error::{Error, Result, log};
@@ -20,7 +21,7 @@ pub(super) fn download(dir: &LinkedDir, object: &RemoteObject, off: u64, buffer:
     let retry = Retry { patience: PATIENCE, warn: &|error| dir.warn(&error.clone().context(&object.path)) };
     let client = dir.client()?;
     match retry.run(|| client.read(object, off, buffer)) {
-        // The user may have saved new keys.
+        // Access was denied. Try again if the user has saved new credentials in the meantime.
         Err(error) if error.failure == FetchFailure::Denied => match dir.reload_client()? {
             reloaded if Arc::ptr_eq(&reloaded, &client) => Err(error),
             reloaded => retry.run(|| reloaded.read(object, off, buffer)),
@@ -37,7 +38,7 @@ pub(super) fn fill(dir: &LinkedDir, ino: Ino, off: u64, data: &[u8]) -> Result<(
         Ok(calls::send(&file, &FetcherCommand::Fill(vec![piece]))?)
     };
     let stored = match store() {
-        // The temporary file may have been lost together with a machine.
+        // Try once more, because a machine failure may have destroyed the temporary file.
         Err(error) if error.failure == FetchFailure::Other => {
             log(error.context("storing a piece again"));
             store()
@@ -47,7 +48,8 @@ pub(super) fn fill(dir: &LinkedDir, ino: Ino, off: u64, data: &[u8]) -> Result<(
     stored.map_err(|error| error.context("cannot store the fetched data"))
 }
 
-/// Fails the reads that wait for a piece. If the object has changed, also updates its name.
+/// Reports a failed download to the leader, which fails the reads that wait for the data. If the object has
+/// changed on the server, also updates or removes the file that represents it.
 pub(super) fn fail(dir: &LinkedDir, ino: Ino, off: u64, object: &RemoteObject, error: Error) {
     let (failure, path) = (error.failure, &object.path);
     dir.report(&FetcherCommand::Fail { ino, off, failure, message: error.context(path).to_string() });
@@ -65,7 +67,8 @@ fn refresh(dir: &LinkedDir, path: &str) -> Result<()> {
             Some((object, _)) => FetcherCommand::Import(vec![object]),
             None => FetcherCommand::Remove(vec![path.to_owned()]),
         },
-        // A commit never changes, so the whole commit must have been removed.
+        // Files in a commit never change, so the whole commit must have been removed from the hub. List the
+        // repository again.
         Client::Hub(_) => FetcherCommand::Refresh,
     };
     Ok(calls::send(&dir.handle, &command)?)

@@ -13,7 +13,7 @@ use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
 
 const READ_BYTES: u64 = 1 << 20;
-/// The number of bytes that are read between two checks that the file is still complete.
+/// The number of bytes to hash before checking again that none of the file's downloaded data has been freed.
 const RECHECK_BYTES: u64 = 64 * READ_BYTES;
 
 pub(super) fn run(dir: &LinkedDir, ino: Ino, object: &RemoteObject) -> Result<()> {
@@ -21,7 +21,8 @@ pub(super) fn run(dir: &LinkedDir, ino: Ino, object: &RemoteObject) -> Result<()
     let Some(mut file) = open(dir, ino, &object.path)? else { return Ok(()) };
     let (mut hash, mut buffer) = (Context::new(&SHA256), vec![0; READ_BYTES as usize]);
     for off in (0..object.size).step_by(READ_BYTES as usize) {
-        // Reading a released file would fetch it again. It is verified when it next becomes complete.
+        // Stop if some of the file's data has been freed, because reading on would download it again. The
+        // file is verified the next time that it is fully downloaded.
         if off.is_multiple_of(RECHECK_BYTES) && !is_complete(&file, object.size)? {
             return Ok(());
         }
@@ -38,7 +39,8 @@ pub(super) fn run(dir: &LinkedDir, ino: Ino, object: &RemoteObject) -> Result<()
     result
 }
 
-/// Opens the file, unless a refresh has removed or replaced it.
+/// Opens the file at `path` if it is still the inode `ino`. Returns `None` if a newer listing of the server
+/// has removed or replaced it.
 fn open(dir: &LinkedDir, ino: Ino, path: &str) -> Result<Option<File>> {
     let Some(file) = open_entry(&dir.top, path)? else { return Ok(None) };
     Ok((file.metadata()?.ino() == ino.0).then_some(file))

@@ -63,7 +63,8 @@ pub fn replicas(cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) -> BTree
         next.extend(cluster.leader.map(|(_, leader)| leader).filter(|leader| is_drained(cluster, *leader)));
     }
     let is_ready = next.iter().all(|node| cluster.in_sync.contains(node) || unreachable.contains(node));
-    // `next` is empty if all members are drained. Keep the current replicas in that case.
+    // No machine was chosen (`next` is empty) if all members are drained, that is, being taken out of
+    // service. Keep the current replicas in that case.
     if next.is_empty() {
         cluster.copies.clone()
     } else if is_ready {

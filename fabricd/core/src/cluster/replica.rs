@@ -14,7 +14,8 @@ pub enum ReplicationRequest {
     /// Appends the changes in the range `(after, last]` to the replica's log. All of them were made during
     /// the same leader term. If the range is empty, the request only asks for the replica's progress.
     Append {
-        /// The replica applies the append only if its last change is at this position.
+        /// The position just before the first change in this request. The replica appends the changes only if
+        /// its own last change is at this position.
         after: LogPosition,
         /// The position of the last change in this request.
         last: LogPosition,
@@ -36,9 +37,10 @@ pub enum ReplicaTask {
     /// Write the received changes and the replica's new position. The write survives a process crash, but not
     /// a power failure.
     Write,
-    /// Write the replacement database next to the current one, and sync it.
+    /// The first step of a resync: write the received copy of the database next to the current database, and
+    /// sync it to disk.
     StageResync,
-    /// Swap the replacement database in for the current one.
+    /// The second step of a resync: replace the current database with the received copy.
     InstallResync,
     /// Sync all changes up to this position to disk.
     Sync(LogPosition),

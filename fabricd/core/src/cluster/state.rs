@@ -18,9 +18,11 @@ pub const VERSION: u32 = 2;
 /// The maximum number of machines in a cluster.
 const MACHINES_MAX: usize = 64;
 const FULL: &str = "the cluster already has the maximum of 64 machines";
-/// The maximum total size of the access records. The whole cluster state must fit into one network message.
+/// The maximum total size of [`ClusterState::access`], the records of who may use the cluster. The limit
+/// exists because the whole cluster state must fit into one network message.
 const ACCESS_BYTES_MAX: usize = 2 << 20;
-/// The first cluster version in which the cluster state holds the access records.
+/// The first cluster version in which the cluster state records who may use the cluster
+/// ([`ClusterState::access`]).
 const ACCESS_VERSION: u32 = 2;
 /// The number of former cluster IDs to remember. Recovering from a lost quorum (`kos recover`) gives the
 /// cluster a new ID. A machine that was down during the recovery still has an old ID. The list lets that
@@ -30,7 +32,8 @@ const PREDECESSORS_MAX: usize = 16;
 /// wait starts once all machines support that version. Until the switch, machines can still be downgraded.
 const AUTO_RAISE_SECS: u64 = 7 * 24 * 3600;
 
-/// The replicated cluster state: membership, the leader, the replica sets, join tokens and guests.
+/// The cluster state that Raft replicates: the members, the leader, the machines that hold metadata replicas,
+/// and who may join or mount the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct ClusterState {
@@ -153,9 +156,9 @@ impl ClusterState {
         let terms = self.leader.map_or(self.terms, |(term, _)| term);
         let before =
             [self.id].into_iter().chain(self.before.iter().copied()).take(PREDECESSORS_MAX).collect();
-        // Drop the access records (join tokens, guests and keys), because this machine's copy may be
-        // outdated. Recovery fetches the newest cluster files, from which the next leader rebuilds and
-        // commits the records.
+        // Drop the records of who may use the cluster, because this machine's copy may be outdated. Recovery
+        // fetches the newest key and member files, from which the next leader rebuilds and commits the
+        // records.
         let access = BTreeMap::new();
         Self {
             id,
@@ -253,16 +256,16 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Whether the membership can change without a restart of the leader. This needs a cluster version that
-    /// excludes release 0.1.0, whose machines cannot read access records and notice a membership change only
-    /// when the leader restarts.
+    /// Whether machines can join and leave without a restart of the leader. The cluster version must be high
+    /// enough to exclude release 0.1.0. That release cannot read [`Self::access`], and notices a membership
+    /// change only when the leader restarts.
     #[must_use]
     pub const fn has_live_membership(&self) -> bool {
         self.version >= ACCESS_VERSION
     }
 
-    /// Returns the entry that makes the access records equal to `wanted`. Returns `None` if they are equal
-    /// already, or if the cluster version does not allow such an entry.
+    /// Returns the Raft entry that changes [`Self::access`] to `wanted`. Returns `None` if the two are
+    /// already equal, or if the cluster version does not allow such an entry.
     #[must_use]
     pub fn access_change(&self, term: u64, mut wanted: BTreeMap<String, String>) -> Option<ClusterEntry> {
         if !self.has_live_membership() || wanted == self.access {

@@ -23,7 +23,7 @@ pub struct UsageTotals {
     /// The number of cores multiplied by the run time in milliseconds. A task that requests no cores is
     /// charged for one core.
     pub core_ms: u64,
-    /// GPU-milliseconds.
+    /// The number of GPUs multiplied by the run time in milliseconds.
     pub gpu_ms: u64,
     /// Memory in MiB multiplied by run time in milliseconds. A task is charged for the memory that it
     /// requested, or for its peak usage if it requested no memory.
@@ -46,10 +46,12 @@ pub(super) fn store_task_resources<T: MetadataRead>(txn: &mut Txn<'_, T>, id: Jo
     txn.tables.put(keys::job_need(id), encode(need(spec)));
 }
 
-/// Returns `[cores, whole GPUs, memory bytes, thousandths of a GPU]`. Release 0.1.0 uses only the first three.
+/// Returns the resources that one task is charged for, as `[cores, whole GPUs, memory bytes, thousandths of a
+/// GPU]`. Release 0.1.0 reads only the first three.
 fn need(spec: &Spec) -> [u64; 4] {
     if spec.upstream.is_some() {
-        // Nothing is allocated to a fetcher.
+        // Charge nothing for a fetcher (an internal job that transfers data to or from remote storage),
+        // because the scheduler allocates no resources to it.
         return [0; 4];
     }
     [spec.cores().unwrap_or(1).into(), spec.gpus.into(), spec.mem_bytes.unwrap_or(0), spec.gpu_milli().into()]
@@ -132,7 +134,8 @@ fn account(key: &[u8]) -> Option<(UsageAccount, Vec<u8>)> {
         uid: u32::from_be_bytes(uid),
         gid,
     };
-    // All accounting keys have the same length, so subtracting one from the key gives its predecessor.
+    // Compute the largest possible key below this one. All accounting keys have the same length, so it is
+    // enough to subtract one from the key as a big-endian number.
     let below = key.iter().rposition(|&byte| byte > 0)?;
     let below =
         key[..below].iter().copied().chain([key[below] - 1]).chain(key[below + 1..].iter().map(|_| u8::MAX));

@@ -19,7 +19,8 @@ use crate::{MetadataRead, keys};
 /// The maximum number of active services. The limit exists because the list of all service instances is sent
 /// to each machine in a single message.
 pub const SERVICES_MAX: usize = 128;
-/// The ports for services, which are above Linux's default ephemeral range.
+/// The ports that kosfs assigns to services. They lie above Linux's default ephemeral range, to avoid
+/// collisions with outgoing connections.
 const PORTS: RangeInclusive<u16> = 61_000..=u16::MAX;
 
 /// Returns the port of an active service, or `None` if the job is not a service.

@@ -1,4 +1,5 @@
-//! Submits *fetchers*, the jobs that transfer the data of upstream and export directories.
+//! Submits *fetchers*: internal jobs that download files from remote storage into an upstream directory, or
+//! upload the files of an export directory.
 //!
 //! A fetcher bypasses the queue and all quotas, so only the leader may submit one.
 
@@ -12,10 +13,12 @@ use super::{lifecycle, read, submit};
 use crate::MetadataRead;
 use crate::txn::Txn;
 
-/// Queues a private fetcher job for the directory at `path`, which is relative to the mount, such as `/mem/data`.
+/// Queues a private job that downloads or uploads the files of the directory at `path`. The path starts at
+/// the mount point, as in `/mem/data`.
 ///
-/// `previous` is the directory's last such job. If it has finished and nothing has changed, it runs again, so that
-/// periodic refreshes do not accumulate jobs. If it has not finished, it is cancelled.
+/// `previous` is the directory's last such job. If that job is unfinished, it is cancelled. If it has
+/// finished and has the same owner and job file, it is run again instead, so that periodic refreshes do not
+/// accumulate jobs.
 pub(crate) fn submit_fetcher<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     previous: Option<JobId>,
@@ -44,7 +47,8 @@ pub(crate) fn submit_fetcher<T: MetadataRead>(
     Ok(lifecycle::ready(txn, job.id)?.id)
 }
 
-/// Whether the job has this job file, and still has the files without which no task can start.
+/// Whether `job` can be run again in place of a new job. Its job file must equal `text`, and its directory
+/// must still contain the entries that a task needs in order to start.
 fn is_reusable<T: MetadataRead>(tables: &T, job: &Job, text: &str) -> Result<bool> {
     for name in ["stdout", "stderr", "work"] {
         if crate::read::dentry(tables, job.dir, name.as_bytes())?.is_none() {
@@ -54,7 +58,8 @@ fn is_reusable<T: MetadataRead>(tables: &T, job: &Job, text: &str) -> Result<boo
     Ok(read::text(tables, job.id)? == text.as_bytes())
 }
 
-/// Fails if `spec` describes a fetcher. `action` is what a user has tried to do, such as "submit".
+/// Fails if `spec` describes a fetcher (an internal download or upload job). `action` names what the user
+/// tried to do, such as "submit", for the error message.
 pub(super) fn refuse(spec: &Spec, action: &str) -> Result<()> {
     if spec.upstream.is_none() {
         return Ok(());

@@ -12,7 +12,7 @@ use kos_types::{Attr, FileKind, HOMES, Ino, JOBS, Kind, ROOT, Result, Submitter}
 use super::spec::Spec;
 use crate::{MetadataRead, read};
 
-/// The maximum number of directory entries examined for one job.
+/// The maximum number of directory entries that are examined when searching for one job's input files.
 pub const NAMES_MAX: usize = 1000;
 /// The path at which jobs see the filesystem, regardless of the host's mount point.
 const KOS: &str = "/kos";
@@ -126,10 +126,11 @@ impl<T: MetadataRead> InputFinder<'_, T> {
         })
     }
 
-    /// Returns the inode at `path` if it is in an upstream directory, or is one, and the user may read it.
+    /// Returns the inode at `path` if the user may read it and it is at or below an upstream directory (a
+    /// mirror of remote storage).
     ///
     /// # Errors
-    /// `Io`.
+    /// `Io` if the metadata cannot be read.
     pub fn upstream(&self, path: &str) -> Result<Option<Ino>> {
         let is_readable =
             |attr: &Attr| self.has_permission(attr, if attr.kind == FileKind::Dir { 5 } else { 4 });

@@ -55,7 +55,7 @@ fn store_and_propagate<T: MetadataRead>(txn: &mut Txn<'_, T>, mut job: Job) -> R
 /// Queues a job after the last writer has closed its job file.
 pub(super) fn ready<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId) -> Result<Job> {
     let mut job = read::job(&txn.tables, id)?;
-    // The job may have been cancelled while its file was open.
+    // Queue the job only if it is still new. It may have been cancelled while its job file was open.
     if job.state == JobState::New {
         job.state = JobState::Ready;
         recompute_state(&mut job);
@@ -65,8 +65,8 @@ pub(super) fn ready<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId) -> Result<
 
 /// Queues all tasks of a finished job again, and forgets their failures.
 ///
-/// The attempt numbers continue. A disconnected worker may still report an attempt of the earlier run, which must not
-/// be mistaken for a new one.
+/// The tasks' attempt numbers are not reset. A disconnected worker may still report an attempt of the earlier
+/// run, which must not be mistaken for a new attempt.
 pub(super) fn rerun<T: MetadataRead>(txn: &mut Txn<'_, T>, mut job: Job) -> Result<Job> {
     let total = job.tasks.total;
     let recorded = read::tasks(&txn.tables, job.id, 0, total as usize)?;

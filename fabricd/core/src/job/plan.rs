@@ -4,7 +4,7 @@
 
 use kos_types::{Job, JobId};
 
-/// The milliseconds between asking an attempt to terminate and killing it.
+/// How long a task has to exit after it is asked to terminate, before it is killed.
 pub const GRACE_MS: u64 = 5_000;
 
 /// One run (attempt) of a task, in progress on a worker. Timestamps are Unix milliseconds.
@@ -27,7 +27,7 @@ pub struct ActiveAttempt {
     /// The time at which this run of the task last started or resumed. `None` while the task is frozen
     /// (suspended).
     pub since_ms: Option<u64>,
-    /// True if the attempt is frozen because its job is paused.
+    /// True if the task's processes are suspended because its job is paused.
     pub paused: bool,
     /// True if the attempt is being preempted, and its task will be requeued.
     pub is_preempted: bool,
@@ -37,10 +37,10 @@ pub struct ActiveAttempt {
     pub is_killed: bool,
 }
 
-/// An action to take on a running attempt.
+/// An action to take on an attempt, which is one run of a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AttemptAction {
-    /// Freeze the attempt, because its job is paused.
+    /// Suspend the task's processes, because its job is paused.
     Pause,
     /// Allow the scheduler to resume the suspended task, because its job is no longer paused.
     Resume,

@@ -162,7 +162,8 @@ pub fn active<T: MetadataRead>(tables: &T, after: JobId, max: usize) -> Result<V
     let from = keys::job_active(JobId(after.0.saturating_add(1)));
     let mut out = Vec::new();
     for (key, _) in tables.scan(&from, &keys::prefix_end(b"W"), max)? {
-        // Reads run concurrently with commits, so the job may have been removed since the scan.
+        // Skip a job that no longer exists. Reads run concurrently with commits, so it may have been removed
+        // since its key was scanned.
         match job(tables, JobId(keys::field(&key, 1))) {
             Ok(job) => out.push(job),
             Err(e) if e.kind() == Kind::NotFound => (),

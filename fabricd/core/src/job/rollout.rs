@@ -40,7 +40,7 @@ pub struct RolloutVersion {
     pub instances: Vec<RolloutInstance>,
 }
 
-/// The next rollout actions for one version of a service.
+/// What to do next with one version of a service during a rolling update.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RolloutStep {
     /// The number of additional instances that may start.

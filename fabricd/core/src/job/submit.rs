@@ -72,7 +72,8 @@ pub(super) fn submit<T: MetadataRead>(
     create(txn, dropped, submitter, mode, (text, &spec))
 }
 
-/// Like [`submit`], but takes a job file that is already parsed, and also accepts a fetcher.
+/// Like [`submit`], but takes a job file that is already parsed. It also accepts fetchers, the internal
+/// download and upload jobs that users may not submit.
 pub(super) fn create<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     dropped: &[u8],

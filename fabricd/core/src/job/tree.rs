@@ -136,8 +136,8 @@ fn name_link<T: MetadataRead>(txn: &Txn<'_, T>, name: &[u8]) -> Result<Option<In
     crate::read::dentry(&txn.tables, JOBS_BY_NAME, name)?.map(|dentry| txn.inode(dentry.ino)).transpose()
 }
 
-/// Points the link in `jobs/by-name` at a new job. If another user's link had the name, that link is kept
-/// under a hidden name, where mounts find it for that user.
+/// Creates the symbolic link `jobs/by-name/NAME` to a new job. If that name pointed to another user's job,
+/// the old link is kept under a hidden name, so that mounts can still resolve `NAME` for that user.
 pub(super) fn add_name_link<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job) -> Result<()> {
     if let Some(own) = displaced_link_name(job.submitter.uid, &job.file_name) {
         unlink_and_reap(txn, JOBS_BY_NAME, &own)?;

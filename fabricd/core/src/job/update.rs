@@ -15,7 +15,8 @@ pub(crate) fn update<T: MetadataRead>(txn: &mut Txn<'_, T>, dir: Ino, text: &[u8
     let (old, mut new) = (read::spec(&txn.tables, &job)?, spec::parse(&read::text(&txn.tables, job.id)?)?);
     fetcher::refuse(&old, "update")?;
     spec::apply_update(&mut new, text)?;
-    // The scheduler may have let this job overtake others because its time limit was short.
+    // Refuse to extend the time limit of a job that has started. The scheduler may have let it overtake other
+    // jobs only because its limit was short.
     let is_longer = new.time_secs.unwrap_or(u64::MAX) > old.time_secs.unwrap_or(u64::MAX);
     if job.started.is_some() && (is_longer || new.begin != old.begin) {
         return Err(Error::new(

@@ -21,7 +21,7 @@ use super::{
 /// An event for the mount's lease state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaseInput {
-    /// The leader has granted leases in its response to another request.
+    /// The leader has granted leases in its response to a metadata request, such as a create or a lookup.
     Offered(LeaseOffer),
     /// The leader has opened a session for this mount.
     Opened {
@@ -77,12 +77,12 @@ pub enum LeaseInput {
     /// - The data was discarded and reported as lost.
     /// - The data remains in the buffer, because the session has ended.
     Flushed {
-        /// The recall that required the flush.
+        /// The ID of the lease recall for which the buffered writes were flushed.
         recall: GrantId,
     },
     /// A [`LeaseOutput::Invalidate`] has completed, so the recalled range is no longer cached.
     Invalidated {
-        /// The recall that required the invalidation.
+        /// The ID of the lease recall for which the cached data was dropped.
         recall: GrantId,
     },
     /// A [`LeaseOutput::FlushAll`] has completed.
@@ -117,7 +117,7 @@ pub enum LeaseInput {
         /// The lease recalls that are blocked by the locked pages. The list is empty if the mount is dropping
         /// the pages because its session has expired, since no recall is involved then.
         recalls: Vec<GrantId>,
-        /// The file to which the locked pages belong.
+        /// The file whose cached pages cannot be dropped, because waiting requests have locked them.
         ino: Ino,
         /// The byte range that is being invalidated.
         span: Span,
@@ -163,11 +163,11 @@ pub enum LeaseOutput {
     /// Commit the buffered writes in a byte range, because the leader is recalling the lease on that range.
     /// No new writes are buffered in the range until the recall is complete.
     Flush {
-        /// The recall to name in `LeaseInput::Flushed`.
+        /// The ID of the lease recall. Pass it back in `LeaseInput::Flushed` when the flush is complete.
         recall: GrantId,
         /// The inode to flush, or [`TREE`] for all inodes.
         ino: Ino,
-        /// The category of the recalled lease.
+        /// What the recalled lease covers: file data, attributes or directory entries.
         lane: Lane,
         /// The byte range to flush.
         span: Span,
@@ -182,15 +182,16 @@ pub enum LeaseOutput {
     /// pending filesystem requests complete. Never do it on a thread that is needed to serve those requests,
     /// or it could deadlock.
     Invalidate {
-        /// The recall to name in `LeaseInput::Invalidated`.
+        /// The ID of the lease recall. Pass it back in `LeaseInput::Invalidated` when the invalidation is
+        /// complete.
         recall: GrantId,
         /// The inode to invalidate, or [`TREE`] for all inodes.
         ino: Ino,
-        /// The category of the recalled lease.
+        /// What the recalled lease covers: file data, attributes or directory entries.
         lane: Lane,
         /// The byte range to invalidate.
         span: Span,
-        /// The mode of the lease that is being returned.
+        /// Whether the lease that is being returned to the leader is shared or exclusive.
         mode: Mode,
     },
     /// The session was not renewed in time and may have expired. Empty all caches, but keep the buffered
@@ -569,8 +570,8 @@ impl MountLeaseState {
         }
     }
 
-    /// Adopts offered leases. Ignores an offer from an earlier session or leader, because the current leader
-    /// does not know those leases.
+    /// Accepts the leases that the leader attached to a response. Ignores leases from an earlier session or
+    /// leader, because the current leader does not know of them.
     fn accept_offer(&mut self, offer: LeaseOffer) {
         let is_current = |own: &MountSessionState| {
             (own.id, own.epoch, own.term) == (offer.session, offer.epoch, offer.id.term)

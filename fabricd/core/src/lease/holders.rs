@@ -26,7 +26,7 @@ impl SessionBit {
         words.get(self.word()).is_some_and(|word| word & self.mask() != 0)
     }
 
-    /// Clears this bit in the bitmap `words`. Returns true if it was set.
+    /// Clears this session's bit in `words`, a bitmap of lease holders. Returns true if the bit was set.
     fn clear_in(self, words: &mut Vec<u64>) -> bool {
         let was_set = self.is_in(words);
         if was_set {

@@ -13,10 +13,11 @@ use kos_types::{Ino, SessionId};
 use super::table::LeaseTable;
 use super::{Epoch, GrantId, LeaseOffer, LeaseSpec, Mode, RequestId, TREE};
 
-/// The number of inodes for which a mount remembers the latest recall.
+/// The maximum number of inodes for which a mount remembers the latest lease recall. The mount uses this
+/// history to detect a lease that arrives after its own recall.
 const RECALLS_MAX: usize = 1024;
-/// This bit is set in the ID of a request that the leader queues on a mount's behalf. The mount's own
-/// request IDs are smaller.
+/// The bit that marks the ID of a lease request that the leader queues on a mount's behalf. The mount's own
+/// request IDs are smaller, so the two kinds cannot collide.
 const QUEUED_OFFER: u64 = 1 << 62;
 
 impl LeaseTable {
@@ -68,7 +69,8 @@ impl LeaseTable {
 #[derive(Debug, Clone)]
 pub(super) struct RecentRecalls {
     latest: BTreeMap<Ino, GrantId>,
-    /// The newest recall that was dropped from the map to limit its size.
+    /// The newest recall that was dropped from `latest` to limit its size. Any older offer is ignored,
+    /// because its leases may have been recalled.
     forgotten: Option<GrantId>,
 }
 

@@ -86,9 +86,9 @@ impl LeaseTable {
         if (self.retired || self.is_resuming && !is_colocated) && !self.is_in_process(session) {
             return;
         }
-        // Wait behind earlier conflicting requests, unless this request is for `Span::END`, which only keeps
-        // the file's size fixed. Such a request comes from a truncation that is blocking a recall, and the
-        // earlier requests may be waiting for that recall.
+        // Wait behind earlier conflicting requests. The exception is a request for `Span::END`, a lease that
+        // only keeps the file's size fixed. It comes from a truncation that is blocking a lease recall. The
+        // earlier requests may be waiting for that recall, so waiting behind them could deadlock.
         if wants
             .iter()
             .any(|want| want.span != Span::END && self.has_earlier_conflict(arrival, session, want))

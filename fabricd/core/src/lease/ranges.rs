@@ -16,7 +16,7 @@ pub(super) struct LeaseRange {
     /// The time at which this lease was granted. If several leases were merged into this range, it is the
     /// time of the newest grant.
     pub(super) since: u64,
-    /// The outstanding recall of this range, if any.
+    /// The ID of the recall, if the leader has asked the holder to return its lease on this range.
     pub(super) recall: Option<GrantId>,
 }
 

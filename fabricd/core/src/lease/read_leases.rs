@@ -42,10 +42,12 @@ impl LeaseTable {
         !(self.read_leases.is_listening && self.has_unreported_leases() || inodes.iter().any(is_leased))
     }
 
-    /// Grants the available read leases on `inodes`, for delivery in the response to a request. Returns the
-    /// leased inodes, and the serial number of the latest `Release` message received from the mount. The
-    /// mount needs that number because a later `Release`, which may still be in transit, also ends the new
-    /// lease on its inode.
+    /// Grants read leases on as many of `inodes` as possible. The caller attaches them to its response to the
+    /// mount.
+    ///
+    /// Returns the leased inodes, and the serial number of the latest `Release` message received from the
+    /// mount. From that number, the mount can tell which of its `Release` messages were still in transit.
+    /// Such a message ends the new lease on its inode when it arrives.
     pub fn grant_read_leases(
         &mut self,
         (session, epoch): (SessionId, Epoch),

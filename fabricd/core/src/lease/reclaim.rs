@@ -17,7 +17,8 @@ use alloc::vec::Vec;
 
 use kos_types::{FileLock, Ino, LockKind, SessionId};
 
-/// How long a session can still reclaim its locks after it was fenced, in microseconds.
+/// How long a session can still reclaim its file locks after it was fenced (cut off for being unresponsive),
+/// in microseconds.
 const STALE_MAX: u64 = crate::fences::RECLAIM_SECS as u64 * 1_000_000;
 /// The maximum number of files whose recent lock grants are remembered.
 const LOCKED_MAX: usize = 1 << 16;
@@ -46,7 +47,8 @@ struct Grants {
 #[derive(Debug, Default)]
 pub struct Reclaims {
     tick: Tick,
-    /// Each fenced session's deadline for reclaiming its locks, in microseconds on the caller's clock.
+    /// For each session that was fenced (cut off for being unresponsive), the deadline for reclaiming its
+    /// file locks, in microseconds on the caller's clock.
     fenced: BTreeMap<SessionId, u64>,
     /// The logical time at which the leader released each session's locks. For a session without an entry,
     /// time 0 is assumed. Every lock that this leader has granted then counts as a possible conflict.

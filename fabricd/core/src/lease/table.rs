@@ -37,13 +37,13 @@ pub enum LeaseEvent {
     /// higher epoch (generation number).
     Opened {
         session: SessionId,
-        /// The session's current epoch.
+        /// The session's current epoch (generation number).
         epoch: Epoch,
     },
     /// Registers the session of the mount that runs inside the leader's process. This session never expires,
     /// because that mount cannot outlive the leader.
     OpenedInProcess {
-        /// The session's ID, which is not stored in the metadata.
+        /// The session's ID. Unlike other sessions, an in-process session has no record in the metadata.
         session: SessionId,
         epoch: Epoch,
     },
@@ -51,7 +51,7 @@ pub enum LeaseEvent {
     /// carry an older epoch are now rejected.
     Fenced {
         session: SessionId,
-        /// The session's new epoch.
+        /// The session's new epoch (generation number).
         epoch: Epoch,
     },
     /// A session has returned all of its leases, and was closed in the metadata.
@@ -123,14 +123,15 @@ pub enum LeaseAction {
     /// mounts before that report.
     Fence {
         session: SessionId,
-        /// The epoch to invalidate.
+        /// The session's current epoch (generation number). Commands that carry it are rejected once the
+        /// session is fenced.
         epoch: Epoch,
     },
     /// Mark a fenced session as closed in the metadata. Future leaders then do not wait for it to reconnect.
     /// The session has already expired, so its mount no longer uses cached data, and closing it is safe.
     Close {
         session: SessionId,
-        /// The session's epoch after the fence.
+        /// The epoch (generation number) that the session received when it was fenced.
         epoch: Epoch,
     },
 }

@@ -14,7 +14,8 @@ use crate::record::Inode;
 use crate::txn::Txn;
 use crate::{keys, read};
 
-/// The lowest byte limit of an upstream directory. It leaves room for several pieces that are being fetched.
+/// The lowest byte limit that can be set on an upstream directory (a mirror of remote storage). It leaves
+/// room for several concurrent downloads of `PIECE_BYTES` each.
 const UPSTREAM_BYTES_MIN: u64 = 8 * kos_types::upstream::PIECE_BYTES;
 
 fn refused<R>(kind: Kind, why: &str) -> Result<R> {
@@ -39,7 +40,8 @@ pub(super) fn set_limits<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, value:
     store_limits(txn, ino, limits, value)
 }
 
-/// Makes an empty directory a cache without limits, for the files of an upstream.
+/// Turns an empty directory into a cache directory without limits, which will hold files downloaded from
+/// remote storage.
 pub(crate) fn make_upstream_cache<T: MetadataRead>(txn: &mut Txn<'_, T>, mut dir: Inode) -> Result<()> {
     check_new_cache(&txn.tables, &dir)?;
     dir.attr.mode |= UPSTREAM;
@@ -75,7 +77,8 @@ fn check_new_cache<T: MetadataRead>(tables: &T, dir: &Inode) -> Result<()> {
     {
         return refused(Kind::Invalid, "a cache directory must be below mem/ or home/");
     }
-    // A cache's limits are stored as its quota. The owner must not replace a quota that root has set.
+    // Refuse a directory that has a quota. A cache's limits are stored as its quota, so the owner could
+    // otherwise overwrite a quota that root has set.
     if read::own_xattr(tables, ino, quota::QUOTA)?.is_some() {
         return refused(Kind::Invalid, "the directory has a quota; use a subdirectory as the cache");
     }
@@ -88,7 +91,8 @@ fn check_new_cache<T: MetadataRead>(tables: &T, dir: &Inode) -> Result<()> {
     Ok(())
 }
 
-/// Turns an empty cache directory into an ordinary directory. An upstream directory only loses its limits.
+/// Turns an empty cache directory into an ordinary directory. An upstream directory (a mirror of remote
+/// storage) remains a cache, and only loses its limits.
 pub(super) fn remove_limits<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino) -> Result<()> {
     let mut dir = txn.live_dir(ino)?;
     if dir.attr.is_upstream() {
@@ -108,15 +112,16 @@ pub(super) fn remove_limits<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino) -> 
     Ok(())
 }
 
-/// Implements `Op::Evict`.
+/// Removes the given entries from the cache directory `cache` (`Op::Evict`). Skips entries that have been
+/// replaced or cannot be removed.
 pub(crate) fn evict<T: MetadataRead>(txn: &mut Txn<'_, T>, cache: Ino, names: &[EvictedName]) -> Result<()> {
     let is_cache = cache_dir::find(&txn.tables, cache)?.is_some();
     for EvictedName { parent, name, ino } in names {
         if read::dentry(&txn.tables, *parent, name)?.is_none_or(|dentry| dentry.ino != *ino) {
             continue;
         }
-        // The leader chose these names from an index in its memory. Check them against the metadata, so that
-        // a bug in that index cannot delete an ordinary file.
+        // Verify that the entry really is inside the cache. The leader chose it from an in-memory index, and
+        // a bug in that index must not delete an ordinary file.
         let inode = txn.inode(*ino)?;
         if !(is_cache && inode.attr.is_evictable() && read::is_below(&txn.tables, *parent, cache)?) {
             return Err(Error::new(
@@ -133,7 +138,7 @@ pub(crate) fn evict<T: MetadataRead>(txn: &mut Txn<'_, T>, cache: Ino, names: &[
     Ok(())
 }
 
-/// Implements `Op::SetAccessTimes`.
+/// Advances the stored access times of files in cache directories (`Op::SetAccessTimes`).
 pub(crate) fn set_access_times<T: MetadataRead>(txn: &mut Txn<'_, T>, files: &[(Ino, Time)]) -> Result<()> {
     for &(ino, time) in files {
         if let Some(mut inode) = cache_dir::entry(&txn.tables, ino)? {

@@ -33,7 +33,8 @@ pub(crate) fn share_number<T: MetadataRead>(tables: &T, name: &str) -> Result<Sh
     Ok(position(&names(tables)?, name).unwrap_or_default())
 }
 
-/// Assigns a number to each share in `quotas` that does not have one yet.
+/// Assigns a permanent number to each share (a named portion of the memory tier) in `quotas` that does not
+/// have one yet.
 pub(crate) fn assign_numbers<T: MetadataRead>(tables: &mut Overlay<'_, T>, quotas: &Quotas) -> Result<()> {
     let mut names = names(tables)?;
     for (name, _) in quotas.shares(0) {

@@ -72,7 +72,8 @@ impl Display for Millis {
 /// Parses a timestamp such as `2026-12-24T08:00:00Z` or `2026-12-24T09:00:00+01:00` into Unix milliseconds.
 pub(crate) fn timestamp(key: &str, value: &DeValue<'_>) -> ParseResult<u64> {
     let moment = value.as_datetime().and_then(|moment| {
-        // The offset prints as `Z`, `+HH:MM` or `-HH:MM`. Without the colon, it is a decimal number.
+        // Convert the UTC offset, which prints as `Z`, `+HH:MM` or `-HH:MM`, to a signed integer of the form
+        // `HHMM`.
         let offset: i64 = moment.offset?.to_string().replace('Z', "0").replace(':', "").parse().ok()?;
         let (date, time) = (moment.date?, moment.time?);
         let (year, month, day) = (date.year.into(), date.month.into(), date.day.into());

@@ -1,5 +1,5 @@
-//! The commands that store and free the fetched data of upstream files. Neither changes a file's contents, so
-//! neither needs a lease.
+//! The commands that store and free the downloaded data of files that mirror remote objects. Neither command
+//! changes the contents that readers see, so neither needs a lease.
 
 use kos_types::upstream::{FilledPiece, PIECE_BYTES};
 use kos_types::{Error, Ino, Kind, Result};
@@ -11,8 +11,9 @@ use crate::{MetadataRead, extents, read};
 /// The maximum number of extents that one command frees, because a long command blocks all others.
 const RELEASED_EXTENTS_MAX: usize = 8192;
 
-/// Moves pieces from the temporary file `from` into their files. A piece replaces any earlier copy of itself, which
-/// may be on a node that is down. Pieces of removed files are dropped.
+/// Moves downloaded ranges (pieces) from the temporary file `from` into the files to which they belong. A
+/// piece replaces any earlier copy of the same range, because that copy may be on a node that is down. Pieces
+/// of removed files are dropped.
 pub(super) fn fill<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     root: Ino,
@@ -26,7 +27,8 @@ pub(super) fn fill<T: MetadataRead>(
             "fill: the source is not a temporary file of the upstream directory",
         ));
     }
-    // The command empties the temporary file, so this is a repetition of the command.
+    // This command empties the temporary file. If the file is already empty, the command is a retry and has
+    // nothing left to do.
     if source.attr.size == 0 {
         return Ok(());
     }
@@ -44,7 +46,8 @@ pub(super) fn fill<T: MetadataRead>(
     Ok(())
 }
 
-/// Frees the files' data. If they have very many extents, data remains, and the caller repeats the command.
+/// Frees the downloaded data of `files`. One call frees a limited number of extents, so the caller must
+/// repeat the command if data remains.
 pub(super) fn release<T: MetadataRead>(txn: &mut Txn<'_, T>, root: Ino, files: &[Ino]) -> Result<()> {
     let mut budget = RELEASED_EXTENTS_MAX;
     for &ino in files {

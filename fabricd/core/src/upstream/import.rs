@@ -1,4 +1,5 @@
-//! The commands that add and remove the names in an upstream directory.
+//! The commands that add and remove entries in an upstream directory, so that it matches the remote storage
+//! that it mirrors.
 
 use alloc::format;
 use alloc::string::String;
@@ -69,7 +70,8 @@ fn import_file<T: MetadataRead>(
     let entry = resolve(&txn.tables, dir, split(object).1)?;
     let file = match entry.found {
         Some(found) if found.attr.kind == FileKind::Dir => return Ok(()),
-        // The contents are the same. Only the commit from which they are fetched may be new.
+        // Keep the existing inode, because the remote object's contents are unchanged. Only the repository
+        // commit from which to download them may need updating.
         Some(found) if found.attr.size == object.size && decode_version(&found).0 == object.version => found,
         _ => {
             let mut file = replace(txn, &entry, FileKind::File, owner)?;
@@ -82,7 +84,8 @@ fn import_file<T: MetadataRead>(
     Ok(())
 }
 
-/// Creates an inode under the entry's name, in place of any file of that name. The caller stores the result.
+/// Creates an inode at `entry`, replacing any file that has that name. The caller must store the returned
+/// inode.
 fn replace<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     entry: &PathEnd<'_>,
@@ -94,7 +97,8 @@ fn replace<T: MetadataRead>(
     }
     // Each inode needs its own sequence number, because its inode number is derived from it.
     txn.state.seq.0 += 1;
-    // Everyone may read the inode, so that the upstream directory's own mode decides who has access.
+    // Make the inode world-readable, so that the mode of the upstream directory at the top alone decides who
+    // has access.
     let mode = if kind == FileKind::Dir { 0o755 } else { 0o644 };
     let new = namespace::NewInode { kind, mode, umask: 0, cred, rdev: 0, target: &[] };
     let ino = namespace::create(txn, entry.dir, entry.name.as_bytes(), new)?.ino;

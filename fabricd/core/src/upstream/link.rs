@@ -1,4 +1,5 @@
-//! The commands that link a directory, unlink it, and start its fetcher.
+//! The commands that connect a directory to remote storage, disconnect it, and start its fetcher (the job
+//! that transfers its files).
 
 use alloc::format;
 use alloc::string::String;
@@ -11,12 +12,14 @@ use super::record::LinkRecord;
 use crate::txn::Txn;
 use crate::{MetadataRead, job, keys, namespace, quota, read, units};
 
-/// The shortest interval between automatic listings.
+/// The shortest allowed interval between automatic listings of the remote storage.
 const REFRESH_SECS_MIN: u64 = 10;
-/// The maximum number of inodes that one command turns into ordinary ones.
+/// The maximum number of inodes in an upstream directory that is converted to an ordinary directory. A single
+/// command has to rewrite them all.
 const DETACHED_MAX: usize = 100_000;
 
-/// Validates the value of a directory's attribute, and returns its interval between listings.
+/// Validates `value`, which holds a remote address and its options. Returns the seconds between automatic
+/// listings of the remote storage, if `value` sets an interval.
 fn parse_refresh(direction: LinkDirection, value: &str) -> core::result::Result<Option<u64>, String> {
     let remote: Remote = value.parse()?;
     let is_hub = matches!(remote.address, RemoteAddress::Hub { .. });
@@ -30,7 +33,8 @@ fn parse_refresh(direction: LinkDirection, value: &str) -> core::result::Result<
     Ok(secs)
 }
 
-/// Links a directory, or changes the address or the options of a linked directory.
+/// Connects the directory `root` to remote storage. If it is already connected, changes the remote address or
+/// the options.
 pub(super) fn set<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     root: Ino,
@@ -71,14 +75,16 @@ pub(super) fn set<T: MetadataRead>(
     Ok(())
 }
 
-/// Ends a directory's link if `name` is the attribute that made the link.
+/// Handles the removal of the extended attribute `name`. If that attribute connected the directory to remote
+/// storage, disconnects the directory.
 pub(crate) fn attribute_removed<T: MetadataRead>(txn: &mut Txn<'_, T>, root: Ino, name: &[u8]) -> Result<()> {
     let Some(direction) = LinkDirection::of_xattr(name) else { return Ok(()) };
     txn.tables.delete(keys::link(root));
     if direction == LinkDirection::Upstream { detach(txn, root) } else { Ok(()) }
 }
 
-/// Turns a completely fetched upstream directory into an ordinary directory with sealed files.
+/// Turns an upstream directory (a mirror of remote storage) into an ordinary directory whose files stay
+/// sealed (immutable). Fails unless all data has been downloaded.
 fn detach<T: MetadataRead>(txn: &mut Txn<'_, T>, root: Ino) -> Result<()> {
     let too_many = || {
         Error::new(Kind::TooLarge, format!("the directory has over {DETACHED_MAX} entries; copy it instead"))
@@ -87,7 +93,8 @@ fn detach<T: MetadataRead>(txn: &mut Txn<'_, T>, root: Ino) -> Result<()> {
     if all.iter().any(Attr::has_unfetched_data) {
         return Err(Error::new(Kind::InUse, "some files are not fetched; run `kos fetch` first"));
     }
-    // The fetched data has no redundancy by default. Keep reporting that, instead of the parent's class.
+    // By default, downloaded data has no redundancy. Set the durability class `scratch` explicitly, because
+    // the directory would otherwise inherit and report a class that its data does not have.
     if all.len() > 1 && read::own_xattr(&txn.tables, root, xattr::DURABILITY)?.is_none() {
         txn.put_xattr(root, xattr::DURABILITY, b"scratch");
     }

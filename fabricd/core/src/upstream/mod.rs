@@ -32,7 +32,7 @@ pub use self::record::LinkRecord;
 use crate::MetadataRead;
 use crate::txn::Txn;
 
-/// Implements `Op::Upstream`.
+/// Applies a command (`Op::Upstream`) to `root`, a directory that mirrors remote storage or uploads to it.
 pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, root: Ino, op: &UpstreamOp) -> Result<()> {
     match op {
         UpstreamOp::Link { direction, remote, owner } => link::set(txn, root, *direction, remote, owner),

@@ -1,4 +1,5 @@
-//! Finds the missing pieces of a file or a directory tree, a few at a time.
+//! Finds the ranges (pieces) of a file or a directory tree that have not been downloaded yet, a few at a
+//! time.
 
 use alloc::collections::VecDeque;
 use alloc::string::String;
@@ -8,26 +9,30 @@ use core::ops::Range;
 use kos_types::upstream::{PIECE_BYTES, PrefetchProgress, RemoteObject};
 use kos_types::{Attr, Dirent, FileKind, Ino, Result};
 
-/// The maximum number of missing pieces that one prefetch tracks. It keeps 64 fetchers busy.
+/// The maximum number of file ranges (pieces) that one prefetch queues for download. This is enough to keep
+/// 64 download tasks busy.
 const WANTED_MAX: usize = 1024;
-/// The maximum number of pieces and directory pages that one call examines.
+/// The maximum number of steps in one call to `Prefetch::advance`. A step checks one file range or lists one
+/// page of a directory.
 const STEPS_MAX: usize = 1024;
 
-/// A range of a file that is fetched with one request.
+/// A range of a file that is downloaded from remote storage with one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Piece {
     pub ino: Ino,
-    /// A multiple of `PIECE_BYTES`.
+    /// The offset in the file at which the range starts. It is a multiple of `PIECE_BYTES`.
     pub off: u64,
 }
 
-/// The metadata of one upstream directory, as far as fetching needs it.
+/// The metadata queries that are needed to decide what to download into one upstream directory (a mirror of
+/// remote storage).
 pub trait PieceSource {
-    /// Whether the piece is stored in the cluster, on nodes that can be reached.
+    /// Whether this range of a file has been downloaded, and is stored on nodes that can be reached.
     fn is_present(&self, piece: Piece) -> Result<bool>;
-    /// Returns the object that a file stands for, or `None` if the file was removed or replaced.
+    /// Returns the remote object that the file `ino` mirrors, or `None` if the file was removed or replaced.
     fn object(&self, ino: Ino) -> Result<Option<RemoteObject>>;
-    /// Returns the next page of a directory's entries. A removed directory is empty.
+    /// Returns the page of a directory's entries that follows the position `after`. Returns no entries if the
+    /// directory was removed.
     fn list(&self, dir: Ino, after: u64) -> Result<Vec<Dirent>>;
 }
 
@@ -35,12 +40,13 @@ pub trait PieceSource {
 pub(super) struct Prefetch {
     /// The directories that are left to list, each with the position at which to continue.
     dirs: Vec<(Ino, u64)>,
-    /// The file ranges that are left to examine.
+    /// The file ranges that have not yet been checked for missing data.
     pub(super) ranges: VecDeque<(Ino, Range<u64>)>,
-    /// The missing pieces with their lengths, in the order in which to fetch them.
+    /// The file ranges that must be downloaded, each with its length in bytes, in download order.
     pub(super) wanted: VecDeque<(Piece, u64)>,
     pub(super) progress: PrefetchProgress,
-    /// When the caller last asked for the progress.
+    /// The time at which the client last polled this prefetch's progress. The prefetch is dropped if the
+    /// polling stops.
     pub(super) asked_at: u64,
 }
 
@@ -83,7 +89,7 @@ impl Prefetch {
         Ok(())
     }
 
-    /// Records that the fetch of a piece has ended. An error ends the whole prefetch.
+    /// Records that the download of `piece` has succeeded or failed. A failure ends the whole prefetch.
     pub(super) fn piece_ended(&mut self, piece: Piece, error: Option<&str>) {
         let position = self.wanted.iter().position(|(wanted, _)| *wanted == piece);
         match (position.and_then(|at| self.wanted.remove(at)), error) {

@@ -1,8 +1,10 @@
-//! Decides which fetcher of a linked directory does what. A piece is assigned to one fetcher at a time, however many
-//! mounts wait for it. Pieces that reads wait for come first, then read-ahead, then prefetches.
+//! Assigns work to a directory's *fetchers*, the tasks that transfer its files to or from remote storage.
 //!
-//! The queue lives only in the leader's memory. After a failover, waiting readers and prefetches ask again. All times
-//! are microseconds on a monotonic clock.
+//! Files are downloaded in fixed-size ranges called *pieces*. A piece is assigned to one fetcher at a time,
+//! however many mounts wait for it. Pieces that block a read come first, then read-ahead, then prefetches.
+//!
+//! The queue lives only in the leader's memory. After a failover, waiting readers and prefetches ask again.
+//! All times are microseconds on a monotonic clock.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -13,55 +15,67 @@ use kos_types::{Attr, Error, Ino, Kind, Result};
 use super::prefetch::{Piece, PieceSource, Prefetch};
 
 const SECOND: u64 = 1_000_000;
-/// How long a read waits for its piece.
+/// How long a read waits for its data to be downloaded.
 const READ_TIMEOUT: u64 = 120 * SECOND;
-/// How long a piece's failure is remembered, so that all mounts that wait for the piece learn of it.
+/// How long a failed download is remembered, so that all mounts that wait for its data learn of the failure.
 const FAILURE_RETENTION: u64 = 2 * SECOND;
-/// A prefetch ends if its caller has not asked for this long. A file's first miss is forgotten after the same time.
+/// A prefetch is dropped if its client has not polled it for this long. A file's last cache miss, which is
+/// remembered in order to trigger read-ahead, expires after the same time.
 const INTEREST_TIMEOUT: u64 = 30 * SECOND;
-/// The maximum number of entries in each table of pieces or files. Further reads wait for room.
+/// The maximum number of file ranges or files in each of the queue's tables. If the table of waiting reads is
+/// full, further reads wait for a free entry.
 const ENTRIES_MAX: usize = 16 << 10;
-/// The maximum number of prefetches, and also of files that are being read ahead.
+/// The maximum number of concurrent prefetches. The same limit applies separately to the files that are being
+/// read ahead.
 const PREFETCHES_MAX: usize = 64;
 const FETCHERS_MAX: usize = 256;
-/// The maximum number of pieces that one poll assigns, so that the response fits in a message.
+/// The maximum number of downloads that are assigned in response to one poll, so that the response fits in a
+/// message.
 const POLL_PIECES_MAX: usize = 32;
 
 #[derive(Debug, Default)]
 struct Fetcher {
     polled_at: u64,
-    /// The number and the result of the last poll, for a fetcher that has not received the response.
+    /// The sequence number of this fetcher's last poll, and the work that it was given. If the response is
+    /// lost and the poll is repeated, the same work is returned.
     last_poll: Option<(u64, Vec<FetcherTask>)>,
 }
 
 #[derive(Debug, Default)]
 pub struct FetchQueue {
-    /// The fetchers that are polling, by the inode of their handle.
+    /// The fetchers (download or upload tasks) that are polling for work. Each is identified by the inode of
+    /// the file through which it polls.
     fetchers: BTreeMap<Ino, Fetcher>,
-    /// The pieces that reads are waiting for, each with the time at which the wait began.
+    /// The file ranges that reads are waiting for, each with the time at which the wait began.
     awaited: BTreeMap<Piece, u64>,
-    /// The pieces that are being fetched, each with its fetcher and its length.
+    /// The file ranges that are being downloaded, each with its downloader's key in `fetchers` and its length
+    /// in bytes.
     assigned: BTreeMap<Piece, (Ino, u64)>,
-    /// The pieces whose fetch has just failed, each with the time of the failure.
+    /// The file ranges whose download failed recently, each with the cause and the time of the failure.
     failed: BTreeMap<Piece, (FetchFailure, u64)>,
-    /// For each file that has had a miss recently, the piece's offset and the time.
+    /// The offset and the time of each file's latest miss (a read of data that was not downloaded yet). A
+    /// second miss at another offset starts read-ahead.
     last_misses: BTreeMap<Ino, (u64, u64)>,
     read_aheads: BTreeMap<Ino, Prefetch>,
-    /// The prefetches, by their file or directory and their caller's ticket.
+    /// The running prefetches. The key is the file or directory to download, and an ID that distinguishes the
+    /// requests for it.
     prefetches: BTreeMap<(Ino, u64), Prefetch>,
     /// The files whose checksum must be verified.
     unverified: VecDeque<Ino>,
-    /// When the next listing or export pass is due.
+    /// The time at which the next sync is due. A sync lists the remote objects or, for an export directory,
+    /// uploads files.
     sync_due: Option<u64>,
-    /// The fetcher that is running a listing or an export pass.
+    /// The key in `fetchers` of the task that is currently listing the remote objects or uploading files.
     syncer: Option<Ino>,
-    /// The number of files for which a reader had to wait.
+    /// The number of files for which a reader had to wait for a download.
     pub misses: u64,
 }
 
 impl FetchQueue {
-    /// Records that a read is waiting for a missing piece of a file of `size` bytes. `capacity` is the number of
-    /// bytes that the directory can hold. Also returns whether the piece is newly wanted.
+    /// Records that a read is waiting for `piece` to be downloaded. `size` is the file's size and `capacity`
+    /// is how much the directory can hold, both in bytes.
+    ///
+    /// Returns the state of the download, and whether this call added the piece to the queue.
     pub fn want(&mut self, piece: Piece, (size, capacity): (u64, u64), now: u64) -> (RangeState, bool) {
         if let Some(&(failure, _)) = self.failed.get(&piece) {
             return (RangeState::Failed(failure), false);
@@ -79,8 +93,11 @@ impl FetchQueue {
         (RangeState::Fetching, true)
     }
 
-    /// Fetches the rest of a file after its second miss. Programs that map model weights read everything, but in
-    /// no particular order. Of a file that would evict itself, only a window after the miss is fetched.
+    /// Queues the rest of a file for download, after two reads have found data missing. Programs that map
+    /// model weights read the whole file, but in no particular order.
+    ///
+    /// If the file exceeds three quarters of the cache's `capacity`, downloading all of it could evict its
+    /// own data. In that case, only a window that starts at `off` is queued.
     fn read_ahead(&mut self, Piece { ino, off }: Piece, size: u64, capacity: u64) {
         if self.read_aheads.contains_key(&ino) || self.read_aheads.len() >= PREFETCHES_MAX {
             return;
@@ -93,8 +110,11 @@ impl FetchQueue {
         }
     }
 
-    /// Starts or continues the prefetch of a file or a directory tree. `measure` returns the bytes that are known
-    /// to be present, and the size of the files. If the two are equal, no piece is examined.
+    /// Starts downloading the file or directory tree `top`, and returns the progress. Later calls with the
+    /// same `ticket` poll the same download.
+    ///
+    /// `measure` returns the bytes that are known to be downloaded, and the total size of the files. If the
+    /// two are equal, the prefetch finishes at once.
     ///
     /// # Errors
     /// `Busy` if too many prefetches are running.
@@ -130,7 +150,7 @@ impl FetchQueue {
         Ok(progress)
     }
 
-    /// Looks for further missing pieces of the files that are being prefetched or read ahead.
+    /// Looks for further ranges to download in the files that are being prefetched or read ahead.
     pub fn advance(&mut self, source: &impl PieceSource) -> Result<()> {
         self.read_aheads
             .values_mut()
@@ -140,7 +160,9 @@ impl FetchQueue {
         Ok(())
     }
 
-    /// Assigns tasks to a fetcher that has room for `room` more pieces. `seq` numbers the fetcher's polls.
+    /// Returns the next work for `fetcher`, a transfer task that can accept `room` more downloads. `seq` is
+    /// the poll's sequence number: a repeated poll gets the same result. `capacity` is the number of bytes
+    /// that the directory can hold.
     pub fn poll(
         &mut self,
         source: &impl PieceSource,
@@ -170,7 +192,8 @@ impl FetchQueue {
                 Some(object) if object.version.is_empty() => {
                     self.end(piece, Some((FetchFailure::Other, "a file does not match its checksum")), now);
                 }
-                // Downloads in progress cannot be evicted, so they may fill only a part of the directory.
+                // Stop once the downloads in progress exceed a quarter of the directory's capacity, because
+                // their data cannot be evicted.
                 Some(_) if in_flight > capacity / 4 => break,
                 Some(object) => {
                     let len = PIECE_BYTES.min(object.size - piece.off);
@@ -188,7 +211,7 @@ impl FetchQueue {
         Ok(tasks)
     }
 
-    /// Returns up to `max` unassigned pieces, most urgent first.
+    /// Returns up to `max` wanted file ranges that are not being downloaded yet, most urgent first.
     fn next_pieces(&self, max: usize) -> Vec<Piece> {
         let mut awaited: Vec<_> = self.awaited.iter().collect();
         awaited.sort_by_key(|&(_, since)| since);
@@ -205,7 +228,7 @@ impl FetchQueue {
         next
     }
 
-    /// Records that a piece has been stored, or that its fetch has failed.
+    /// Records that `piece` has been downloaded and stored, or that its download has failed.
     pub fn end(&mut self, piece: Piece, failure: Option<(FetchFailure, &str)>, now: u64) {
         self.assigned.remove(&piece);
         if let (Some(_), Some((failure, _))) = (self.awaited.remove(&piece), failure) {
@@ -216,14 +239,15 @@ impl FetchQueue {
         }
     }
 
-    /// Queues a complete file for verification. Returns false if the queue is full.
+    /// Queues a completely downloaded file for checksum verification. Returns false if the queue is full.
     pub fn verify(&mut self, ino: Ino) -> bool {
         let has_room = self.unverified.len() < ENTRIES_MAX;
         self.unverified.extend(has_room.then_some(ino));
         has_room
     }
 
-    /// Makes a listing or an export pass start at the time `due`, or earlier.
+    /// Schedules a sync for the time `due`, unless one is already scheduled earlier. A sync lists the remote
+    /// objects or, for an export directory, uploads files.
     pub fn request_sync(&mut self, due: u64) {
         self.sync_due = Some(self.sync_due.map_or(due, |earlier| earlier.min(due)));
     }
@@ -232,7 +256,8 @@ impl FetchQueue {
         self.syncer = None;
     }
 
-    /// Ends all prefetches and postpones a due listing until `retry_at`, because no fetcher can be started.
+    /// Handles a failure to start the directory's transfer job. Ends all prefetches with `error`, and
+    /// postpones any scheduled sync with the remote storage until at least `retry_at`.
     pub fn give_up(&mut self, error: &str, retry_at: u64) {
         self.sync_due = self.sync_due.map(|due| due.max(retry_at));
         self.read_aheads.clear();
@@ -242,7 +267,8 @@ impl FetchQueue {
             .for_each(|scan| scan.fail(error.into()));
     }
 
-    /// Applies the timeouts. A fetcher that has not polled for the time `silence_max` loses its tasks.
+    /// Applies the queue's timeouts. A fetcher (transfer task) that has not polled for `silence_max`
+    /// microseconds loses its assigned work.
     pub fn expire(&mut self, now: u64, silence_max: u64) {
         self.fetchers.retain(|_, fetcher| now < fetcher.polled_at + silence_max);
         self.assigned.retain(|_, (fetcher, _)| self.fetchers.contains_key(fetcher));
@@ -256,19 +282,20 @@ impl FetchQueue {
         self.prefetches.retain(|_, scan| now < scan.asked_at + INTEREST_TIMEOUT);
     }
 
-    /// Forgets the recent misses of a file whose data was freed, and stops reading it ahead.
+    /// Stops the read-ahead of a file whose data was freed, and forgets the file's last cache miss.
     pub fn forget_file(&mut self, ino: Ino) {
         self.last_misses.remove(&ino);
         self.read_aheads.remove(&ino);
     }
 
-    /// Returns when a fetcher last polled, unless all fetchers have timed out.
+    /// Returns the last time at which any fetcher (transfer task) polled for work, or `None` if none is
+    /// active.
     #[must_use]
     pub fn polled_at(&self) -> Option<u64> {
         self.fetchers.values().map(|fetcher| fetcher.polled_at).max()
     }
 
-    /// Whether a listing or an export pass is running or due.
+    /// Whether a sync with the remote storage (listing its objects, or uploading files) is running or due.
     #[must_use]
     pub fn is_syncing(&self, now: u64) -> bool {
         self.syncer.is_some() || self.sync_due.is_some_and(|due| due <= now)
@@ -279,7 +306,7 @@ impl FetchQueue {
         !self.assigned.is_empty() || !self.unverified.is_empty() || !self.next_pieces(1).is_empty()
     }
 
-    /// Returns the number of pieces that prefetches are known to lack.
+    /// Returns the largest number of file ranges that any one prefetch has queued for download.
     #[must_use]
     pub fn prefetch_backlog(&self) -> usize {
         self.prefetches.values().map(|scan| scan.wanted.len()).max().unwrap_or(0)

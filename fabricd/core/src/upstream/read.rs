@@ -1,4 +1,4 @@
-//! Queries about the files in upstream directories.
+//! Queries about the files in upstream directories, which mirror remote storage.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -11,17 +11,17 @@ use super::record::LinkRecord;
 use crate::record::Inode;
 use crate::{MetadataRead, cache_dir, read};
 
-/// Encodes an object's version and commit for its inode record.
+/// Encodes a remote object's version and repository commit, for storage in the inode's `target` field.
 pub(super) fn encode_version(object: &RemoteObject) -> Vec<u8> {
     [object.version.as_bytes(), object.commit.as_bytes()].join(&0)
 }
 
-/// Returns the version and the commit that a file's inode record holds.
+/// Returns the version and the repository commit of the remote object that a file mirrors.
 pub(super) fn decode_version(inode: &Inode) -> (&str, &str) {
     str::from_utf8(&inode.target).ok().and_then(|text| text.split_once('\0')).unwrap_or_default()
 }
 
-/// Whether importing `object` would leave this inode unchanged.
+/// Whether the inode already has the size, version and repository commit of the remote `object`.
 #[must_use]
 pub fn is_current(inode: &Inode, object: &RemoteObject) -> bool {
     inode.attr.size == object.size && inode.target == encode_version(object)
@@ -34,7 +34,7 @@ pub(super) fn file<T: MetadataRead>(tables: &T, root: Ino, ino: Ino) -> Result<O
     Ok(cache_dir::entry(tables, ino)?.filter(is_file))
 }
 
-/// Returns the object that a file stands for, or `None` if the file was removed or replaced.
+/// Returns the remote object that the file `ino` mirrors, or `None` if the file was removed or replaced.
 pub fn object<T: MetadataRead>(tables: &T, root: Ino, ino: Ino) -> Result<Option<RemoteObject>> {
     let Some(inode) = file(tables, root, ino)? else { return Ok(None) };
     let (mut names, mut at) = (Vec::new(), ino);
@@ -50,7 +50,8 @@ pub fn object<T: MetadataRead>(tables: &T, root: Ino, ino: Ino) -> Result<Option
     Ok(Some(RemoteObject { path, size, mtime, version: version.into(), commit: commit.into() }))
 }
 
-/// Returns the upstream directory that contains `ino`. For any other inode, returns `ino` itself.
+/// Returns the upstream directory (a mirror of remote storage) that contains `ino`, or `ino` itself if there
+/// is none.
 pub fn root_of<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Ino> {
     Ok(cache_dir::entry(tables, ino)?
         .filter(|inode| inode.attr.is_upstream())
@@ -64,7 +65,8 @@ pub struct PathEnd<'a> {
     pub name: &'a str,
     /// The inode that has this name, if any.
     pub found: Option<Inode>,
-    /// False if the lookup has ended early, because `name` is missing or is not a directory.
+    /// True if `name` is the last component of the path. False if the lookup stopped early, because `name` is
+    /// missing or is not a directory.
     pub is_last: bool,
 }
 
@@ -102,8 +104,10 @@ pub(super) fn subtree<T: MetadataRead>(tables: &T, top: Ino, max: usize) -> Resu
     Ok(Some(found))
 }
 
-/// Returns the fetched bytes and the total size of a file or a directory tree. Returns `None` for a subdirectory
-/// that contains more than `max` inodes. A whole upstream directory of that size reports its last listing's total.
+/// Returns `(downloaded bytes, total size)` for the file or directory tree `top`.
+///
+/// A tree with more than `max` inodes is too large to walk. If it is a whole upstream directory, the total
+/// size comes from the last listing of the remote storage. Otherwise the result is `None`.
 pub fn fetched_bytes<T: MetadataRead>(tables: &T, top: Ino, max: usize) -> Result<Option<(u64, u64)>> {
     if let Some(cache) = cache_dir::find(tables, top)?.filter(|cache| cache.inodes > max as u64) {
         return Ok(LinkRecord::load(tables, top)?

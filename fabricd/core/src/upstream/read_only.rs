@@ -1,4 +1,4 @@
-//! Refuses the changes that programs try to make in upstream directories.
+//! Keeps upstream directories (mirrors of remote storage) read-only for programs.
 
 use kos_types::xattr::{NEAR, SEAL, SEALED, TIER};
 use kos_types::{Error, Kind, Op, Result};
@@ -25,9 +25,10 @@ pub(crate) fn check_read_only<T: MetadataRead>(txn: &Txn<'_, T>, op: &Op) -> Res
     let (is_root, owner) = (inode.attr.is_cache_root(), inode.attr.uid);
     let is_allowed = match op {
         Op::Reap { .. } => true,
-        // The fetcher downloads into temporary files.
+        // Let root and the owner create unnamed files in the top directory, because the download job writes
+        // into such files.
         Op::CreateUnnamed { cred, .. } => is_root && [0, owner].contains(&cred.uid),
-        // The owner cannot change, because the fetcher runs as the user who chose the address.
+        // Refuse a change of owner, because the download job runs as the user who chose the remote address.
         Op::SetAttr { set, .. } => is_root && set.uid.is_none_or(|uid| uid == owner),
         Op::SetXattr { name, value, .. } if name == SEAL && value == SEALED => true,
         Op::SetXattr { name, .. } | Op::RemoveXattr { name, .. } => is_root || name == NEAR || name == TIER,

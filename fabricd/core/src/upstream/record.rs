@@ -1,4 +1,5 @@
-//! The stored record of an upstream or export directory.
+//! The stored record of a directory that mirrors remote storage (an upstream directory) or uploads to it (an
+//! export directory).
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -14,19 +15,20 @@ use crate::{MetadataRead, keys};
 pub struct LinkRecord {
     pub root: Ino,
     pub direction: LinkDirection,
-    /// The value of the directory's attribute.
+    /// The remote address and its options, as set in the directory's extended attribute.
     pub remote: String,
     pub owner: LinkOwner,
-    /// Inodes with a higher number were created after the attribute was last set. This exposes a fetcher that
-    /// still works for an earlier value, because its temporary file is older.
+    /// The inode number that marks when `remote` was last set: inodes with a higher number were created
+    /// later. A download task whose temporary file is older is thus known to be using an outdated address.
     pub since: Ino,
-    /// The interval between listings.
+    /// The interval between automatic listings of the remote storage.
     pub refresh_secs: Option<u64>,
-    /// The job that last ran the directory's fetcher.
+    /// The most recent job that downloads or uploads the directory's files.
     pub job: Option<JobId>,
-    /// The job that last ran additional fetchers, for a large prefetch.
+    /// The most recent job that ran additional download tasks to speed up a large prefetch.
     pub extra_job: Option<JobId>,
-    /// When the last successful listing or export pass ended, and its totals.
+    /// The end time and the totals of the last successful sync, which lists the remote objects or uploads
+    /// files.
     pub synced: Option<(Time, SyncSummary)>,
 }
 
@@ -34,13 +36,13 @@ impl LinkRecord {
     /// Returns the record of the directory `root`.
     ///
     /// # Errors
-    /// `Stale` if the directory is not linked.
+    /// `Stale` if the directory is not connected to remote storage.
     pub fn load<T: MetadataRead>(tables: &T, root: Ino) -> Result<Self> {
         let missing = || Error::new(Kind::Stale, "the directory has no upstream and is not exported");
         Self::decode(root, &tables.get(&keys::link(root))?.ok_or_else(missing)?)
     }
 
-    /// Returns the records of all linked directories.
+    /// Returns the records of all directories that are connected to remote storage.
     pub fn all<T: MetadataRead>(tables: &T) -> Result<Vec<Self>> {
         let found = tables.scan(keys::LINKS, &keys::prefix_end(keys::LINKS), LINKS_MAX)?;
         found

@@ -105,7 +105,8 @@ fn eviction_checks_each_name_and_frees_data_despite_a_snapshot() {
 /// Maps each path to its inode and its extents.
 type Listing = BTreeMap<Vec<u8>, (Ino, ExtentMap)>;
 
-/// Lists the entries outside and inside cache directories. A cache is recognized by its attribute alone.
+/// Returns all directory entries as `[outside caches, inside caches]`. It recognizes a cache directory by its
+/// extended attribute, so that the inodes' flags can be checked independently.
 fn walk(tables: &impl MetadataRead) -> [Listing; 2] {
     let (mut found, mut dirs) = ([Listing::new(), Listing::new()], vec![(ROOT, Vec::new(), false)]);
     while let Some((dir, path, is_below_cache)) = dirs.pop() {

@@ -17,7 +17,7 @@ fn goal(cache: &CacheDir) -> EvictionGoal {
     EvictionGoal::new(cache, EvictionGoal::default(), NOW)
 }
 
-/// Returns how many recently used files of 10 bytes must go to meet the goal.
+/// Returns how many files must be evicted to meet `goal`, if each file has 10 bytes and was just used.
 fn victims(mut goal: EvictionGoal) -> usize {
     std::iter::from_fn(|| (!goal.is_met(NOW)).then(|| goal.deduct(10))).count()
 }

@@ -1,4 +1,4 @@
-//! Tests how the leader assigns the pieces of upstream files to fetchers.
+//! Tests how the leader assigns ranges of remote files (pieces) to the tasks that download them (fetchers).
 
 use kos_core::upstream::{FetchQueue, Piece, PieceSource};
 use kos_types::upstream::{FetchFailure, FetcherTask, PIECE_BYTES, RangeState, RemoteObject};
@@ -8,7 +8,7 @@ const FILE: Ino = Ino(20);
 const SIZE: u64 = 8 * PIECE_BYTES;
 const SECOND: u64 = 1_000_000;
 
-/// A file of eight pieces, of which only the last has been fetched.
+/// A mock file that consists of eight download units (pieces), of which only the last has been downloaded.
 struct OneFile;
 
 impl PieceSource for OneFile {
@@ -39,7 +39,8 @@ fn want(queue: &mut FetchQueue, number: u64, secs: u64) -> RangeState {
     queue.want(piece(number), (SIZE, u64::MAX), secs * SECOND).0
 }
 
-/// Returns the numbers of the pieces that a poll assigns.
+/// Polls the queue as the download task `fetcher`. Returns the offsets of the assigned ranges, in units of
+/// `PIECE_BYTES`.
 fn poll(queue: &mut FetchQueue, fetcher: u64, seq: u64, capacity: u64) -> Vec<u64> {
     let number = |task| match task {
         FetcherTask::Fetch { off, .. } => off / PIECE_BYTES,

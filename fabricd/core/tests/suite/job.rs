@@ -285,7 +285,8 @@ fn older_job_records_are_decoded() {
     let key = keys::job_task(now.id, 0);
     let record = fs.tables.get(&key).expect("reads").expect("a record");
     let begun = tasks(&fs.tables, now.id, 0, 9).expect("reads");
-    // Older task records lack the `cancel` flag.
+    // Drop the record's last byte to simulate the older format, which lacks the `cancel` flag. The record
+    // must still decode.
     fs.tables.write([(key, Some(record[..record.len() - 1].to_vec()))].into());
     assert_eq!(tasks(&fs.tables, now.id, 0, 9), Ok(begun));
 }

@@ -294,7 +294,8 @@ impl Ops {
         ExtentPut { off, len, stripe, at }
     }
 
-    /// Generates an inline write. Occasionally it is empty or lands at the 4 KiB boundary.
+    /// Generates a small write whose data is stored in the metadata (inline). Occasionally it is empty or
+    /// starts just below the 4 KiB boundary.
     fn inline(&mut self) -> (u64, Vec<u8>) {
         let off = if self.rng.one_in(60) { 4090 } else { self.rng.within(0..BYTES) };
         let len = if self.rng.one_in(100) { 0 } else { self.rng.within(1..20) };

@@ -11,7 +11,7 @@ use crate::rng::{Rng, for_seeds};
 /// The speed of a network link in each direction, in pieces per second. A piece is the simulation's unit of
 /// file data.
 const LINK: u64 = 100;
-/// The size of the distributed file, in pieces.
+/// The size of the file that all machines fetch, in pieces (the simulation's unit of transfer).
 const PIECES: u64 = 1000;
 const CAPACITY: u64 = 10_000;
 
@@ -160,7 +160,7 @@ fn second_open_caches_file_where_it_is_open() {
     assert_eq!(wanted(&planner), [2]);
     assert_eq!(planner.assignments(NodeId(3))[0].from, Some(NODE));
     assert_eq!(planner.assignments(NodeId(4)), []);
-    // A file that was sealed again counts as a new file.
+    // A file that was made mutable and then sealed (made immutable) again counts as a new file.
     let again = CacheableFile { seal: Seal { ino: Ino(2), since: Seq(8) }, ..file(2, 5) };
     assert!(!planner.opened(again, &[NODE]) && wanted(&planner).is_empty());
     assert!(!planner.forget(Ino(2)));
@@ -197,7 +197,8 @@ fn machines_have_different_files_where_not_all_fit() {
     let (mut planner, nodes) = (SealedCachePlanner::default(), [2, 3, 4].map(NodeId));
     nodes.iter().for_each(|&node| drop(planner.on_report(node, 100, &[])));
     let files = [1, 2, 3, 4, 5, 6].map(|ino| file(ino, 50));
-    // Each job reads a different file, on a varying machine.
+    // Simulate 600 jobs that each open one of the six files on one of the three machines, in varying
+    // combinations.
     for turn in 0..600 {
         _ = planner.opened(files[turn * 5 % 6], &[nodes[turn * 7 / 6 % 3]]);
     }
@@ -241,7 +242,7 @@ fn free_bytes_match_assignments() {
         for _ in 0..300 {
             let node = NodeId(rng.within(2..5) as u16);
             let ino = rng.within(1..20);
-            // Occasionally the file has grown, as if it had been sealed again.
+            // One time in 20, the file is one byte larger, as if it had been modified and sealed again.
             let one = file(ino, ino * 5 + rng.within(0..20) / 19);
             match rng.within(0..8) {
                 0 => {

@@ -1,4 +1,5 @@
-//! Tests that commands of fenced sessions are rejected, and that retried commands are applied only once.
+//! Tests that commands of fenced (cut-off) sessions are rejected, and that retried commands are applied only
+//! once.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -26,7 +27,7 @@ fn create(name: &str) -> Op {
     Op::Create { parent: ROOT, name, kind: FileKind::File, mode: 0o644, umask: 0, cred, rdev: 0, target }
 }
 
-/// Returns the number of stored replies.
+/// Returns the number of command replies that the metadata stores for answering retries.
 fn stored_replies(fs: &Fs) -> usize {
     fs.tables.scan(b"K", b"L", usize::MAX).expect("scan").len()
 }

@@ -1,5 +1,5 @@
-//! Tests the metadata of upstream directories. Above all, a file must never show bytes that were not fetched for its
-//! version.
+//! Tests the metadata of upstream directories, which mirror remote storage. Above all, a file may only ever
+//! show bytes that were downloaded from its own version of the remote object.
 
 use kos_core::upstream::{self, LinkRecord};
 use kos_core::{MetadataRead, SnapshotView, keys, read};
@@ -62,7 +62,8 @@ impl Bucket {
             .ino
     }
 
-    /// Writes a temporary file, and returns the command that fills the file from it.
+    /// Simulates a download by writing `parts`, given as `(offset, bytes)`, to a temporary file. Returns the
+    /// command that moves this data into `self.file`.
     fn download(&mut self, parts: &[(u64, &[u8])]) -> UpstreamOp {
         let create =
             Op::CreateUnnamed { parent: self.root, mode: 0o600, umask: 0, cred: Cred { uid: 0, gid: 0 } };

@@ -25,7 +25,8 @@ impl LeaseServer {
         change: impl FnOnce() -> Result<R>,
     ) -> Result<R> {
         let inodes = wants.iter().map(|want| want.ino).collect();
-        // Only the first message matters. Any later message is a recall, which the release below answers.
+        // The channel needs room only for the first message, which answers the lease request. Later messages
+        // are recalls. They can be dropped, because this function releases the leases anyway.
         let (outbox, inbox) = mpsc::sync_channel(1);
         self.register_in_process(SESSION, EPOCH);
         self.connected(

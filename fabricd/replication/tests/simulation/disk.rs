@@ -20,7 +20,8 @@ const BOOT_ID_FILE: &str = "sure-since";
 /// starts with a header that has a checksum, a length and a type.
 const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
-/// The types of the fragments that start a write batch.
+/// In RocksDB's log, a write batch starts with a fragment of type `FULL` (the whole batch) or `FIRST` (its
+/// first part).
 const FULL: u8 = 1;
 const FIRST: u8 = 2;
 

@@ -16,7 +16,7 @@ use crate::schedule::{Fault, Round, Stop, Target};
 pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
 
 impl Cluster {
-    /// Runs one round, and waits until the cluster serves again.
+    /// Injects one round of faults, and then waits until the cluster serves requests again.
     pub(crate) fn run(&mut self, round: &Round) -> Outcome {
         self.note(&format!("{round:?}"));
         match *round {

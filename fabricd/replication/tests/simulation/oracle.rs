@@ -40,7 +40,7 @@ impl fmt::Display for Violation {
 
 pub(crate) type Outcome<T = ()> = Result<T, Violation>;
 
-/// What a run has exercised.
+/// Counts of the operations and events that occurred in a simulation run.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Stats {
     writes: usize,
@@ -71,7 +71,7 @@ pub(crate) struct Operation {
     newest_term: u64,
 }
 
-/// The first acknowledgement of a key.
+/// Records when, and by which operation, a key was first confirmed to a client.
 #[derive(Debug)]
 struct Ack {
     by: Operation,
@@ -95,7 +95,8 @@ pub(crate) struct Oracle {
     /// When the latest acknowledged read started.
     pub(crate) last_read: u64,
     violation: Option<Violation>,
-    /// An invariant that a planted fault breaks as a side effect. Its violations would hide the expected one.
+    /// An invariant whose violations are ignored. A test that plants a fault sets this field if the fault
+    /// also breaks a second invariant, which would hide the violation that the test expects.
     pub(crate) side_effect: Option<Invariant>,
     pub(crate) stats: Stats,
 }

@@ -28,7 +28,7 @@ const REPLICATION: u32 = 1;
 pub(crate) struct Forger {
     leader: NodeId,
     forges_heartbeats: bool,
-    /// The forged status of each follower.
+    /// For each follower, the replication progress that the forged answers report to the leader.
     claimed: BTreeMap<NodeId, ReplicaProgress>,
 }
 
@@ -94,7 +94,8 @@ fn changes_acknowledged_without_delivery_are_found() {
 fn isolated_leader_that_keeps_its_lease_is_found() {
     assert_found(&[Invariant::OneLeader], |cluster| {
         let leader = cluster.choose(Target::Leader);
-        // The forged acknowledgements also lose writes, and a new leader may notice that first.
+        // Ignore lost writes. The forged acknowledgements cause them too, and they could end the run before
+        // it detects the two leaders.
         cluster.oracle().side_effect = Some(Invariant::WritesSurvive);
         cluster.network().forger = Some(Forger::new(leader, true));
         cluster.separate(&[leader].into());

@@ -98,7 +98,7 @@ impl Process {
             Arc::into_inner(server).expect("all threads have ended");
         let member = unshare(member)?;
         let is_damaged = member.replica_db().is_ok_and(|tables| tables.is_damaged());
-        // A damaged replica may fail its last flush.
+        // Drop a damaged replica instead of closing it, because the flush in `close` may fail.
         if is_graceful && !is_damaged {
             member.close()?;
         } else {

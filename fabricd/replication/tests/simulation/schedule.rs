@@ -53,7 +53,7 @@ pub(crate) enum Round {
     Overlap(Vec<(Fault, Duration)>),
     /// Cuts the power of all machines at once.
     Blackout,
-    /// Restores a machine from an image that was taken in a healthy cluster.
+    /// Rolls a machine's disk back to a copy that was made while the cluster was healthy.
     Restore(Target),
     /// Rolls back the disk of the machine that started the cluster. The disk image dates from when that
     /// machine was the only Raft voter.

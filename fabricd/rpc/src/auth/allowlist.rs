@@ -42,7 +42,8 @@ const PERSIST_DELAY: Duration = Duration::from_millis(100);
 const FETCH_RETRY_DELAY: Duration = Duration::from_millis(250);
 const FETCH_ATTEMPTS: usize = 120;
 
-/// The allowlist of one data directory, and the connections that it has admitted.
+/// The list of machines that may connect, as stored in one data directory. It also tracks the admitted
+/// connections, so that revoking a machine can close them.
 pub(crate) struct Allowlist {
     state: PathBuf,
     inner: Mutex<AllowlistState>,
@@ -156,7 +157,7 @@ impl Allowlist {
         let local_dirs = MemberList::load(&self.state)?.members.into_iter().filter_map(|member| member.state);
         let mut own = Vec::new();
         for state in local_dirs.chain([self.state.clone()]) {
-            // A node that has never started has no credentials.
+            // Skip a node without credentials, such as one that has never started.
             let Ok(identity) = Identity::load(&state) else { continue };
             let key = key_fingerprint(&identity.chain()[0]).unwrap_or_default();
             let entry = AllowlistEntry { who: role_name(identity.chain()), at: None, forgotten: false };
@@ -275,7 +276,7 @@ impl Allowlist {
         inner.connections.retain(|(key, socket)| {
             let stays = list.admits(key);
             if let Some(socket) = socket.upgrade().filter(|_| !stays) {
-                // The socket may already be closed.
+                // Ignore an error, because the socket may already be closed.
                 _ = socket.shutdown(Shutdown::Both);
             }
             stays

@@ -101,8 +101,9 @@ impl CertificateAuthority {
         Self::finish_rotation(state)
     }
 
-    /// Replaces the CA key of an elected leader, and renews the certificate of its node, whose data directory
-    /// is `own`. The node keeps its private key, which other machines never receive.
+    /// Replaces the key of the certificate authority (CA) in a Raft cluster, and reissues the leader's
+    /// certificate under the new key. `node` and `own` are the ID and the data directory of the leader's
+    /// node. That node keeps its private key, which other machines never receive.
     pub(crate) fn rotate_key_in_cluster(&self, state: &Path, node: NodeId, own: &Path) -> io::Result<()> {
         self.replace_key(state)?;
         let next = Self::open_or_create(state)?;

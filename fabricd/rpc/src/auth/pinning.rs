@@ -16,9 +16,10 @@ use crate::auth::token::TOKEN_PART_BYTES;
 /// The certificate that a client trusts.
 #[derive(Debug)]
 pub(super) enum Pin {
-    /// The CA with this fingerprint, which must have signed the server's certificate.
+    /// Trusts a server whose certificate was signed by the certificate authority with this fingerprint.
     Authority([u8; TOKEN_PART_BYTES]),
-    /// The server's own certificate. The name to which the client connects must be its [`pinned_name`].
+    /// Trusts only the certificate whose fingerprint is encoded in the server name that the client connects
+    /// to; see [`pinned_name`].
     ServerName,
 }
 

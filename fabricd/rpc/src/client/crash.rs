@@ -13,11 +13,12 @@ use kos_types::{Error, Kind, Op, Reply, Result, SessionId, lock};
 use super::{Client, ClientOptions};
 use crate::protocol::message::{MountRequest, SessionClaim};
 
-/// The longest wait for the leader to fence the crashed session. A fence normally takes three seconds. If the
-/// wait times out, the leader refuses the reclaim, and the mount reports its locks and buffered writes as
-/// lost.
+/// The longest wait for the leader to fence (end) the crashed session, which normally takes three seconds. If
+/// the wait times out, the leader refuses to give the session's locks and buffered writes back, and the mount
+/// reports them as lost.
 const FENCE_WAIT: Duration = Duration::from_secs(30);
-/// A guest may not ask whether its session was fenced, so it waits for this long instead.
+/// How long a guest (a machine with restricted access) waits for the leader to end its crashed session. The
+/// wait is fixed, because a guest is not allowed to ask whether the session has ended.
 const GUEST_FENCE_WAIT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -37,8 +38,8 @@ impl Client {
         wait: Duration,
         crashed: SavedSession,
     ) -> Result<Self> {
-        // Use a temporary client to wait until the crashed session is fenced. That client has no mount point
-        // and therefore needs no session, so it cannot be fenced itself.
+        // Use a temporary client to wait until the leader has fenced (ended) the crashed session. That client
+        // has no mount point and therefore needs no session, so it cannot be fenced itself.
         let observer = Self::connect(ClientOptions { dir: String::new(), ..options.clone() }, wait)?;
         if observer.filesystem_id() != crashed.filesystem {
             return Err(Error::new(
@@ -60,8 +61,8 @@ impl Client {
 
     fn await_fence(&self, session: SessionId) {
         let started = Instant::now();
-        // Detect the fence by asking for the outcome of a sequence number that was never used. The leader
-        // returns an error until the session is fenced.
+        // Poll until the leader has fenced (ended) the session. Any `OutcomeOfFenced` request fails until
+        // then, so ask about a sequence number that was never used.
         while let Err(e) = self.call(&MountRequest::OutcomeOfFenced(claim(session), u64::MAX)) {
             let limit = if e.kind() == Kind::Io { FENCE_WAIT } else { GUEST_FENCE_WAIT };
             if started.elapsed() > limit * kos_types::overload_factor() {
@@ -71,9 +72,10 @@ impl Client {
         }
     }
 
-    /// Writes the ID of the current session to the crash journal, unless the locks of a lost session have yet
-    /// to be reclaimed. The journal then keeps the lost session's ID, because a reclaim after a crash must
-    /// check for conflicts during the whole time since the locks were lost.
+    /// Writes the current session's ID to the crash journal, for use after a crash.
+    ///
+    /// Does nothing while the client has yet to get back the locks of a lost session. The journal must keep
+    /// that session's ID, so that recovery checks for conflicting locks during the whole time since the loss.
     pub(super) fn save_session(&self) {
         let locks = lock(&self.locks);
         let current =

@@ -26,8 +26,9 @@ impl Client {
         self.options.server.locator().ok_or_else(local)
     }
 
-    /// Chooses the hash for new shards. Data that lives in memory gets the faster hash once the upgrade from
-    /// release 0.1.0 is finalized.
+    /// Chooses the checksum algorithm for new shards. Data on disk uses BLAKE3. Data in memory uses the
+    /// faster XXH3, but only after the cluster has finished upgrading from release 0.1.0, which cannot read
+    /// it.
     fn hash_kind(&self, policy: Policy) -> HashKind {
         let DirectIo { has_fast_hash, version_backoff, .. } = &self.nodes;
         if policy.class == kos_types::Class::Disk {

@@ -30,8 +30,8 @@ use crate::protocol::trailer::{
     InodeMetadata, LeaseGrants, LeasePurpose, ReadLeaseRequest, SpaceRule, SpareOpen,
 };
 
-/// The most cache misses that the client waits for before it requests an inode's read lease. Each inode has
-/// its own threshold, which grows from 1 to this value if other mounts keep changing the inode.
+/// The upper limit on how many cache misses must occur before the client requests an inode's read lease. Each
+/// inode has its own threshold, which grows from 1 to this value if other mounts keep changing the inode.
 const MISSES_MAX: u32 = 256;
 /// The number of cache hits that make a read lease worthwhile. With fewer hits, the recall costs more than
 /// the cache saves.
@@ -58,8 +58,8 @@ struct ReadLease {
     cached: Option<Box<CachedInode>>,
     /// The number of further cache misses to wait for before requesting the lease again.
     misses_left: u32,
-    /// The value from which `misses_left` last started to count down, or 0 if the last lease produced enough
-    /// cache hits to be worthwhile.
+    /// The length of the current backoff in cache misses, from which `misses_left` counts down. It is 0 if
+    /// the last lease produced enough cache hits to be worthwhile.
     backoff: u32,
     hits: u32,
     /// The reference bit for CLOCK eviction: set by a hit, and cleared by the eviction scan.
@@ -88,7 +88,8 @@ pub(crate) struct MetadataCache {
     order: VecDeque<Ino>,
     bytes: usize,
     history: LeaseHistory,
-    /// Counts the recalls of the read lease that covers all inherited settings.
+    /// A counter that invalidates the cached settings that inodes inherit from their directories. One read
+    /// lease covers all such settings, and each recall of that lease increments the counter.
     settings_generation: u64,
     /// Counts how often the client has sent its list of open files to a leader. An open or a close is valid
     /// only on a connection that was made since the latest such registration.
@@ -112,9 +113,12 @@ impl MetadataCache {
 
     /// Sets the session's expiry time. 0 means that the session may have expired.
     pub(crate) fn set_valid_until(&mut self, until: u64) {
-        // Clear the cache both when a session may have expired and when one begins. A new session's `Hello`
-        // message ends all read leases, but has no serial number. Clearing sends a `Release` that has one, so
-        // the client can recognize outdated grants that are still in transit.
+        // Clear the cache if the session may have expired (the new value is 0), or if a session begins (the
+        // old value was 0).
+        //
+        // In the second case, the `Hello` message has already ended all read leases, but earlier grants may
+        // still be in transit. Clearing sends a `Release` message, which unlike `Hello` has a serial number.
+        // That number lets the client recognize the outdated grants.
         if std::mem::replace(&mut self.valid_until, until) == 0 || until == 0 {
             self.clear();
         }
@@ -153,7 +157,7 @@ impl MetadataCache {
         matches!(cached, MountResponse::Attr(cached) if cached == *attr).then(|| self.valid_until - now)
     }
 
-    /// Returns how writes to the file must reserve space, if the leader has said so.
+    /// Returns the cached rule for how writes to the file must reserve space, if the leader has sent one.
     pub(crate) fn space_rule(&self, now: u64, ino: Ino) -> Option<SpaceRule> {
         self.cached(now, ino)?.space_rule(self.settings_age(now))
     }
@@ -276,8 +280,8 @@ impl MetadataCache {
         self.cached(now, ino).is_some_and(|inode| inode.spare_open.is_some())
     }
 
-    /// Takes the file's spare open, which is an open that the leader has registered but no program uses.
-    /// Returns it with the file's attributes.
+    /// Hands a program the file's *spare open*, along with the file's attributes. A spare open exists if the
+    /// leader counts the file as open although no program uses it.
     pub(crate) fn take_spare_open(&mut self, now: u64, ino: Ino) -> Option<(Attr, SpareOpen)> {
         let attr = self.attr(now, ino)?.clone();
         Some((attr, self.inodes.get_mut(&ino)?.cached.as_mut()?.spare_open.take()?))

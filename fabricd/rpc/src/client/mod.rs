@@ -135,7 +135,8 @@ pub struct Client {
     journal: OnceLock<Box<dyn CrashJournal>>,
     /// Limits read-ahead to a single leader connection at a time, so that it cannot delay other requests.
     read_ahead_turn: Mutex<()>,
-    /// The reports of discarded buffers and unanswered requests that have not reached the leader yet.
+    /// Reports that have not reached the leader yet and must be sent again. Each says that buffered writes
+    /// were discarded, or that a request got no response.
     unsent_reports: Mutex<Vec<MountRequest>>,
     cache_opens: Mutex<cache_opens::UnreportedOpens>,
     /// Receives the leases on file contents and directory entries that arrive in responses.
@@ -151,9 +152,10 @@ struct Attachments<'a> {
     bytes: &'a mut [u8],
     /// Receives a file descriptor that the server passes.
     file: Option<OwnedFd>,
-    /// Receives the response's trailer.
+    /// Receives the leases that the leader granted along with the response.
     grants: Option<LeaseGrants>,
-    /// Receives the `registration` field of the connection that carried the response.
+    /// Receives the connection's `registration` counter. The caller compares it with the current counter, to
+    /// detect that the client has meanwhile sent a new list of its open files to a leader.
     registration: u64,
 }
 
@@ -340,8 +342,8 @@ impl Client {
         }
     }
 
-    /// Builds the trailer for a request, or returns `None` if the connected leader does not understand
-    /// trailers.
+    /// Builds a request's trailer, the extra data that reports closed files and asks for read leases. Returns
+    /// `None` if the connected leader does not understand trailers.
     fn trailer(&self, connection: &Connection, out: &mut Attachments<'_>) -> Option<RequestTrailer> {
         out.registration = connection.registration;
         connection.sends_trailers.then(|| {

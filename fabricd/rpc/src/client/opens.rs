@@ -20,7 +20,7 @@ impl Client {
 
     pub(super) fn open_file_for_writer(&self, ino: Ino) -> Result<Attr> {
         match self.send_open(&MountRequest::OpenWriter(ino), ino, Access::Write) {
-            // A leader of release 0.1.0 does not know this request.
+            // Fall back to an ordinary open, because a leader of release 0.1.0 does not know `OpenWriter`.
             Err(e) if e.kind() == Kind::Invalid => self.open_file(ino, Access::Write),
             opened => opened,
         }
@@ -68,8 +68,8 @@ impl Client {
     pub(super) fn close_file(&self, ino: Ino, access: Access) {
         let uses_trailers = self.has_current_leader();
         let mut open_files = lock(&self.open_files);
-        // The entry is missing if the file was opened for execution and the leader refused to register that
-        // open.
+        // Do nothing if the file is not recorded as open. That happens if it was opened for execution and the
+        // leader refused to register that open.
         let Some(open) = open_files.get_mut(&(ino, access)).filter(|open| open.count > 0) else { return };
         open.count -= 1;
         let seal = open.seal;
@@ -99,8 +99,8 @@ impl Client {
         self.call_once(&MountRequest::Empty).map(drop)
     }
 
-    /// Puts back closes that were taken from the queue but not sent. They are obsolete if the client has sent
-    /// a new list of its open files meanwhile.
+    /// Queues reports of closed files again after their request could not be sent. Drops them instead if
+    /// `registration` is outdated, because the client has then sent a new list of its open files.
     pub(super) fn requeue_closes(&self, registration: u64, closes: Vec<(Ino, Access)>) {
         self.metadata_cache.with(|cache, _| {
             if cache.registration == registration {

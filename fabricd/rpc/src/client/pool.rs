@@ -41,12 +41,14 @@ pub(crate) struct Connection {
     /// The term of the connected leader.
     pub(crate) term: u64,
     pub(crate) id: u64,
-    /// True if the leader understands trailers after requests.
+    /// True if the leader accepts a trailer after each request: extra data that reports closed files and asks
+    /// for read leases.
     pub(super) sends_trailers: bool,
-    /// False if the leader runs release 0.1.0, or if this client is a guest (a machine with restricted
-    /// access).
+    /// True if the leader grants read leases, which let this client cache metadata. It grants none if it runs
+    /// release 0.1.0, or if this client is a guest (a machine with restricted access).
     pub(crate) grants_read_leases: bool,
-    /// How often the client had sent its list of open files to a leader when it made this connection.
+    /// How many times the client had sent its list of open files to a leader when it made this connection.
+    /// The connection becomes outdated when the client sends the list again.
     pub(super) registration: u64,
     pub(super) idle_since: Instant,
 }
@@ -125,7 +127,7 @@ impl ConnectionPool {
     /// power never closes its connections.
     pub(super) fn end_in_flight(&self, which: impl Fn(u64) -> bool) {
         for (_, stream) in self.in_use.values().filter(|(term, _)| which(*term)) {
-            // The socket may already be closed.
+            // Ignore an error, because the socket may already be closed.
             drop(stream.shutdown(std::net::Shutdown::Both));
         }
     }

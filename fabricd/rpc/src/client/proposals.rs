@@ -23,8 +23,9 @@ fn changed_inodes(op: &Op) -> impl Iterator<Item = (Ino, LeasePurpose)> {
 }
 
 impl Client {
-    /// Allocates `count` sequence numbers for the duration of the callback. The callback receives the first
-    /// of them, and the number up to which all changes have been answered.
+    /// Allocates sequence numbers for `count` metadata changes, which count as in flight until `send`
+    /// returns. `send` receives the first new number, and the number up to which the leader may discard its
+    /// stored replies.
     fn with_numbers<R>(&self, count: usize, send: impl FnOnce(u64, u64) -> R) -> R {
         let (seq, answered) = {
             let mut proposals = lock(&self.proposals);

@@ -8,20 +8,22 @@ use kos_types::Ino;
 use crate::limits::{RESERVE_AHEAD_MAX, RESERVE_AHEAD_THRESHOLD, SESSION_CREDIT_BYTES};
 use crate::protocol::trailer::SpaceRule;
 
-/// The maximum number of bytes that one file may use of the session's credit, which is the space that the
-/// leader sets aside for a mount's small writes.
+/// One file may use at most this many bytes of the session's *credit*, the space that the leader sets aside
+/// for a mount's small writes.
 const FILE_CREDIT_BYTES: u64 = SESSION_CREDIT_BYTES / 16;
 
 /// The space for one file's buffered writes.
 #[derive(Debug, Default)]
 pub(super) struct FileSpace {
-    /// The bytes that use the session's credit.
+    /// The bytes taken from the session's *credit*, the space that the leader sets aside for a mount's small
+    /// writes.
     on_credit: u64,
-    /// The bytes that writes have reserved at the leader since the last release.
+    /// The bytes that writes have reserved at the leader since the file's reserved space was last released.
     pub(super) used: u64,
     /// The bytes reserved in advance and not yet used.
     pub(super) ahead: u64,
-    /// True if the leader has refused a reservation in advance since the last release.
+    /// True if the leader has refused to reserve space for future writes. Releasing the file's reserved space
+    /// resets this flag.
     pub(super) is_ahead_refused: bool,
 }
 

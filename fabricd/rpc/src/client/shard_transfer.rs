@@ -304,7 +304,7 @@ impl LocatedStripe {
             }
             let table = shard::decode_table(&header, &blocks[HEADER_BYTES..])?;
             if let Some(known) = self.checksums.get(shard) {
-                // Another thread may already have stored the same checksums.
+                // Ignore a failure, which means that another thread has already stored the same checksums.
                 drop(known.set(ShardChecksums { layout: header.layout, table }));
             }
         }

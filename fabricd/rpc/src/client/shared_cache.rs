@@ -15,7 +15,7 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::client::metadata_cache::MetadataCache;
 use crate::transport::duplex::SendQueue;
 
-/// How long the report of a closed file waits for a request that can carry it.
+/// How long the client delays reporting a closed file, in the hope that another request can carry the report.
 const CLOSE_DELAY: Duration = Duration::from_millis(5);
 
 /// The queue for sending lease messages to the leader, and the session's epoch. The epoch is a number that
@@ -92,8 +92,9 @@ impl SharedMetadataCache {
         }
     }
 
-    /// Waits for closed files that no request has reported within `CLOSE_DELAY`. Returns true if there are
-    /// any, in which case the caller must report them. Returns false while the leader may be unreachable.
+    /// Waits up to `wait` for a file to be closed, and then gives other requests `CLOSE_DELAY` to report the
+    /// close to the leader. Returns true if none did, in which case the caller must report it. Returns false
+    /// while the leader may be unreachable.
     pub(crate) fn await_overdue_closes(&self, wait: Duration) -> bool {
         let is_pending = |(cache, ..): &SharedCacheState| !cache.closes.is_empty() && cache.is_live(now());
         let waited = self.closable.wait_timeout_while(lock(&self.state), wait, |state| !is_pending(state));

@@ -12,9 +12,10 @@ use crate::protocol::trailer::SpareOpen;
 /// The number of directory entries in one generation of the `Siblings` cache. The cache keeps two
 /// generations, so it holds up to twice this number.
 const ENTRIES_GENERATION: usize = 32 << 10;
-/// The factor by which the number of prefetched entries grows with each cache miss in a group.
+/// Each cache miss in a group of directory entries prefetches this many times as many entries as the previous
+/// miss.
 const GROWTH: usize = 8;
-/// The number of entries whose attributes are fetched at a group's first miss.
+/// The first cache miss in a group of directory entries prefetches the attributes of this many entries.
 const FIRST_ATTRIBUTES: usize = 16;
 
 /// The entries of a group that have not been fetched yet.

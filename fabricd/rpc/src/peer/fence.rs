@@ -36,8 +36,9 @@ impl RemovalEpochs {
         Self { leadership, round: AtomicU64::new(round), accepted: AtomicU64::new(0) }
     }
 
-    /// Passes the current fencing token to the `request` callback. If the request fails, later requests get a
-    /// newer token. Once the node has seen that token, the failed request can no longer take effect.
+    /// Passes the current fencing token (`RemovalEpoch`) to the `request` callback. A request that has failed may
+    /// still reach the node later. Subsequent requests therefore get a newer token, which makes the node reject
+    /// the old one.
     pub(super) fn send(&self, request: impl FnOnce(Option<RemovalEpoch>) -> Result<()>) -> Result<()> {
         let round = self.round.load(Ordering::SeqCst);
         let sent = request(self.leadership.map(|(cluster, term)| RemovalEpoch { cluster, term, round }));

@@ -84,7 +84,8 @@ pub(crate) enum ShardRequest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TierMove {
     Disk,
-    /// Into memory, if there is enough room. The node never spills pinned shards by itself.
+    /// Into memory, if there is enough room. If the shards are pinned, the node never moves them back to disk
+    /// by itself.
     Memory(Pin),
 }
 
@@ -100,7 +101,7 @@ pub struct TierBytes {
 pub(crate) enum Removal {
     /// The node deletes the shard's data.
     Free,
-    /// The node retains the shard's data, but only for `kos rescue`.
+    /// The node stops serving the shard, but keeps its data so that `kos rescue` can recover files from it.
     SetAside,
 }
 
@@ -128,7 +129,7 @@ pub struct PeerAnnouncement {
     pub machines: Vec<(NodeId, SocketAddr)>,
 }
 
-/// A sealed file that a node should cache in its memory tier.
+/// A sealed (immutable) file that a node should cache in its memory tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedCacheAssignment {
     pub seal: Seal,
@@ -141,7 +142,7 @@ pub struct SealedCacheAssignment {
     pub from: Option<(NodeId, SocketAddr)>,
 }
 
-/// The contents and capacity of a node's sealed cache.
+/// The contents and capacity of a node's cache of sealed (immutable) files.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SealedCacheStatus {
     /// The cached files, each with the number of bytes loaded so far.
@@ -168,7 +169,7 @@ pub enum LegacyReplicaRequest {
     },
     /// Makes the applied changes durable.
     Sync,
-    /// Stores a note that describes the replica's state.
+    /// Stores the text `note`, in which the leader describes the replica's state.
     Note {
         note: String,
         /// The sequence number of the replica's last change, or `None` if the replica is unusable.
@@ -183,7 +184,7 @@ pub enum LegacyReplicaRequest {
     Heartbeat,
     /// Requests a vote for a candidate that wants to replace an unreachable leader in a new term.
     Vote {
-        /// The note that describes the state of the candidate's replica.
+        /// The text that describes the state of the candidate's replica, as stored by a `Note` request.
         note: String,
         /// True for a pre-vote, which does not bind the voter.
         is_pre_vote: bool,
@@ -238,7 +239,7 @@ pub(crate) enum ShardResponse {
     Peers(PeerAnnouncement),
     /// The age of the oldest unfinished shard write, in milliseconds.
     OldestWriteAge(u32),
-    /// One entry for each stripe of the request.
+    /// For each stripe in a `MoveToTier` request, the bytes that it now occupies in memory and on disk.
     TierBytes(Vec<TierBytes>),
 }
 

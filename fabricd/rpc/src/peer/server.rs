@@ -267,7 +267,7 @@ impl<H> ShardServerShared<H> {
         _ = shutdown(&self.listener, rustix::net::Shutdown::Both);
         let connections = std::mem::take(&mut *lock(&self.connections));
         for (stream, thread) in connections {
-            // The peer may already have closed the connection.
+            // Ignore an error, because the peer may already have closed the connection.
             drop(stream.shutdown(Shutdown::Read));
             if thread.join().is_err() {
                 kos_types::log!("kos-rpc: the thread of a shard connection panicked");
@@ -297,7 +297,8 @@ fn admit<H: ShardStore>(
     let mut connections = lock(&shared.connections);
     connections.retain(|(_, thread)| !thread.is_finished());
     if shared.stopping.load(Ordering::SeqCst) || connections.len() >= SHARD_CONNECTIONS_MAX {
-        // Close the connection. The client then tries another node.
+        // The server is stopping or has too many connections, so close the new one. The client then tries
+        // another node.
         return Ok(());
     }
     let (for_stop, for_end, own) = (stream.try_clone()?, stream.try_clone()?, Arc::clone(shared));

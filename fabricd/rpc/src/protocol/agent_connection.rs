@@ -95,7 +95,7 @@ impl AgentConnection {
 
     /// Shuts down the connection, even if other handles to it exist.
     pub fn close(&self) {
-        // The socket may already be closed.
+        // Ignore an error, because the socket may already be closed.
         drop(self.stream.shutdown(Shutdown::Both));
     }
 

@@ -231,7 +231,8 @@ pub(crate) enum MountRequest {
         ops: Vec<Op>,
         sync: bool,
     },
-    /// Does nothing. A client sends this request when it only has a trailer to deliver.
+    /// Does nothing itself. A client sends it to deliver a trailer, the extra data that reports closed files
+    /// and asks for read leases.
     Empty,
     /// Opens a file for writing, unless the file is running as a program on another mount.
     OpenWriter(Ino),
@@ -247,7 +248,7 @@ pub(crate) enum MountRequest {
     /// Asks for the cluster version, which says which formats all machines can read. The response is a
     /// `Count`.
     ClusterVersion,
-    /// A request about an upstream or export directory.
+    /// A request about a directory whose files are downloaded from external storage, or uploaded to it.
     Upstream(UpstreamRequest),
 }
 

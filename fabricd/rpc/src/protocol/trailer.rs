@@ -63,7 +63,8 @@ pub struct InodeMetadata {
     /// The names of all extended attributes.
     pub xattrs: Vec<Vec<u8>>,
     pub dir: Option<DirMetadata>,
-    /// Set only if the mount also got the read lease that covers all inherited settings.
+    /// The settings that the inode inherits from its ancestor directories. They are sent only if the mount
+    /// also got the single read lease that covers all such settings.
     pub inherited: Option<InheritedSettings>,
     /// Set if the leader has opened the file for reading on the mount's behalf. The mount must close it.
     pub open: Option<SpareOpen>,
@@ -85,7 +86,7 @@ pub struct DirMetadata {
 pub struct InheritedSettings {
     pub sharing: Sharing,
     pub policy: Policy,
-    /// Sent only for a file that the mount is writing.
+    /// How writes must reserve space. Sent only for a file that the mount is writing.
     pub space: Option<SpaceRule>,
 }
 
@@ -101,8 +102,8 @@ pub enum SpaceRule {
     SessionCredit,
 }
 
-/// An open for reading that the leader has registered although no program uses it. The next open of the file
-/// on that mount takes it over without a request.
+/// A file that the leader counts as open for reading on a mount, although no program there uses it. The next
+/// program on that mount can thus open the file without a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpareOpen {
     /// Identifies the file's contents if the file is sealed (immutable).

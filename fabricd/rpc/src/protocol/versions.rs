@@ -18,7 +18,7 @@ const RECORDED: &str = include_str!("messages-1.txt");
 /// The size of the byte strings that the test generates and decodes as messages. It is far more than a
 /// message needs, as long as the lists in the message are short.
 const BYTES: usize = 1024;
-/// The number of enum discriminants to try, which must cover the largest message enum.
+/// The test tries every enum discriminant below this value, so no message enum may have more variants.
 const VARIANTS: u8 = 96;
 
 /// Decodes a message from the start of the input, and formats it as one line of the samples file. The line

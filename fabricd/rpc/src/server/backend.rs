@@ -88,7 +88,8 @@ pub trait ClientSession: Fabric + 'static {
     /// resumed its session during that period.
     fn was_resumed(&self) -> bool;
 
-    /// Returns the cluster version, or 1 on a standalone node.
+    /// Returns the cluster version, which says which formats all machines can read. It is 1 on a standalone
+    /// node.
     fn cluster_version(&self) -> u32;
 
     /// Whether the client is a guest, which may access only one directory.

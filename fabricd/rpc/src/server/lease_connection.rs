@@ -34,7 +34,7 @@ pub(crate) fn serve<S: ClientSession>(
             if may_answer(message.sent()) {
                 _ = gate.run_if_open(|| session.lease_message(epoch, message));
             } else {
-                // The socket may already be closed.
+                // Ignore an error, because the socket may already be closed.
                 drop(stream.shutdown(std::net::Shutdown::Both));
             }
         };

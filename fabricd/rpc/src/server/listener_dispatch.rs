@@ -59,7 +59,7 @@ impl fmt::Debug for ListenerDispatch {
 }
 
 impl ListenerDispatch {
-    /// Returns the leader's registration, if this process is currently the leader.
+    /// Returns the registered handler for connections to the leader, if this process is currently the leader.
     pub(crate) fn active_leader(&self) -> Option<LeaderRegistration> {
         let registration = lock(&self.0).clone();
         registration.filter(|registration| registration.leader.is_leader())

@@ -401,7 +401,7 @@ struct ShutdownOnDrop<'a>(&'a Stream);
 
 impl Drop for ShutdownOnDrop<'_> {
     fn drop(&mut self) {
-        // The peer may already have closed the connection.
+        // Ignore an error, because the peer may already have closed the connection.
         drop(self.0.shutdown(std::net::Shutdown::Both));
     }
 }

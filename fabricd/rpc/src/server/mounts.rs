@@ -46,13 +46,14 @@ const GATE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub(crate) struct ConnectedMounts<S> {
     sessions: Mutex<HashMap<ClientId, Weak<S>>>,
     gates: Mutex<HashMap<(ClientId, u64), Arc<ConnectionGate>>>,
-    /// For each recent connection, the effect of its last request on the open files. An entry must outlive
-    /// its connection, because the client reports an unanswered request (with `Settle`) only after the
-    /// connection has broken.
+    /// For each recent connection, records which files its last request opened or closed. An entry must
+    /// outlive its connection, because the client reports an unanswered request (with `Settle`) only after
+    /// the connection has broken.
     ledgers: Cache<(ClientId, u64), Arc<ConnectionOpens<S>>>,
 }
 
-/// A connection's `OpenLedger`, and the session in which to close the files that the ledger returns.
+/// Tracks which files a connection's last request opened or closed. If the response is lost, `ledger` decides
+/// which files must be closed in `session`.
 struct ConnectionOpens<S> {
     session: Weak<S>,
     ledger: Mutex<OpenLedger>,
@@ -106,7 +107,7 @@ impl ConnectionGate {
                     ));
                 }
             }
-            // The socket may already be closed.
+            // Ignore an error, because the socket may already be closed.
             drop(self.stream.shutdown(std::net::Shutdown::Both));
             return Ok(());
         }

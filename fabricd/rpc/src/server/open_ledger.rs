@@ -13,8 +13,8 @@ use crate::protocol::trailer::LeaseGrants;
 /// A list of files, each with the mode in which it is opened or closed.
 type Opens = Vec<(Ino, Access)>;
 
-/// The effect of a connection's last request on the open files. Each method returns the files that the caller
-/// must close.
+/// Remembers how a connection's last request changed the set of open files, in case its response is lost.
+/// Each method returns the files that the caller must close.
 #[derive(Debug, Default)]
 pub(crate) struct OpenLedger {
     /// The time at which the client sent the last request. It identifies the request on this connection.

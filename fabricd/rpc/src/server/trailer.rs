@@ -7,16 +7,18 @@ use crate::protocol::message::MountResponse;
 use crate::protocol::trailer::{LeaseGrants, ReadLeaseRequest};
 use crate::server::backend::ClientSession;
 
-/// The leases of a request that is about to run.
+/// The read leases that a request asks for. They are either granted already, or will be granted after the
+/// request has run.
 pub(crate) enum PendingGrants {
     Granted(Option<LeaseGrants>),
     AfterRequest(ReadLeaseRequest),
 }
 
 impl PendingGrants {
-    /// Executes the part of a trailer that precedes the request.
+    /// Handles a request's read leases before the request runs: ends those that the client gives up, and may
+    /// grant new ones.
     ///
-    /// A query gets its leases first, so that they cover its response. A change gets them afterwards, because
+    /// A query gets its leases now, so that they cover its response. A change gets them afterwards, because
     /// the leader grants no read lease on an inode that is being changed.
     pub(crate) fn begin(session: &impl ClientSession, leases: ReadLeaseRequest, is_change: bool) -> Self {
         if !leases.surrendered.is_empty() {

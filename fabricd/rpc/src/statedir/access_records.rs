@@ -17,7 +17,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use kos_types::atomic_file;
 
-/// The texts of the access records, by name.
+/// The contents of the files that decide who may use the cluster, as named records that Raft replicates.
 pub type AccessRecords = BTreeMap<String, String>;
 
 const ALLOWLIST: &str = "tls/keys";
@@ -25,8 +25,8 @@ const TOKENS: &str = "tls/tokens/";
 /// The files that are replicated as access records. The files in the directories `DIRS` are replicated too.
 const FILES: [&str; 3] = ["drained", "tls/last-node", ALLOWLIST];
 const DIRS: [&str; 2] = ["tls/guests/", TOKENS];
-/// No token or certificate is issued while the records are larger than this. The cluster state can hold twice
-/// as much, which leaves room for revocations.
+/// The size limit for all access records together, above which no join token or certificate is issued. The
+/// cluster state can hold twice as much, which leaves room for revocations.
 const BYTES_MAX: usize = 1 << 20;
 
 /// Lists the existing files that become records, relative to the leader's directory.

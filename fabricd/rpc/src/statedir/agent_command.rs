@@ -13,9 +13,10 @@ pub struct AgentCommand<'a> {
     pub name: &'a str,
     /// The agent's number on its machine, from 1.
     pub number: u32,
-    /// The agent's share of the machine as `K/N`, or `None` for the whole machine.
+    /// `K/N` if the agent uses the Kth of N equal parts of the machine, or `None` if it uses the whole
+    /// machine.
     pub share: Option<String>,
-    /// The value of the agent's `node` label.
+    /// The name of the storage node that the agent belongs to. It becomes the agent's `node` label.
     pub node: Option<&'a str>,
     /// The cluster's address, or `None` to use the socket in the data directory.
     pub cluster: Option<&'a str>,

@@ -37,7 +37,7 @@ impl<M> SendQueue<M> {
     }
 
     pub(crate) fn close(&self) {
-        // The socket may already be closed.
+        // Ignore an error, because the socket may already be closed.
         drop(self.stream.shutdown(std::net::Shutdown::Both));
         // Tell the writer thread to stop. This fails if the queue is full, which is harmless: the thread then
         // stops when it next writes to the closed socket.

@@ -276,7 +276,8 @@ mod tests {
             send_file(&a, b"", b"", Some(sent.as_fd())).expect("sends");
             receive(&b, &mut message).expect("receives").expect("a frame");
         }
-        // Allow for descriptors opened by tests that run in parallel.
+        // A leak would add at least 100 descriptors. Tolerate fewer than 90, which parallel tests may have
+        // opened.
         assert!(open_files() < before + 90, "{} and {before}", open_files());
     }
 

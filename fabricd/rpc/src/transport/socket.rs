@@ -30,7 +30,7 @@ fn with_short_path<T>(path: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> 
 /// filesystem that does not support sockets.
 fn fallback_path(path: &Path) -> io::Result<PathBuf> {
     let (metadata, user) = (fs::metadata(dir_of(path))?, rustix::process::geteuid());
-    // Other users cannot create files in these directories.
+    // Choose a directory in which other users cannot create files, so that they cannot plant a fake socket.
     let run = if user.is_root() { "/run".to_owned() } else { format!("/run/user/{}", user.as_raw()) };
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     Ok(PathBuf::from(run).join(format!("kosfs-{:x}-{:x}-{name}", metadata.dev(), metadata.ino())))

@@ -22,7 +22,8 @@ type AssignedGpus = BTreeMap<Attempt, Vec<u32>>;
 pub(super) struct DeviceCheck {
     faults: GpuFaults,
     ports: Vec<RdmaPort>,
-    /// The failed attempts that were waiting for this check.
+    /// The failed attempts that were waiting for this check, which shows whether a GPU fault caused their
+    /// failure.
     failed: Vec<Ended>,
 }
 
@@ -33,7 +34,8 @@ pub(super) struct DeviceMonitor {
     drained: BTreeSet<u32>,
     latest: DeviceCheck,
     is_memlock_limited: bool,
-    /// Requests an immediate check. The queue holds at most one entry for each attempt and each drain command.
+    /// The channel that asks the monitor thread for an immediate check. It holds at most one entry for each
+    /// failed attempt and each command to drain a GPU.
     requests: Sender<Option<Ended>>,
 }
 
@@ -76,7 +78,8 @@ impl DeviceMonitor {
         })
     }
 
-    /// Requests a check of the devices. The attempt in `failed` comes back with the result.
+    /// Requests a check of the devices. If a failed attempt is given, the check's result includes it, so that
+    /// `update` can decide whether a GPU caused the failure.
     pub(super) fn request_check(&self, failed: Option<Ended>) -> Result<()> {
         self.requests
             .send(failed)
@@ -100,7 +103,8 @@ impl DeviceMonitor {
         for ended in &mut failed {
             let fault = match assigned.get(&ended.attempt) {
                 Some(own) => own.iter().find_map(|minor| self.latest.faults.get(minor).copied()),
-                // The attempt got no GPU. The leader may have counted on a GPU that had just gone out of service.
+                // The attempt failed without getting a GPU. If any GPU is out of service, blame that outage,
+                // because the leader may have scheduled the attempt before it learned of the outage.
                 None => self.gpus.iter().any(|gpu| self.is_out(gpu)).then_some(ended.reason.as_str()),
             };
             if let Some(fault) = fault {
@@ -114,8 +118,8 @@ impl DeviceMonitor {
         self.drained.contains(&gpu.minor) || self.latest.faults.contains_key(&gpu.minor)
     }
 
-    /// Fills in the devices that a task may use. `skips_outages` is false under a leader of release 0.1.0, which
-    /// keeps scheduling tasks for all GPUs.
+    /// Fills in the devices that a task may use. If `skips_outages` is true, leaves out faulty and drained
+    /// GPUs. The flag is false under a leader of release 0.1.0, which keeps scheduling tasks for all GPUs.
     pub(super) fn equip(&mut self, task: &mut Task, skips_outages: bool) -> Result<()> {
         if task.gpu_count > 0 {
             self.reload_drained()?;
@@ -125,7 +129,7 @@ impl DeviceMonitor {
         Ok(())
     }
 
-    /// Returns the report for the leader.
+    /// Builds the report on the GPUs and RDMA ports that the agent sends to the leader.
     pub(super) fn status(&self, assigned: &AssignedGpus) -> DeviceStatus {
         let outage = |gpu: &Gpu| GpuOutage {
             minor: gpu.minor,

@@ -203,7 +203,7 @@ struct AssignedAttempt {
     began: Option<Instant>,
     ended: Option<Ended>,
     needs_gpus: bool,
-    /// The scheduler's ID for the GPU of which the attempt has a fraction.
+    /// If the attempt uses only a fraction of a GPU, the scheduler's ID for that GPU.
     shared_gpu: Option<u32>,
     /// The total time for which this task's processes have been frozen, excluding the current freeze. If the
     /// task is frozen now, the `frozen_since` field says when that began.
@@ -299,7 +299,7 @@ fn work(args: Args) -> Result<()> {
     let devices =
         DeviceMonitor::start(daemon.data_dir().to_owned(), settings, machine.gpus.clone(), checked)?;
     let ends = events.clone();
-    // The receiver may already be gone during shutdown.
+    // Ignore a failed send, because the event loop may already have ended during shutdown.
     let report = move |event| drop(ends.send(AgentEvent::Launcher(event)));
     let mut words = vec![OsStr::new("launch"), args.mount.as_os_str()];
     words.extend(args.hidden.iter().map(|dir| dir.as_os_str()));
@@ -464,7 +464,7 @@ impl Agent {
             .and_then(|assigned| assigned.began)
             .filter(|_| self.is_remote());
         let (mount, events) = (self.about.mount.clone(), self.events.clone());
-        // The receiver may already be gone during shutdown.
+        // Ignore a failed send, because the event loop may already have ended during shutdown.
         let report = move |ended| drop(events.send(AgentEvent::Verified(ended)));
         let Some(began) = began else {
             report(ended);

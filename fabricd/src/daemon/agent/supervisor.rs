@@ -42,7 +42,8 @@ pub(crate) fn supervise(
     let is_stopped = Arc::new(AtomicBool::new(false));
     for (number, name) in (1..).zip(names) {
         let share = is_shared.then(|| format!("{number}/{}", names.len()));
-        // An agent that has the whole machine is named after its node.
+        // An agent that has the whole machine is named after its node, so its name also serves as its `node`
+        // label.
         let node = (!is_shared).then_some(name.as_str());
         let args = AgentCommand { name, number, share, node, cluster: None, state, mount, hidden }.args();
         let (name, state, is_stopped) = (name.clone(), state.to_owned(), Arc::clone(&is_stopped));

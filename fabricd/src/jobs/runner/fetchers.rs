@@ -1,7 +1,8 @@
-//! Places the tasks of fetchers, the jobs that transfer the data of upstream and export directories.
+//! Assigns workers to the tasks of *fetchers*, the jobs that copy a directory's files from or to external
+//! storage.
 //!
-//! The scheduler never sees these tasks, so it cannot queue, freeze or preempt them. Otherwise, jobs that wait for
-//! data could occupy the resources that their fetcher needs.
+//! The scheduler never sees these tasks, so it cannot queue, pause or preempt them. Otherwise, jobs that wait
+//! for data could occupy the resources that their fetcher needs.
 
 use kos_core::job::sched::{NodeView, SchedAction};
 use kos_types::NodeId;
@@ -11,27 +12,29 @@ use super::scheduling::TaskDecision;
 use crate::jobs::active_jobs::ActiveJob;
 use crate::jobs::agent_protocol::FETCHERS;
 
-/// A worker that can run fetchers.
+/// A worker that can run fetchers, the jobs that copy files from or to external storage.
 struct Candidate {
     /// The worker's index in the round's list of nodes.
     node: usize,
     machine: Option<NodeId>,
     is_draining: bool,
-    /// The worker's tasks of the job that is being placed.
+    /// How many of this worker's tasks belong to the job that is being placed.
     own_tasks: usize,
-    /// The worker's tasks of all fetchers.
+    /// How many of this worker's tasks belong to any fetcher (data transfer) job.
     all_tasks: usize,
 }
 
 impl RunnerState {
-    /// Adds a decision to `starts` for each queued task of a fetcher. Returns false if no worker can run the tasks.
+    /// Chooses a worker for each queued task of a fetcher (data transfer) job, and adds the decisions to
+    /// `starts`. Returns false if no worker can run the tasks.
     pub(super) fn place_fetchers(
         &self,
         entry: &ActiveJob,
         (workers, nodes): (&[u64], &[NodeView]),
         starts: &mut Vec<TaskDecision>,
     ) -> bool {
-        // A fetcher has no backoff, so its tasks are due whatever the time.
+        // Pass `u64::MAX` as the current time to get all queued tasks. This kind of job has no retry delay to
+        // respect.
         let (job, (queued, _)) = (entry.job.id, entry.queued(u64::MAX, usize::MAX));
         if queued.is_empty() {
             return true;
@@ -59,9 +62,11 @@ impl RunnerState {
     }
 }
 
-/// Assigns one task to the machine that has the fewest tasks of its job, and returns the worker's index.
+/// Chooses a worker for one task, and returns the worker's index. Prefers the machine that runs the fewest
+/// tasks of the same job.
 ///
-/// A draining worker is the last resort. The jobs that it still runs may need data in order to finish.
+/// A draining worker is chosen only as a last resort. It is not excluded, because the jobs that it still runs
+/// may need the data in order to finish.
 fn assign(candidates: &mut [Candidate]) -> Option<usize> {
     let best = (0..candidates.len()).min_by_key(|&at| {
         let Candidate { machine, is_draining, all_tasks, .. } = candidates[at];

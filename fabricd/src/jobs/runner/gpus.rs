@@ -29,7 +29,8 @@ impl RunnerState {
                     node.capacity.gpu_milli = node.capacity.gpu_milli.saturating_sub(WHOLE_GPU);
                     continue;
                 };
-                // The scheduler already counts an occupied GPU as taken. If the GPU is shared, mark it as full.
+                // A task still occupies this out-of-service GPU, so the scheduler already counts it as taken.
+                // If the GPU is shared, mark it as full so that it gets no further tasks.
                 if let Some(gpu) = node.shared_gpus.iter_mut().find(|gpu| Some(gpu.id) == occupant.shared_gpu)
                 {
                     gpu.used_milli = WHOLE_GPU;

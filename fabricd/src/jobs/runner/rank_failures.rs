@@ -17,7 +17,8 @@ use crate::jobs::agent_protocol::GPU_LOST;
 /// time is enough to kill those ranks and to check their GPUs.
 const WAIT_MAX: Duration = Duration::from_mins(1);
 
-/// The unrecorded exits of a job in which a rank has failed. There is at most one exit for each rank.
+/// The task exits that the runner holds back after one rank (process) of a distributed job has failed, until
+/// it knows whether a GPU was the cause. There is at most one exit for each rank.
 pub(super) struct RankFailure {
     since: Instant,
     /// The exits in order of arrival, each with the ID of the worker that reported it.
@@ -68,7 +69,8 @@ impl RunnerState {
         self.outcomes.push_back(AttemptOutcome::Ended(worker, ended));
     }
 
-    /// Queues the exits of each failed job that no longer has to wait for any of its ranks.
+    /// Queues the held-back exits of a failed distributed job for recording, once the runner has finished
+    /// waiting for the job's other tasks.
     pub(super) fn release_rank_failures(&mut self) {
         for failure in self.rank_failures.values_mut() {
             failure
@@ -79,8 +81,8 @@ impl RunnerState {
         for (_, mut failure) in self.rank_failures.extract_if(.., |_, failure| failure.is_decided(now)) {
             if let Some(at) = failure.gpu_fault() {
                 failure.exits.swap(0, at);
-                // Forget that the runner terminated the rank on the faulty GPU, so that its attempt counts as
-                // lost.
+                // The attempt on the faulty GPU must count as lost rather than as terminated on request, so
+                // clear the record of the termination request.
                 let cause = failure.exits[0].1.attempt;
                 if let Some(assigned) = self.runs.get_mut(&id(cause)).filter(|own| attempt(&own.run) == cause)
                 {

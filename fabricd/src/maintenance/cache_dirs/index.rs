@@ -20,7 +20,8 @@ use crate::storage::cache_dirs::{BATCH_NAMES_MAX, CacheCounters, EvictionHooks};
 /// The maximum number of inodes that one round loads, or examines for eviction.
 const ROUND_INODES_MAX: usize = 4096;
 
-/// Whether eviction can free anything of an inode. An upstream directory keeps its names, and frees only data.
+/// Whether evicting this inode would free anything. A file that comes from external storage keeps its name
+/// when it is evicted, so it qualifies only while it holds data.
 const fn is_evictable(attr: &Attr) -> bool {
     !attr.is_upstream() || attr.bytes > 0
 }
@@ -28,8 +29,8 @@ const fn is_evictable(attr: &Attr) -> bool {
 #[derive(Default)]
 struct EvictionBatch {
     names: Vec<EvictedName>,
-    /// The inodes that the names refer to, each with the reason for its eviction. The reason is `None` for a
-    /// directory, because the eviction counters count only files.
+    /// The inodes that the entries in `names` refer to, each with the reason for its eviction. The reason is
+    /// `None` for a directory, because the eviction counters count only files.
     inodes: Vec<(Attr, Option<EvictionReason>)>,
 }
 
@@ -70,7 +71,7 @@ impl<'a> CacheIndex<'a> {
         }
     }
 
-    /// Starts to load the whole directory tree again. The known uses of files are kept.
+    /// Starts to load the whole directory tree again. The files keep their recorded times of last use.
     pub(super) fn reload(&mut self) {
         (self.dirs, self.unloaded) = (UseOrder::default(), VecDeque::from([(self.cache.root, 0)]));
     }
@@ -86,7 +87,7 @@ impl<'a> CacheIndex<'a> {
             && let Some((dir, after)) = self.unloaded.pop_front()
         {
             let entries = match read::list(&*self.node.db, dir, after, LIST_ENTRIES_MAX) {
-                // The directory was removed in the meantime.
+                // Skip a directory that was removed after it was queued.
                 Err(e) if e.kind() == Kind::Stale => continue,
                 entries => entries?,
             };
@@ -115,7 +116,7 @@ impl<'a> CacheIndex<'a> {
         self.lost.remove(&ino);
     }
 
-    /// Evicts one batch, and returns the number of names in it.
+    /// Evicts one batch of files and directories. Returns the number of directory entries in the batch.
     pub(super) fn evict_batch(&mut self, now: u64) -> Result<u32> {
         let mut batch = EvictionBatch::default();
         self.choose_lost_files(&mut batch, now)?;
@@ -133,7 +134,8 @@ impl<'a> CacheIndex<'a> {
             self.hooks.evict(self.cache.root, &batch.names)?;
         }
         for (attr, reason) in batch.inodes {
-            // An inode survives if it was renamed or opened for writing meanwhile, or has further names.
+            // Do not count an inode that has survived the eviction. It was renamed or opened for writing
+            // meanwhile, or has further hard links.
             if self.attr(attr.ino)?.is_some() {
                 continue;
             }
@@ -149,7 +151,7 @@ impl<'a> CacheIndex<'a> {
         Ok(batch.names.len() as u32)
     }
 
-    /// Returns an inode's attributes, or `None` if nothing of the inode is left to evict.
+    /// Returns an inode's attributes, or `None` if the inode is gone or evicting it would free nothing.
     fn attr(&self, ino: Ino) -> Result<Option<Attr>> {
         Ok(cache_dir::entry(&*self.node.db, ino)?.map(|inode| inode.attr).filter(is_evictable))
     }
@@ -202,7 +204,8 @@ impl<'a> CacheIndex<'a> {
         Ok(())
     }
 
-    /// Adds an inode's names to the batch, as far as they fit. Returns false if the inode must stay.
+    /// Adds as many of an inode's directory entries (hard links) to the batch as fit. Returns false if the
+    /// inode must not be evicted.
     fn try_add(
         &self,
         batch: &mut EvictionBatch,

@@ -32,7 +32,8 @@ const DORMANT_PERIOD: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The interval between estimates of the disk space that the caches use.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
-/// The minimum time per evicted name, unless a write is waiting. It limits eviction to 2,000 files a second.
+/// The minimum time per evicted directory entry, which limits eviction to 2,000 files a second. The limit
+/// does not apply while a write is waiting for space.
 const EVICTION_PACE: Duration = Duration::from_micros(500);
 /// The maximum number of access times that one command stores.
 const ACCESS_TIMES_MAX: usize = 512;
@@ -134,7 +135,8 @@ impl Evictor<'_> {
                 continue;
             };
             let Some(index) = self.indexes.get_mut(&inode.tree) else { continue };
-            // The time of a write comes from the clock of the writing machine, which may be ahead.
+            // Cap the time at the present. A write's time comes from the writing machine's clock, which may
+            // be ahead.
             let time = time.min(now);
             let is_new = index.record(&inode.attr, micros(time));
             index.counters.misses += u64::from(is_new);
@@ -147,8 +149,8 @@ impl Evictor<'_> {
             .try_for_each(|files| self.node.propose(Op::SetAccessTimes { files: files.to_vec() }).map(drop))
     }
 
-    /// Evicts one batch from each cache that needs it, and answers the waiting writes. `caches` is sorted by
-    /// size, largest first. Returns the number of removed names.
+    /// Evicts one batch from each cache that needs it, and answers the writes that are waiting for space.
+    /// `caches` is sorted by size, largest first. Returns the number of evicted directory entries.
     fn evict(&mut self, caches: &[CacheDir], waiters: &[WaitingWrite]) -> Result<u32> {
         let (node, now) = (self.node, micros(now()));
         let (mut total, mut relieved) = (0, Vec::new());
@@ -177,7 +179,8 @@ impl Evictor<'_> {
                     served.push(shortage);
                 }
             }
-            // Until the whole cache is loaded, its oldest files are unknown. Evict only if it is urgent.
+            // While the index is still loading, the cache's oldest files are unknown. Evict during that time
+            // only if a write is waiting for space, or if the cache has reached its inode limit.
             let is_out_of_inodes = cache.limits.inodes.is_some_and(|limit| cache.inodes >= limit);
             if index.is_loading() && served.is_empty() && !is_out_of_inodes {
                 continue;

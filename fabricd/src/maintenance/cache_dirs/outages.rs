@@ -29,14 +29,15 @@ struct StorageFailures {
 #[derive(Default)]
 pub(super) struct OutageScan {
     failures: StorageFailures,
-    /// When the last files were checked.
+    /// When the scan last checked a file.
     checked_at: Option<Instant>,
     /// The files that are left to check, as (cache directory, file). Recently used files are checked first.
     unchecked: Vec<(Ino, Ino)>,
     /// For each unavailable stripe, the number of references to it that this scan has found, and the highest
     /// reference count that it has seen.
     references: HashMap<StripeId, (u32, u32)>,
-    /// Unavailable files that mounts may still be able to open without asking the leader.
+    /// The files with unreachable data whose leases must still be recalled. Until then, mounts may open them
+    /// without asking the leader.
     to_recall: Vec<Ino>,
 }
 
@@ -59,7 +60,9 @@ impl OutageScan {
             // directories. Mark a stripe as expendable (safe to lose) only if all references to it come from
             // cache directories.
             let count_reference = |stripe, total| {
-                // Compare with the highest total, because files that were already counted may have been evicted since.
+                // Compare the references found with the highest reference count seen for the stripe. Its
+                // current count may be too low, because files that were already counted may have been evicted
+                // since.
                 let (found, highest) = self.references.entry(stripe).or_default();
                 (*found, *highest) = (*found + 1, u32::max(*highest, total));
                 if found == highest {

@@ -20,7 +20,7 @@ use crate::sync::thread::Stop;
 /// The source may still be fetching the file from a third node. Blocks arrive in order, so each node in such
 /// a chain lags only one or two blocks behind its source.
 const IN_FLIGHT_MAX: usize = 8;
-/// Timeout for any response from the source node.
+/// How long to wait for each response from the node from which a cached file is being copied.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to keep retrying while the source node responds but does not have the next block yet. The source
 /// may itself be waiting for the block to pass through a long chain of other nodes.

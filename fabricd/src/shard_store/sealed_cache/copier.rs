@@ -41,7 +41,8 @@ pub(in crate::shard_store) fn start(store: Arc<ShardNodeState>) -> Result<Worker
                 Ok(true) => continue,
                 Ok(false) => {}
                 Err(e) if e.kind() == Kind::Interrupted => continue,
-                // These failures are expected: the file has changed, or it does not fit.
+                // Do not log the expected failures: the file does not fit in the cache (`NoSpace`), or has
+                // changed (`Stale`).
                 Err(e) if matches!(e.kind(), Kind::NoSpace | Kind::Stale) => {}
                 Err(e) => cache.events.add("uncopied", &e.to_string()),
             }

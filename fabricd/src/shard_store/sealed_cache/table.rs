@@ -276,7 +276,8 @@ mod tests {
         table.insert_complete(a.seal, a.size, a.size);
         let used = (30 * MIB, 100 * MIB);
         assert_eq!((table.capacity(used), table.next(used, now)), (50 * MIB, Some(c)), "limited to half");
-        // Shards now use 45 MiB in addition to the 30 MiB entry.
+        // Shards now use 45 MiB in addition to the 30 MiB cache entry. Together they may fill 80% of the 100
+        // MiB tier, which leaves a capacity of 35 MiB for the cache.
         let used = (75 * MIB, 100 * MIB);
         assert_eq!((table.capacity(used), table.next(used, now)), (35 * MIB, None));
         table.back_off(c.seal, now + std::time::Duration::from_secs(1));
@@ -295,7 +296,8 @@ mod tests {
         assert_eq!(table.surplus(), []);
         table.on_poll(Some(vec![a]), USAGE);
         assert_eq!(table.surplus(), [b.seal]);
-        // A new leader starts with an empty list.
+        // A new leader first sends an empty list of files to cache. That alone must not evict `a`: an entry
+        // becomes surplus only if it is still unlisted at the next poll.
         table.on_poll(Some(Vec::new()), USAGE);
         assert_eq!(table.surplus(), [b.seal]);
         table.on_poll(None, USAGE);

@@ -153,7 +153,8 @@ impl RemoteNode {
         self.is_reachable.load(Ordering::Relaxed)
     }
 
-    /// Ends all waits for a node that has left the cluster or has a new address.
+    /// Closes the connections to this node, so that no request keeps waiting for it. Called when the node has
+    /// left the cluster or has a new address.
     pub(super) fn disconnect(&self) {
         self.is_reachable.store(false, Ordering::SeqCst);
         self.client.close_connections();
@@ -298,7 +299,8 @@ impl RemoteNode {
                     *lock(&self.rack) = Some(rack).filter(|rack| is_valid_rack(rack)).map(Arc::from);
                 }
                 let version = match self.client.describe(MachinePart::Version, SHORT_TIMEOUT) {
-                    // Only release 0.1.0 does not know this request.
+                    // A node that rejects the version request must run release 0.1.0, because all later
+                    // releases support it.
                     Err(e) if e.kind() == Kind::Invalid => Some("0.1.0".to_owned()),
                     version => version.ok(),
                 };
@@ -335,7 +337,7 @@ impl RemoteNode {
             return Ok(status);
         }
         let is_rival = match self.client.exchange_peers(PeerAnnouncement::default(), SHORT_TIMEOUT) {
-            // The node has not joined any cluster yet.
+            // The node has not joined any cluster yet, so it cannot belong to a conflicting one.
             Err(e) if matches!(e.kind(), Kind::Unsupported | Kind::Invalid) => false,
             peer => kos_replication::are_rivals(&self.cluster_ids, &peer?.clusters),
         };

@@ -34,7 +34,7 @@ const UNREACHABLE_POLL_TIMEOUT: Duration = Duration::from_millis(10);
 /// restart.
 const SCRATCH_GRACE: Duration = Duration::from_secs(12);
 
-/// The nodes at one moment. A change of the membership replaces the whole set.
+/// An immutable list of the storage nodes. When the membership changes, a new list replaces it.
 #[derive(Clone, Default)]
 pub(crate) struct NodeSet {
     pub(crate) nodes: Arc<[Arc<RemoteNode>]>,
@@ -47,12 +47,13 @@ pub(crate) struct NodeSet {
 #[derive(Default)]
 pub(crate) struct RemoteNodes {
     set: RwLock<NodeSet>,
-    /// The version of the set against which the redundancy of all stripes was last assessed.
+    /// The `NodeSet::version` for which the redundancy of all stripes was last checked. If the current
+    /// version differs, another check is due.
     assessed_version: AtomicU64,
     /// The leader's cluster ID and term. Requests to free shards include them, so that nodes can reject a
     /// deposed leader.
     leadership: Option<ClusterTerm>,
-    /// The cluster's current ID, followed by its earlier IDs.
+    /// The cluster's current ID, followed by its earlier IDs. Each recovery gives the cluster a new ID.
     cluster_ids: Vec<u64>,
     /// True if the leader shares its storage with one of these nodes. That is the case if the leader's
     /// directory is inside that node's data directory.

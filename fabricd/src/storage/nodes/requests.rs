@@ -68,9 +68,10 @@ impl RemoteNodes {
         Ok(PendingShardWrite { node, request, name, sent: Instant::now() })
     }
 
-    /// Has the nodes move their shards of `ids` to the given tier, if any. Returns the bytes that each stripe
-    /// then occupies in each tier. Nodes that are unreachable or stalled, or that run release 0.1.0, are left
-    /// out.
+    /// Asks the nodes to move their shards of the stripes `ids` to the tier `to`. If `to` is `None`, nothing
+    /// moves. Returns the bytes that each stripe then occupies in each tier.
+    ///
+    /// Skips nodes that are unreachable or stalled, or that run release 0.1.0.
     pub(crate) fn move_to_tier(&self, ids: &[StripeId], to: Option<TierMove>) -> Result<Vec<TierBytes>> {
         let all = self.all();
         let nodes =

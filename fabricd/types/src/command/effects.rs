@@ -124,7 +124,7 @@ impl Op {
             Self::Create { parent, .. } | Self::CreateUnnamed { parent, .. } => {
                 OpEffects::short(*parent, PolicyChange::Unchanged)
             }
-            // The inode may now inherit its policy from a different directory.
+            // After a new hard link, the inode may inherit its storage policy from a different directory.
             Self::Link { ino, parent, .. } => OpEffects {
                 inodes: [Some(*ino), Some(*parent)],
                 ..OpEffects::short(*ino, PolicyChange::Of(*ino))

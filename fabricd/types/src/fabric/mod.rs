@@ -84,8 +84,8 @@ pub enum Access {
     Read,
     /// Write-only or read-write.
     Write,
-    /// A program that the kernel is executing. No other mount may write to the file meanwhile. Such a file is
-    /// also open with `Read` access.
+    /// The kernel is executing the file as a program. No other mount may write to the file meanwhile. Such a
+    /// file is also open with `Read` access.
     Execute,
 }
 
@@ -230,10 +230,10 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
         Ok(false)
     }
 
-    /// Handles a request about an upstream or export directory. Every such request may be repeated.
+    /// Handles a request about an upstream or export directory. Every such request is safe to retry.
     ///
     /// # Errors
-    /// `Stale` if the directory is no longer linked, or was linked again.
+    /// `Stale` if the directory's `user.kos.upstream` or `user.kos.export` was removed or set again.
     fn upstream(&self, _request: UpstreamRequest) -> Result<UpstreamResponse> {
         Err(crate::Error::new(crate::Kind::Unsupported, "this backend has no upstream directories"))
     }

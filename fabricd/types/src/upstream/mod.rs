@@ -16,12 +16,15 @@ pub use protocol::{
 };
 pub use remote::{Remote, RemoteAddress};
 
-/// The unit in which files are fetched. A piece starts at a multiple of this size, and is stored whole or not
-/// at all. It is large enough that the latency of a request costs little throughput.
+/// The size of a *piece*, the part of a file that one request downloads.
+///
+/// A piece starts at a multiple of this size, and is stored whole or not at all. It is large enough that the
+/// latency of a request costs little throughput.
 pub const PIECE_BYTES: u64 = 8 << 20;
 /// The maximum size of an encoded command or response, which must fit in an extended attribute.
 pub const MESSAGE_BYTES_MAX: usize = 60_000;
-/// The maximum number of objects, paths or pieces in one command, because a command delays all others.
+/// The maximum number of items in one `FetcherCommand`. The limit keeps commands short, because all other
+/// commands wait while one is applied.
 pub const BATCH_MAX: usize = 1000;
 /// The maximum length of an object's path, as in S3.
 pub const PATH_BYTES_MAX: usize = 1024;

@@ -15,21 +15,21 @@ use std::time::Duration;
 
 use crate::{Ino, Time};
 
-/// The extended attribute that carries a fetcher's commands and queries.
+/// The extended attribute through which a fetcher (a download or upload job) sends its commands and queries.
 pub const CALL_XATTR: &str = "user.kos.fetcher";
 
-/// Whether a linked directory downloads or uploads.
+/// Whether a directory downloads its files from remote storage or uploads them there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum LinkDirection {
-    /// The directory has `user.kos.upstream`.
+    /// The directory downloads remote files. It has the attribute `user.kos.upstream`.
     Upstream,
-    /// The directory has `user.kos.export`.
+    /// The directory uploads its files. It has the attribute `user.kos.export`.
     Export,
 }
 
 impl LinkDirection {
-    /// Returns the name of the attribute that links a directory in this direction.
+    /// Returns the name of the extended attribute that configures a directory for this direction.
     #[must_use]
     pub const fn xattr(self) -> &'static [u8] {
         match self {
@@ -44,7 +44,7 @@ impl LinkDirection {
     }
 }
 
-/// The user and the groups with which a directory's fetcher runs.
+/// The user and the groups with which a directory's download or upload job runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct LinkOwner {
@@ -68,7 +68,7 @@ pub struct RemoteObject {
     pub commit: String,
 }
 
-/// A piece of a file that a fetcher has downloaded into a temporary file.
+/// A range of a remote file that has been downloaded into a temporary file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct FilledPiece {
@@ -80,7 +80,7 @@ pub struct FilledPiece {
     pub at: u64,
 }
 
-/// Why a piece cannot be fetched.
+/// Why a range of a remote file could not be downloaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum FetchFailure {
@@ -88,7 +88,7 @@ pub enum FetchFailure {
     Denied,
     /// The object was changed or removed.
     Changed,
-    /// The server has not delivered the piece, despite retries.
+    /// The server has not delivered the data, despite retries.
     TimedOut,
     NoSpace,
     QuotaExceeded,
@@ -96,7 +96,7 @@ pub enum FetchFailure {
 }
 
 impl FetchFailure {
-    /// Returns the error that a reader of the piece gets.
+    /// Returns the errno for the reads that were waiting for the failed download.
     #[must_use]
     pub const fn errno(self) -> i32 {
         match self {
@@ -110,7 +110,8 @@ impl FetchFailure {
     }
 }
 
-/// The totals of a completed listing or export pass.
+/// The totals of a completed sync. A sync lists the remote objects of an upstream directory, or uploads the
+/// changed files of an export directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SyncSummary {
@@ -118,28 +119,33 @@ pub struct SyncSummary {
     pub bytes: u64,
     /// The number of objects or files that were left out.
     pub skipped: u64,
-    /// The number of files that are not exported yet, because they are open for writing or have just changed.
-    /// The leader schedules further passes until this is zero.
+    /// The number of files that are not uploaded yet, because they are open for writing or have just changed.
+    /// The leader schedules further syncs until this is zero.
     pub pending: u64,
 }
 
-/// Work that the leader assigns to a fetcher. If the fetcher stops polling, another fetcher gets the work.
+/// Work that the leader assigns to a fetcher, the job that transfers a directory's files. If the fetcher
+/// stops polling, another fetcher gets the work.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum FetcherTask {
-    /// List the upstream, or upload the changed files of an export directory. End with `Synced`.
+    /// List the remote objects of an upstream directory, or upload the changed files of an export directory.
+    /// Report the result with `FetcherCommand::Synced`.
     Sync,
-    /// Fetch the piece at offset `off`. End with `Fill` or `Fail`.
+    /// Download up to `PIECE_BYTES` of `object`, starting at offset `off`. Report the result with
+    /// `FetcherCommand::Fill` or `FetcherCommand::Fail`.
     Fetch { ino: Ino, off: u64, object: RemoteObject },
-    /// A hub file of several pieces has become complete. Compare it with its checksum. No reply is expected.
+    /// Verify the checksum of a file from a model hub, now that all of its parts have been downloaded. The
+    /// leader expects no reply.
     Verify { ino: Ino, object: RemoteObject },
 }
 
-/// A command that the owner of a linked directory sends to the leader.
+/// A command that the owner of an upstream or export directory sends to the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum FetcherCommand {
-    /// Blocks for up to a second, until there may be new tasks. `seen` is `changes` from the last poll.
+    /// Blocks for up to a second, until there may be new tasks. `seen` is the value of the `changes` counter
+    /// in the response to the last poll.
     Wait { seen: u64 },
     /// Creates the objects' files and their parent directories. A file with another version or size is replaced
     /// by a new inode. Where a file and a directory have the same path, the directory wins.
@@ -148,29 +154,33 @@ pub enum FetcherCommand {
     Remove(Vec<String>),
     /// Frees the fetched data of the files with these paths.
     Release(Vec<String>),
-    /// Moves pieces into their files. The command is set on the temporary file that holds the pieces, which must
-    /// not be used again afterwards.
+    /// Moves downloaded ranges from a temporary file into the files that they belong to. Send this command by
+    /// calling setxattr(2) on that temporary file, and do not use the file again afterwards.
     Fill(Vec<FilledPiece>),
-    /// Fails the reads that wait for a piece.
+    /// Reports that the download of `ino` at offset `off` has failed. The reads that wait for it fail too.
     Fail { ino: Ino, off: u64, failure: FetchFailure, message: String },
     /// Shows a problem as the directory's last error, and as an event.
     Warn(String),
     /// Ends the task `Sync`, with its totals or with an error message.
     Synced(Result<SyncSummary, String>),
-    /// Requests a listing or an export pass that starts after this command.
+    /// Requests a new listing of an upstream directory, or a new upload of an export directory's changes. A
+    /// sync that is already running does not satisfy the request.
     Refresh,
 }
 
-/// A question to the leader. It needs read permission on the inode on which it is asked, and never blocks.
+/// A query to the leader, which is sent by calling getxattr(2) on an inode. It needs read permission on that
+/// inode, and never blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum FetcherQuery {
-    /// Asks for new tasks, with at most `pieces` of the kind `Fetch`. A fetcher polls at least once a second, and
-    /// always on the same handle, which identifies it. `seq` increases after each successful poll. A repeated
-    /// `seq` returns the same tasks again. The response is `Tasks`.
+    /// Asks for new tasks. `pieces` is the maximum number of `Fetch` tasks to return. The response is
+    /// `Tasks`.
+    ///
+    /// A fetcher polls at least once a second, and always through the same temporary file, which identifies
+    /// it. It increases `seq` after each successful poll. Repeating a `seq` returns the same tasks again.
     Poll { seq: u64, pieces: u32 },
-    /// Asks for the `Status` of a linked directory. Works on the directory, on a handle, and on any inode below an
-    /// upstream directory.
+    /// Asks for the `Status` of an upstream or export directory. The query works on the directory itself, on
+    /// a fetcher's temporary file, and on any inode below an upstream directory.
     Status,
     /// Fetches a file, or all files below a directory, and returns the `Progress`. The caller repeats the query with
     /// the same random `ticket` until the fetch has finished. Fetching stops if the caller stops asking.
@@ -182,19 +192,20 @@ pub enum FetcherQuery {
     Contents,
 }
 
-/// The state of a linked directory.
+/// The state of an upstream or export directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct LinkStatus {
     pub root: Ino,
     pub direction: LinkDirection,
-    /// The value of the directory's attribute.
+    /// The remote address and its options, as set in `user.kos.upstream` or `user.kos.export`.
     pub remote: String,
-    /// When the last successful listing or export pass ended, and its totals.
+    /// The end time and the totals of the last successful sync with the remote storage.
     pub synced: Option<(Time, SyncSummary)>,
-    /// True while a listing or an export pass is running or due.
+    /// True while a sync with the remote storage is running or due.
     pub is_syncing: bool,
-    /// True if the last listing or export pass has failed, or no fetcher could be started.
+    /// True if the last sync with the remote storage has failed, or if the job that performs it could not be
+    /// started.
     pub has_sync_failed: bool,
     /// The number of inodes below an upstream directory.
     pub inodes: u64,
@@ -226,7 +237,7 @@ pub enum RangeState {
     Failed(FetchFailure),
 }
 
-/// A mount's request to the leader about linked directories.
+/// A mount's request to the leader about upstream or export directories.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum UpstreamRequest {
@@ -245,14 +256,17 @@ pub enum UpstreamRequest {
         ino: Ino,
         query: FetcherQuery,
     },
-    /// Asks for the ranges that reads are waiting for, each as (file, offset, length). The response is `Ranges`.
+    /// Requests the download of ranges that reads are waiting for, each as (file, offset, length). The
+    /// response is `Ranges`.
     Want(Vec<(Ino, u64, u64)>),
-    /// Waits until a fetch is requested or ends. The response is `Ranges`, with no states.
+    /// Waits up to `wait` for a download to be requested or to end. `seen` is the `changes` counter from the
+    /// previous response. The response is `Ranges` with an empty list.
     Changed {
         seen: u64,
         wait: Duration,
     },
-    /// Asks for the value of `user.kos.here`. The response is `Contents`.
+    /// Asks how much of a file or directory has been downloaded. The response is `Contents`, with the value
+    /// of `user.kos.here`.
     Here(Ino),
 }
 
@@ -270,7 +284,8 @@ pub enum UpstreamResponse {
     Contents(Vec<u8>),
 }
 
-/// A metadata change in a linked directory. The variants correspond to those of [`FetcherCommand`].
+/// A metadata change in an upstream or export directory. The variants correspond to those of
+/// [`FetcherCommand`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum UpstreamOp {
@@ -287,8 +302,9 @@ pub enum UpstreamOp {
         pieces: Vec<FilledPiece>,
     },
     Synced(SyncSummary),
-    /// Starts the directory's fetcher. `path` is the directory's path below the mount point. If `extra` is set,
-    /// this instead starts that many additional fetchers, as a second job.
+    /// Starts the fetcher, the job that transfers the directory's files. `path` is the directory's path below
+    /// the mount point. If `extra` is set, this instead starts that many additional fetchers, as a second
+    /// job.
     StartFetcher {
         path: String,
         extra: Option<u32>,

@@ -63,7 +63,8 @@ pub struct Remote {
     pub refresh: Option<String>,
 }
 
-/// Whether `url` is an HTTP URL without credentials, which other users could read in the attribute.
+/// Whether `url` is an HTTP or HTTPS URL without credentials. Credentials are rejected because the URL is
+/// stored in an extended attribute that other users can read.
 fn is_endpoint(url: &str) -> bool {
     let host = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
     host.is_some_and(|host| !host.is_empty() && !host.starts_with('/') && !host.contains(['@', '?', '#']))

@@ -27,7 +27,7 @@ pub(super) fn reply_timed_out(request: u64) -> io::Result<()> {
         let device = pidfd_getfd(&own, number as ForeignRawFd, PidfdGetfdFlags::empty())?;
         match rustix::io::write(&device, &text) {
             Ok(_) => return Ok(()),
-            // The request is not pending on this descriptor.
+            // The request is not pending on this /dev/fuse descriptor, so try the next one.
             Err(rustix::io::Errno::NOENT) => {}
             Err(e) => result = Err(e.into()),
         }

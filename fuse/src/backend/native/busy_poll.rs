@@ -44,7 +44,7 @@ impl CallerStreak {
     }
 }
 
-/// Decides which replies are followed by a poll.
+/// Decides whether a thread should busy-poll for the next request after it has sent a reply.
 #[derive(Debug, Default)]
 struct PollBackoff {
     misses: u32,

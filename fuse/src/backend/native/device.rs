@@ -110,7 +110,7 @@ impl Channels {
         for channel in self.all() {
             match rustix::io::write(&channel.device, &text) {
                 Ok(_) => return Ok(()),
-                // The request is not pending on this descriptor.
+                // The request is not pending on this /dev/fuse descriptor, so try the next one.
                 Err(Errno::NOENT) => {}
                 Err(e) => result = Err(e.into()),
             }
@@ -171,7 +171,8 @@ impl Channel {
         lock(&self.pending).iter().find(|pending| pending.0 == unique).map(|pending| pending.1)
     }
 
-    /// Registers a cancellable request from `thread`.
+    /// Registers a request so that it can be cancelled. `unique` is the request's ID, and `thread` is the
+    /// application thread that made it.
     pub(super) fn add_pending(&self, unique: u64, thread: u32) {
         lock(&self.pending).push((unique, thread));
     }

@@ -41,7 +41,7 @@ enum ReplyTransport {
     /// The reply is written to /dev/fuse. If `cancellable` is set, another thread may cancel the request and
     /// reply first.
     Device { channel: Arc<Channel>, cancellable: bool, unanswered: Arc<Unanswered> },
-    /// An io_uring entry.
+    /// The reply is sent through the io_uring entry that delivered the request.
     Ring(RingReply),
     /// The reply is sent through io_uring, for a request that the thread pool serves.
     Shared(SharedReply),
@@ -156,7 +156,7 @@ impl NativeReply {
                 send(&channel, self.unique, answer);
                 drop(unanswered);
             }
-            // The request was already answered or cancelled.
+            // Send nothing, because the request was already answered or cancelled.
             None | Some(ReplyTransport::Device { .. }) => {}
             Some(ReplyTransport::Ring(ring)) => send_to_ring(ring, answer),
             Some(ReplyTransport::Shared(shared)) => {

@@ -170,7 +170,7 @@ impl Ring {
                     // queue may have none.
                     all.iter().for_each(|mailbox| mailbox.end());
                 }
-                // The send fails only if the ring was dropped.
+                // Ignore a send error. It means that the `Ring` was dropped, so nobody waits for the result.
                 let _ = ending.send(result);
             };
             let thread = thread::Builder::new().name(format!("ring-{number}")).spawn(run)?;
@@ -193,7 +193,8 @@ impl Ring {
             self.ended.recv().map_err(io::Error::other)??;
         }
         for member in self.queues {
-            // The thread has already reported success.
+            // Ignore the result of `join`, because the thread has already reported success through the
+            // `ended` channel.
             let _ = member.thread.join();
         }
         Ok(())
@@ -234,7 +235,8 @@ impl PreparedRing {
         match failed {
             None => {
                 for member in &self.queues {
-                    // If the thread has exited, `join` will report that.
+                    // Ignore a send error. It means that the queue's thread has exited, which `Ring::join`
+                    // will report.
                     let _ = member.commands.send(QueueCommand::Serve);
                 }
                 Ok(Ring { queues: self.queues, ended: self.ended })
@@ -253,7 +255,7 @@ impl PreparedRing {
         });
         for QueueThread { commands, thread, .. } in self.queues {
             drop(commands);
-            // The panic hook has already reported any panic.
+            // Ignore the result of `join`, because the panic hook has already reported any panic.
             let _ = thread.join();
         }
         usable

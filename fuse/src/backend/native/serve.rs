@@ -84,7 +84,7 @@ fn serve_channel<F: Fabric + 'static>(
             // The read was interrupted, no request was available, or the request was cancelled before it was
             // read.
             Err(Errno::INTR | Errno::AGAIN | Errno::NOENT) => continue,
-            // Unmounted, or aborted.
+            // Stop serving, because the filesystem was unmounted or the connection was aborted.
             Err(Errno::NODEV | Errno::CONNABORTED | Errno::NOTCONN) => return Ok(()),
             Err(e) => return Err(e.into()),
         };

@@ -159,7 +159,7 @@ mod tests {
         found.sort_by_key(|request| request.header.unique);
         let found: Vec<_> = found.iter().map(InheritedRequest::request).collect();
         assert_eq!(found, [request(opcode::READ, 2), request(opcode::WRITE, 4), request(opcode::FORGET, 8)]);
-        // A killed process runs no destructors.
+        // Leak the buffers to simulate a killed process, which runs no destructors.
         std::mem::forget(([read, saved, unprocessed], done));
     }
 }

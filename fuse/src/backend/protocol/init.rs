@@ -256,7 +256,8 @@ const fn common_flags(offered: u64, wanted: &InitConfig) -> u64 {
     if offered & flag::INIT_EXT == 0 {
         flags &= FIRST_WORD;
     }
-    // The kernel would ignore PASSTHROUGH in these cases.
+    // Do not negotiate PASSTHROUGH with a stack depth of 0 or with the writeback cache, because the kernel
+    // would ignore it.
     if wanted.max_stack_depth == 0 || flags & flag::WRITEBACK_CACHE != 0 {
         flags &= !flag::PASSTHROUGH;
     }

@@ -50,7 +50,8 @@ pub(crate) mod fopen {
     pub(crate) const STREAM: u32 = 1 << 4;
     pub(crate) const NOFLUSH: u32 = 1 << 5;
     pub(crate) const PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
-    /// Requires a `backing_id` in the reply.
+    /// Makes the kernel do the file's I/O directly on a backing file. The reply's `backing_id` must identify
+    /// that file.
     pub(crate) const PASSTHROUGH: u32 = 1 << 7;
 }
 

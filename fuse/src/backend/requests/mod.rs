@@ -341,7 +341,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         }
         let touched = AccessedRange { range: (off, len.into()), locks_pages: pages };
         self.fs.with_lease_for_read(node, touched, move |fs, leased| {
-            // The kernel does its own read-ahead for the page cache.
+            // Read ahead only for reads that bypass the page cache. For all other reads, the kernel does its
+            // own read-ahead.
             if leased.is_ok() && !pages {
                 fs.read_ahead(node, handle, (off, len.into()));
             }

@@ -82,7 +82,8 @@ fn expire_overdue(
             Ok(()) => {
                 kos_types::log!("kos-fuse: request {request} timed out and was answered with ETIMEDOUT")
             }
-            // The serving thread replied just in time.
+            // Ignore `NotFound`. It means that the request was answered just before the timeout error was
+            // sent.
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
             Err(e) => kos_types::log!("kos-fuse: request {request} timed out, and the reply failed: {e}"),
         }

@@ -1,5 +1,8 @@
-//! Handles reads of files in upstream directories, and the commands of their fetchers. Neither may occupy a thread
-//! that serves FUSE requests while it waits, because the fetcher needs those threads to deliver the data.
+//! Handles reads of files in upstream directories, and commands from *fetchers*, the jobs that download those
+//! files.
+//!
+//! A waiting read or command must not occupy a thread that serves FUSE requests, because a fetcher needs
+//! those threads to deliver the data.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -13,11 +16,13 @@ use crate::file::ReadData;
 use crate::fs::Fs;
 use crate::waiting::Requester;
 
-/// How often a read is tried. Data that has been fetched can be evicted, or lose its node, before it is read.
+/// The maximum number of attempts for one read. Retries are needed because downloaded data can be evicted, or
+/// its node can fail, before the data is read.
 const READ_TRIES: u32 = 16;
 
 thread_local! {
-    /// Receives the data of a read. The reply's own buffer cannot be used, because taking it commits to a reply.
+    /// A scratch buffer for reads. Reading directly into the reply's buffer would force an immediate reply,
+    /// but the read may have to wait for a download.
     static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
@@ -44,7 +49,8 @@ impl UpstreamRead {
                 out[..read.len()].copy_from_slice(read.bytes(&buffer));
                 Ok(ReadData::Filled(read.len()))
             }),
-            // The data has not been fetched, or the node that stores it has failed.
+            // The data has not been downloaded, or the node that stores it has failed. Request a download,
+            // and retry the read afterwards.
             Err(e)
                 if tries > 1 && matches!(e.kind(), Kind::Busy | Kind::Io | Kind::TimedOut | Kind::Fenced) =>
             {
@@ -67,7 +73,8 @@ impl UpstreamRead {
     }
 }
 
-/// Runs the command that a fetcher has set as an attribute of its temporary file `handle`.
+/// Runs a command from a fetcher (a download or upload job). The fetcher sends the encoded command `value` by
+/// calling setxattr(2) on its temporary file `handle`.
 pub(super) fn run_command<F: Fabric + 'static>(
     fs: &Arc<Fs<F>>,
     (handle, value): (Ino, &[u8]),

@@ -16,9 +16,11 @@ use crate::leases::whole_file;
 /// A write of at least this size is buffered directly from the kernel's request if possible.
 const UNCOPIED_BYTES_MIN: usize = 64 << 10;
 
-/// Performs a large write at once, if the mount already holds the lease. That saves the copy of the data that
-/// a waiting write needs. Returns `None` if nothing was written, and the caller must use [`LeasedWrite`]
-/// instead. Otherwise the caller must keep the returned lease until it has replied.
+/// Performs a large write immediately if the mount already holds the lease. This avoids copying the data,
+/// which is necessary when a write must wait for its lease.
+///
+/// Returns the write's result and the lease, which the caller must keep until it has replied. Returns `None`
+/// if nothing was written. The caller must then use [`LeasedWrite`] instead.
 pub(super) fn write_now<F: Fabric>(
     fs: &Fs<F>,
     node: Ino,

@@ -49,7 +49,8 @@ enum WalkStep {
     #[default]
     Begin,
     Gate,
-    /// A pending GETATTR, with the step at which it was sent.
+    /// The thread is waiting for a GETATTR reply. The value is the simulation step at which it sent the
+    /// request.
     Getattr(u32),
     Attr(u32, u32, bool, Vec<UnleasedName>),
     Name,
@@ -235,7 +236,8 @@ impl KernelSim {
         WalkStep::Attr(asked, truth.mode, has_ttl, stale)
     }
 
-    /// Whether a path walk must keep waiting for stale names. Starts their invalidation if necessary.
+    /// Whether a path walk must keep waiting because the kernel may still cache one of the `stale` names.
+    /// Starts invalidating that name if no invalidation is running.
     fn waits(&mut self, stale: &[UnleasedName]) -> bool {
         let now = if self.bug == Some(Bug::NeverExpires) { self.start } else { self.now() };
         let Some(first) = stale.iter().find(|loose| self.times.is_cached(now, DIR, loose)) else {

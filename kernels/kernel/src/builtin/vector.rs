@@ -101,7 +101,7 @@ pub(super) fn histogram<T: Element + Into<f64>>() -> BuiltinKernel {
             let parts = in_parallel(x.chunks(chunk_len(x.len())), |x| {
                 let mut counts = vec![0u64; bins];
                 for value in x.iter().map(|&x| x.into()).filter(|x| (low..high).contains(x)) {
-                    // Rounding can produce an index just past the last bin.
+                    // Clamp the index, because rounding can push it just past the last bin.
                     counts[(((value - low) * scale) as usize).min(bins - 1)] += 1;
                 }
                 counts

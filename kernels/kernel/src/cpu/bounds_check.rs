@@ -15,7 +15,7 @@ use super::variables::{KnownVariables, Uniformity, declared, is_modified};
 /// - `if (i >= n) return;`.
 #[derive(Debug)]
 pub(super) struct BoundsCheck {
-    /// The tokens before the check, which declare the variables that the condition uses.
+    /// The tokens that precede the kernel's bounds check. They declare the variables that `condition` uses.
     pub(super) before: Range<usize>,
     pub(super) condition: Range<usize>,
     /// True if the check has the form `if (out of bounds) return;`.

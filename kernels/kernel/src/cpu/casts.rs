@@ -42,7 +42,7 @@ fn definition(line: &str) -> Option<(&str, String, String)> {
     let wide = bits.max(32);
     let half = 1_i128 << (wide - 1);
     let (min, max) = if sign == "s" { (-half, half - 1) } else { (0, 2 * half - 1) };
-    // NaN converts to the same values as in PTX, NVIDIA's instruction set.
+    // Choose the integer to which NaN converts. The values match those of PTX, NVIDIA's instruction set.
     let nan = match (wide, from) {
         (32, "float") => 0,
         _ if sign == "s" => min,

@@ -30,7 +30,7 @@ struct FissionScope<'a> {
     /// Declarations of per-thread variables. They are repeated at the top of every generated loop over the
     /// block's threads.
     per_thread: String,
-    /// Statements since the last barrier.
+    /// The source text of the statements collected since the last `__syncthreads()` barrier.
     pending: String,
 }
 
@@ -100,7 +100,8 @@ impl<'a> LoopSplitter<'a, '_> {
         (scope.known.classify(tokens, condition)? == Uniformity::Uniform).then_some(())?;
         let mut inside = close + 1..statement.end;
         if tokens.get(inside.start) == "{" {
-            // Tokens after the closing brace are an `else` branch, which is not supported.
+            // Give up if any tokens follow the closing brace. They are an `else` branch, which this
+            // translation does not support.
             (tokens.close(inside.start) + 1 == inside.end).then_some(())?;
             inside = inside.start + 1..inside.end - 1;
         } else if tokens.find(inside.clone(), "else").is_some() {

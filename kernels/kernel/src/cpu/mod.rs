@@ -23,7 +23,7 @@ use super::registry::RegistryKernel;
 use super::values::KernelArguments;
 use super::{KernelError, KernelLaunch, wasm};
 
-// Other backends use the same cache of compiled kernels.
+// These functions are re-exported so that the other backends can use the same cache of compiled kernels.
 pub(super) use cache::key;
 pub(super) use compile::get_or_compile;
 

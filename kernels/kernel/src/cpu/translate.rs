@@ -14,7 +14,8 @@ pub(super) const HEADERS: &str = "#include <float.h>\n#include <limits.h>\n#incl
 const CUDA: &str = include_str!("cuda.h");
 const FIBERS: &str = include_str!("fibers.h");
 
-/// The fixed parts of every generated library. They are included in the cache key.
+/// The C++ source fragments that every generated library shares. They are part of the cache key, so changing
+/// one causes kernels to be recompiled.
 pub(super) const PRELUDE: [&str; 5] = [HEADERS, CUDA, FIBERS, BEGIN, END];
 
 const BEGIN: &str = "

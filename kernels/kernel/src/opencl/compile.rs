@@ -13,11 +13,15 @@ use crate::cpu::{get_or_compile, key};
 use crate::manifest::{Number, Parameter};
 use crate::registry::RegistryKernel;
 
-/// Source code that is prepended if the grid is split among several tasks.
+/// Source code that is prepended to a kernel whose grid is split among several tasks. It makes each task see
+/// the block indices and dimensions of the whole grid.
 const PART: &str = include_str!("part.h");
 
-/// Returns the kernel for the device, compiling it on a cache miss. `split_grid` is the whole grid if this task runs
-/// only a part of it. `variant` distinguishes binaries that the driver builds from the same source.
+/// Returns the compiled kernel for the device, compiling it on a cache miss.
+///
+/// - `split_grid` holds the dimensions of the whole grid if this task runs only a part of it.
+/// - `variant` is added to the cache key if the driver builds different binaries from the same source, for
+///   example one per block size.
 pub(super) fn kernel(
     device: &OpenClDevice,
     kernel: &RegistryKernel,

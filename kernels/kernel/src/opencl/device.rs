@@ -38,7 +38,8 @@ impl OpenClDevice {
         let host_access = match info.host_unified_memory() {
             _ if vendor == CPU => HostAccess::Direct,
             Ok(true) => HostAccess::Unified,
-            // The query is deprecated, so a driver may reject it. Copying works on every device.
+            // A driver may reject `host_unified_memory`, which is deprecated. In that case, assume separate
+            // memory, because copying the data works on every device.
             Ok(false) | Err(_) => HostAccess::Separate,
         };
         Ok(Self { queue, context, name: info.name().map_err(failed("query the device"))?, info, host_access })

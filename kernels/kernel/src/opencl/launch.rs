@@ -17,7 +17,8 @@ use crate::gpu::stage::{HostFile, copy_changes, files};
 use crate::manifest::Parameter;
 use crate::values::{ArgumentView, KernelArguments};
 
-/// The threads that one task runs. The arrays count threads in each dimension.
+/// The part of the grid that one task runs. Each array holds a number of threads for each of the three
+/// dimensions.
 pub(super) struct WorkRange {
     pub(super) offset: [usize; 3],
     pub(super) threads: [usize; 3],
@@ -50,7 +51,8 @@ impl WorkRange {
 struct FileBuffer<'a> {
     file: HostFile<'a>,
     buffer: Buffer<u8>,
-    /// The file's contents before the launch, if only the bytes that the kernel changes may be written back.
+    /// A copy of the file's contents from before the launch. It is kept if the device may work on a copy
+    /// while other tasks write to the same file. Only the bytes that differ from it are then written back.
     original: Option<Vec<u8>>,
 }
 
@@ -70,7 +72,8 @@ impl<'a> FileBuffer<'a> {
         let buffer = if needs_original || device.host_access == HostAccess::Separate {
             create(CL_MEM_COPY_HOST_PTR)
         } else {
-            // A GPU's driver may refuse to pin the pages of a mapped file.
+            // Try to use the file's mapping directly. On a GPU, fall back to a copy, because the driver may
+            // refuse to pin the pages of a mapped file.
             create(CL_MEM_USE_HOST_PTR).or_else(|e| {
                 if device.host_access == HostAccess::Direct { Err(e) } else { create(CL_MEM_COPY_HOST_PTR) }
             })
@@ -105,7 +108,8 @@ impl<'a> FileBuffer<'a> {
                 let result = unsafe { std::slice::from_raw_parts(mapped.cast(), bytes) };
                 copy_changes(result, original, host);
             }
-            // The buffer is the file's own mapping, which OpenCL has just brought up to date.
+            // There is nothing to copy. The buffer is the file's own mapping, which OpenCL has just brought
+            // up to date.
             None if mapped.cast() == host => {}
             // SAFETY: both mappings have `bytes` bytes, they are distinct, and the file's mapping is writable.
             None => unsafe { host.copy_from_nonoverlapping(mapped.cast(), bytes) },
@@ -162,7 +166,9 @@ mod tests {
     use super::*;
     use crate::manifest::{Direction, Number};
 
-    /// Treats PoCL's device like each kind of GPU. The device changes the first byte, and another task the last.
+    /// Simulates each kind of GPU memory on PoCL, the OpenCL implementation for CPUs. The device writes 7 to
+    /// the file's first byte, while another task writes 9 to its last byte. Both writes must survive if the
+    /// grid is split among tasks.
     #[test]
     fn results_reach_the_file_and_parts_preserve_other_writes() {
         let mut device = OpenClDevice::open(CPU).expect("PoCL");

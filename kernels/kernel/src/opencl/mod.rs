@@ -34,7 +34,7 @@ pub(super) fn run(
     let (grid, part) = (launch.blocks()?, launch.split(kernel)?);
     let (first, count) = part.map_or(([0; 3], grid), |(part, axis)| part.grid(grid, axis));
     if count.contains(&0) {
-        // There are more tasks than blocks, and this task has none.
+        // This task has no blocks to run, because there are more tasks than blocks. Report success.
         return Ok(true);
     }
     let range = WorkRange::new(first, count, launch.block, part.is_some());

@@ -16,7 +16,8 @@ const CPP_KEYWORDS: &str =
     "template class namespace auto using decltype operator static_cast reinterpret_cast const_cast";
 const NUMBER_TYPES: &str = "char short int long unsigned float double size_t int8_t uint8_t int16_t uint16_t int32_t \
                             uint32_t int64_t uint64_t";
-/// The math functions whose `float` version, such as `sinf`, OpenCL C lacks. Each list is for one number of arguments.
+/// The math functions for which OpenCL C has no `f`-suffixed version, such as `sinf`. Each entry holds a
+/// parameter list and the names of the functions that take those parameters.
 const MATH: [(&str, &str); 3] = [
     (
         "x",
@@ -76,8 +77,8 @@ fn float_functions() -> String {
     text
 }
 
-/// Returns the edits for declarations at file scope, and adds the names of the functions to `names`. An error is the
-/// index of an untranslatable token with the reason.
+/// Returns the edits for declarations at file scope, and adds the names of the functions to `names`. On
+/// failure, returns the index of the token that cannot be translated, and the reason.
 fn declaration_edits<'a>(
     tokens: &CppTokens<'a>,
     names: &mut BTreeSet<&'a str>,
@@ -120,8 +121,8 @@ fn declaration_edits<'a>(
     Ok(edits)
 }
 
-/// Applies `edits`, renames `names`, and translates the remaining tokens. An error is the index of an untranslatable
-/// token with the reason.
+/// Applies `edits`, renames the identifiers in `names`, and translates the remaining tokens. On failure,
+/// returns the index of the token that cannot be translated, and the reason.
 fn rewrite(
     tokens: &CppTokens<'_>,
     edits: &Edits,
@@ -149,7 +150,8 @@ fn rewrite(
             "*" if all_global && (before == "const" || is_in(NUMBER_TYPES, before)) => {
                 " __global *".to_owned()
             }
-            // In OpenCL C, `long` already has 64 bits, and `long long` would have 128.
+            // Shorten `long long` to `long`. In OpenCL C, `long` already has 64 bits, and `long long` would
+            // have 128.
             "long" if before == "long" => String::new(),
             _ if word.starts_with(|c: char| c.is_ascii_digit()) => word.replace("ll", "l").replace("LL", "L"),
             _ if is_c_header(word) => String::new(),

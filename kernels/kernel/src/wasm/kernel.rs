@@ -52,7 +52,8 @@ type StoreData = ((), StoreLimits);
 /// and the block count.
 enum WasmArgument {
     Number(Val),
-    /// A file, given by its offset from the first mapped file in linear memory.
+    /// A file argument. The value is its byte offset within the part of linear memory in which files are
+    /// mapped.
     WasmFile(usize),
 }
 

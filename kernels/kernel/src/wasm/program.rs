@@ -94,7 +94,8 @@ fn directories(named: &[String]) -> Result<BTreeMap<PathBuf, FsPerms>, KernelErr
         // WASI can preopen only directories, so use a file's parent. The job's sandbox denies access to the
         // file's siblings.
         let dir = if path.is_dir() { path } else { path.parent().unwrap_or(path) };
-        // The `--writes` options come last, so write access overrides read-only access.
+        // If a directory is named twice, the later entry wins. The `--writes` options come last, so write
+        // access overrides read-only access.
         all.insert(dir.to_owned(), permissions);
     }
     let mount = var_os("KOS_MOUNT").map(PathBuf::from);

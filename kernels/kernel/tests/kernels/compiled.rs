@@ -133,7 +133,7 @@ fn counters_wrap_as_those_of_cuda() {
     mount.kernel("count", &["inout u32 up", "inout u32 down"], source);
     let (up, down) = (mount.write_values("up", &[0i32]), mount.write_values("down", &[0i32]));
     mount.run(&["count", "1,1,1", "10,1,1", &up, &down]);
-    // Both counters wrap modulo 7, so ten steps give 3 and 4.
+    // Both counters start at 0 and wrap modulo 7. Ten increments therefore give 3, and ten decrements give 4.
     assert_eq!((mount.values::<i32>("up"), mount.values::<i32>("down")), (vec![3], vec![4]));
 }
 

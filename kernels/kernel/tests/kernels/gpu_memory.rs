@@ -155,7 +155,8 @@ fn failed_request_gets_one_line_error() {
         );
         assert!(none.is_none(), "{call}");
     }
-    // Standard input is not a socket, so the error cannot be sent as a response.
+    // If standard input is not a socket, `kos-kernel` cannot send a response, so it must print its error to
+    // stderr.
     let output = mover.mount.command(&["--gpu-memory"]).stdin(Stdio::null()).output().expect("the program");
     assert!(
         stderr_of(&output).contains("cannot communicate with the GPU memory service: "),

@@ -60,7 +60,8 @@ fn files_of_a_lost_leader_become_misses_and_are_removed() {
     create_cache(reader, "bytes=32M");
     let data = |key| Rng::new(key).bytes(300_000);
     (0..FILES).for_each(|key| reader.write(&format!("cache/{key}"), &data(key)));
-    // Deleted files that are still open lose data too. That must not keep the cluster unhealthy.
+    // Also keep three deleted files open. They lose data too when the leader fails, and that loss must not
+    // leave the cluster unhealthy.
     (0..3).for_each(|key| reader.write(&format!("cache/deleted{key}"), &data(key)));
     let hold =
         "cd /kos/mem/cache; exec 3<deleted0 4<deleted1 5<deleted2; rm deleted?; sleep 999 &>/dev/null &";

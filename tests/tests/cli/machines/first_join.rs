@@ -107,7 +107,8 @@ fn machine_with_several_agents_and_nodes_becomes_a_member() {
             && status["leader_may_fail"] == true
     });
 
-    // Nodes 1 and 2 stop together, so they may hold only two shards of a stripe between them.
+    // Nodes 1 and 2 both run on the machine `first`. A new file must stay readable when that machine stops, so
+    // the two nodes together may hold at most two shards of each stripe.
     second.write("spread", &data);
     first.kos(&["down"]);
     wait_for("all processes to exit", || first.processes().is_empty());

@@ -126,7 +126,8 @@ const OUTAGE_SECS: u64 = 12;
 
 #[test]
 fn jobs_survive_leader_outage_longer_than_their_lease() {
-    // A two-machine cluster has no automatic failover, so it has no leader during the outage.
+    // Use two machines, because such a cluster has no automatic failover. It therefore has no leader for as
+    // long as the machine `first` is unavailable.
     let (machines, _switch) = cluster(2);
     let (first, second) = (&machines[0], &machines[1]);
     let names = ["node-1", "node-2"];

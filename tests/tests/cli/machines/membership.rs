@@ -222,7 +222,8 @@ fn leadership(leader: &Machine) -> (usize, String) {
 
 #[test]
 fn join_drain_and_forget_keep_the_leader_and_its_sessions() {
-    // The leader of two machines is the only voter, so a slow test machine cannot cause an election.
+    // Use two machines, because the leader is then the only voter. A slow test host therefore cannot cause an
+    // unwanted election.
     let (machines, switch) = cluster(2);
     let [first, second] = &machines[..] else { panic!("two") };
     let data = Rng::new(5).bytes(LEN);
@@ -261,8 +262,8 @@ fn membership_survives_failover_to_a_machine_with_outdated_files() {
     });
     let former = machines.remove(0);
     let used = machines[0].kos(&["init"]);
-    // Keep the followers from storing newer cluster files. Bind-mounting the bundle of those files onto
-    // itself does that, because a mount point cannot be replaced.
+    // Keep the followers from updating `bundle`, the file that holds their copy of the cluster's
+    // configuration. Bind-mount it onto itself, because a mount point cannot be replaced.
     machines.iter().for_each(|machine| drop(machine.expect(&["mount", "--bind", bundle, bundle])));
     node.kos(&[&join_args(&used)[..], &["--tier-ram", "64M"]].concat());
     former.write("file", b"shared");
@@ -280,7 +281,8 @@ fn membership_survives_failover_to_a_machine_with_outdated_files() {
     guest.kos(&["up"]);
     assert_eq!(guest.expect(&["cat", "/kos/mem/file"]), "shared");
 
-    // A machine that joins after a removal trusts only the new signing key, so all nodes must switch to it.
+    // Removing a machine replaces the key that signs the cluster's certificates. All nodes must switch to the
+    // new key, because machines that join later trust only that key.
     let roots = |machine: &Machine| machine.expect(&["cat", "/var/lib/kosfs/tls/ca.pem"]);
     let old = roots(&node);
     node.kos(&["forget", "--accept-loss", "node-1"]);

@@ -59,7 +59,8 @@ fn a_machine_remembers_the_size_of_its_tier_and_resizes_it() {
     await_total(2 * 64);
 }
 
-/// Returns the `total` and `used` columns of a share's row in `sys/memory`.
+/// Returns the limit and the usage of the share `name` in bytes, from `sys/memory`. A share is the part of
+/// the memory tier that one type of data may use.
 fn share(machine: &Machine, name: &str) -> (u64, u64) {
     let table = machine.expect(&["cat", "/kos/sys/memory"]);
     let row: Vec<_> = table
@@ -76,7 +77,7 @@ fn shares_are_enforced_and_data_returns_to_memory() {
     let (machines, _switch) = cluster(3);
     let [first, writer, reader] = &machines[..] else { panic!("three machines") };
     let used = || usage(writer, "ram_bytes_used");
-    // The share `cache` has 10% of the three tiers.
+    // Cache data may use 10% of the memory tier. With three machines of 64 MiB each, that is 19 MiB.
     wait_for("the share's limit", || share(writer, "cache").0 / MIB == 19);
     writer.expect(&["mkdir", "/kos/mem/cache", "/kos/mem/pinned"]);
     writer.kos(&["set", "/kos/mem/cache", "type=CACHE", "durability=memory"]);
@@ -96,7 +97,8 @@ fn shares_are_enforced_and_data_returns_to_memory() {
     writer.expect(&["rm", "/kos/mem/pinned/large", "/kos/mem/cache/old"]);
     wait_for("an empty share", || share(writer, "cache").1 == 0);
     writer.write("pinned/file", &data);
-    // Stopping the leader moves its shards to disk, and makes another machine count the share's usage.
+    // Restart the leader. This moves its shards from memory to disk, and another machine takes over the
+    // memory accounting. The pinned file (6 MiB with parity) must return to memory and be counted again.
     first.kos(&["down"]);
     first.kos(&["up"]);
     wait_for("the pinned file's return", || share(writer, "cache").1 >= 6 * MIB && used() >= 6 * MIB);

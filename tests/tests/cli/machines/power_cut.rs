@@ -37,7 +37,7 @@ fn metadata_lost_in_leader_power_cut_is_recovered_from_replicas() {
     wait_for("its files", || printed() == "open\n");
     first.reboot();
     first.expect(&["sh", "-c", "cd /var/lib && rm -r kosfs/first/meta && mv stable kosfs/first/meta"]);
-    // Any machine may win the election, including the one that lost metadata.
+    // Restart the machine that lost metadata. The checks below must pass even if it is elected leader again.
     first.kos(&["up", "--tier-ram", "64M"]);
     let make =
         "for i in $(seq 30); do echo other-$i > /kos/mem/other-$i && sync /kos/mem/other-$i || exit 1; done";

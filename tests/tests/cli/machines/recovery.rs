@@ -44,7 +44,7 @@ impl Machine {
         assert!(!lines.is_empty());
         for line in lines {
             let line = line.strip_prefix("sudo ").unwrap_or(line);
-            // `KOS_STATE` stands in for the setting that a real installation has in /etc/kosfs.toml.
+            // Pass the data directory in `KOS_STATE`. A real installation would set it in /etc/kosfs.toml.
             let known = if line.contains("--state") { String::new() } else { format!("KOS_STATE={state} ") };
             self.expect(&["sh", "-ec", &format!("{known}{line}")]);
         }

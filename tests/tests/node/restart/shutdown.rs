@@ -17,7 +17,7 @@ fn kill(pid: u32, signal: Signal) {
 }
 
 fn is_alive(pid: u32) -> bool {
-    // A zombie process has an empty command line.
+    // Check the command line, which is empty for a zombie, so that a zombie counts as dead.
     let cmdline = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     !cmdline.is_empty()
 }

@@ -128,7 +128,8 @@ fn cached_and_passthrough_opens_are_not_mixed() {
     drop(reader);
     opens("a mapping is cached");
     assert!(mapping[..] == data);
-    // No open uses passthrough, so the file can be unsealed and sealed again.
+    // Unsealing must succeed, because none of the opens above uses FUSE passthrough. Then seal the file
+    // again.
     unseal(&path).expect("unseal");
     seal(&path);
     wait_for("the copy", || cached_bytes(&daemon) > 0);

@@ -32,7 +32,8 @@ pub(crate) enum Conversion {
     AcceptingLoss,
 }
 
-/// Runs `fabricd --migrate`.
+/// Runs `fabricd --migrate`, which prepares a node for Raft. `option` is an extra flag, such as
+/// `--accept-loss`.
 pub(crate) fn migrate(state: &DataDir, option: Option<&str>) -> Outcome<()> {
     launch::run_offline(state, &["--migrate"].into_iter().chain(option).collect::<Vec<_>>())
 }

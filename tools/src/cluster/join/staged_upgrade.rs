@@ -46,7 +46,8 @@ pub(super) fn stage(state: &DataDir) -> Outcome {
 }
 
 impl LocalMembership {
-    /// Waits until the upgrade may proceed. Returns false if the machine was stopped in the meantime.
+    /// Waits until the cluster has switched to Raft and it is this follower's turn to upgrade. Returns false
+    /// if kosfs was stopped on this machine in the meantime.
     pub(crate) fn await_staged_upgrade(&self, state: &DataDir) -> Outcome<bool> {
         while is_needed(state)? {
             thread::sleep(POLL);

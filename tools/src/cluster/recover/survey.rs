@@ -7,7 +7,7 @@ use kos_view::status::format_span;
 use serde::Deserialize;
 use std::process::Command;
 
-/// A machine that has a replica, or should have one.
+/// The state of one machine's metadata replica. The replica may be missing, or the machine unreachable.
 #[derive(Debug, Deserialize)]
 pub(super) struct SurveyedReplica {
     pub(super) node: String,

@@ -190,7 +190,8 @@ impl ReceiveTarget {
         match fs::symlink_metadata(&held) {
             Ok(found) if found.is_dir() => fs::rename(held, &name.path),
             Ok(_) => create_or_replace(&name.path, |path| fs::hard_link(&held, path)),
-            // An interrupted transfer has already moved the directory into place.
+            // The directory is no longer in `holding_dir`, but exists at its new path. An interrupted
+            // transfer has already moved it, so there is nothing to do.
             Err(_) if fs::symlink_metadata(&name.path).is_ok_and(|found| found.is_dir()) => Ok(()),
             Err(error) => Err(error),
         }
@@ -239,7 +240,8 @@ impl ReceiveTarget {
         }
         self.unsynced.iter().chain([&self.top]).try_for_each(File::sync_all)?;
         self.has_failed = false;
-        // Keep the last file in the list if it is still being written.
+        // Remove the synced files from `unsynced`. Keep the last one if it is still being written, because it
+        // will need another sync.
         let done = self.unsynced.len().saturating_sub(usize::from(writer.is_some()));
         self.unsynced.drain(..done);
         Ok(())

@@ -123,7 +123,8 @@ pub(super) fn apply(path: &Path, wanted: &Attributes) -> io::Result<()> {
     let is_wanted = |name: &[u8]| {
         wanted.is_sealed && name == SEAL.as_bytes() || wanted.extended.iter().any(|(known, _)| known == name)
     };
-    // This also removes an ACL that was inherited from the parent directory.
+    // Remove the extended attributes that are not in `wanted`, including any ACL inherited from the parent
+    // directory.
     for name in names(path)?.iter().filter(|name| !is_wanted(name)) {
         lremovexattr(path, name.as_slice())?;
     }

@@ -63,7 +63,8 @@ fn cannot_run(error: io::Error) -> Failure {
     Failure::new(format!("cannot run {PROGRAM}: {error}"))
 }
 
-/// Stores what `write` writes as a new object. If `write` fails or this process dies, no object appears.
+/// Uploads the output of the callback `write` as a new S3 object at `address`. If the callback fails or this
+/// process dies, no object is created.
 pub(super) fn upload(
     mount: &Path,
     address: &str,
@@ -71,7 +72,7 @@ pub(super) fn upload(
     write: impl FnOnce(&mut dyn Write) -> Outcome,
 ) -> Outcome {
     let (reader, writer) = io::pipe().map_err(cannot_run)?;
-    // In its own process group, the child survives Ctrl-C, and can discard the parts that it has uploaded.
+    // Give the child its own process group, so that it survives Ctrl-C and can discard its incomplete upload.
     let mut child =
         command("put", mount, address, server)?.stdin(reader).process_group(0).spawn().map_err(cannot_run)?;
     let mut out = ChunkWriter(CountedPipe::new("uploading", writer));

@@ -88,7 +88,8 @@ pub(super) fn run(mount: &Path, args: &Receive) -> Outcome {
     }
 }
 
-/// `address` names the object from which `input` comes, or is `None` for the standard input.
+/// Applies the snapshot stream `input` to `dir`. `address` is the S3 object that the stream comes from, or
+/// `None` for standard input.
 fn receive(dir: &Path, input: impl Read, address: Option<&str>) -> Outcome {
     let (shown, failed) = (dir.display(), |error: io::Error| Failure::io("receive into", dir, &error));
     let begun = match address.is_none() && io::stdin().is_terminal() {

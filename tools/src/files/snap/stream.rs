@@ -101,7 +101,8 @@ pub(super) enum StreamOp {
     /// are hard-linked there.
     Hold(RelativePath, u64),
     Remove(RelativePath),
-    /// Ends a phase. The receiver records a checkpoint, so earlier operations are never replayed.
+    /// Makes the receiver record a checkpoint, so that a resumed transfer never repeats the operations before
+    /// this one.
     Barrier,
     /// Gives a new name to an inode that a `Hold` operation saved. The fields are the new path and the number
     /// from that `Hold`.

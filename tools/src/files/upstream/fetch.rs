@@ -23,7 +23,8 @@ fn is_upstream_top(path: &Path) -> bool {
     getxattr(path, UPSTREAM_XATTR, &mut [0_u8; 0]).is_ok()
 }
 
-/// Returns the absolute path and the top of its upstream directory, if it is in one.
+/// Finds the upstream directory (a view of a bucket or model repository) that contains `given`. Returns the
+/// absolute paths of `given` and of that directory, or `None` if there is no such directory.
 fn find_top(given: &Path) -> Outcome<Option<(PathBuf, PathBuf)>> {
     let found = locate(given)?;
     let mut ancestors = found.path.ancestors().take_while(|path| path.starts_with(&found.mount));
@@ -31,7 +32,8 @@ fn find_top(given: &Path) -> Outcome<Option<(PathBuf, PathBuf)>> {
 }
 
 impl UpstreamPaths {
-    /// Checks all paths before the command acts on any.
+    /// Pairs each path with the root of the upstream directory that contains it. Fails if any path has none,
+    /// so that the command stops before it has changed anything.
     fn with_tops(&self) -> Outcome<Vec<(PathBuf, PathBuf)>> {
         let outside = |path: &Path| {
             Failure::new(format!(
@@ -49,7 +51,7 @@ pub(crate) fn fetch(args: &UpstreamPaths) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// Fetches the upstream files at or below any path on kosfs.
+/// Downloads the data of all upstream files at or below `top`, which may be any path on kosfs.
 pub(crate) fn fetch_below(top: &Path) -> Outcome<()> {
     if find_top(top)?.is_some() {
         return fetch_path(top).map(drop);
@@ -62,7 +64,7 @@ pub(crate) fn fetch_below(top: &Path) -> Outcome<()> {
     )
 }
 
-/// Returns the size of the fetched files.
+/// Downloads the data of the files at or below `path`, and returns their total size in bytes.
 fn fetch_path(path: &Path) -> Outcome<u64> {
     File::open(path).and_then(|file| prefetch(&file)).map_err(|error| Failure::io("fetch", path, &error))
 }
@@ -78,7 +80,8 @@ fn prefetch(file: &File) -> io::Result<u64> {
                 None => bar.update(progress.bytes_done, progress.bytes_total.unwrap_or(0)),
             },
             Ok(_) => return Err(calls::unexpected_response()),
-            // The directory has the maximum number of prefetches. Wait for one to end.
+            // The upstream directory has reached its limit of concurrent prefetch requests. Retry until one
+            // ends.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => bar.update(0, 0),
             Err(error) => return Err(error),
         }

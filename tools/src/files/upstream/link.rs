@@ -1,5 +1,6 @@
-//! Links a directory to a server, and removes the link. If linking fails, the directory and the saved keys are
-//! put back as they were.
+//! Links and unlinks directories. *Linking* sets the extended attribute that makes a directory show the files
+//! of a remote server (an upstream directory), or upload its own files there (an export directory). If
+//! linking fails, the directory and the saved credentials are put back as they were.
 
 use super::wait::{LinkWatcher, POLL};
 use crate::cli::progress::{Progress, Unit};
@@ -19,23 +20,26 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::{io, thread};
 
-/// How often a directory is emptied again if a running listing keeps adding names to it.
+/// The maximum number of attempts to empty an upstream directory. One may not be enough, because a listing of
+/// the server can still be adding files.
 const CLEAR_ATTEMPTS_MAX: u32 = 1000;
 
-/// A directory that is linked, or is about to be.
+/// An upstream or export directory, or a directory that is about to become one.
 pub(super) struct LinkTarget {
     pub(super) path: PathBuf,
     pub(super) dir: File,
     ino: Ino,
     owner: u32,
     keys_dir: KeysDir,
-    /// `user.kos.upstream` or `user.kos.export`.
+    /// The name of the attribute that holds the server's address: `user.kos.upstream` or `user.kos.export`.
     xattr: &'static str,
-    /// The attribute's value when the directory was opened.
+    /// The value that the attribute `xattr` had when the directory was opened.
     value: Option<String>,
 }
 
-/// Creates the directory if necessary, sets its attribute to `value`, and waits for the first pass.
+/// Makes `path` an upstream or export directory by setting its attribute `xattr` to `value`. Creates the
+/// directory if necessary. Waits for the first listing or export pass, which shows whether the server is
+/// accessible.
 pub(super) fn create(path: &Path, xattr: &'static str, value: &str, remote: &Remote) -> Outcome<SyncSummary> {
     let is_new = !path.exists();
     if is_new {
@@ -85,7 +89,8 @@ impl LinkTarget {
         }
     }
 
-    /// Returns the name of the keys file that belongs to this directory alone.
+    /// Returns the name of this directory's own credentials file, which is used unless `--keys` names
+    /// another.
     fn own_keys_name(&self) -> String {
         format!("dir-{}", self.ino.0)
     }
@@ -124,12 +129,13 @@ impl LinkTarget {
         result
     }
 
-    /// Returns the caller's variables if they have to be saved. `saved` is the keys file's current content.
+    /// Returns the credentials and network settings from the environment, or `None` if they need not be
+    /// saved. `saved` is the current contents of the file in which they would be saved.
     fn keys_to_save(&self, remote: &Remote, saved: Option<&[u8]>) -> io::Result<Option<Keys>> {
         let keys = Keys::from_environment(&remote.address, remote.keys.as_deref() == Some(INSTANCE))?;
         if let Some(name) = &remote.keys {
             let path = self.keys_dir.path(name);
-            // Other directories may use the same file, so it is never replaced.
+            // Never replace an existing file that `--keys` names, because other directories may use it too.
             if let Some(saved) = saved {
                 if keys.has_credentials() && saved != keys.text().as_bytes() {
                     print_error(format_args!(
@@ -156,7 +162,8 @@ impl LinkTarget {
         Ok(Some(keys))
     }
 
-    /// Saves the keys and sets the attribute. `is_set` tells the caller whether a failure has changed the attribute.
+    /// Saves `keys` in the credentials file `name`, and sets the directory's attribute to `value`. Sets
+    /// `is_set` once the attribute has changed, so that the caller can undo the change after a failure.
     fn save_and_set(
         &self,
         value: &str,
@@ -165,8 +172,10 @@ impl LinkTarget {
         is_set: &mut bool,
     ) -> io::Result<()> {
         if let Some(keys) = keys {
-            // Users cannot create their home directories. The fetcher's job does so, and then waits for the keys
-            // file. The file `instance` is optional, so the fetcher must be given another name to wait for.
+            // The keys belong in the user's home directory, which the user cannot create. So set the
+            // attribute first. That starts the directory's transfer job, which creates the home directory and
+            // then waits for the keys file. The job would not wait for the optional file `instance`, so name
+            // another file for now in that case.
             if !self.has_home() && !geteuid().is_root() {
                 let placeholder = value.strip_suffix(name).filter(|_| name == INSTANCE);
                 self.set(
@@ -199,7 +208,8 @@ impl LinkTarget {
         })
     }
 
-    /// Removes the attribute and the directory's own keys. An upstream directory is also emptied.
+    /// Turns an upstream or export directory back into a plain directory, and deletes the credentials that
+    /// were saved for it alone. An upstream directory is also emptied.
     pub(super) fn unlink(&self) -> io::Result<()> {
         if self.xattr == EXPORT_XATTR {
             fremovexattr(&self.dir, EXPORT_XATTR)?;

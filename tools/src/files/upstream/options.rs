@@ -1,4 +1,4 @@
-//! The options that say how a bucket or a hub is reached.
+//! The command-line options for connecting to an S3 bucket or the Hugging Face Hub.
 
 use crate::cli::{Failure, Outcome};
 use kos_types::upstream::{Remote, RemoteAddress};

@@ -10,11 +10,12 @@ use std::time::Duration;
 use std::{io, thread};
 
 pub(super) const POLL: Duration = Duration::from_millis(25);
-/// The pause between export passes while files are pending.
+/// How long to wait before requesting another export if some files were not ready to be uploaded.
 const PENDING_PAUSE: Duration = Duration::from_secs(2);
 
-/// Decides whether a pass that began after a request has ended. The leader reports only when the last pass ended,
-/// and a failover can lose the request.
+/// Detects the end of a requested pass (one listing or export of a directory) by counting the passes that
+/// end. Counting is needed because the leader reports only the end time of the latest pass, and a failover
+/// can lose the request.
 struct PassCounter {
     was_syncing: bool,
     last_end: Option<Time>,
@@ -25,8 +26,8 @@ impl PassCounter {
     fn has_new_pass(&mut self, last_end: Option<Time>, is_syncing: bool) -> bool {
         self.ends += u32::from(last_end != self.last_end);
         self.last_end = last_end;
-        // One end may belong to the pass that was running before the request. After a failover, that end may be
-        // reported late or twice, but the requested pass is then still outstanding.
+        // Discount one end if a pass was already running before the request. Discount another while a pass is
+        // still outstanding, because after a failover the earlier pass's end may be reported late or twice.
         self.ends > u32::from(self.was_syncing) + u32::from(is_syncing)
     }
 }
@@ -50,7 +51,8 @@ impl LinkWatcher {
         })
     }
 
-    /// Returns the status after a short pause. Fails if the last pass has failed and no other is under way.
+    /// Sleeps briefly, and returns the directory's status. Fails if the latest listing or export has failed
+    /// and no other is under way.
     pub(super) fn poll(&mut self) -> io::Result<LinkStatus> {
         thread::sleep(POLL);
         let status = calls::status(&self.handle)?;
@@ -72,7 +74,7 @@ impl LinkWatcher {
         }
     }
 
-    /// Waits for the first pass after the directory's attribute was set.
+    /// Waits until a new upstream or export directory has finished its first listing or export pass.
     pub(super) fn first_pass(mut self) -> io::Result<SyncSummary> {
         loop {
             if let Some((_, summary)) = self.poll()?.synced {
@@ -81,7 +83,8 @@ impl LinkWatcher {
         }
     }
 
-    /// Requests passes until one has begun after this call, and has left no file pending.
+    /// Requests a new listing or export of the directory, and waits for it. Repeats the request until no file
+    /// is left waiting to be uploaded.
     pub(super) fn refresh(mut self) -> io::Result<SyncSummary> {
         loop {
             match self.request_pass()? {
@@ -95,7 +98,8 @@ impl LinkWatcher {
         }
     }
 
-    /// Returns `None` if the request may have been lost.
+    /// Requests one listing or export, waits for it, and returns its summary. Returns `None` if a failover
+    /// may have lost the request.
     fn request_pass(&mut self) -> io::Result<Option<SyncSummary>> {
         let before = calls::status(&self.handle)?;
         let mut counter =

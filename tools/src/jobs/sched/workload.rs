@@ -86,7 +86,8 @@ impl Workload {
         let order = order(text, separator, titles, rows[0].line)?;
         let width = titles.iter().map(|row| row.cells.len()).fold(COLUMNS.len(), usize::max);
         let mut tasks = 0;
-        // A spreadsheet may have put a comment into quotes.
+        // Skip comment rows. One can still appear here if a spreadsheet has put it in quotes, as in `"#
+        // text"`.
         for CsvRow { line, cells } in rows.iter().filter(|row| !row.cells[0].starts_with('#')) {
             let load =
                 workload.load(cells, &order, width, cpus).map_err(|why| format!("line {line}: {why}"))?;

@@ -10,7 +10,8 @@ use std::{env, io};
 /// The file in which an interactive job publishes its variables, for commands that run outside the job.
 const PUBLISHED: &str = "allocation";
 
-/// One attempt of a running job.
+/// The nodes and the environment of a running job. They are valid for one attempt, until the job ends or is
+/// restarted.
 pub(crate) struct Allocation {
     pub(crate) job: JobHandle,
     pub(crate) ledger: Ledger,

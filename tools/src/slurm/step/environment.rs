@@ -12,7 +12,8 @@ use std::ffi::OsStr;
 pub(super) const GPU_LISTS: [&str; 2] = ["CUDA_VISIBLE_DEVICES", AMD_GPU_LIST];
 pub(super) const AMD_GPU_LIST: &str = "ROCR_VISIBLE_DEVICES";
 
-/// Returns the variables of this process that the items of `--export` select.
+/// Returns the environment variables that `srun` passes to its tasks. `items` are the values of `--export`.
+/// `is_external` is true if `srun` runs outside the job.
 pub(crate) fn exported(items: &[&str], is_external: bool) -> Environment {
     let is_all = items.is_empty() || items.iter().any(|item| item.eq_ignore_ascii_case("ALL"));
     let is_wanted = |name: &str| match is_external {
@@ -32,7 +33,8 @@ pub(crate) fn exported(items: &[&str], is_external: bool) -> Environment {
 pub(super) fn localize(launch: &mut Launch, own: Environment) {
     for (name, mut value) in own {
         let (text, given) = (name.to_string_lossy(), launch.environment.get(&name));
-        // A GPU's UUID is valid on only one machine. Keep a list of indexes, which the user must have set.
+        // Replace a list of GPU UUIDs (`GPU-…`) with this node's list, because a UUID is valid on only one
+        // machine. Keep a list of GPU indexes, because only the user can have set it.
         let names_other_gpus =
             GPU_LISTS.contains(&&*text) && given.is_some_and(|list| list.to_string_lossy().contains("GPU-"));
         if let Some(path) = given.filter(|_| launch.is_external && text == "PATH") {
@@ -54,8 +56,9 @@ fn run_lengths(counts: &[usize]) -> String {
     counts.chunk_by(PartialEq::eq).map(run).collect::<Vec<_>>().join(",")
 }
 
-/// Returns the variables that all tasks on the step's node number `position` share. With `preserves_size`,
-/// the general variables for the number of tasks and nodes continue to describe the whole job.
+/// Returns the environment variables that all of a step's tasks on one node share. `position` is that node's
+/// index within the step. If `preserves_size` is set, `SLURM_NNODES`, `SLURM_NTASKS` and related variables
+/// are left out, so that they keep describing the whole job.
 pub(crate) fn node_variables(
     job: &Allocation,
     (plan, step): (&StepPlan<'_>, &StepRecord),
@@ -95,8 +98,9 @@ pub(crate) fn node_variables(
     if plan.request.gpus.is_some() {
         set("SLURM_GPUS_ON_NODE", &share.gpus.len());
     }
-    // Open MPI aborts if it finds this variable, because it then expects `srun` to connect its processes. That
-    // is better than running several unconnected copies, but a single process must be able to start.
+    // Set `SLURM_STEP_ID` only if there are several tasks. It makes Open MPI programs abort, because they
+    // then expect `srun` to connect their processes. Aborting is better than running several unconnected
+    // copies, but a single MPI process must be able to start.
     if plan.tasks > 1 {
         set("SLURM_STEP_ID", &step.id);
     }

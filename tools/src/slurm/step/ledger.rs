@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// The most steps in one attempt of a job.
+/// The maximum number of steps (calls of `srun`) in one attempt of a job.
 const STEPS_MAX: u32 = 100_000;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -60,7 +60,8 @@ pub(crate) fn lock(path: &Path) -> io::Result<File> {
     let file = File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
     loop {
         match fcntl_lock(&file, FlockOperation::LockExclusive) {
-            // The mount limits the number of processes that wait for locks.
+            // Retry after a pause. The mount refuses the request if too many processes are already waiting
+            // for locks.
             Err(Errno::NOLCK | Errno::AGAIN | Errno::INTR) => sleep(RETRY_DELAY * 10),
             other => return Ok(other.map(|()| file)?),
         }
@@ -90,7 +91,8 @@ impl Ledger {
         Self { dir }
     }
 
-    /// Finds the ledger of the latest attempt that had steps. `task` is the array index, or 0 in other jobs.
+    /// Finds the step records of the job's latest attempt that ran any steps. `task` is the array index, or 0
+    /// if the job is not an array.
     pub(crate) fn latest(job_dir: &Path, task: u32) -> io::Result<Option<Self>> {
         let (suffix, mut latest) = (format!(".{task}"), None);
         for entry in fs::read_dir(job_dir)? {
@@ -143,7 +145,8 @@ impl Ledger {
         }
     }
 
-    /// Creates a step as soon as `place` finds room for it beside the resources of the running steps.
+    /// Waits up to `wait_max` for free resources, and records a new step. `place` receives the resources that
+    /// other steps hold, and returns those for the new step, or `None` if it does not fit yet.
     pub(crate) fn begin(
         &self,
         (name, overlaps): (&str, bool),
@@ -166,7 +169,8 @@ impl Ledger {
                 Some(max) if since.elapsed() >= max => {
                     return Err(io::Error::other("Unable to create step: Requested nodes are busy"));
                 }
-                // Let only one waiting step poll, because a script may start thousands in the background.
+                // Make waiting steps line up on the `queue` lock, so that only one of them polls for
+                // resources. A script may start thousands of steps in the background.
                 None if queue.is_none() => queue = Some(lock(&self.dir.join("queue"))?),
                 _ => sleep(RETRY_DELAY * 2),
             }
@@ -193,7 +197,7 @@ impl Ledger {
     pub(super) fn remove_messages(&self, step: u32) -> io::Result<()> {
         loop {
             match fs::remove_dir_all(self.messages_dir(step)) {
-                // A sender has added a message during the removal.
+                // Retry, because a new message file was created while the directory was being removed.
                 Err(e) if e.kind() == ErrorKind::DirectoryNotEmpty => sleep(RETRY_DELAY),
                 Err(e) if is_gone(&e) => return Ok(()),
                 other => return other,

@@ -11,7 +11,7 @@ use std::sync::mpsc::Receiver;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// The most unread files in a channel. The sender waits at this limit.
+/// The maximum number of unread message files in a channel. At this limit, the sender waits for the receiver.
 const UNREAD_MAX: u64 = 8;
 const MESSAGES_PER_FILE: usize = 32;
 const FILE_BYTES_MAX: u64 = 16 << 20;

@@ -5,9 +5,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-/// The most input or output that one read takes. Longer output lines are split.
+/// The maximum number of bytes of a task's input or output to read at once. Longer output lines are split.
 pub(super) const CHUNK_BYTES: usize = 64 << 10;
-/// The most events that wait for delivery. When the queue is full, tasks block on their output.
+/// The maximum number of events queued for `srun`. When the queue is full, tasks block on writing their
+/// output.
 pub(super) const EVENTS_MAX: usize = 64;
 
 pub(crate) type Environment = BTreeMap<OsString, OsString>;
@@ -17,7 +18,8 @@ pub(crate) type Environment = BTreeMap<OsString, OsString>;
 pub(crate) struct Launch {
     pub(crate) command: Vec<String>,
     pub(crate) environment: Environment,
-    /// True if `srun` runs outside the job. The job's own variables then fill the gaps in `environment`.
+    /// True if `srun` runs outside the job. Variables that `environment` lacks are then taken from the job's
+    /// environment on the node.
     pub(crate) is_external: bool,
     pub(crate) directory: OsString,
     /// True if the user chose the directory, so that a task must not start anywhere else.
@@ -41,7 +43,7 @@ pub(crate) struct TaskLaunch {
 pub(crate) enum Input {
     Empty,
     File(String),
-    /// The task uses the descriptor of `srun`, which runs on the same node.
+    /// The task inherits the standard input of `srun`, which runs on the same node.
     Inherited,
     /// `srun` sends the task a copy of its input.
     Forwarded,
@@ -72,7 +74,8 @@ pub(super) enum Event {
         stream: Stream,
         bytes: Vec<u8>,
     },
-    /// All tasks on the node have received this many further bytes of input, or have closed their input.
+    /// Acknowledges this many more bytes of standard input. Every task on the node has either received them
+    /// or closed its input.
     InputConsumed(usize),
     /// A task's last event. `status` is the exit code, or 128 plus the number of the fatal signal.
     Exited {

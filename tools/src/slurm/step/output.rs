@@ -9,7 +9,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::rc::Rc;
 
-/// The most bytes that a pipe accepts atomically. Concurrent steps often write to the same pipe.
+/// The size of the largest write that a pipe keeps in one piece. This matters because concurrent steps often
+/// write to the same pipe.
 const ATOMIC_BYTES: usize = 4096;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,7 +34,7 @@ struct TaskStream {
     file: Rc<File>,
     label: String,
     is_unbuffered: bool,
-    /// Output that waits for the end of its line.
+    /// The start of a line, which is buffered until the rest of the line arrives.
     pending: Vec<u8>,
     is_mid_line: bool,
 }

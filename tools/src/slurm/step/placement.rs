@@ -12,7 +12,7 @@ pub(crate) struct JobShape<'a> {
     pub(crate) cpus_per_task: u32,
 }
 
-/// The resources that `srun`'s options ask for. Counts are positive, except for those of GPUs.
+/// The resources that `srun`'s options ask for. GPU counts may be 0, and all other counts are at least 1.
 #[derive(Debug, Default)]
 pub(crate) struct StepRequest {
     pub(crate) tasks: Option<u32>,
@@ -59,7 +59,7 @@ pub(crate) struct StepPlan<'a> {
     pub(crate) cpus_per_task: u32,
 }
 
-/// The most tasks of one step on one node.
+/// The maximum number of tasks that one step may run on one node.
 const NODE_TASKS_MAX: u32 = 4096;
 
 fn candidates(job: JobShape<'_>, request: &StepRequest) -> Option<Vec<usize>> {
@@ -110,7 +110,8 @@ impl<'a> StepPlan<'a> {
         }
     }
 
-    /// Divides `total` among the step's nodes, and returns the part of one node. The first nodes get more.
+    /// Divides `total` evenly among the step's nodes, and returns the amount for the node at index
+    /// `position`. Any remainder goes to the first nodes.
     fn part(&self, total: u32, position: u32) -> u32 {
         total / self.nodes + u32::from(position < total % self.nodes)
     }
@@ -124,7 +125,8 @@ impl<'a> StepPlan<'a> {
         }
     }
 
-    /// Places the step beside the shares of other steps. Returns `None` if the step has to wait.
+    /// Chooses the step's nodes, cores and GPUs. `taken` lists the resources that other steps hold. Returns
+    /// `None` if too few are free, so that the step has to wait.
     pub(crate) fn place(&self, taken: &[NodeShare]) -> Option<Vec<NodeShare>> {
         let (named, nodes) = (self.request.required.len(), self.nodes as usize);
         // If the user named more nodes than the step needs, choose among those nodes.

@@ -46,12 +46,14 @@ impl LockWatch {
 
 /// Serves steps until the job ends, and returns the exit status.
 pub(crate) fn run(job: &Allocation) -> io::Result<u8> {
-    // Survive the signals that are meant for the batch script. The tasks receive theirs through `srun`.
+    // Catch the signals that are meant for the batch script, so that they do not kill this server. The tasks
+    // receive their signals through `srun`.
     let mut signals = Signals::new([SIGHUP, SIGINT, SIGUSR1, SIGUSR2, SIGTERM])?;
     let node = job.local_node.unwrap_or(0);
     let requests = job.ledger.requests_dir(node);
     create_private_dir(&requests)?;
-    // Node 0 runs a server only in an interactive job, which has no batch script.
+    // Node 0 of a job normally runs the batch script, so a server there means that the job is
+    // interactive. Watch the command that created the job, in order to exit when that command does.
     let mut owner = (node == 0).then(|| LockWatch::new(job.job.dir.join(OWNER)));
     if owner.is_some() {
         job.publish()?;
@@ -79,7 +81,8 @@ pub(crate) fn run(job: &Allocation) -> io::Result<u8> {
             }
         } else if checked.elapsed() >= CHECK_PERIOD {
             checked = Instant::now();
-            // The job's `tasks` file lists the task of node 0 until that task has succeeded.
+            // Exit once the job's main process on its node 0 has succeeded. The row for task 0 then
+            // disappears from the job's `tasks` file.
             if job.job.read("tasks").is_ok_and(|tasks| !tasks.is_empty() && !tasks.contains("\n0\t")) {
                 return Ok(0);
             }
@@ -112,7 +115,8 @@ fn start(
             }
             for message in incoming.receive()? {
                 idle_since = Instant::now();
-                // The channel is closed only if the tasks could not start, which has been reported.
+                // Ignore a failed send. It means that the tasks could not start, which has already been
+                // reported.
                 drop(control.send(message));
             }
             mailbox::pause(idle_since);

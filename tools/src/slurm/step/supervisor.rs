@@ -20,15 +20,18 @@ use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 const TICK: Duration = Duration::from_millis(50);
-/// The files that control the step are read once in this many ticks.
+/// The number of `TICK` intervals between two checks for signal requests and for the end of the job.
 const TICKS_PER_CHECK: u64 = 5;
-/// A longer tick means that the job was suspended. The excess does not count as run time.
+/// The maximum run time that one iteration of the control loop adds to the step. A longer iteration means
+/// that the job was suspended, which must not count towards the time limit.
 const TICK_MAX: Duration = Duration::from_secs(1);
 /// The time between SIGTERM and SIGKILL when `srun` ends a step.
 const GRACE_MS: u64 = 5000;
-/// How many polls a node's server may take to accept a step. This is about two minutes.
+/// How many times `srun` checks whether a node has accepted a step before it gives up. This takes about two
+/// minutes.
 const START_POLLS_MAX: u32 = 1700;
-/// The most input, for each node, that has been sent but that some task has not read yet.
+/// The maximum number of bytes of standard input that `srun` sends to a node ahead of that node's slowest
+/// task.
 const UNREAD_BYTES_MAX: usize = 16 << 20;
 
 /// The conditions under which `srun` ends a step early.
@@ -47,7 +50,7 @@ struct Supervisor<'a> {
     nodes: Vec<Sender<Control>>,
     unread_bytes: Arc<AtomicUsize>,
     ran_ms: AtomicU64,
-    /// The run time at which the tasks are terminated.
+    /// How long the step may run, in milliseconds, before its tasks are terminated.
     deadline_ms: AtomicU64,
     is_terminated: AtomicBool,
 }
@@ -97,13 +100,13 @@ pub(crate) fn run(
 
 fn report_failure(result: io::Result<()>, events: &SyncSender<Event>) {
     if let Err(e) = result {
-        // The channel is closed only if the step has already ended.
+        // Ignore a failed send, which means that the step has already ended.
         drop(events.send(Event::Failed(e.to_string())));
     }
 }
 
 fn broadcast(nodes: &[Sender<Control>], message: &Control) {
-    // A node's channel is closed only after a failure, which arrives as an event.
+    // Ignore a failed send. It means that the node has failed, which a separate event reports.
     nodes.iter().for_each(|node| drop(node.send(message.clone())));
 }
 
@@ -185,7 +188,8 @@ impl Supervisor<'_> {
             }
         }
         match written {
-            // Exit like any program whose reader has gone, as in `srun yes | head`.
+            // The output pipe is closed, as in `srun yes | head`. Exit with the status of a program killed by
+            // SIGPIPE (signal 13).
             Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Ok(128 + 13),
             Err(e) => Err(io::Error::other(format!("cannot write the step's output: {e}"))),
             Ok(()) => Ok(highest.max(self.is_terminated.load(SeqCst).into())),

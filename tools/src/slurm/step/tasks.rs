@@ -36,7 +36,8 @@ impl Reporter {
     }
 }
 
-/// Input that the node's tasks share. `srun` is notified when the last task has finished with it.
+/// A chunk of standard input that all tasks on this node share. When the last task drops the chunk, `srun` is
+/// notified so that it can send more.
 struct InputChunk(Vec<u8>, Reporter);
 
 impl Drop for InputChunk {
@@ -52,7 +53,7 @@ struct ProcessGroup(Arc<Mutex<Option<Pid>>>);
 impl ProcessGroup {
     fn signal(&self, signal: Signal) {
         if let Some(group) = *lock(&self.0) {
-            // This fails only if all processes of the group have exited.
+            // Ignore an error, which means that all processes of the group have exited.
             let _ = process::kill_process_group(group, signal);
         }
     }
@@ -64,7 +65,8 @@ struct RunningTask {
     terminal: Option<File>,
 }
 
-/// Starts the tasks and obeys `controls`. When that channel closes, kills the tasks that still run.
+/// Starts the tasks, and handles the messages from `srun` that arrive on `controls`. When that channel
+/// closes, kills the tasks that still run.
 pub(super) fn run(mut launch: Launch, controls: &Receiver<Control>, events: SyncSender<Event>) {
     let (reporter, directory) = (Reporter(events), Path::new(&launch.directory));
     if !directory.join(".").is_dir() {
@@ -120,7 +122,8 @@ fn command(launch: &Launch, task: &TaskLaunch) -> Command {
             command.env(name, own.join(","));
         }
     }
-    // AMD's runtime numbers the job's GPUs from zero, so the job has no variable that lists them.
+    // A job with AMD GPUs normally has no variable that lists them, because AMD's runtime numbers the job's
+    // GPUs from zero. So build the task's list directly from its GPU indexes.
     let is_amd = launch.environment.get(OsStr::new("KOS_GPU_VENDOR")).is_some_and(|vendor| vendor == "amd");
     let has_list = launch.environment.contains_key(OsStr::new(AMD_GPU_LIST));
     if let Some(own) = task.gpus.as_ref().filter(|_| is_amd && !has_list) {
@@ -179,11 +182,12 @@ fn start(launch: &Launch, task: &TaskLaunch, reporter: &Reporter) -> io::Result<
     Ok(RunningTask { group, input, terminal })
 }
 
-/// Starts a thread that writes a task's input. `srun` bounds the number of bytes in the returned queue.
+/// Starts a thread that writes to a task's standard input, and returns the thread's queue. The queue needs no
+/// bound, because `srun` limits how much unread input it sends.
 fn feed(mut input: File, is_terminal: bool) -> io::Result<Sender<Arc<InputChunk>>> {
     let (sender, chunks) = mpsc::channel::<Arc<InputChunk>>();
     spawn(move || {
-        // A write fails if the task has closed its input, which is the task's own decision.
+        // Stop silently if a write fails, because a task is free to close its standard input.
         if chunks.iter().all(|chunk| input.write_all(&chunk.0).is_ok()) && is_terminal {
             drop(input.write_all(&[END_OF_INPUT]));
         }

@@ -43,7 +43,7 @@ pub(super) fn open(size: WindowSize) -> io::Result<(File, File)> {
 pub(super) struct RawMode(Termios);
 
 impl RawMode {
-    /// Returns `None` if standard input is not a terminal.
+    /// Switches the user's terminal to raw mode. Returns `None` if standard input is not a terminal.
     pub(super) fn enter() -> io::Result<Option<Self>> {
         if !io::stdin().is_terminal() {
             return Ok(None);
@@ -58,7 +58,7 @@ impl RawMode {
 
 impl Drop for RawMode {
     fn drop(&mut self) {
-        // This fails only if the terminal is gone.
+        // Ignore an error, which means that the terminal is gone.
         let _ = termios::tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
     }
 }

@@ -57,7 +57,8 @@ pub enum ReplicationChannel {
 /// and syncs are held back in the same way as requests that change metadata.
 #[derive(Debug, Clone, Copy)]
 pub struct PendingResponse {
-    /// An ID chosen by the caller, and returned in `LeaderEffect::Respond`.
+    /// Identifies this pending response. The caller chooses the ID, and gets it back in
+    /// `LeaderEffect::Respond` when the response may be sent.
     pub id: u64,
     /// The sequence number of the leader's newest change at the time when the response was computed. The
     /// response waits until all changes up to this one are replicated.

@@ -49,7 +49,8 @@ impl LeaderStateMachine {
         }
         let belongs = |(node, peer): &(&NodeId, &ReplicaTracker)| self.should_be_in_sync(**node, peer, local);
         let next: BTreeSet<NodeId> = self.peers.iter().filter(belongs).map(|(&node, _)| node).collect();
-        // The set must never be empty: at least one replica has to hold every acknowledged change.
+        // Never propose an empty set of in-sync replicas, because at least one replica must hold every
+        // acknowledged change.
         if next.is_empty() || next == self.in_sync {
             return None;
         }

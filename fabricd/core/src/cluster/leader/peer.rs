@@ -96,7 +96,8 @@ impl ReplicaTracker {
         }
     }
 
-    /// Returns true if the replica is so slow that it should leave the in-sync set.
+    /// Returns true if the replica is so slow that the leader should stop waiting for it, by removing it from
+    /// the set of in-sync replicas.
     pub(super) const fn is_slow(&self) -> bool {
         self.delay >= REPLICA_DELAY_MAX
     }

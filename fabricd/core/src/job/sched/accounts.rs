@@ -71,7 +71,8 @@ impl<'a> QuotaAccounts<'a> {
         let held = || nodes.iter().flat_map(|node| &node.held);
         let has = nodes.iter().map(|node| &node.capacity).chain(held().map(|(_, held)| held));
         has.for_each(|has| add(&mut total, sum(has.exclusive().amount(), 0)));
-        // Quotas are set in whole GPUs, but usage is counted in thousandths.
+        // Convert the cluster's GPU total (index 2) to whole GPUs, the unit in which quotas are set. Usage is
+        // counted in thousandths of a GPU, so the resulting limits are converted back.
         total[2] /= i64::from(WHOLE_GPU);
         let in_thousandths =
             |[cpus, mem, gpus, tasks]: QuotaVector| [cpus, mem, gpus.saturating_mul(WHOLE_GPU.into()), tasks];
@@ -167,7 +168,7 @@ impl<'a> QuotaAccounts<'a> {
         self.reserve_for(&owners(request), need_of(request, tasks));
     }
 
-    /// Reserves quota for the cores of a frozen task that is waiting to resume.
+    /// Reserves quota for the cores that a suspended task needs in order to resume.
     pub(super) fn reserve_cpus(&mut self, request: &'a SchedRequest) {
         self.reserve_for(&owners(request), [request.need.cpus.into(), 0, 0, 0]);
     }

@@ -58,7 +58,7 @@ impl InputLocations {
     }
 }
 
-/// The data locality state of one scheduling round.
+/// The state that one scheduling round uses to place tasks on the nodes that have cached their input.
 pub(super) struct LocalityState<'a> {
     lookup: &'a LocalityLookup<'a>,
     pub(super) memory: &'a SchedulerMemory,

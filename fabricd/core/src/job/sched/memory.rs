@@ -16,7 +16,7 @@ use super::view::{Decision, NodeView, SchedAction, SchedTask};
 /// does not start on other nodes, even if they are free.
 #[derive(Debug, Clone)]
 pub(super) struct LocalityWait {
-    /// The time at which the first of the job's tasks started waiting.
+    /// The time at which the job started waiting for a node that has cached its input.
     pub(super) since_ms: u64,
     pub(super) until_ms: u64,
     pub(super) node: String,
@@ -35,7 +35,7 @@ const LEARNED_MAX: usize = 4096;
 /// - the jobs that are waiting for a node that has cached their input.
 #[derive(Debug, Clone, Default)]
 pub struct SchedulerMemory {
-    /// The time of the last round.
+    /// The time of the last scheduling round.
     pub(super) last_ms: u64,
     pub(super) task_history: BTreeMap<(JobId, u32), TaskHistory>,
     pub(super) boosted_ms: u64,

@@ -30,7 +30,7 @@ impl Mlfq {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct TaskHistory {
     level: u32,
-    /// The task's run time at this level, accumulated across preemptions.
+    /// The task's run time at its current queue level, accumulated across preemptions.
     used_ms: u64,
     /// The time at which the task joined this level's queue.
     joined_ms: u64,

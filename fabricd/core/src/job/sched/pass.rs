@@ -54,7 +54,7 @@ pub(super) struct SchedulingPass<'a> {
     preemptible: Vec<VecDeque<usize>>,
     /// For each node, the resources that preempting all tasks in `preemptible` would release.
     reclaimable: Vec<ResourceVector>,
-    /// The number of frozen tasks on each node.
+    /// The number of frozen (suspended) tasks on each node.
     frozen: Vec<usize>,
     /// For each node, the time at which a waiting task needs the node, or `None` if the node is not reserved.
     /// Another task may start on a reserved node only if it will finish by that time.
@@ -62,7 +62,7 @@ pub(super) struct SchedulingPass<'a> {
     /// The requirements (`Shape`) of tasks that did not fit on any node. Later tasks with the same
     /// requirements are skipped.
     unfit_shapes: BTreeSet<Shape>,
-    /// The tasks that this pass has not visited yet.
+    /// The tasks that come after the current task in the scheduling order, as indexes into `items`.
     pub(super) later: &'a [usize],
     pub(super) started_early: BTreeSet<usize>,
     pub(super) decisions: Vec<Decision>,
@@ -124,8 +124,8 @@ pub(super) fn run_pass<'a>(
     (pass.decisions, pass.locality.waits)
 }
 
-/// Returns the resources that preempting a task releases. A frozen task releases only its cores. A fraction of a
-/// GPU is not counted, because other tasks may still be using that GPU.
+/// Returns the resources that preempting a task releases. A task that is merely suspended (`Freeze`) releases
+/// only its cores. A fraction of a GPU is not counted, because other tasks may still be using that GPU.
 fn freed(request: &SchedRequest) -> ResourceVector {
     match request.preempt {
         Preempt::Freeze => request.need.amount().cpus(),
@@ -230,9 +230,9 @@ impl SchedulingPass<'_> {
         }
     }
 
-    /// Spreads a gang (tasks that must start together) evenly over the nodes that were chosen for it. This
-    /// applies to a gang that prefers to share nodes, because its first placement fills one node after
-    /// another. Consecutive tasks stay together.
+    /// Redistributes a gang (tasks that must start together) evenly over the nodes that were chosen for it.
+    /// Only a gang whose tasks prefer to share nodes needs this, because it was placed by filling one node
+    /// after another. Each node gets a consecutive range of tasks.
     ///
     /// `before` is the index of the gang's first entry in `self.decisions`. Returns false if the tasks no
     /// longer fit.
@@ -243,7 +243,8 @@ impl SchedulingPass<'_> {
         }
         let mut counts = BTreeMap::new();
         for decision in &self.decisions[before..] {
-            // Keep a placement that preempts other tasks, because a different one could preempt more.
+            // Do not redistribute the tasks if placing them required a preemption, because another placement
+            // could require more preemptions.
             let SchedAction::Start { node } = decision.action else { return true };
             counts.insert(node, 0_u32);
         }

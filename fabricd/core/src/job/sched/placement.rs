@@ -160,7 +160,7 @@ impl<'a> NodeAllocator<'a> {
         self.count_tasks(request, node, -1);
     }
 
-    /// Returns an already shared GPU on the node that has enough left for the task.
+    /// Returns the ID of a GPU on `node` that is already shared and has enough free capacity for the task.
     fn shared_gpu_for(&self, request: &SchedRequest, node: usize) -> Option<u32> {
         shared_gpus::best_fit(&self.shared_gpus[node], request.uid, request.need.gpu_milli)
     }

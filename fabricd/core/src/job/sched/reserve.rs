@@ -85,7 +85,7 @@ impl fmt::Display for CpuReservation {
     }
 }
 
-/// A reservation whose cores have been assigned to specific nodes for one round.
+/// A reservation whose cores have been assigned to specific nodes for one scheduling round.
 #[derive(Debug)]
 pub(super) struct PlacedReservation<'a> {
     reservation: &'a CpuReservation,

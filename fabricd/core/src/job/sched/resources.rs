@@ -32,8 +32,8 @@ impl Resources {
         !self.gpu_milli.is_multiple_of(WHOLE_GPU)
     }
 
-    /// Returns the resources without any fraction of a GPU. Fractions are counted for each GPU instead, in
-    /// `NodeView::shared_gpus`.
+    /// Returns a copy in which a fractional GPU amount is replaced by zero. Fractions are tracked separately
+    /// for each GPU, in `NodeView::shared_gpus`.
     #[must_use]
     pub const fn exclusive(self) -> Self {
         if self.shares_gpu() { Self { gpu_milli: 0, ..self } } else { self }
@@ -61,11 +61,12 @@ impl ResourceVector {
         self.0.iter().zip(&available.0).all(|(need, available)| *need <= 0 || need <= available)
     }
 
-    /// Returns how many times this amount fits into the available one.
+    /// Returns how many tasks that each need `self` fit into `available`.
     pub(super) fn times_in(&self, available: &Self) -> usize {
         let (mut available, whole) = (*available, i64::from(WHOLE_GPU));
         if (1..whole).contains(&self.0[2]) {
-            // A fraction cannot span two GPUs, so the remainder of each GPU is unusable.
+            // A task's GPU fraction cannot span two GPUs, so subtract each GPU's unusable remainder. For
+            // example, tasks that need 0.3 can use only 0.9 of each GPU.
             available.0[2] = available.0[2] / whole * (whole - whole % self.0[2]);
         }
         let times = self

@@ -10,12 +10,13 @@ pub struct SharedGpu {
     /// Identifies the GPU among its node's shared GPUs. The node chooses which physical GPU the ID stands for.
     pub id: u32,
     pub uid: u32,
-    /// The thousandths of the GPU that are taken.
+    /// How much of the GPU is allocated to tasks, in thousandths.
     pub used_milli: u32,
 }
 
 impl SharedGpu {
-    /// Adds this usage to a node's list of shared GPUs. Returns true if the GPU was not in the list before.
+    /// Adds `self.used_milli` to the GPU with the same ID in `shared`, a node's list of shared GPUs. If there
+    /// is no such GPU, inserts `self` and returns true.
     pub fn add_to(self, shared: &mut Vec<Self>) -> bool {
         if let Some(known) = shared.iter_mut().find(|known| known.id == self.id) {
             known.used_milli += self.used_milli;

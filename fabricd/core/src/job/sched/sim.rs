@@ -32,9 +32,9 @@ pub struct SimTask {
     pub load: usize,
     /// The task's index in its job.
     pub index: u32,
-    /// Whether the task is queued, running or frozen.
+    /// Whether the task is queued, running or frozen (suspended).
     pub state: SchedState,
-    /// The ID of the GPU that the task was last given a fraction of.
+    /// If the task needs a fraction of a GPU, the ID of the GPU on which it was last started.
     pub shared_gpu: Option<u32>,
     /// The task's run time so far, not counting the time since its latest start or resume.
     pub ran_ms: u64,

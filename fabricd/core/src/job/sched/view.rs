@@ -55,7 +55,8 @@ pub enum Preempt {
 pub struct PlacementConstraints {
     /// Labels that a node must have.
     pub labels: Vec<String>,
-    /// A label that the chosen node must have only if some node has it. Slurm's GPU types work this way.
+    /// A label that the chosen node must have. The requirement is ignored if no node in the cluster has the
+    /// label. It is used for the GPU types that Slurm scripts request.
     pub label_if_known: Option<String>,
     /// Labels that a node must not have.
     pub avoid: Vec<String>,
@@ -78,9 +79,9 @@ pub struct SchedTask<'a> {
     pub request: &'a SchedRequest,
     /// The task's index in its job.
     pub index: u32,
-    /// Whether the task is queued, running or frozen.
+    /// Whether the task is queued, running or frozen (suspended).
     pub state: SchedState,
-    /// The run time of the task's current attempt, not counting the time since its latest start or resume.
+    /// How long the current attempt had run when it was last suspended, or 0 if it has never been suspended.
     pub ran_ms: u64,
 }
 
@@ -93,7 +94,7 @@ pub enum SchedState {
     /// The task is running on a node.
     Running {
         node: usize,
-        /// The time at which the task was last started or thawed.
+        /// The time at which the task was last started or resumed.
         since_ms: u64,
     },
     /// The task is suspended on a node, where it keeps its memory and GPUs.
@@ -114,7 +115,8 @@ pub struct NodeView {
     /// subtracted from `capacity`. They are listed here because they still count against their owners'
     /// quotas.
     pub held: Vec<(Arc<SchedRequest>, Resources)>,
-    /// The GPUs that tasks currently share. They are included in `capacity`, even if the tasks are paused.
+    /// The node's GPUs that are currently divided among tasks. `capacity` includes these GPUs, even if the
+    /// tasks that use them are paused.
     pub shared_gpus: Vec<SharedGpu>,
 }
 
@@ -140,7 +142,7 @@ impl CachedInput {
 /// An action that the scheduler has chosen for one task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Decision {
-    /// The task's index in the round's input.
+    /// The task's index in the task list that was passed to the scheduler.
     pub item: usize,
     pub action: SchedAction,
     /// If the decision starts a task on a fraction of a GPU, the [`SharedGpu::id`] of that GPU.
@@ -152,12 +154,12 @@ pub struct Decision {
 pub enum SchedAction {
     /// Start the task on a node.
     Start {
-        /// The node's index in the round's node list.
+        /// The node's index in the node list that was passed to the scheduler.
         node: usize,
     },
     /// Suspend the task, so that it can resume later.
     Freeze,
-    /// Resume a frozen task.
+    /// Resume a task that `Freeze` suspended.
     Thaw,
     /// Terminate the task and queue it again. The scheduler treats its resources as free immediately, so the
     /// caller must wait for it to exit before starting a replacement.

@@ -47,7 +47,8 @@ impl Array {
         self.listed.as_ref().map_or_else(counted, |listed| listed[index as usize])
     }
 
-    /// Returns the index of the batch that contains the given task number.
+    /// Returns the index of the batch that contains task `number`. A batch is a group of array tasks that one
+    /// process runs in sequence.
     #[must_use]
     pub fn index(&self, number: u32) -> Option<u32> {
         if let Some(listed) = &self.listed {

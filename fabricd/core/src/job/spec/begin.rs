@@ -18,9 +18,9 @@ const UNITS: [(&str, u64); 5] =
 pub enum Begin {
     /// A delay after the submission.
     After(u64),
-    /// The next occurrence of this time after midnight.
+    /// The next occurrence of a time of day, given in seconds after midnight.
     TimeOfDay(u64),
-    /// A time since the Unix epoch.
+    /// An absolute time, in seconds since the Unix epoch.
     At(u64),
 }
 
@@ -28,7 +28,7 @@ impl Begin {
     /// Parses a value such as `now+2hours`, `16:00`, `tomorrow` or `2027-01-20T12:34`.
     ///
     /// # Errors
-    /// The value and the expected forms.
+    /// Returns a message that quotes the invalid value and lists the accepted forms.
     pub fn parse(text: &str) -> Result<Self, String> {
         let begin = match (text, text.strip_prefix("now+")) {
             (_, Some(span)) => delay(span).map(Self::After),
@@ -76,7 +76,8 @@ fn date(text: &str) -> Option<u64> {
     let (date, time) = text.trim_end_matches('Z').split_once('T').unwrap_or((text, "0:0"));
     let [year @ 1970..=9999, month @ 1..=12, day @ 1..=31] = numbers(date, '-')?[..] else { return None };
     let midnight = utc_secs([year, month, day, 0, 0, 0].map(u64::cast_signed));
-    // A date that does not exist, such as February 30, formats as a different date.
+    // Reject a date that does not exist, such as February 30. Formatting its timestamp gives a different date
+    // from the input.
     utc(midnight).starts_with(date).then_some(midnight.cast_unsigned() + clock(time)?)
 }
 

@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// The most errors that are reported for one script or table.
+/// The maximum number of errors that are reported for one script, or for one table of a job file.
 pub(super) const ERRORS_MAX: usize = 20;
 
 /// An error in a job file, with its line number.

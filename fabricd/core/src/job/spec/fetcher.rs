@@ -1,4 +1,5 @@
-//! Parses the job file of a fetcher, which transfers the data of an upstream or export directory.
+//! Parses the job file of a fetcher, an internal job that transfers a directory's files to or from remote
+//! storage.
 
 use alloc::format;
 use alloc::string::String;
@@ -7,7 +8,7 @@ use super::error::SpecError;
 use super::tree::SpecItem;
 use super::{Spec, keys};
 
-/// The maximum number of tasks in a fetcher job.
+/// The maximum number of tasks in a fetcher job, which transfers files to or from remote storage.
 const TASKS_MAX: u32 = 64;
 /// The memory limit of each task. It is several times the size of a fetcher's buffers.
 const MEM_BYTES: u64 = 1 << 30;

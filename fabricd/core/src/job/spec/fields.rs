@@ -13,7 +13,7 @@ use super::pod::Identity;
 use super::slurm_fields::Slurm;
 use crate::job::sched::{Preempt, WHOLE_GPU};
 
-/// The largest limit on a task's processes that Linux accepts.
+/// The highest value that Linux accepts as a limit on the number of processes.
 pub(super) const PIDS_MAX: u32 = 1 << 22;
 
 /// A parsed job specification.
@@ -35,7 +35,8 @@ pub struct Spec {
     pub fuel: Option<u64>,
     /// The compute kernel to run instead of a program.
     pub kernel: Option<Kernel>,
-    /// Set if the job is a fetcher. The value is the path, below the mount point, of its upstream or export directory.
+    /// Set only for a fetcher, an internal job that transfers a directory's files to or from remote storage.
+    /// The value is that directory's path below the mount point.
     pub upstream: Option<String>,
     /// Further arguments for the command, or the arguments of the compute kernel.
     pub args: Vec<String>,
@@ -64,8 +65,8 @@ pub struct Spec {
     pub gang: bool,
     /// Set if the job is one distributed program. Each task is then one process (rank) of that program.
     pub ranks: Option<Ranks>,
-    /// The number of ranks that each task runs in its one sandbox. `cpus`, `mem_bytes`, `gpus` and `pids` have
-    /// already been multiplied by this number.
+    /// The number of ranks (processes of a distributed job) that each task runs together in one sandbox.
+    /// `cpus`, `mem_bytes`, `gpus` and `pids` have already been multiplied by this number.
     pub per_node: Option<u32>,
     /// Set if the job is a service, whose tasks are long-running instances that listen on a port.
     pub service: Option<Service>,
@@ -97,7 +98,7 @@ pub struct Spec {
     /// The name of a file that receives a copy of each task's stdout. The name may contain Slurm's `%`
     /// patterns. The file also receives stderr, unless the field `error` is set.
     pub output: Option<String>,
-    /// An additional file for each task's stderr.
+    /// The name of a file that receives a copy of each task's stderr.
     pub error: Option<String>,
     /// The URL to which the job's outcome is posted when it finishes.
     pub callback: Option<String>,
@@ -159,7 +160,7 @@ impl Spec {
 pub struct Checkpoint {
     /// The signal to send to the task's program.
     pub signal: i32,
-    /// The run time between two signals.
+    /// How long a task runs between two checkpoint signals.
     pub every_secs: u64,
     /// True if the signal is sent only once.
     pub is_once: bool,
@@ -168,11 +169,11 @@ pub struct Checkpoint {
 /// The condition of a dependency: how the other job must end before the dependent job may start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DependencyKind {
-    /// The other job has finished, with any outcome.
+    /// Wait until the other job has finished, with any outcome.
     End,
-    /// The other job has succeeded.
+    /// Wait until the other job has succeeded.
     Done,
-    /// The other job has failed, or was cancelled or lost.
+    /// Wait until the other job has failed, or was cancelled or lost.
     NotDone,
 }
 
@@ -203,7 +204,8 @@ pub struct Kubernetes {
 /// The options of a distributed job.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Ranks {
-    /// The number of tasks. Each task runs one rank, unless the job sets `per_node`.
+    /// The number of tasks. Each task runs one rank (one process of the distributed job), unless the job sets
+    /// `per_node`.
     pub count: u32,
     /// True for a multi-node Slurm job. Such a job has one task (rank) per machine. Rank 0 runs the batch
     /// script. The other ranks run the commands that the script starts with `srun`. Slurm calls those

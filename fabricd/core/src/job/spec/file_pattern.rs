@@ -25,7 +25,7 @@ pub struct PatternValues<'a> {
     pub node: &'a str,
 }
 
-/// The additional values for a task that `srun` starts.
+/// The additional values for output file names within a job step, which is one invocation of `srun`.
 #[derive(Debug, Clone, Copy)]
 pub struct StepValues {
     /// The step's ID (`%s`).
@@ -36,10 +36,10 @@ pub struct StepValues {
     pub rank: u32,
 }
 
-/// Checks that `file` is a valid file name and uses only known patterns.
+/// Checks that `file` is a valid file name and uses only known `%` patterns.
 ///
 /// # Errors
-/// The name and what is wrong with it.
+/// Returns a message that quotes the name and says what is wrong with it.
 pub fn check(file: &str) -> Result<(), String> {
     if file.is_empty() || file.contains('\0') {
         return Err(format!("{file:?}: expected a file name"));
@@ -54,10 +54,11 @@ pub fn fill(file: &str, of: &PatternValues<'_>) -> Option<String> {
     fill_for_step(file, of, None)
 }
 
-/// Like [`fill`], for a task of a step. Without `step`, the patterns describe the batch script.
+/// Like [`fill`], for a task of a job step (one invocation of `srun`). If `step` is `None`, the patterns
+/// expand to the values for the batch script itself.
 #[must_use]
 pub fn fill_for_step(file: &str, of: &PatternValues<'_>, step: Option<StepValues>) -> Option<String> {
-    // A backslash anywhere turns patterns off.
+    // If the name contains a backslash, expand no `%` patterns and only remove the backslashes.
     if file.contains('\\') {
         return Some(file.replace('\\', ""));
     }

@@ -12,7 +12,7 @@ use super::error::SpecError;
 use super::fields::Spec;
 use super::tree::{SpecItem, SpecValue};
 
-/// The keys that are valid only in kernel jobs.
+/// The job file keys that are valid only in jobs that run a compute kernel.
 pub const KEYS: [&str; 6] = ["kernel", "grid", "threads", "block", "device", "parts"];
 const DEFAULT_BLOCK: [u32; 3] = [256, 1, 1];
 /// The maximum number of threads in a block, which matches the limit of GPUs.

@@ -160,7 +160,8 @@ fn container(spec: &mut Spec, table: &Table, pod: &Table) -> Result<(), SpecErro
             }
             "workingDir" => return Err(item.error("workingDir: expected an absolute path")),
             "volumeMounts" => {
-                // An error in the volumes is reported at the pod's `volumes` field.
+                // Ignore an invalid volume list here. That error is reported when the pod's own `volumes`
+                // field is parsed.
                 if let Ok(volumes) = volumes(pod) {
                     spec.kubernetes.get_or_insert_default().empty_dirs = volume_mounts(item, volumes)?;
                 }
@@ -228,7 +229,8 @@ fn resources(spec: &mut Spec, table: &Table) -> Result<(), SpecError> {
     Ok(())
 }
 
-/// Parses a number of GPUs, and restricts the job to the nodes that have the vendor's label.
+/// Parses a number of GPUs. If it is not zero, restricts the job to the nodes that have `label`, which names
+/// the GPU vendor.
 fn gpus(spec: &mut Spec, label: &str, item: &SpecItem) -> Result<(), SpecError> {
     keys::set(spec, "gpus", item)?;
     if spec.gpus > 0 {

@@ -1,4 +1,4 @@
-//! The parts of a Kubernetes pod that concern its surroundings: `securityContext`, volumes and `fieldRef`.
+//! Parses the `securityContext`, the volumes and the `fieldRef` values of a Kubernetes pod.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -51,7 +51,8 @@ fn required<'a>(item: &'a SpecItem, name: &str) -> Result<&'a SpecItem, SpecErro
         .ok_or_else(|| item.error(format!("expected the field {name}; see docs/guides/containers.md")))
 }
 
-/// The identity that a `securityContext` demands. A job always runs as its submitter, who must match it.
+/// The user and group IDs that a Kubernetes `securityContext` requires. A job always runs as its submitter,
+/// so the submitter must already have these IDs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Identity {
     uids: Vec<u32>,
@@ -68,12 +69,14 @@ impl Identity {
                 "runAsGroup" => self.gids.push(item.as_number(0..=u32::MAX)?),
                 "fsGroup" => self.groups.push(item.as_number(0..=u32::MAX)?),
                 "runAsNonRoot" => self.forbids_root |= item.as_bool()?,
-                // Only root's jobs have any capabilities.
+                // Only root's jobs have Linux capabilities, so satisfy `capabilities.drop` by forbidding the
+                // job to run as root.
                 "capabilities" => for_each_field(item.as_table()?, "capabilities.", |key, _| {
                     self.forbids_root = true;
                     Ok(key == "drop")
                 })?,
-                // The sandbox always applies these restrictions.
+                // Accept the following settings without further action, because the sandbox always enforces
+                // them.
                 "allowPrivilegeEscalation" | "privileged" if !item.as_bool()? => (),
                 "readOnlyRootFilesystem" if item.as_bool()? => (),
                 "seccompProfile" if required(item, "type")?.as_text()? == "RuntimeDefault" => (),

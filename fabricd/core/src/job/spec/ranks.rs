@@ -14,7 +14,7 @@ use crate::job::sched::WHOLE_GPU;
 /// The maximum number of ranks (tasks) in a distributed job. The number is limited because each rank receives
 /// a list of all the other ranks.
 pub const RANKS_MAX: u32 = 1024;
-/// The maximum number of ranks that share one sandbox.
+/// The maximum number of ranks (processes of a distributed job) that share one sandbox.
 pub(super) const PER_NODE_MAX: u32 = 256;
 
 /// Validates and completes the specification of a distributed job. A job is distributed if its job file has
@@ -46,7 +46,8 @@ pub(super) fn finalize(spec: &mut Spec) -> Result<()> {
     Ok(())
 }
 
-/// Applies `per_node`: groups the ranks into tasks, and gives each task the resources of all its ranks.
+/// Groups a distributed job's ranks (processes) into tasks of `per_node` ranks each, and gives each task the
+/// resources of all its ranks.
 fn group_ranks(spec: &mut Spec) -> core::result::Result<(), String> {
     let Some(per_node) = spec.per_node else { return Ok(()) };
     if spec.slurm.is_some() {

@@ -74,7 +74,8 @@ pub(super) fn finalize(spec: &mut Spec, line: usize) -> Result<(), SpecError> {
         "a service cannot use #SBATCH lines: write its options in #KOS lines"
     } else {
         spec.array = Array { count: instances, at_once: instances, ..Array::ONE };
-        // Never freeze a service, because a frozen instance cannot respond to its clients.
+        // Never preempt a service by suspending it, because a suspended instance cannot respond to its
+        // clients.
         if spec.preempt == Preempt::Freeze {
             spec.preempt = Preempt::Never;
         }

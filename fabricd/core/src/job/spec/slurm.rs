@@ -28,10 +28,11 @@ const IGNORED_OPTIONS: &str = " partition p account A qos q mail-type mail-user 
 const IGNORED_FLAGS: &str = " exclusive nice oversubscribe s overcommit O contiguous spread-job use-min-nodes get-user-env parsable \
      verbose v quiet Q ";
 const CPUS_MAX: u32 = 4096;
-/// The label of agents that give jobs the `kos` executable, which implements `srun`.
+/// The label of the nodes on which jobs can run `srun`. These nodes provide jobs with the `kos` executable,
+/// which implements that command.
 pub const SLURM_STEPS: &str = "slurm-steps";
 
-/// The most nodes that the ranges in `--exclude` may name.
+/// The maximum number of node names to which the ranges in `--exclude` may expand.
 const EXCLUDED_MAX: usize = 1024;
 
 const SINGLETON: &str = "singleton";
@@ -298,7 +299,7 @@ fn dependency(spec: &mut Spec, line: usize, value: &str) -> Result<(), SpecError
 /// Returns `None` for an unlimited time.
 ///
 /// # Errors
-/// The value and the expected forms.
+/// Returns a message that quotes the invalid value and lists the accepted forms.
 pub fn time_limit_secs(value: &str) -> Result<Option<u64>, String> {
     if matches!(value, "0" | "UNLIMITED" | "INFINITE") {
         return Ok(None);

@@ -41,9 +41,9 @@ pub struct Slurm {
     pub ignored: Vec<String>,
     /// The value of `--partition`. It labels the job, and does not affect scheduling.
     pub partition: Option<String>,
-    /// The value of `--account`, which is also only a label.
+    /// The value of `--account`. It labels the job, and does not affect scheduling.
     pub account: Option<String>,
-    /// The value of `--qos`, which is also only a label.
+    /// The value of `--qos`. It labels the job, and does not affect scheduling.
     pub qos: Option<String>,
 }
 

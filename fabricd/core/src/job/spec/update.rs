@@ -13,7 +13,8 @@ use super::fields::Spec;
 use super::tree::SpecItem;
 use super::{keys, slurm};
 
-/// The extended attribute of a job's directory that holds the changes, as `Field=value` lines.
+/// The extended attribute, on a job's directory, that stores the settings changed by `scontrol update`. Its
+/// value consists of `Field=value` lines.
 pub const UPDATE_ATTRIBUTE: &[u8] = b"user.kos.update";
 
 /// Applies the lines of [`UPDATE_ATTRIBUTE`] to a job's specification.

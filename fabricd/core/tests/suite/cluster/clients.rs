@@ -29,7 +29,8 @@ impl ClusterSim {
         if self.now >= CLIENTS_STOP || self.idle == 0 {
             return;
         }
-        // Client 0 mostly reads.
+        // Client 0 draws from 9 to 18, so 80% of its requests are reads. The other clients draw from 0 to 9,
+        // and mostly make changes.
         let op = match self.rng.within(0..10) + if c == 0 { 9 } else { 0 } {
             0..6 | 18 => Op::Change,
             9 => Op::Sync,

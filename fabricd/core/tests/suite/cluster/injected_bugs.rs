@@ -21,7 +21,8 @@ pub(super) enum ReplicationBug {
     /// A resync, which replaces a replica with a full copy, deletes the old replica before the copy is on
     /// disk.
     DeletesBeforeResync,
-    /// A replica counts as up to date after a power failure.
+    /// A replica still claims to be up to date after a power failure, although it may have lost unsynced
+    /// changes.
     UpToDateAfterBoot,
     /// The leader serves clients without a valid leader lease, so another leader may already have been
     /// elected.

@@ -69,7 +69,8 @@ pub(super) enum SimEvent {
     DiskDone(usize, u64, ReplicaJob, ReplicaTask),
     RequestTimeout(usize, u64, u64),
     Elected(usize, u64, u64),
-    /// A machine receives a leadership transfer from the leader of the given term.
+    /// A machine is asked to take over the leadership. The fields are the machine's index, the incarnation of
+    /// its process, and the old leader's term.
     AcceptTransfer(usize, u64, u64),
     TryCommit(usize),
     ApplyCommitted(usize, u64),

@@ -155,7 +155,7 @@ fn a_waiter_gets_its_lock_when_the_holders_session_ends() {
     assert_eq!(locks.set(Ino(1), write(2, 5, 6), waiter(2)).0, Answer::Waiting);
     assert_eq!(locks.set(Ino(1), write(3, 5, 6), waiter(3)).0, Answer::Waiting);
     assert_eq!(locks.test(Ino(1), &write(2, 5, 6)).map(|lock| lock.owner.owner), Some(1));
-    // The earlier of the two waiters gets the lock.
+    // When session 1 ends, its lock goes to session 2, which started waiting before session 3.
     assert_eq!(locks.end_session(SessionId(1)), vec![LockWaiter { session: SessionId(2), request: 2 }]);
 }
 

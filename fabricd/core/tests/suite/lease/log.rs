@@ -52,7 +52,8 @@ impl Log {
         self.epochs.get(&session).copied().unwrap_or(Epoch(0))
     }
 
-    /// Fences a session by raising its epoch. The session's buffered writes are lost.
+    /// Fences (cuts off) a session by raising its epoch, so that its commits are rejected. The session's
+    /// buffered writes are lost.
     pub(super) fn raise(&mut self, session: SessionId) -> Epoch {
         let epoch = Epoch(self.epoch(session).0 + 1);
         self.epochs.insert(session, epoch);

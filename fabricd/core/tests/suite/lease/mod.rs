@@ -25,7 +25,8 @@ const SEEDS: u64 = 2000;
 fn no_seed_breaks_coherence_or_hangs() {
     let sum = sum_of_seeds(SEEDS, |seed| LeaseSim::run(seed, None), Stats::add);
     println!("{sum:?}");
-    // Check that the seeds exercised enough recalls, fences and other rare paths.
+    // Check that the seeds exercised enough rare paths, such as recalling leases and fencing (cutting off)
+    // unresponsive mounts.
     if std::env::var_os("KOS_SEED").is_none() {
         assert!(sum.recalls > 1000 && sum.fences > 100 && sum.lost > 10 && sum.trees > 100, "{sum:?}");
         assert!(sum.upgrades > 1000 && sum.refused > 10 && sum.offered > 1000, "{sum:?}");

@@ -238,7 +238,7 @@ fn a_lost_session_is_abandoned_before_the_next() {
     assert_eq!(client.step(20, begin(1)).len(), 1);
     let ready = client.step(30, LeaseInput::Message { epoch: Epoch(1), message: granted });
     assert_eq!(ready, [LeaseOutput::Ready { request: RequestId(1) }]);
-    // The session's lifetime starts when the mount sends its request to open the session.
+    // The session's lifetime is counted from time 5, when the mount sent its request to open the session.
     let over = 5 + LIMITS.ttl;
     assert_eq!(client.valid_until(), Some(over));
     assert!(client.may_use(over - 1, &LeaseSpec::attr(Ino(0), Mode::Shared)));
@@ -535,7 +535,8 @@ fn recall_all_completes_after_every_acknowledgement() {
     leader.ask(0, &[buffered[0]]);
     leader.ask(1, &[buffered[1]]);
     leader.ask(2, &[LeaseSpec::attr(Ino(11), Mode::Shared)]);
-    // One lease is already being recalled for another session.
+    // Session 1 requests a lease that session 0 holds, so that one recall is already in progress before
+    // `RecallAll`.
     let (_, earlier, _) = recalls(&leader.ask(1, &[buffered[0]]))[0];
     let asked = recalls(&leader.step(LeaseEvent::RecallAll { retire: false }));
     assert_eq!(

@@ -56,9 +56,9 @@ pub(super) enum Bug {
     /// A mount computes its session's expiry from the time at which it received the response to a renewal. A
     /// correct mount uses the time at which it sent the renewal.
     CountedFromArrival,
-    /// Recalls are acknowledged before the flush.
+    /// A mount acknowledges a lease recall before it has flushed its buffered writes.
     NotFlushed,
-    /// Recalls do not invalidate the cache.
+    /// A mount keeps its cached data when its lease is recalled.
     NotInvalidated,
     /// A new leader grants leases without waiting for the previous leader's sessions to reconnect or expire.
     NoGrace,
@@ -71,7 +71,8 @@ pub(super) enum Bug {
     /// A mount does not abort a waiting read that blocks a lease recall. Such a read has locked pages in
     /// several stripes, so the recall cannot invalidate them. A correct mount makes the read fail.
     NeverYields,
-    /// A mount accepts an offered lease even if it has already acknowledged the recall.
+    /// A mount accepts a lease that arrives late, after the mount has already acknowledged the recall of that
+    /// lease.
     LateOffers,
 }
 
@@ -110,7 +111,8 @@ pub(super) enum Event {
     Stop(usize),
     Resume(usize),
     Elect,
-    /// Leases reach a mount in a response, in no particular order relative to the lease messages.
+    /// A mount receives leases that the leader attached to a metadata response. They may arrive out of order
+    /// with the messages on the lease connection.
     Offered(usize, lease::LeaseOffer),
 }
 

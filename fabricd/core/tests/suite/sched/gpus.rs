@@ -7,7 +7,7 @@ use kos_core::job::sched::{
 
 use super::world::{node, request};
 
-/// Returns a node with two GPUs. User 1000 already uses the given thousandths of them.
+/// Returns a node with two GPUs. `used[i]` is how much of GPU `i` user 1000 already occupies, in thousandths.
 fn gpu_node(used: &[u32]) -> NodeView {
     let shared_gpus =
         (0..).zip(used).map(|(id, &used_milli)| SharedGpu { id, uid: 1000, used_milli }).collect();

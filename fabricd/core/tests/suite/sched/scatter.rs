@@ -1,4 +1,4 @@
-//! Tests that replicas and ranks are distributed evenly across nodes.
+//! Tests that the instances of a service and the tasks of a distributed job are spread evenly across nodes.
 
 use kos_core::job::sched::{
     PlacementStrategy, SchedAction, SchedState, SchedTask, SchedulerMemory, SchedulingPolicy, round,

@@ -34,7 +34,7 @@ pub(super) enum Bug {
     InvertsPriorities,
     /// The scheduler is not told which nodes are draining.
     StartsOnDraining,
-    /// Frozen tasks are never resumed.
+    /// Tasks that were suspended (frozen) by a preemption are never resumed.
     ForgetsFrozen,
     /// The scheduler loses its state before every round.
     ForgetsAll,
@@ -384,7 +384,8 @@ impl SchedulerSim {
             decisions.iter().filter(|decision| matches!(decision.action, SchedAction::Start { .. }))
         {
             let begun = items[decision.item].request;
-            // Look for a waiting task of higher priority that would have fitted instead.
+            // Detect priority inversion: look for a waiting task of higher priority that would have fitted in
+            // place of the started task.
             let passed = (0..).zip(items).find(|(at, item)| {
                 let (request, need) = (item.request, item.request.need);
                 waits[*at]

@@ -50,7 +50,8 @@ impl CachedExtents {
             self.by_offset.extract_if(from..end, |_, _| true).map(|(_, old)| old).collect();
         self.bytes -= replaced.iter().map(memory_of).sum::<usize>();
         let outside = replaced.iter().flat_map(|old| [old.clip(0, start), old.clip(end, u64::MAX)]).flatten();
-        // Do not cache that a range is unfetched. The leader stores fetched data without recalling any lease.
+        // Do not cache `Upstream` extents, whose data is not yet downloaded from external storage. They could
+        // become outdated unnoticed, because the leader stores downloaded data without recalling any lease.
         for extent in outside.chain(map.extents).filter(|extent| extent.source != Source::Upstream) {
             self.bytes += memory_of(&extent);
             self.by_offset.insert(extent.off, extent);

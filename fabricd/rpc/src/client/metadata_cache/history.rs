@@ -15,14 +15,16 @@ use kos_types::lease::TREE;
 
 use crate::protocol::trailer::ReadLeaseRequest;
 
-/// The number of inodes for which the latest event is remembered individually.
+/// The maximum number of inodes in a `LatestEvents` map. A full map is replaced by one serial number for all
+/// inodes.
 const EVENTS_MAX: usize = 4096;
 
-/// An upper bound on the serial number of each inode's latest event.
+/// Remembers the serial number of each inode's latest event, such as the release of its lease. To limit
+/// memory use, it may report a number that is too high, but never one that is too low.
 #[derive(Debug, Default)]
 struct LatestEvents {
     by_inode: HashMap<Ino, u64>,
-    /// The bound for all inodes that are not in the map.
+    /// The serial number that is assumed for all inodes that are not in `by_inode`.
     others: u64,
 }
 
@@ -45,7 +47,8 @@ pub(super) struct LeaseHistory {
     serial: u64,
     releases: LatestEvents,
     finished_changes: LatestEvents,
-    /// The inodes whose leases were given up in a request that is still running, once for each such request.
+    /// The inodes that unfinished requests are changing, and whose read leases those requests gave up. An
+    /// inode appears once for each such request.
     running_changes: Vec<Ino>,
 }
 

@@ -10,14 +10,14 @@ use super::extents::CachedExtents;
 use crate::protocol::message::{MountRequest, MountResponse};
 use crate::protocol::trailer::{DirMetadata, InheritedSettings, InodeMetadata, SpaceRule, SpareOpen};
 
-/// The lifetime, in microseconds, of a file's storage policy and of the leader's report of ample space. No
-/// lease protects these two, because they also depend on the cluster's nodes and disks.
+/// How many microseconds the client may cache a file's storage policy, or the fact that plenty of space is
+/// free. No lease can protect these values, because they also depend on the cluster's nodes and disks.
 const UNLEASED_LIFETIME: u64 = 1_000_000;
 
 /// Returns the inode that a request queries, or `None` if the response can never be cached.
 pub(crate) fn queried_inode(request: &MountRequest) -> Option<Ino> {
     match *request {
-        // The leader computes these two attributes for each request.
+        // Never cache these two extended attributes, because the leader computes them for each request.
         MountRequest::Xattr(_, ref name) if name == USAGE || name == COPIES => None,
         MountRequest::Attr(ino)
         | MountRequest::Parent(ino)
@@ -36,7 +36,8 @@ pub(crate) fn queried_inode(request: &MountRequest) -> Option<Ino> {
 /// compares the value from when it fetched the settings with the current value.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SettingsAge {
-    /// How often the leader had recalled the read lease on all inherited settings at this point in time.
+    /// The cache's `settings_generation`, which increases whenever the leader invalidates the settings that
+    /// inodes inherit from their directories.
     pub(super) generation: u64,
     pub(super) time: u64,
 }
@@ -86,9 +87,9 @@ impl CachedInode {
     /// Adds the optional parts of the metadata that came with a lease.
     pub(super) fn update(&mut self, metadata: InodeMetadata, age: SettingsAge) {
         if let Some(mut settings) = metadata.inherited {
-            // If the response does not say how writes must reserve space, keep the cached rule. Look that
-            // rule up at the time `u64::MAX`, so that the short-lived permission to use the session's credit
-            // counts as expired and is not renewed.
+            // If the response has no rule for reserving space, keep the cached rule. A cached `SessionCredit`
+            // rule is valid only briefly and must not be renewed here, so pass `u64::MAX` as the time to make
+            // it count as expired.
             settings.space =
                 settings.space.or_else(|| self.space_rule(SettingsAge { time: u64::MAX, ..age }));
             self.inherited = Some((settings, age));

@@ -13,7 +13,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 const PERIOD_STARTING: Duration = Duration::from_millis(250);
 /// How long a check may take before it is reported as overdue, so that other instances get new connections.
 const OVERDUE: Duration = Duration::from_secs(5);
-/// Limits a check of a starting instance, which may accept a connection too early and never answer it.
+/// The longest time that a health check may take while the instance is starting. Such an instance may accept
+/// a connection too early and never answer it.
 const STARTING_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of consecutive failed checks after which a healthy instance counts as failing.
 const MISSES_MAX: u32 = 3;
@@ -51,8 +52,8 @@ fn is_timeout(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::WouldBlock)
 }
 
-/// Repeats an operation, which takes its timeout as an argument, for as long as it times out before `until`.
-/// Calls `on_overdue` after each timeout, and gives up if that returns false.
+/// Retries `operation` after each timeout, up to the deadline `until`. The operation's argument is the
+/// timeout for one try. Calls `on_overdue` after each timeout, and gives up if that returns false.
 fn retry<T>(
     until: Instant,
     on_overdue: impl Fn() -> bool,

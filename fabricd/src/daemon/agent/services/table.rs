@@ -42,7 +42,8 @@ struct LocalInstance {
 pub(super) enum Backend {
     /// A local instance, with its secret token.
     Local(Attempt, String),
-    /// An instance on another agent, with the gateway's address, the instance's token and the TLS fingerprint.
+    /// An instance on another agent. The fields after the attempt are that agent's proxy address, the
+    /// instance's secret token, and the fingerprint of the agent's TLS certificate.
     Remote(Attempt, SocketAddr, String, Option<String>),
     /// The service has no healthy instance at the moment.
     Unavailable,

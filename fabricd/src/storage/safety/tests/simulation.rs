@@ -11,7 +11,8 @@ type SurplusRule =
     fn(Geometry, &[Option<ShardLocation>], (u8, ShardLocation), &PlacementView) -> SurplusDecision;
 type RebuildRule = fn(Geometry, &Placement, &[Option<ShardLocation>], &PlacementView) -> bool;
 
-/// The decisions under test.
+/// The functions under test. They decide what to do with an extra copy of a shard, and whether to postpone a
+/// rebuild.
 #[derive(Clone, Copy)]
 struct Rules {
     surplus: SurplusRule,

@@ -38,7 +38,7 @@ pub(super) struct EntryBuffers {
 /// A FUSE request that arrived over io_uring. Its fields point into the buffers that the kernel filled.
 pub(super) struct RingRequest<'a> {
     pub(super) header: &'a [u8; HEADER_BYTES],
-    /// The operation's fixed structure, followed by leftover bytes from earlier requests.
+    /// The request's fixed-size arguments, followed by leftover bytes from earlier requests.
     pub(super) args: &'a [u8],
     pub(super) payload: &'a [u8],
     /// The ID that must be passed to the kernel with the reply.

@@ -339,7 +339,8 @@ impl<H: RingHandler> RingQueue<H> {
         else {
             return Ok(());
         };
-        // Submit pending registrations, so that the dummy request finds a free entry.
+        // The code below makes the kernel send a dummy request. Submit pending entry registrations first, so
+        // that the kernel has a free entry for that request.
         self.submission.submit()?;
         self.nudges += 1;
         self.nudged = true;
@@ -398,7 +399,7 @@ impl<H: RingHandler> RingQueue<H> {
             // SAFETY: The kernel owns the entry, this is the queue's thread, and the caller has just found no
             // pending CQE.
             let given = unsafe { entry.slot.buffers.drop_payload() };
-            // A failure only leaves the memory allocated.
+            // Ignore a failure to release the memory, which then merely stays allocated.
             drop(given);
             entry.touched = false;
             self.touched -= 1;

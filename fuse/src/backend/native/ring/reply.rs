@@ -92,7 +92,8 @@ impl ReplySlot {
             ReplyBody::Owned(bytes) => copy(&bytes),
             ReplyBody::Filled(len) => (0, len),
         };
-        // SAFETY: as above; the request's headers are not borrowed either.
+        // SAFETY: The caller guarantees that this process owns the entry and that the handler has returned.
+        // The request's headers are therefore no longer borrowed.
         unsafe { self.buffers.write_reply_headers(unique, error, len as u32) };
         len
     }
@@ -108,7 +109,7 @@ impl ReplySlot {
 /// A handle for sending the one reply to a request. Any thread may use it. If the handle is dropped without a
 /// reply, the request fails with EIO. If the connection has ended, the reply is discarded.
 pub(in super::super) struct RingReply {
-    /// `None` once the reply has been stored.
+    /// The slot that receives the reply. `None` once the reply has been stored there.
     slot: Option<Arc<ReplySlot>>,
     has_payload: bool,
     may_park: bool,

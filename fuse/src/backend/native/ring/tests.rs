@@ -108,7 +108,7 @@ fn an_unanswered_request_is_an_error() {
         let run = run_on_cpu(processors()[0], move || fs::read(path).map_err(|e| e.raw_os_error()));
         assert_eq!(run.recv_timeout(DEADLINE).expect("in time"), Err(Some(libc::EIO)), "{name}");
     }
-    // The queue must still serve requests.
+    // After the handler failures above, the same queue must still serve requests.
     let path = mounted.path("f0");
     run_on_cpu(processors()[0], move || fs::write(path, b"on"))
         .recv_timeout(DEADLINE)

@@ -116,7 +116,8 @@ fn listings_are_aligned_and_end() {
     assert!(list.is_empty());
     assert!(!list.add(&name(b"eight...", 1)));
     assert!(!list.add(&name(b"n", 2)));
-    // 24 bytes are left: not enough for any name.
+    // The first two entries use 64 of the buffer's 88 bytes. An entry needs at least 32 bytes, so `add`
+    // returns true to report that the buffer is full.
     assert!(list.add(&name(b"m", 3)));
     assert_eq!(list.len(), 64);
     let first = one(Bytes::default().u64(41).u64(1).u32(8).u32(4), b"eight...", 0);

@@ -27,7 +27,7 @@ pub(super) enum Special {
     Waits,
     /// Reads wait until the test answers them, even if the queue is full.
     Hogs,
-    /// Answered by another thread, at once.
+    /// Reads are passed to another thread, which answers them immediately.
     Later,
     Panics,
     Drops,
@@ -77,7 +77,8 @@ pub(super) enum TestReply {
     Error(i32),
     /// A short reply and its length.
     Small([u8; 160], usize),
-    /// An attribute's value.
+    /// The value of an extended attribute. It is sent with `RingReply::fill` if `fill` is true, and with
+    /// `RingReply::owned` otherwise.
     Long {
         value: Vec<u8>,
         fill: bool,
@@ -219,7 +220,7 @@ impl TestFiles {
         }
     }
 
-    /// Only the size can be set.
+    /// Handles SETATTR. This test filesystem supports only changes of the size.
     fn set_attributes(&self, ino: u64, args: &[u8]) -> TestReply {
         const SIZE: u32 = 1 << 3;
         if let Some(file) = self.file(ino).filter(|_| u32_at(args, 0) & SIZE != 0) {

@@ -64,7 +64,7 @@ pub(super) fn run_on_cpu<T: Send + 'static>(
         let mut only = CpuSet::new();
         only.set(processor);
         sched_setaffinity(None, &only).expect("a processor that is allowed");
-        // The test may have given up.
+        // Ignore a send error, because the test may have stopped waiting for the result.
         let _ = done.send(run());
     };
     thread::Builder::new().spawn(run).expect("thread");
