@@ -73,6 +73,7 @@ BENCH_DEPS += task-spooler# a queue for programs of one machine
 BENCH_DEPS += slurm-wlm python3-distributed# what clusters start programs with; Ray too, if pip has installed it
 BENCH_DEPS += libopenblas0-pthread# numpy multiplies by it
 BENCH_DEPS += glusterfs-server iproute2# what a cluster of six nodes stands beside
+BENCH_DEPS += s3fs# mounts a bucket, for comparison with upstream directories
 BENCH_DEPS += bindfs# a filesystem behind FUSE that stores nothing: what is slow for it, too, is the kernel's way to it
 
 STEP := tools/step.sh
@@ -295,7 +296,7 @@ bench: test-deps build
 		$(STEP) "$$name" $(MACHINES) benches/cluster/run.py "$$name" --scale "1/$(or $(KOS_BENCH_SCALE),1)"; \
 	done
 	@if [[ upstream = *"$(KOS_BENCH_ONLY)"* ]]; then \
-		tests/upstream/install.sh minio rclone s3fs; \
+		tests/upstream/install.sh minio rclone; \
 		$(STEP) upstream $(MACHINES) benches/upstream/run.py --scale "1/$(or $(KOS_BENCH_SCALE),1)"; \
 	fi
 

@@ -42,14 +42,12 @@ class Benchmark:
             f"/srv/rclone/bin/rclone --config /dev/null --s3-provider Minio --s3-endpoint {store.url}"
             f" --s3-access-key-id {ACCESS_KEY} --s3-secret-access-key {SECRET_KEY}"
         )
-        for name in "rclone", "s3fs":
-            shutil.copytree(servers.installation(name), cluster.tree(READER) / "srv" / name, symlinks=True)
+        shutil.copytree(servers.installation("rclone"), cluster.tree(READER) / "srv/rclone", symlinks=True)
+        self.run(f"umask 077; echo {ACCESS_KEY}:{SECRET_KEY} > /srv/keys")
         for machine in MEMBERS:
             shutil.copy(Path(__file__).with_name("read.py"), cluster.tree(machine) / "srv")
         data = os.urandom(self.size)
         self.checksum = zlib.crc32(data)
-        # s3fs hangs in a directory that has no object of its own.
-        store.put("large/", b"")
         store.put("large/f", data)
         with ThreadPoolExecutor(8) as pool:
             list(pool.map(lambda n: store.put(f"many/{n // 1000}/{n}", b"x"), range(objects)))
@@ -75,7 +73,7 @@ class Benchmark:
         self.unlink()
         mounts = {
             "rclone": f"{self.rclone} mount --daemon --vfs-cache-mode full --cache-dir /tmp/cache :s3:{BUCKET} /mnt",
-            "s3fs": f"/srv/s3fs/bin/s3fs {BUCKET} /mnt -o url={self.store.url},use_path_request_style",
+            "s3fs": f"s3fs {BUCKET} /mnt -o url={self.store.url},use_path_request_style,passwd_file=/srv/keys",
         }
         for name, command in mounts.items():
             self.run(f"{command}; stat /mnt/large/f")
@@ -139,9 +137,11 @@ def main() -> None:
         parser.error("--rounds must be at least 1, and --scale must be greater than 0 and at most 4")
     if os.geteuid() != 0 or "CARGO_TARGET_DIR" not in os.environ:
         parser.error("run this as root, with CARGO_TARGET_DIR set")
+    if not shutil.which("s3fs"):
+        parser.error("s3fs is not installed")
     file_mib, objects = (max(int(amount * options.scale), 16) for amount in (FILE_MIB, OBJECTS))
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Remove the machines, as after Ctrl-C.
-    servers.install("minio", "rclone", "s3fs")
+    servers.install("minio", "rclone")
     with private_network() as cluster, servers.serve("minio", cluster.directory) as store:
         cluster.start(memory_tier_mib=max(4 * file_mib, 512))
         benchmark = Benchmark(cluster, store, file_mib, objects)

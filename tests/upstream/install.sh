@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# Installs S3 servers and clients from conda-forge into $CARGO_TARGET_DIR/suites/s3/NAME, unless they are there:
+# Installs S3 servers from conda-forge into $CARGO_TARGET_DIR/suites/s3/NAME, unless they are there:
 #
-#   install.sh [minio] [rclone] [seaweedfs] [s3fs]
+#   install.sh [minio] [rclone] [seaweedfs]
 #
-# Debian 12 has neither server, and its rclone is too old to serve S3. The script uses micromamba if that is installed,
-# and otherwise py-rattler, the conda project's installer on PyPI.
+# Debian 12 has neither MinIO nor SeaweedFS, and its rclone is too old to serve S3.
+# The script uses micromamba if that is installed, and otherwise py-rattler, the conda project's installer on PyPI.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=${CARGO_TARGET_DIR:?make sets it}/suites/s3
 declare -A packages=(
-    [minio]=minio-server==2025.01.20.14.49.07 [rclone]=rclone==1.73.3 [seaweedfs]=seaweedfs==4.18 [s3fs]=s3fs-fuse==1.97
+    [minio]=minio-server==2025.01.20.14.49.07 [rclone]=rclone==1.73.3 [seaweedfs]=seaweedfs==4.18
 )
 
 install_with_rattler() { # PREFIX PACKAGE
