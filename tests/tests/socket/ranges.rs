@@ -229,6 +229,7 @@ fn truncate_with_dirty_mappings_does_not_deadlock() {
     let paths = [daemon.mem(), second.mem()].map(|dir| dir.join("file"));
     fs::write(&paths[0], vec![0; 2 * STRIPE as usize]).expect("write");
     let ended = AtomicBool::new(false);
+    let (barrier, size) = &(std::sync::Barrier::new(2), std::sync::Mutex::new(2 * STRIPE));
     thread::scope(|scope| {
         let mut setters = Vec::new();
         for (nth, path) in paths.iter().enumerate() {
@@ -248,7 +249,16 @@ fn truncate_with_dirty_mappings_does_not_deadlock() {
             setters.push(scope.spawn(move || {
                 let file = OpenOptions::new().write(true).open(path).expect("open");
                 // Avoid `set_len`, which hides EINTR by retrying.
-                (0..ROUNDS).for_each(|_| rustix::fs::ftruncate(&file, 2 * STRIPE).expect("ftruncate"));
+                let same_size = (0..ROUNDS).try_for_each(|_| rustix::fs::ftruncate(&file, 2 * STRIPE));
+                barrier.wait();
+                same_size.expect("ftruncate");
+                // Now grow the file. The mounts take turns, so that neither undoes the other's growth.
+                for _ in 0..ROUNDS / 2 {
+                    let mut size = size.lock().expect("no panic");
+                    assert_eq!(file.metadata().expect("fstat").len(), *size);
+                    *size += PAGE;
+                    rustix::fs::ftruncate(&file, *size).expect("ftruncate");
+                }
             }));
         }
         let set: Vec<_> = setters.into_iter().map(thread::ScopedJoinHandle::join).collect();

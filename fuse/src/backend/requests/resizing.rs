@@ -15,10 +15,10 @@ use super::retrying::LeasedWork;
 use crate::fs::Fs;
 use crate::leases::whole_file;
 
-/// How long to retry the lease request if the size would change and the file may have dirty pages. The time
+/// How long to retry the lease request if the file would shrink and may have dirty pages. The time
 /// is short because other mounts are blocked too if there is a deadlock.
 const CHANGE_RETRY_LIMIT: Duration = Duration::from_millis(250);
-/// How long to retry the lease request if the size stays the same or the file has no dirty pages. This must
+/// How long to retry the lease request if the file does not shrink or has no dirty pages. This must
 /// be less than the time that the leader allows for a recall.
 const RETRY_LIMIT: Duration = Duration::from_secs(3);
 
@@ -39,20 +39,21 @@ fn attempt<F: Fabric + 'static>(
         if leased.as_ref().map_or_else(|e| e.kind() != Kind::Busy, |()| span == Span::ALL) {
             return run(fs, leased);
         }
-        // If the file already has this size, no data changes, so a lease that keeps the size fixed is enough.
-        let keeps_size = match fs.attr(ino) {
-            Ok(attr) => attr.size == size,
+        // Unless the file shrinks, no data changes. It is then enough to lease the end of the file, which keeps
+        // other mounts from changing or caching the size.
+        let keeps_data = match fs.attr(ino) {
+            Ok(attr) => attr.size <= size,
             Err(e) => return run(fs, Err(e)),
         };
-        if keeps_size && leased.is_ok() {
+        if keeps_data && leased.is_ok() {
             return run(fs, leased);
         }
         let since = blocked_since.unwrap_or_else(Instant::now);
-        let may_deadlock = !keeps_size && fs.leases.may_have_dirty_pages(ino);
+        let may_deadlock = !keeps_data && fs.leases.may_have_dirty_pages(ino);
         if since.elapsed() > if may_deadlock { CHANGE_RETRY_LIMIT } else { RETRY_LIMIT } {
             let why = "cannot set the size while another mount waits for the file's mapped pages";
             return run(fs, Err(Error::new(Kind::Interrupted, why)));
         }
-        attempt(fs, (ino, size), if keeps_size { Span::END } else { Span::ALL }, Some(since), run);
+        attempt(fs, (ino, size), if keeps_data { Span::END } else { Span::ALL }, Some(since), run);
     });
 }
