@@ -3,7 +3,8 @@
 from contextlib import ExitStack
 
 from case import MIB, PIECE, Case, equal, noise, test
-from cluster import MEMBERS, wait_until
+from cluster import MEMBERS, ROOT, wait_until
+from probe import digest
 
 
 def survivor(victim: int) -> int:
@@ -65,3 +66,27 @@ def read_survives_the_fetchers_machine(case: Case) -> None:
     objects = {"f": noise(3 * PIECE)}
     case.link(objects)
     power_off_during_a_read(case, objects, case.proxy.requests[-1].machine)
+
+
+@test("alone", "soak")
+def large_fetch_uses_every_machine(case: Case) -> None:
+    objects = {str(n): noise(20_000, n) for n in range(200)}
+    case.link(objects)
+    with case.proxy.silent():
+        fetch = case.background.submit(case.run, "kos fetch d")
+        wait_until("every machine has a fetcher", lambda: all(map(case.fetchers, MEMBERS)))
+    fetch.result()
+    equal(case.here(), sum(map(len, objects.values())))
+    case.check(objects)
+
+
+@test("alone", "soak")
+def waiting_page_fault_survives_a_crash_of_its_mount(case: Case) -> None:
+    data = noise(2 * PIECE)
+    case.link({"f": data})
+    with case.proxy.silent() as first_request:
+        reader = case.background.submit(case.probe, "read_mapped('d/f')")
+        first_request()
+        # The mount's supervisor has the same name, and is older.
+        case.run("kill -KILL $(pgrep --newest --exact mount.kosfs)", uid=ROOT)
+    equal(reader.result(), digest(data))
