@@ -189,15 +189,11 @@ fn rebuild_shard_index(
     report: &dyn Fn(&str),
 ) -> Result<()> {
     let (mut segments, mut unread) = (BTreeMap::new(), Vec::new());
-    // The missing shard directories of the data directory that is being restored. Its disk is clearly mounted.
-    let mut lost = BTreeMap::new();
     for (shard_dir, dir) in
         disks.iter().flat_map(|disks| disks.all()).flat_map(kos_rpc::disks::Disk::shard_dirs)
     {
-        // A directory without its lock file may be the mount point of an unmounted disk. Mark it as absent,
-        // so that startup does not delete its shards when the disk returns.
+        // A directory without its lock file may be the mount point of an unmounted disk.
         if !dir.join("lock").exists() {
-            lost.extend(dir.starts_with(state).then(|| (shard_dir, dir.clone())));
             tables.write([shards::mark_absent(shard_dir)])?;
         }
         let Ok(entries) = fs::read_dir(&dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) else {
@@ -219,19 +215,8 @@ fn rebuild_shard_index(
             TierId::Disk => unread.contains(&shard.shard_dir),
             TierId::Memory | TierId::Nodes => disks.is_some(),
         };
-        let kept = page
-            .iter()
-            .filter_map(|(_, value)| ShardLocation::decode(value).ok())
-            .filter(|&shard| may_be_there(shard));
-        kept.filter(|shard| shard.tier == TierId::Disk).for_each(|shard| _ = lost.remove(&shard.shard_dir));
         let old = page.into_iter().filter(|(_, value)| !ShardLocation::decode(value).is_ok_and(may_be_there));
         tables.write(old.map(|(key, _)| (key, None)))?;
-    }
-    // Startup does not initialize a directory that is marked as absent, so do that here if it has no shards.
-    for dir in lost.values() {
-        kos_types::make_dir(dir)
-            .and_then(|()| fs::write(dir.join("lock"), ""))
-            .map_err(|e| Error::io(&format!("create {}", dir.display()), &e))?;
     }
     if segments.is_empty() {
         return Ok(());

@@ -170,10 +170,7 @@ impl Store {
         let until = Instant::now() + scaled_timeout(OPEN_TIMEOUT);
         let begin = |(number, dir): &(usize, PathBuf)| {
             let live = claims.remove(number).unwrap_or_default();
-            // Never initialize a directory that is expected to hold data. If it is empty, its disk may just
-            // be unmounted. That includes the directories in `retaining`, whose disks were missing earlier.
-            let must_exist = !live.is_empty() || retaining.contains(number);
-            (*number, OpeningShardDir::begin(dir, *number, must_exist, medium), live)
+            (*number, OpeningShardDir::begin(dir, *number, !live.is_empty(), medium), live)
         };
         let begun: Vec<_> = dirs.iter().map(begin).collect();
         let open = |(number, begun, live): (usize, OpeningShardDir, _)| {

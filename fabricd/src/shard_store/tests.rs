@@ -317,7 +317,7 @@ fn returning_disk_replaces_damaged_rebuilt_shards_and_frees_the_others() {
 }
 
 #[test]
-fn mount_point_of_a_missing_disk_is_not_used_after_its_shards_were_freed() {
+fn returning_disk_keeps_the_shards_that_were_freed_while_it_was_missing() {
     let dir = tempfile::tempdir().expect("a directory");
     let options = options(&dir);
     let (disk, store) = (options.shard_dirs().remove(0), ShardNode::open(&options).expect("opens"));
@@ -328,6 +328,12 @@ fn mount_point_of_a_missing_disk_is_not_used_after_its_shards_were_freed() {
     let store = ShardNode::open(&options).expect("opens");
     store.inner.free(&[(StripeId(0), 0)]).expect("frees");
     store.close().expect("closes");
-    ShardNode::open(&options).expect("opens").close().expect("closes");
-    assert!(!disk.exists());
+
+    std::fs::rename(dir.path().join("away"), &disk).expect("mounts the disk");
+    let (store, began) = (ShardNode::open(&options).expect("opens"), std::time::Instant::now());
+    while store.inner.shards.check(StripeId(0), 0).is_err() {
+        assert!(began.elapsed() < Duration::from_mins(1), "the old shard is not offered to the leader");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    store.close().expect("closes");
 }
