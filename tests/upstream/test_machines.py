@@ -2,7 +2,7 @@
 
 from contextlib import ExitStack
 
-from case import MIB, PIECE, Case, equal, noise, test
+from case import MIB, PIECE, Case, contains, equal, noise, test
 from cluster import MEMBERS, ROOT, wait_until
 from probe import digest
 
@@ -90,3 +90,16 @@ def waiting_page_fault_survives_a_crash_of_its_mount(case: Case) -> None:
         # The mount's supervisor has the same name, and is older.
         case.run("kill -KILL $(pgrep --newest --exact mount.kosfs)", uid=ROOT)
     equal(reader.result(), digest(data))
+
+
+@test("alone", "soak")
+def attribute_stays_while_fetched_data_is_unreachable(case: Case) -> None:
+    objects = {"f": noise(PIECE)}
+    case.link(objects | {"unread": noise(PIECE, 1)})
+    # With this code, every machine holds a part of each file.
+    case.run("setfattr -n user.kos.ec -v 4+0 d; kos fetch d")
+    case.machine = case.cluster.leader()
+    with case.cluster.powered_off(survivor(case.machine)):
+        # This read ends only after the leader has noticed the outage.
+        case.check(objects)
+        contains(case.fails("setfattr -x user.kos.upstream d"), "Device or resource busy")

@@ -11,10 +11,11 @@ use kos_types::upstream::{
     FetchFailure, FilledPiece, LinkStatus, PIECE_BYTES, PrefetchProgress, RangeState, SyncSummary,
     UpstreamOp, UpstreamResponse,
 };
-use kos_types::{Error, Ino, Kind, Op, Result};
+use kos_types::{Error, Ino, Kind, Op, Result, xattr};
 
 use super::MetadataServer;
 use crate::committer::now;
+use crate::storage::availability::Availability;
 use crate::storage::upstreams::{EXPORT_DELAY, LINK_ERROR_BYTES_MAX, SECOND, SYNC_RETRY_DELAY, uptime};
 
 /// The maximum number of inodes to read when counting a directory's downloaded bytes for `user.kos.here`.
@@ -57,6 +58,30 @@ impl MetadataServer {
         let (bytes, size) =
             upstream::fetched_bytes(&*self.state.db, ino, MEASURED_MAX)?.ok_or_else(too_many)?;
         Ok(format!("{bytes}/{size}").into_bytes())
+    }
+
+    /// Refuses to remove `user.kos.upstream` while some of the directory's downloaded data is unreachable or lost.
+    /// Without the attribute, that data could not be downloaded again.
+    pub(crate) fn check_detachable(&self, op: &Op) -> Result<()> {
+        let (db, stripes) = (&*self.state.db, &self.state.stripes);
+        let root = match op {
+            Op::RemoveXattr { ino, name } if name == xattr::UPSTREAM && ino.view() == 0 => *ino,
+            _ => return Ok(()),
+        };
+        if read::own_xattr(db, root, xattr::UPSTREAM)?.is_none() {
+            return Ok(());
+        }
+        let outages = stripes.outages(now());
+        // A directory with too many entries is refused when the operation is applied.
+        for attr in upstream::subtree(db, root, upstream::DETACHED_MAX)?.into_iter().flatten() {
+            if stripes.file_availability(attr.ino, &outages, |_, _| ())? != Availability::Readable {
+                return Err(Error::new(
+                    Kind::InUse,
+                    "some fetched data is unavailable; run `kos fetch` first",
+                ));
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn prefetch_upstream(&self, ino: Ino, ticket: u64) -> Result<PrefetchProgress> {

@@ -213,6 +213,7 @@ impl Session {
             return self.sessions.reap(ino, Instant::now());
         }
         self.sessions.check_cache_support(&op)?;
+        self.sessions.node.check_detachable(&op)?;
         let touches = op.effects();
         if self.is_client_mount() && touches.is_internal {
             return Err(Error::new(Kind::NotPermitted, "only the node itself may make this change"));

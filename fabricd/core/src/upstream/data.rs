@@ -27,15 +27,15 @@ pub(super) fn fill<T: MetadataRead>(
             "fill: the source is not a temporary file of the upstream directory",
         ));
     }
-    // This command empties the temporary file. If the file is already empty, the command is a retry and has
-    // nothing left to do.
-    if source.attr.size == 0 {
-        return Ok(());
-    }
     for &FilledPiece { ino, off, len, at } in pieces {
         let Some(mut target) = file(&txn.tables, root, ino)? else { continue };
         if !off.is_multiple_of(PIECE_BYTES) || len != target.attr.size.saturating_sub(off).min(PIECE_BYTES) {
             return Err(Error::new(Kind::Invalid, "fill: the range is not one whole piece"));
+        }
+        // This command empties the temporary file, so a retry finds it empty and the piece stored. If the piece
+        // is missing too, the download was lost, and the next step fails.
+        if source.attr.size == 0 && !read::overlapping(&txn.tables, ino, off, off + len, 1)?.is_empty() {
+            continue;
         }
         extents::share_range(txn, (from, at), (&mut target, off), len)?;
         txn.put_inode(target);

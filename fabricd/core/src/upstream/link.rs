@@ -16,7 +16,7 @@ use crate::{MetadataRead, job, keys, namespace, quota, read, units};
 const REFRESH_SECS_MIN: u64 = 10;
 /// The maximum number of inodes in an upstream directory that is converted to an ordinary directory. A single
 /// command has to rewrite them all.
-const DETACHED_MAX: usize = 100_000;
+pub const DETACHED_MAX: usize = 100_000;
 
 /// Validates `value`, which holds a remote address and its options. Returns the seconds between automatic
 /// listings of the remote storage, if `value` sets an interval.

@@ -23,10 +23,11 @@ mod record;
 use kos_types::upstream::{LinkDirection, UpstreamOp};
 use kos_types::{Error, Ino, Kind, Result};
 
+pub use self::link::DETACHED_MAX;
 pub(crate) use self::link::attribute_removed;
 pub use self::prefetch::{Piece, PieceSource};
 pub use self::queue::FetchQueue;
-pub use self::read::{PathEnd, fetched_bytes, is_current, object, resolve, root_of};
+pub use self::read::{PathEnd, fetched_bytes, is_current, object, resolve, root_of, subtree};
 pub(crate) use self::read_only::check_read_only;
 pub use self::record::LinkRecord;
 use crate::MetadataRead;

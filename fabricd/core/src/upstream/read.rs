@@ -87,7 +87,7 @@ pub fn resolve<'a, T: MetadataRead>(tables: &T, mut dir: Ino, mut path: &'a str)
 }
 
 /// Returns the attributes of `top` and of everything below it, or `None` if more than `max` inodes are below it.
-pub(super) fn subtree<T: MetadataRead>(tables: &T, top: Ino, max: usize) -> Result<Option<Vec<Attr>>> {
+pub fn subtree<T: MetadataRead>(tables: &T, top: Ino, max: usize) -> Result<Option<Vec<Attr>>> {
     let mut found = Vec::from([read::inode(tables, top)?.attr]);
     let mut dirs = Vec::from_iter((found[0].kind == FileKind::Dir).then_some((top, 0)));
     while let Some((dir, after)) = dirs.pop() {

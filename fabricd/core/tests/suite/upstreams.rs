@@ -85,7 +85,7 @@ impl Bucket {
 #[test]
 fn piece_is_stored_whole_or_not_at_all() {
     let mut bucket = Bucket::new();
-    for parts in [&[(0, &b"abc"[..])][..], &[(0, b"a"), (2, b"cd")]] {
+    for parts in [&[(0, &b"abc"[..])][..], &[(0, b"a"), (2, b"cd")], &[]] {
         let fill = bucket.download(parts);
         assert_eq!(error(bucket.run(fill)), Kind::Io);
         assert_eq!(bucket.sources(bucket.file), [Source::Upstream]);
