@@ -6,7 +6,7 @@ from statistics import median
 
 from cache_load import BLOCK_BYTES
 from large_files import FREEING_SECONDS
-from testbed import HERE, LEADER, READER, WRITER, Testbed
+from testbed import HERE, LEADER, READER, WRITER, Options, Testbed
 
 # The number of blocks that the cache holds at scale 1.
 CAPACITY = 400
@@ -31,12 +31,13 @@ def run_round(testbed: Testbed, capacity: int) -> tuple[float, float, float]:
     return empty, full, load
 
 
-def run(testbed: Testbed, rounds: int, scale: float) -> None:
-    capacity = max(int(CAPACITY * scale), 20)
+def run(testbed: Testbed, options: Options) -> None:
+    capacity = max(int(CAPACITY * options.scale), 20)
     for machine in WRITER, READER:
         shutil.copy(HERE / "cache_load.py", testbed.host_path(machine, LOAD))
     testbed.start_cluster(memory_tier_mib=max(2 * capacity * BLOCK_BYTES >> 20, 512))
-    empty, full, load = map(median, zip(*(run_round(testbed, capacity) for _ in range(rounds)), strict=True))
+    rounds = [run_round(testbed, capacity) for _ in range(options.rounds)]
+    empty, full, load = map(median, zip(*rounds, strict=True))
     testbed.check_leader()
     print("| Blocks of 2 MiB, `O_DIRECT` | Result |\n|---|--:|")
     print(f"| Store into an empty cache | {empty:,.0f} MB/s |")

@@ -1,6 +1,6 @@
 // Generates the load for large_files.py.
 //
-//   load write|read|map|random|fault FILE MIB THREADS
+//   load write|read|pieces|map|random|fault FILE MIB THREADS
 //   load stream|ping ADDRESS MIB THREADS
 //   load serve ADDRESS    starts the TCP server for stream and ping in the background
 //
@@ -27,6 +27,7 @@
 enum {
     MIB = 1 << 20,
     PAGE = 4096,
+    SMALL_PIECE = 8192,
     PORT = 7999,
     THREADS_MAX = 64,
     OPERATIONS_MAX = 1 << 18,
@@ -154,14 +155,18 @@ static void write_file(struct worker *worker) {
     CHECK(fsync(fd) == 0 && close(fd) == 0);
 }
 
-static void read_file(struct worker *worker) {
+static void read_in_pieces(struct worker *worker, size_t piece) {
     int fd = open_file(target, O_RDONLY);
-    for (size_t offset = worker->start; offset < worker->start + worker->length; offset += MIB) {
-        CHECK(pread(fd, worker->buffer, MIB, offset) == MIB);
+    for (size_t offset = worker->start; offset < worker->start + worker->length; offset += piece) {
+        CHECK(pread(fd, worker->buffer, piece, offset) == (ssize_t)piece);
         verify_page(worker->buffer, offset);
-        verify_page(worker->buffer + MIB - PAGE, offset + MIB - PAGE);
+        verify_page(worker->buffer + piece - PAGE, offset + piece - PAGE);
     }
 }
+
+static void read_file(struct worker *worker) { read_in_pieces(worker, MIB); }
+
+static void read_small_pieces(struct worker *worker) { read_in_pieces(worker, SMALL_PIECE); }
 
 static void read_mapping(struct worker *worker) {
     for (size_t offset = worker->start; offset < worker->start + worker->length; offset += PAGE)
@@ -223,6 +228,7 @@ static const struct workload {
 } WORKLOADS[] = {
     {"write", NO_SETUP, write_file},
     {"read", DROP_CACHE, read_file},
+    {"pieces", DROP_CACHE, read_small_pieces},
     {"map", MAP, read_mapping},
     {"random", DROP_CACHE, read_random_pages},
     {"fault", MAP_WITHOUT_READ_AHEAD, read_random_pages},

@@ -16,15 +16,25 @@ from pathlib import Path
 
 import cache_dirs
 import large_files
+import peers
 import small_files
-from testbed import BenchmarkError, three_machines
+from testbed import BenchmarkError, Options, three_machines
 
 # Each benchmark's entry point, and the programs that it needs.
 BENCHMARKS = {
-    "small-files": (small_files.run, ["ip", "bindfs", "git", "nft"]),
+    "small-files": (small_files.run, ["ip", "bindfs", "git", "nft", "setfattr"]),
     "large-files": (large_files.run, ["ip", "cc", "setfattr"]),
     "cache-dirs": (cache_dirs.run, ["ip", "setfattr"]),
 }
+# The options that only some of the benchmarks have.
+SPECIFIC_OPTIONS = {"peers": ["small-files", "large-files"], "chart": ["large-files"], "policy": ["small-files"]}
+
+
+def peer_names(text: str) -> list[str]:
+    names = [] if text == "none" else list(dict.fromkeys(text.split(",")))
+    if not set(names) <= set(peers.PEERS):
+        raise argparse.ArgumentTypeError(f"must be none, or a list of {', '.join(peers.PEERS)}")
+    return names
 
 
 def scale(text: str) -> float:
@@ -47,7 +57,7 @@ def check_requirements(programs: list[str]) -> None:
         raise BenchmarkError(f"missing programs: {', '.join(missing)}")
 
 
-def main() -> None:
+def parse_arguments() -> tuple[str, Options]:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("benchmark", choices=BENCHMARKS)
     parser.add_argument("--rounds", type=int, default=3, metavar="N", help="runs of each workload (default: 3)")
@@ -59,20 +69,39 @@ def main() -> None:
         help="multiplies the amount of generated data, as in 0.1 or 1/10 (default: 1); "
         "the source tree and the virtual environment of small-files keep their size",
     )
+    parser.add_argument(
+        "--peers",
+        type=peer_names,
+        metavar="LIST",
+        help=f"other filesystems to measure, as in {','.join(peers.PEERS)}, or none (default: those installed)",
+    )
+    parser.add_argument("--chart", type=Path, metavar="FILE", help="writes the results of large-files as an SVG chart")
+    parser.add_argument("--policy", metavar="NAME=VALUE", help="kosfs policy for small-files, as in durability=memory")
     options = parser.parse_args()
     if options.rounds < 1:
         parser.error("--rounds must be at least 1")
-    run, programs = BENCHMARKS[options.benchmark]
+    for name, benchmarks in SPECIFIC_OPTIONS.items():
+        if getattr(options, name) is not None and options.benchmark not in benchmarks:
+            parser.error(f"{options.benchmark} has no option --{name}")
+    if options.chart and (options.chart.is_dir() or not options.chart.parent.is_dir()):
+        parser.error("--chart must name a file in an existing directory")
+    names = peers.installed() if options.peers is None else options.peers
+    return options.benchmark, Options(options.rounds, options.scale, names, options.chart, options.policy)
+
+
+def main() -> None:
+    benchmark, options = parse_arguments()
+    run, programs = BENCHMARKS[benchmark]
     # Exit through an exception, so that the machines are removed.
     for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
         signal.signal(number, lambda received, _: sys.exit(128 + received))
     try:
-        check_requirements(programs)
+        check_requirements(programs + [program for name in options.peers for program in peers.PEERS[name].programs])
         with three_machines() as testbed:
-            print(f"## {options.benchmark} (rounds: {options.rounds}, scale: {options.scale:g})\n", flush=True)
-            run(testbed, options.rounds, options.scale)
+            print(f"## {benchmark} (rounds: {options.rounds}, scale: {options.scale:g})\n", flush=True)
+            run(testbed, options)
     except (BenchmarkError, subprocess.CalledProcessError) as error:
-        sys.exit(f"{parser.prog}: {error}")
+        sys.exit(f"run.py: {error}")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,7 @@
-"""Compares small-file workloads on kosfs with bindfs, a FUSE filesystem that forwards calls to the local disk."""
+"""Compares small-file workloads on kosfs with other distributed filesystems, and with bindfs.
+
+bindfs is a FUSE filesystem that forwards calls to the local disk.
+"""
 
 import json
 import os
@@ -6,16 +9,20 @@ import shutil
 import subprocess
 import sys
 from collections import defaultdict
+from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 
+import peers
 from small_workloads import Sample
-from testbed import HERE, LEADER_ADDRESS, READER, REPOSITORY, WRITER, Testbed
+from testbed import HERE, LEADER, LEADER_ADDRESS, READER, REPOSITORY, WRITER, Options, Testbed
 
 # Release 0.1.0. A fixed source tree keeps the results of different releases comparable.
 SOURCE_COMMIT = "be8417ba"
 INPUTS = "/tmp/in"
 MOUNT = "/mnt/m"
+KOSFS_DIRECTORY = "mem/names"
+PEER_CAPACITY_MIB = 8192
 # The machines cannot see a virtual environment's directory, so this is the interpreter's real path.
 PYTHON = Path(sys.executable).resolve()
 
@@ -87,42 +94,57 @@ def measure(
     testbed: Testbed, system: str, machine: int, directory: str, scale: float, workloads: list[str]
 ) -> list[Sample]:
     """Runs workloads in a directory of a new mount."""
-    if system == "kosfs":
-        directory = f"mem/{directory}"
-        testbed.on(machine, "mount", "-t", "kosfs", LEADER_ADDRESS, MOUNT)
-    else:
-        machine = WRITER  # bindfs is local, so only the writer has the files.
-        testbed.on(machine, "bindfs", "-o", "big_writes", "/srv/plain", MOUNT)
-    output = testbed.on(machine, PYTHON, f"{INPUTS}/small_workloads.py", system, MOUNT, directory, scale, *workloads)
-    testbed.on(machine, "umount", MOUNT)
+    with ExitStack() as cleanup:
+        if system == "kosfs":
+            directory = f"{KOSFS_DIRECTORY}/{directory}"
+            testbed.on(machine, "mount", "-t", "kosfs", LEADER_ADDRESS, MOUNT)
+            cleanup.callback(testbed.on, machine, "umount", MOUNT)
+        elif system == "bindfs":
+            machine = WRITER  # bindfs is local, so only the writer has the files.
+            testbed.on(machine, "bindfs", "-o", "big_writes", "/srv/plain", MOUNT)
+            cleanup.callback(testbed.on, machine, "umount", MOUNT)
+        else:
+            cleanup.enter_context(peers.mounted(testbed, system, machine, MOUNT))
+        script = f"{INPUTS}/small_workloads.py"
+        output = testbed.on(machine, PYTHON, script, system, MOUNT, directory, scale, *workloads)
     return [Sample(*json.loads(line)) for line in output.splitlines()]
 
 
-def print_table(samples: dict[tuple[str, str], list[Sample]]) -> None:
-    print("| Workload | kosfs, s | bindfs, s | Ratio to bindfs | Packets to the nodes per file |")
-    print("|---|--:|--:|--:|--:|")
+def print_table(samples: dict[tuple[str, str], list[Sample]], systems: list[str]) -> None:
+    headings = " | ".join(f"{peers.title(system)}, s" for system in systems)
+    print(f"| Workload | {headings} | kosfs / bindfs | Packets to the kosfs nodes per file |")
+    print("|---|" + "--:|" * (len(systems) + 2))
     for workload, title in TITLES.items():
         own = samples["kosfs", workload]
-        seconds = median(sample.seconds for sample in own)
-        reference = median(sample.seconds for sample in samples["bindfs", workload])
+        seconds = {system: median(sample.seconds for sample in samples[system, workload]) for system in systems}
+        cells = " | ".join(f"{value:.3f}" for value in seconds.values())
         packets = median(sample.packets / sample.files for sample in own)
         name = title.format(own[0].files)
-        print(f"| {name} | {seconds:.3f} | {reference:.3f} | {seconds / reference:.1f} | {packets:.2f} |")
+        print(f"| {name} | {cells} | {seconds['kosfs'] / seconds['bindfs']:.1f} | {packets:.2f} |")
 
 
-def run(testbed: Testbed, rounds: int, scale: float) -> None:
+def run(testbed: Testbed, options: Options) -> None:
     prepare_inputs(testbed)
     testbed.start_cluster(memory_tier_mib=128)
+    testbed.on(LEADER, "mkdir", f"/kos/{KOSFS_DIRECTORY}")
+    if options.policy:
+        name, _, value = options.policy.partition("=")
+        testbed.on(LEADER, "setfattr", "-n", f"user.kos.{name}", "-v", value, f"/kos/{KOSFS_DIRECTORY}")
+        print(f"The kosfs directory has the policy `{options.policy}`.\n")
+    peers.start(testbed, options.peers, PEER_CAPACITY_MIB, in_memory=False)
+    systems = ["kosfs", "bindfs", *options.peers]
     for machine in WRITER, READER:
         testbed.on(machine, "mkdir", "-p", MOUNT, "/srv/plain")
         testbed.on(machine, "nft", PACKET_COUNTER)
     samples = defaultdict(list)
-    for number in range(1, rounds + 1):
-        for system in "bindfs", "kosfs":
+    for number in range(1, options.rounds + 1):
+        for system in systems:
             for machine, workloads in GROUPS:
-                for sample in measure(testbed, system, machine, str(number), scale, workloads):
+                for sample in measure(testbed, system, machine, str(number), options.scale, workloads):
                     samples[system, sample.workload].append(sample)
     testbed.check_leader()
-    print_table(samples)
-    [snapshot] = measure(testbed, "kosfs", WRITER, "last", scale, ["snapshot"])
+    print_table(samples, systems)
+    if options.peers:
+        print(f"\n{peers.describe(options.peers)}")
+    [snapshot] = measure(testbed, "kosfs", WRITER, "last", options.scale, ["snapshot"])
     print(f"\nA snapshot after writing {snapshot.files:,} files took {snapshot.seconds:.2f} s.")

@@ -1,6 +1,6 @@
 """Runs small-file workloads inside a machine, and prints one JSON line for each.
 
-Usage: small_workloads.py kosfs|bindfs MOUNT DIRECTORY SCALE WORKLOAD...
+Usage: small_workloads.py FILESYSTEM MOUNT DIRECTORY SCALE WORKLOAD...
 """
 
 import json

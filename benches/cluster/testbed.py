@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 HERE = Path(__file__).resolve().parent
 REPOSITORY = HERE.parents[1]
@@ -20,6 +20,16 @@ REPLICATION_SECONDS = 120
 
 class BenchmarkError(Exception):
     """The benchmark cannot produce a valid result."""
+
+
+class Options(NamedTuple):
+    """The command-line options, which run.py describes."""
+
+    rounds: int
+    scale: float
+    peers: list[str]
+    chart: Path | None
+    policy: str | None
 
 
 class Testbed:
@@ -63,6 +73,10 @@ class Testbed:
                 raise BenchmarkError(f"the metadata replicas are not in sync after {REPLICATION_SECONDS} s")
             time.sleep(0.5)
         self.check_leader()
+
+    def resize_memory_tiers(self, mib: int) -> None:
+        for machine in MACHINES:
+            self.on(machine, "kos", "up", "--tier-ram", f"{mib}M")
 
     def status(self) -> dict[str, Any]:
         """Returns the cluster's status, or an empty dictionary if the cluster does not respond."""
