@@ -113,7 +113,13 @@ pub fn faulty_daemon() -> PathBuf {
         let own = std::env::current_exe().expect("own path");
         // The test executable is in TARGET/release/deps.
         let target = own.ancestors().nth(3).expect("a target directory");
+        // Cargo describes the test's package in these variables, and the build script of `ring` watches them. If
+        // they were passed on, both this build and the next would recompile everything that depends on `ring`.
+        let is_inherited =
+            |name: &str| !name.starts_with("CARGO_PKG_") && !name.starts_with("CARGO_MANIFEST_");
         let status = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+            .env_clear()
+            .envs(std::env::vars_os().filter(|(name, _)| is_inherited(&name.to_string_lossy())))
             .args(["build", "--quiet", "--release", "--locked", "--workspace"])
             .args(["--features", "fabricd/faults", "--bin", "fabricd-faults", "--target-dir"])
             .arg(target)
