@@ -1,9 +1,12 @@
 //! Shows and finishes an upgrade, for `sys/upgrade` and `sys/status`.
 
-use fabricd::UpgradeStatus;
-use kos_types::{NodeId, Result};
+use std::sync::Arc;
 
-use super::DaemonView;
+use fabricd::UpgradeStatus;
+use kos_fuse::WriteControl;
+use kos_types::{Error, Kind, NodeId, Result};
+
+use super::view::DaemonView;
 
 impl DaemonView {
     /// Returns the state of an unfinished upgrade.
@@ -34,8 +37,22 @@ impl DaemonView {
         Some(format!("the upgrade is not finished: {advice}"))
     }
 
+    /// Returns the write handler of `sys/upgrade`, which finalizes an upgrade.
+    pub(super) fn upgrade_writer(self: &Arc<Self>) -> WriteControl {
+        let view = Arc::clone(self);
+        WriteControl::Commands(Box::new(move |bytes: &[u8], _: &dyn Fn() -> Result<()>| {
+            match bytes.trim_ascii() {
+                // Accept an empty write, which the handler receives when a program opens the file with
+                // `O_TRUNC`.
+                b"" => Ok(()),
+                b"finish" => view.finalize_upgrade(),
+                _ => Err(Error::new(Kind::Invalid, "sys/upgrade accepts only the word finish")),
+            }
+        }))
+    }
+
     /// Finishes an upgrade at a user's request.
-    pub(super) fn finalize_upgrade(&self) -> Result<()> {
+    fn finalize_upgrade(&self) -> Result<()> {
         let Some(lead) = &self.leader_handle else { return Ok(()) };
         lead.set_oldest_mount(self.sessions.oldest_mount_version());
         lead.finalize_upgrade()

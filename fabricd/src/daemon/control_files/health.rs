@@ -1,0 +1,119 @@
+//! Lists the problems that make the health `degraded`, for `sys/health` and the status report.
+
+use kos_types::{Fabric, NodeId, limits};
+
+use super::view::DaemonView;
+
+/// The content of `sys/health` when nothing is wrong.
+const OK: &str = "ok\n";
+/// The pool is reported as full below this many free bytes, because a maximum-size stripe may no longer fit.
+const FULL_BYTES: u64 = limits::STRIPE_BYTES_MAX as u64;
+
+/// Summarizes a list of problems as `ok` or `degraded`.
+pub(super) const fn health(problems: &[String]) -> &'static str {
+    if problems.is_empty() { "ok" } else { "degraded" }
+}
+
+/// Formats node IDs as a comma-separated list, or returns `None` if there are none.
+pub(super) fn format_node_ids(nodes: impl Iterator<Item = NodeId>) -> Option<String> {
+    let found: Vec<_> = nodes.map(|id| id.0.to_string()).collect();
+    (!found.is_empty()).then(|| found.join(", "))
+}
+
+impl DaemonView {
+    /// Returns a message that names the unreachable nodes and says what to do, if there are any.
+    fn unreachable_nodes_remark(&self) -> Option<String> {
+        let others = self.node.storage_nodes();
+        let away = format_node_ids(
+            others
+                .iter()
+                .filter(|one| !one.is_reachable && !one.is_removable && !one.is_rival)
+                .map(|one| one.id),
+        )?;
+        let what = "reads and writes use the other nodes (run `kos up` there to restart stopped processes)";
+        Some(format!("no answer from node {away}: {what}"))
+    }
+
+    /// Returns a warning that names the nodes, if any, on which `kos recover` was run separately from this
+    /// cluster. Their changes have diverged from this cluster's.
+    fn rival_nodes_remark(&self) -> Option<String> {
+        let rivals =
+            format_node_ids(self.node.storage_nodes().iter().filter(|one| one.is_rival).map(|one| one.id))?;
+        Some(format!(
+            "node {rivals} and this cluster were recovered separately and hold different changes: on the \
+             side that you give up, copy out the files that you need, run `kos down --wipe` and join again"
+        ))
+    }
+
+    /// Returns a message that names the nodes with a stalled disk, if there are any.
+    fn stalled_disks_remark(&self) -> Option<String> {
+        let hung =
+            format_node_ids(self.node.storage_nodes().iter().filter(|one| one.is_stalled).map(|one| one.id))?;
+        Some(format!(
+            "the disk of node {hung} does not answer, so writes use the other \
+             nodes (check dmesg on that machine)"
+        ))
+    }
+
+    pub(crate) fn health_text(&self) -> String {
+        let why = self.problems();
+        if why.is_empty() { OK.to_owned() } else { format!("degraded: {}\n", why.join("; ")) }
+    }
+
+    /// Lists the problems that make the health `degraded`.
+    pub(super) fn problems(&self) -> Vec<String> {
+        let (unresponsive, redundancy) = (self.node.stalled_shard_dirs(), self.node.redundancy());
+        let failed = self.node.failed_shard_dirs().saturating_sub(unresponsive);
+        let mut why = Vec::new();
+        if self.node.log_failed() {
+            why.push(
+                "the metadata log could not be synced, so every fsync fails until the node restarts"
+                    .to_owned(),
+            );
+        }
+        why.extend(self.node.metadata_health().problem());
+        if self.node.is_metadata_disk_stalled() {
+            let what =
+                "the metadata disk does not answer, so changes and fsync fail until it does (check dmesg)";
+            why.push(what.to_owned());
+        }
+        if failed > 0 {
+            let dirs = self.node.shard_dirs().into_iter().filter(|place| place.failed.is_some());
+            let dirs: Vec<_> = dirs.map(|place| place.dir.display().to_string()).collect();
+            why.push(format!(
+                "{failed} data directories accept no writes: {} (see the daemon's log)",
+                dirs.join(", ")
+            ));
+        }
+        if unresponsive > 0 {
+            why.push(format!("{unresponsive} data directories do not answer (see the daemon's log)"));
+        }
+        why.extend(self.rival_nodes_remark());
+        why.extend(self.unreachable_nodes_remark());
+        why.extend(self.stalled_disks_remark());
+        why.extend(self.workers.gpu_remarks(|out| out.fault.is_some()));
+        if self.node.has_member_changes() {
+            why.push("nodes were added or removed, and kosfs is checking which shards to move".to_owned());
+        } else if self.node.has_unchecked_node() {
+            why.push("a node came back and is being checked for missing shards".to_owned());
+        }
+        if self.node.has_unchecked_disk() {
+            why.push("a disk answers again and is being checked for missing shards".to_owned());
+        }
+        if self.node.has_disk_changes() {
+            why.push(
+                "disks were added or are draining, and kosfs is checking which shards to move".to_owned(),
+            );
+        }
+        if !redundancy.is_full() {
+            why.push(format!("{redundancy}; kosfs repairs them while enough nodes are up"));
+        }
+        match self.node.bytes_free() {
+            Ok(free) if free >= FULL_BYTES => {}
+            Ok(_) => why
+                .push("the data directories are full: delete files or free space on their disks".to_owned()),
+            Err(e) => why.push(e.to_string()),
+        }
+        why
+    }
+}

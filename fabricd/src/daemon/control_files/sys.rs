@@ -1,0 +1,105 @@
+//! The control files under `/kos/sys`, which concern the whole filesystem.
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+
+use fabricd::{MetadataServer, gpus, metric_header};
+use kos_core::settings::check_snapshots;
+use kos_fuse::ControlFile;
+use kos_kernels::gpu_memory;
+use kos_types::{Fabric, Result};
+
+use super::view::DaemonView;
+use crate::daemon::settings::Setting;
+
+impl DaemonView {
+    pub(super) fn sys_files(self: &Arc<Self>) -> Vec<ControlFile> {
+        let file = |path: String, render: fn(&Self) -> String| self.file(path, render);
+        let events = Arc::clone(self.node.events());
+        let events = Box::new(move || events.text());
+        let snapshots = Setting {
+            name: "snapshots",
+            stored: MetadataServer::stored_snapshot_rules,
+            check_start: check_snapshots,
+            set: MetadataServer::schedule_snapshots,
+        };
+        vec![
+            file("sys/health".into(), Self::health_text),
+            file("sys/status".into(), |view| {
+                serde_json::to_string(&view.status()).unwrap_or_else(|e| format!("error {e}")) + "\n"
+            }),
+            file("sys/version".into(), |_| format!("kosfs {}\n", env!("CARGO_PKG_VERSION"))),
+            file("sys/config".into(), Self::config),
+            file(gpu_memory::FILE.into(), Self::gpu_memory),
+            file("sys/metrics".into(), Self::metrics),
+            file("sys/usage".into(), |view| view.usage().unwrap_or_else(|e| format!("error {e}\n"))),
+            ControlFile { path: "sys/events".into(), read: events, live: true, write: None, query: None },
+            ControlFile {
+                write: Some(snapshots.writer(&self.node)),
+                ..file("sys/snapshots".into(), |view| view.node.snapshot_rules())
+            },
+            ControlFile {
+                write: Some(self.upgrade_writer()),
+                ..file("sys/upgrade".into(), |view| {
+                    view.upgrade_remark().unwrap_or_else(|| "finished".to_owned()) + "\n"
+                })
+            },
+        ]
+    }
+
+    /// Returns one line that says how to connect to the `fabricd gpu-memory` process. That process holds
+    /// files in GPU memory for local programs. Returns an empty string if it is not running.
+    fn gpu_memory(&self) -> String {
+        gpu_memory::control_file_text(&self.state)
+    }
+
+    fn config(&self) -> String {
+        let mut text = format!("mount = {:?}\nsource = {:?}\n", self.mount, self.source);
+        for disk in self.node.disks() {
+            let _ = writeln!(text, "state = {:?}", disk.dir);
+        }
+        text
+    }
+
+    fn metrics(&self) -> String {
+        let mut text = String::new();
+        for (name, value) in self.node.counters().list().into_iter().chain(self.node.bytes_read_by_tier()) {
+            let _ = writeln!(text, "{}{name} {value}", metric_header(name, "counter"));
+        }
+        let redundancy = self.node.redundancy();
+        for (name, value) in [
+            ("kos_places_failed", self.node.failed_shard_dirs() as u64),
+            ("kos_places_silent", self.node.stalled_shard_dirs() as u64),
+            ("kos_stripes_under_replicated", redundancy.under_replicated),
+            ("kos_stripes_under_spread", redundancy.under_spread),
+            ("kos_stripes_lost", redundancy.lost),
+            ("kos_stripes_exposed", redundancy.exposed),
+            ("kos_copies_bytes", self.node.sealed_cache_bytes()),
+        ] {
+            let _ = writeln!(text, "{}{name} {value}", metric_header(name, "gauge"));
+        }
+        text + &gpus::metrics(&self.state) + &self.node.prometheus_metrics()
+    }
+
+    fn usage(&self) -> Result<String> {
+        let usage = self.node.usage()?;
+        let used = usage.bytes_total - usage.bytes_free;
+        let (ram_used, ram_total) = self.node.pool_ram_usage()?;
+        let mut text = format!(
+            "bytes_total {}\nbytes_used {used}\nbytes_free {}\ninodes_used {}\n\
+             ram_bytes_total {ram_total}\nram_bytes_used {ram_used}\n",
+            usage.bytes_total, usage.bytes_free, usage.inodes_used
+        );
+        for account in self.node.accounts()? {
+            let (name, has) = (account.name, account.usage);
+            let _ = write!(text, "{name} bytes {} inodes {}", has.bytes, has.inodes);
+            for (limit, max) in [("bytes_max", has.bytes_max), ("inodes_max", has.inodes_max)] {
+                if max < u64::MAX {
+                    let _ = write!(text, " {limit} {max}");
+                }
+            }
+            text.push('\n');
+        }
+        Ok(text)
+    }
+}
