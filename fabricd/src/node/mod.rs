@@ -265,7 +265,7 @@ impl MetadataServer {
             is_stalled: node.is_reachable() && node.is_disk_stalled(),
             is_drained: node.is_drained(),
             is_removable: self.is_removable(node),
-            is_out: node.is_written_off.load(Ordering::Relaxed),
+            is_out: node.is_written_off(),
             status: node.status(),
         };
         self.state.stripes.tiers().nodes.all().iter().map(other).collect()

@@ -12,6 +12,7 @@ use kos_rpc::{
 };
 use kos_types::{Error, Kind, NodeId, Result, lock};
 
+use super::state::{Liveness, NodeHealth, NodeHealthEvent};
 use crate::status::NodeOutage;
 use crate::storage::rebuild_delay;
 
@@ -49,10 +50,7 @@ pub(crate) struct RemoteNode {
     cluster_ids: Vec<u64>,
     /// True if the node was last seen in a cluster that was recovered separately from this one.
     pub(crate) is_rival: AtomicBool,
-    is_reachable: AtomicBool,
-    /// True if the node has come back from an outage and has not been checked yet. The check compares its
-    /// shards with the metadata, and then reassesses the redundancy of the stripes.
-    pub(super) is_unreconciled: AtomicBool,
+    health: Mutex<NodeHealth>,
     /// True if the leader should compare this node's shards with the metadata. It is set when the node may be
     /// storing shards that should have been freed.
     pub(super) reconcile_requested: AtomicBool,
@@ -60,24 +58,6 @@ pub(crate) struct RemoteNode {
     pub(super) straggled_at: Mutex<Option<Instant>>,
     /// Whether the node's metadata replica is lagging behind the leader.
     is_lagging: AtomicBool,
-    /// A shard write on the node has timed out, and may still be blocked on its disk.
-    pub(super) is_disk_stalled: AtomicBool,
-    /// The node has been unreachable for longer than the rebuild delay, so its shards count as missing.
-    pub(super) is_out: AtomicBool,
-    /// True once the leader has given up on this unreachable node. Nothing waits for the node after that.
-    ///
-    /// The leader gives up in three steps:
-    /// - It sets the `is_out` field, which makes the node's shards count as missing.
-    /// - It rechecks the redundancy of every stripe.
-    /// - It sets this flag.
-    pub(crate) is_written_off: AtomicBool,
-    /// The node is being drained: its shards move to other nodes, and it gets no new ones.
-    is_drained: AtomicBool,
-    /// The draining node has reported that it stores no shards.
-    is_empty: AtomicBool,
-    /// True if the metadata no longer references any shard on this node. The flag is set only while the node
-    /// accepts no new shards.
-    is_unreferenced: AtomicBool,
     /// When the node last responded to a status poll. Until its first response, this is the time at which the
     /// leader started.
     pub(super) last_response: Mutex<Instant>,
@@ -100,19 +80,6 @@ pub(crate) struct RemoteNode {
 /// The name of a node's rack, if one is configured.
 pub(super) type Rack = Option<Arc<str>>;
 
-/// The change in a node's health that a status poll has found.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NodeHealthEvent {
-    /// The node's health has not changed.
-    None,
-    /// The node is reachable again, has recovered from a stalled disk, or has restarted.
-    Returned,
-    /// The node has become unreachable.
-    Unreachable,
-    /// The node has been unreachable for so long that its shards must be rebuilt.
-    Out,
-}
-
 impl RemoteNode {
     pub(super) fn new(
         member: &MemberEntry,
@@ -126,17 +93,10 @@ impl RemoteNode {
             is_local: member.state.is_some(),
             cluster_ids: cluster_ids.to_vec(),
             is_rival: AtomicBool::new(false),
-            is_reachable: AtomicBool::new(false),
-            is_unreconciled: AtomicBool::new(false),
+            health: Mutex::default(),
             reconcile_requested: AtomicBool::new(false),
             straggled_at: Mutex::default(),
             is_lagging: AtomicBool::new(false),
-            is_disk_stalled: AtomicBool::new(false),
-            is_out: AtomicBool::new(false),
-            is_written_off: AtomicBool::new(false),
-            is_drained: AtomicBool::new(false),
-            is_empty: AtomicBool::new(false),
-            is_unreferenced: AtomicBool::new(false),
             last_response: Mutex::new(Instant::now()),
             rebuild_delay: rebuild_delay::configured()?,
             outage: Mutex::default(),
@@ -150,13 +110,35 @@ impl RemoteNode {
     }
 
     pub(crate) fn is_reachable(&self) -> bool {
-        self.is_reachable.load(Ordering::Relaxed)
+        lock(&self.health).liveness() == Liveness::Up
+    }
+
+    /// Whether the node has been unreachable for so long that its shards count as missing.
+    pub(super) fn is_out(&self) -> bool {
+        matches!(lock(&self.health).liveness(), Liveness::Out | Liveness::WrittenOff)
+    }
+
+    /// Whether the leader has given up on this unreachable node.
+    pub(crate) fn is_written_off(&self) -> bool {
+        lock(&self.health).liveness() == Liveness::WrittenOff
+    }
+
+    pub(super) fn is_unreconciled(&self) -> bool {
+        lock(&self.health).is_unreconciled()
+    }
+
+    pub(super) fn write_off(&self) {
+        lock(&self.health).write_off();
+    }
+
+    pub(super) fn mark_write_stuck(&self) {
+        lock(&self.health).on_stuck_write();
     }
 
     /// Closes the connections to this node, so that no request keeps waiting for it. Called when the node has
     /// left the cluster or has a new address.
     pub(super) fn disconnect(&self) {
-        self.is_reachable.store(false, Ordering::SeqCst);
+        lock(&self.health).on_silence(false);
         self.client.close_connections();
     }
 
@@ -168,18 +150,16 @@ impl RemoteNode {
 
     /// Starts draining the node, or cancels the drain if `drains` is false.
     pub(crate) fn drain(&self, drains: bool) {
-        self.is_drained.store(drains, Ordering::Relaxed);
-        self.is_empty.store(false, Ordering::Relaxed);
-        self.is_unreferenced.fetch_and(drains, Ordering::Relaxed);
+        lock(&self.health).drain(drains);
     }
 
     pub(crate) fn is_drained(&self) -> bool {
-        self.is_drained.load(Ordering::Relaxed)
+        lock(&self.health).is_drained()
     }
 
     /// Whether the node's drain is complete, so that it can be removed without losing any shard.
     pub(crate) fn is_removable(&self) -> bool {
-        self.is_drained() && self.seems_empty() && self.is_unreferenced.load(Ordering::Relaxed)
+        lock(&self.health).is_removable()
     }
 
     /// Whether the node appears to store no shards. This is true in two cases:
@@ -189,22 +169,18 @@ impl RemoteNode {
     /// This does not prove that the node can be removed. A node's report omits shards on a hung or unmounted
     /// disk.
     pub(crate) fn seems_empty(&self) -> bool {
-        self.is_empty.load(Ordering::Relaxed) || self.is_written_off.load(Ordering::Relaxed)
+        lock(&self.health).seems_empty()
     }
 
     /// Records that the metadata no longer references any shard on this node.
     pub(crate) fn set_unreferenced(&self) {
-        self.is_unreferenced.store(true, Ordering::Relaxed);
+        lock(&self.health).on_unreferenced();
     }
 
     /// Asks a node that is being drained whether it still has shards, and records the answer.
     pub(crate) fn check_empty(&self) -> Result<()> {
         let is_empty = self.client.list(None, 1, SHORT_TIMEOUT)?.is_empty();
-        self.is_empty.store(is_empty, Ordering::Relaxed);
-        // Clear `is_unreferenced` if the node still stores shards. That flag says that the metadata
-        // references no shard on this node. This may stop being true, because the leader can put the
-        // remaining shards back into use.
-        self.is_unreferenced.fetch_and(is_empty, Ordering::Relaxed);
+        lock(&self.health).on_listing(is_empty);
         Ok(())
     }
 
@@ -220,12 +196,12 @@ impl RemoteNode {
 
     /// Whether new shards may be placed on the node.
     pub(crate) fn accepts_shards(&self) -> bool {
-        self.is_reachable() && !self.is_drained() && !self.is_disk_stalled()
+        lock(&self.health).accepts_shards()
     }
 
     /// Whether the node's disk is stalled, although the node itself responds.
     pub(crate) fn is_disk_stalled(&self) -> bool {
-        self.is_disk_stalled.load(Ordering::Relaxed)
+        lock(&self.health).is_disk_stalled()
     }
 
     /// Returns the node's last reported status, with its free space reduced by the bytes sent since then.
@@ -266,13 +242,9 @@ impl RemoteNode {
         // Older releases do not support this query. If it fails, treat the disk as healthy, so that the node
         // gets shards again.
         if self.client.oldest_write_age(SHORT_TIMEOUT).is_ok_and(|oldest_write| oldest_write >= limit) {
-            self.is_disk_stalled.store(true, Ordering::SeqCst);
+            self.mark_write_stuck();
         } else if hung {
-            // Set `is_unreconciled` before clearing `is_disk_stalled`. A thread that sees the disk as
-            // recovered then also sees that the node's shards still need checking.
-            self.is_unreconciled.store(true, Ordering::SeqCst);
-            self.is_disk_stalled.store(false, Ordering::SeqCst);
-            return NodeHealthEvent::Returned;
+            return lock(&self.health).on_disk_recovery();
         }
         NodeHealthEvent::None
     }
@@ -285,9 +257,7 @@ impl RemoteNode {
                 *lock(&self.outage) = None;
                 self.sent.fetch_sub(sent, Ordering::Relaxed);
                 let before = std::mem::replace(&mut *lock(&self.status), status);
-                let was_lost = self.is_out.swap(false, Ordering::Relaxed);
-                self.is_written_off.store(false, Ordering::Relaxed);
-                if self.is_reachable() && !was_lost && before.incarnation == status.incarnation {
+                if self.is_reachable() && before.incarnation == status.incarnation {
                     return NodeHealthEvent::None;
                 }
                 // Ignore errors here, because nodes that run older versions cannot report their host name or
@@ -305,25 +275,14 @@ impl RemoteNode {
                     version => version.ok(),
                 };
                 *lock(&self.version) = version;
-                self.is_unreferenced.store(false, Ordering::Relaxed);
-                // Set `is_unreconciled` before `is_reachable`. A thread that sees the node as reachable then
-                // also sees that the node's shards still need checking.
-                self.is_unreconciled.store(true, Ordering::SeqCst);
-                self.is_reachable.store(true, Ordering::SeqCst);
-                NodeHealthEvent::Returned
+                lock(&self.health).on_return()
             }
             Err(e) => {
                 self.record_outage(&e);
-                let answered = self.is_reachable.swap(false, Ordering::Relaxed);
+                let is_overdue = lock(&self.last_response).elapsed() >= self.rebuild_delay;
+                let event = lock(&self.health).on_silence(is_overdue);
                 self.client.close_connections();
-                if lock(&self.last_response).elapsed() < self.rebuild_delay {
-                    return if answered { NodeHealthEvent::Unreachable } else { NodeHealthEvent::None };
-                }
-                if self.is_out.swap(true, Ordering::Relaxed) {
-                    NodeHealthEvent::None
-                } else {
-                    NodeHealthEvent::Out
-                }
+                event
             }
         }
     }
@@ -362,16 +321,16 @@ impl RemoteNode {
     /// Records that the leader has finished comparing the node's shards with the metadata. This comparison is
     /// needed each time the node comes back from an outage.
     pub(crate) fn mark_reconciled(&self) {
-        self.is_unreconciled.store(false, Ordering::SeqCst);
+        lock(&self.health).on_reconciled();
     }
 
-    /// Gives up on this node if it has been unreachable for too long (see the `is_out` field). Nothing waits
+    /// Gives up on this node if it has been unreachable for too long (see `Liveness::Out`). Nothing waits
     /// for the node after that.
     ///
     /// When the node's health changes, the leader first rechecks the redundancy of all stripes, and then
     /// calls this.
     pub(crate) fn mark_reassessed(&self) {
-        self.is_written_off.store(self.is_out.load(Ordering::Relaxed), Ordering::Relaxed);
+        lock(&self.health).on_reassessed();
     }
 
     /// Waits until the node's response starts to arrive. The `limit` callback returns the current timeout.

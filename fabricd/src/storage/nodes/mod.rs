@@ -8,6 +8,7 @@
 mod health;
 mod placement;
 mod requests;
+mod state;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -23,8 +24,9 @@ use self::health::{Rack, SHORT_TIMEOUT};
 use crate::storage::location::{Destination, TierId};
 use crate::storage::machines::Machines;
 
-pub(crate) use self::health::{NodeHealthEvent, RemoteNode};
+pub(crate) use self::health::RemoteNode;
 pub(crate) use self::requests::PendingShardWrite;
+pub(crate) use self::state::NodeHealthEvent;
 
 /// Timeout for the first status poll of each node. It is short because the leader's startup waits for it.
 const FIRST_POLL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -170,9 +172,7 @@ impl RemoteNodes {
     /// know that they hold no shards. An example is a node that was drained and then switched off.
     pub(crate) fn write_off(&self, empty: &BTreeSet<NodeId>) {
         for node in self.all().iter().filter(|node| empty.contains(&node.client.node())) {
-            node.is_out.store(true, Ordering::Relaxed);
-            node.set_unreferenced();
-            node.mark_reassessed();
+            node.write_off();
         }
     }
 
@@ -208,8 +208,7 @@ impl RemoteNodes {
     /// Whether the leader has yet to find out which shards are missing, because a node has come back from an
     /// outage or the membership has changed.
     pub(crate) fn has_unreconciled(&self) -> bool {
-        self.has_unassessed_change()
-            || self.all().iter().any(|node| node.is_unreconciled.load(Ordering::SeqCst))
+        self.has_unassessed_change() || self.all().iter().any(|node| node.is_unreconciled())
     }
 
     pub(crate) fn machines(&self) -> Machines {
@@ -226,7 +225,7 @@ impl RemoteNodes {
     /// node that accepts no shards. An unreachable node counts until the leader gives up on it. A drained
     /// node does not count.
     pub(crate) fn counted(&self) -> (usize, usize) {
-        let counts = |node: &RemoteNode| !node.is_written_off.load(Ordering::Relaxed) && !node.is_removable();
+        let counts = |node: &RemoteNode| !node.is_written_off() && !node.is_removable();
         (self.count_machines(counts), self.count_machines(|node| counts(node) && !node.accepts_shards()))
     }
 
@@ -270,7 +269,7 @@ impl RemoteNodes {
     pub(crate) fn is_awaited(&self, node: NodeId, class: Class) -> bool {
         self.find(node).is_ok_and(|node| {
             let may_return = class != Class::Scratch || lock(&node.last_response).elapsed() < SCRATCH_GRACE;
-            node.is_reachable() || may_return && !node.is_out.load(Ordering::Relaxed)
+            node.is_reachable() || may_return && !node.is_out()
         })
     }
 

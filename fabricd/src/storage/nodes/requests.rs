@@ -45,8 +45,7 @@ impl PendingShardWrite {
             (false, false) => PUT_TIMEOUT,
         };
         let answered = self.node.await_response(&self.request, || limit().saturating_sub(waited));
-        answered
-            .inspect_err(|_| self.node.is_disk_stalled.store(self.node.is_reachable(), Ordering::Relaxed))?;
+        answered.inspect_err(|_| self.node.mark_write_stuck())?;
         self.request.done()?;
         Ok(ShardLocation::remote(self.node.client.node(), self.name))
     }
@@ -104,7 +103,7 @@ impl RemoteNodes {
     /// node. It becomes false once the node has been unreachable for so long that its shards must be rebuilt.
     pub(crate) fn holds(&self, location: &ShardLocation) -> bool {
         let node = location.as_remote().and_then(|(node, _)| self.find(node).ok());
-        node.is_some_and(|node| !node.is_out.load(Ordering::Relaxed))
+        node.is_some_and(|node| !node.is_out())
     }
 
     /// Reads part of a shard from another node into `out`. `at` is the offset within the shard.

@@ -1,0 +1,211 @@
+//! The health of a storage node as the leader sees it, and the transitions between its states. This module
+//! does no I/O.
+
+/// Whether a node responds. During an outage, the node passes through the states in this order. A response
+/// returns it to `Up` from any of them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Liveness {
+    Up,
+    /// The node does not respond. It may just be restarting, so its shards are not rebuilt yet.
+    #[default]
+    Down,
+    /// The outage has lasted longer than the rebuild delay, so the node's shards count as missing.
+    Out,
+    /// The redundancy of every stripe has been rechecked without the node. Nothing waits for it any more.
+    WrittenOff,
+}
+
+/// The progress of moving all shards off a node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Drain {
+    #[default]
+    NotRequested,
+    /// The node's shards move to other nodes, and it gets no new ones.
+    Moving,
+    /// The node has reported that it stores no shards.
+    Empty,
+}
+
+/// The change in a node's health that a status poll has found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NodeHealthEvent {
+    /// The node's health has not changed.
+    None,
+    /// The node is reachable again, has recovered from a stalled disk, or has restarted.
+    Returned,
+    /// The node has become unreachable.
+    Unreachable,
+    /// The node has been unreachable for so long that its shards must be rebuilt.
+    Out,
+}
+
+/// The health of one node. It is kept under one lock, so no thread sees half of a transition.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct NodeHealth {
+    liveness: Liveness,
+    drain: Drain,
+    /// A shard write on the node has timed out, and may still be blocked on its disk.
+    is_disk_stalled: bool,
+    /// The node has returned, and its shards have not been compared with the metadata yet.
+    is_unreconciled: bool,
+    /// The metadata no longer references any shard on the node.
+    is_unreferenced: bool,
+}
+
+impl NodeHealth {
+    pub(super) const fn liveness(self) -> Liveness {
+        self.liveness
+    }
+
+    pub(super) const fn is_disk_stalled(self) -> bool {
+        self.is_disk_stalled
+    }
+
+    pub(super) const fn is_unreconciled(self) -> bool {
+        self.is_unreconciled
+    }
+
+    pub(super) fn is_drained(self) -> bool {
+        self.drain != Drain::NotRequested
+    }
+
+    pub(super) fn accepts_shards(self) -> bool {
+        self.liveness == Liveness::Up && !self.is_drained() && !self.is_disk_stalled
+    }
+
+    pub(super) fn seems_empty(self) -> bool {
+        self.drain == Drain::Empty || self.liveness == Liveness::WrittenOff
+    }
+
+    pub(super) fn is_removable(self) -> bool {
+        self.is_drained() && self.seems_empty() && self.is_unreferenced
+    }
+
+    /// Records that the node responds after an outage or a restart. It may have lost shards, or may bring back
+    /// shards that the leader puts into use again.
+    pub(super) const fn on_return(&mut self) -> NodeHealthEvent {
+        (self.liveness, self.is_unreconciled, self.is_unreferenced) = (Liveness::Up, true, false);
+        NodeHealthEvent::Returned
+    }
+
+    /// Records a failed poll. `is_overdue` says that the rebuild delay has passed since the last response.
+    pub(super) const fn on_silence(&mut self, is_overdue: bool) -> NodeHealthEvent {
+        let (next, event) = match self.liveness {
+            Liveness::Up | Liveness::Down if is_overdue => (Liveness::Out, NodeHealthEvent::Out),
+            Liveness::Up => (Liveness::Down, NodeHealthEvent::Unreachable),
+            unchanged => (unchanged, NodeHealthEvent::None),
+        };
+        self.liveness = next;
+        event
+    }
+
+    /// Records that a shard write is stuck. The disk is blamed only if the node itself responds.
+    pub(super) fn on_stuck_write(&mut self) {
+        self.is_disk_stalled = self.liveness == Liveness::Up;
+    }
+
+    pub(super) const fn on_disk_recovery(&mut self) -> NodeHealthEvent {
+        (self.is_disk_stalled, self.is_unreconciled) = (false, true);
+        NodeHealthEvent::Returned
+    }
+
+    pub(super) const fn on_reconciled(&mut self) {
+        self.is_unreconciled = false;
+    }
+
+    /// Records that the redundancy of all stripes has been rechecked.
+    pub(super) fn on_reassessed(&mut self) {
+        if self.liveness == Liveness::Out {
+            self.liveness = Liveness::WrittenOff;
+        }
+    }
+
+    /// Gives up on an unreachable node that holds no shards, without waiting for the rebuild delay.
+    pub(super) fn write_off(&mut self) {
+        if self.liveness != Liveness::Up {
+            (self.liveness, self.is_unreferenced) = (Liveness::WrittenOff, true);
+        }
+    }
+
+    /// Starts a drain, or cancels it if `drains` is false.
+    pub(super) const fn drain(&mut self, drains: bool) {
+        self.drain = if drains { Drain::Moving } else { Drain::NotRequested };
+        self.is_unreferenced &= drains;
+    }
+
+    /// Records whether a draining node still lists shards. If it does, the leader may put them back into use.
+    pub(super) fn on_listing(&mut self, is_empty: bool) {
+        if self.is_drained() {
+            self.drain = if is_empty { Drain::Empty } else { Drain::Moving };
+        }
+        self.is_unreferenced &= is_empty;
+    }
+
+    pub(super) const fn on_unreferenced(&mut self) {
+        self.is_unreferenced = true;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn up() -> NodeHealth {
+        NodeHealth { liveness: Liveness::Up, ..NodeHealth::default() }
+    }
+
+    #[test]
+    fn each_stage_of_an_outage_is_reported_once() {
+        let mut node = up();
+        for (is_overdue, event, reassessed) in [
+            (false, NodeHealthEvent::Unreachable, Liveness::Down),
+            (false, NodeHealthEvent::None, Liveness::Down),
+            (true, NodeHealthEvent::Out, Liveness::WrittenOff),
+            (true, NodeHealthEvent::None, Liveness::WrittenOff),
+        ] {
+            assert_eq!(node.on_silence(is_overdue), event);
+            node.on_reassessed();
+            assert_eq!(node.liveness(), reassessed);
+        }
+        node.on_return();
+        assert!(node.accepts_shards() && node.is_unreconciled());
+    }
+
+    #[test]
+    fn stalled_disk_outlasts_an_outage_and_is_checked_when_it_recovers() {
+        let mut node = up();
+        node.on_stuck_write();
+        node.on_silence(false);
+        node.on_return();
+        node.on_reconciled();
+        assert!(!node.accepts_shards());
+        node.on_disk_recovery();
+        assert!(node.accepts_shards() && node.is_unreconciled());
+    }
+
+    #[test]
+    fn node_is_removable_only_while_it_is_empty_and_unreferenced() {
+        let mut drained = up();
+        drained.drain(true);
+        drained.on_listing(true);
+        assert!(!drained.is_removable());
+        drained.on_unreferenced();
+        assert!(drained.is_removable());
+        let changes: [fn(&mut NodeHealth); 3] =
+            [|node| node.on_listing(false), |node| node.drain(false), |node| _ = node.on_return()];
+        for change in changes {
+            let mut node = drained;
+            change(&mut node);
+            node.on_listing(true);
+            assert!(!node.is_removable(), "{node:?}");
+        }
+    }
+
+    #[test]
+    fn late_results_do_not_take_a_node_out_of_service() {
+        let mut node = up();
+        node.on_listing(true);
+        node.write_off();
+        assert!(node.accepts_shards());
+    }
+}
