@@ -52,6 +52,11 @@ pub(crate) fn run(args: Args) -> Result<()> {
     let data_dir =
         args.state.first().ok_or_else(|| Error::new(Kind::Invalid, "no data directory was given"))?;
     let data_dir = std::path::absolute(data_dir).map_err(|e| Error::io("data directory", &e))?;
+    // Start a new node as a Raft member if possible. Otherwise it would restart as one just after the mounts
+    // have begun to send it shards, which would delay their writes.
+    if migrate::is_joining_raft_cluster(&data_dir)? {
+        prepare_to_join(&data_dir)?;
+    }
     if uses_raft(&data_dir) {
         return run_cluster_node(args, &data_dir);
     }

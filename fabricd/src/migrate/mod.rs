@@ -25,8 +25,8 @@ use kos_rpc::{Identity, MemberEntry, MemberList, cluster_files};
 use kos_types::state_files::{FORCE_TAKEOVER_MARKER, LEADER_MARKER, METADATA_DIR, NEW_CLUSTER};
 use kos_types::{Error, Kind, NodeId, Result, atomic_file, ignore_not_found};
 
-pub use self::peers::enlist_peers;
 pub(crate) use self::peers::{describe_replica, node_with_replica};
+pub use self::peers::{enlist_peers, is_joining_raft_cluster};
 pub use self::verdict::Proof;
 use self::verdict::{LegacyReplica, PeerReport, Verdict};
 use crate::metadata;

@@ -3,12 +3,14 @@
 
 use std::fs;
 use std::io::ErrorKind;
+use std::net::ToSocketAddrs as _;
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
 use kos_rpc::{
-    Identity, LegacyReplicaState, MemberEntry, MemberList, PeerAnnouncement, ShardClient, cluster_files,
+    Identity, JoinSettings, LegacyReplicaState, MemberEntry, MemberList, PeerAnnouncement, ShardClient,
+    cluster_files,
 };
 use kos_types::state_files::METADATA_DIR;
 use kos_types::{Error, Kind, NodeId, Result};
@@ -109,4 +111,22 @@ pub fn enlist_peers(state: &Path) -> Result<()> {
         client.exchange_peers(greeting.clone(), ENLIST_TIMEOUT)
     })
     .map(drop)
+}
+
+/// Whether the data directory `state` belongs to a node that has never run, and whose cluster already uses
+/// Raft. Returns false if no host of the cluster confirms that in time.
+///
+/// # Errors
+/// `Io` or `Invalid`, if the node's certificate or its join settings cannot be read.
+pub fn is_joining_raft_cluster(state: &Path) -> Result<bool> {
+    if state.join(METADATA_DIR).exists() || state.join(cluster_files::REPLICA_DIR).exists() {
+        return Ok(false);
+    }
+    let Some(joined) = JoinSettings::load(state)? else { return Ok(false) };
+    let identity = Identity::load(state)?;
+    let ask = |addr| {
+        ShardClient::any_node(addr, &identity)?.exchange_peers(PeerAnnouncement::default(), SURVEY_TIMEOUT)
+    };
+    let mut hosts = joined.host.split(',').filter_map(|host| host.to_socket_addrs().ok()).flatten();
+    Ok(hosts.any(|addr| ask(addr).is_ok_and(|peer| !peer.clusters.is_empty())))
 }

@@ -249,6 +249,8 @@ fn join_drain_and_forget_keep_the_leader_and_its_sessions() {
     assert!(third.read("file") == data);
     assert_eq!(third.run(&["flock", "-n", "/kos/mem/lock", "true"]).0, Some(1), "the lock is still held");
     assert_eq!(leadership(first), before);
+    let log = third.expect(&["cat", "/var/lib/kosfs/log/fabricd.log"]);
+    assert_eq!(log.matches("start: this node stores").count(), 1, "the new node has restarted: {log}");
 }
 
 #[test]
