@@ -2,7 +2,7 @@
 # Sets up another filesystem inside a machine of the testbed. peers.py calls the steps in this order:
 #
 #   peers.sh PEER start MACHINE MIB   on each machine, beginning with the first: starts the servers
-#   peers.sh PEER format              on the first machine: creates the filesystem
+#   peers.sh PEER format              on machine 1: creates the filesystem
 #   peers.sh PEER mount DIRECTORY     on any machine
 #
 # The servers use no authentication. Only the testbed's machines can reach them, and they end with the machines.
