@@ -38,8 +38,9 @@ pub use discovery::leader_hints::save_leader_addr;
 pub use peer::client::{CacheChunkStream, PendingShardResponse, ShardClient};
 pub use peer::fence::ClusterTerm;
 pub use peer::message::{
-    LegacyReplicaRequest, LegacyReplicaState, MachinePart, PeerAnnouncement, RemovalEpoch,
-    SealedCacheAssignment, SealedCacheStatus, ShardName, ShardStatus, TierBytes, TierMove,
+    LegacyReplicaRequest, LegacyReplicaState, MachinePart, PeerAnnouncement, RemovalEpoch, RepairReport,
+    RepairTask, SealedCacheAssignment, SealedCacheStatus, ShardName, ShardSource, ShardStatus, TierBytes,
+    TierMove,
 };
 pub use peer::server::{ShardIo, ShardServer, ShardStore, serve_shards};
 pub use protocol::agent_connection::{AgentConnection, AgentResponse, AgentSendQueue};

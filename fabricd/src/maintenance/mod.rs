@@ -21,6 +21,7 @@ pub(crate) mod garbage;
 pub(crate) mod hung_disks;
 pub(crate) mod members;
 mod node_monitor;
+mod pace;
 pub(crate) mod rebuild;
 pub(crate) mod remote_memory;
 pub(crate) mod scrub;

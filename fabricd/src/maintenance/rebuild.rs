@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use kos_types::{Result, lock};
 
+use super::pace::{Pace, Rates};
 use crate::committer::NodeState;
 use crate::storage::redundancy::Redundancy;
 use crate::sync::thread::{Stop, Worker};
@@ -15,11 +16,10 @@ use crate::sync::thread::{Stop, Worker};
 const PERIOD: Duration = Duration::from_millis(500);
 /// Delay before failed repairs are retried. A full disk may have free space again by then.
 const RETRY: Duration = Duration::from_secs(10);
-/// Maximum number of stripes that are repaired between two syncs.
+/// Maximum number of stripes that are repaired between two syncs, for each machine.
 const STRIPES_MAX: usize = 64;
-/// Limit on the shard bytes that are read and written per second. At this rate, a replaced disk is refilled
-/// within hours, and applications keep most of the bandwidth.
-const BYTES_PER_SEC: u64 = 128 << 20;
+/// Limits on the shard bytes that are read and written per second.
+const RATES: Rates = Rates { idle: 512 << 20, busy: 32 << 20, total_min: 128 << 20 };
 
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     Worker::start("rebuilder", move |stop| {
@@ -57,13 +57,15 @@ fn round(node: &NodeState, stop: &Stop, reported: &mut Redundancy) {
     let defects = &node.stripes.defects;
     let mut failure = None;
     let mut before = None;
+    let mut pace = Pace::new(RATES, node.stripes.foreground_activity());
     loop {
         // Do not repair while the metadata store rejects writes. The rebuilt shards could not be recorded, so
         // every attempt would leak them.
         if node.db.check_writable().is_err() {
             return;
         }
-        let ids = defects.next(STRIPES_MAX);
+        let machines = node.stripes.repair_machines();
+        let ids = defects.next(STRIPES_MAX * machines);
         if ids.is_empty() {
             break;
         }
@@ -80,7 +82,7 @@ fn round(node: &NodeState, stop: &Stop, reported: &mut Redundancy) {
         node.counters.rebuilds_failed.fetch_add(healed.failed.len() as u64, Ordering::Relaxed);
         failure = failure.or_else(|| healed.failed.into_iter().next());
         lock(&node.rebuilding).get_or_insert((start, 0)).1 += ids.len() as u64;
-        let wait = Duration::from_secs_f64(healed.bytes as f64 / BYTES_PER_SEC as f64);
+        let wait = pace.time_for(healed.bytes, machines, node.stripes.foreground_activity(), Instant::now());
         if !stop.sleep(wait.saturating_sub(start.elapsed())) {
             return;
         }

@@ -8,17 +8,19 @@ use std::time::{Duration, Instant};
 use kos_core::{MetadataRead, keys, record};
 use kos_types::{Result, StripeId};
 
+use super::pace::{Pace, Rates};
 use crate::committer::{NodeState, now};
+use crate::sync::parallel::map_unordered;
 use crate::sync::thread::{Stop, Worker};
 
 /// Interval between checks for whether a scrub pass is due.
 const PERIOD: Duration = Duration::from_millis(500);
 /// Seconds from the start of one scheduled scrub pass to the start of the next.
 const PASS_SECS: u64 = 7 * 24 * 3600;
-/// The read rate of a scheduled scrub pass. At this rate, a pass can read 19 TB in a week.
-const BYTES_PER_SEC: u64 = 32 << 20;
-/// Read rate of a manually requested pass.
-const BYTES_PER_SEC_MANUAL: u64 = 256 << 20;
+/// The read rates of a scheduled pass. In a week, an idle machine reads 40 TB and a busy one 10 TB.
+const RATES: Rates = Rates { idle: 64 << 20, busy: 16 << 20, total_min: 32 << 20 };
+/// The read rates of a manually requested pass.
+const RATES_MANUAL: Rates = Rates { idle: 256 << 20, busy: 64 << 20, total_min: 256 << 20 };
 /// Number of stripes that are scrubbed between two checkpoints of the progress.
 const STRIPES_MAX: usize = 64;
 /// The metadata key of the scrub checkpoint. It cannot collide with the keys of `kos_core`, which start with
@@ -77,19 +79,27 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
 /// Continues a pass until it completes, the worker is stopped, or a new pass is requested.
 fn run(node: &NodeState, stop: &Stop, pass: &mut ScrubPass, is_manual: bool) -> Result<()> {
     let found = node.counters.scrub_bad.load(Ordering::Relaxed);
-    let rate = if is_manual { BYTES_PER_SEC_MANUAL } else { BYTES_PER_SEC };
+    let mut pace =
+        Pace::new(if is_manual { RATES_MANUAL } else { RATES }, node.stripes.foreground_activity());
     while let Some(next) = pass.next {
         let stripes = node.db.scan(&keys::stripe(next), &keys::prefix_end(keys::STRIPES), STRIPES_MAX)?;
-        for (key, value) in &stripes {
-            let (id, geometry) =
-                (StripeId(keys::field(key, 1)), record::Stripe::decode(value)?.policy.geometry);
+        for group in stripes.chunks(node.stripes.repair_threads()) {
             let start = Instant::now();
-            let bytes = node.stripes.scrub(id, geometry)?;
-            let pause = Duration::from_secs_f64(bytes as f64 / rate as f64);
+            let scrubbed = map_unordered(group, group.len(), |(key, value)| {
+                node.stripes
+                    .scrub(StripeId(keys::field(key, 1)), record::Stripe::decode(value)?.policy.geometry)
+            });
+            let bytes = scrubbed.into_iter().sum::<Result<u64>>()?;
+            let pause = pace.time_for(
+                bytes,
+                node.stripes.repair_machines(),
+                node.stripes.foreground_activity(),
+                Instant::now(),
+            );
             if !stop.sleep(pause.saturating_sub(start.elapsed())) {
                 return Ok(());
             }
-            pass.next = Some(StripeId(id.0 + 1));
+            pass.next = group.last().map(|(key, _)| StripeId(keys::field(key, 1) + 1));
             if node.scrub.load(Ordering::Relaxed) {
                 return Ok(());
             }

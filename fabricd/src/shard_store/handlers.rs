@@ -8,9 +8,9 @@ use std::time::Duration;
 use kos_code::shard::{self, HEADER_BYTES};
 use kos_rpc::backups::{self, BackupChunk};
 use kos_rpc::{
-    LegacyReplicaState, MachinePart, PeerAnnouncement, RemovalEpoch, SealedCacheAssignment,
-    SealedCacheStatus, ShardIo, ShardName, ShardStatus, ShardStore, TierBytes, TierMove, rack,
-    save_leader_addr, saved_leader_addr,
+    LegacyReplicaState, MachinePart, PeerAnnouncement, RemovalEpoch, RepairReport, RepairTask,
+    SealedCacheAssignment, SealedCacheStatus, ShardIo, ShardName, ShardStatus, ShardStore, TierBytes,
+    TierMove, rack, save_leader_addr, saved_leader_addr,
 };
 use kos_store::fault;
 use kos_types::{Class, Error, Kind, Pin, Result, Seal, StripeId, lock};
@@ -122,6 +122,10 @@ impl ShardIo for ShardNodeState {
         })
     }
 
+    fn note_mount_request(&self) {
+        self.repairs.note_mount_request();
+    }
+
     fn leader_addr(&self) -> Option<SocketAddr> {
         self.peer_connections().map_or_else(|| saved_leader_addr(&self.state), |peers| peers.leader())
     }
@@ -199,6 +203,10 @@ impl ShardStore for ShardNodeState {
             found.extend(page.iter().filter(is_there).map(|shard| (shard.0, shard.1)));
         }
         Ok(found)
+    }
+
+    fn repair(&self, task: RepairTask) -> Result<RepairReport> {
+        self.repairs.run(task, &self.shards, self)
     }
 
     fn list_unreadable(&self) -> Vec<ShardName> {

@@ -24,6 +24,7 @@ mod handlers;
 mod in_flight;
 mod index;
 mod leader_check;
+mod repair;
 mod sealed_cache;
 mod set_aside;
 mod spill;
@@ -126,6 +127,7 @@ impl ShardNode {
             unfreed: Mutex::default(),
             unreadable: UnreadableShards::default(),
             lru,
+            repairs: repair::NodeRepairs::new(first.clone()),
             generation: AtomicU64::new(generation),
             member: RwLock::default(),
             is_met: AtomicBool::new(false),

@@ -10,6 +10,7 @@ use kos_types::{Error, Kind, Result, lock};
 
 use super::disks;
 use super::in_flight::InFlightWrites;
+use super::repair::NodeRepairs;
 use super::sealed_cache::NodeSealedCache;
 use super::unreadable::UnreadableShards;
 use crate::events::EventLog;
@@ -44,6 +45,7 @@ pub(super) struct ShardNodeState {
     /// The stripes that can be spilled from memory to disk, in order of last use. A stripe is listed if it
     /// has unpinned shards in memory.
     pub(super) lru: Lru,
+    pub(super) repairs: NodeRepairs,
     /// A counter that changes whenever this node may have lost shards, such as after a restart or a disk
     /// failure. When the leader sees a new value, it compares the node's shards with the metadata.
     pub(super) generation: AtomicU64,

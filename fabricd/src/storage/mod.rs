@@ -40,6 +40,7 @@ mod rebuild_delay;
 pub(crate) mod reconcile;
 pub(crate) mod redundancy;
 mod remote_memory;
+mod remote_repair;
 pub(crate) mod repair;
 pub(crate) mod reservations;
 pub(crate) mod safety;

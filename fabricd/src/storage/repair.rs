@@ -2,7 +2,7 @@
 //! shards off overloaded disks and nodes.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use kos_code::compress::Layout;
 use kos_code::{shard, stripe};
@@ -15,9 +15,10 @@ use super::redundancy::{self, can_place, excess};
 use super::shards::{self, ShardIndexEntry, ShardMove, Stray};
 use super::stripes::Stripes;
 use super::{IndexChanges, StorageLog};
+use crate::sync::parallel::map_unordered;
 
 /// Limits the size of one repair batch. [`Stripes::repair_batch`] syncs once it has read and written this
-/// many bytes of shards.
+/// many bytes of shards for each machine.
 pub(super) const REPAIR_BATCH_BYTES: u64 = 64 << 20;
 
 /// The complete contents of a stripe, decoded from shards whose hashes were verified.
@@ -203,7 +204,7 @@ impl Stripes {
         let (mut bytes, mut checked) = (0, 0);
         let mut bad = Vec::new();
         for index in (0..).take(geometry.n()) {
-            match self.shards.check(id, index) {
+            match self.verify_shard(id, index) {
                 Ok(len) => (bytes, checked) = (bytes + len, checked + 1),
                 // Skip the shard, because its disk or node is not responding. The next scrub checks it.
                 Err(e) if e.kind() == Kind::TimedOut => {}
@@ -410,7 +411,9 @@ impl Stripes {
             count.fetch_add(1, Ordering::Relaxed);
             result = self.reassess(id, |damaged| damaged & !(1 << index)).and(result);
         }
-        replaced.into_iter().map(|location| self.retire(location)).fold(result, Result::and)
+        map_unordered(&replaced, self.repair_threads(), |&location| self.retire(location))
+            .into_iter()
+            .fold(result, Result::and)
     }
 
     /// Cleans up after shard moves whose commit reported an error but may still have taken effect. Each such
@@ -506,26 +509,30 @@ impl Stripes {
     ///
     /// If a stripe cannot be improved now, it is taken off the repair queue and retried later.
     pub(crate) fn repair_batch(&self, ids: &[StripeId], log: &dyn StorageLog) -> RepairOutcome {
-        let mut outcome = RepairOutcome::default();
-        let mut moves = Vec::new();
-        let mut locked = Vec::new();
-        for &id in ids {
-            if outcome.bytes >= REPAIR_BATCH_BYTES {
-                break;
+        let (total, bytes_max) = (AtomicU64::new(0), REPAIR_BATCH_BYTES * self.repair_machines() as u64);
+        let prepared = map_unordered(ids, self.repair_threads(), |&id| {
+            if total.load(Ordering::Relaxed) >= bytes_max {
+                return None;
             }
             if !self.repairing().insert(id) {
                 // Postpone this stripe, because another thread, such as a reader, is already repairing it.
                 self.defects.park(id);
-                continue;
+                return None;
             }
-            locked.push(id);
-            let before = moves.len();
-            if let Err(e) = self.prepare_repair(id, &mut moves, &mut outcome.bytes) {
-                outcome.failed.push((id, e));
-            }
-            if moves.len() == before {
+            let (mut moves, mut bytes) = (Vec::new(), 0);
+            let result = self.prepare_repair(id, &mut moves, &mut bytes);
+            total.fetch_add(bytes, Ordering::Relaxed);
+            if moves.is_empty() {
                 self.defects.park(id);
             }
+            Some((id, moves, result))
+        });
+        let mut outcome = RepairOutcome { bytes: total.into_inner(), failed: Vec::new() };
+        let (mut moves, mut locked) = (Vec::new(), Vec::new());
+        for (id, own_moves, result) in prepared.into_iter().flatten() {
+            locked.push(id);
+            moves.extend(own_moves);
+            outcome.failed.extend(result.err().map(|e| (id, e)));
         }
         if let Err(e) = self.commit_moves(moves, log) {
             for &id in &locked {
@@ -553,6 +560,9 @@ impl Stripes {
         if geometry.n() - bad.len() < geometry.k() {
             return Err(Error::new(Kind::Io, format!("lost: {} of {geometry} shards", bad.len())));
         }
+        if self.rebuild_on_nodes(id, record.policy, &bad, moves, bytes)? {
+            return Ok(());
+        }
         let decoded = self.decode(id, geometry, &mut bad)?;
         // Add only newly found damage to the bad-shard metric. Known damage was already counted by the reads
         // that found it.
@@ -561,6 +571,31 @@ impl Stripes {
         let one = shard::stored_len(stripe::shard_len(geometry, decoded.layout.coded_len()));
         *bytes += (one * (geometry.k() + bad.len())) as u64;
         self.rewrite(id, record, &bad, &decoded, moves)
+    }
+
+    /// Lets other nodes rebuild the shards in `bad`, and adds the new shards to `moves`. Returns whether any
+    /// shard was rebuilt. If some are left, the stripe stays in the repair queue.
+    fn rebuild_on_nodes(
+        &self,
+        id: StripeId,
+        policy: Policy,
+        bad: &[(u8, Error)],
+        moves: &mut Vec<ShardMove>,
+        bytes: &mut u64,
+    ) -> Result<bool> {
+        let good = self.intact_locations(id, policy.geometry, shard_mask(bad))?;
+        let (mut intact, before): (Vec<_>, _) = (good.into_iter().flatten().collect(), moves.len());
+        // As in `rewrite`, a shard on disk is better than a missing shard.
+        let policy = Policy { pin: Pin::None, ..policy };
+        for &(index, _) in bad {
+            let old = self.shards.locate(id, index)?;
+            let Some(new) = self.rebuild_on_node((id, index), policy, &intact, |_| true, bytes) else {
+                break;
+            };
+            intact.push(new);
+            moves.push(ShardMove { id, index, old, new, is_repair: true });
+        }
+        Ok(moves.len() > before)
     }
 
     /// Returns the stripe's missing and damaged shards. A shard that is marked as damaged is read again,
@@ -612,6 +647,13 @@ impl Stripes {
     ) -> Result<()> {
         let Some(old) = good.get(usize::from(index)).copied().flatten() else { return Ok(()) };
         let record = self.load_record(id)?;
+        let siblings: Vec<ShardLocation> = good.iter().flatten().copied().collect();
+        if self.tiers().nodes.source(&old).is_some()
+            && let Some(new) = self.rebuild_on_node((id, index), record.policy, &siblings, &allowed, bytes)
+        {
+            moves.push(ShardMove { id, index, old: Some(old), new, is_repair: false });
+            return Ok(());
+        }
         let (payload, layout) = match self.shards.read_whole(id, index) {
             Ok(whole) => whole,
             Err(e) => {
@@ -623,7 +665,6 @@ impl Stripes {
             }
         };
         let (header, table) = shard::frame(id, index, record.policy.geometry, &layout, &payload)?;
-        let siblings: Vec<ShardLocation> = good.iter().flatten().copied().collect();
         let parts: [&[u8]; 3] = [&header, &payload, &table];
         let policy = record.policy;
         let new = self.append_to((id, index), policy, policy.into(), &siblings, &parts, allowed)?;

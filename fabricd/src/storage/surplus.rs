@@ -44,7 +44,7 @@ impl Stripes {
         for other in (0..).take(stripe.policy.geometry.n()) {
             self.shards.invalidate(id, other);
             let found = if other == index {
-                self.shards.check(id, other).map(drop)
+                self.verify_shard(id, other).map(drop)
             } else {
                 self.shards.layout(id, other).map(drop)
             };
@@ -95,6 +95,7 @@ impl Stripes {
         if let Some((node, name)) = location.as_remote()
             && let Some(stripe) = kos_core::read::stripe(&*self.db, name.0)?
             && (stripe.placement.node(name.1) == node
+                || !self.tiers().holds(&location)
                 || self.decide_surplus(location, name, &stripe)? != SurplusDecision::Free)
         {
             self.tiers().nodes.request_reconcile(node);

@@ -10,5 +10,6 @@
 
 pub(crate) mod change_counter;
 pub(crate) mod group_commit;
+pub(crate) mod parallel;
 pub(crate) mod thread;
 pub(crate) mod timed_lock;

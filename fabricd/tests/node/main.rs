@@ -5,6 +5,7 @@
 mod batches;
 mod clocks;
 mod redundancy;
+mod remote_repair;
 mod rescue;
 mod returning_disk;
 mod sealed_cache;

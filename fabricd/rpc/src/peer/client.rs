@@ -14,8 +14,8 @@ use rustix::net::{RecvFlags, recv};
 use super::fence::{ClusterTerm, RemovalEpochs};
 use super::message::{
     LegacyReplicaRequest, LegacyReplicaState, MOUNT_PROTOCOL, MachinePart, PROTOCOL, PeerAnnouncement,
-    Removal, RemovalEpoch, SealedCacheAssignment, SealedCacheStatus, ShardName, ShardOutcome, ShardRequest,
-    ShardResponse, ShardStatus, TierBytes, TierMove,
+    Removal, RemovalEpoch, RepairReport, RepairTask, SealedCacheAssignment, SealedCacheStatus, ShardName,
+    ShardOutcome, ShardRequest, ShardResponse, ShardStatus, TierBytes, TierMove,
 };
 use crate::auth::certificate::ANY_NODE_ID;
 use crate::auth::identity::Identity;
@@ -332,6 +332,14 @@ impl ShardClient {
         self.send_request(&ShardRequest::MoveToTier { stripes, to }, &[], timeout)
     }
 
+    /// Asks the node to verify or rebuild a shard. Read the result with [`PendingShardResponse::repaired`].
+    ///
+    /// # Errors
+    /// `TimedOut` if the node is unreachable.
+    pub fn repair(&self, task: RepairTask, timeout: Duration) -> Result<PendingShardResponse> {
+        self.send_request(&ShardRequest::Repair(task), &[], timeout)
+    }
+
     /// Lists the unreadable shards on disks that the node is draining.
     ///
     /// # Errors
@@ -610,6 +618,17 @@ impl PendingShardResponse {
     pub fn bytes(self, out: &mut [u8]) -> Result<()> {
         match self.response(out)? {
             ShardResponse::Data => Ok(()),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Reads the response to [`ShardClient::repair`].
+    ///
+    /// # Errors
+    /// `TimedOut`, or the node's error.
+    pub fn repaired(self) -> Result<RepairReport> {
+        match self.response(&mut [])? {
+            ShardResponse::Repaired(report) => Ok(report),
             other => Err(unexpected(&other)),
         }
     }

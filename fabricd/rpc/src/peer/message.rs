@@ -78,6 +78,36 @@ pub(crate) enum ShardRequest {
     /// Moves the node's shards of these stripes between memory and disk, or only looks them up if `to` is
     /// `None`. The response says where they are afterwards. Release 0.1.0 rejects this request.
     MoveToTier { stripes: Vec<StripeId>, to: Option<TierMove> },
+    /// Asks the node to verify or rebuild a shard by itself. Release 0.1.0 rejects this request.
+    Repair(RepairTask),
+}
+
+/// Work on one shard that a node does for the leader, so that the data does not pass through the leader.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RepairTask {
+    /// Reads the node's own copy of the shard, and verifies its checksums and its hash.
+    Verify(ShardName),
+    /// Recreates the shard and stores it, without syncing it. `sources` lists either another copy of the same
+    /// shard, or enough other shards of the stripe to compute it.
+    Rebuild { shard: ShardName, class: Class, pin: Pin, sources: Vec<ShardSource> },
+}
+
+/// Where one shard of a stripe can be read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardSource {
+    /// The shard's index within the stripe.
+    pub index: u8,
+    pub node: NodeId,
+    pub addr: SocketAddr,
+}
+
+/// The result of a [`RepairTask`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepairReport {
+    /// The stored size of the shard.
+    pub shard_bytes: u64,
+    /// True if a mount has used the node since its previous report. The leader then slows its repairs down.
+    pub serves_mounts: bool,
 }
 
 /// Where a node should move the shards of a stripe.
@@ -241,6 +271,7 @@ pub(crate) enum ShardResponse {
     OldestWriteAge(u32),
     /// For each stripe in a `MoveToTier` request, the bytes that it now occupies in memory and on disk.
     TierBytes(Vec<TierBytes>),
+    Repaired(RepairReport),
 }
 
 /// The capacity and health of a storage node.

@@ -16,8 +16,8 @@ use rustix::net::shutdown;
 use super::fence::RemovalFence;
 use super::message::{
     LegacyReplicaRequest, LegacyReplicaState, MOUNT_PROTOCOL, MachinePart, PROTOCOL, PeerAnnouncement,
-    Removal, RemovalEpoch, SealedCacheAssignment, SealedCacheStatus, ShardName, ShardOutcome, ShardRequest,
-    ShardResponse, ShardStatus, TierBytes, TierMove,
+    Removal, RemovalEpoch, RepairReport, RepairTask, SealedCacheAssignment, SealedCacheStatus, ShardName,
+    ShardOutcome, ShardRequest, ShardResponse, ShardStatus, TierBytes, TierMove,
 };
 use crate::auth::certificate::{PeerRole, has_role, is_node};
 use crate::auth::identity::Identity;
@@ -54,6 +54,9 @@ pub trait ShardIo: Send + Sync + 'static {
     /// # Errors
     /// `NotFound` if the node does not have the shard; `Io`.
     fn read(&self, shard: ShardName, at: u64, out: &mut [u8]) -> Result<()>;
+
+    /// Called for each request of a mount, so that background work can give way to it.
+    fn note_mount_request(&self) {}
 
     /// Returns the last leader address that was announced to this node.
     fn leader_addr(&self) -> Option<SocketAddr> {
@@ -97,6 +100,14 @@ pub trait ShardStore: ShardIo {
     /// `Unsupported`, `NoSpace` or `Io`. Some shards may have moved.
     fn move_to_tier(&self, _stripes: &[StripeId], _to: Option<TierMove>) -> Result<Vec<TierBytes>> {
         Err(Error::new(Kind::Unsupported, "this node has no storage tiers"))
+    }
+
+    /// Verifies or rebuilds a shard.
+    ///
+    /// # Errors
+    /// If a shard is missing, damaged or unreachable, or the new shard cannot be stored.
+    fn repair(&self, _task: RepairTask) -> Result<RepairReport> {
+        Err(Error::new(Kind::Unsupported, "this node cannot repair shards"))
     }
 
     /// Lists the unreadable shards on disks that are being drained.
@@ -392,6 +403,7 @@ pub(crate) fn serve_mount<S: ShardIo + ?Sized>(stream: &TlsStream, shard_io: &S)
         {
             return Err(Error::new(Kind::InUse, "put: the shard already exists"));
         }
+        shard_io.note_mount_request();
         handle_mount_request(shard_io, request, data, len)
     })
 }
@@ -509,6 +521,7 @@ fn handle_node_request<H: ShardStore>(
         ShardRequest::MoveToTier { stripes, to } => {
             ShardResponse::TierBytes(store.move_to_tier(&stripes, to)?)
         }
+        ShardRequest::Repair(task) => ShardResponse::Repaired(store.repair(task)?),
         ShardRequest::ListUnreadable => ShardResponse::Shards(store.list_unreadable()),
         ShardRequest::ListSetAside => ShardResponse::Text(store.list_set_aside().join("\n")),
         ShardRequest::List { after, max } => {

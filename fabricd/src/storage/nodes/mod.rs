@@ -7,6 +7,7 @@
 
 mod health;
 mod placement;
+mod repair;
 mod requests;
 mod state;
 
@@ -68,6 +69,8 @@ pub(crate) struct RemoteNodes {
     first_id_is_remote: AtomicBool,
     /// The rack of this machine.
     rack: Rack,
+    /// The number of repair reports in which a node said that mounts are using it.
+    busy_reports: AtomicU64,
 }
 
 impl RemoteNodes {
@@ -118,6 +121,7 @@ impl RemoteNodes {
             is_colocated,
             first_id_is_remote: first_id_is_remote.into(),
             rack,
+            busy_reports: AtomicU64::new(0),
         })
     }
 

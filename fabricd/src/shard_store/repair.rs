@@ -1,0 +1,123 @@
+//! Verifies and rebuilds this node's shards when the leader asks. A rebuild reads directly from other nodes.
+//! The leader chooses the sources, and afterwards syncs the new shard and records it in the metadata.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use kos_code::shard::{self, HEADER_BYTES, ShardHeader};
+use kos_code::stripe;
+use kos_rpc::{Identity, RepairReport, RepairTask, ShardClient, ShardIo, ShardName, ShardSource};
+use kos_types::{Error, Kind, NodeId, Result, StripeId, lock};
+
+use crate::storage::shards::Shards;
+
+/// The timeout for one read from another node.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of sources of a rebuild. No stripe has more shards.
+const SOURCES_MAX: usize = 20;
+/// The maximum number of nodes to which connections stay open.
+const CLIENTS_MAX: usize = 64;
+
+pub(super) struct NodeRepairs {
+    /// The data directory, which holds this node's certificate.
+    state: PathBuf,
+    clients: Mutex<BTreeMap<NodeId, Arc<ShardClient>>>,
+    /// True if a mount has sent a request since the last report to the leader.
+    serves_mounts: AtomicBool,
+}
+
+impl NodeRepairs {
+    pub(super) fn new(state: PathBuf) -> Self {
+        Self { state, clients: Mutex::default(), serves_mounts: AtomicBool::new(false) }
+    }
+
+    pub(super) fn note_mount_request(&self) {
+        self.serves_mounts.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn run(
+        &self,
+        task: RepairTask,
+        shards: &Shards,
+        store: &impl ShardIo,
+    ) -> Result<RepairReport> {
+        let shard_bytes = match task {
+            RepairTask::Verify((id, index)) => shards.check(id, index)?,
+            RepairTask::Rebuild { shard, class, pin, sources } => {
+                // After a failure, connect again, because this node's certificate may have been renewed.
+                let fetched = self.fetch(shard.0, &sources).inspect_err(|_| lock(&self.clients).clear())?;
+                let bytes = recreate(shard, fetched)?;
+                store.put(shard, (class, pin), &bytes)?;
+                bytes.len() as u64
+            }
+        };
+        Ok(RepairReport { shard_bytes, serves_mounts: self.serves_mounts.swap(false, Ordering::Relaxed) })
+    }
+
+    /// Reads shards from their nodes, and returns their headers and verified payloads.
+    fn fetch(&self, id: StripeId, sources: &[ShardSource]) -> Result<Vec<(ShardHeader, Vec<u8>)>> {
+        if sources.len() > SOURCES_MAX {
+            return Err(Error::new(Kind::Invalid, "rebuild: too many sources"));
+        }
+        // Request all payloads before receiving any, so that the nodes read their disks in parallel.
+        let mut requests = Vec::new();
+        for source in sources {
+            let (client, name, mut block) = (self.client(source)?, (id, source.index), [0; HEADER_BYTES]);
+            client.read(name, 0, HEADER_BYTES, READ_TIMEOUT)?.bytes(&mut block)?;
+            let header = shard::decode_header(&block)?;
+            if (header.stripe, header.index) != name {
+                return Err(Error::new(Kind::Io, "shard header: belongs to another shard"));
+            }
+            requests.push((
+                client.read(name, HEADER_BYTES as u64, header.payload_len as usize, READ_TIMEOUT)?,
+                header,
+            ));
+        }
+        let mut fetched = Vec::new();
+        for (request, header) in requests {
+            let mut payload = vec![0; header.payload_len as usize];
+            request.bytes(&mut payload)?;
+            if !shard::verify_whole(&header, &payload) {
+                return Err(Error::new(Kind::Io, "shard: hash mismatch"));
+            }
+            fetched.push((header, payload));
+        }
+        Ok(fetched)
+    }
+
+    fn client(&self, source: &ShardSource) -> Result<Arc<ShardClient>> {
+        let mut clients = lock(&self.clients);
+        if let Some(client) = clients.get(&source.node).filter(|client| client.addr() == source.addr) {
+            return Ok(Arc::clone(client));
+        }
+        let client = Arc::new(ShardClient::new(source.node, source.addr, &Identity::load(&self.state)?)?);
+        if clients.len() >= CLIENTS_MAX {
+            clients.pop_first();
+        }
+        clients.insert(source.node, Arc::clone(&client));
+        Ok(client)
+    }
+}
+
+/// Computes a shard from verified shards of its stripe, and returns it in its stored form.
+fn recreate((id, index): ShardName, sources: Vec<(ShardHeader, Vec<u8>)>) -> Result<Vec<u8>> {
+    let mismatch = || Error::new(Kind::Invalid, "rebuild: the sources do not match the shard");
+    let (first, _) = sources.first().ok_or_else(mismatch)?;
+    let (geometry, layout) = (first.geometry, first.layout.clone());
+    let mut payloads = vec![None; geometry.n()];
+    for (header, payload) in sources {
+        if header.geometry != geometry || header.layout != layout {
+            return Err(mismatch());
+        }
+        *payloads.get_mut(usize::from(header.index)).ok_or_else(mismatch)? = Some(payload);
+    }
+    if payloads.get(usize::from(index)).ok_or_else(mismatch)?.is_none() {
+        stripe::reconstruct(geometry, &mut payloads)?;
+    }
+    let payload = payloads.swap_remove(usize::from(index)).ok_or_else(mismatch)?;
+    let (header, table) = shard::frame(id, index, geometry, &layout, &payload)?;
+    Ok([&header[..], &payload, &table].concat())
+}

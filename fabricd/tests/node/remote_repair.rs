@@ -1,0 +1,151 @@
+//! Tests that nodes rebuild, move and verify shards without sending them through the leader.
+
+use std::fs;
+use std::net::TcpListener;
+use std::os::unix::fs::FileExt as _;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use fabricd::{MetadataServer, ShardNode};
+use kos_rpc::{
+    CertificateAuthority, Identity, MemberEntry, MemberList, RepairTask, ShardClient, ShardName, ShardSource,
+};
+use kos_types::fabric::Stripes as _;
+use kos_types::{Class, NodeId, Pin, Policy, StripeId};
+use tempfile::TempDir;
+
+use crate::redundancy::{data, first_segments, options, stripe_id, write};
+use crate::wait_for;
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A leader that stores no shards itself, and four storage nodes with the IDs 2 to 5.
+struct Cluster {
+    leader: MetadataServer,
+    clients: Vec<ShardClient>,
+    stores: Vec<ShardNode>,
+    dir: TempDir,
+}
+
+impl Cluster {
+    fn start() -> Self {
+        let dir = tempfile::tempdir().expect("a directory");
+        let leader_dir = dir.path().join("2/leader");
+        fs::create_dir_all(&leader_dir).expect("creates");
+        let authority = CertificateAuthority::open_or_create(&leader_dir).expect("an authority");
+        authority.issue_credentials(NodeId::FIRST, &leader_dir).expect("a certificate");
+        let identity = Identity::load(&leader_dir).expect("an identity");
+        let (mut list, mut stores, mut clients) = (MemberList::default(), Vec::new(), Vec::new());
+        for id in 2..=5_u8 {
+            let (state, node) = (dir.path().join(id.to_string()), NodeId(id.into()));
+            authority.issue_credentials(node, &state).expect("a certificate");
+            let mut store = ShardNode::open(&options(&state, MemberList::default())).expect("opens");
+            let listener = TcpListener::bind(format!("127.0.54.{id}:0")).expect("a port");
+            let addr = listener.local_addr().expect("an address");
+            store.serve(listener, &Identity::load(&state).expect("an identity")).expect("serves");
+            list.members.push(MemberEntry { id: node.0, addr, state: (id == 2).then_some(state) });
+            clients.push(ShardClient::new(node, addr, &identity).expect("a client"));
+            stores.push(store);
+        }
+        list.write(&leader_dir).expect("writes");
+        let leader = MetadataServer::open(&options(&leader_dir, list)).expect("a leader");
+        wait_for("all nodes", || {
+            leader.storage_nodes().iter().all(|node| node.is_reachable) && !leader.has_unchecked_node()
+        });
+        Self { leader, clients, stores, dir }
+    }
+
+    fn write(&self, count: usize) -> Vec<StripeId> {
+        let one = |number: usize| {
+            stripe_id(&self.leader, write(&self.leader, &number.to_string(), Policy::default()))
+        };
+        (0..count).map(one).collect()
+    }
+
+    fn shards(&self, nth: usize) -> Vec<ShardName> {
+        self.clients[nth].list(None, 1000, TIMEOUT).expect("lists")
+    }
+
+    /// Scrubs until the given number of shards has been repaired. One pass skips the shards of a slow node.
+    fn scrub_and_repair(&self, shards: usize) {
+        let counters = self.leader.counters();
+        wait_for("the repair", || {
+            let passes = counters.scrub_passes.load(Ordering::Relaxed);
+            self.leader.scrub();
+            wait_for("the scrub", || counters.scrub_passes.load(Ordering::Relaxed) > passes);
+            wait_for("full redundancy", || self.leader.redundancy().is_full());
+            counters.shards_repaired.load(Ordering::Relaxed) >= shards as u64
+        });
+    }
+
+    fn assert_readable(&self, stripes: &[StripeId]) {
+        let data = data();
+        for &stripe in stripes {
+            let mut read = vec![0; data.len()];
+            self.leader.read_stripe(stripe, 0, &mut read).expect("reads");
+            assert!(read == data);
+        }
+    }
+}
+
+#[test]
+fn scrub_rebuild_and_drain_bypass_the_leader() {
+    // On an overloaded machine a node can time out, and the leader then rightly does the work itself.
+    assert!((0..3).any(|_| repairs_bypass_the_leader()));
+}
+
+/// Repairs one node, drains another and verifies the data. Returns whether the leader read little of it.
+fn repairs_bypass_the_leader() -> bool {
+    let mut cluster = Cluster::start();
+    let (stripes, lost) = (cluster.write(12), cluster.shards(1));
+    cluster.clients[1].free(&lost, TIMEOUT).expect("loses its shards");
+    cluster.scrub_and_repair(lost.len());
+    cluster.leader.drain(NodeId(5), true).expect("drains");
+    wait_for("the drain", || {
+        cluster.leader.drained().contains(&(NodeId(5), true)) && cluster.leader.redundancy().is_full()
+    });
+    // The leader reads only headers. A scrub through the leader would alone read 1.5 times the data.
+    let read = |leader: &MetadataServer| leader.bytes_read_by_tier().map(|(_, bytes)| bytes).sum::<u64>();
+    let (by_repairs, size) = (read(&cluster.leader), (stripes.len() * data().len()) as u64);
+
+    // With two nodes left, each read needs all the rebuilt and moved shards that they store.
+    cluster.stores.truncate(2);
+    cluster.assert_readable(&stripes);
+    assert!(read(&cluster.leader) >= by_repairs + size, "the counter includes reads from other nodes");
+    by_repairs < size
+}
+
+#[test]
+fn rebuild_from_damaged_or_too_few_sources_stores_nothing() {
+    let cluster = Cluster::start();
+    let stripe = cluster.write(1)[0];
+    let held = |nth: usize| {
+        let (node, addr) = (cluster.clients[nth].node(), cluster.clients[nth].addr());
+        cluster.shards(nth).into_iter().map(move |(_, index)| ShardSource { index, node, addr })
+    };
+    let (before, sources) = (cluster.shards(0), (1..4).flat_map(held).collect::<Vec<_>>());
+    let refusal = |index, sources: &[ShardSource]| {
+        let task = RepairTask::Rebuild {
+            shard: (stripe, index),
+            class: Class::Disk,
+            pin: Pin::None,
+            sources: sources.to_vec(),
+        };
+        cluster.clients[0].repair(task, TIMEOUT).expect("sends").repaired().expect_err("refused").to_string()
+    };
+    let index = sources[0].index;
+    refusal(index, &[]);
+    refusal(index, &sources[1..4]);
+    refusal(6, &sources);
+    assert!(refusal(index, &[sources[0]; 21]).contains("too many sources"));
+    for segment in first_segments(&cluster.dir.path().join("3")) {
+        let file = fs::File::options().write(true).open(segment).expect("opens");
+        if file.metadata().expect("its size").len() > 30_000 {
+            file.write_all_at(b"damage", 20_000).expect("writes");
+        }
+    }
+    wait_for("the refusal", || refusal(index, &sources[..1]).contains("hash mismatch"));
+    assert_eq!(cluster.shards(0), before);
+    cluster.scrub_and_repair(1);
+    cluster.assert_readable(&[stripe]);
+}
