@@ -23,6 +23,7 @@ use crate::events::EventLog;
 use crate::jobs::changes::ChangedJobs;
 use crate::jobs::schedule::Schedule;
 use crate::metadata::MetadataHealth;
+use crate::metadata::changed_files::ChangedFiles;
 use crate::metadata::db::{self, MetadataStore, WriteThread};
 use crate::metadata::group_sync::GroupSync;
 use crate::metadata::policy_cache::PolicyCache;
@@ -60,6 +61,8 @@ pub(crate) struct NodeState {
     pub(crate) reservations: Reservations,
     pub(crate) policies: PolicyCache,
     pub(crate) staged: StagedBytes,
+    /// The files that the next compaction pass must examine.
+    pub(crate) changed_files: ChangedFiles,
     pub(crate) snapshots: AutoSnapshotState,
     pub(crate) cache_dirs: CacheDirState,
     pub(crate) upstreams: Upstreams,
@@ -176,6 +179,7 @@ impl NodeState {
         let ran: Vec<_> = group.into_iter().map(run).collect();
         let changes = tables.into_changes();
         let jobs = ChangedJobs::records_in(&changes);
+        let files = ChangedFiles::affected_by(&changes);
         let written =
             if changes.is_empty() { Ok(()) } else { self.db.write_by(by, db::join(changes, index)) };
         if let Err(e) = &written {
@@ -189,6 +193,7 @@ impl NodeState {
             self.changed_jobs_for_index.add(jobs.clone());
         }
         self.changed_jobs.add(jobs);
+        self.changed_files.add(files);
         let end = |(op, reply): (Op, Result<(Reply, bool)>)| {
             let (reply, changed) = reply?;
             written.clone()?;
@@ -250,6 +255,8 @@ impl NodeState {
         if touches.jobs == JobChange::Quotas {
             self.update_memory_shares();
             self.changed_jobs.mark_all();
+            // The same settings define the memory types, on which any file's storage policy may depend.
+            self.changed_files.mark_all();
         }
         if touches.jobs != JobChange::Unchanged {
             self.jobs_changed.increase();
@@ -262,6 +269,7 @@ impl NodeState {
     pub(crate) fn after_late_commit(&self) {
         self.cache_dirs.request_reload();
         self.upstreams.request_reload();
+        self.changed_files.mark_all();
         self.policies.invalidate_all();
         self.update_memory_shares();
         self.prune.store(true, Ordering::Relaxed);

@@ -159,6 +159,17 @@ pub fn is_extent(key: &[u8]) -> bool {
     key.first() == Some(&b'E')
 }
 
+#[must_use]
+pub fn is_back_link(key: &[u8]) -> bool {
+    key.first() == Some(&b'P')
+}
+
+/// Extracts the name from the key of an extended attribute. Returns `None` for all other keys.
+#[must_use]
+pub fn xattr_name(key: &[u8]) -> Option<&[u8]> {
+    key.strip_prefix(b"X")?.get(8..)
+}
+
 /// `H|key|death`: the key of an old record version that is kept for snapshots. The argument `of` is the
 /// record's original key. `death` is the sequence number of the command that replaced this version.
 ///

@@ -4,11 +4,12 @@
 //! - Most of the data in its stripe is no longer referenced.
 //! - Its stripe no longer matches the file's storage policy.
 //!
+//! Most passes examine only the files that have changed; `compaction_scope` decides which passes examine all.
+//!
 //! Compaction takes no lease on the file, so mounts can keep writing. If the file changes during the rewrite,
 //! compaction's commit fails and the next pass tries again.
 
 use std::cell::Cell;
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -19,7 +20,9 @@ use kos_types::limits::{INLINE_BYTES_MAX, STRIPE_BYTES_MAX};
 use kos_types::{Error, ExtentPut, Ino, Kind, Op, Origin, Pin, Policy, Result, Seq, StripeId};
 
 use crate::committer::NodeState;
+use crate::maintenance::compaction_scope::{RewriteConditions, SinceFullPass, StripeUsage};
 use crate::maintenance::destage::destage;
+use crate::metadata::changed_files::{FileSet, with_descendants};
 use crate::storage::reservations::coded;
 use crate::storage::safety::{has_too_few_disks, is_recoding_urgent, tolerates_a_loss};
 use crate::sync::thread::{Stop, Worker};
@@ -28,15 +31,14 @@ use crate::sync::thread::{Stop, Worker};
 const PERIOD: Duration = Duration::from_millis(500);
 /// Time from the end of a pass to the next one.
 const PASS_INTERVAL: Duration = Duration::from_mins(10);
+/// The shorter time that applies when the set of changed files is about to overflow.
+const PASS_INTERVAL_MIN: Duration = Duration::from_secs(30);
 /// Limit on the bytes read and written per second in a scheduled pass.
 const BYTES_PER_SEC: u64 = 64 << 20;
 /// Limit on the bytes read and written per second in a manually requested pass.
 const BYTES_PER_SEC_MANUAL: u64 = 512 << 20;
 /// Extents smaller than this are merged with adjacent extents.
 const SMALL_BYTES: u64 = 256 << 10;
-/// A compaction pass counts how many bytes of each stripe are still in use. It tracks at most this many
-/// stripes, to limit its memory use.
-const STRIPES_MAX: usize = 256 << 10;
 /// Number of extents that the scan reads between two pauses.
 const EXTENTS_MAX: usize = 1024;
 /// Pause after each batch of scanned extents.
@@ -44,22 +46,63 @@ const PAUSE: Duration = Duration::from_millis(5);
 
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     Worker::start("compactor", move |stop| {
-        let mut ended = Instant::now();
+        let (mut ended, mut since_full) = (Instant::now(), None::<SinceFullPass>);
         while stop.sleep(PERIOD) {
             let is_requested = node.compact.swap(false, Ordering::Relaxed);
-            if !is_requested && ended.elapsed() < PASS_INTERVAL {
+            let interval = if node.changed_files.is_half_full() { PASS_INTERVAL_MIN } else { PASS_INTERVAL };
+            if !is_requested && ended.elapsed() < interval {
                 continue;
             }
-            let rate = if is_requested { BYTES_PER_SEC_MANUAL } else { BYTES_PER_SEC };
-            match (CompactionPass { node: &node, stop, rate, is_degraded: Cell::new(false) }).run() {
+            match next_pass(&node, stop, is_requested, &mut since_full) {
                 Ok(true) => {
                     node.counters.compact_passes.fetch_add(1, Ordering::Relaxed);
                 }
                 Ok(false) => return,
-                Err(e) => kos_types::log!("fabricd: compaction failed: {e}; retrying in {PASS_INTERVAL:?}"),
+                Err(e) => {
+                    node.changed_files.mark_all();
+                    kos_types::log!("fabricd: compaction failed: {e}; retrying in {PASS_INTERVAL:?}");
+                }
             }
             ended = Instant::now();
         }
+    })
+}
+
+/// Chooses the files to examine, and runs a pass over them. Returns false if shutdown interrupted it.
+fn next_pass(
+    node: &NodeState,
+    stop: &Stop,
+    is_requested: bool,
+    since_full: &mut Option<SinceFullPass>,
+) -> Result<bool> {
+    let conditions = current_conditions(node)?;
+    let files = node.changed_files.take().filter(|changed| {
+        !is_requested
+            && since_full
+                .as_mut()
+                .is_some_and(|since| !since.needs_full_pass(changed.len(), conditions, Instant::now()))
+    });
+    let pass = CompactionPass::new(
+        node,
+        stop,
+        if is_requested { BYTES_PER_SEC_MANUAL } else { BYTES_PER_SEC },
+        files,
+    )?;
+    let is_complete = pass.run()?;
+    if pass.files.is_none() {
+        *since_full = Some(SinceFullPass::new(Instant::now(), pass.examined.get(), conditions));
+    }
+    Ok(is_complete)
+}
+
+fn current_conditions(node: &NodeState) -> Result<RewriteConditions> {
+    let tiers = node.stripes.tiers();
+    let live = tiers.placement_view();
+    Ok(RewriteConditions {
+        snapshot: auto_snapshots::newest_manual(&*node.db)?,
+        last_shared: node.stripes.last_shared_batch()?,
+        codes: [tiers.geometry(), tiers.geometry_now()],
+        domains: if live.members > 1 { live.members } else { live.layout.dirs() },
     })
 }
 
@@ -99,30 +142,34 @@ impl ExtentRun {
     }
 }
 
-struct CompactionPass<'a> {
+pub(crate) struct CompactionPass<'a> {
     node: &'a NodeState,
     stop: &'a Stop,
     rate: u64,
+    files: FileSet,
+    /// The number of extents that the latest scan has read.
+    pub(crate) examined: Cell<u64>,
     /// True once this pass has had to use the fallback erasure code 2+2, because too few nodes accepted
     /// shards. The pass then stops rewriting stripes merely to change their erasure code. Those rewrites
     /// would probably get the fallback code too.
     is_degraded: Cell<bool>,
 }
 
-impl CompactionPass<'_> {
-    /// Runs one compaction pass over all files. Returns false if shutdown interrupted it.
-    fn run(&self) -> Result<bool> {
+impl<'a> CompactionPass<'a> {
+    /// Prepares a pass over `files`, and over everything below the directories among them.
+    pub(crate) fn new(node: &'a NodeState, stop: &'a Stop, rate: u64, files: FileSet) -> Result<Self> {
+        let files = files.map_or(Ok(None), |files| with_descendants(&*node.db, files, || !stop.is_set()))?;
+        Ok(Self { node, stop, rate, files, examined: Cell::new(0), is_degraded: Cell::new(false) })
+    }
+
+    /// Runs the pass. Returns false if shutdown interrupted it.
+    pub(crate) fn run(&self) -> Result<bool> {
         if !self.node.stripes.has_headroom()? {
             return Err(Error::new(Kind::NoSpace, "less than 5% of the space is free"));
         }
-        let mut used = HashMap::new();
+        let mut used = StripeUsage::default();
         let counted = self.for_each_extent(|_, _, put, stripe| {
-            // Count the used bytes of each stripe. Skip a stripe that a single extent covers completely,
-            // because all of its bytes are in use.
-            let whole = put.len == stripe.len && stripe.refs == 1;
-            if !whole && (used.len() < STRIPES_MAX || used.contains_key(&put.stripe)) {
-                *used.entry(put.stripe).or_insert(0) += put.len;
-            }
+            used.add(put.stripe, &stripe, put.len);
             Ok(true)
         })?;
         // Before merging, move inline extents into stripes. An inline extent is a small write that is stored
@@ -134,11 +181,8 @@ impl CompactionPass<'_> {
         // Find out which data belongs to a manual snapshot. Compaction skips that data, because the snapshot
         // would keep the old copy and the data would be stored twice. Automatic snapshots do not prevent a
         // rewrite, because they are deleted when their space is needed.
-        let newest_snapshot = auto_snapshots::newest_manual(&*self.node.db)?;
-        let is_in_snapshot = |birth| newest_snapshot.is_some_and(|newest| birth <= newest);
-        let last_shared = self.node.stripes.last_shared_batch()?;
-        let live = self.node.stripes.tiers().placement_view();
-        let domains = if live.members > 1 { live.members } else { live.layout.dirs() };
+        let RewriteConditions { snapshot, last_shared, domains, .. } = current_conditions(self.node)?;
+        let is_in_snapshot = |birth| snapshot.is_some_and(|newest| birth <= newest);
         let mut file: Option<(Ino, Policy)> = None;
         let mut run = ExtentRun::default();
         let done = counted
@@ -162,9 +206,13 @@ impl CompactionPass<'_> {
                 let ended = if is_held || is_in_snapshot(birth) {
                     run.end()
                 } else {
-                    let sparse = used.get(&put.stripe).is_some_and(|used| used * 2 < stripe.len);
+                    let sparse = used.is_sparse(put.stripe, &stripe, self.files.is_none());
                     let due = self.needs_recoding(stripe.policy, policy)
                         || (sparse && !is_in_snapshot(stripe.birth));
+                    // If the recoding is only postponed, the next pass must examine the file again.
+                    if !due && stripe.policy != policy {
+                        self.node.changed_files.add([ino]);
+                    }
                     run.add(put, due)
                 };
                 Ok(should_continue && self.rewrite_run(file, ended)?)
@@ -187,20 +235,41 @@ impl CompactionPass<'_> {
             && (tiers.geometry_now() == tiers.geometry() || tiers.nodes.members() <= 2)
     }
 
-    /// Calls `act` for every extent that is stored in a stripe, ordered by inode and offset. Returns false if
-    /// `act` returned false or the worker is stopping.
+    /// Calls `act` for every extent of the pass's files that is stored in a stripe, ordered by inode and
+    /// offset. Returns false if `act` returned false or the worker is stopping.
     fn for_each_extent(
         &self,
         mut act: impl FnMut(Ino, Seq, ExtentPut, Stripe) -> Result<bool>,
     ) -> Result<bool> {
+        self.examined.set(0);
+        let Some(files) = &self.files else {
+            return self.scan(keys::EXTENTS.to_vec(), &keys::prefix_end(keys::EXTENTS), &mut act);
+        };
+        for &ino in files {
+            if self.stop.is_set()
+                || !self.scan(keys::extent(ino, 0), &keys::extent(ino, u64::MAX), &mut act)?
+            {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Like [`Self::for_each_extent`], for one range of keys.
+    fn scan(
+        &self,
+        mut from: Vec<u8>,
+        end: &[u8],
+        mut act: impl FnMut(Ino, Seq, ExtentPut, Stripe) -> Result<bool>,
+    ) -> Result<bool> {
         let db = &*self.node.db;
-        let (mut from, end) = (keys::EXTENTS.to_vec(), keys::prefix_end(keys::EXTENTS));
         loop {
-            let found = db.scan(&from, &end, EXTENTS_MAX)?;
-            let Some((last, _)) = found.last() else { return Ok(true) };
-            from = last.clone();
-            from.push(0);
+            let found = db.scan(&from, end, EXTENTS_MAX)?;
             for (key, value) in &found {
+                self.examined.set(self.examined.get() + 1);
+                if self.examined.get().is_multiple_of(EXTENTS_MAX as u64) && !self.stop.sleep(PAUSE) {
+                    return Ok(false);
+                }
                 let record = ExtentRecord::decode(value)?;
                 let (ino, off) = (Ino(keys::field(key, 1)), keys::field(key, 9));
                 let ExtentLocation::Stripe(id, at) = record.location else {
@@ -219,9 +288,8 @@ impl CompactionPass<'_> {
                     return Ok(false);
                 }
             }
-            if !self.stop.sleep(PAUSE) {
-                return Ok(false);
-            }
+            let Some((last, _)) = found.get(EXTENTS_MAX - 1) else { return Ok(true) };
+            from = [last.as_slice(), &[0]].concat();
         }
     }
 
@@ -230,7 +298,10 @@ impl CompactionPass<'_> {
         let counters = &self.node.counters;
         let (start, count) = (Instant::now(), extents.len() as u64);
         let mut bytes = 0;
-        match self.rewrite(ino, policy, extents, &mut bytes) {
+        match self
+            .rewrite(ino, policy, extents, &mut bytes)
+            .inspect_err(|_| self.node.changed_files.add([ino]))
+        {
             Ok(()) => counters.compact_extents.fetch_add(count, Ordering::Relaxed),
             // The file was changed or deleted during the rewrite. Count the conflict, and skip these extents.
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale | Kind::NotFound) => {

@@ -14,6 +14,7 @@ pub(crate) mod backups;
 pub(crate) mod balance;
 pub(crate) mod cache_dirs;
 pub(crate) mod compaction;
+mod compaction_scope;
 pub(crate) mod destage;
 pub(crate) mod disks;
 pub(crate) mod fetchers;

@@ -21,6 +21,7 @@ mod addresses;
 pub(crate) mod backup;
 pub(crate) mod branch;
 mod catch_up;
+pub(crate) mod changed_files;
 pub(crate) mod choose;
 pub(crate) mod cluster;
 pub(crate) mod db;

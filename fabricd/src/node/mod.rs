@@ -11,6 +11,8 @@
 mod accounts;
 mod cache_dirs;
 mod cluster;
+#[cfg(test)]
+mod compaction_tests;
 mod disks;
 mod drain;
 mod fabric;

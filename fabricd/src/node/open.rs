@@ -23,6 +23,7 @@ use crate::maintenance::{
     backups, balance, compaction, destage, disks, garbage, hung_disks, members, rebuild, scrub,
     sealed_copier, snapshots, spill,
 };
+use crate::metadata::changed_files::ChangedFiles;
 use crate::metadata::db::MetadataStore;
 use crate::metadata::group_sync::GroupSync;
 use crate::metadata::policy_cache::PolicyCache;
@@ -185,6 +186,7 @@ impl MetadataServer {
             reservations: Reservations::default(),
             policies: PolicyCache::new(geometry),
             staged: StagedBytes::default(),
+            changed_files: ChangedFiles::default(),
             snapshots: AutoSnapshotState::default(),
             cache_dirs: CacheDirState::default(),
             upstreams: Upstreams::default(),
