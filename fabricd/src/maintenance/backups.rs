@@ -116,7 +116,7 @@ impl BackupWorker {
             if !other.accepts_shards() || self.last_sent.get(&id) == Some(&backup) {
                 continue;
             }
-            match self.send(other, backup, stop) {
+            match self.send_with_base(other, backup, stop) {
                 Err(e) if stop.is_set() => return Err(e),
                 // Sending the backup timed out. Skip this node for now, and try again in the next round.
                 Err(e) if e.kind() == Kind::TimedOut => continue,
@@ -163,6 +163,23 @@ impl BackupWorker {
         }
     }
 
+    /// Sends a backup. If it is incremental, first sends its base, unless the node already has it.
+    fn send_with_base(&self, to: &RemoteNode, backup: Backup, stop: &Stop) -> Result<()> {
+        let state = self.state.clone();
+        let base = run_detached(stop, move |_| {
+            backups::base_of(&backup.path(backup_root(&state)))
+                .map_err(|e| Error::io("cannot read the metadata backup", &e))
+        })?;
+        if let Some(base) = base {
+            // Ask with an empty chunk, which the node rejects if it has the base.
+            match to.client.backup(BackupChunk { backup: base, at: 0, is_last: false }, &[], CHUNK_TIMEOUT) {
+                Err(e) if e.kind() == Kind::Exists => {}
+                asked => asked.and_then(|()| self.send(to, base, stop))?,
+            }
+        }
+        self.send(to, backup, stop)
+    }
+
     fn send(&self, to: &RemoteNode, backup: Backup, stop: &Stop) -> Result<()> {
         let mut at = 0;
         loop {
@@ -190,14 +207,33 @@ fn read_chunk(path: &Path, at: u64) -> io::Result<(Vec<u8>, bool)> {
     Ok((bytes, left <= DATA_BYTES_MAX as u64))
 }
 
+/// Writes an incremental backup if there is a suitable base, and a full backup otherwise.
 fn write(db: &MetadataStore, state: &Path, backup: Backup, token: &Weak<()>) -> Result<()> {
-    let mut at = 0;
-    backup::write(db, &cluster_files_to_back_up(state)?, |bytes, is_last| {
-        token.upgrade().ok_or_else(shutdown_error)?;
-        backups::put(backup_root(state), BackupChunk { backup, at, is_last }, bytes)?;
-        at += bytes.len() as u64;
-        Ok(())
-    })
+    let (root, files) = (backup_root(state), cluster_files_to_back_up(state)?);
+    let check_cancelled = || if token.strong_count() > 0 { Ok(()) } else { Err(shutdown_error()) };
+    let new_file = || {
+        let mut at = 0;
+        move |bytes: &[u8], is_last| {
+            check_cancelled()?;
+            backups::put(root, BackupChunk { backup, at, is_last }, bytes)?;
+            at += bytes.len() as u64;
+            Ok(())
+        }
+    };
+    // Release 0.1.0 cannot restore an incremental backup, and would delete its base.
+    let base = if db.may_have_old_members() { None } else { backups::choose_base(root, backup).transpose() };
+    if let Some(base) = base {
+        let written = base.map_err(|e| Error::io("cannot read the previous backups", &e)).and_then(|base| {
+            backup::write_incremental(db, &files, (base, &base.path(root)), check_cancelled, new_file())
+        });
+        match written {
+            Err(e) if !matches!(e.kind(), Kind::Exists | Kind::NoSpace | Kind::TimedOut) => {
+                kos_types::log!("fabricd: {e}; making a full backup instead of an incremental one");
+            }
+            written => return written,
+        }
+    }
+    backup::write(db, &files, new_file())
 }
 
 /// Returns the names and contents of the cluster configuration files to include in a backup. Another machine

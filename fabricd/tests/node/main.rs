@@ -2,6 +2,7 @@
 //! directories, and calls them directly or over local sockets. The modules cover client clocks, the
 //! sealed-file cache, redundancy, rescue, sessions and batched changes.
 
+mod backups;
 mod batches;
 mod clocks;
 mod redundancy;

@@ -20,15 +20,15 @@ use crate::wait_for;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A leader that stores no shards itself, and four storage nodes with the IDs 2 to 5.
-struct Cluster {
-    leader: MetadataServer,
+pub(crate) struct Cluster {
+    pub(crate) leader: MetadataServer,
     clients: Vec<ShardClient>,
     stores: Vec<ShardNode>,
-    dir: TempDir,
+    pub(crate) dir: TempDir,
 }
 
 impl Cluster {
-    fn start() -> Self {
+    pub(crate) fn start() -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let leader_dir = dir.path().join("2/leader");
         fs::create_dir_all(&leader_dir).expect("creates");

@@ -187,3 +187,33 @@ fn restoring_a_backup_sets_newer_shards_aside() {
         ["old", "shared", "own"].map(|name| fs::read(to.join("mem").join(name)).expect("a file")) == data
     );
 }
+
+#[test]
+fn large_metadata_is_backed_up_incrementally() {
+    let (env, mut rng) = (TestEnv::new(), Rng::new(70));
+    env.kos(&["up"], 0);
+    let files = env.mem("files");
+    fs::create_dir(&files).expect("mkdir");
+    // Files of this size are stored in the metadata.
+    for number in 0..2200 {
+        fs::write(files.join(number.to_string()), rng.bytes(4000)).expect("write");
+    }
+    let size = |backup: &Path| fs::metadata(backup).expect("a backup").len();
+    corrupt(&back_up(&env));
+    fs::remove_file(files.join("1")).expect("unlink");
+    let full = back_up(&env);
+    assert!(size(&full) > 8_800_000, "a damaged backup is not used as a base");
+    fs::remove_file(files.join("2")).expect("unlink");
+    env.write_synced("files/3", &rng.bytes(LEN));
+    let (before, changes) = (describe_tree(&files), back_up(&env));
+    assert!(size(&changes) < size(&full) / 20, "{} bytes", size(&changes));
+    env.kos(&["down"], 0);
+
+    fs::remove_dir_all(env.state().join("meta")).expect("lose it");
+    let to = env.root.path().join("out");
+    rescue(&env, &[&env.state()], &to, &[], 0);
+    assert!(describe_tree(&to.join("mem/files")) == before);
+    assert!(mentions_path(&env.kos(&["up", "--from-backup"], 0), &changes));
+    assert!(describe_tree(&files) == before);
+    env.kos(&["down"], 0);
+}

@@ -1,9 +1,12 @@
 //! Storage of metadata backups on a node: file names, receiving a backup in chunks, and retention. This
-//! module does not interpret a backup's contents.
+//! module reads only a backup's first line.
+//!
+//! A *full* backup holds all metadata. An *incremental* backup holds the differences from a full backup, its
+//! *base*, which must be in the same directory.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io::{self, BufRead, BufReader, Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -13,8 +16,9 @@ use serde::{Deserialize, Serialize};
 
 /// The subdirectory of the data directory that holds the backups.
 const DIR: &str = "backups";
-/// The file name prefix of a complete backup. An incomplete backup uses `PARTIAL_PREFIX`.
-const COMPLETE_PREFIX: &str = "tables-";
+/// The file name prefixes of a full backup, an incremental backup, and a backup that is still being written.
+const FULL_PREFIX: &str = "tables-";
+const INCREMENTAL_PREFIX: &str = "changes-";
 const PARTIAL_PREFIX: &str = "draft-";
 /// The file name prefix of an abandoned backup. A backup becomes abandoned when a rollback of the metadata
 /// undoes some of the backup's commits. Such a backup is neither restored nor deleted automatically.
@@ -27,6 +31,11 @@ const HOUR: i64 = 3600;
 const RETENTION: [(i64, usize); 2] = [(HOUR, 3), (24 * HOUR, 3)];
 /// The disk space that backups must leave free, so that the metadata store does not run out of space.
 const FREE_BYTES_MIN: u64 = 256 << 20;
+/// The first line of an incremental backup consists of this text and the file name of its base.
+const INCREMENTAL_HEADER: &str = "kosfs tables, format 2, changes since ";
+const HEADER_BYTES_MAX: u64 = 128;
+/// While full backups are smaller than this, every backup is full, and so can be restored by itself.
+const BASE_BYTES_MIN: u64 = 8 << 20;
 
 /// Identifies a metadata backup. Backups are ordered by the last commit that they contain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -50,14 +59,30 @@ impl Backup {
     /// Parses the file name of a complete backup.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
-        let (taken, seq) = name.strip_prefix(COMPLETE_PREFIX)?.split_once('-')?;
+        let (taken, seq) = name
+            .strip_prefix(FULL_PREFIX)
+            .or_else(|| name.strip_prefix(INCREMENTAL_PREFIX))?
+            .split_once('-')?;
         Some(Self { seq: seq.parse().ok()?, taken: taken.parse().ok()? })
     }
 
     /// Returns the path of this backup in a data directory.
     #[must_use]
     pub fn path(self, state: &Path) -> PathBuf {
-        self.named(state, COMPLETE_PREFIX)
+        let incremental = self.named(state, INCREMENTAL_PREFIX);
+        if incremental.exists() { incremental } else { self.named(state, FULL_PREFIX) }
+    }
+
+    /// Returns the file name that this backup has if it is a full backup.
+    #[must_use]
+    pub fn full_name(self) -> String {
+        format!("{FULL_PREFIX}{}-{}", self.taken, self.seq)
+    }
+
+    /// Returns the first line for an incremental backup that is based on this one.
+    #[must_use]
+    pub fn incremental_header(self) -> String {
+        format!("{INCREMENTAL_HEADER}{}\n", self.full_name())
     }
 
     /// Formats the time of the backup as RFC 3339.
@@ -85,6 +110,42 @@ pub fn list(state: &Path) -> io::Result<Vec<Backup>> {
     let mut all: Vec<_> = names(state)?.iter().filter_map(|name| Backup::from_name(name)).collect();
     all.sort_unstable_by(|one, other| other.cmp(one));
     Ok(all)
+}
+
+/// Reads a backup's first line. Returns the line, and the base if the backup is incremental.
+///
+/// # Errors
+/// If the read fails.
+pub fn read_header(from: &mut impl BufRead) -> io::Result<(Vec<u8>, Option<Backup>)> {
+    let mut line = Vec::new();
+    from.take(HEADER_BYTES_MAX).read_until(b'\n', &mut line)?;
+    let name =
+        str::from_utf8(&line).ok().and_then(|line| line.strip_prefix(INCREMENTAL_HEADER)?.strip_suffix('\n'));
+    let base = name.and_then(Backup::from_name);
+    Ok((line, base))
+}
+
+/// Returns the base of the backup in the given file, or `None` if the backup is not incremental.
+///
+/// # Errors
+/// If the file cannot be read.
+pub fn base_of(file: &Path) -> io::Result<Option<Backup>> {
+    Ok(read_header(&mut BufReader::new(File::open(file)?))?.1)
+}
+
+/// Chooses the base for the backup `next`, or returns `None` if it should be a full backup. A base serves for
+/// at most a day, and until the changes have reached half its size.
+///
+/// # Errors
+/// If the existing backups cannot be read.
+pub fn choose_base(state: &Path, next: Backup) -> io::Result<Option<Backup>> {
+    let Some(&newest) = list(state)?.first().filter(|newest| **newest < next) else { return Ok(None) };
+    let base = base_of(&newest.path(state))?.unwrap_or(newest);
+    let bytes = |backup: Backup| fs::metadata(backup.path(state)).map(|file| file.len());
+    let is_suitable = (0..24 * HOUR).contains(&next.taken.saturating_sub(base.taken))
+        && bytes(base)? >= BASE_BYTES_MIN
+        && (base == newest || bytes(newest)? < bytes(base)? / 2);
+    Ok(is_suitable.then_some(base))
 }
 
 fn names(state: &Path) -> io::Result<Vec<String>> {
@@ -164,7 +225,13 @@ fn append(state: &Path, chunk: BackupChunk, bytes: &[u8]) -> io::Result<()> {
 }
 
 fn finalize(state: &Path, new: Backup) -> io::Result<()> {
-    fs::rename(new.named(state, PARTIAL_PREFIX), new.path(state))?;
+    let draft = new.named(state, PARTIAL_PREFIX);
+    let prefix = match base_of(&draft)? {
+        None => FULL_PREFIX,
+        Some(base) if base.named(state, FULL_PREFIX).exists() => INCREMENTAL_PREFIX,
+        Some(base) => return Err(io::Error::other(format!("its base {} is missing", base.full_name()))),
+    };
+    fs::rename(draft, new.named(state, prefix))?;
     let mut all = list(state)?;
     // Rename the older backups that contain rolled-back commits, to mark them as abandoned. They have higher
     // sequence numbers than the new backup. Without the rename, a restore and the retention rules would
@@ -173,7 +240,16 @@ fn finalize(state: &Path, new: Backup) -> io::Result<()> {
         fs::rename(old.path(state), old.named(state, ABANDONED_PREFIX))?;
     }
     File::open(state.join(DIR))?.sync_all()?;
-    let kept = retained(&all, new);
+    let mut kept = retained(&all, new);
+    // Also keep the bases of all backups that stay.
+    let abandoned = names(state)?.into_iter().filter(|name| name.starts_with(ABANDONED_PREFIX));
+    let staying =
+        kept.iter().map(|backup| backup.path(state)).chain(abandoned.map(|name| state.join(DIR).join(name)));
+    let mut bases = Vec::new();
+    for file in staying {
+        bases.extend(base_of(&file)?);
+    }
+    kept.extend(bases);
     all.iter()
         .filter(|old| !kept.contains(old))
         .try_for_each(|old| ignore_not_found(fs::remove_file(old.path(state))))
@@ -219,6 +295,30 @@ mod tests {
         assert!(is_due(&[at(9), at(2)], current));
         assert_eq!(store(current), [current, at(2)]);
         assert!(at(9).named(dir.path(), ABANDONED_PREFIX).exists());
+    }
+
+    #[test]
+    fn base_is_required_and_outlives_its_incremental_backups() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let store = |hour, base: Option<i64>| {
+            let header = base.map(|base| at(base).incremental_header()).unwrap_or_default();
+            put(dir.path(), BackupChunk { backup: at(hour), at: 0, is_last: true }, header.as_bytes())
+        };
+        assert!(store(2, Some(1)).is_err() && names(dir.path()).expect("lists").is_empty());
+        (1..8).for_each(|hour| store(hour, (hour > 1).then_some(1)).expect("stores"));
+        assert_eq!(list(dir.path()).expect("lists"), [7, 6, 5, 1].map(at));
+
+        let resize = |hour, len| File::options().write(true).open(at(hour).path(dir.path()))?.set_len(len);
+        let base = |next| choose_base(dir.path(), next).expect("chooses");
+        assert_eq!(base(at(8)), None, "the base is small");
+        resize(1, BASE_BYTES_MIN).expect("grows");
+        let rolled_back = Backup { seq: 3, ..at(8) };
+        assert_eq!([at(8), at(25), rolled_back].map(base), [Some(at(1)), None, None]);
+        resize(7, BASE_BYTES_MIN / 2).expect("grows");
+        assert_eq!(base(at(8)), None, "much has changed");
+
+        (8..11).for_each(|hour| store(hour, None).expect("stores"));
+        assert_eq!(list(dir.path()).expect("lists"), [10, 9, 8].map(at));
     }
 
     #[test]
