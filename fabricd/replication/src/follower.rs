@@ -163,6 +163,13 @@ impl ReplicaInner {
             ReplicationMessage::ReadChunk { name, at } => {
                 return Ok((ReplicationResponse::Done, resync::read_chunk(&self.dir, from, &name, at)?));
             }
+            ReplicationMessage::HashFile(name) => {
+                ReplicationResponse::Hash(resync::hash_checkpoint_file(&self.dir, from, &name)?)
+            }
+            ReplicationMessage::DeleteCheckpoint => {
+                resync::delete_checkpoint(&self.dir, from)?;
+                ReplicationResponse::Done
+            }
             ReplicationMessage::StoreClusterFiles => {
                 write(&self.dir, CLUSTER_FILES, data)?;
                 ReplicationResponse::Done

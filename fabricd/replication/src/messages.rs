@@ -48,6 +48,11 @@ pub(crate) enum ReplicationMessage {
     Version,
     /// Requests a summary of the receiver's replica. Release 0.1.0 rejects this message.
     Summary,
+    /// Requests the BLAKE3 hash of the checkpoint file with this name. Release 0.1.0 rejects this message.
+    HashFile(String),
+    /// Asks the receiver to delete the checkpoint that it made for the sender. Release 0.1.0 rejects this
+    /// message.
+    DeleteCheckpoint,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -67,6 +72,7 @@ pub(crate) enum ReplicationResponse {
     Version(u32),
     /// The response to `ReplicationMessage::Summary`. The payload holds the cluster files (keys and member list).
     Summary(WireSummary),
+    Hash([u8; 32]),
 }
 
 fn failed(e: postcard::Error) -> Error {
@@ -125,7 +131,7 @@ mod tests {
     fn version_1_encodings_are_unchanged() {
         let at = |term, number| LogPosition { term, number };
         let add = ReplicationRequest::Append { after: at(1, 300), last: at(1, 302), acknowledged: 299 };
-        let known: [(ReplicationMessage, &[u8]); 7] = [
+        let known: [(ReplicationMessage, &[u8]); 9] = [
             (ReplicationMessage::Raft(vec![1, 2]), &[7, 3, 0, 2, 1, 2]),
             (
                 ReplicationMessage::Replicate { term: 5, request: add },
@@ -136,6 +142,8 @@ mod tests {
             (ReplicationMessage::ReadChunk { name: "7".to_owned(), at: 8 }, &[7, 3, 4, 1, 55, 8]),
             (ReplicationMessage::StoreClusterFiles, &[7, 3, 5]),
             (ReplicationMessage::ProbePeers(vec![NodeId(2)]), &[7, 3, 6, 1, 2]),
+            (ReplicationMessage::HashFile("7".to_owned()), &[7, 3, 9, 1, 55]),
+            (ReplicationMessage::DeleteCheckpoint, &[7, 3, 10]),
         ];
         for (message, bytes) in known {
             let sent = encode(&Envelope { cluster: 7, from: NodeId(3), message }).expect("encodes");
@@ -144,7 +152,7 @@ mod tests {
             assert_eq!(encode(&decoded).expect("encodes"), bytes);
         }
         let has = ReplicaProgress { last: at(1, 4), synced: 3, is_up_to_date: true, is_stopping: false };
-        let known: [(ReplicationResponse, &[u8]); 7] = [
+        let known: [(ReplicationResponse, &[u8]); 8] = [
             (ReplicationResponse::Raft(vec![9]), &[0, 1, 9]),
             (ReplicationResponse::Has(has), &[1, 1, 4, 3, 1, 0]),
             (ReplicationResponse::Replaced(6), &[2, 6]),
@@ -152,6 +160,7 @@ mod tests {
             (ReplicationResponse::Files(vec![("a".to_owned(), 200)]), &[4, 1, 1, 97, 200, 1]),
             (ReplicationResponse::Done, &[5]),
             (ReplicationResponse::Reached(vec![NodeId(2)]), &[6, 1, 2]),
+            (ReplicationResponse::Hash([9; 32]), &[9; 33]),
         ];
         for (answer, bytes) in known {
             assert_eq!(encode(&answer).expect("encodes"), bytes);

@@ -204,7 +204,15 @@ pub(crate) fn download(
     let fetch = |name: &str, at| {
         ask(ReplicationMessage::ReadChunk { name: name.to_owned(), at }).map(|(_, chunk)| chunk)
     };
-    let tables = ReplicaDb::open(&resync::download_files(dir, &files, fetch)?, options)?;
+    // If the source supplies no hash, as with release 0.1.0, the file is downloaded.
+    let hash = |name: &str| match ask(ReplicationMessage::HashFile(name.to_owned())) {
+        Ok((ReplicationResponse::Hash(hash), _)) => Some(hash),
+        _ => None,
+    };
+    let downloaded = resync::download_files(dir, &files, hash, fetch)?;
+    // If this request fails, the source deletes the checkpoint at its next start.
+    _ = ask(ReplicationMessage::DeleteCheckpoint);
+    let tables = ReplicaDb::open(&downloaded, options)?;
     // Read every record of the download, so that damage cannot spread from one replica to the next.
     tables.verify(&[], usize::MAX)?;
     tables.sync(tables.last_sequence())?;

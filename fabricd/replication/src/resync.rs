@@ -3,6 +3,7 @@
 //! The checkpoint is downloaded next to the existing replica, and is renamed into place only when it is
 //! complete.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::FileExt as _;
@@ -84,6 +85,22 @@ pub(crate) fn prepare_checkpoint_dir(dir: &Path, receiver: NodeId) -> Result<Pat
     Ok(path)
 }
 
+/// Deletes the checkpoint made for `receiver`, which would otherwise keep obsolete table files on disk.
+pub(crate) fn delete_checkpoint(dir: &Path, receiver: NodeId) -> Result<()> {
+    clear(&checkpoint_dir(dir, receiver)).map_err(|e| resync_error(&e))
+}
+
+/// Hashes one file of the checkpoint made for `receiver`.
+pub(crate) fn hash_checkpoint_file(dir: &Path, receiver: NodeId, name: &str) -> Result<[u8; 32]> {
+    validate_name(name)
+        .and_then(|name| hash_file(&checkpoint_dir(dir, receiver).join(name)))
+        .map_err(|e| resync_error(&e))
+}
+
+fn hash_file(path: &Path) -> io::Result<[u8; 32]> {
+    Ok(blake3::Hasher::new().update_reader(File::open(path)?)?.finalize().into())
+}
+
 /// Lists the names and sizes of the files in the checkpoint made for `receiver`.
 pub(crate) fn checkpoint_files(dir: &Path, receiver: NodeId) -> Result<Vec<(String, u64)>> {
     let list = || {
@@ -117,19 +134,26 @@ pub(crate) fn read_chunk(dir: &Path, receiver: NodeId, name: &str, at: u64) -> R
     read().map_err(|e: io::Error| resync_error(&e))
 }
 
-/// Downloads the given files into a staging directory (`NEW`), syncs them, and returns that directory. The
-/// callback `fetch` downloads one chunk, given a file name and an offset.
+/// Downloads the given files into a staging directory (`NEW`), syncs them, and returns that directory. Table
+/// files that this machine already has are not downloaded again.
+///
+/// `hash` asks for the hash of a file. `fetch` downloads one chunk, given a file name and an offset.
 pub(crate) fn download_files(
     dir: &Path,
     files: &[(String, u64)],
+    hash: impl Fn(&str) -> Option<[u8; 32]>,
     fetch: impl Fn(&str, u64) -> Result<Vec<u8>>,
 ) -> Result<PathBuf> {
     let new = dir.join(NEW);
-    clear(&new).and_then(|()| fs::create_dir(&new)).map_err(|e| resync_error(&e))?;
+    remove_unlisted(&new, files).map_err(|e| resync_error(&e))?;
     for (name, len) in files {
-        let mut file = validate_name(name)
-            .and_then(|name| File::create(new.join(name)))
-            .map_err(|e| resync_error(&e))?;
+        let path = new.join(validate_name(name).map_err(|e| resync_error(&e))?);
+        if reuse_table(&dir.join(METADATA_DIR).join(name), &path, *len, || hash(name)) {
+            continue;
+        }
+        // Never overwrite an existing file, because it may be a hard link into the current replica.
+        let created = ignore_not_found(fs::remove_file(&path)).and_then(|()| File::create_new(&path));
+        let mut file = created.map_err(|e| resync_error(&e))?;
         let mut at = 0;
         while at < *len {
             let chunk = fetch(name, at)?;
@@ -143,6 +167,33 @@ pub(crate) fn download_files(
     }
     sync(&new).and_then(|()| sync(dir)).map_err(|e| resync_error(&e))?;
     Ok(new)
+}
+
+/// Creates the staging directory if necessary, and deletes everything in it that `files` does not list.
+fn remove_unlisted(new: &Path, files: &[(String, u64)]) -> io::Result<()> {
+    fs::create_dir_all(new)?;
+    let listed: BTreeSet<_> = files.iter().map(|(name, _)| new.join(name)).collect();
+    for entry in fs::read_dir(new)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            clear(&path)?;
+        } else if !listed.contains(&path) {
+            fs::remove_file(path)?;
+        }
+    }
+    Ok(())
+}
+
+/// Tries to provide a table file at `staged` without downloading it. An interrupted download may have left it
+/// there, or the current replica may have it at `current`. Table files never change, so a hard link is safe.
+///
+/// Replicas number their files independently, so only the hash proves that two files are equal.
+fn reuse_table(current: &Path, staged: &Path, len: u64, hash: impl Fn() -> Option<[u8; 32]>) -> bool {
+    let has_len = |path: &Path| fs::metadata(path).is_ok_and(|file| file.len() == len);
+    staged.extension().is_some_and(|extension| extension == "sst")
+        && (has_len(staged) || has_len(current) && fs::hard_link(current, staged).is_ok())
+        && hash().is_some_and(|wanted| hash_file(staged).is_ok_and(|found| found == wanted))
+        && sync(staged).is_ok()
 }
 
 /// Replaces the current database with the downloaded replica. The current database must be closed.
@@ -171,6 +222,10 @@ pub(crate) fn swap_in_download(dir: &Path, reason: Option<&str>) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::RefCell;
+
+    use kos_types::Kind;
+
     use super::*;
 
     #[test]
@@ -184,5 +239,46 @@ mod tests {
         }
         assert_eq!(checkpoint_files(dir.path(), NodeId(2)), Ok(vec![("1.sst".to_owned(), 6)]));
         assert_eq!(read_chunk(dir.path(), NodeId(2), "1.sst", 0), Ok(b"node-2".to_vec()));
+    }
+
+    #[test]
+    fn only_missing_and_different_files_are_downloaded() {
+        let (root, node) = (tempfile::tempdir().expect("a directory"), NodeId(2));
+        let [source, dir] = ["source", "receiver"].map(|name| root.path().join(name));
+        let fill = |dir: PathBuf, files: &[(&str, &str)]| {
+            fs::create_dir_all(&dir).expect("creates");
+            files.iter().for_each(|(name, text)| fs::write(dir.join(name), text).expect("writes"));
+        };
+        let contains = |dir: PathBuf, files: &[(&str, &str)]| {
+            fs::read_dir(&dir).expect("lists").count() == files.len()
+                && files
+                    .iter()
+                    .all(|(name, text)| fs::read_to_string(dir.join(name)).expect("reads") == *text)
+        };
+        let wanted = [("1.sst", "same"), ("2.sst", "new"), ("3.sst", "missing"), ("4.log", "log")];
+        let current = [("1.sst", "same"), ("2.sst", "old"), ("4.log", "log")];
+        fill(checkpoint_dir(&source, node), &wanted);
+        fill(dir.join(METADATA_DIR), &current);
+        fill(dir.join(NEW), &[("9.log", "left over")]);
+        let download = |has_hashes: bool, fails_at: &str| {
+            let fetched = RefCell::new(Vec::new());
+            let hash =
+                |name: &str| has_hashes.then(|| hash_checkpoint_file(&source, node, name).expect("hashes"));
+            let fetch = |name: &str, at| {
+                if name == fails_at {
+                    return Err(Error::new(Kind::TimedOut, "interrupted"));
+                }
+                fetched.borrow_mut().push(name.to_owned());
+                read_chunk(&source, node, name, at)
+            };
+            let files = wanted.map(|(name, text)| (name.to_owned(), text.len() as u64));
+            let is_complete =
+                download_files(&dir, &files, hash, fetch).is_ok_and(|new| contains(new, &wanted));
+            assert!(is_complete == fails_at.is_empty() && contains(dir.join(METADATA_DIR), &current));
+            fetched.into_inner()
+        };
+        assert_eq!(download(true, "3.sst"), ["2.sst"]);
+        assert_eq!(download(true, ""), ["3.sst", "4.log"]);
+        assert_eq!(download(false, "").len(), 4);
     }
 }
