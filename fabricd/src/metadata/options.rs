@@ -1,9 +1,13 @@
 //! The RocksDB options for the metadata store, its mirrors and its replicas.
 
 use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, Options};
+use rustix::process::{Resource, getrlimit};
 
-/// The size of the block cache.
-const CACHE_BYTES: usize = 64 << 20;
+/// The block cache may grow to the machine's memory divided by this number, within the bounds below. A
+/// cluster member has two such caches, for its metadata replica and for its shard index.
+const CACHE_DIVISOR: u64 = 64;
+const CACHE_BYTES_MIN: u64 = 64 << 20;
+const CACHE_BYTES_MAX: u64 = 16 << 30;
 /// The size of a mirror's block cache. It is small because a mirror serves no reads.
 const MIRROR_CACHE_BYTES: usize = 4 << 20;
 /// The size of one memtable.
@@ -20,8 +24,11 @@ const MIRROR_LOG_SECONDS: u64 = 60;
 /// from these logs. If they do not reach back far enough, the follower needs a full resync.
 const REPLICA_LOG_SECONDS: u64 = 2 * 3600;
 const REPLICA_LOG_MIB: u64 = 512;
-/// The maximum number of open SST files.
-const FILES_MAX: i32 = 256;
+/// A database may keep the process's limit of open files, divided by this number, open as SST files, within
+/// the bounds below. The upper bound is enough for 1 TiB of metadata.
+const FILES_DIVISOR: u64 = 32;
+const FILES_MIN: u64 = 256;
+const FILES_MAX: u64 = 16 << 10;
 /// RocksDB compacts an SST file if it finds a stretch of entries of which at least half are tombstones. This
 /// is the length of that stretch.
 ///
@@ -31,7 +38,13 @@ const DELETIONS_WINDOW: usize = 1024;
 
 /// Returns the options for a primary database.
 pub(super) fn options() -> Options {
-    options_with(CACHE_BYTES)
+    let machine = rustix::system::sysinfo();
+    options_with(cache_bytes(machine.totalram * u64::from(machine.mem_unit), kos_rpc::cgroup_memory_limit()))
+}
+
+fn cache_bytes(machine_bytes: u64, cgroup_limit: Option<u64>) -> usize {
+    let usable = machine_bytes.min(cgroup_limit.unwrap_or(u64::MAX));
+    (usable / CACHE_DIVISOR).clamp(CACHE_BYTES_MIN, CACHE_BYTES_MAX) as usize
 }
 
 /// Returns the options for a mirror: a small cache, and briefly retained logs.
@@ -59,7 +72,8 @@ fn options_with(cache_bytes: usize) -> Options {
     options.set_memtable_whole_key_filtering(true);
     options.set_memtable_prefix_bloom_ratio(FILTER_RATIO);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
-    options.set_max_open_files(FILES_MAX);
+    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / FILES_DIVISOR;
+    options.set_max_open_files(files.clamp(FILES_MIN, FILES_MAX) as i32);
     options.set_keep_log_file_num(4);
     options.set_max_background_jobs(2);
     options.add_compact_on_deletion_collector_factory(DELETIONS_WINDOW, DELETIONS_WINDOW / 2, 0.5);
@@ -76,4 +90,15 @@ fn options_with(cache_bytes: usize) -> Options {
     blocks.set_pin_top_level_index_and_filter(true);
     options.set_block_based_table_factory(&blocks);
     options
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn block_cache_follows_the_usable_memory() {
+        assert_eq!([1, 64, 4096].map(|gib| cache_bytes(gib << 30, None) >> 20), [64, 1024, 16384]);
+        assert_eq!(cache_bytes(4096 << 30, Some(8 << 30)), 128 << 20);
+    }
 }

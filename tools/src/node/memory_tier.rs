@@ -2,8 +2,6 @@
 //! data in RAM. This module chooses the size, remembers it for later starts, and resizes a tier that is in
 //! use.
 
-use std::path::Path;
-
 use rustix::mount::{MountFlags, mount_remount};
 
 use crate::cli::{self, Failure, Outcome, print_line};
@@ -26,7 +24,7 @@ const SOURCE: &str = "kosfs-ram";
 /// 3. Otherwise the total is a quarter of the available memory.
 pub(crate) fn size(data_dir: &DataDir, others: &[DataDir], given: Option<u64>) -> Outcome<u64> {
     let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let limit = cgroup_limit().unwrap_or(u64::MAX);
+    let limit = kos_rpc::cgroup_memory_limit().unwrap_or(u64::MAX);
     let nodes = 1 + others.len() as u64;
     let Some(bytes) = given else {
         let default = || memory(&meminfo, "MemAvailable:").map(|bytes| bytes.min(limit) / 4);
@@ -117,18 +115,6 @@ fn resize(data_dir: &DataDir, bytes: u64) -> Outcome<()> {
         mib(blocks)
     ));
     Ok(())
-}
-
-/// Returns the cgroup memory limit that applies to this process, for example in a container. It is the lowest
-/// limit among the process's cgroup and that cgroup's ancestors.
-fn cgroup_limit() -> Option<u64> {
-    const GROUPS: &str = "/sys/fs/cgroup";
-    let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
-    let own = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
-    let own = Path::new(GROUPS).join(own);
-    let above = own.ancestors().take_while(|group| group.starts_with(GROUPS));
-    let limit = |group: &Path| std::fs::read_to_string(group.join("memory.max")).ok()?.trim().parse().ok();
-    above.filter_map(limit).min()
 }
 
 fn size_warning(bytes: u64, total: Option<u64>) -> Option<String> {
