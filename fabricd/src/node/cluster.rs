@@ -19,6 +19,12 @@ impl MetadataServer {
         Ok(())
     }
 
+    /// Whether this leader has not finished its first check of all stripes.
+    #[must_use]
+    pub fn awaits_first_assessment(&self) -> bool {
+        self.nodes().awaits_first_assessment()
+    }
+
     /// Whether the members have changed, and the leader is still finding out which shards to move or rebuild.
     #[must_use]
     pub fn has_member_changes(&self) -> bool {

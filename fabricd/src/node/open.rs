@@ -34,6 +34,7 @@ use crate::storage::cache_coordinator::CacheCoordinator;
 use crate::storage::cache_dirs::CacheDirState;
 use crate::storage::local_cache::{LocalSealedCache, cache_footprint};
 use crate::storage::nodes::RemoteNodes;
+use crate::storage::reconcile;
 use crate::storage::reservations::Reservations;
 use crate::storage::snapshots::AutoSnapshotState;
 use crate::storage::stripes::{StripeIdAllocator, Stripes};
@@ -155,7 +156,7 @@ impl MetadataServer {
         let live: Vec<_> = index.iter().map(|&(_, _, location)| location).collect();
         let counters = Arc::new(Counters::default());
         let nodes = Self::connect_nodes(options, data_dir, &db, elected)?;
-        nodes.write_off(&shards::unreferenced_nodes(&db, nodes.unreachable())?);
+        let is_deferred = reconcile::begin_startup_check(&db, &nodes, &index)?;
         let mut tiers = Tiers::open(&disks, volatile, &live, &strays::marked_dirs(&db)?, nodes)?;
         if elected.is_some() {
             tiers.disable_disk_writes();
@@ -224,7 +225,9 @@ impl MetadataServer {
             elected.is_some() && read::sessions(&*state.db)?.iter().any(|(.., has_ended)| !has_ended);
         state.propose(Op::Job(JobOp::Open { resumes: options.resumes || has_mounts }))?;
         state.update_memory_shares();
-        state.stripes.assess_all(&index)?;
+        if !is_deferred {
+            state.stripes.assess_all(&index)?;
+        }
         let late = Arc::downgrade(&state);
         state.db.on_late_write(move || drop(late.upgrade().inspect(|state| state.after_late_commit())));
         let (metrics, metrics_thread) = ServerMetrics::start(Arc::clone(&state))?;

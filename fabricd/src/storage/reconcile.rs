@@ -9,11 +9,13 @@ use kos_rpc::ShardName;
 use kos_types::{Kind, Result, StripeId};
 
 use super::StorageLog;
-use super::location::ShardLocation;
-use super::nodes::RemoteNode;
+use super::location::{PlacementView, ShardLocation};
+use super::nodes::{RemoteNode, RemoteNodes};
+use super::redundancy;
 use super::safety::SurplusDecision;
-use super::shards::ShardMove;
+use super::shards::{self, ShardIndexEntry, ShardMove};
 use super::stripes::Stripes;
+use crate::metadata::db::MetadataStore;
 
 /// Page size for listing a node's shards and for scanning stripe records.
 const SHARDS_MAX: usize = 8192;
@@ -22,6 +24,30 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for checking one batch of surplus shards (extra copies that the metadata does not reference).
 /// Shards that are still unchecked at the limit are left for a later batch.
 const VERIFY_LIMIT: Duration = Duration::from_secs(1);
+/// The maximum number of stripes that a new leader checks before it serves requests.
+const STARTUP_STRIPES_MAX: usize = 1024;
+
+/// Decides when a starting metadata server checks the redundancy of its stripes. Returns true if a background
+/// thread will do it, and false if the caller must call [`Stripes::assess_all`].
+///
+/// `index` lists the server's own shards. If it has any, the check also sets up the accounting of the memory
+/// tier, and cannot wait.
+pub(crate) fn begin_startup_check(
+    db: &MetadataStore,
+    nodes: &RemoteNodes,
+    index: &[ShardIndexEntry],
+) -> Result<bool> {
+    let is_deferred = nodes.is_colocated()
+        && index.is_empty()
+        && db.scan(keys::STRIPES, &keys::prefix_end(keys::STRIPES), STARTUP_STRIPES_MAX + 1)?.len()
+            > STARTUP_STRIPES_MAX;
+    if is_deferred {
+        nodes.defer_first_assessment();
+    } else {
+        nodes.write_off(&shards::unreferenced_nodes(db, nodes.unreachable())?);
+    }
+    Ok(is_deferred)
+}
 
 /// The outcome of reconciling a node's shards with the metadata.
 #[derive(Debug, Default)]
@@ -206,6 +232,18 @@ impl Stripes {
         Ok(())
     }
 
+    /// Whether a stripe without local shards was healthy and still is. Unlike [`Self::reassess`], this reads
+    /// no metadata. An outdated record is harmless, because every move of a shard reassesses its stripe.
+    fn stays_healthy(&self, id: StripeId, stripe: &record::Stripe, live: &PlacementView) -> bool {
+        let (nodes, geometry) = (&self.tiers().nodes, stripe.policy.geometry);
+        let location = |index| {
+            let location = ShardLocation::remote(nodes.remote_id(stripe.placement.node(index))?, (id, index));
+            nodes.holds(&location).then_some(location)
+        };
+        let good: Vec<_> = (0..).take(geometry.n()).map(location).collect();
+        !self.defects.contains(id) && redundancy::assess(geometry, &good, 0, live).is_none()
+    }
+
     /// Rechecks the redundancy of stripes after a node or disk has changed state. Only stripes for which
     /// `is_affected` returns true are checked. Stops early if `should_continue` returns false.
     pub(crate) fn reassess_where(
@@ -216,9 +254,13 @@ impl Stripes {
         let (mut next, end) = (keys::STRIPES.to_vec(), keys::prefix_end(keys::STRIPES));
         while should_continue() {
             let stripes = self.db.scan(&next, &end, SHARDS_MAX)?;
+            let live = self.tiers().placement_view();
+            let are_all_remote =
+                self.tiers().nodes.is_colocated() && shards::after(&self.db, None, 1)?.is_empty();
             for (key, value) in &stripes {
-                if is_affected(&record::Stripe::decode(value)?) {
-                    self.reassess(StripeId(keys::field(key, 1)), |damaged| damaged)?;
+                let (id, stripe) = (StripeId(keys::field(key, 1)), record::Stripe::decode(value)?);
+                if is_affected(&stripe) && !(are_all_remote && self.stays_healthy(id, &stripe, &live)) {
+                    self.reassess(id, |damaged| damaged)?;
                 }
             }
             match stripes.last() {

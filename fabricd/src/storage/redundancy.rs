@@ -316,6 +316,10 @@ impl Defects {
         self.state().expendable.contains(&id)
     }
 
+    pub(crate) fn contains(&self, id: StripeId) -> bool {
+        self.state().defects.contains_key(&id)
+    }
+
     /// Whether the stripe has too few shards left to be read.
     pub(crate) fn is_lost(&self, id: StripeId) -> bool {
         self.state().defects.get(&id).is_some_and(|defect| defect.spare < 0)

@@ -11,9 +11,10 @@ use kos_rpc::{
     CertificateAuthority, Identity, MemberEntry, MemberList, RepairTask, ShardClient, ShardName, ShardSource,
 };
 use kos_types::fabric::Stripes as _;
-use kos_types::{Class, NodeId, Pin, Policy, StripeId};
+use kos_types::{Class, ExtentPut, Fabric as _, Geometry, NodeId, Op, Pin, Policy, StripeId};
 use tempfile::TempDir;
 
+use crate::batches::{create, ino};
 use crate::redundancy::{data, first_segments, options, stripe_id, write};
 use crate::wait_for;
 
@@ -148,4 +149,37 @@ fn rebuild_from_damaged_or_too_few_sources_stores_nothing() {
     assert_eq!(cluster.shards(0), before);
     cluster.scrub_and_repair(1);
     cluster.assert_readable(&[stripe]);
+}
+
+#[test]
+fn new_leader_of_many_stripes_finds_their_defects_in_the_background() {
+    let mut cluster = Cluster::start();
+    let policy = Policy { geometry: Geometry::new(1, 0).expect("a code"), ..Policy::default() };
+    let write = |_| (cluster.leader.write_stripe(policy, b"x").expect("writes"), policy, 1);
+    let stripes: Vec<_> = (0..1100).map(write).collect();
+    let extents =
+        (0..).zip(&stripes).map(|(off, &(stripe, ..))| ExtentPut { off, len: 1, stripe, at: 0 }).collect();
+    let ino = ino(cluster.leader.propose(create("file")));
+    let commit = Op::Commit {
+        ino,
+        stripes,
+        holes: Vec::new(),
+        extents,
+        inline: Vec::new(),
+        size_min: 0,
+        mtime: None,
+        may_exceed_quota: false,
+    };
+    cluster.leader.propose(commit).expect("commits");
+    let on_last_node = cluster.shards(3).len() as u64;
+    cluster.leader.close().expect("closes");
+    cluster.stores.truncate(3);
+
+    let state = cluster.dir.path().join("2/leader");
+    let leader = MetadataServer::open(&options(&state, MemberList::load(&state).expect("the members")))
+        .expect("opens");
+    // The leader must not claim to have checked the stripes before it knows their defects.
+    wait_for("the check", || !leader.has_unchecked_node());
+    assert!(on_last_node > 0 && leader.redundancy().under_replicated >= on_last_node);
+    wait_for("the exact count", || leader.redundancy().under_replicated == on_last_node);
 }

@@ -36,6 +36,8 @@ const UNREACHABLE_POLL_TIMEOUT: Duration = Duration::from_millis(10);
 /// How long reads of `scratch` data wait for an unreachable node. This is enough for the node's process to
 /// restart.
 const SCRATCH_GRACE: Duration = Duration::from_secs(12);
+/// The value of `RemoteNodes::assessed_version` until the stripes have been checked for the first time.
+const NEVER_ASSESSED: u64 = u64::MAX;
 
 /// An immutable list of the storage nodes. When the membership changes, a new list replaces it.
 #[derive(Clone, Default)]
@@ -160,6 +162,15 @@ impl RemoteNodes {
     /// Whether the membership has changed since the redundancy of all stripes was last assessed.
     pub(crate) fn has_unassessed_change(&self) -> bool {
         self.with_set(|set| set.version) != self.assessed_version.load(Ordering::SeqCst)
+    }
+
+    /// Leaves the first check of all stripes to the thread that checks them after each change of the members.
+    pub(crate) fn defer_first_assessment(&self) {
+        self.assessed_version.store(NEVER_ASSESSED, Ordering::SeqCst);
+    }
+
+    pub(crate) fn awaits_first_assessment(&self) -> bool {
+        self.assessed_version.load(Ordering::SeqCst) == NEVER_ASSESSED
     }
 
     /// Records that the redundancy of all stripes has been assessed against `set`.
