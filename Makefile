@@ -234,6 +234,7 @@ soak-scale:
 	@$(STEP) remote env KOS_REMOTE=1 $(TEST) --test socket -- --skip passthrough:: --skip fstab
 	@$(STEP) changes env KOS_STEPS=20000 $(TEST) --test socket random
 	@$(STEP) million env KOS_ENTRIES=1000000 $(TEST) --test node limits::
+	@$(STEP) ten-million env KOS_FILES=10000000 $(TEST) --test cli -- --ignored --nocapture machines::scale::
 
 soak-failover:
 	@$(STEP) firsts env KOS_FIRSTS=200 $(TEST) --test cli each_machine

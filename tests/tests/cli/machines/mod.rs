@@ -30,6 +30,7 @@ mod ranks;
 mod recovery;
 mod redundancy;
 mod replicas;
+mod scale;
 mod sealed_cache;
 mod service;
 mod slowness;
