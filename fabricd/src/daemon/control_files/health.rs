@@ -92,7 +92,9 @@ impl DaemonView {
         why.extend(self.unreachable_nodes_remark());
         why.extend(self.stalled_disks_remark());
         why.extend(self.workers.gpu_remarks(|out| out.fault.is_some()));
-        if self.node.has_member_changes() {
+        if self.node.awaits_first_assessment() {
+            why.push("the new leader is still checking the redundancy of the data".to_owned());
+        } else if self.node.has_member_changes() {
             why.push("nodes were added or removed, and kosfs is checking which shards to move".to_owned());
         } else if self.node.has_unchecked_node() {
             why.push("a node came back and is being checked for missing shards".to_owned());
