@@ -364,7 +364,7 @@ impl NodeState {
     pub(crate) fn commit_all(&self, ops: Vec<(Origin, Op)>) -> Vec<Result<Reply>> {
         let mut group = Vec::with_capacity(ops.len());
         let take = |(origin, op): (Origin, Op)| {
-            let mut op = self.stripe_inline_data_if_full(op)?;
+            let mut op = self.stripe_inline_data_if_full(op, &group)?;
             self.stripes.correct_codes(&mut op);
             let durable = self.make_durable(origin, &op)?;
             group.push(Proposal { origin, op, index: durable.index(), placed: durable.placements() });
@@ -387,7 +387,7 @@ impl NodeState {
     /// thread moves it into stripes later.
     ///
     /// A file no larger than `INLINE_BYTES_MAX` is exempt from the check for room, and always stays inline.
-    fn stripe_inline_data_if_full(&self, mut op: Op) -> Result<Op> {
+    fn stripe_inline_data_if_full(&self, mut op: Op, earlier: &[Proposal]) -> Result<Op> {
         let Op::Commit { ino, stripes, extents, inline, size_min, .. } = &mut op else { return Ok(op) };
         let len = inline.iter().map(|(_, bytes)| bytes.len()).sum::<usize>();
         // Do not move inline data that exceeds `INLINE_COMMIT_MAX`. Such a command is invalid, and is
@@ -396,11 +396,18 @@ impl NodeState {
             return Ok(op);
         }
         let ends = inline.iter().map(|(off, bytes)| off.saturating_add(bytes.len() as u64));
+        // A file that the same group creates is not stored yet. It is empty, and has its directory's policy.
+        let created_in = earlier.iter().find_map(|proposal| match &proposal.op {
+            Op::CreateDeferred(create) if create.ino == *ino => Some(create.parent),
+            _ => None,
+        });
         let is_small = |size| size <= INLINE_BYTES_MAX as u64;
-        if ends.chain([*size_min]).all(is_small) && is_small(read::inode(&*self.db, *ino)?.attr.size) {
+        if ends.chain([*size_min]).all(is_small)
+            && (created_in.is_some() || is_small(read::inode(&*self.db, *ino)?.attr.size))
+        {
             return Ok(op);
         }
-        let policy = self.policies.of(&*self.db, *ino)?;
+        let policy = self.policies.of(&*self.db, created_in.unwrap_or(*ino))?;
         let mut data = Vec::with_capacity(len);
         let puts = std::mem::take(inline).into_iter().map(|(off, bytes)| {
             let at = data.len() as u64;

@@ -22,6 +22,7 @@ from history import body, tag_of
 from lock_gate import gated
 from oplog import HOME, STOP, Here, op
 from safety_loads import followers, guarded, journals, results
+from trees import trees
 
 SIZES = 120, 3000, 5000, 70000
 MIB = 1 << 20
@@ -209,7 +210,7 @@ def jobs(here: Here) -> None:
 LOADS: dict[str, Callable[[Here], None]] = {
     load.__name__: load
     for load in (registers, looks, appends, locks, names, maps, large, jobs, journals, followers, guarded, results)
-} | {"caches": caches}
+} | {"caches": caches, "trees": trees}
 
 
 def main() -> None:

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import cache_load
 import rules
+import trees
 from history import Fault, Op, tag_of
 
 # What a program that found another one's work gets, whatever happens to machines.
@@ -73,6 +74,7 @@ class Check:
             self.names(), self.jobs(), self.programs(),
             rules.journals(self.ops, self.faults, self.files / "journals"),
             rules.results(self.ops, self.faults, self.files / "results"),
+            trees.violations(self.ops, self.faults, self.files / "trees"),
             cache_load.violations(self.ops, self.faults),
         )  # fmt: skip
         return list(itertools.chain(*parts))

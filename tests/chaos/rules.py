@@ -13,7 +13,7 @@ GRACE = 5.0
 # Seconds after a close in which a power cut of all machines may lose the file.
 WRITEBACK = 8.0
 # Operations on files that no other machine changes. A mount that was only silent must complete them.
-PRIVATE = ("create", "sync", "journal")
+PRIVATE = ("create", "sync", "journal", "tree-file")
 
 
 def during(faults: list[Fault], start: float, end: float) -> list[Fault]:

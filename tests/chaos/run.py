@@ -71,7 +71,7 @@ class Run:
         made = self.machines.on(
             first,
             f"mkdir -p {HOME}/reg {HOME}/names {HOME}/large {HOME}/jobs && cd {HOME} && printf %9d 0 | tee flock guarded >lockf"
-            " && mkdir journals witnesses && : >guard && : >log && truncate -s 4096 page"
+            " && mkdir journals trees witnesses && : >guard && : >log && truncate -s 4096 page"
             f" && for m in $(seq {len(self.machines.all)}); do mkdir seen$m && touch -d @0 seen$m/file; done"
             f" && for tag in {tags}; do yes $tag | head -c 120 >reg/${{tag%%:*}}; done && kos sync",
         )
@@ -165,7 +165,7 @@ class Run:
         copied = self.machines.on(
             last,
             "for i in $(seq 60); do kos ps | grep -q root || break; sleep 1; done; kos sync && rm -rf"
-            f" {COPY} && mkdir {COPY} && cd {HOME} && cp -r log flock lockf guarded names jobs journals {COPY}"
+            f" {COPY} && mkdir {COPY} && cd {HOME} && cp -r log flock lockf guarded names jobs journals trees {COPY}"
             f" && mkdir {COPY}/results && cd /kos/jobs && for job in [0-9]*; do [ -d $job ] || continue;"
             f" mkdir {COPY}/results/$job; for file in status stdout result; do [ ! -e $job/$file ]"
             f" || cp -r $job/$file {COPY}/results/$job || exit; done; done",

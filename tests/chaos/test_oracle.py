@@ -47,6 +47,17 @@ class Oracle(unittest.TestCase):
     def reports(self, text: str, ops: list[Op], *faults: Fault) -> None:
         self.assertIn(text, "\n".join(Check(ops, list(faults), self.files, 0).all()))
 
+    def test_buffered_files_vanish_only_whole_and_in_order(self) -> None:
+        first, second = (Op(1, "tree-file", "buffered", f"{number}:9:120", 9.8, 9.9, "ok") for number in (0, 1))
+        self.accepts([first, second], HALT)
+        self.reports("is missing", [first], CUT)
+        self.reports("is missing", [first._replace(key="committed")], HALT)
+        self.store(f"trees/buffered/{second.value}", b"")
+        self.reports("is incomplete", [second], HALT)
+        self.store(f"trees/buffered/{second.value}", body(second.value))
+        self.reports("a later one survived", [first, second], HALT)
+        self.reports("a listing missed", [second, Op(2, "tree-list", "buffered", "-", 11, 12, "0")])
+
     def test_closed_file_survives_the_loss_of_its_writer(self) -> None:
         ops = [Op(1, "create", "1.5", TAG, 9, 9.1, "ok")]
         self.store("names/1.5", body(TAG))

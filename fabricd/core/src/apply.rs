@@ -78,6 +78,11 @@ fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
         Op::CreateUnnamed { parent, mode, umask, cred } => {
             namespace::create_unnamed(txn, *parent, (*mode, *umask), *cred).map(Reply::Attr)
         }
+        Op::ReserveInodes => Ok(Reply::Batch(namespace::reserve_inodes(txn).0)),
+        Op::CreateDeferred(create) => {
+            let reply = Reply::Attr(namespace::create_deferred(txn, create)?);
+            session::store_repeated_reply(txn, create.repeats, &reply).map(|()| reply)
+        }
         Op::Link { ino, parent, name } => namespace::link(txn, *ino, *parent, name).map(Reply::Attr),
         Op::Unlink { parent, name } => namespace::unlink(txn, *parent, name).map(Reply::Unlinked),
         Op::Rmdir { parent: JOBS, name } => job::rmdir(txn, name).map(Reply::Unlinked),

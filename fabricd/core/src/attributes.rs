@@ -111,6 +111,8 @@ pub(crate) fn check(name: &[u8], value: &[u8]) -> Result<()> {
         COMPRESS => compress(value).map(drop),
         PIN => pin(value).map(drop),
         CONSISTENCY => consistency(value).map(drop),
+        xattr::NAMES if matches!(value, xattr::NAMES_COMMITTED | xattr::NAMES_BUFFERED) => Ok(()),
+        xattr::NAMES => Err(Error::new(Kind::Invalid, "user.kos.names: expected committed or buffered")),
         NEAR => cache_placement(value).map(drop),
         TIER => on_gpu(value).map(drop),
         SEAL | TYPE | xattr::CACHE => Ok(()),

@@ -73,6 +73,21 @@ pub(crate) fn store_reply<T: MetadataRead>(
     Ok(())
 }
 
+/// Stores the reply to a repeated command under the command's original session and sequence number, so that
+/// [`outcome_of_fenced`] reports the command as applied from now on.
+pub(crate) fn store_repeated_reply<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    original: Option<(SessionId, u64)>,
+    reply: &Reply,
+) -> Result<()> {
+    if let Some((id, seq)) = original
+        && get(txn, id)?.is_some()
+    {
+        txn.tables.put(keys::reply(id, seq), encode_reply(reply));
+    }
+    Ok(())
+}
+
 /// Finds out whether a command from a fenced session was applied. Returns the command's reply if so. Returns
 /// `None` if the command was not applied and never will be.
 ///

@@ -198,6 +198,10 @@ impl Leases for LeaseClient {
     fn pages_held(&self, ino: Ino) -> Vec<Span> {
         lock(&self.shared.state).client.locked_pages(ino)
     }
+
+    fn holds(&self, want: &LeaseSpec) -> bool {
+        lock(&self.shared.state).client.may_use(now(), want)
+    }
 }
 
 impl LeaseClient {

@@ -47,9 +47,10 @@ pub use peer::message::{
 pub use peer::server::{ShardIo, ShardServer, ShardStore, serve_shards};
 pub use protocol::agent_connection::{AgentConnection, AgentResponse, AgentSendQueue};
 pub use protocol::leases::{LeaseHandler, LeaseOutbox};
-pub use protocol::message::{ControlInfo, DECODERS, Decoder, SessionClaim, StripeLocations};
+pub use protocol::message::{ControlInfo, DECODERS, Decoder, RepeatedCreate, SessionClaim, StripeLocations};
+pub use protocol::sealed_dirs::{SealedEntry, SealedFile, SealedPage};
 pub use protocol::trailer::{
-    DirMetadata, InheritedSettings, InodeMetadata, LeaseGrants, LeasePurpose, SpaceRule, SpareOpen,
+    Deferral, DirMetadata, InheritedSettings, InodeMetadata, LeaseGrants, LeasePurpose, SpaceRule, SpareOpen,
 };
 pub use server::backend::{ClientSession, MountPeer, RpcBackend};
 pub use server::listener_dispatch::ListenerDispatch;

@@ -97,13 +97,17 @@ impl Sessions {
         self.node.propose_all(reaps).into_iter().try_for_each(|reply| reply.map(drop))
     }
 
+    /// Whether no machine or mount runs release 0.1.0 any more.
+    pub(super) fn is_upgraded(&self) -> bool {
+        self.node.cluster_version().unwrap_or_else(|| self.oldest_mount_version()) >= CLUSTER_VERSION_MIN
+    }
+
     /// Rejects an operation that needs support for cache, upstream or export directories if any machine or
     /// mount may still run release 0.1.0. That release lacks these features.
     pub(super) fn check_cache_support(&self, op: &Op) -> Result<()> {
-        let version = || self.node.cluster_version().unwrap_or_else(|| self.oldest_mount_version());
-        let is_new = matches!(op, Op::SetXattr { name, .. } if name == xattr::CACHE)
+        let is_new = matches!(op, Op::SetXattr { name, .. } if name == xattr::CACHE || name == xattr::NAMES)
             || matches!(op, Op::Upstream { .. });
-        if is_new && version() < CLUSTER_VERSION_MIN {
+        if is_new && !self.is_upgraded() {
             let why = "this attribute needs a finished upgrade: upgrade all machines and mounts, and run \
                        `kos upgrade --finish`";
             return Err(Error::new(Kind::Invalid, why));

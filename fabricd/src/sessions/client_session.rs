@@ -6,14 +6,15 @@ use std::time::Instant;
 
 use kos_core::lease::Locality;
 use kos_lease::ChangeGuard;
-use kos_rpc::{ClientSession, LeaseOutbox, SessionClaim, StripeLocations};
+use kos_rpc::{ClientSession, LeaseOutbox, RepeatedCreate, SealedPage, SessionClaim, StripeLocations};
 use kos_rpc::{LeaseGrants, LeasePurpose};
 use kos_types::Fabric as _;
 use kos_types::fabric::SealedCacheAccess as _;
-use kos_types::lease::{Epoch, LeaseSpec, ToLeader};
+use kos_types::lease::{Epoch, LeaseOffer, LeaseSpec, ToLeader};
 use kos_types::limits::GROUP_MAX;
 use kos_types::{
-    Error, FileLock, Ino, Kind, Op, Origin, Policy, Reply, Result, Seal, SessionId, StripeId, lock, xattr,
+    Attr, Error, FileLock, Ino, Kind, Op, Origin, Policy, Reply, Result, Seal, SessionId, StripeId, lock,
+    xattr,
 };
 
 use super::Session;
@@ -22,6 +23,17 @@ use super::Session;
 /// Doing so on every request would cause contention on the lease server's mutex, and would delay lease
 /// renewals.
 const ACTIVITY_INTERVAL: u64 = 100_000;
+
+/// Whether an operation needs none of the extra steps in `Session::propose_as`.
+const fn is_batchable(op: &Op) -> bool {
+    matches!(
+        op,
+        Op::Commit { .. }
+            | Op::SetAttr { set: kos_types::SetAttr { size: None, .. }, .. }
+            | Op::Reap { .. }
+            | Op::CreateDeferred(_)
+    )
+}
 
 impl ClientSession for Session {
     type Prepared = Vec<ChangeGuard>;
@@ -152,20 +164,31 @@ impl ClientSession for Session {
         self.grant(wanted)
     }
 
-    fn propose_all_numbered(&self, seq: u64, answered: u64, ops: Vec<Op>) -> Result<Vec<Result<Reply>>> {
-        let is_batchable = |op: &Op| {
-            matches!(
-                op,
-                Op::Commit { .. }
-                    | Op::SetAttr { set: kos_types::SetAttr { size: None, .. }, .. }
-                    | Op::Reap { .. }
-            )
-        };
-        if ops.len() > GROUP_MAX || !ops.iter().all(is_batchable) {
+    fn propose_all_numbered(&self, answered: u64, ops: Vec<(u64, Op)>) -> Result<Vec<Result<Reply>>> {
+        let sealed = |(_, op): &(u64, Op)| op.effects().seal.and_then(|(ino, seals)| seals.then_some(ino));
+        let sealed: Option<Vec<Ino>> = ops.iter().map(sealed).collect();
+        if ops.len() > GROUP_MAX || sealed.is_none() && !ops.iter().all(|(_, op)| is_batchable(op)) {
             return Err(Error::new(Kind::Invalid, "these changes cannot be applied as one batch"));
         }
         let number = |(seq, op)| Ok((Origin { seq, answered, ..self.origin }, self.authorize(op)?));
-        Ok(self.propose_batch((seq..=u64::MAX).zip(ops).map(number).collect::<Result<_>>()?))
+        let ops = ops.into_iter().map(number).collect::<Result<_>>()?;
+        match sealed {
+            Some(files) => self.sessions.seal_all(&files, || self.sessions.node.propose_each(ops)),
+            None => Ok(self.propose_batch(ops)),
+        }
+    }
+
+    fn reserve_inodes(&self) -> Result<(Ino, Option<LeaseOffer>)> {
+        self.reserve_and_lease_inodes()
+    }
+
+    fn repeat_create(&self, repeated: RepeatedCreate) -> Result<Attr> {
+        self.repeat_deferred(repeated)
+    }
+
+    fn list_sealed(&self, dir: Ino, after: u64, with_data: bool) -> Result<SealedPage> {
+        self.refuse_guest()?;
+        self.sessions.sealed_page(dir, after, with_data)
     }
 
     fn propose_numbered(&self, seq: u64, answered: u64, op: Op) -> Result<Reply> {

@@ -15,12 +15,12 @@ use super::Session;
 /// An inode is not cached if the names of its extended attributes are longer than this in total.
 const XATTR_NAMES_BYTES_MAX: usize = 4096;
 /// An upper bound on the size of an extent in a message, not counting its data.
-const EXTENT_BYTES: u64 = 40;
+pub(super) const EXTENT_BYTES: u64 = 40;
 
 /// Returns the leases on an inode's contents that a mount needs for the given purpose.
 fn content_leases(metadata: &InodeMetadata, purpose: LeasePurpose) -> Vec<LeaseSpec> {
     let mode = match purpose {
-        LeasePurpose::Query | LeasePurpose::Write => return Vec::new(),
+        LeasePurpose::Query | LeasePurpose::Write | LeasePurpose::SealedDir => return Vec::new(),
         LeasePurpose::Stat | LeasePurpose::Read => Mode::Shared,
         LeasePurpose::Create => Mode::Exclusive,
     };
@@ -105,6 +105,9 @@ impl Session {
                 open = Some(SpareOpen { seal: is_sealed.then(|| node.seal(ino)).flatten() });
             }
         }
+        if purpose == LeasePurpose::SealedDir && attr.kind == FileKind::Dir {
+            open = Some(self.open(ino, Access::Read).map(|_| SpareOpen { seal: None })?);
+        }
         Ok(Some(InodeMetadata { attr, xattrs, dir, inherited, open, extents }))
     }
 
@@ -120,8 +123,8 @@ impl Session {
 
     fn inherited_settings(&self, attr: &Attr, purpose: LeasePurpose) -> Result<InheritedSettings> {
         let node = &self.sessions.node;
-        let is_written =
-            attr.kind == FileKind::File && matches!(purpose, LeasePurpose::Write | LeasePurpose::Create);
+        let is_new = purpose == LeasePurpose::Create;
+        let is_written = is_new || attr.kind == FileKind::File && purpose == LeasePurpose::Write;
         let space = is_written.then(|| node.space_rule(attr.ino)).transpose()?;
         if space == Some(SpaceRule::SessionCredit) {
             let _alive = self.alive_guard()?;
@@ -129,6 +132,10 @@ impl Session {
                 node.set_session_credit(true);
             }
         }
-        Ok(InheritedSettings { sharing: node.sharing(attr.ino)?, policy: node.policy(attr.ino)?, space })
+        let sharing = node.sharing(attr.ino)?;
+        let may_defer =
+            is_new && space == Some(SpaceRule::SessionCredit) && sharing.consistency == Consistency::Strong;
+        let deferral = if may_defer { self.sessions.deferral_after(attr)? } else { None };
+        Ok(InheritedSettings { sharing, policy: node.policy(attr.ino)?, space, deferral })
     }
 }

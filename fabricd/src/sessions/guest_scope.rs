@@ -163,9 +163,12 @@ impl GuestScope {
             | Op::Prune { .. }
             | Op::Evict { .. }
             | Op::SetAccessTimes { .. }
+            | Op::ReserveInodes
             | Op::Upstream { .. }
             | Op::TakeDueSnapshot
             | Op::ScheduleSnapshots { .. } => return Err(refused()),
+            // A deferred create would let a guest choose its own inode numbers.
+            Op::CreateDeferred(_) => return Err(refused()),
             Op::Create { kind, cred, .. } => self.check_create(*kind, cred)?,
             Op::CreateUnnamed { cred, .. } => self.check_create(FileKind::File, cred)?,
             Op::Unlink { parent, name } | Op::Rmdir { parent, name } => {

@@ -119,6 +119,7 @@ impl Session {
             }
             inodes = now;
         }
+        changes.extend(self.sessions.recall_sealed_dirs(ops, &inodes, keep_waiting)?);
         Ok(changes)
     }
 

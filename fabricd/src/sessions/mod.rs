@@ -21,6 +21,7 @@
 mod cache_dirs;
 mod cache_loans;
 mod client_session;
+mod deferred_creates;
 mod fabric;
 mod fence_history;
 mod fenced_opens;
@@ -33,6 +34,7 @@ mod lease_log;
 mod mount_description;
 mod reclaim;
 mod retention;
+mod sealed_dirs;
 mod seals;
 mod unnamed_files;
 mod unreachable_mounts;
@@ -126,6 +128,9 @@ struct SessionTable {
     opens: HashMap<Ino, BTreeMap<u64, OpenCounts>>,
     /// Unlinked inodes that are still open. They are freed at the last close.
     orphans: HashSet<Ino>,
+    /// The sealed files that count as open because a mount has their directory open, by session number and
+    /// directory. See the `sealed_dirs` module.
+    implied_opens: HashMap<(u64, Ino), HashSet<Ino>>,
     /// Unlinked inodes that are waiting to be freed. They are kept for now because a mount may reopen them
     /// when it reconnects after a restart or a fence.
     deferred_orphans: Vec<Ino>,
@@ -526,6 +531,15 @@ impl Sessions {
     /// inode.
     fn close(&self, session: u64, ino: Ino, access: Option<Access>) {
         let table = &mut *lock(&self.table);
+        self.close_one(table, session, ino, access);
+        if table.opens.get(&ino).is_none_or(|opens| !opens.contains_key(&session)) {
+            for file in table.implied_opens.remove(&(session, ino)).unwrap_or_default() {
+                self.close_one(table, session, file, Some(Access::Read));
+            }
+        }
+    }
+
+    fn close_one(&self, table: &mut SessionTable, session: u64, ino: Ino, access: Option<Access>) {
         let Some(opens) = table.opens.get_mut(&ino) else { return };
         if let Some(own) = opens.get_mut(&session) {
             match access {

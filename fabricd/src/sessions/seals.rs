@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use kos_types::fabric::Files as _;
 use kos_types::{Error, Ino, Kind, NodeId, Reply, Result, lock};
 
+use super::cache_dirs::has_writer;
 use super::{OpenCounts, Sessions, await_close};
 
 impl Sessions {
@@ -18,36 +19,46 @@ impl Sessions {
         seals: bool,
         propose: impl FnOnce() -> Result<Reply>,
     ) -> Result<Reply> {
-        if seals {
-            self.await_client_closes(ino, |opens| opens.writes > 0);
+        if !seals {
+            return self.unseal(ino, propose);
         }
+        let [reply] = self.seal_all(&[ino], || [propose()])?;
+        reply
+    }
 
-        // Hold the lock until the seal is committed, so that a concurrent open sees the file as sealed.
+    /// Seals several files, unless any of them is open for writing. `propose` commits the changes, and returns
+    /// one result for each file.
+    pub(super) fn seal_all<R: AsRef<[Result<Reply>]>>(
+        &self,
+        files: &[Ino],
+        propose: impl FnOnce() -> R,
+    ) -> Result<R> {
+        let in_use = || Error::new(Kind::InUse, "seal: the file is open for writing");
+        if !files.iter().all(|&ino| self.await_client_closes(ino, |opens| opens.writes > 0)) {
+            return Err(in_use());
+        }
+        // Hold the lock until the seals are committed, so that a concurrent open sees the file as sealed.
         let table = lock(&self.table);
-        let mut opens = table.opens.get(&ino).into_iter().flat_map(BTreeMap::values);
-        if seals && opens.any(|opens| opens.writes > 0) {
-            return Err(Error::new(Kind::InUse, "seal: the file is open for writing"));
+        if files.iter().any(|&ino| has_writer(&table, ino)) {
+            return Err(in_use());
         }
-        if seals {
-            let sealed = propose();
-            drop(table);
-            if sealed.is_ok() {
-                self.node.on_sealed(ino);
-            }
-            return sealed;
-        }
+        let replies = propose();
         drop(table);
-        self.unseal(ino, propose)
+        for (&ino, _) in files.iter().zip(replies.as_ref()).filter(|(_, reply)| reply.is_ok()) {
+            self.node.on_sealed(ino);
+        }
+        Ok(replies)
     }
 
     /// Waits briefly until no client mount has the file open in a way for which `conflicts` returns true.
-    fn await_client_closes(&self, ino: Ino, conflicts: impl Fn(&OpenCounts) -> bool) {
+    /// Returns false after a timeout.
+    fn await_client_closes(&self, ino: Ino, conflicts: impl Fn(&OpenCounts) -> bool) -> bool {
         let is_open = || {
             let table = lock(&self.table);
             let mut opens = table.opens.get(&ino).into_iter().flatten();
             opens.any(|(session, opens)| table.client_mounts.contains_key(session) && conflicts(opens))
         };
-        await_close(is_open);
+        await_close(is_open)
     }
 
     fn unseal(&self, ino: Ino, propose: impl FnOnce() -> Result<Reply>) -> Result<Reply> {

@@ -317,6 +317,11 @@ pub enum Op {
     SetAccessTimes { files: Vec<(Ino, Time)> },
     /// Changes the upstream or export directory `root`. Replies `Done`.
     Upstream { root: Ino, op: UpstreamOp },
+    /// Sets aside [`RESERVED_INODES`](crate::limits::RESERVED_INODES) consecutive inode numbers for a mount's deferred
+    /// creates. The reply is a `Batch` with the first number.
+    ReserveInodes,
+    /// Creates a regular file that a mount has already handed to a program.
+    CreateDeferred(DeferredCreate),
 }
 
 /// A directory entry to remove from a cache directory.
@@ -342,4 +347,22 @@ pub struct StagedExtent {
     pub birth: Seq,
     /// The offset of the extent's data in the stripe.
     pub at: u64,
+}
+
+/// A regular file that a mount has created without waiting for the leader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct DeferredCreate {
+    pub parent: Ino,
+    pub name: Vec<u8>,
+    /// A number from [`Op::ReserveInodes`].
+    pub ino: Ino,
+    /// The mode, with the umask already applied.
+    pub mode: u32,
+    pub owner: Cred,
+    /// The time of the create, as the program has seen it.
+    pub time: Time,
+    /// Set if the create is repeated after its session was fenced: that session, and the create's sequence
+    /// number in it.
+    pub repeats: Option<(SessionId, u64)>,
 }

@@ -395,6 +395,9 @@ pub trait Leases: Send + Sync {
     /// Returns the byte ranges of a file in which waiting FUSE requests tie up page-cache pages. Those pages
     /// can be neither read nor evicted until the requests are answered.
     fn pages_held(&self, ino: Ino) -> Vec<Span>;
+
+    /// Whether the mount holds this lease now, and the leader is not recalling it.
+    fn holds(&self, want: &LeaseSpec) -> bool;
 }
 
 /// Operations that flush and invalidate a mount's caches. The lease client calls them. Passing [`TREE`] as

@@ -49,8 +49,8 @@ pub use attr::{
 pub use cache::{Cache, GenerationalCache};
 pub use calendar::{utc, utc_secs};
 pub use command::{
-    Command, Cred, EvictedName, ExtentPut, IdempotencyKey, JobChange, Op, OpEffects, Origin, PolicyChange,
-    RenameMode, Reply, SetAttr, SetSize, StagedExtent, TimeChange, XattrMode,
+    Command, Cred, DeferredCreate, EvictedName, ExtentPut, IdempotencyKey, JobChange, Op, OpEffects, Origin,
+    PolicyChange, RenameMode, Reply, SetAttr, SetSize, StagedExtent, TimeChange, XattrMode,
 };
 pub use dir::make_dir;
 pub use error::{Error, Kind, Result};

@@ -86,3 +86,7 @@ pub const CACHE_INODES_MAX: u64 = 8_000_000;
 pub const CACHE_OPENS_MAX: usize = 4096;
 /// How long a write waits for files to be evicted from cache directories.
 pub const EVICTION_WAIT: std::time::Duration = std::time::Duration::from_secs(5);
+/// The number of inode numbers that a mount reserves at once for its deferred creates.
+pub const RESERVED_INODES: u64 = 512;
+/// The maximum number of files that are sealed together. One lease request must cover all of them.
+pub const SEAL_BATCH_MAX: usize = 40;

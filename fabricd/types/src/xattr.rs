@@ -16,6 +16,15 @@ pub const PIN: &[u8] = b"user.kos.pin";
 pub const SEAL: &[u8] = b"user.kos.seal";
 /// Sets the consistency mode, which determines what mounts may cache.
 pub const CONSISTENCY: &[u8] = b"user.kos.consistency";
+/// Whether closing a new file below a directory waits for the leader: `committed` or `buffered`.
+pub const NAMES: &[u8] = b"user.kos.names";
+/// The default value of [`NAMES`].
+pub const NAMES_COMMITTED: &[u8] = b"committed";
+/// The value of [`NAMES`] with which closing a new file does not wait.
+pub const NAMES_BUFFERED: &[u8] = b"buffered";
+/// Setting this attribute on a directory seals the entries that the value lists, separated by slashes. The
+/// attribute is not stored.
+pub const SEAL_ENTRIES: &[u8] = b"user.kos.seal-entries";
 
 /// Requests that sealed files are also cached in GPU memory.
 pub const TIER: &[u8] = b"user.kos.tier";
@@ -66,5 +75,5 @@ pub fn is_policy(name: &[u8]) -> bool {
 /// Whether only a directory's owner may set or remove this attribute.
 #[must_use]
 pub fn needs_owner(name: &[u8]) -> bool {
-    matches!(name, CACHE | UPSTREAM | EXPORT)
+    matches!(name, CACHE | UPSTREAM | EXPORT | NAMES)
 }

@@ -29,7 +29,7 @@ use rustix::fs::{MemfdFlags, fstat, ftruncate, memfd_create};
 use rustix::rand::{GetRandomFlags, getrandom};
 
 pub(crate) use self::buffers::{ArenaBuf, BufferOwner, BufferPool, InheritedBuffer};
-pub(crate) use self::journal::ArenaJournal;
+pub(crate) use self::journal::{ArenaJournal, DEFERRED_PREFIX};
 pub(crate) use self::kernel_inodes::KernelInodes;
 pub(crate) use self::lock_records::LockRecords;
 pub(crate) use self::notes::Note;

@@ -116,6 +116,11 @@ impl LossLog {
         self.unsynced.keys().copied().collect()
     }
 
+    /// Whether the next fsync of this file will report a loss.
+    pub(crate) fn is_unsynced(&self, ino: Ino) -> bool {
+        self.unsynced.contains_key(&ino)
+    }
+
     /// Fails if the file has lost buffered writes since it was last checked.
     pub(crate) fn check_file(&mut self, ino: Ino) -> Result<()> {
         if self.unsynced.remove(&ino).is_some() {

@@ -45,7 +45,7 @@ impl<F: Fabric> FileTable<F> {
         Some(())
     }
 
-    /// Records that the previous process lost buffered writes of this file and had not reported the loss yet.
+    /// Records a loss that the file's buffer does not show, such as one that the previous process had not reported.
     /// The file's next fsync fails, and so does the close of a descriptor that is open now.
     pub(crate) fn inherit_loss(&self, ino: Ino) {
         if let Some(file) = self.find(ino) {

@@ -98,4 +98,17 @@ impl<F: Fabric> FileTable<F> {
         }
         Ok(())
     }
+
+    /// Reports the loss of a file whose deferred create the leader has refused, and discards its buffer.
+    pub(crate) fn discard_new(&self, create: &kos_types::DeferredCreate, why: &Error) {
+        let name = String::from_utf8_lossy(&create.name);
+        let why = Error::new(Kind::Io, format!("cannot create {name:?}: {why}"));
+        let dir = self.fabric.report_loss(create.parent, &why.to_string());
+        kos_types::lock(&self.losses)
+            .add(create.ino, Some(dir.map_or_else(|| name.to_string(), |dir| format!("{dir}/{name}"))));
+        [create.ino, create.parent].into_iter().for_each(|ino| self.inherit_loss(ino));
+        if let Some(bytes) = self.find(create.ino).and_then(|file| file.discard(&why, self.deadline())) {
+            self.release_buffered(create.ino, bytes);
+        }
+    }
 }

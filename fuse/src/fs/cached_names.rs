@@ -10,6 +10,7 @@ use kos_types::limits::LIST_ENTRIES_MAX;
 use kos_types::{Attr, Error, Fabric, FileKind, Ino, JOBS, Kind, ROOT, Result};
 
 use super::Fs;
+use super::deferred::private_leases;
 use crate::jobs;
 use crate::leases::NameTarget;
 use crate::leases::{DirVersion, OwnedName, whole_file};
@@ -52,6 +53,21 @@ impl<F: Fabric> Fs<F> {
             }
             run(fs, leased.and_then(|()| fs.locks.check_process(thread)));
             dirs.iter().for_each(|&dir| fs.leases.sweeps.schedule(dir));
+        });
+    }
+
+    /// Runs a create under the leases that keep other mounts from looking into the directory.
+    pub(crate) fn with_private_leases(
+        self: &Arc<Self>,
+        (dir, thread): (Ino, u32),
+        run: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
+    ) where
+        F: 'static,
+    {
+        self.note_dir_changes(&[dir], thread);
+        self.acquire(private_leases(dir).to_vec(), move |fs, leased| {
+            run(fs, leased.and_then(|()| fs.locks.check_process(thread)));
+            fs.leases.sweeps.schedule(dir);
         });
     }
 

@@ -7,10 +7,12 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use kos_types::fabric::DeferredScope;
 use kos_types::lease::TREE;
 use kos_types::{Error, Fabric, Ino, Kind, Result, lock};
 
 use super::Fs;
+use crate::arena::InheritedBuffer;
 
 /// How long one handover attempt waits for running requests to finish. New requests are paused during that
 /// time.
@@ -54,6 +56,9 @@ impl<F: Fabric> Fs<F> {
         drop(self.files.flush_all(None));
         let tried = self.pause.while_paused(PAUSE_MAX, || {
             drop(self.files.flush_all(None));
+            if self.send_deferred(DeferredScope::All).is_err() {
+                return busy("new files have not reached the leader yet");
+            }
             let proceed =
                 || self.handover_state().map_or_else(|| busy("deleted files are being freed"), exec);
             self.handover_blocker().map_or_else(proceed, busy)
@@ -94,7 +99,7 @@ impl<F: Fabric> Fs<F> {
 
     /// Restores the state of the mount's previous process from two sources: the records that it saved in
     /// shared memory, and `leftovers`, the text that it produced with `handover_state`.
-    pub(crate) fn inherit(&self, leftovers: &str) -> Result<()> {
+    pub(crate) fn inherit(&self, notes: &[InheritedBuffer], leftovers: &str) -> Result<()> {
         let take = |line: &str| match line.split_once(' ')? {
             ("unnamed", ino) => ino.parse().ok().map(|ino| self.mark_orphan(Ino(ino))),
             ("output", handle) => {
@@ -118,9 +123,6 @@ impl<F: Fabric> Fs<F> {
                 format!("mount: cannot parse the state left by the previous process: {line:?}"),
             )
         };
-        // `notes` holds the state that the previous process saved in shared memory. Keep it until this
-        // process has saved its own copy, in case this process crashes too.
-        let notes = self.files.buffers.inherited_notes();
         let noted: String = notes.iter().map(|note| String::from_utf8_lossy(&note.buf)).collect();
         noted
             .lines()

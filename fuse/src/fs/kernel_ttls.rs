@@ -10,10 +10,11 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use kos_types::lease::Mode;
 use kos_types::{Attr, Error, Fabric, FileKind, Ino, Kind, RenameMode, Result};
 
 use super::{Fs, InodeDomain, Name};
-use crate::leases::{TTL_MAX, TtlTracker, UnleasedName};
+use crate::leases::{TTL_MAX, TtlTracker, UnleasedName, whole_file};
 
 impl<F: Fabric> Fs<F> {
     /// Whether the mount needs a read lease on this inode before it lets the kernel cache the inode's
@@ -70,6 +71,9 @@ impl<F: Fabric> Fs<F> {
         // Do not let the kernel cache the attributes of files with `release` or `eventual` consistency. Their
         // contents are not leased, so this mount would not learn of other mounts' buffered writes.
         let may = !self.is_relaxed(attr.ino);
+        // A request for a sealed file may run without a lease on the contents, and the file may be unsealed meanwhile.
+        let needs_lease = self.is_client_mount && attr.kind == FileKind::File && !attr.sealed;
+        let may = may && (!needs_lease || self.holds_lease(&whole_file(attr.ino, Mode::Shared)));
         let grants = |ttls: &mut TtlTracker, _| may && ttls.grant_attr_ttl(attr);
         self.uses_leased_ttls(attr.ino).then(|| self.grant_ttl((attr, size_accepted), thread, grants))
     }

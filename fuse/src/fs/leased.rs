@@ -72,6 +72,7 @@ impl<F: Fabric> Fs<F> {
         F: 'static,
     {
         wants.retain(|want| InodeDomain::of(want.ino).is_shared() && !self.is_relaxed(want.ino));
+        wants.retain(|want| want.mode == Mode::Exclusive || !self.fabric.is_cached_as_sealed(want.ino));
         if wants.is_empty() {
             return run(self, Ok(()));
         }

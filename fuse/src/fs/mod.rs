@@ -6,14 +6,15 @@
 //!
 //! Each of these submodules adds one group of methods to `Fs`:
 //! - POSIX operations: `names`, `listing`, `attributes`, `xattrs`, `open`, `data` and `sync`.
-//! - Coherence between mounts: `leased`, `cached_names`, `kernel_ttls`, `recall` and `relaxed`.
+//! - Coherence between mounts: `leased`, `cached_names`, `deferred`, `kernel_ttls`, `recall` and `relaxed`.
 //! - Recovery: `reclaim` after a lost session, `recover` after a crash, and `hand_over` for an upgrade.
-//! - Sealed files and jobs: `seal`, `job_submit`, `job_rejected` and `job_files`.
+//! - Sealed files and jobs: `seal`, `seal_batch`, `job_submit`, `job_rejected` and `job_files`.
 
 mod attributes;
 mod cached_names;
 mod caller;
 mod data;
+mod deferred;
 mod domain;
 mod hand_over;
 mod handles;
@@ -31,6 +32,7 @@ mod recover;
 mod relaxed;
 mod removed_dirs;
 mod seal;
+mod seal_batch;
 mod sync;
 mod upstream;
 mod xattrs;

@@ -52,18 +52,20 @@ impl<F: Fabric> Fs<F> {
         caller: Caller,
         target: &[u8],
     ) -> Result<Attr> {
-        self.create_and_open(name, (kind, target), bits, caller, None).map(|(attr, _)| attr)
+        self.create_and_open(name, (kind, target), bits, caller, (None, false)).map(|(attr, _)| attr)
     }
 
-    /// Creates an inode, and returns its attributes. If `opens` is set, the node is asked to open the new
-    /// file in the same call. The returned flag is true if the node did so.
+    /// Creates an inode, and returns its attributes.
+    ///
+    /// If `opens` is set, the node is asked to open the new file in the same call. The returned flag is true if the
+    /// node did so. `may_defer` says that the file is opened for writing, under [`Fs::with_private_leases`].
     pub(crate) fn create_and_open(
         &self,
         (parent, name): Name<'_>,
         (kind, target): (FileKind, &[u8]),
         (mode, umask, rdev): (u32, u32, u32),
         caller: Caller,
-        opens: Option<Access>,
+        (opens, may_defer): (Option<Access>, bool),
     ) -> Result<(Attr, bool)> {
         match InodeDomain::of(parent) {
             InodeDomain::SnapshotDir if kind == FileKind::Dir => {
@@ -74,10 +76,20 @@ impl<F: Fabric> Fs<F> {
         let mode = self.check_job_create((parent, name), kind, mode)?;
         let (cred, target, own) = (caller.cred, target.to_vec(), name.to_vec());
         let op = Op::Create { parent, name: own, kind, mode, umask, cred, rdev, target };
-        let created = self.files.retry_after_reap(|| self.change_name((parent, name), op.clone(), opens))?;
+        let deferred = if may_defer { self.try_defer((parent, name), &op)? } else { None };
+        let created = match deferred {
+            Some(created) => self.name_changed((parent, name), Ok(created)),
+            None => self.files.retry_after_reap(|| self.change_name((parent, name), op.clone(), opens)),
+        }?;
         let is_open = created.opened.is_some();
         let attr = created.opened.map_or_else(|| created.reply.into_attr(), Ok)?;
         self.kernel_inodes.mark_created(attr.ino);
+        if may_defer && is_open {
+            // Either the directory was private already, or this create has removed its attributes from all other kernels.
+            self.leases.names.make_private(parent);
+        } else if kind == FileKind::Dir && self.is_client_mount {
+            self.adopt_new_dir(attr.ino);
+        }
         self.job_created((parent, name), attr.ino, caller);
         Ok((attr, is_open))
     }
@@ -86,7 +98,10 @@ impl<F: Fabric> Fs<F> {
     /// cache of that directory.
     fn change_name(&self, name: Name<'_>, op: Op, opens: Option<Access>) -> Result<DirOpReply> {
         let context = DirOpContext { opens, removed: self.cached_inode(name), ..DirOpContext::new(name.0) };
-        let mut changed = self.fabric.propose_in(op, exactly_once::request_id(), context);
+        self.name_changed(name, self.fabric.propose_in(op, exactly_once::request_id(), context))
+    }
+
+    fn name_changed(&self, name: Name<'_>, mut changed: Result<DirOpReply>) -> Result<DirOpReply> {
         let target = match changed.as_ref().map(|changed| &changed.reply) {
             Ok(Reply::Attr(added)) => Some(Some((added.ino, added.kind))),
             Ok(Reply::Unlinked(_)) => Some(None),
@@ -237,7 +252,7 @@ impl<F: Fabric> Fs<F> {
         if !self.is_client_mount {
             self.write_back_mappings();
         }
-        self.retry_while_fenced(|| self.files.flush_all(None))?;
+        self.commit_all()?;
         // Free unlinked files first, or the snapshot would retain their space.
         self.files.reap();
         let take = Op::TakeSnapshot { name: name.to_vec() };

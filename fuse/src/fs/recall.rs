@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use kos_types::fabric::DeferredScope;
 use kos_types::lease::{GrantId, Lane, LeasedCache, Leases, Mode, Span, TREE};
 use kos_types::{Error, Fabric, Ino, Kind, Result};
 
@@ -79,11 +80,24 @@ impl<F: Fabric> MountCache<F> {
             if e.kind() == Kind::Fenced {
                 return;
             }
-            let is_stopping = self.fs.leases.client.get().is_some_and(|client| client.strong_count() == 0);
-            if should_discard(e.kind(), start.elapsed(), self.fs.is_client_mount && !is_stopping) {
+
+            if should_discard(e.kind(), start.elapsed(), self.fs.is_client_mount && !self.is_stopping()) {
                 let why = Error::new(e.kind(), format!("{e}; another mount was waiting for the file"));
                 return self.fs.files.discard(ino, &why);
             }
+            thread::sleep(FLUSH_RETRY_DELAY);
+        }
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.fs.leases.client.get().is_some_and(|client| client.strong_count() == 0)
+    }
+
+    /// Sends the deferred creates that an exclusive lease on `ino` covers. Retries until the mount loses its session,
+    /// because returning the lease would let another mount take the same names.
+    fn send_deferred(&self, ino: Ino) {
+        let scope = if ino == TREE { DeferredScope::All } else { DeferredScope::Inode(ino) };
+        while self.fs.send_deferred(scope).is_err_and(|e| e.kind() != Kind::Fenced) && !self.is_stopping() {
             thread::sleep(FLUSH_RETRY_DELAY);
         }
     }
@@ -120,18 +134,17 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
 
     fn flush(&self, ino: Ino, lane: Lane, _span: Span) {
         self.await_recovery();
-        // A directory has nothing to flush, because the mount never buffers changes to directory entries.
-        if lane == Lane::Names && ino != TREE {
-            return;
+        if lane != Lane::Names || ino == TREE {
+            let start = (Instant::now(), self.fs.files.fences());
+            self.files(ino).into_iter().for_each(|ino| self.flush_file(ino, start));
         }
-        let start = (Instant::now(), self.fs.files.fences());
-        self.files(ino).into_iter().for_each(|ino| self.flush_file(ino, start));
+        self.send_deferred(ino);
     }
 
     fn flush_all(&self) {
         self.await_recovery();
         self.fs.leases.mappable_files().into_iter().for_each(|ino| self.drop_pages(None, ino, Span::ALL));
-        if let Err(e) = self.fs.files.flush_all(None) {
+        if let Err(e) = self.fs.flush_and_send(None) {
             kos_types::log!("kos-fuse: the leader asked for a flush, and some writes stay buffered: {e}");
         }
     }
@@ -144,6 +157,7 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
                 Mode::Exclusive => self.fs.leases.names.forget(ino),
             };
         }
+        self.fs.leases.names.end_private(ino);
         if ino == TREE {
             self.fs.leases.names.forget_all();
             // Invalidate all metadata that the kernel has cached, even for closed files. The mount is giving
@@ -301,6 +315,7 @@ impl CacheThreads {
         threads.spawn("pages", move || {
             pages.run_notifier(&*kernel, || {
                 fs.revalidate_eventual(&*kernel, &mut seen);
+                fs.report_refused_creates();
                 fs.commit_suspended();
             });
         })?;

@@ -16,6 +16,7 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
+use kos_types::fabric::DeferredScope;
 use kos_types::lease::{Lane, LeaseSpec, Mode};
 use kos_types::{Error, Fabric, Ino, Kind, Result};
 
@@ -65,6 +66,7 @@ impl<F: Fabric> Fs<F> {
             self.files.discard_all(&Error::new(Kind::Io, "the mount lost a lock while it was fenced"));
             self.locks.mark_lost(lost);
         })?;
+        self.report_refused_creates();
         // Allow files with `release` or `eventual` consistency to be flushed without checking for other
         // mounts' changes. These files have no leases, so the last flush wins, as it does without an outage.
         let relaxed = self.files.suspended().into_iter().filter(|&ino| self.is_relaxed(ino));
@@ -140,10 +142,21 @@ impl<F: Fabric> Fs<F> {
         if self.commit_on_release(ino).is_err() {
             self.files.forbid_reclaim(ino);
         }
+        // The lock may protect files that were closed in a buffered directory. After a failure they stay queued.
+        if let Err(e) = self.retry_while_fenced(|| self.send_deferred(DeferredScope::Inode(ino))) {
+            kos_types::log!("kos-fuse: cannot send new files before unlocking inode {}: {e}", ino.0);
+        }
     }
 
     /// Commits a file's buffered writes. The caller must hold no lease.
     pub(crate) fn commit(&self, ino: Ino) -> Result<()> {
-        self.retry_while_fenced(|| self.files.flush(ino))
+        self.retry_while_fenced(|| {
+            self.files.flush(ino).and_then(|()| self.send_deferred(DeferredScope::Closed(ino)))
+        })
+    }
+
+    /// Commits all buffered writes and deferred creates. The caller must hold no lease.
+    pub(super) fn commit_all(&self) -> Result<()> {
+        self.retry_while_fenced(|| self.flush_and_send(None))
     }
 }

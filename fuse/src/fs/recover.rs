@@ -122,7 +122,7 @@ impl<F: Fabric> Fs<F> {
     fn flush_when_reclaimed(&self) -> Result<()> {
         let started = Instant::now();
         loop {
-            match self.files.flush_all(None) {
+            match self.flush_and_send(None) {
                 Err(e) if e.kind() == Kind::Fenced && started.elapsed() < RECLAIM_WAIT => {
                     std::thread::sleep(super::FENCE_RETRY_DELAY)
                 }

@@ -173,10 +173,14 @@ impl<F: Fabric> Fs<F> {
         }
         // Ask the node to cache the file. The new attribute value may have left the file unsealed. The
         // request is then harmless, because the node caches only sealed files.
+        self.request_cached_copy(ino);
+        Ok(())
+    }
+
+    pub(super) fn request_cached_copy(&self, ino: Ino) {
         if self.passthrough.load(Ordering::Relaxed) {
             self.fabric.prefetch_sealed(ino);
         }
-        Ok(())
     }
 
     /// Queues a sealed file to be loaded into GPU memory, if the file's extended attributes ask for that. If

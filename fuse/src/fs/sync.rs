@@ -1,5 +1,6 @@
 //! fsync(2), sync(2) and close(2), and the flush errors that they report.
 
+use kos_types::fabric::DeferredScope;
 use kos_types::{Class, Fabric, Ino, Kind, Result, lock};
 
 use super::{Fs, InodeDomain};
@@ -66,6 +67,7 @@ impl<F: Fabric> Fs<F> {
         } else {
             self.files.flush(ino).map(|()| None)
         };
+        let flushed = self.send_deferred(DeferredScope::Inode(ino)).and(flushed);
         if flushed.as_ref().is_err_and(|e| e.kind() == Kind::Fenced) {
             // Return before marking any error as reported, because the caller will retry the fsync.
             return flushed.map(drop);
@@ -86,21 +88,27 @@ impl<F: Fabric> Fs<F> {
         if flags & libc::O_DSYNC != 0 && is_direct() { self.fsync(ino, handle) } else { Ok(()) }
     }
 
-    /// Handles fsync(2) of a directory. Namespace changes are not buffered, so a stored directory needs only
-    /// a metadata sync.
+    /// Handles fsync(2) of a directory.
     ///
-    /// An fsync of the mount's root flushes all mounts. Do not make that call on a thread that serves FUSE
-    /// requests, because the other mounts' flushes may depend on this mount serving requests.
+    /// An fsync of the mount's root flushes all mounts. Do not make that call on a thread that serves FUSE requests,
+    /// because the other mounts' flushes may depend on this mount serving requests.
     pub(crate) fn fsync_dir(&self, ino: Ino) -> Result<()> {
-        let flushed = if InodeDomain::of(ino).is_stored() { Ok(()) } else { self.flush_all_mounts() };
+        let flushed =
+            if InodeDomain::of(ino).is_stored() { self.sync_entries(ino) } else { self.flush_all_mounts() };
         self.await_submissions();
         // Sync even if a flush failed, so that the other files become durable.
         let synced = self.fabric.sync().and(flushed);
         if ino == MOUNT_ROOT { lock(&self.files.losses).check_mount().and(synced) } else { synced }
     }
 
+    /// Sends a directory's deferred creates. Fails once if any of its creates was lost.
+    fn sync_entries(&self, dir: Ino) -> Result<()> {
+        self.retry_while_fenced(|| self.send_deferred(DeferredScope::Inode(dir)))?;
+        lock(&self.files.losses).check_file(dir)
+    }
+
     pub(crate) fn flush_all_mounts(&self) -> Result<()> {
-        let flushed = self.retry_while_fenced(|| self.files.flush_all(None));
+        let flushed = self.commit_all();
         self.fabric.flush_mounts().and(flushed)
     }
 
@@ -128,7 +136,7 @@ impl<F: Fabric> Fs<F> {
     /// are not returned.
     pub(crate) fn flush_all(&self, user: Option<u32>) -> Result<()> {
         self.files.reap();
-        let flushed = self.files.flush_all(user);
+        let flushed = self.flush_and_send(user);
         self.await_submissions();
         self.fabric.sync().and(flushed)
     }

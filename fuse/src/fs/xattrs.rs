@@ -3,7 +3,8 @@
 
 use kos_types::upstream::LinkDirection;
 use kos_types::xattr::{
-    COMPRESS, CONSISTENCY, DURABILITY, EC, HERE, LOSSES, PIN, SEAL, TIER, TYPE, needs_owner,
+    COMPRESS, CONSISTENCY, DURABILITY, EC, HERE, LOSSES, NAMES, NAMES_COMMITTED, PIN, SEAL, TIER, TYPE,
+    needs_owner,
 };
 use kos_types::{Error, Fabric, Ino, Kind, Op, Result, XattrMode};
 
@@ -56,6 +57,7 @@ impl<F: Fabric> Fs<F> {
             PIN => Ok(self.fabric.policy(ino)?.pin.to_string().into_bytes()),
             EC => Ok(self.fabric.policy(ino)?.geometry.to_string().into_bytes()),
             SEAL => self.seal_xattr(ino),
+            NAMES => self.names_xattr(ino),
             _ if name == kos_types::JOB_ID_XATTR.as_bytes() => {
                 Ok(self.accepted_job(ino)?.0.to_string().into_bytes())
             }
@@ -64,6 +66,23 @@ impl<F: Fabric> Fs<F> {
             CONSISTENCY => Ok(self.fabric.sharing(ino)?.consistency.to_string().into_bytes()),
             _ => self.fabric.xattr(ino, name),
         }
+    }
+
+    /// Returns the value of `user.kos.names` that an inode has or inherits.
+    fn names_xattr(&self, mut ino: Ino) -> Result<Vec<u8>> {
+        loop {
+            match self.fabric.xattr(ino, NAMES) {
+                Err(e) if e.kind() == Kind::NoAttr => {}
+                // A guest cannot see the directories above its own, and never buffers new files.
+                Err(e) if e.kind() == Kind::NotPermitted => break,
+                found => return found,
+            }
+            match self.parent(ino)? {
+                parent if parent != ino && InodeDomain::of(parent).is_stored() => ino = parent,
+                _ => break,
+            }
+        }
+        Ok(NAMES_COMMITTED.to_vec())
     }
 
     pub(crate) fn xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {

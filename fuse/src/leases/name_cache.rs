@@ -36,6 +36,9 @@ const QUIET_LOOKUPS: u32 = 256;
 /// The maximum number of directories for which the mount remembers recent lease recalls.
 const BOUNCES_MAX: usize = 4096;
 
+/// A mount tries to make a directory private once it has created this many files there undisturbed.
+const CREATES_BEFORE_PRIVATE: u32 = 32;
+
 /// A name in a directory.
 pub(crate) type OwnedName = (Ino, Vec<u8>);
 /// The inode and file type that a name refers to, or `None` if the name does not exist.
@@ -62,6 +65,10 @@ struct CachedDir {
     listed_to: u64,
     misses: u32,
     hits: u32,
+    /// The number of files that this mount has created since another mount last looked into the directory.
+    creates: u32,
+    /// True if no other mount can look into the directory without recalling a lease from this mount.
+    is_private: bool,
 }
 
 /// Tracks the pause in caching one directory. The mount pauses caching if the directory's lease is repeatedly
@@ -211,6 +218,26 @@ impl NameCache {
                 dir.names.insert(name.to_vec(), target)
             }
         });
+    }
+
+    /// Counts a create. Returns true if it should take the leases that make the directory private.
+    pub(crate) fn note_create(&self, dir: Ino) -> bool {
+        self.state().dirs.get_mut(&dir).is_some_and(|dir| {
+            dir.creates = dir.creates.saturating_add(1);
+            dir.is_private || dir.creates > CREATES_BEFORE_PRIVATE
+        })
+    }
+
+    pub(crate) fn is_private(&self, dir: Ino) -> bool {
+        self.state().dirs.get(&dir).is_some_and(|dir| dir.is_private)
+    }
+
+    pub(crate) fn make_private(&self, dir: Ino) {
+        self.state().dirs.entry(dir).and_modify(|dir| dir.is_private = true);
+    }
+
+    pub(crate) fn end_private(&self, dir: Ino) {
+        self.state().dirs.entry(dir).and_modify(|dir| (dir.is_private, dir.creates) = (false, 0));
     }
 
     /// Drops a directory's cached attributes, but keeps its entries.

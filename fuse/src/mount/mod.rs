@@ -29,7 +29,6 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{major, minor};
 
 use crate::arena::Arena;
-use crate::arena::ArenaJournal;
 use crate::backend::{
     FuseBackend, FuserBackend, NativeBackend, READ_BYTES_MAX, WRITE_BYTES_MAX, raise_max_pages,
 };
@@ -154,11 +153,11 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     let (link, inherited) =
         supervised.map_or_else(|| (None, Inherited::default()), |(link, inherited)| (Some(link), inherited));
     let arena = open_arena(inherited.memory)?;
-    fabric.set_crash_journal(Box::new(ArenaJournal(Arc::clone(&arena))));
     let resumes = !inherited.devices.is_empty();
     let mut fs = Fs::with_timeout(fabric, control, arena, REQUEST_TIMEOUT + options.leader_wait);
     fs.is_resumable.store(options.remote || link.is_some_and(|link| !link.is_watchdog()), Ordering::Relaxed);
     apply_options(&mut fs, options);
+    fs.start_crash_journal();
     let fs = Arc::new(fs);
     if resumes && options.remote {
         // Leak a reference, so that the filesystem is never dropped. If this process fails to start, the
@@ -301,7 +300,10 @@ fn recover<F: Fabric, S: FuseBackend<F>, L>(
 ) -> Result<L> {
     let recovery = fs.leases.recovery.write().unwrap_or_else(PoisonError::into_inner);
     let leases = lease()?;
-    let recovered = fs.recover(backend.inherited_backings()).and_then(|()| fs.inherit(note));
+    let recovered = fs.restore_deferred().and_then(|notes| {
+        fs.recover(backend.inherited_backings())?;
+        fs.inherit(&notes, note)
+    });
     // Release the recovery lock first. If recovery failed, the next line drops the lease client, and that
     // client's threads may still be waiting for the lock.
     drop(recovery);

@@ -16,7 +16,7 @@ use rustix::stdio::{dup2_stdin, stdin};
 
 use super::wire::{self, LinkMessageKind};
 use super::{DEVICES_MAX, Inherited};
-use crate::arena::{Arena, ArenaJournal};
+use crate::arena::Arena;
 
 /// How long to wait for the inherited descriptors. The supervisor sends them before it starts this process.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,7 +59,7 @@ impl Inherited {
     /// Fails if the shared memory cannot be mapped.
     pub fn saved_session(&self) -> io::Result<Option<SavedSession>> {
         let Some(memory) = &self.memory else { return Ok(None) };
-        Ok(ArenaJournal(Arena::adopt(memory.try_clone()?)?).session())
+        Ok(Arena::adopt(memory.try_clone()?)?.saved_session())
     }
 
     /// Sends the mount's shared memory and FUSE descriptors to a process that is about to start.

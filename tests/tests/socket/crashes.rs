@@ -26,7 +26,7 @@ fn supervised(is_remote: bool) -> (Daemon, SecondMount, Pid) {
 }
 
 /// Kills the process that currently serves the mount.
-fn crash(supervisor: Pid) {
+pub(crate) fn crash(supervisor: Pid) {
     let child = fs::read_to_string(format!("/proc/{0}/task/{0}/children", supervisor.as_raw_nonzero()))
         .expect("children");
     kill_process(child.trim().parse().ok().and_then(Pid::from_raw).expect("one child"), Signal::KILL)

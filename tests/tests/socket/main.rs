@@ -13,6 +13,8 @@
 mod cache_dirs;
 mod coherence;
 mod crashes;
+mod datasets;
+mod deferred;
 mod fencing;
 mod idmap;
 mod kernel_cache;

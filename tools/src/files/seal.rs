@@ -3,8 +3,11 @@
 
 use crate::cli::progress::{Progress, Unit};
 use crate::cli::{self, Exit, Outcome, print_error, print_line};
+use kos_types::limits::SEAL_BATCH_MAX;
+use kos_types::xattr;
 use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
 use rustix::io::Errno;
+use std::ffi::OsString;
 use std::fs::{self, DirEntry, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -49,19 +52,46 @@ impl SealWalker {
         while let Some(dir) = dirs.pop() {
             let entries = fs::read_dir(&dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
             match entries {
-                Ok(entries) => entries.iter().for_each(|entry| self.entry(entry, &mut dirs)),
+                Ok(entries) => {
+                    let mut files = Vec::new();
+                    entries.iter().for_each(|entry| self.entry(entry, &mut dirs, &mut files));
+                    self.change_all(&dir, &files);
+                }
                 Err(e) => self.fail(&dir, &e.to_string()),
             }
         }
     }
 
-    fn entry(&mut self, entry: &DirEntry, dirs: &mut Vec<PathBuf>) {
+    fn entry(&mut self, entry: &DirEntry, dirs: &mut Vec<PathBuf>, files: &mut Vec<OsString>) {
         match entry.file_type() {
             Ok(kind) if kind.is_dir() => dirs.push(entry.path()),
             Ok(_) if self.seals && is_lock_file(&entry.path()) => (),
-            Ok(kind) if kind.is_file() => self.change(&entry.path()),
+            Ok(kind) if kind.is_file() => files.push(entry.file_name()),
             Ok(_) => (),
             Err(e) => self.fail(&entry.path(), &e.to_string()),
+        }
+    }
+
+    /// Seals or unseals files of one directory. A batch that the mount refuses is repeated file by file.
+    fn change_all(&mut self, dir: &Path, files: &[OsString]) {
+        // Release 0.1.0 knows neither batches nor `user.kos.names`. The flag `REPLACE` keeps another filesystem from
+        // storing the list of names.
+        let uses_batches = self.seals && getxattr(dir, xattr::NAMES, &mut [0_u8; 16]).is_ok();
+        let mut needs_sync = false;
+        for batch in files.chunks(SEAL_BATCH_MAX) {
+            let names = batch.join("/".as_ref());
+            if uses_batches
+                && setxattr(dir, xattr::SEAL_ENTRIES, names.as_encoded_bytes(), XattrFlags::REPLACE).is_ok()
+            {
+                needs_sync = true;
+                self.done += batch.len() as u64;
+                self.progress.update(self.done, 0);
+            } else {
+                batch.iter().for_each(|name| self.change(&dir.join(name)));
+            }
+        }
+        if needs_sync && let Err(e) = File::open(dir).and_then(|dir| dir.sync_all()) {
+            self.fail(dir, &e.to_string());
         }
     }
 

@@ -10,6 +10,7 @@
 
 mod cache;
 mod create;
+mod deferred;
 mod flags;
 mod link;
 mod rename;
@@ -23,6 +24,7 @@ use kos_types::{Error, Ino, Kind, Result, limits};
 
 pub(crate) use cache::{evict, make_upstream_cache, set_access_times};
 pub(crate) use create::{INO_BASE, NewInode, create, create_unnamed};
+pub(crate) use deferred::{create_deferred, reserve_inodes};
 pub(crate) use link::link;
 pub(crate) use rename::rename;
 pub(crate) use setattr::set_attr;

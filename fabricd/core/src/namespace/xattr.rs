@@ -44,6 +44,9 @@ pub(crate) fn set_xattr<T: MetadataRead>(
     }
     let mut inode = txn.inode(ino)?;
     flags::check_modifiable(&inode.attr)?;
+    if name == kos_types::xattr::NAMES && inode.attr.kind != kos_types::FileKind::Dir {
+        return Err(Error::new(Kind::Invalid, "user.kos.names: only a directory can have this attribute"));
+    }
     let key = keys::xattr(ino, name);
     let exists = txn.tables.get(&key)?.is_some();
     match mode {

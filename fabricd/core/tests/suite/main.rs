@@ -12,6 +12,7 @@ mod cache_dirs;
 mod cache_eviction;
 mod cluster;
 mod compact;
+mod deferred;
 mod destage;
 mod extents;
 mod fetch_queue;

@@ -60,7 +60,7 @@ impl Fabric for Client {
     }
 
     fn is_unchanged_since(&self, fenced: SessionId, ino: Ino) -> Result<bool> {
-        self.is_allowed(&MountRequest::UnchangedSince(fenced, ino))
+        Ok(self.is_allowed(&MountRequest::UnchangedSince(fenced, ino))? || self.is_as_repeated(ino)?)
     }
 
     fn upstream(&self, request: UpstreamRequest) -> Result<UpstreamResponse> {
@@ -89,6 +89,22 @@ impl Fabric for Client {
         }
         self.metadata_cache.with_read_lease(attr, act);
     }
+
+    fn defer_create(&self, create: &Op, dir: &Attr) -> Result<Option<DirOpReply>> {
+        self.queue_create(create, dir)
+    }
+
+    fn send_deferred(&self, scope: fabric::DeferredScope) -> Result<()> {
+        self.send_scope(scope)
+    }
+
+    fn restore_deferred(&self, record: &[u8]) -> Result<()> {
+        self.restore_record(record)
+    }
+
+    fn drain_refused(&self, report: &dyn Fn(&kos_types::DeferredCreate, &Error)) {
+        self.report_refused(report);
+    }
 }
 
 impl fabric::Files for Client {
@@ -101,7 +117,7 @@ impl fabric::Files for Client {
     }
 
     fn attr(&self, ino: Ino) -> Result<Attr> {
-        self.attributes(&MountRequest::Attr(ino))
+        self.current_attr(ino)
     }
 
     fn parent(&self, dir: Ino) -> Result<Ino> {
@@ -129,7 +145,10 @@ impl fabric::Files for Client {
     }
 
     fn sharing(&self, ino: Ino) -> Result<Sharing> {
-        answer!(Sharing, self.call(&MountRequest::Sharing(ino)))
+        // A file that is cached under its directory's lease has no settings of its own, except that it is sealed.
+        let dir = self.metadata_cache.with(|cache, now| cache.sealed_dir_of(now, ino));
+        let sharing: Sharing = answer!(Sharing, self.call(&MountRequest::Sharing(dir.unwrap_or(ino))))?;
+        Ok(Sharing { seal_on_close: sharing.seal_on_close && dir.is_none(), ..sharing })
     }
 
     fn prefetch(&self, ino: Ino, what: Prefetch) {
@@ -141,8 +160,7 @@ impl fabric::Files for Client {
     }
 
     fn may_buffer_attributes(&self, ino: Ino) -> bool {
-        let rule = self.metadata_cache.with(|cache, now| cache.space_rule(now, ino));
-        rule.is_some_and(|rule| rule != SpaceRule::Exact)
+        self.space_rule(ino).is_some_and(|rule| rule != SpaceRule::Exact)
             && self.cached(&MountRequest::Xattrs(ino)) == Some(Ok(MountResponse::Names(Vec::new())))
     }
 
@@ -168,6 +186,18 @@ impl fabric::Files for Client {
 
     fn close(&self, ino: Ino, access: Access) {
         self.close_file(ino, access);
+    }
+
+    fn lookup_sealed(&self, dir: Ino, name: &[u8]) -> Option<Attr> {
+        self.metadata_cache.with(|cache, now| cache.lookup_sealed(now, dir, name))
+    }
+
+    fn is_cached_as_sealed(&self, ino: Ino) -> bool {
+        self.metadata_cache.with(|cache, now| cache.sealed_dir_of(now, ino).is_some())
+    }
+
+    fn prefetch_sealed_dir(&self, dir: Ino) {
+        self.fetch_sealed_page(dir);
     }
 }
 

@@ -53,7 +53,16 @@ impl Client {
         let (held, proposals, pool) = (lock(&self.open_files), lock(&self.proposals), lock(&self.pool));
         let (registration, unused) =
             self.metadata_cache.with(|cache, _| (cache.registration, cache.take_unused_opens()));
-        let opens = held.iter().map(|(&(ino, access), open)| (ino, access, open.count));
+        let unreported = |ino, access| {
+            if access == Access::Read {
+                self.metadata_cache.with(|cache, _| cache.sealed.unreported_opens(ino))
+            } else {
+                0
+            }
+        };
+        let opens =
+            held.iter().map(|(&(ino, access), open)| (ino, access, open.count - unreported(ino, access)));
+        let opens = opens.filter(|&(.., count)| count > 0);
         let opens = opens.chain(unused.iter().map(|&(ino, access)| (ino, access, 1)));
         let locks = lock(&self.locks).all();
         let result = act(SessionHandoff {

@@ -64,6 +64,7 @@ impl LeaseLink {
     pub fn start(&self, handler: Arc<dyn LeaseHandler>) -> Result<()> {
         self.shared.client.lease_handler.get_or_init(|| Arc::downgrade(&handler));
         self.spawn("lease-link", move |shared| shared.run(&*handler))?;
+        self.spawn("new-files", LeaseLinkShared::send_deferred_creates)?;
         self.spawn("spare-opens", LeaseLinkShared::send_deferred_reports)
     }
 
@@ -136,6 +137,16 @@ impl LeaseLinkShared {
         }
     }
 
+    /// Sends the deferred creates that no other request has taken along in time.
+    fn send_deferred_creates(&self) {
+        while !self.stopping.load(Ordering::SeqCst) {
+            // After an error the files stay queued. A program that waits for them gets the error itself.
+            if self.client.send_overdue().is_err() {
+                thread::sleep(DEFERRED_CLOSE_INTERVAL);
+            }
+        }
+    }
+
     /// Sends the postponed reports of closed files and discarded buffers to the leader.
     ///
     /// This needs its own thread. On the thread that handles lease recalls, it could deadlock:
@@ -147,6 +158,7 @@ impl LeaseLinkShared {
         while !self.stopping.load(Ordering::SeqCst) {
             self.client.resend_reports();
             self.client.report_cache_opens();
+            self.client.report_sealed_opens();
             if self.client.metadata_cache.await_overdue_closes(DEFERRED_CLOSE_INTERVAL)
                 && let Err(e) = self.client.report_closes()
             {

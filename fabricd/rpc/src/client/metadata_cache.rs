@@ -10,9 +10,11 @@
 //!
 //! The cache has no clock and performs no I/O. The caller passes in the time and sends the queued messages.
 
+mod deferrals;
 mod extents;
 mod history;
 mod inode;
+mod sealed;
 #[cfg(test)]
 mod tests;
 
@@ -88,6 +90,8 @@ pub(crate) struct MetadataCache {
     order: VecDeque<Ino>,
     bytes: usize,
     history: LeaseHistory,
+    deferrals: deferrals::Deferrals,
+    pub(super) sealed: sealed::SealedDirs,
     /// A counter that invalidates the cached settings that inodes inherit from their directories. One read
     /// lease covers all such settings, and each recall of that lease increments the counter.
     settings_generation: u64,
@@ -140,7 +144,10 @@ impl MetadataCache {
     /// Answers a query from the cache, or returns `None` on a miss.
     pub(crate) fn get(&mut self, now: u64, request: &MountRequest) -> Option<Result<MountResponse>> {
         let ino = queried_inode(request)?;
-        let response = self.cached(now, ino)?.answer(request, self.settings_age(now))?;
+        let own = self.cached(now, ino).and_then(|inode| inode.answer(request, self.settings_age(now)));
+        let (ino, response) = own
+            .map(|response| (ino, response))
+            .or_else(|| self.sealed.answer(ino, request).filter(|_| self.is_live(now)))?;
         let lease = self.inodes.get_mut(&ino)?;
         (lease.hits, lease.is_used) = (lease.hits.saturating_add(1), true);
         Some(response)
@@ -153,6 +160,8 @@ impl MetadataCache {
     /// Returns how many microseconds the given attributes can stay valid, which is the time left until the
     /// session expires. Returns `None` unless exactly these attributes are cached.
     pub(crate) fn time_left(&mut self, now: u64, attr: &Attr) -> Option<u64> {
+        // Require the inode's own lease, because only its end invalidates the kernel's cache.
+        self.cached(now, attr.ino)?;
         let cached = self.get(now, &MountRequest::Attr(attr.ino))?.ok()?;
         matches!(cached, MountResponse::Attr(cached) if cached == *attr).then(|| self.valid_until - now)
     }
@@ -241,6 +250,8 @@ impl MetadataCache {
 
     fn insert(&mut self, now: u64, metadata: InodeMetadata, query: Option<(&MountRequest, &MountResponse)>) {
         let (ino, open, age) = (metadata.attr.ino, metadata.open, self.settings_age(now));
+        self.deferrals.record(&metadata, age);
+        self.sealed.count_fetch(&metadata);
         let lease = self.lease(ino);
         lease.misses_left = 0;
         let before = lease.cached.as_ref().map_or(0, |inode| inode.bytes());
@@ -250,11 +261,17 @@ impl MetadataCache {
         let after = inode.bytes();
         self.bytes = self.bytes + after - before;
         open.into_iter().for_each(|open| self.close(now, (ino, Access::Read), open));
+        if let Some((&MountRequest::ListSealed { after, .. }, MountResponse::SealedPage(page))) = query
+            && self.has_spare_open(now, ino)
+        {
+            self.sealed.insert(ino, after, page);
+        }
     }
 
     /// Drops all cached extents after a failed stripe read. They may be stale, because the leader moves data
     /// to new stripes without recalling read leases.
     pub(crate) fn invalidate_extents(&mut self) {
+        self.sealed.clear();
         for inode in self.inodes.values_mut().filter_map(|lease| lease.cached.as_mut()) {
             self.bytes -= std::mem::take(&mut inode.extents).bytes();
         }
@@ -289,6 +306,8 @@ impl MetadataCache {
 
     /// Removes and returns all opens that the leader counts although no program uses them.
     pub(crate) fn take_unused_opens(&mut self) -> Vec<(Ino, Access)> {
+        self.sealed.clear();
+        self.closes.append(&mut self.sealed.held_closes);
         let cached = self.inodes.values_mut().filter_map(|lease| lease.cached.as_mut());
         let spares =
             cached.filter_map(|inode| inode.spare_open.take().map(|_| (inode.attr.ino, Access::Read)));
@@ -342,6 +361,7 @@ impl MetadataCache {
             self.bytes -= inode.bytes();
             self.closes.extend(inode.spare_open.map(|_| (ino, Access::Read)));
             self.ended.push(ino);
+            self.sealed.forget(ino);
         }
         std::mem::take(&mut lease.is_granted)
     }
@@ -359,6 +379,7 @@ impl MetadataCache {
         self.closes = self.take_unused_opens();
         self.inodes.clear();
         self.order.clear();
+        self.deferrals = deferrals::Deferrals::default();
         self.bytes = 0;
         self.release(TREE);
     }

@@ -17,6 +17,7 @@
 //! These modules avoid round trips to the leader:
 //!
 //! - `queries` answers requests from the `metadata_cache`, and `prefetch` fills that cache in advance.
+//! - `deferred` creates files without waiting for the leader.
 //! - `opens` postpones reporting that a file was closed.
 //! - `reservations` reserves space for future writes.
 //! - `direct_io` reads and writes shards directly on the storage nodes.
@@ -25,6 +26,8 @@
 pub(crate) mod borrowed_copies;
 mod cache_opens;
 mod crash;
+mod deferred;
+mod deferred_queue;
 mod direct_io;
 mod fabric;
 mod handoff;
@@ -132,6 +135,7 @@ pub struct Client {
     /// The space reservations of files with buffered writes.
     reservations: Mutex<WriteReservations>,
     siblings: Siblings,
+    deferred: deferred::DeferredCreates,
     journal: OnceLock<Box<dyn CrashJournal>>,
     /// Limits read-ahead to a single leader connection at a time, so that it cannot delay other requests.
     read_ahead_turn: Mutex<()>,
@@ -227,6 +231,7 @@ impl Client {
             metadata_cache: SharedMetadataCache::default(),
             reservations: Mutex::default(),
             siblings: Siblings::new(),
+            deferred: deferred::DeferredCreates::default(),
             journal: OnceLock::new(),
             read_ahead_turn: Mutex::default(),
             unsent_reports: Mutex::default(),
@@ -305,7 +310,10 @@ impl Client {
     /// # Errors
     /// `Io` if the leader is unreachable. The session then expires normally.
     pub fn leave(&self) -> Result<()> {
-        let left = self.call_once(&MountRequest::Leave);
+        // Let a session with deferred creates expire instead, so that the leader remembers which it has applied.
+        let claim = self.session().ok().map(|(claim, _)| claim);
+        let is_needed = self.deferred().files.iter().any(|file| Some(file.record.claim) == claim);
+        let left = if is_needed { Ok(MountResponse::Done) } else { self.call_once(&MountRequest::Leave) };
         self.close_connections();
         left.map(drop)
     }

@@ -4,15 +4,17 @@
 //! even stays open at the leader, so that the next open needs no request either. Both shortcuts are safe:
 //! they can make the leader count a closed file as open, but never an open file as closed.
 
+use std::time::Duration;
+
 use kos_types::{Access, Attr, Error, Ino, Kind, Result, lock};
 
-use super::{Client, unexpected};
+use super::{Attachments, Client, unexpected};
 use crate::protocol::message::{MountRequest, MountResponse};
 use crate::protocol::trailer::{LeasePurpose, SpareOpen};
 
 impl Client {
     pub(super) fn open_file(&self, ino: Ino, access: Access) -> Result<Attr> {
-        if let Some(attr) = self.use_spare_open(ino, access) {
+        if let Some(attr) = self.use_spare_open(ino, access).or_else(|| self.open_stranded(ino, access)) {
             return Ok(attr);
         }
         self.send_open(&MountRequest::Open(ino, access, 1), ino, access)
@@ -59,13 +61,18 @@ impl Client {
             return None;
         }
         let mut open_files = lock(&self.open_files);
-        let (attr, spare) = self.metadata_cache.with(|cache, now| cache.take_spare_open(now, ino))?;
+        let (attr, spare) = self
+            .metadata_cache
+            .with(|cache, now| cache.take_spare_open(now, ino).or_else(|| cache.open_sealed(now, ino)))?;
         let open = open_files.entry((ino, access)).or_default();
         (open.count, open.seal) = (open.count + 1, open.seal.max(spare.seal));
         Some(attr)
     }
 
     pub(super) fn close_file(&self, ino: Ino, access: Access) {
+        if self.close_deferred(ino, access) {
+            return;
+        }
         let uses_trailers = self.has_current_leader();
         let mut open_files = lock(&self.open_files);
         // Do nothing if the file is not recorded as open. That happens if it was opened for execution and the
@@ -76,6 +83,9 @@ impl Client {
         if open.count == 0 {
             open_files.remove(&(ino, access));
             seal.into_iter().for_each(|seal| self.sealed_cache.close(seal));
+        }
+        if access == Access::Read && self.metadata_cache.with(|cache, _| cache.sealed.close(ino)) {
+            return;
         }
         let is_deferred = uses_trailers
             && self.metadata_cache.with(|cache, now| {
@@ -91,6 +101,26 @@ impl Client {
             } else {
                 MountRequest::Close(ino, access)
             }));
+        }
+    }
+
+    /// Tells the leader about the open sealed files whose directories are no longer cached. The directories can then
+    /// be closed, which allows their other files to be unsealed and freed.
+    pub(crate) fn report_sealed_opens(&self) {
+        for ino in self.metadata_cache.with(|cache, _| cache.sealed.opens_to_report()) {
+            let mut attached = Attachments::default();
+            // After a failure the directory stays open, and the next call tries again.
+            if self
+                .exchange(&MountRequest::Open(ino, Access::Read, 1), b"", &mut attached, Duration::ZERO)
+                .is_err()
+            {
+                return;
+            }
+            self.metadata_cache.with(|cache, _| {
+                if cache.registration == attached.registration && !cache.sealed.close(ino) {
+                    cache.closes.push((ino, Access::Read));
+                }
+            });
         }
     }
 

@@ -20,6 +20,9 @@ const GAP_BYTES_MAX: u64 = 128 << 10;
 
 /// Whether a request for this inode would add anything to the cache.
 fn is_missing(cache: &MetadataCache, now: u64, ino: Ino, what: Prefetch) -> bool {
+    if cache.sealed_dir_of(now, ino).is_some() {
+        return false;
+    }
     let attr = cache.attr(now, ino);
     match what {
         Prefetch::Attributes => attr.is_none(),
@@ -30,6 +33,9 @@ fn is_missing(cache: &MetadataCache, now: u64, ino: Ino, what: Prefetch) -> bool
 impl Client {
     /// Loads an inode into the metadata cache, together with some other entries of its directory.
     pub(super) fn prefetch_with_siblings(&self, ino: Ino, what: Prefetch) {
+        if self.deferred().find(ino).is_some() {
+            return;
+        }
         let purpose = if what == Prefetch::Contents { LeasePurpose::Read } else { LeasePurpose::Stat };
         self.fetch_leases(|cache, now| {
             if !is_missing(cache, now, ino, what) || !cache.is_wanted(now, ino) {
@@ -39,6 +45,17 @@ impl Client {
             let missing = siblings.filter(|&sibling| is_missing(cache, now, sibling, what));
             std::iter::once(ino).chain(missing).map(|ino| (ino, purpose)).collect()
         });
+    }
+
+    /// Caches more of a directory's sealed files, if this mount reads many such files.
+    pub(super) fn fetch_sealed_page(&self, dir: Ino) {
+        if let Some((request, purpose)) =
+            self.metadata_cache.with(|cache, now| cache.next_sealed_page(now, dir))
+            && self.call_about(&request, dir, purpose).is_err()
+        {
+            // The files are fetched one by one instead, and those requests report any lasting error.
+            self.metadata_cache.with(|cache, _| cache.sealed.back_off());
+        }
     }
 
     /// Requests the leases that the callback selects, if it selects any.

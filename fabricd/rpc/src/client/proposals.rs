@@ -1,6 +1,8 @@
 //! Sends metadata changes (proposals) to the leader. Each carries a sequence number, so that the leader applies
 //! it only once even if it is retried.
 
+use std::time::Duration;
+
 use kos_types::IdempotencyKey;
 use kos_types::fabric::{DirOpContext, DirOpReply};
 use kos_types::{Fabric as _, Ino, Kind, Op, Reply, Result, lock};
@@ -19,41 +21,67 @@ fn changed_inodes(op: &Op) -> impl Iterator<Item = (Ino, LeasePurpose)> {
     let writes = matches!(op, Op::Commit { .. } | Op::SetAttr { .. } | Op::Punch { .. } | Op::Clone { .. });
     let purpose = if writes { LeasePurpose::Write } else { LeasePurpose::Query };
     let has_name = !matches!(op, Op::CreateUnnamed { .. } | Op::Reap { .. });
-    op.effects().inodes.into_iter().flatten().filter(move |_| has_name).map(move |ino| (ino, purpose))
+    let created =
+        if let Op::CreateDeferred(create) = op { Some((create.ino, LeasePurpose::Write)) } else { None };
+    op.effects()
+        .inodes
+        .into_iter()
+        .flatten()
+        .filter(move |_| has_name)
+        .map(move |ino| (ino, purpose))
+        .chain(created)
 }
 
 impl Client {
-    /// Allocates sequence numbers for `count` metadata changes, which count as in flight until `send`
-    /// returns. `send` receives the first new number, and the number up to which the leader may discard its
-    /// stored replies.
-    fn with_numbers<R>(&self, count: usize, send: impl FnOnce(u64, u64) -> R) -> R {
-        let (seq, answered) = {
-            let mut proposals = lock(&self.proposals);
-            let seq = proposals.last + 1;
-            proposals.last += count as u64;
-            proposals.in_flight.insert(seq);
-            (seq, proposals.in_flight.first().map_or(0, |first| first.saturating_sub(1 + RETAINED_REPLIES)))
-        };
+    /// Allocates sequence numbers for `count` metadata changes, which are in flight until [`Self::end_numbers`].
+    /// Returns the first new number, and the number up to which the leader may discard its stored replies.
+    pub(super) fn begin_numbers(&self, count: usize) -> (u64, u64) {
+        let mut proposals = lock(&self.proposals);
+        let seq = proposals.last + 1;
+        proposals.last += count as u64;
+        proposals.in_flight.insert(seq);
+        (seq, proposals.in_flight.first().map_or(0, |first| first.saturating_sub(1 + RETAINED_REPLIES)))
+    }
+
+    pub(super) fn end_numbers(&self, first: u64) {
+        lock(&self.proposals).in_flight.remove(&first);
+    }
+
+    /// Calls `send` with the result of [`Self::begin_numbers`]. The changes are in flight until it returns.
+    pub(super) fn with_numbers<R>(&self, count: usize, send: impl FnOnce(u64, u64) -> R) -> R {
+        let (seq, answered) = self.begin_numbers(count);
         let result = send(seq, answered);
-        lock(&self.proposals).in_flight.remove(&seq);
+        self.end_numbers(seq);
         result
+    }
+
+    fn send_change(&self, request: &MountRequest, context: Option<DirOpContext>) -> Result<MountResponse> {
+        self.send_preceding(request, self.options.timeout)?;
+        self.send_change_within(request, context, self.options.timeout)
     }
 
     /// Sends a change. The request gives up the read leases of the inodes that it changes, and the response
     /// brings new ones.
-    fn send_change(&self, request: &MountRequest, context: Option<DirOpContext>) -> Result<MountResponse> {
+    pub(super) fn send_change_within(
+        &self,
+        request: &MountRequest,
+        context: Option<DirOpContext>,
+        timeout: Duration,
+    ) -> Result<MountResponse> {
         let mut changed: Vec<_> = request.ops().iter().flat_map(changed_inodes).collect();
         changed.extend(context.and_then(|context| context.moved).map(|ino| (ino, LeasePurpose::Query)));
+        changed.sort_by_key(|&(ino, _)| ino);
         changed.dedup();
         let creates = matches!(request.ops(), [Op::Create { .. }]);
         let leases = self.metadata_cache.with(|cache, now| {
+            request.ops().iter().for_each(|op| cache.end_deferral(op));
             let mut leases = cache.request(now, changed.clone());
             leases.for_result = (creates && cache.is_live(now)).then_some(LeasePurpose::Create);
             let removed = context.and_then(|context| context.removed);
             cache.surrender(&mut leases, changed.iter().map(|&(ino, _)| ino).chain(removed));
             leases
         });
-        self.call_with_leases(request, leases, self.options.timeout)
+        self.call_with_leases(request, leases, timeout)
     }
 
     pub(super) fn propose_one(&self, op: Op, once: Option<IdempotencyKey>) -> Result<Reply> {
@@ -85,6 +113,9 @@ impl Client {
     /// Applies several changes to files in one round trip. If `sync` is true, also makes the leader sync its
     /// log. Returns the outcome of each change, and the outcome of the sync.
     pub(super) fn propose_batch(&self, ops: Vec<Op>, sync: bool) -> (Vec<Result<Reply>>, Result<()>) {
+        if let Some(outcome) = self.flush_deferred(&ops, sync) {
+            return outcome;
+        }
         let count = ops.len();
         let sync_separately = || if sync { self.sync() } else { Ok(()) };
         if count == 0 {

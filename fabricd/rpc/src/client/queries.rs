@@ -19,12 +19,25 @@ impl Client {
             Some(ino) => {
                 self.cached(request).unwrap_or_else(|| self.call_about(request, ino, LeasePurpose::Query))
             }
-            None => self.exchange(request, b"", &mut Attachments::default(), self.options.timeout),
+            None => {
+                self.send_preceding(request, self.options.timeout)?;
+                self.exchange(request, b"", &mut Attachments::default(), self.options.timeout)
+            }
         }
     }
 
     pub(super) fn cached(&self, request: &MountRequest) -> Option<Result<MountResponse>> {
-        self.metadata_cache.with(|cache, now| cache.get(now, request))
+        let mut deferred = self.deferred();
+        if deferred
+            .files
+            .iter()
+            .any(|file| matches!(request, MountRequest::List { .. }) && file.precedes(request))
+        {
+            return None;
+        }
+        let answer = deferred.answer(request);
+        drop(deferred);
+        answer.or_else(|| self.metadata_cache.with(|cache, now| cache.get(now, request)))
     }
 
     /// Sends a request, and asks for the read lease on one inode.
@@ -34,6 +47,7 @@ impl Client {
         ino: Ino,
         purpose: LeasePurpose,
     ) -> Result<MountResponse> {
+        self.send_preceding(request, self.options.timeout)?;
         let leases = self.metadata_cache.with(|cache, now| cache.request(now, vec![(ino, purpose)]));
         self.call_with_leases(request, leases, self.options.timeout)
     }
@@ -63,8 +77,21 @@ impl Client {
         response
     }
 
+    /// Returns an inode's attributes. The times of a directory include its deferred creates.
+    pub(super) fn current_attr(&self, ino: Ino) -> Result<Attr> {
+        let changed = self.deferred().last_change(ino);
+        let mut attr = self.attributes(&MountRequest::Attr(ino))?;
+        if let Some(time) = changed.filter(|&time| time > attr.ctime) {
+            (attr.mtime, attr.ctime) = (time, time);
+        }
+        Ok(attr)
+    }
+
     /// Looks up a name. Also leases the inode that is found, unless other mounts keep changing the directory.
     pub(super) fn look_up(&self, dir: Ino, name: &[u8]) -> Result<Attr> {
+        if let Some(attr) = self.deferred().lookup(dir, name) {
+            return Ok(attr);
+        }
         let leases = self.metadata_cache.with(|cache, now| ReadLeaseRequest {
             for_result: cache.is_wanted(now, dir).then_some(LeasePurpose::Stat),
             ..cache.request(now, Vec::new())

@@ -49,6 +49,7 @@ impl Client {
             }
             _ => false,
         };
+        self.repeat_deferred(!is_reclaimed)?;
         let (lost, released) = lock(&self.locks).resume(is_reclaimed);
         if !lost.is_empty() {
             lose(&lost);
@@ -85,6 +86,10 @@ impl Client {
                 let replies =
                     (seq..).zip(ops).map(|(seq, op)| to_wire(self.outcome_of(fenced, seq, op))).collect();
                 Ok(MountResponse::Replies(replies, to_wire(if sync { self.sync() } else { Ok(()) })))
+            }
+            // The next session settles the creates. The mount repeats the flush if the file is still unchanged.
+            MountRequest::ProposeDeferred(_) => {
+                Err(Error::new(Kind::Fenced, "the session ended during the request"))
             }
             _ => Err(Error::new(Kind::Invalid, "rpc: the request is not a proposal")),
         }

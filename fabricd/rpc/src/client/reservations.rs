@@ -15,12 +15,22 @@ use crate::protocol::message::MountRequest;
 use crate::protocol::trailer::{LeasePurpose, SpaceRule};
 
 impl Client {
+    /// Returns how writes to a file must reserve space, if the client knows.
+    pub(super) fn space_rule(&self, ino: Ino) -> Option<SpaceRule> {
+        let is_deferred = self.deferred().find(ino).is_some();
+        if is_deferred {
+            Some(SpaceRule::SessionCredit)
+        } else {
+            self.metadata_cache.with(|cache, now| cache.space_rule(now, ino))
+        }
+    }
+
     pub(super) fn reserve_space(&self, ino: Ino, bytes: u64, grows: u64) -> Result<()> {
         let request = |more| MountRequest::Reserve { ino, bytes: bytes + more, grows: grows + more };
         if bytes != grows || !(1..RESERVE_AHEAD_MAX).contains(&bytes) {
             return self.call(&request(0)).map(drop);
         }
-        let rule = self.metadata_cache.with(|cache, now| cache.space_rule(now, ino));
+        let rule = self.space_rule(ino);
         let Some(more) = lock(&self.reservations).take(ino, bytes, rule.unwrap_or(SpaceRule::Exact)) else {
             return Ok(());
         };

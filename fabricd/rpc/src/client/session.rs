@@ -255,6 +255,7 @@ impl Client {
             // files that programs have open, so it has nothing else to close.
             self.metadata_cache.with(|cache, _| {
                 cache.registration += 1;
+                cache.sealed.forget_opens();
                 cache.take_unused_opens()
             });
             open_files.iter().map(|(&of, open)| (of, open.count)).collect()

@@ -53,6 +53,7 @@ impl SharedMetadataCache {
     ) -> R {
         let had_closes = !cache.closes.is_empty();
         let result = act(cache, now());
+        cache.sealed.hold_back_closes(&mut cache.closes);
         // Tell the mount which read leases have ended, before telling the leader. The mount must invalidate
         // its caches before the leader can change those inodes.
         for ino in cache.ended.drain(..) {

@@ -4,15 +4,17 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use kos_types::fabric::DirOpReply;
-use kos_types::lease::{Epoch, ToClient, ToLeader};
+use kos_types::lease::{Epoch, LeaseOffer, ToClient, ToLeader};
 use kos_types::upstream::{UpstreamRequest, UpstreamResponse};
 use kos_types::{
-    Access, Attr, Dirent, Error, ExtentMap, FileLock, Geometry, Ino, Job, JobId, JobTask, Kind, LockOutcome,
-    NodeId, Op, Policy, Reply, Result, Seal, SessionId, Sharing, Snapshot, SpaceUsage, StripeId, Time,
+    Access, Attr, DeferredCreate, Dirent, Error, ExtentMap, FileLock, Geometry, Ino, Job, JobId, JobTask,
+    Kind, LockOutcome, NodeId, Op, Policy, Reply, Result, Seal, SessionId, Sharing, Snapshot, SpaceUsage,
+    StripeId, Time,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::protocol::sealed_dirs::SealedPage;
 use crate::protocol::trailer::{LeaseGrants, RequestTrailer};
 
 /// A random ID that a client chooses for itself and uses on all of its connections.
@@ -97,6 +99,34 @@ pub(crate) struct Welcome {
     /// The nodes that the client can ask for the new leader's address after a failover. Not sent to guests
     /// (machines with restricted access) or to clients on the Unix socket.
     pub(crate) nodes: Vec<(NodeId, SocketAddr)>,
+}
+
+/// Deferred creates and the first changes to their files, which the leader applies in one write of its log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DeferredBatch {
+    /// The session under whose leases the files were created. The batch is refused in any other session.
+    pub(crate) session: SessionId,
+    /// The sequence number of each change in `ops`.
+    pub(crate) seqs: Vec<u64>,
+    pub(crate) answered: u64,
+    pub(crate) ops: Vec<Op>,
+    /// The new files that programs still have open.
+    pub(crate) opens: Vec<(Ino, Access)>,
+    pub(crate) sync: bool,
+}
+
+/// A deferred create whose session was fenced before the mount had a response.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepeatedCreate {
+    pub fenced: SessionClaim,
+    /// The create's sequence number in the fenced session. The changes in `contents` have the next numbers.
+    pub seq: u64,
+    pub create: DeferredCreate,
+    /// The file's first commit and attribute change, if they were deferred too.
+    pub contents: Vec<Op>,
+    /// If true, the leader only checks whether the file was created in time, because a lost lock may have
+    /// protected it.
+    pub has_lost_locks: bool,
 }
 
 /// A request from a mount to the leader.
@@ -250,6 +280,17 @@ pub(crate) enum MountRequest {
     ClusterVersion,
     /// A request about a directory whose files are downloaded from external storage, or uploaded to it.
     Upstream(UpstreamRequest),
+    /// Reserves inode numbers for deferred creates.
+    ReserveInodes,
+    ProposeDeferred(DeferredBatch),
+    /// Repeats a deferred create after a fence, and then opens the file in the given modes.
+    RepeatCreate(Box<RepeatedCreate>, Vec<Access>),
+    /// Lists a directory with the details of its small sealed files. `with_data` asks for their inline data too.
+    ListSealed {
+        dir: Ino,
+        after: u64,
+        with_data: bool,
+    },
 }
 
 impl MountRequest {
@@ -257,7 +298,7 @@ impl MountRequest {
     pub(crate) fn ops(&self) -> &[Op] {
         match self {
             Self::Propose { op, .. } | Self::ProposeIn { op, .. } => std::slice::from_ref(op),
-            Self::ProposeAll { ops, .. } => ops,
+            Self::ProposeAll { ops, .. } | Self::ProposeDeferred(DeferredBatch { ops, .. }) => ops,
             _ => &[],
         }
     }
@@ -274,7 +315,7 @@ impl MountRequest {
     pub(crate) fn needs_leases(&self) -> bool {
         let needs_leases = |op: &Op| match op {
             Op::Commit { .. } | Op::Punch { .. } | Op::Clone { .. } => true,
-            Op::Create { .. } | Op::Link { .. } | Op::Rename { .. } => true,
+            Op::Create { .. } | Op::CreateDeferred(_) | Op::Link { .. } | Op::Rename { .. } => true,
             Op::Unlink { .. } | Op::Rmdir { .. } => true,
             Op::SetAttr { set, .. } => set.size.is_some(),
             _ => false,
@@ -315,6 +356,7 @@ impl MountRequest {
                 | Self::Release { .. }
                 | Self::Open(..)
                 | Self::OpenWriter(_)
+                | Self::RepeatCreate(..)
                 | Self::Close(..)
                 | Self::BorrowCached(_)
                 | Self::ReturnCached(_)
@@ -374,6 +416,15 @@ pub(crate) enum MountResponse {
     /// The outcome of each change in a `ProposeAll` request, and the outcome of the sync.
     Replies(Vec<WireResult<Reply>>, WireResult<()>),
     Upstream(UpstreamResponse),
+    /// The first reserved inode number, and exclusive leases on the future files.
+    ReservedInodes(Ino, Option<LeaseOffer>),
+    /// The outcome of each change and of the sync, and the files that the leader has opened.
+    Deferred {
+        replies: Vec<WireResult<Reply>>,
+        synced: WireResult<()>,
+        opened: Vec<(Ino, Access)>,
+    },
+    SealedPage(SealedPage),
 }
 
 /// The wire form of a request's result.

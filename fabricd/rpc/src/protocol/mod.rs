@@ -13,6 +13,7 @@ pub(crate) mod agent_connection;
 pub(crate) mod connect;
 pub(crate) mod leases;
 pub(crate) mod message;
+pub(crate) mod sealed_dirs;
 pub(crate) mod trailer;
 #[cfg(test)]
 mod versions;

@@ -43,6 +43,8 @@ pub enum LeasePurpose {
     Write,
     /// The mount has just created the inode, and gets an exclusive lease on its contents.
     Create,
+    /// The mount will cache the sealed files of this directory. The leader opens the directory on its behalf.
+    SealedDir,
 }
 
 /// The trailer of a response: the leases that the leader has granted.
@@ -88,6 +90,17 @@ pub struct InheritedSettings {
     pub policy: Policy,
     /// How writes must reserve space. Sent only for a file that the mount is writing.
     pub space: Option<SpaceRule>,
+    /// Sent only for an inode that the mount has just created.
+    pub deferral: Option<Deferral>,
+}
+
+/// Allows a mount to defer creates in `dir`. The files get the same owner and settings as the new inode with
+/// which this permission arrives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Deferral {
+    pub dir: Ino,
+    /// True if closing a new file need not wait for the leader (`user.kos.names=buffered`).
+    pub is_buffered: bool,
 }
 
 /// How a mount must reserve space before it buffers writes to a file.

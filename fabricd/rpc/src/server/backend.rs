@@ -3,15 +3,16 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use kos_types::lease::{ClientClock, Epoch, ToLeader};
+use kos_types::lease::{ClientClock, Epoch, LeaseOffer, ToLeader};
 use kos_types::{
-    Error, Fabric, FileLock, Ino, Kind, NodeId, Op, Policy, Reply, Result, Seal, SessionId, StripeId,
+    Attr, Error, Fabric, FileLock, Ino, Kind, NodeId, Op, Policy, Reply, Result, Seal, SessionId, StripeId,
 };
 
 use crate::auth::rights::GuestRights;
 use crate::protocol::agent_connection::AgentConnection;
 use crate::protocol::leases::LeaseOutbox;
-use crate::protocol::message::{ControlInfo, SessionClaim, StripeLocations};
+use crate::protocol::message::{ControlInfo, RepeatedCreate, SessionClaim, StripeLocations};
+use crate::protocol::sealed_dirs::SealedPage;
 use crate::protocol::trailer::{LeaseGrants, LeasePurpose};
 
 /// Describes a mount that is opening or resuming a session.
@@ -62,12 +63,31 @@ pub trait ClientSession: Fabric + 'static {
     /// The errors of `propose`, or `Fenced` if the session has ended.
     fn propose_numbered(&self, seq: u64, answered: u64, op: Op) -> Result<Reply>;
 
-    /// Applies several [prepared](Self::prepare) changes in one write of the metadata log. The changes have
-    /// consecutive sequence numbers, starting at `seq`.
+    /// Applies several [prepared](Self::prepare) changes, each with its sequence number, in one write of the
+    /// metadata log.
     ///
     /// # Errors
-    /// `Invalid` if there are too many changes, or if one of them cannot be part of a batch.
-    fn propose_all_numbered(&self, seq: u64, answered: u64, ops: Vec<Op>) -> Result<Vec<Result<Reply>>>;
+    /// `Invalid`, `NotPermitted` or `InUse` if the batch is refused as a whole.
+    fn propose_all_numbered(&self, answered: u64, ops: Vec<(u64, Op)>) -> Result<Vec<Result<Reply>>>;
+
+    /// Reserves inode numbers for deferred creates. Returns the first number, and leases on the future files.
+    ///
+    /// # Errors
+    /// `Unsupported` for a guest; `Fenced`; `Io`.
+    fn reserve_inodes(&self) -> Result<(Ino, Option<LeaseOffer>)>;
+
+    /// Applies a deferred create of a fenced session at most once. Returns attributes that the file had before
+    /// any other mount could change it.
+    ///
+    /// # Errors
+    /// `TimedOut` while another mount holds the directory's lease, or the reason why the file is lost.
+    fn repeat_create(&self, repeated: RepeatedCreate) -> Result<Attr>;
+
+    /// Lists a directory with the details of its small sealed files.
+    ///
+    /// # Errors
+    /// `Unsupported` if the directory's lease cannot cover its files; those of a listing.
+    fn list_sealed(&self, dir: Ino, after: u64, with_data: bool) -> Result<SealedPage>;
 
     /// Ends read leases that the client has given up in a request. `sent_at` is a serial number that orders
     /// the request relative to the client's `Release` messages.

@@ -6,11 +6,11 @@ use kos_types::fabric::{
     DirOpReply, Files as _, Jobs as _, Locks as _, SealedCacheAccess as _, Stripes as _,
 };
 use kos_types::limits::LIST_ENTRIES_MAX;
-use kos_types::{Access, Error, Fabric as _, Ino, Kind, Reply, Result, StripeId};
+use kos_types::{Access, Error, Fabric as _, Ino, Kind, Op, Reply, Result, StripeId};
 
 use crate::limits::{DATA_BYTES_MAX, FRAME_DEADLINE};
 use crate::protocol::message::to_wire;
-use crate::protocol::message::{MountRequest, MountResponse};
+use crate::protocol::message::{DeferredBatch, MountRequest, MountResponse, RepeatedCreate};
 use crate::server::backend::{ClientSession, RpcBackend};
 
 /// Executes one request. `data` holds the request's payload and receives the response's payload. `cached_file`
@@ -28,8 +28,12 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
         MountRequest::ProposeIn { seq, answered, op, dir, opens } => {
             dir_op_response(session, session.propose_numbered(seq, answered, op)?, dir, opens)
         }
-        MountRequest::ProposeAll { seq, answered, ops, sync } => {
-            batch_response(session, session.propose_all_numbered(seq, answered, ops)?, sync)
+        MountRequest::ProposeAll { seq, answered, ops, sync } => batch(session, (seq, answered), ops, sync)?,
+        MountRequest::ReserveInodes => reserve_inodes(session)?,
+        MountRequest::ProposeDeferred(batch) => deferred_batch(session, batch)?,
+        MountRequest::RepeatCreate(repeated, opens) => repeat_create(session, *repeated, opens)?,
+        MountRequest::ListSealed { dir, after, with_data } => {
+            MountResponse::SealedPage(session.list_sealed(dir, after, with_data)?)
         }
         MountRequest::Empty | MountRequest::Settle { .. } => MountResponse::Done,
         MountRequest::OpenWriter(ino) => MountResponse::Opened(session.open_writer(ino)?, None),
@@ -116,10 +120,45 @@ fn acknowledge(run: impl FnOnce()) -> MountResponse {
     MountResponse::Done
 }
 
-/// Builds the response to a batch of changes, after syncing the metadata log if the client asked for that.
-fn batch_response(session: &impl ClientSession, replies: Vec<Result<Reply>>, sync: bool) -> MountResponse {
+/// Applies a batch of changes, and then syncs the metadata log if the client asked for that.
+fn batch(
+    session: &impl ClientSession,
+    (seq, answered): (u64, u64),
+    ops: Vec<Op>,
+    sync: bool,
+) -> Result<MountResponse> {
+    let replies = session.propose_all_numbered(answered, (seq..=u64::MAX).zip(ops).collect())?;
     let synced = if sync { session.sync() } else { Ok(()) };
-    MountResponse::Replies(replies.into_iter().map(to_wire).collect(), to_wire(synced))
+    Ok(MountResponse::Replies(replies.into_iter().map(to_wire).collect(), to_wire(synced)))
+}
+
+fn reserve_inodes(session: &impl ClientSession) -> Result<MountResponse> {
+    session.reserve_inodes().map(|(first, offer)| MountResponse::ReservedInodes(first, offer))
+}
+
+fn deferred_batch(session: &impl ClientSession, batch: DeferredBatch) -> Result<MountResponse> {
+    let DeferredBatch { seqs, answered, ops, mut opens, sync, .. } = batch;
+    if seqs.len() != ops.len() {
+        return Err(Error::new(Kind::Invalid, "each change needs one sequence number"));
+    }
+    if batch.session != session.claim().session {
+        return Err(Error::new(Kind::Fenced, "the files were created in an earlier session"));
+    }
+    let replies = session.propose_all_numbered(answered, seqs.into_iter().zip(ops).collect())?;
+    opens.retain(|&(ino, access)| session.open(ino, access).is_ok());
+    let synced = to_wire(if sync { session.sync() } else { Ok(()) });
+    Ok(MountResponse::Deferred { replies: replies.into_iter().map(to_wire).collect(), synced, opened: opens })
+}
+
+fn repeat_create(
+    session: &impl ClientSession,
+    repeated: RepeatedCreate,
+    opens: Vec<Access>,
+) -> Result<MountResponse> {
+    let attr = session.repeat_create(repeated)?;
+    let opens = opens.into_iter().map(|access| (attr.ino, access));
+    let opened = opens.filter(|&(ino, access)| session.open(ino, access).is_ok()).collect();
+    Ok(MountResponse::Deferred { replies: vec![Ok(Reply::Attr(attr))], synced: Ok(()), opened })
 }
 
 fn control_files<H: RpcBackend>(host: &H, session: &H::Session) -> MountResponse {

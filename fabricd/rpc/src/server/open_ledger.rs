@@ -71,7 +71,9 @@ pub(crate) fn opened_by(
     let leased = grants.into_iter().flat_map(|grants| &grants.inodes);
     let prefetched =
         leased.filter_map(|(ino, metadata)| metadata.as_ref()?.open.map(|_| (*ino, Access::Read)));
-    prefetched.chain(requested.zip(mode)).collect()
+    let deferred =
+        if let Some(MountResponse::Deferred { opened, .. }) = response { &opened[..] } else { &[] };
+    prefetched.chain(requested.zip(mode)).chain(deferred.iter().copied()).collect()
 }
 
 #[cfg(test)]

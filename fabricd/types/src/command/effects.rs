@@ -118,7 +118,8 @@ impl Op {
     #[must_use]
     pub fn effects(&self) -> OpEffects {
         match self {
-            Self::Create { parent, kind: FileKind::File, .. } => {
+            Self::Create { parent, kind: FileKind::File, .. }
+            | Self::CreateDeferred(super::DeferredCreate { parent, .. }) => {
                 OpEffects::short(*parent, PolicyChange::New(*parent))
             }
             Self::Create { parent, .. } | Self::CreateUnnamed { parent, .. } => {
@@ -165,6 +166,7 @@ impl Op {
             | Self::Destage { .. }
             | Self::Evict { .. }
             | Self::SetAccessTimes { .. }
+            | Self::ReserveInodes
             | Self::TakeDueSnapshot
             | Self::ScheduleSnapshots { .. } => OpEffects::INTERNAL,
             Self::TakeSnapshot { .. } | Self::DropSnapshot { .. } => OpEffects::NOTHING,

@@ -18,8 +18,7 @@ pub enum Reply {
         /// The inode that previously had the target name, with its updated link count.
         replaced: Option<Attr>,
     },
-    /// The reply to `Op::OpenBatch`, which reserves a new range of stripe IDs. The value is the number that
-    /// identifies this range.
+    /// The number of a new batch of stripe IDs, or the first of a batch of reserved inode numbers.
     Batch(u64),
     /// A session's ID and its epoch, a number that rises each time the session is fenced.
     Session(SessionId, u64),

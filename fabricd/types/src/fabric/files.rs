@@ -132,6 +132,19 @@ pub trait Files: Send + Sync {
 
     /// Records that the inode has been closed. Each call undoes one call of [`Self::open`].
     fn close(&self, _ino: Ino, _access: Access) {}
+
+    /// Looks up a name among the sealed files that are cached under their directory's lease.
+    fn lookup_sealed(&self, _dir: Ino, _name: &[u8]) -> Option<Attr> {
+        None
+    }
+
+    /// Whether this is a sealed file that is cached under its directory's lease. Reading it needs no other lease.
+    fn is_cached_as_sealed(&self, _ino: Ino) -> bool {
+        false
+    }
+
+    /// Hints that a program uses a small sealed file in `dir`, and may use the others too.
+    fn prefetch_sealed_dir(&self, _dir: Ino) {}
 }
 
 /// The part of an inode that [`Files::prefetch`] loads.

@@ -121,6 +121,20 @@ pub trait CrashJournal: Send + Sync {
     /// Returns the session and sequence number that were last recorded for the calling thread's FUSE request.
     /// Returns `None` unless a crash interrupted that request. `current` is the client's present session.
     fn saved_change(&self, current: SessionId) -> Option<(SessionId, u64)>;
+
+    /// Saves a deferred create until the returned value is dropped. After a crash, the next process passes
+    /// `record` to [`Fabric::restore_deferred`]. Returns `None` if there is no room.
+    fn save_deferred(&self, record: &[u8]) -> Option<Box<dyn Send>>;
+}
+
+/// Selects the deferred creates that must reach the leader now.
+#[derive(Clone, Copy, Debug)]
+pub enum DeferredScope {
+    All,
+    /// This file or the entries of this directory, and all files in buffered directories.
+    Inode(Ino),
+    /// This file, unless it is in a buffered directory.
+    Closed(Ino),
 }
 
 /// Tells [`Fabric::propose_in`] how it can save round trips.
@@ -273,4 +287,36 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
     /// The callback receives the time left until the mount's session expires. The callback must not call this
     /// backend, or wait for a thread that does.
     fn with_read_lease(&self, _attr: &Attr, _act: &mut dyn FnMut(std::time::Duration)) {}
+
+    /// Tries to create a file, and to open it for writing, without a request to the leader. Returns `None` if the
+    /// caller must propose `create` instead.
+    ///
+    /// `dir` holds the directory's current attributes. The caller must know that the name is free. It must also
+    /// keep other mounts out of the directory until it has called [`Self::send_deferred`].
+    ///
+    /// # Errors
+    /// Those of [`Self::send_deferred`].
+    fn defer_create(&self, _create: &Op, _dir: &Attr) -> Result<Option<DirOpReply>> {
+        Ok(None)
+    }
+
+    /// Waits until the leader has applied or refused the deferred creates in `scope`.
+    ///
+    /// # Errors
+    /// `Fenced` until the mount has a new session; `Io` or `TimedOut` during an outage. The creates stay queued.
+    fn send_deferred(&self, _scope: DeferredScope) -> Result<()> {
+        Ok(())
+    }
+
+    /// Queues a deferred create that a crashed process had saved. Records must be passed oldest first.
+    ///
+    /// # Errors
+    /// `Invalid` for a malformed record; `NoSpace` if it cannot be saved again.
+    fn restore_deferred(&self, _record: &[u8]) -> Result<()> {
+        Err(crate::Error::new(crate::Kind::Invalid, "this backend defers no creates"))
+    }
+
+    /// Passes each deferred create that the leader has refused to `report`, once. Also waits for the reports
+    /// that other threads are making.
+    fn drain_refused(&self, _report: &dyn Fn(&crate::DeferredCreate, &crate::Error)) {}
 }

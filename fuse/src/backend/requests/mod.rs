@@ -11,6 +11,7 @@
 //! - `timeouts` fails requests that hang.
 
 mod names;
+mod readdir;
 mod replies;
 mod resizing;
 mod retrying;
@@ -34,9 +35,7 @@ pub(crate) use self::names::CreateReply;
 pub(crate) use self::replies::{
     AttrReply, DirReply, FuseResult, OpenReply, ReadReply, ReplyFn, StatfsReply, XattrReply, kind_of_mode,
 };
-use self::replies::{
-    attributes, errno, listing, lock_result, map_errno, reply_getattr, reply_with_size, value,
-};
+use self::replies::{attributes, errno, lock_result, map_errno, reply_getattr, reply_with_size, value};
 use self::retrying::{LeasedWork, leases, retrying, unless_fenced};
 use self::timeouts::{RequestTimeouts, TimeoutGuard};
 use self::writing::{LeasedWrite, fsync};
@@ -512,25 +511,6 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         reply(map_errno(self.fs.fsync_dir(node)));
     }
 
-    /// Lists a directory. The `after` argument is the position (readdir cookie) of the last entry already
-    /// listed.
-    pub(crate) fn readdir<L: DirReply>(&self, dir: Ino, after: u64, reply: L) {
-        let sole_mount = self.fs.sole_mount();
-        if sole_mount.is_some() || !L::IS_PLUS {
-            return listing(&self.fs, reply, dir, after, None);
-        }
-        match self.fs.leases_for_listing(dir, after) {
-            Ok(wants) => {
-                let files = wants.iter().map(|want| want.ino).collect();
-                self.fs.acquire(wants, move |fs, leased| match leased {
-                    Ok(()) => listing(fs, reply, dir, after, Some(files)),
-                    Err(e) => reply.done(Err(errno(&e))),
-                });
-            }
-            Err(e) => reply.done(Err(errno(&e))),
-        }
-    }
-
     pub(crate) fn statfs(&self, node: Ino) -> FuseResult<StatfsReply> {
         let usage = map_errno(self.fs.usage(node))?;
         let block = u64::from(StatfsReply::BLOCK_BYTES);
@@ -556,6 +536,13 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         }
         if name == CALL_XATTR.as_bytes() {
             return upstream::run_command(&self.fs, (node, value), context.requester(), reply);
+        }
+        if name == xattr::SEAL_ENTRIES {
+            let timeout = self.start_timeout(context);
+            return self.fs.seal_entries(node, value, context.caller, move |sealed| {
+                reply(map_errno(sealed));
+                drop(timeout);
+            });
         }
         let mode = match flags {
             0 => XattrMode::Any,

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use kos_types::fabric::Prefetch;
 use kos_types::lease::{LeaseSpec, Mode};
+use kos_types::limits::SEALED_CACHE_FILE_BYTES_MIN;
 use kos_types::{Access, Attr, Error, Fabric, FileKind, Ino, Kind, RenameMode};
 
 use super::replies::{AttrReply, FuseResult, ReplyFn, entry, errno, map_errno, reply_with_size};
-use super::retrying::{name_leases, retrying, retrying_create, unless_fenced};
+use super::retrying::{LeasedWork, name_leases, retrying, retrying_create, unless_fenced};
 use super::{RequestContext, RequestHandler};
 use crate::fs::{self, Fs, InodeDomain, Name};
 use crate::kernel_cache::{CacheMode, no_passthrough};
@@ -66,6 +67,10 @@ impl<F: Fabric + 'static> RequestHandler<F> {
 
     /// Looks up a name in a directory whose entries the mount may cache.
     fn lookup_cached(&self, (dir, name): Name<'_>, thread: u32, reply: impl ReplyFn<AttrReply>) {
+        if let Some(attr) = self.fs.fabric.lookup_sealed(dir, name) {
+            let found = entry_with_ttl(&self.fs, dir, Some((name.to_vec(), thread)), Ok(attr));
+            return reply_with_size(&self.fs, found, reply);
+        }
         let (name, want) = (name.to_vec(), self.fs.lease_for_caching(dir));
         self.fs.acquire(Vec::from_iter(want), move |fs, leased| {
             match leased.and_then(|()| fs.lookup_cached((dir, &name), want.is_some())) {
@@ -194,9 +199,14 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let (timeout, once) = (self.start_timeout(context), self.exactly_once_open(context));
         let (name, bits) = (name.to_vec(), (mode & 0o7777, umask, 0));
         // Nothing is cached for the new file yet, so only the directory needs a lease.
-        let lease = name_leases((vec![dir], context.caller.pid), Vec::new());
-        // Remember the new file across retries. The mount may lose its session after creating the file but
-        // before opening it. The retry then repeats only the open.
+        let may_defer = is_write_access(flags) && self.fs.leases.names.note_create(dir);
+        let lease = move |fs: &Arc<Fs<F>>, run: LeasedWork<F>| {
+            if may_defer {
+                fs.with_private_leases((dir, context.caller.pid), run);
+            } else {
+                fs.with_name_leases((vec![dir], context.caller.pid), Vec::new(), run);
+            }
+        };
         let made = Cell::new(None);
         retrying_create(&self.fs, dir, lease, reply, move |fs, leased, reply| {
             let (_timeout, _current) = (&timeout, once.enter());
@@ -206,7 +216,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
                     (FileKind::File, b""),
                     bits,
                     context.caller,
-                    Some(access(flags)),
+                    (Some(access(flags)), may_defer),
                 )
             };
             let file = leased.and_then(|()| made.take().map_or_else(make, |attr| Ok((attr, false))));
@@ -345,11 +355,12 @@ fn reply_under_lease<F: Fabric + 'static>(
         fs.fabric.prefetch(want.ino, Prefetch::Attributes);
     }
     fs.acquire(vec![want], move |fs, leased| {
-        reply_with_size(
-            fs,
-            entry_with_ttl(fs, dir, lookup, leased.and_then(|()| fs.leased_attr(want))),
-            reply,
-        );
+        let found = leased.and_then(|()| fs.leased_attr(want));
+        let is_small_sealed = |attr: &Attr| attr.sealed && attr.size < SEALED_CACHE_FILE_BYTES_MIN;
+        if lookup.is_some() && found.as_ref().is_ok_and(is_small_sealed) {
+            fs.fabric.prefetch_sealed_dir(dir);
+        }
+        reply_with_size(fs, entry_with_ttl(fs, dir, lookup, found), reply);
     });
 }
 

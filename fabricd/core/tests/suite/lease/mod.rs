@@ -58,6 +58,8 @@ fn injected_bugs_are_detected() {
         Bug::NeverAcknowledged,
         Bug::NeverYields,
         Bug::LateOffers,
+        Bug::DefersUnderOneLease,
+        Bug::ListsWithoutLease,
     ];
     for bug in bugs {
         let found = (0..300).find_map(|seed| LeaseSim::run(seed, Some(bug)).err().map(|wrong| (seed, wrong)));

@@ -40,6 +40,8 @@ pub(super) enum Kind {
     /// invalidated.
     Fill(Vec<Cell>),
     Write(Vec<Cell>),
+    /// Lists a directory at the leader, under only a shared lease in the directory's `Data` lane.
+    List(Cell),
 }
 
 impl Kind {
@@ -57,7 +59,7 @@ impl Kind {
                 let holds = if cells.len() > 1 { HeldPages::AcrossLeases } else { HeldPages::Pages };
                 holds(Span { start, end })
             }
-            Self::Read(_) | Self::Write(_) => HeldPages::Nothing,
+            Self::Read(_) | Self::Write(_) | Self::List(_) => HeldPages::Nothing,
         }
     }
 }
@@ -159,13 +161,22 @@ impl Mount {
             Kind::Read(cells) | Kind::Fill(cells) => {
                 cells.iter().map(|cell| want(*cell, Mode::Shared)).collect()
             }
-            Kind::Write(cells) => cells.iter().map(|cell| want(*cell, Mode::Exclusive)).collect(),
+            Kind::List(cell) => vec![listing_lease(*cell, Mode::Shared)],
+            Kind::Write(cells) => {
+                let private = cells
+                    .iter()
+                    .filter(|&&cell| cell == DEFERRING_DIR)
+                    .map(|&cell| listing_lease(cell, Mode::Exclusive));
+                cells.iter().map(|cell| want(*cell, Mode::Exclusive)).chain(private).collect()
+            }
         }
     }
 
     /// Finds the buffered writes in a byte range. Returns the affected cells. A cell is the smallest piece of
     /// data that the simulation can lease.
     pub(super) fn dirty_in(&self, ino: Ino, lane: Lane, span: Span) -> Vec<Cell> {
+        // A recall in either lane sends a directory's deferred creates.
+        let lane = if ino.0 == DEFERRING_DIR.0 { Lane::Names } else { lane };
         self.dirty.keys().copied().filter(|cell| is_in(*cell, ino, lane, span)).collect()
     }
 
@@ -202,4 +213,11 @@ impl Mount {
 fn is_in(cell: Cell, ino: Ino, lane: Lane, span: Span) -> bool {
     let own = want(cell, Mode::Shared);
     ino == TREE || own.ino == ino && own.lane == lane && own.span.overlaps(span)
+}
+
+/// A directory in which mounts defer their creates. They need its leases in both lanes for that.
+pub(super) const DEFERRING_DIR: Cell = (22, Lane::Names, 0);
+
+const fn listing_lease(dir: Cell, mode: Mode) -> LeaseSpec {
+    LeaseSpec { ino: Ino(dir.0), lane: Lane::Data, span: Span::ALL, mode }
 }

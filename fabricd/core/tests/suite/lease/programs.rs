@@ -6,7 +6,7 @@ use kos_core::lease::{
 use kos_types::Ino;
 
 use super::log::{Cell, Commit, want};
-use super::mount::{Kind, Mount, Op, PendingCommit};
+use super::mount::{DEFERRING_DIR, Kind, Mount, Op, PendingCommit};
 use super::world::{Bug, Event, LeaseSim, PROGRAMS_STOP, WAIT_MAX};
 
 const MS: u64 = 1000;
@@ -20,7 +20,7 @@ const RETRY_INTERVAL: u64 = MS;
 pub(super) fn cells() -> impl Iterator<Item = Cell> {
     let files =
         (10..12).flat_map(|ino| (0..3).map(move |n| (ino, Lane::Data, n)).chain([(ino, Lane::Attr, 0)]));
-    files.chain((20..22).map(|dir| (dir, Lane::Names, 0)))
+    files.chain((20..=DEFERRING_DIR.0).map(|dir| (dir, Lane::Names, 0)))
 }
 
 impl LeaseSim {
@@ -276,6 +276,13 @@ impl LeaseSim {
                 }
             }
         }
+        if let Kind::List(dir) = kind
+            && held
+            && !self.mounts[c].dirty.contains_key(&dir)
+            && self.log.committed(dir) != self.log.current(dir)
+        {
+            self.violation = Some(format!("mount {c} lists {dir:?} without another mount's deferred create"));
+        }
         let holds = then.is_some() && self.bug == Some(Bug::UpgradeHolds);
         if !holds {
             self.step_mount(c, LeaseInput::End { request });
@@ -332,7 +339,9 @@ impl LeaseSim {
         let all: Vec<_> = cells().collect();
         let index = self.rng.within(0..all.len() as u64) as usize;
         let cell = all[index];
-        let (kind, then) = match self.rng.within(0..9) {
+        let (kind, then) = match self.rng.within(0..11) {
+            9 => (Kind::Write(vec![DEFERRING_DIR]), None),
+            10 => (Kind::List(DEFERRING_DIR), None),
             0..3 => (Kind::Read(vec![cell]), None),
             3..5 => (Kind::Write(vec![cell]), None),
             5 => (Kind::Read(vec![cell]), Some(Kind::Write(vec![cell]))),
@@ -356,7 +365,12 @@ impl LeaseSim {
     fn begin(&mut self, c: usize, task: u64, kind: Kind, then: Option<Kind>, holds: Option<RequestId>) {
         let mount = &mut self.mounts[c];
         let request = mount.next_request();
-        let wants = Mount::wants(&kind);
+        let mut wants = Mount::wants(&kind);
+        match (self.bug, &kind) {
+            (Some(Bug::DefersUnderOneLease), Kind::Write(cells)) => wants.truncate(cells.len()),
+            (Some(Bug::ListsWithoutLease), Kind::List(_)) => wants.clear(),
+            _ => {}
+        }
         let deadline = mount.clock.at(self.now) + DEADLINE;
         let holds_pages = match kind.holds() {
             HeldPages::AcrossLeases(span) if self.bug == Some(Bug::NeverYields) => HeldPages::Pages(span),

@@ -74,6 +74,10 @@ pub(super) enum Bug {
     /// A mount accepts a lease that arrives late, after the mount has already acknowledged the recall of that
     /// lease.
     LateOffers,
+    /// A mount defers a create while it holds only the lease on the directory's entries.
+    DefersUnderOneLease,
+    /// A mount lists a directory without any lease.
+    ListsWithoutLease,
 }
 
 #[derive(Debug, Clone)]

@@ -142,6 +142,8 @@ impl ReferenceFs {
             Op::Upstream { .. }
             | Op::Evict { .. }
             | Op::SetAccessTimes { .. }
+            | Op::ReserveInodes
+            | Op::CreateDeferred(_)
             | Op::Compact { .. }
             | Op::Destage { .. } => {
                 panic!("they have tests of their own")

@@ -12,7 +12,7 @@ use crate::protocol::trailer::{DirMetadata, InheritedSettings, InodeMetadata, Sp
 
 /// How many microseconds the client may cache a file's storage policy, or the fact that plenty of space is
 /// free. No lease can protect these values, because they also depend on the cluster's nodes and disks.
-const UNLEASED_LIFETIME: u64 = 1_000_000;
+pub(super) const UNLEASED_LIFETIME: u64 = 1_000_000;
 
 /// Returns the inode that a request queries, or `None` if the response can never be cached.
 pub(crate) fn queried_inode(request: &MountRequest) -> Option<Ino> {
@@ -27,6 +27,7 @@ pub(crate) fn queried_inode(request: &MountRequest) -> Option<Ino> {
         | MountRequest::Xattr(ino, _)
         | MountRequest::Xattrs(ino)
         | MountRequest::Extents { ino, .. }
+        | MountRequest::ListSealed { dir: ino, .. }
         | MountRequest::List { dir: ino, .. } => Some(ino),
         _ => None,
     }

@@ -42,8 +42,10 @@ impl Harness {
         let request = self.0.request(NOW, vec![(ino, LeasePurpose::Read)]);
         let (sharing, policy, space) =
             (Sharing::default(), Policy::default(), Some(SpaceRule::SessionCredit));
-        let (inherited, open) =
-            (Some(InheritedSettings { sharing, policy, space }), Some(SpareOpen { seal: None }));
+        let (inherited, open) = (
+            Some(InheritedSettings { sharing, policy, space, deferral: None }),
+            Some(SpareOpen { seal: None }),
+        );
         let metadata =
             InodeMetadata { attr: attr(ino), xattrs: Vec::new(), dir: None, inherited, open, extents: None };
         let inodes = request.wanted.iter().map(|_| (ino, Some(metadata.clone()))).collect();

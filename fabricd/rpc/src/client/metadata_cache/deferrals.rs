@@ -1,0 +1,46 @@
+//! Remembers the directories in which the leader has recently allowed this mount to defer creates.
+
+use std::collections::HashMap;
+
+use kos_types::{FileKind, Ino, Op};
+
+use super::MetadataCache;
+use super::inode::{SettingsAge, UNLEASED_LIFETIME};
+use crate::protocol::trailer::{InheritedSettings, InodeMetadata};
+
+/// The maximum number of directories. A full table is emptied.
+const DIRS_MAX: usize = 4096;
+
+/// For each directory: the user who may defer creates, and the settings that the files get.
+#[derive(Debug, Default)]
+pub(super) struct Deferrals(HashMap<Ino, (u32, InheritedSettings, SettingsAge)>);
+
+impl Deferrals {
+    pub(super) fn record(&mut self, created: &InodeMetadata, age: SettingsAge) {
+        if let Some(settings @ InheritedSettings { deferral: Some(deferral), .. }) = created.inherited {
+            if self.0.len() >= DIRS_MAX {
+                self.0.clear();
+            }
+            self.0.insert(deferral.dir, (created.attr.uid, settings, age));
+        }
+    }
+}
+
+impl MetadataCache {
+    /// Returns the settings of a file that `uid` creates in `dir`, or `None` if the create must not be deferred.
+    pub(crate) fn settings_for_create(&self, now: u64, dir: Ino, uid: u32) -> Option<InheritedSettings> {
+        let &(owner, settings, age) = self.deferrals.0.get(&dir)?;
+        let is_current = age.generation == self.settings_generation && now < age.time + UNLEASED_LIFETIME;
+        (is_current && owner == uid && self.is_live(now)).then_some(settings)
+    }
+
+    /// Drops a directory's permission before a change that may end it, or whose response will replace it.
+    pub(crate) fn end_deferral(&mut self, op: &Op) {
+        if let Op::Create { parent: ino, kind: FileKind::File, .. }
+        | Op::SetXattr { ino, .. }
+        | Op::RemoveXattr { ino, .. } = op
+        {
+            self.deferrals.0.remove(ino);
+        }
+    }
+}
