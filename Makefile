@@ -88,6 +88,8 @@ TUTORIALS := $(MACHINES) tests/tutorials/run.py
 CHAOS := $(MACHINES) tests/chaos/run.py
 # The faults of make test. make soak runs all faults.
 FAULTS := kill-daemon,kill-mount,stop-6,cut-5,one-way-out,lossy,slow-disk,hung-disk-8,full,flicker,down,drain,upgrade,clone,flip-bits
+# Expands to the arguments that select the cluster tests of a target, which is test or soak.
+cluster_tests = --exact $(shell sed -n 's/^$(1) //p' tests/cluster-tests.txt)
 
 .PHONY: help deps test-deps toolchain rocksdb build install package first-build run cluster demo stop test test-own test-others test-fuzz soak bench gpu gpu-test gpu-bench clean
 
@@ -180,7 +182,7 @@ test-own:
 	@$(STEP) tests $(TEST) -- --skip machines::
 	@$(STEP) fuser env KOS_SESSION=fuser $(TEST) --lib tests::
 	@$(STEP) uring env KOS_SESSION=uring $(TEST) --lib tests::
-	@$(STEP) uring-socket env KOS_SESSION=uring $(TEST) --test socket
+	@$(STEP) topology env KOS_TOPOLOGY=cluster $(TEST) --test node --test jobs -- --test-threads 3 $(call cluster_tests,test)
 
 test-others:
 	@$(STEP) machines $(TEST) --test cli -- --test-threads 2 machines::
@@ -189,7 +191,6 @@ test-others:
 	@$(STEP) upstream $(MACHINES) tests/upstream/run.py
 	@$(STEP) tutorials $(TUTORIALS) docs/tutorials/{one-machine,three-machines}.md docs/{JOBS,KERNELS}.md docs/guides/{slurm,services,small-file-datasets}.md
 	@$(STEP) suites tests/suites/run.sh --skip stress
-	@$(STEP) suites-cluster tests/suites/run.sh --nodes 6 --lose pjdfstest fio fsx-two-mounts sqlite-two-mounts
 	@$(STEP) suites-fuser env KOS_SESSION=fuser tests/suites/run.sh pjdfstest fsx
 	@$(STEP) suites-uring env KOS_SESSION=uring tests/suites/run.sh pjdfstest fsx
 
@@ -198,7 +199,7 @@ test-fuzz:
 	@$(STEP) --aside fuzz tests/fuzz/run.sh 3
 
 # The long suites take many hours in all. Each part also runs alone, as in `make soak-seeds` (docs/TESTING.md).
-SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale failover chaos overload versions tools upstream rdma boot one-mount two-mounts nodes)
+SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale topology failover chaos overload versions tools upstream rdma boot one-mount two-mounts nodes)
 .PHONY: soak-setup $(SOAK_PARTS)
 
 soak:
@@ -235,6 +236,10 @@ soak-scale:
 	@$(STEP) changes env KOS_STEPS=20000 $(TEST) --test socket random
 	@$(STEP) million env KOS_ENTRIES=1000000 $(TEST) --test node limits::
 	@$(STEP) ten-million env KOS_FILES=10000000 $(TEST) --test cli -- --ignored --nocapture machines::scale::
+
+soak-topology:
+	@$(STEP) topology env KOS_TOPOLOGY=cluster $(TEST) --test node --test jobs --test socket -- --test-threads 3 $(call cluster_tests,soak)
+	@$(STEP) uring-socket env KOS_SESSION=uring $(TEST) --test socket
 
 soak-failover:
 	@$(STEP) firsts env KOS_FIRSTS=200 $(TEST) --test cli each_machine

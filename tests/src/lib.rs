@@ -7,13 +7,16 @@
 //! random data, set `KOS_SEED` to that run's seed.
 //!
 //! The modules are:
+//! - `cluster` puts three Raft members behind a `Daemon`, if `KOS_TOPOLOGY` is `cluster`.
 //! - `second_mount` adds further mounts of a daemon.
 //! - `proxy` injects network faults between a mount and the daemon.
 //! - `power` simulates a disk that loses power, fails or hangs.
 //! - `linearizability` checks linearizability.
 //! - `caches`, `seal` and `tmpfile` have helpers for kernel caches, sealed files and `O_TMPFILE`.
 
+mod agent;
 pub mod caches;
+pub mod cluster;
 #[cfg(test)]
 mod imports;
 pub mod linearizability;
@@ -41,12 +44,20 @@ use kos_types::NodeId;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use tempfile::TempDir;
 
+pub use crate::agent::Agent;
+use crate::cluster::{Cluster, FOLLOWER, Topology};
+
 /// Timeout of `wait_for`. Far longer than a daemon takes to start or stop on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(60);
 
 /// A `fabricd` process with its own data directory and mount point. Killed and unmounted on drop.
+///
+/// `start`, `with_ram`, `supervised` and `with_agents` use the selected [`Topology`]. The other constructors are
+/// for tests of a standalone node's own files and process, and always create such a node.
 #[derive(Debug)]
 pub struct Daemon {
+    /// The cluster that replaces the standalone daemon. Declared first, so that it stops before `root` is deleted.
+    cluster: Option<Cluster>,
     root: TempDir,
     child: Option<Child>,
     ram_bytes: u64,
@@ -151,7 +162,7 @@ impl Daemon {
     /// starts a replacement that takes over the mount.
     #[must_use]
     pub fn supervised(ram_bytes: u64) -> Self {
-        let mut daemon = Self::unstarted(ram_bytes);
+        let mut daemon = Self::on_selected_topology(ram_bytes);
         daemon.enable_supervisor();
         daemon.spawn();
         daemon
@@ -160,11 +171,13 @@ impl Daemon {
     /// Starts a supervised daemon with the given number of agents, and waits until they are all running.
     #[must_use]
     pub fn with_agents(agents: u32) -> Self {
-        let mut daemon = Self::unstarted(0);
+        let mut daemon = Self::on_selected_topology(0);
         daemon.enable_supervisor();
         daemon.agents = agents;
         daemon.spawn();
-        wait_for("the agents", || daemon.agents().iter().all(|agent| agent.pid().is_some()));
+        if daemon.cluster.is_none() {
+            wait_for("the agents", || daemon.agents().iter().all(|agent| agent.pid().is_some()));
+        }
         daemon
     }
 
@@ -185,6 +198,9 @@ impl Daemon {
     /// [`Self::pid`].
     #[must_use]
     pub fn serving_pid(&self) -> Option<u32> {
+        if let Some(cluster) = &self.cluster {
+            return cluster.mount_pid();
+        }
         let text = fs::read(self.state().join("run.json")).ok()?;
         let run: serde_json::Value = serde_json::from_slice(&text).ok()?;
         u32::try_from(run["pid"].as_u64()?).ok()
@@ -210,11 +226,19 @@ impl Daemon {
         let killed = self.serving_pid().expect("a daemon");
         send_signal(killed, rustix::process::Signal::KILL);
         self.await_replacement(killed);
+        // A mount process writes no `run.json`. It has taken over when it answers a request.
+        if self.cluster.is_some() {
+            rustix::fs::statfs(self.mount()).expect("statfs");
+        }
     }
 
     /// Asks the supervisor to replace the running daemon, and waits until the new daemon has taken over the
     /// mount.
     pub fn upgrade(&self) {
+        if let Some(cluster) = &self.cluster {
+            cluster.kos(FOLLOWER, &["upgrade"]);
+            return;
+        }
         let before = self.serving_pid().expect("a daemon");
         send_signal(self.pid(), rustix::process::Signal::HUP);
         self.await_replacement(before);
@@ -243,7 +267,7 @@ impl Daemon {
     /// Starts a daemon on an empty data directory, with a memory tier of `ram_bytes`.
     #[must_use]
     pub fn with_ram(ram_bytes: u64) -> Self {
-        let mut daemon = Self::unstarted(ram_bytes);
+        let mut daemon = Self::on_selected_topology(ram_bytes);
         daemon.spawn();
         daemon
     }
@@ -252,11 +276,20 @@ impl Daemon {
     /// daemon and the file's contents. The file spans two full 4+2 stripes and a partial one.
     #[must_use]
     pub fn with_file(seed: u64) -> (Self, Vec<u8>) {
-        let mut daemon = Self::start();
+        let mut daemon = Self::unstarted(0);
+        daemon.spawn();
         let data = Rng::new(seed).bytes((9 << 20) + 12_345);
         fs::write(daemon.mem().join("file"), &data).expect("write");
         daemon.stop();
         (daemon, data)
+    }
+
+    fn on_selected_topology(ram_bytes: u64) -> Self {
+        let mut daemon = Self::unstarted(ram_bytes);
+        if Topology::selected() == Topology::Cluster {
+            daemon.cluster.insert(Cluster::unformed(daemon.root.path(), ram_bytes)).form();
+        }
+        daemon
     }
 
     /// Creates a daemon's directories without starting it, so that a test can first configure it or mount a
@@ -268,6 +301,7 @@ impl Daemon {
         fs::create_dir(root.path().join("mnt")).expect("mount directory");
         let program = binary("fabricd");
         let daemon = Self {
+            cluster: None,
             root,
             child: None,
             ram_bytes,
@@ -299,6 +333,9 @@ impl Daemon {
     /// Returns the address on which the daemon accepts network mounts, if configured.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
+        if let Some(cluster) = &self.cluster {
+            return Some(cluster.address(FOLLOWER));
+        }
         MemberList::load(&self.state()).expect("its file").listen
     }
 
@@ -336,9 +373,21 @@ impl Daemon {
         self.state().join("ram")
     }
 
+    /// Reads the `status.json` of the standalone daemon or of the cluster's leader.
+    fn published_status(&self) -> serde_json::Value {
+        let dir = self
+            .cluster
+            .as_ref()
+            .map_or_else(|| self.state(), |cluster| cluster.leader_dir().expect("a leader"));
+        serde_json::from_slice(&fs::read(dir.join("status.json")).expect("status")).expect("json")
+    }
+
     /// Returns everything that the daemon has written to stdout and stderr.
     #[must_use]
     pub fn log(&self) -> String {
+        if let Some(cluster) = &self.cluster {
+            return cluster.log();
+        }
         fs::read_to_string(self.log_file()).unwrap_or_default()
     }
 
@@ -366,6 +415,9 @@ impl Daemon {
 
     /// Write a line to the node's ctl file.
     pub fn ctl(&self, line: &str) {
+        if let Some(cluster) = &self.cluster {
+            return fs::write(cluster.mount().join(format!("nodes/node-{FOLLOWER}/ctl")), line).expect("ctl");
+        }
         for entry in fs::read_dir(self.mount().join("nodes")).expect("nodes") {
             fs::write(entry.expect("node").path().join("ctl"), line).expect("ctl");
         }
@@ -419,6 +471,11 @@ impl Daemon {
     ///
     /// The daemon's exit status and log, if it exits during startup.
     pub fn try_spawn(&mut self) -> Result<(), String> {
+        if let Some(cluster) = &self.cluster {
+            assert!(self.env.is_empty() && self.extra_data_dirs.is_empty(), "only for a standalone node");
+            cluster.start(self.agents);
+            return Ok(());
+        }
         let log = File::options().create(true).append(true).open(self.log_file()).expect("log file");
         let run = self.state().join("run.json");
         if let Err(e) = fs::remove_file(&run) {
@@ -470,6 +527,9 @@ impl Daemon {
 
     /// Kills the daemon with SIGKILL and detaches the dead mount.
     pub fn kill(&mut self) {
+        if let Some(cluster) = &self.cluster {
+            cluster.kill();
+        }
         if let Some(child) = self.child.take() {
             self.kill_all(child).expect("kill");
         }
@@ -492,8 +552,12 @@ impl Daemon {
 
     /// Stops the daemon with SIGTERM, which makes it flush and unmount, and asserts that it exits cleanly.
     pub fn stop(&mut self) {
-        let status = self.try_stop();
-        assert!(status.success(), "{status}: {}", self.log());
+        if let Some(cluster) = &self.cluster {
+            cluster.stop();
+        } else {
+            let status = self.try_stop();
+            assert!(status.success(), "{status}: {}", self.log());
+        }
         assert!(!is_mounted(&self.mount()), "still mounted");
     }
 
@@ -507,44 +571,6 @@ impl Daemon {
         while is_mounted(&self.mount()) {
             unmount(self.mount(), UnmountFlags::DETACH).expect("unmount");
         }
-    }
-}
-
-/// A process that runs jobs for a daemon.
-#[derive(Debug)]
-pub struct Agent {
-    /// The directory under `nodes` that holds the agent's control files.
-    dir: PathBuf,
-}
-
-impl Agent {
-    /// Returns the agent's name, as listed under `nodes`.
-    #[must_use]
-    pub fn name(&self) -> String {
-        self.dir.file_name().expect("a name").to_string_lossy().into_owned()
-    }
-
-    /// Returns the value of `key` in the agent's `status` file.
-    #[must_use]
-    pub fn status(&self, key: &str) -> Option<String> {
-        let text = fs::read_to_string(self.dir.join("status")).expect("status");
-        text.lines().find_map(|line| Some(line.strip_prefix(key)?.strip_prefix(' ')?.to_owned()))
-    }
-
-    /// Returns the agent's PID, or `None` if it is not running.
-    #[must_use]
-    pub fn pid(&self) -> Option<u32> {
-        self.status("pid")?.parse().ok().filter(|&pid| pid != 0)
-    }
-
-    /// Writes a command to the agent's `ctl` file.
-    pub fn ctl(&self, line: &str) {
-        fs::write(self.dir.join("ctl"), line).expect("ctl");
-    }
-
-    /// Sends a signal to the agent's process.
-    pub fn send_signal(&self, signal: rustix::process::Signal) {
-        send_signal(self.pid().expect("an agent"), signal);
     }
 }
 
@@ -569,6 +595,9 @@ fn print_threads(pid: u32) {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
+        if self.cluster.is_some() {
+            return;
+        }
         if let Some(child) = self.child.take() {
             if std::thread::panicking() {
                 print_threads(child.id());

@@ -116,8 +116,7 @@ pub fn with_credentials(daemon: &Daemon, options: &str) -> String {
 /// Returns the mount points listed in the daemon's `status.json`.
 #[must_use]
 pub fn registered_mounts(daemon: &Daemon) -> Vec<String> {
-    let text = fs::read(daemon.state().join("status.json")).expect("status");
-    let status: serde_json::Value = serde_json::from_slice(&text).expect("json");
+    let status = daemon.published_status();
     let dirs = status["mounts"].as_array().expect("mounts").iter().map(|mount| mount["dir"].as_str());
     dirs.map(|dir| dir.expect("a directory").to_owned()).collect()
 }
@@ -126,7 +125,8 @@ pub fn registered_mounts(daemon: &Daemon) -> Vec<String> {
 #[must_use]
 pub fn mount_pid(daemon: &Daemon) -> Pid {
     wait_for_mounts(daemon, 2);
-    mount_pid_at(daemon, Path::new(&registered_mounts(daemon)[1]))
+    let second = registered_mounts(daemon).into_iter().map(PathBuf::from).find(|dir| *dir != daemon.mount());
+    mount_pid_at(daemon, &second.expect("a second mount"))
 }
 
 /// Returns the PID of the process that serves the mount at `dir`. With more than two mounts, use this instead
@@ -136,8 +136,7 @@ pub fn mount_pid_at(daemon: &Daemon, dir: &Path) -> Pid {
     let dir = dir.to_str().expect("a directory");
     let mut known = None;
     wait_for("the status", || {
-        let text = fs::read(daemon.state().join("status.json")).expect("status");
-        let status: serde_json::Value = serde_json::from_slice(&text).expect("json");
+        let status = daemon.published_status();
         let mount = status["mounts"].as_array().expect("mounts").iter().find(|mount| mount["dir"] == dir);
         // `status.json` has no PID for a remote mount. In that case, the code below searches /proc.
         known = mount.and_then(|mount| i32::try_from(mount["pid"].as_i64()?).ok());

@@ -267,7 +267,10 @@ postgres() { # SCALE SECONDS
 
 clone() {
     if git -C "$repository" rev-parse -q --verify HEAD >/dev/null; then
-        git clone -q "file://$repository" origin
+        # Repacking the whole history takes minutes of CPU time, so only the long run does that.
+        local depth=(--depth 10)
+        [ -z "$long" ] || depth=()
+        git clone -q "${depth[@]}" "file://$repository" origin
     else # unpacked from an archive
         git init -q origin
         tar -C "$repository" -c --exclude=.git . | tar -C origin -x
@@ -435,7 +438,7 @@ export -f posix exercise exercise_two verify without_others stress sqlite postgr
 export -f there sqlite_rounds overlay nfs exported
 # Debian keeps PostgreSQL's server programs off the PATH.
 initdb=$(command -v initdb || find /usr/lib/postgresql -path '*/bin/initdb' 2>/dev/null | sort -V | tail -n 1) || initdb=
-export here repository tools tmp mount other posix_skips posix_passes stressors initdb
+export long here repository tools tmp mount other posix_skips posix_passes stressors initdb
 
 kind=one-mount
 if [ -n "$long" ]; then

@@ -348,6 +348,11 @@ impl Filesystem for PowerFsSession {
         self.run_or_queue(parent, move |own| entry(reply, own.create(owner, path, true, mode)));
     }
 
+    /// This disk has no hard links. With this error code, RocksDB copies the files of a checkpoint instead.
+    fn link(&self, _req: &Request, _ino: INodeNo, _parent: INodeNo, _file: &OsStr, reply: ReplyEntry) {
+        reply.error(Errno::EXDEV);
+    }
+
     fn unlink(&self, _req: &Request, parent: INodeNo, file: &OsStr, reply: ReplyEmpty) {
         let path = name(parent, file);
         self.run_or_queue(parent, move |own| empty(reply, own.0.with(|disk| disk.remove(path, false))));

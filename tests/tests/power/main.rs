@@ -12,9 +12,11 @@
 //! - `track`: models the contents that a file may have after a cut.
 //! - `audit`: checks a stopped node for inconsistencies and leaks.
 //! - `faults`: injects errors and aborts into the daemon.
-//! - `nodes`: tests power cuts in a cluster.
+//! - `nodes`: cuts the power of a storage node.
+//! - `cluster`: cuts the power of all members of a Raft cluster.
 
 mod audit;
+mod cluster;
 mod faults;
 mod id_reuse;
 #[path = "../../../fabricd/core/tests/suite/invariants.rs"]
