@@ -244,6 +244,7 @@ soak-topology:
 soak-failover:
 	@$(STEP) firsts env KOS_FIRSTS=200 $(TEST) --test cli each_machine
 	@$(STEP) machines $(TEST) --test cli -- --ignored --test-threads 1 soak
+	@$(STEP) membership $(MACHINES) tests/chaos/membership.py
 
 soak-chaos:
 	@$(STEP) chaos $(CHAOS) --minutes 30
