@@ -73,6 +73,7 @@ BENCH_DEPS += task-spooler# a queue for programs of one machine
 BENCH_DEPS += slurm-wlm python3-distributed# what clusters start programs with; Ray too, if pip has installed it
 BENCH_DEPS += libopenblas0-pthread# numpy multiplies by it
 BENCH_DEPS += glusterfs-server iproute2# what a cluster of six nodes stands beside
+BENCH_DEPS += moosefs-master moosefs-chunkserver moosefs-client# another distributed filesystem, for comparison
 BENCH_DEPS += s3fs# mounts a bucket, for comparison with upstream directories
 BENCH_DEPS += bindfs# a filesystem behind FUSE that stores nothing: what is slow for it, too, is the kernel's way to it
 
@@ -233,6 +234,7 @@ soak-scale:
 	@$(STEP) console $(TEST) --test console -- --ignored --nocapture --test-threads 1
 	@$(STEP) memory env KOS_SCALE=5 $(TEST) --test node footprint::
 	@$(STEP) remote env KOS_REMOTE=1 $(TEST) --test socket -- --skip passthrough:: --skip fstab
+	@$(STEP) datasets $(TEST) --test socket -- --ignored datasets::
 	@$(STEP) changes env KOS_STEPS=20000 $(TEST) --test socket random
 	@$(STEP) million env KOS_ENTRIES=1000000 $(TEST) --test node limits::
 	@$(STEP) ten-million env KOS_FILES=10000000 $(TEST) --test cli -- --ignored --nocapture machines::scale::
