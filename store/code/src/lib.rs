@@ -13,6 +13,7 @@
 pub mod compress;
 mod crc;
 pub mod hash;
+mod matrix;
 pub mod shard;
 pub mod stripe;
 

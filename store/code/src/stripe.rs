@@ -10,11 +10,12 @@ use reed_solomon_erasure::galois_8::ReedSolomon;
 
 use crate::compress::{self, Layout};
 use crate::hash::HashKind;
+use crate::matrix::{self, Row};
 use crate::shard::{HEADER_BYTES, PayloadChecksums};
 
-/// The number of bytes per shard that the encoder processes in one step. Encoding reads and rewrites the
-/// parity once for every data shard. A step is therefore kept small enough to fit in the CPU cache.
-const COLUMN_BYTES: usize = 64 << 10;
+/// The number of bytes per shard that the encoder processes in one step. A step fits in the CPU cache, so the
+/// checksums need no second pass over memory.
+const COLUMN_BYTES: usize = 32 << 10;
 
 /// The largest numbers of data and parity shards that a [`Geometry`] allows.
 const K_MAX: usize = 16;
@@ -172,14 +173,12 @@ fn encode_by_columns<'a>(
     let padding = &*padding;
     let mut shards: Vec<&[u8]> = whole.chunks(shard_len).chain(padding.chunks(shard_len)).collect();
 
-    let codec = codec(geometry)?;
+    let rows = rows(geometry, 0..geometry.k(), geometry.k()..geometry.n())?;
     for start in (0..shard_len).step_by(COLUMN_BYTES) {
         let column = start..shard_len.min(start + COLUMN_BYTES);
         let from: Vec<&[u8]> = shards.iter().map(|s| &s[column.clone()]).collect();
         let mut to: Vec<&mut [u8]> = parity.chunks_mut(shard_len).map(|s| &mut s[column.clone()]).collect();
-        if let Some(codec) = codec {
-            codec.encode_sep(&from, &mut to).map_err(|e| invalid(format!("encode: {e}")))?;
-        }
+        matrix::multiply(&rows, &from, &mut to);
         let columns = from.into_iter().chain(to.into_iter().map(|column| &*column));
         columns.enumerate().for_each(|(index, column)| each(index, column));
     }
@@ -214,28 +213,59 @@ pub fn reconstruct(geometry: Geometry, shards: &mut [Option<Vec<u8>>]) -> Result
     if present == geometry.n() {
         return Ok(());
     }
-    let Some(codec) = codec(geometry)? else {
-        return Err(Error::new(Kind::Io, "reconstruct: no parity"));
-    };
-
-    // Reconstruct into separate buffers, so that an error cannot leave a partial shard in `shards`.
+    let sources: Vec<_> = shards
+        .iter()
+        .enumerate()
+        .filter_map(|(index, shard)| Some((index, shard.as_deref()?)))
+        .take(geometry.k())
+        .collect();
     let mut rebuilt = vec![vec![0; shard_len]; geometry.n() - present];
-    for start in (0..shard_len).step_by(COLUMN_BYTES) {
-        let column = start..shard_len.min(start + COLUMN_BYTES);
-        let mut missing = rebuilt.iter_mut();
-        let mut columns: Vec<(&mut [u8], bool)> = shards
-            .iter_mut()
-            .filter_map(|shard| match shard {
-                Some(shard) => Some((&mut shard[column.clone()], true)),
-                None => missing.next().map(|shard| (&mut shard[column.clone()], false)),
-            })
-            .collect();
-        codec.reconstruct(&mut columns).map_err(|e| invalid(format!("reconstruct: {e}")))?;
-    }
+    let missing = (0..shards.len()).filter(|&index| shards[index].is_none());
+    decode(geometry, &sources, missing.zip(rebuilt.iter_mut().map(Vec::as_mut_slice)))?;
     for (slot, shard) in shards.iter_mut().filter(|s| s.is_none()).zip(rebuilt) {
         *slot = Some(shard);
     }
     Ok(())
+}
+
+/// Computes a byte range of some shards from the same range of k other shards, which the caller has verified.
+/// Each source and each wanted buffer is paired with its shard's index.
+///
+/// # Errors
+/// `Invalid` unless there are exactly k different sources, and all buffers have the same length.
+pub fn decode<'a>(
+    geometry: Geometry,
+    sources: &[(usize, &[u8])],
+    wanted: impl IntoIterator<Item = (usize, &'a mut [u8])>,
+) -> Result<()> {
+    let (known, inputs): (Vec<_>, Vec<_>) = sources.iter().copied().unzip();
+    let (missing, mut outputs): (Vec<_>, Vec<_>) = wanted.into_iter().unzip();
+    let mut lens = inputs.iter().map(|input| input.len()).chain(outputs.iter().map(|output| output.len()));
+    if known.len() != geometry.k()
+        || known.iter().chain(&missing).any(|&index| index >= geometry.n())
+        || lens.any(|len| len != inputs[0].len())
+    {
+        return Err(invalid("decode: the shards do not fit the erasure code"));
+    }
+    matrix::multiply(&rows(geometry, known, missing)?, &inputs, &mut outputs);
+    Ok(())
+}
+
+/// Returns the matrix that computes the `wanted` shards from k `known` shards. The code is linear, so the
+/// library reveals the coefficients when it completes a tiny stripe whose known shards are unit vectors.
+fn rows(
+    geometry: Geometry,
+    known: impl IntoIterator<Item = usize>,
+    wanted: impl IntoIterator<Item = usize>,
+) -> Result<Vec<Row>> {
+    let mut shards = vec![(vec![0; geometry.k()], false); geometry.n()];
+    for (nth, index) in known.into_iter().enumerate() {
+        (shards[index].0[nth], shards[index].1) = (1, true);
+    }
+    if let Some(codec) = codec(geometry)? {
+        codec.reconstruct(&mut shards).map_err(|e| invalid(format!("erasure code: {e}")))?;
+    }
+    Ok(wanted.into_iter().map(|index| Row::new(&shards[index].0)).collect())
 }
 
 /// Returns the Reed-Solomon codec for a geometry, or `None` if the geometry has no parity shards.
@@ -412,6 +442,20 @@ mod tests {
                 let want = (0..4).fold(0, |sum, c| sum ^ mul(row[c], shards[c][at]));
                 assert_eq!(byte, want, "{at}");
             }
+        }
+    }
+
+    #[test]
+    fn parity_equals_that_of_the_library_for_every_code() {
+        let mut data = vec![0; 100_000];
+        blake3::Hasher::new().finalize_xof().fill(&mut data);
+        for (k, m) in (1..=K_MAX).flat_map(|k| (1..=M_MAX).map(move |m| (k, m))) {
+            let shards = encode(Geometry::new(k as u8, m as u8).expect("a code"), &data).expect("encodes");
+            assert_eq!(
+                ReedSolomon::new(k, m).and_then(|library| library.verify(&shards)),
+                Ok(true),
+                "{k}+{m}"
+            );
         }
     }
 }
