@@ -5,8 +5,8 @@
 //! which frees everything else.
 //!
 //! Invariants:
-//! - Live data is never overwritten. A freed range becomes a hole, and a segment without live data is
-//!   deleted.
+//! - Live data is never overwritten. A freed range becomes a hole, unless the caller lets a store in memory
+//!   reuse it. A segment without live data is deleted.
 //! - Segment numbers are never reused.
 //! - After a failed sync, a directory accepts no writes until it is reopened.
 //! - A hung disk blocks no caller for longer than the timeouts in the `limits` module.
@@ -29,6 +29,7 @@ mod location;
 mod segment;
 mod segment_log;
 mod shard_dir;
+mod spare_ranges;
 mod store;
 #[cfg(test)]
 mod tests;

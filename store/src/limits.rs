@@ -8,6 +8,9 @@ use kos_types::limits::{BLOCK_BYTES, STRIPE_BYTES_MAX};
 /// Maximum size of a segment file. Each new segment costs a directory fsync, and at this size that cost is
 /// negligible. A segment is still small enough to rewrite in about a second.
 pub(crate) const SEGMENT_BYTES: u64 = 256 << 20;
+/// Freed ranges in memory are reused only from this size on. Smaller shards rarely have equal lengths.
+pub(crate) const SPARE_BYTES_MIN: u64 = 256 << 10;
+
 /// Maximum number of segment files open for reading: a quarter of the customary limit of 1024 descriptors.
 /// The number is divided equally among the shard directories. Each directory has a separate cache, which
 /// avoids lock contention between them.

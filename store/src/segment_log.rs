@@ -7,6 +7,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use kos_types::limits::BLOCK_BYTES;
 use kos_types::{Error, Kind, Result};
@@ -15,6 +16,7 @@ use rustix::io::Errno;
 
 use crate::fd_cache::FdCache;
 use crate::group_sync::ShardDirSync;
+use crate::spare_ranges::SpareRanges;
 use crate::{Location, fault, lock, segment};
 
 /// The space usage of one segment file.
@@ -112,6 +114,8 @@ struct SegmentTable {
     /// The segment file that receives new appends. Its segment number is one less than the `next` field.
     active: Option<Arc<File>>,
     segments: BTreeMap<u64, Segment>,
+    /// The freed ranges that appends may overwrite. Each counts as a hole punch in progress.
+    spares: SpareRanges,
 }
 
 #[derive(Debug, Default)]
@@ -145,6 +149,7 @@ impl SegmentLog {
         let state = SegmentTable {
             next: next.ok_or_else(|| Error::new(Kind::Io, "segment numbers are used up"))?,
             active: None,
+            spares: SpareRanges::default(),
             segments: found.files.iter().map(segment).collect(),
         };
         let device =
@@ -202,6 +207,10 @@ impl SegmentLog {
         if self.flush.has_too_many_dirty() {
             self.flush.sync()?;
         }
+        let spare = lock(&self.state).spares.take(len);
+        if let Some(location) = spare {
+            return self.overwrite(location, parts);
+        }
         let (file, location) = self.reserve(len)?;
         let written = fault::at(fault::APPEND).and_then(|()| segment::write(&file, parts, location.offset));
         match written {
@@ -217,6 +226,22 @@ impl SegmentLog {
                 lock(&self.state).unreserve(location);
                 self.finish_io(location, false);
                 Err(Error::io(&format!("append to {}", self.dir.display()), &e))
+            }
+        }
+    }
+
+    /// Writes new data into a spare range. Such ranges exist only in memory, so there is nothing to sync.
+    fn overwrite(&self, location: Location, parts: &[&[u8]]) -> Result<Location> {
+        let path = segment::path(&self.dir, location.segment);
+        let file = fault::at(fault::APPEND).and_then(|()| File::options().write(true).open(&path));
+        match file.and_then(|file| segment::write(&file, parts, location.offset)) {
+            Ok(()) => {
+                self.finish_io(location, true);
+                Ok(location)
+            }
+            Err(e) => {
+                self.punch(location)?;
+                Err(Error::io(&format!("write to {}", path.display()), &e))
             }
         }
     }
@@ -269,11 +294,11 @@ impl SegmentLog {
     /// start of the shard.
     pub(crate) fn read(&self, location: Location, at: u64, out: &mut [u8]) -> Result<()> {
         Self::check_range(location, at, out.len())?;
-        let path = segment::path(&self.dir, location.segment);
+        let path = || segment::path(&self.dir, location.segment);
         self.fds
-            .get(location.segment, || File::open(&path))
+            .get(location.segment, || File::open(path()))
             .and_then(|file| file.read_exact_at(out, location.offset + at))
-            .map_err(|e| Error::io(&format!("read {}", path.display()), &e))
+            .map_err(|e| Error::io(&format!("read {}", path().display()), &e))
     }
 
     /// Whether the location lies completely within an existing segment.
@@ -285,19 +310,31 @@ impl SegmentLog {
 
     /// Punches a hole at `location`, and deletes the segment if this was its last live range.
     pub(crate) fn free(&self, location: Location) -> Result<()> {
-        if !location.is_valid() {
-            return Err(Error::new(Kind::Invalid, format!("free of {location:?}")));
+        let exists = lock(&self.state).begin_free(location)?;
+        if exists { self.punch(location) } else { Ok(()) }
+    }
+
+    /// Frees a range but keeps its pages, so that a later append of the same length can overwrite it.
+    pub(crate) fn make_spare(&self, location: Location) -> Result<()> {
+        let mut state = lock(&self.state);
+        if state.begin_free(location)? {
+            state.spares.add(location, Instant::now());
         }
-        {
-            let mut state = lock(&self.state);
-            // The segment file was already missing when the store was opened, so there is nothing to free.
-            let Some(segment) = state.segments.get_mut(&location.segment) else { return Ok(()) };
-            let Some(live) = segment.live.checked_sub(location.len) else {
-                return Err(Error::new(Kind::Invalid, format!("free of {location:?}: more than is live")));
-            };
-            segment.live = live;
-            segment.pending += 1;
-        }
+        Ok(())
+    }
+
+    /// Releases the pages of one range that has been spare for at least `age`. Returns false if there is none.
+    pub(crate) fn release_spare(&self, age: Duration) -> Result<bool> {
+        let spare = lock(&self.state).spares.take_older(age, Instant::now());
+        spare.map_or(Ok(false), |location| self.punch(location).map(|()| true))
+    }
+
+    pub(crate) fn spare_bytes(&self) -> u64 {
+        lock(&self.state).spares.bytes()
+    }
+
+    /// Completes what `SegmentTable::begin_free` started.
+    fn punch(&self, location: Location) -> Result<()> {
         let path = segment::path(&self.dir, location.segment);
         let punched = fault::at(fault::FREE)
             .and_then(|()| File::options().write(true).open(&path))
@@ -378,6 +415,21 @@ impl SegmentLog {
 }
 
 impl SegmentTable {
+    /// Stops counting a range as live. Returns false if its segment file was already missing when the store was
+    /// opened, so that there is nothing to free.
+    fn begin_free(&mut self, location: Location) -> Result<bool> {
+        if !location.is_valid() {
+            return Err(Error::new(Kind::Invalid, format!("free of {location:?}")));
+        }
+        let Some(segment) = self.segments.get_mut(&location.segment) else { return Ok(false) };
+        let Some(live) = segment.live.checked_sub(location.len) else {
+            return Err(Error::new(Kind::Invalid, format!("free of {location:?}: more than is live")));
+        };
+        segment.live = live;
+        segment.pending += 1;
+        Ok(true)
+    }
+
     fn newest_end(&self) -> u64 {
         self.next.checked_sub(1).and_then(|newest| self.segments.get(&newest)).map_or(0, |s| s.end)
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use kos_types::{Error, Kind, Result, scaled_timeout};
 use rustix::fs::fstatvfs;
@@ -15,7 +15,7 @@ use crate::disk_queue::DiskQueues;
 use crate::latency::DiskLatency;
 use crate::limits::{
     BUFFER_BYTES_MAX, BUFFERS, DISK_SYNC_TIMEOUT, DISK_WRITE_TIMEOUT, OPEN_TIMEOUT, READ_FDS_MAX,
-    READ_TIMEOUT, SEGMENT_BYTES, SHARD_DIRS_MAX,
+    READ_TIMEOUT, SEGMENT_BYTES, SHARD_DIRS_MAX, SPARE_BYTES_MIN,
 };
 use crate::segment_log::{SegmentLog, SegmentUsage};
 use crate::shard_dir::{Medium, OpeningShardDir, ShardDir};
@@ -245,7 +245,7 @@ impl Store {
     pub fn append(&self, shard_dir: usize, parts: &[&[u8]]) -> Result<Location> {
         let shard_dir = self.shard_dir(shard_dir)?;
         let log = shard_dir.usable_log()?;
-        let Some(queues) = &shard_dir.queues else { return log.append(parts) };
+        let Some(queues) = &shard_dir.queues else { return self.append_in_memory(log, parts) };
         let len = parts.iter().map(|part| part.len()).sum();
         let (log, mut bytes) = (Arc::clone(log), self.buffers.take_empty(len));
         parts.iter().for_each(|part| bytes.extend_from_slice(part));
@@ -259,6 +259,15 @@ impl Store {
         drop(log);
         self.buffers.recycle(bytes);
         appended
+    }
+
+    fn append_in_memory(&self, log: &SegmentLog, parts: &[&[u8]]) -> Result<Location> {
+        loop {
+            match log.append(parts) {
+                Err(e) if e.kind() == Kind::NoSpace && self.release_spares(Duration::ZERO)? => {}
+                appended => return appended,
+            }
+        }
     }
 
     /// Makes all appends to a shard directory durable. Concurrent callers share one fdatasync.
@@ -345,6 +354,39 @@ impl Store {
             queues.writes.submit(move || (log.free(location), log), drop)?.wait_for(DISK_WRITE_TIMEOUT)?;
         drop(log);
         freed
+    }
+
+    /// Like [`Self::free`], but a large range in memory keeps its pages and becomes *spare*: a later append may
+    /// return the same location. The caller must free each range only once, after removing it from its index, and
+    /// must call [`Self::release_spares`] periodically. Spare ranges count as free space.
+    ///
+    /// # Errors
+    /// As for [`Self::free`].
+    pub fn free_for_reuse(&self, shard_dir: usize, location: Location) -> Result<()> {
+        if self.medium == Medium::Memory && location.len >= SPARE_BYTES_MIN && self.holds(shard_dir, location)
+        {
+            self.log(shard_dir)?.make_spare(location)
+        } else {
+            self.free(shard_dir, location)
+        }
+    }
+
+    /// In each directory, releases the pages of one range that has been spare for at least `age`. Returns false
+    /// if there was no such range.
+    ///
+    /// # Errors
+    /// `Io` if a hole cannot be punched.
+    pub fn release_spares(&self, age: Duration) -> Result<bool> {
+        self.all()
+            .iter()
+            .flat_map(|(_, dir)| &dir.log)
+            .try_fold(false, |any, log| Ok(log.release_spare(age)? || any))
+    }
+
+    /// Returns how much of the free space is in spare ranges, and thus unavailable to other files.
+    #[must_use]
+    pub fn spare_bytes(&self) -> u64 {
+        self.all().iter().flat_map(|(_, dir)| &dir.log).map(|log| log.spare_bytes()).sum()
     }
 
     /// Returns the data ranges that the store kept at startup although the caller did not list them as live.
@@ -474,6 +516,7 @@ impl Store {
                     new.insert(Disk { device: log.device, usage, ..Disk::default() })
                 }
             };
+            disk.usage.bytes_free = (disk.usage.bytes_free + log.spare_bytes()).min(disk.usage.bytes_total);
             disk.shard_dirs.push(number);
             disk.accepts_appends |= all_stalled || shard_dir.failed().is_none();
         }

@@ -48,6 +48,21 @@ impl ShardNodeState {
         self.shards.locate(id, index)
     }
 
+    /// Writes a shard to the memory tier or to a disk, without recording it in the index.
+    fn append(&self, name: ShardName, target: TargetTier, bytes: &[u8]) -> Result<ShardLocation> {
+        let (tiers, rotation) = (&self.shards.tiers, placement_rotation(name));
+        // All of the memory tier fails together, so a write to it need not look up the stripe's other shards. If
+        // this attempt fails, the next one falls back to a disk or returns the error.
+        if target != TargetTier::Disk
+            && let Ok(new) =
+                tiers.append_where(target, rotation, &[], &[bytes], |(tier, _)| tier == TierId::Memory)
+        {
+            return Ok(new);
+        }
+        let siblings: Vec<ShardLocation> = self.siblings(name)?.into_iter().map(|shard| shard.2).collect();
+        tiers.append(target, rotation, &siblings, &[bytes])
+    }
+
     /// Returns the other shards of the same stripe that this node stores.
     fn siblings(&self, (id, index): ShardName) -> Result<Vec<ShardIndexEntry>> {
         let mut all = shards::of_stripe(&self.db, id)?;
@@ -68,14 +83,11 @@ impl ShardIo for ShardNodeState {
         if let Some(cache) = self.near.as_ref().filter(|_| TargetTier::from(durability) != TargetTier::Disk) {
             cache.make_space_for_shard(self.shards.tiers.ram_usage()?, bytes.len() as u64);
         }
+        if durability.1 == Pin::Ram {
+            spill::make_room_for_pinned(self, bytes.len() as u64)?;
+        }
         let _move_guard = self.move_lock();
-        let siblings: Vec<ShardLocation> = self.siblings(name)?.into_iter().map(|shard| shard.2).collect();
-        let new = self.shards.tiers.append(
-            TargetTier::from(durability),
-            placement_rotation(name),
-            &siblings,
-            &[bytes],
-        )?;
+        let new = self.append(name, TargetTier::from(durability), bytes)?;
         let is_pinned = new.tier == TierId::Memory && durability.1 == Pin::Ram;
         let record = if is_pinned { new.encode_pinned() } else { new.encode() };
         // If the new shard replaces a shard on disk, sync it before the index points to it. Otherwise a power
@@ -172,7 +184,7 @@ impl ShardStore for ShardNodeState {
                 self.lru.remove(name.0);
             }
         }
-        locations.iter().try_for_each(|location| self.shards.tiers.free(location))
+        locations.iter().try_for_each(|location| self.free_deleted(location))
     }
 
     fn set_aside(&self, shards: &[ShardName]) -> Result<()> {
@@ -287,6 +299,7 @@ impl ShardStore for ShardNodeState {
         let cache = self.near.as_ref();
         let cache =
             cache.ok_or_else(|| Error::new(Kind::Unsupported, "cache: this node has no memory tier"))?;
+        self.release_spares_for(files.iter().flatten().map(|file| file.bytes).fold(0, u64::saturating_add))?;
         cache.update(files, self.shards.tiers.ram_usage()?)
     }
 

@@ -27,6 +27,7 @@ mod leader_check;
 mod repair;
 mod sealed_cache;
 mod set_aside;
+mod spare_memory;
 mod spill;
 mod split;
 mod state;
@@ -122,6 +123,7 @@ impl ShardNode {
             migration: Mutex::default(),
             inherited_segments: old,
             move_lock: RwLock::default(),
+            tier_moves: Mutex::default(),
             index_lock: Mutex::default(),
             owed: InFlightWrites::default(),
             unfreed: Mutex::default(),
@@ -154,6 +156,7 @@ impl ShardNode {
                 vec![first.clone(), first.join(kos_rpc::cluster_files::REPLICA_DIR)],
                 Arc::clone(&events),
             )?,
+            spare_memory::start(Arc::clone(&inner))?,
             strays::start(Arc::clone(&inner))?,
             generation::start(&inner.shards.tiers.shard_dirs(), move |raiser| {
                 raiser.raise(&own.db, own.shards.tiers.shard_dirs(), || own.sync_index())
@@ -273,5 +276,7 @@ impl ShardNode {
     }
 }
 
+#[cfg(test)]
+mod memory_tests;
 #[cfg(test)]
 mod tests;

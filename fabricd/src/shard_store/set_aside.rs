@@ -25,6 +25,10 @@ impl ShardNodeState {
                     Some(Error::new(Kind::Io, format!("cannot read shard {index} of stripe {}: {e}", id.0)));
                 continue;
             }
+            // A shard that was freed during the read may have been overwritten.
+            if self.shards.locate(id, index)?.is_none() {
+                continue;
+            }
             segment.append(&bytes)?;
             copied.push((id, index));
         }

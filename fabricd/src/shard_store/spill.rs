@@ -2,11 +2,11 @@
 //! Also moves shards in either direction when the leader asks for it.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kos_rpc::{TierBytes, TierMove};
-use kos_types::{Pin, Result, StripeId};
+use kos_types::{Pin, Result, StripeId, lock};
 
 use super::state::ShardNodeState;
 use crate::storage::eviction::{HIGH_WATERMARK, LOW_WATERMARK};
@@ -16,8 +16,7 @@ use crate::sync::thread::Worker;
 
 /// Interval between checks of the memory tier's usage.
 const PERIOD: Duration = Duration::from_millis(200);
-/// Maximum number of stripes that are spilled in one batch. Shard writes and frees are blocked during a
-/// batch.
+/// Maximum number of stripes that are spilled in one batch. Their memory is freed when the batch ends.
 const STRIPES_MAX: usize = 32;
 
 pub(super) fn start(store: Arc<ShardNodeState>) -> Result<Worker> {
@@ -32,6 +31,19 @@ pub(super) fn start(store: Arc<ShardNodeState>) -> Result<Worker> {
     })
 }
 
+/// Spills now if the memory tier has no room for a pinned shard, which cannot overflow to disk.
+pub(super) fn make_room_for_pinned(store: &ShardNodeState, len: u64) -> Result<()> {
+    while store.shards.tiers.ram_free()? < len {
+        let turn = lock(&store.tier_moves);
+        let ids = store.lru.oldest(STRIPES_MAX, None);
+        if ids.is_empty() || store.shards.tiers.ram_free()? >= len {
+            break;
+        }
+        move_batch(store, &ids, TierMove::Disk, &turn)?;
+    }
+    Ok(())
+}
+
 fn round(store: &ShardNodeState) -> Result<()> {
     let usage = || store.shards.tiers.ram_usage();
     let (mut used, total) = usage()?;
@@ -43,11 +55,12 @@ fn round(store: &ShardNodeState) -> Result<()> {
         used = usage()?.0;
     }
     while used > total / 100 * LOW_WATERMARK {
+        let turn = lock(&store.tier_moves);
         let ids = store.lru.oldest(STRIPES_MAX, None);
         if ids.is_empty() {
             break;
         }
-        move_stripes(store, &ids, TierMove::Disk)?;
+        move_batch(store, &ids, TierMove::Disk, &turn)?;
         used = usage()?.0;
     }
     Ok(())
@@ -66,14 +79,21 @@ pub(super) fn tier_bytes(store: &ShardNodeState, id: StripeId) -> Result<TierByt
 /// Moves this node's shards of the given stripes to a tier. A stripe stays on disk if it would fill the
 /// memory tier beyond the low watermark.
 pub(super) fn move_stripes(store: &ShardNodeState, ids: &[StripeId], to: TierMove) -> Result<()> {
+    move_batch(store, ids, to, &lock(&store.tier_moves))
+}
+
+fn move_batch(
+    store: &ShardNodeState,
+    ids: &[StripeId],
+    to: TierMove,
+    _turn: &MutexGuard<'_, ()>,
+) -> Result<()> {
     let (from, target) = match to {
         TierMove::Disk => (TierId::Memory, TargetTier::Disk),
         TierMove::Memory(_) => (TierId::Disk, TargetTier::Pinned),
     };
-    // A move to disk blocks writes for its whole duration, so that they cannot fill the memory tier faster
-    // than it is freed. A move into memory blocks writes only while it updates the index.
+    // Writes wait only while the index is updated. If they fill the memory tier meanwhile, they go to disk.
     let exclude = || store.move_lock.write().unwrap_or_else(PoisonError::into_inner);
-    let spilling = (to == TierMove::Disk).then(exclude);
     let ((mut used, total), mut moving, mut replaced) =
         (store.shards.tiers.ram_usage()?, Vec::new(), Vec::new());
     for &id in BTreeSet::from_iter(ids) {
@@ -84,15 +104,8 @@ pub(super) fn move_stripes(store: &ShardNodeState, ids: &[StripeId], to: TierMov
         }
     }
     let is_moved = |at: &ShardLocation| at.tier == from && store.shards.tiers.holds(at);
-    let moved = store.shards.move_local(
-        &moving,
-        target,
-        is_moved,
-        |_| true,
-        || spilling.is_none().then(exclude),
-        &mut replaced,
-    );
-    let exclusive = spilling.unwrap_or_else(exclude);
+    let moved = store.shards.move_local(&moving, target, is_moved, |_| true, exclude, &mut replaced);
+    let exclusive = exclude();
     let tracked = ids.iter().try_for_each(|&id| track(store, id, to == TierMove::Memory(Pin::Ram)));
     drop(exclusive);
     store.free_replaced(replaced).and(moved).and(tracked)

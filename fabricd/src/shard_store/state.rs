@@ -34,6 +34,9 @@ pub(super) struct ShardNodeState {
     /// Keeps background moves of shards (spill, drain, rebalance) from overlapping with requests that write
     /// or free shards. Requests take the read lock, and moves take the write lock.
     pub(super) move_lock: RwLock<()>,
+    /// Held while stripes move between memory and disk, so that a stripe cannot be pinned during its spill. Take
+    /// it before `move_lock`.
+    pub(super) tier_moves: Mutex<()>,
     /// Held while an index entry is read and then changed, to make the two steps atomic. Without it, a
     /// request and its retry could both free the same location. The second free could destroy other shards.
     pub(super) index_lock: Mutex<()>,

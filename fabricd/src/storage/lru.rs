@@ -64,7 +64,8 @@ impl Lru {
     ///
     /// This is for shard nodes, which move shards back into memory only when the leader asks them to.
     pub(crate) fn touch_in_memory(&self, id: StripeId) {
-        let mut state = self.state();
+        // Reads never wait for this lock. A stripe that is read often is recorded at one of its next reads.
+        let Ok(mut state) = self.0.try_lock() else { return };
         let tick = state.tick();
         if let Some(last) = state.used.get_mut(&id) {
             *last = tick;

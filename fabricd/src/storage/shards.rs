@@ -314,7 +314,7 @@ impl Shards {
             let found = location()?.ok_or_else(|| Error::new(Kind::NotFound, "read: no such shard"))?;
             on_location(&found);
             let read = self.tiers.read(&found, at, out);
-            // If the shard moved during the read, the data may be zeros, so read it again.
+            // If the shard moved during the read, the data may be wrong, so read it again.
             if location()? == Some(found) {
                 return read;
             }
@@ -460,7 +460,8 @@ impl Shards {
                 // The buffer is bounded: a shard has at most 4 MiB plus its header and checksum table.
                 let mut data = vec![0; old.location.len as usize];
                 match self.tiers.read(&old, 0, &mut data) {
-                    Err(_) if self.locate(id, index)? != Some(old) => continue,
+                    // The shard was freed meanwhile, so its range may already hold other data.
+                    _ if self.locate(id, index)? != Some(old) => continue,
                     read => read?,
                 }
                 let new = self.tiers.append_where(

@@ -150,6 +150,11 @@ impl Tiers {
         self.accepts_disk_shards = false;
     }
 
+    /// Returns the store of the memory tier, if there is one.
+    pub(crate) fn memory(&self) -> Option<&Store> {
+        self.ram.as_ref().map(|(_, store)| store)
+    }
+
     /// Returns the directory of the sealed-file cache, or `None` if there is no memory tier.
     pub(crate) fn cache_dir(&self) -> Option<PathBuf> {
         self.ram.as_ref().map(|(dir, _)| dir.cache_dir())
