@@ -25,7 +25,7 @@ pub const MOUNTS_MAX: usize = 1000;
 ///
 /// A low open-file limit lowers the effective maximum.
 pub const CONNECTIONS_MAX: usize =
-    2 * MOUNTS_MAX + (CLIENT_CONNECTIONS_MAX + CLIENT_CONNECTIONS_MAX) * MOUNTS_MAX / 2;
+    2 * MOUNTS_MAX + (CONNECTIONS_PER_MOUNT + CONNECTIONS_PER_MOUNT) * MOUNTS_MAX / 2;
 /// The number of connections that a server accepts beyond its limit, only to send them an error. Any further
 /// connections are closed without a response.
 pub const CONNECTIONS_REFUSED_MAX: usize = 32;
@@ -34,11 +34,9 @@ pub const CONNECTIONS_REFUSED_MAX: usize = 32;
 pub const SMALL_BYTES_MAX: usize = 64 << 10;
 /// The size of the shared buffer pool, which limits how many large payloads a server handles at once.
 pub const BUFFERS_MAX: usize = 64;
-/// The maximum number of unused buffers that the shared pool retains.
-pub const BUFFERS_IDLE_MAX: usize = 8;
-/// The maximum number of request connections per client. It matches a mount's initial number of request
-/// threads.
-pub const CLIENT_CONNECTIONS_MAX: usize = 8;
+/// The pool size per mount from which the servers' connection limits are computed. A mount on a large machine
+/// uses more connections, but a cluster has far fewer such machines than [`MOUNTS_MAX`].
+const CONNECTIONS_PER_MOUNT: usize = 8;
 /// The time allowed between the first and the last byte of a frame. Peers normally transfer gigabytes per
 /// second.
 pub const FRAME_DEADLINE: Duration = Duration::from_secs(10);
@@ -85,17 +83,17 @@ pub const OPEN_CACHE_ENTRIES_MAX: usize = 256;
 pub const LOCKS_PER_MESSAGE_MAX: usize = 8192;
 /// The maximum number of references that one client can hold to the same cached copy of a sealed file. A
 /// client normally needs only one. However, each concurrent open of the file briefly takes another.
-pub const LENT_TIMES_MAX: u32 = 2 * CLIENT_CONNECTIONS_MAX as u32;
+pub const LENT_TIMES_MAX: u32 = 2 * kos_types::sizing::REQUEST_THREADS_MAX as u32;
 /// The maximum number of nodes in a cluster. It bounds the leader's work for monitoring and messaging them.
 pub const NODES_MAX: usize = 64;
 /// The maximum number of connections to a shard server. It allows half of the mounts to fill their connection
 /// pools, in addition to the connections reserved for nodes.
-pub const SHARD_CONNECTIONS_MAX: usize = CLIENT_CONNECTIONS_MAX * MOUNTS_MAX / 2 + SHARD_CONNECTIONS_RESERVED;
+pub const SHARD_CONNECTIONS_MAX: usize = CONNECTIONS_PER_MOUNT * MOUNTS_MAX / 2 + SHARD_CONNECTIONS_RESERVED;
 /// The number of a shard server's connections that are reserved for other nodes, and unavailable to mounts.
 pub const SHARD_CONNECTIONS_RESERVED: usize = 256;
-/// The maximum number of idle connections from one node to another. It matches a node's number of request
-/// threads.
-pub const SHARD_CONNECTIONS_IDLE: usize = 16;
+/// Shard reads of up to this size may share a packet. For larger reads, the data costs more than the round trip.
+pub(crate) const BATCHED_READ_BYTES_MAX: usize = 16 << 10;
+
 /// The maximum number of shard IDs in one message.
 pub const SHARDS_PER_MESSAGE_MAX: usize = 65_536;
 /// How many peers with an incompatible version the server remembers, so that it logs each only once.

@@ -33,8 +33,9 @@ pub const SEALED_CACHE_FILE_BYTES_MIN: u64 = 64 << 10;
 pub const SHARD_DIRS_MAX: usize = 32;
 /// The size of the block that one checksum covers.
 pub const BLOCK_BYTES: usize = 4096;
-/// The maximum number of bytes that a mount buffers. At this limit, further writes wait for a flush.
-pub const DIRTY_BYTES_MAX: usize = 256 << 20;
+/// The number of bytes that a mount may buffer on any machine. A machine with much memory allows up to three
+/// times as many. The layout of the mount's shared memory depends on this value, so it must not change.
+pub const DIRTY_BYTES_BASE: usize = 256 << 20;
 /// The maximum time, in seconds, for which a write stays buffered. The mount cannot rely on sync(2) to
 /// trigger a flush, because the kernel may not forward that call to a FUSE daemon.
 pub const DIRTY_AGE_SECS_MAX: u64 = 5;

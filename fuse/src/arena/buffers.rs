@@ -9,7 +9,8 @@ use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use kos_types::limits::{DIRTY_BYTES_MAX, STRIPE_BYTES_MAX};
+use kos_types::limits::{DIRTY_BYTES_BASE, STRIPE_BYTES_MAX};
+use kos_types::sizing::Sizing;
 use kos_types::{Error, Ino, Kind, Result, Time, lock};
 use rustix::fs::{FallocateFlags, fallocate};
 
@@ -21,11 +22,11 @@ use super::{Arena, ArenaSlot, BUFFERS, HEADERS, PAGE_BYTES, SlotTable, TableLayo
 pub(super) const CLASSES: usize = 8;
 const SMALLEST: usize = 256;
 /// The limit on the total capacity of allocated buffers, including their unused space. It is four times the
-/// limit on buffered data (`DIRTY_BYTES_MAX`), because a buffer may be only a quarter full.
+/// base limit on buffered data (`DIRTY_BYTES_BASE`), because a buffer may be only a quarter full.
 ///
 /// A tiny write can fill less than a quarter of the smallest buffer. Many scattered tiny writes therefore
 /// reach the capacity limit before the data limit, and must be flushed earlier.
-const ALLOCATED_BYTES_MAX: usize = 4 * DIRTY_BYTES_MAX;
+const ALLOCATED_BYTES_MAX: usize = 4 * DIRTY_BYTES_BASE;
 /// Space reserved for FUSE request buffers, in addition to `ALLOCATED_BYTES_MAX`. Each serving thread needs
 /// one such buffer. After a restart, the buffers of the previous process's threads must fit too.
 const REQUEST_BYTES_MAX: usize = 640 << 20;
@@ -37,9 +38,9 @@ const REQUESTS: Ino = Ino(u64::MAX);
 /// The pseudo-inode that marks a buffer as holding a note, which is state saved as text for the mount's next
 /// process. Release 0.1.0 treats such a buffer as the data of a deleted file, and frees it.
 const NOTES: Ino = Ino(u64::MAX).in_view(0);
-/// The maximum amount of memory that free buffers keep for reuse. Reuse avoids page faults, which cost more
-/// than copying the data. The memory is released gradually once programs stop writing.
-const CACHED_BYTES_MAX: usize = DIRTY_BYTES_MAX;
+/// From this size on, a write gets its pages with one system call instead of a page fault for each.
+const POPULATE_BYTES_MIN: usize = 64 << 10;
+
 /// The minimum amount of memory that is worth releasing from small buffers. A buffer is small if it is
 /// shorter than a page. The `trim` method compares this threshold with the total memory of all buffers of one
 /// size.
@@ -190,7 +191,7 @@ impl BufferPool {
         let buf = |(class, slot): (usize, ArenaSlot)| {
             let words = self.classes[class].get(slot);
             let len = (words[LEN] as usize).min(size_of(class));
-            let buf = ArenaBuf { buffers: Arc::clone(self), class, slot, len };
+            let buf = ArenaBuf { buffers: Arc::clone(self), class, slot, len, is_fresh: false };
             InheritedBuffer { ino: Ino(words[INO]), off: words[OFF], buf }
         };
         inherited.into_iter().map(buf).collect()
@@ -206,8 +207,9 @@ impl BufferPool {
         self.allocated_bytes.load(Ordering::Relaxed)
     }
 
-    /// Allocates a buffer that can hold `bytes`, and returns its size class and slot.
-    fn allocate(&self, ino: u64, bytes: usize) -> Result<(usize, ArenaSlot)> {
+    /// Allocates a buffer that can hold `bytes`, and returns its size class and slot. The flag is true if the
+    /// buffer has no pages yet.
+    fn allocate(&self, ino: u64, bytes: usize) -> Result<(usize, ArenaSlot, bool)> {
         let class = class_of(bytes);
         let full = || Error::new(Kind::NoSpace, "all buffers are in use");
         // The check is not atomic, so concurrent writers may exceed the limit by one buffer each.
@@ -225,7 +227,7 @@ impl BufferPool {
         };
         let slot = kept.or_else(|| self.classes[class].reserve()).ok_or_else(full)?;
         self.allocated_bytes.fetch_add(size_of(class), Ordering::Relaxed);
-        Ok((class, slot))
+        Ok((class, slot, kept.is_none()))
     }
 
     fn free(&self, class: usize, slot: ArenaSlot) {
@@ -233,7 +235,8 @@ impl BufferPool {
         self.allocated_bytes.fetch_sub(size_of(class), Ordering::Relaxed);
         if size_of(class) >= PAGE_BYTES {
             let mut spare = self.spare();
-            if spare.bytes + size_of(class) <= CACHED_BYTES_MAX {
+            // Keep the pages for reuse, because page faults cost more than copying the data.
+            if spare.bytes + size_of(class) <= Sizing::local().dirty_bytes {
                 spare.bytes += size_of(class);
                 spare.by_class[class].push(slot);
                 return;
@@ -311,6 +314,8 @@ pub(crate) struct ArenaBuf {
     class: usize,
     slot: ArenaSlot,
     len: usize,
+    /// True if the unused part of the buffer has no pages yet.
+    is_fresh: bool,
 }
 
 impl ArenaBuf {
@@ -351,12 +356,22 @@ impl ArenaBuf {
         data: &[u8],
         capacity: usize,
     ) -> Result<Self> {
-        let (class, slot) = buffers.allocate(words[INO], capacity.max(data.len()))?;
-        let mut new = Self { buffers: Arc::clone(buffers), class, slot, len: data.len() };
-        copy(&mut new.storage_mut()[..data.len()], data);
+        let (class, slot, is_fresh) = buffers.allocate(words[INO], capacity.max(data.len()))?;
+        let mut new = Self { buffers: Arc::clone(buffers), class, slot, len: data.len(), is_fresh };
+        new.fill_unused(0, data);
         words[LEN] = data.len() as u64;
         buffers.classes[class].fill(slot, words);
         Ok(new)
+    }
+
+    /// Copies `data` to the offset `at`, which is where the unused part of the buffer begins.
+    fn fill_unused(&mut self, at: usize, data: &[u8]) {
+        if self.is_fresh && data.len() >= POPULATE_BYTES_MIN {
+            let start = buffer_offset(self.class, self.slot) + at;
+            // If the kernel does not support this, the copy faults the pages in one by one.
+            drop(self.buffers.arena.map.advise_range(memmap2::Advice::PopulateWrite, start, data.len()));
+        }
+        copy(&mut self.storage_mut()[at..at + data.len()], data);
     }
 
     fn storage_mut(&mut self) -> &mut [u8] {
@@ -402,7 +417,7 @@ impl ArenaBuf {
             *self = Self::with_header(&self.buffers, self.header(), self, self.len + data.len())?;
         }
         let (from, to) = (self.len, self.len + data.len());
-        copy(&mut self.storage_mut()[from..to], data);
+        self.fill_unused(from, data);
         self.set_len(to);
         Ok(())
     }
@@ -507,14 +522,15 @@ mod tests {
         let slot = first.slot;
         drop(first);
         assert_eq!(ArenaBuf::new(&owner, 0, &stripe, 0).expect("room").slot, slot, "the last one freed");
-        let all: Vec<_> = (0..70).map(|_| ArenaBuf::new(&owner, 0, &stripe, 0).expect("room")).collect();
-        assert!(memory(&owner) >= 70 * STRIPE_BYTES_MAX);
+        let count = Sizing::local().dirty_bytes / STRIPE_BYTES_MAX + 6;
+        let all: Vec<_> = (0..count).map(|_| ArenaBuf::new(&owner, 0, &stripe, 0).expect("room")).collect();
+        assert!(memory(&owner) >= count * STRIPE_BYTES_MAX);
         drop(all);
         let tables = 1 << 20;
-        assert!(memory(&owner) <= CACHED_BYTES_MAX + tables, "{}", memory(&owner));
+        assert!(memory(&owner) <= Sizing::local().dirty_bytes + tables, "{}", memory(&owner));
         owner.buffers.trim();
-        assert!(memory(&owner) <= CACHED_BYTES_MAX / 2 + tables, "{}", memory(&owner));
-        for _ in 0..6 {
+        assert!(memory(&owner) <= Sizing::local().dirty_bytes / 2 + tables, "{}", memory(&owner));
+        for _ in 0..count.ilog2() {
             owner.buffers.trim();
         }
         assert!(memory(&owner) <= tables, "{}", memory(&owner));

@@ -4,6 +4,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use kos_types::limits::{GROUP_MAX, INLINE_BYTES_MAX, INLINE_COMMIT_MAX};
+use kos_types::sizing::Sizing;
 use kos_types::{Attr, Class, Error, Fabric, Ino, Kind, Op, Pin, Policy, Reply, Result, StripeId};
 
 use super::deadline::{Deadline, TimedLockGuard};
@@ -15,8 +16,6 @@ use super::pack::{HOLE_BYTES, PackedStripe, pack};
 /// `memory` and `scratch`. For more data than this, writing a stripe is faster, because stripes of these
 /// classes need no disk sync.
 const INLINE_WITHOUT_SYNC_MAX: usize = 16 << 10;
-/// Number of stripes that one flush encodes and writes in parallel.
-const PARALLEL_STRIPES: usize = 4;
 const TIMEOUT_MESSAGE: &str = "flush: timed out waiting for the nodes; the data stays buffered";
 
 /// A function that sends commits to the leader, and returns one result for each.
@@ -270,7 +269,8 @@ fn write_stripes<F: Fabric>(
     };
     let mut ids = vec![Err(Error::new(Kind::Io, "the flush thread panicked")); packed.len()];
     std::thread::scope(|scope| {
-        let others: Vec<_> = (1..PARALLEL_STRIPES.min(packed.len())).map(|_| scope.spawn(work)).collect();
+        let others: Vec<_> =
+            (1..Sizing::local().flush_threads.min(packed.len())).map(|_| scope.spawn(work)).collect();
         let own = work();
         let written = others.into_iter().filter_map(|other| other.join().ok()).flatten().chain(own);
         written.for_each(|(at, id)| ids[at] = id);

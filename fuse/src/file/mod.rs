@@ -36,13 +36,15 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::SyncSender;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use kos_types::limits::{DIRTY_BYTES_MAX, GROUP_MAX};
+use kos_types::limits::GROUP_MAX;
+use kos_types::sizing::Sizing;
 use kos_types::{
-    Attr, Consistency, Error, Fabric, FileKind, Ino, Kind, Op, Reply, Result, Seal, SetAttr, Source, lock,
+    Attr, Consistency, Error, Fabric, FileKind, Ino, Kind, Op, Partitioned, Reply, Result, Seal, SetAttr,
+    Source, lock,
 };
 
 use deadline::{Deadline, TimedLock};
@@ -58,7 +60,6 @@ pub(crate) use open_file::OpenFile;
 pub(crate) use opens::{IoMode, OpenAccess};
 pub(crate) use read::ReadData;
 use read_cache::ReadCache;
-use state::FLUSH_BYTES;
 pub(crate) use state::{FileUsers, now};
 
 /// Small files are flushed in batches of about this many bytes, and of at most `BATCH_FILES` files.
@@ -77,7 +78,7 @@ pub(crate) struct FileTable<F> {
     timeout: Duration,
     /// The allocator for the write buffers.
     pub(crate) buffers: Arc<BufferPool>,
-    table: Mutex<HashMap<Ino, Arc<OpenFile>>>,
+    table: Partitioned<HashMap<Ino, Arc<OpenFile>>>,
     /// Total buffered bytes of all files.
     dirty: AtomicUsize,
     flusher: OnceLock<SyncSender<FlusherCommand>>,
@@ -110,7 +111,7 @@ impl<F: Fabric> FileTable<F> {
             timeout,
             losses: Mutex::new(LossLog::new(Arc::clone(&buffers))),
             buffers,
-            table: Mutex::default(),
+            table: Partitioned::default(),
             dirty: AtomicUsize::new(0),
             flusher: OnceLock::new(),
             reap_queue: Mutex::default(),
@@ -132,18 +133,19 @@ impl<F: Fabric> FileTable<F> {
         Deadline::after(self.timeout)
     }
 
-    fn table(&self) -> MutexGuard<'_, HashMap<Ino, Arc<OpenFile>>> {
-        lock(&self.table)
+    /// Calls `select` for every file while the table is locked, and collects its results.
+    fn select<T, C: FromIterator<T>>(&self, select: impl FnMut(&Arc<OpenFile>) -> Option<T>) -> C {
+        self.table.lock_all().iter().flat_map(|part| part.values()).filter_map(select).collect()
     }
 
     pub(crate) fn find(&self, ino: Ino) -> Option<Arc<OpenFile>> {
-        self.table().get(&ino).map(Arc::clone)
+        self.table.lock(ino.0).get(&ino).map(Arc::clone)
     }
 
     /// Returns the table entry for `ino`, and creates it if necessary. The file need not be open.
     pub(crate) fn get_or_insert(&self, ino: Ino) -> Arc<OpenFile> {
         let new = || Arc::new(OpenFile::new(BufferOwner { buffers: Arc::clone(&self.buffers), ino }));
-        Arc::clone(self.table().entry(ino).or_insert_with(new))
+        Arc::clone(self.table.lock(ino.0).entry(ino).or_insert_with(new))
     }
 
     /// Registers a new descriptor. Returns the file, the descriptor's I/O mode, and the backing file for FUSE
@@ -232,7 +234,11 @@ impl<F: Fabric> FileTable<F> {
     /// Forgets which open files are sealed. Called after the mount has lost its session, because other mounts
     /// may then have unsealed the files.
     pub(crate) fn forget_seals(&self) {
-        self.table().values().for_each(|file| file.state().users.sealed = None);
+        self.table
+            .lock_all()
+            .iter()
+            .flat_map(|part| part.values())
+            .for_each(|file| file.state().users.sealed = None);
     }
 
     /// Whether any descriptor of a file uses the page cache.
@@ -271,23 +277,22 @@ impl<F: Fabric> FileTable<F> {
             let state = file.state();
             state.opens.any() && state.users.consistency == Consistency::Eventual
         };
-        self.table().iter().filter(|(_, file)| eventual(file)).map(|(&ino, _)| ino).collect()
+        self.select(|file| eventual(file).then(|| file.ino()))
     }
 
     /// Returns all files that are open or have buffered writes.
     pub(crate) fn known_files(&self) -> Vec<Ino> {
-        self.table().keys().copied().collect()
+        self.select(|file| Some(file.ino()))
     }
 
     /// All files that are open.
     pub(crate) fn open_files(&self) -> Vec<Ino> {
-        let table = self.table();
-        table.iter().filter(|(_, file)| file.state().opens.any()).map(|(&ino, _)| ino).collect()
+        self.select(|file| file.state().opens.any().then(|| file.ino()))
     }
 
     /// Removes a file from the table if it is clean, closed and not in use by a request.
     pub(crate) fn evict_if_idle(&self, ino: Ino) {
-        if let Entry::Occupied(entry) = self.table().entry(ino) {
+        if let Entry::Occupied(entry) = self.table.lock(ino.0).entry(ino) {
             let state = entry.get().state();
             let idle = !state.opens.any() && state.is_clean() && state.bytes() == 0;
             drop(state);
@@ -350,8 +355,9 @@ impl<F: Fabric> FileTable<F> {
         F: 'static,
     {
         let ahead = &self.read_cache.ahead;
-        let Some(range) =
-            self.find(ino).and_then(|file| file.state().streams.observe(read, ahead.window_max()))
+        let Some(range) = self
+            .find(ino)
+            .and_then(|file| file.state().streams.observe(read, read_ahead::ReadAhead::window_max()))
         else {
             return;
         };
@@ -370,7 +376,8 @@ impl<F: Fabric> FileTable<F> {
     /// Whether too much data is buffered, so that a write must wait for a flush. This throttles programs that
     /// outpace the background flusher. `own` is the number of bytes buffered for the file being written.
     fn is_full(&self, own: usize) -> bool {
-        self.dirty.load(Ordering::Relaxed) > DIRTY_BYTES_MAX || own > 2 * FLUSH_BYTES
+        self.dirty.load(Ordering::Relaxed) > Sizing::local().dirty_bytes
+            || own > 2 * Sizing::local().flush_bytes
     }
 
     /// Whether a write to the file would currently have to wait for a flush.
@@ -382,8 +389,13 @@ impl<F: Fabric> FileTable<F> {
     /// which the data was placed.
     pub(crate) fn write(&self, ino: Ino, off: Option<u64>, data: &[u8]) -> Result<u64> {
         let file = self.get_or_insert(ino);
-        let own = file.state().bytes();
-        if self.is_full(own) {
+        let is_full = || self.is_full(file.state().bytes());
+        if is_full() {
+            // A flush that is already running usually makes room. The program can then go on writing while the
+            // background thread runs the next flush.
+            drop(file.lock_flush(self.deadline())?);
+        }
+        if is_full() {
             // If the flush fails, refuse the write. Otherwise a program that keeps retrying would exhaust the
             // memory.
             self.flush_file(&file)?;
@@ -597,8 +609,7 @@ impl<F: Fabric> FileTable<F> {
         wanted: impl Fn(&OpenFile) -> bool,
         reports_error: impl Fn(&OpenFile) -> bool + Sync,
     ) -> Result<()> {
-        let all: Vec<(Ino, Arc<OpenFile>)> =
-            self.table().iter().map(|(&ino, file)| (ino, Arc::clone(file))).collect();
+        let all: Vec<(Ino, Arc<OpenFile>)> = self.select(|file| Some((file.ino(), Arc::clone(file))));
         let (mut due, idle): (Vec<_>, Vec<_>) = all.into_iter().partition(|(_, file)| wanted(file));
         due.sort_unstable_by_key(|(ino, _)| *ino);
         let batches = batches(&due);

@@ -282,7 +282,10 @@ impl OpenFile {
             let _no_flush = (nth >= READ_TRIES_UNLOCKED).then(|| self.lock_flush(deadline)).transpose()?;
             let flushes = self.state_after_truncate()?.flushes;
             let map = fabric.extents(self.ino(), off, len)?;
-            if let Some(kept) = cache.and_then(|cache| cached_slice(cache, &map, out.len())) {
+            if let Some(kept) = cache
+                .filter(|_| self.state().bytes() == 0)
+                .and_then(|cache| cached_slice((fabric, cache), &map, out.len()))
+            {
                 let state = self.state_after_truncate()?;
                 if state.flushes == flushes && state.flushing.is_empty() && state.dirty.is_empty() {
                     return Ok((kept, true));
@@ -578,10 +581,22 @@ impl OpenFile {
     }
 }
 
-/// Tries to serve a read from the cache without copying. This works only if a single extent covers the whole
-/// read, and a single cache entry holds its data.
-fn cached_slice(cache: &ReadCache, map: &ExtentMap, len: usize) -> Option<ReadData> {
+/// Tries to serve a read without copying. This works only if a single extent covers the whole read, and a single
+/// entry of the cache or of the read-ahead buffer holds its data.
+fn cached_slice<F: Fabric>(
+    (fabric, cache): (&F, &ReadCache),
+    map: &ExtentMap,
+    len: usize,
+) -> Option<ReadData> {
     let [extent] = &map.extents[..] else { return None };
     let Source::Stripe(id, at) = extent.source else { return None };
-    (extent.len == len as u64).then(|| cache.get_contiguous((id, at), len))?
+    if extent.len != len as u64 {
+        return None;
+    }
+    cache.get_contiguous((id, at), len).or_else(|| {
+        cache
+            .ahead
+            .get_contiguous(fabric, (id, at), extent.len)
+            .inspect(|read| cache.record_miss((id, at), read.bytes(&[])))
+    })
 }

@@ -10,7 +10,7 @@ pub(crate) enum ReadData {
     /// This many bytes were written to the start of the caller's buffer.
     Filled(usize),
     /// The data is this range of a cache entry. The caller's buffer was not filled.
-    Cached(Arc<[u8]>, Range<usize>),
+    Cached(Arc<Vec<u8>>, Range<usize>),
 }
 
 impl ReadData {

@@ -3,25 +3,24 @@
 //! While other mounts exist, read(2) bypasses the page cache, so the kernel does no read-ahead. The data is
 //! buffered here by stripe and needs no lease, because a stripe never changes.
 
+use super::read::ReadData;
 use std::collections::{BTreeMap, VecDeque};
-use std::num::NonZero;
 use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_types::fabric::Stripes;
+use kos_types::limits::STRIPE_BYTES_MAX;
+use kos_types::sizing::Sizing;
 use kos_types::{Result, StripeId, lock};
 
-/// The largest background read. With the default erasure code, this is one shard of a full stripe.
-const CHUNK_BYTES: u64 = 1 << 20;
+/// The largest background read. Reading whole stripes keeps all nodes busy, and costs no extra traffic if one is down.
+const CHUNK_BYTES: u64 = STRIPE_BYTES_MAX as u64;
 /// The maximum number of chunks that one mount buffers.
-const CHUNKS_MAX: usize = 128;
-const WORKERS_MAX: usize = 16;
+const CHUNKS_MAX: usize = 512;
 /// Read-ahead starts once a program has read this many consecutive bytes and continues to read sequentially.
 const WINDOW_BYTES_MIN: u64 = 64 << 10;
-/// The maximum read-ahead distance is this many bytes times the maximum number of worker threads.
-const WINDOW_BYTES_PER_WORKER: u64 = 4 << 20;
 /// The number of sequential readers that are tracked for each file.
 const STREAMS_MAX: usize = 16;
 /// An idle worker exits after this time, and a chunk that no program has read is dropped.
@@ -67,7 +66,7 @@ struct Chunk {
     created: Instant,
     /// The chunk's data, or `None` if reading it failed. The first thread that needs the data reads it from
     /// the stripe.
-    data: OnceLock<Option<Vec<u8>>>,
+    data: OnceLock<Option<Arc<Vec<u8>>>>,
 }
 
 #[derive(Default)]
@@ -75,28 +74,23 @@ struct ReadAheadState {
     chunks: BTreeMap<(StripeId, u64), Arc<Chunk>>,
     /// The keys of the chunks that no worker has picked up yet.
     queue: VecDeque<(StripeId, u64)>,
-    /// The buffers of consumed chunks. Reusing them avoids page faults.
-    spare: Vec<Vec<u8>>,
+    /// The buffers of consumed chunks, at most two for each worker. Reusing them avoids page faults. A reply to
+    /// the kernel may still be reading one.
+    spare: Vec<Arc<Vec<u8>>>,
     workers: usize,
 }
 
 /// The read-ahead buffers and threads of one mount.
+#[derive(Default)]
 pub(super) struct ReadAhead {
     state: Mutex<ReadAheadState>,
     queued: Condvar,
-    workers_max: usize,
-}
-
-impl Default for ReadAhead {
-    fn default() -> Self {
-        let workers_max = thread::available_parallelism().map_or(1, NonZero::get).clamp(2, WORKERS_MAX);
-        Self { state: Mutex::default(), queued: Condvar::new(), workers_max }
-    }
 }
 
 impl ReadAhead {
-    pub(super) const fn window_max(&self) -> u64 {
-        self.workers_max as u64 * WINDOW_BYTES_PER_WORKER
+    /// Returns the maximum read-ahead distance: a chunk for each worker, and one for the program.
+    pub(super) fn window_max() -> u64 {
+        ((Sizing::local().read_ahead_threads + 1) * STRIPE_BYTES_MAX) as u64
     }
 
     /// Starts reading a range of a stripe in the background. Skips whatever does not fit into the read-ahead
@@ -108,6 +102,9 @@ impl ReadAhead {
         mut range: Range<u64>,
     ) {
         let mut state = lock(&self.state);
+        let held: u64 = state.chunks.values().map(|chunk| chunk.range.end - chunk.range.start).sum();
+        range.end =
+            range.end.min(range.start + (Sizing::local().read_ahead_bytes as u64).saturating_sub(held));
         while !range.is_empty() && state.chunks.len().max(state.queue.len()) < CHUNKS_MAX {
             let end = (range.start + 1).next_multiple_of(CHUNK_BYTES).min(range.end);
             let chunk =
@@ -117,7 +114,7 @@ impl ReadAhead {
             self.queued.notify_one();
             range.start = end;
         }
-        if state.workers < self.workers_max {
+        if state.workers < Sizing::local().read_ahead_threads {
             let (own, fabric) = (Arc::clone(self), Arc::clone(fabric));
             // If no thread can be started, each chunk is read by the request that needs it.
             let worker = thread::Builder::new().name("read-ahead".into()).spawn(move || own.work(&*fabric));
@@ -141,13 +138,50 @@ impl ReadAhead {
         }
     }
 
-    fn load<'a>(&self, fabric: &impl Stripes, chunk: &'a Chunk) -> Option<&'a [u8]> {
+    fn load<'a>(&self, fabric: &impl Stripes, chunk: &'a Chunk) -> Option<&'a Arc<Vec<u8>>> {
         let read = || {
-            let mut data = lock(&self.state).spare.pop().unwrap_or_default();
-            data.resize((chunk.range.end - chunk.range.start) as usize, 0);
-            fabric.read_stripe_ahead(chunk.stripe, chunk.range.start, &mut data).ok().map(|()| data)
+            let len = (chunk.range.end - chunk.range.start) as usize;
+            let mut data = self.take_spare(len).unwrap_or_else(|| vec![0; len]);
+            fabric.read_stripe_ahead(chunk.stripe, chunk.range.start, &mut data).ok().map(|()| Arc::new(data))
         };
-        chunk.data.get_or_init(read).as_deref()
+        chunk.data.get_or_init(read).as_ref()
+    }
+
+    fn take_spare(&self, len: usize) -> Option<Vec<u8>> {
+        let spare = &mut lock(&self.state).spare;
+        let unused =
+            spare.iter().rposition(|buffer| buffer.len() == len && Arc::strong_count(buffer) == 1)?;
+        Arc::into_inner(spare.remove(unused))
+    }
+
+    /// Returns the part of a read that lies in a chunk, without copying it. Returns `None` if the chunk's read
+    /// failed. The chunk is dropped once a read reaches its end.
+    fn consume(&self, fabric: &impl Stripes, chunk: &Chunk, read: Range<u64>) -> Option<ReadData> {
+        let (data, Range { start, end }) = (self.load(fabric, chunk), chunk.range.clone());
+        if read.end >= end {
+            let mut state = lock(&self.state);
+            if state.chunks.remove(&(chunk.stripe, start)).is_some() {
+                state.spare.extend(data.cloned());
+            }
+            if state.spare.len() > 2 * state.workers {
+                state.spare.remove(0);
+            }
+        }
+        Some(ReadData::Cached(
+            Arc::clone(data?),
+            (read.start - start) as usize..(read.end.min(end) - start) as usize,
+        ))
+    }
+
+    /// Returns `len` bytes without copying them, if a single chunk contains them all.
+    pub(super) fn get_contiguous(
+        &self,
+        fabric: &impl Stripes,
+        (stripe, at): (StripeId, u64),
+        len: u64,
+    ) -> Option<ReadData> {
+        let chunk = self.find(stripe, at).filter(|chunk| at + len <= chunk.range.end)?;
+        self.consume(fabric, &chunk, at..at + len)
     }
 
     /// Fills `out` from offset `at` of a stripe. Uses the data that was read ahead, and reads the rest now. A
@@ -159,26 +193,19 @@ impl ReadAhead {
         mut out: &mut [u8],
     ) -> Result<()> {
         while !out.is_empty() {
-            let Some(chunk) = self.find(stripe, at..at + out.len() as u64) else { break };
-            let Some(data) = self.load(fabric, &chunk) else { break };
-            let data = &data[(at - chunk.range.start) as usize..];
-            let (filled, rest) = out.split_at_mut(data.len().min(out.len()));
-            filled.copy_from_slice(&data[..filled.len()]);
-            (at, out) = (at + filled.len() as u64, rest);
-            if let Some(buffer) = Arc::into_inner(chunk).and_then(|chunk| chunk.data.into_inner()?) {
-                lock(&self.state).spare.push(buffer);
-            }
+            let Some(chunk) = self.find(stripe, at) else { break };
+            let Some(data) = self.consume(fabric, &chunk, at..at + out.len() as u64) else { break };
+            let filled = data.fill(out);
+            (at, out) = (at + filled as u64, &mut out[filled..]);
         }
         if out.is_empty() { Ok(()) } else { fabric.read_stripe(stripe, at, out) }
     }
 
-    /// Returns the chunk in which a read starts. Removes the chunk from the table if the read reaches its
-    /// end.
-    fn find(&self, stripe: StripeId, read: Range<u64>) -> Option<Arc<Chunk>> {
-        let chunks = &mut lock(&self.state).chunks;
-        let found = chunks.range((stripe, 0)..=(stripe, read.start)).next_back();
-        let (&key, chunk) = found.filter(|(_, chunk)| chunk.range.contains(&read.start))?;
-        if read.end >= chunk.range.end { chunks.remove(&key) } else { Some(Arc::clone(chunk)) }
+    /// Returns the chunk that contains an offset of a stripe.
+    fn find(&self, stripe: StripeId, at: u64) -> Option<Arc<Chunk>> {
+        let chunks = &lock(&self.state).chunks;
+        let (_, chunk) = chunks.range((stripe, 0)..=(stripe, at)).next_back()?;
+        chunk.range.contains(&at).then(|| Arc::clone(chunk))
     }
 
     /// Drops the chunks that no program has consumed in time.
@@ -206,7 +233,7 @@ mod tests {
         }
         for ranges in requested {
             assert!(
-                (40..50).contains(&ranges.len())
+                (10..30).contains(&ranges.len())
                     && ranges.windows(2).all(|pair| pair[0].end == pair[1].start),
                 "{ranges:?}"
             );

@@ -85,7 +85,7 @@ pub(super) struct ReadCache {
     /// The ranges that were read recently, without their data. A range's data is cached only if the range is
     /// read again while it is listed here.
     seen: Mutex<RangeLru<()>>,
-    cached: Mutex<RangeLru<Arc<[u8]>>>,
+    cached: Mutex<RangeLru<Arc<Vec<u8>>>>,
     pub(super) ahead: Arc<ReadAhead>,
 }
 
@@ -134,16 +134,18 @@ impl ReadCache {
             }
             return Ok(());
         }
-        read(out)?;
-        let mut seen = lock(&self.seen);
+        read(out).map(|()| self.record_miss(position, out))
+    }
+
+    /// Records that data was read from elsewhere, and caches it if it was also read recently.
+    pub(super) fn record_miss(&self, position: StripeOffset, data: &[u8]) {
+        let (mut seen, len) = (lock(&self.seen), data.len() as u64);
         if seen.cover(position, len).is_none() {
-            seen.insert(position, len, ());
-            return Ok(());
+            return seen.insert(position, len, ());
         }
         drop(seen);
-        let bytes = Arc::from(&*out);
+        let bytes = Arc::new(data.to_vec());
         lock(&self.cached).insert(position, len, bytes);
-        Ok(())
     }
 }
 

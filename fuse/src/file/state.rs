@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
+use kos_types::sizing::Sizing;
 use kos_types::{Attr, Consistency, Error, Seal, SessionId, Time};
 
 use super::buffered_attrs::BufferedAttrs;
@@ -12,10 +13,6 @@ use super::read_ahead::Streams;
 use super::writers::Writers;
 use crate::arena::Note;
 use crate::kernel_cache::Backing;
-
-/// A file is flushed as soon as it has this many buffered bytes. The size is large enough for several stripes
-/// to share one commit and one round of disk syncs.
-pub(super) const FLUSH_BYTES: usize = 32 << 20;
 
 pub(crate) fn now() -> Time {
     match SystemTime::now().duration_since(UNIX_EPOCH) {
@@ -127,7 +124,7 @@ impl FileState {
     /// Whether the buffer is large enough to be flushed immediately. This is always false if the last flush
     /// failed. The retry then waits until the buffer is old enough for a periodic flush.
     pub(crate) fn is_large(&self) -> bool {
-        self.dirty.bytes() >= FLUSH_BYTES && !self.failing
+        self.dirty.bytes() >= Sizing::local().flush_bytes && !self.failing
     }
 
     pub(crate) const fn is_clean(&self) -> bool {

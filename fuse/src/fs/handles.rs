@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use kos_types::{Ino, lock};
+use kos_types::{Ino, Partitioned, lock};
 
 use crate::arena::{Arena, ArenaSlot, SlotTable, exactly_once};
 use crate::file::IoMode;
@@ -59,7 +59,7 @@ pub(crate) struct StoredHandle {
 #[derive(Debug)]
 pub(crate) struct Handles {
     slots: SlotTable<WORDS>,
-    all: Mutex<HashMap<u64, HandleEntry>>,
+    all: Partitioned<HashMap<u64, HandleEntry>>,
     last: AtomicU64,
     /// The file handles that the previous mount process opened. The key is the ID of the FUSE request that
     /// opened the handle.
@@ -109,26 +109,26 @@ impl Handles {
         let slots = arena.handles();
         // Never reuse an earlier process's handle numbers, because the kernel may resend a RELEASE for an old
         // handle after the restart.
-        let (mut all, mut inherited, mut last) =
-            (HashMap::new(), HashMap::new(), arena.generation() << PROCESS_BITS);
+        let (all, mut inherited, mut last) =
+            (Partitioned::new(HashMap::new), HashMap::new(), arena.generation() << PROCESS_BITS);
         for (slot, words) in slots.occupied() {
             let [number, _, _, request, _] = words;
             last = number.max(last);
             inherited.insert(request, number);
-            all.insert(number, HandleEntry { handle: decode(words), slot: Some(slot) });
+            all.lock(number).insert(number, HandleEntry { handle: decode(words), slot: Some(slot) });
         }
-        Self { slots, all: Mutex::new(all), last: AtomicU64::new(last), inherited: Mutex::new(inherited) }
+        Self { slots, all, last: AtomicU64::new(last), inherited: Mutex::new(inherited) }
     }
 
     pub(crate) fn add(&self, handle: Handle) -> u64 {
         let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
         let slot = self.slots.insert(encode(number, &handle));
-        lock(&self.all).insert(number, HandleEntry { handle, slot });
+        self.all.lock(number).insert(number, HandleEntry { handle, slot });
         number
     }
 
     pub(crate) fn remove(&self, number: u64) -> Option<Handle> {
-        let gone = lock(&self.all).remove(&number)?;
+        let gone = self.all.lock(number).remove(&number)?;
         if let Some(slot) = gone.slot {
             self.slots.remove(slot);
         }
@@ -143,37 +143,42 @@ impl Handles {
     }
 
     pub(crate) fn get(&self, number: u64) -> Option<Handle> {
-        lock(&self.all).get(&number).map(|entry| entry.handle.clone())
+        self.all.lock(number).get(&number).map(|entry| entry.handle.clone())
     }
 
     /// Returns the state of the handle with the given number. Returns `None` if the handle is unknown or
     /// belongs to a virtual file.
     pub(crate) fn file(&self, number: u64) -> Option<StoredHandle> {
-        match lock(&self.all).get(&number)?.handle {
+        match self.all.lock(number).get(&number)?.handle {
             Handle::File(opened) => Some(opened),
             Handle::Control(_) => None,
         }
     }
 
     pub(crate) fn set_errors_seen(&self, number: u64, seen: u64) {
-        if let Some(HandleEntry { handle: Handle::File(opened), .. }) = lock(&self.all).get_mut(&number) {
+        if let Some(HandleEntry { handle: Handle::File(opened), .. }) = self.all.lock(number).get_mut(&number)
+        {
             opened.errors_seen = seen;
         }
     }
 
     /// Whether any handle refers to `ino`.
     pub(crate) fn is_open(&self, ino: Ino) -> bool {
-        lock(&self.all).values().any(|open| matches!(&open.handle, Handle::File(of) if of.ino == ino))
+        self.all
+            .lock_all()
+            .iter()
+            .flat_map(|part| part.values())
+            .any(|open| matches!(&open.handle, Handle::File(of) if of.ino == ino))
     }
 
     /// Returns all handles except those of virtual files.
     pub(crate) fn files(&self) -> Vec<(u64, StoredHandle)> {
-        let all = lock(&self.all);
+        let all = self.all.lock_all();
         let file = |(&number, entry): (&u64, &HandleEntry)| match entry.handle {
             Handle::File(opened) => Some((number, opened)),
             Handle::Control(_) => None,
         };
-        all.iter().filter_map(file).collect()
+        all.iter().flat_map(|part| part.iter()).filter_map(file).collect()
     }
 }
 

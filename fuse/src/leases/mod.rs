@@ -24,10 +24,10 @@ mod unlocked_pages;
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex, OnceLock, RwLock, Weak};
+use std::sync::{Arc, OnceLock, RwLock, Weak};
 
 use kos_types::lease::{Lane, LeaseSpec, Leases, Mode, Span};
-use kos_types::{Ino, lock};
+use kos_types::{Ino, Partitioned};
 
 use self::gate::SoleMountGate;
 pub(crate) use self::gate::SoleMountGuard;
@@ -62,7 +62,7 @@ pub(crate) struct LeaseState {
     /// lease. Waiting until the first write to take that lease would be unsafe:
     /// - A memory mapping modifies cached pages without sending a request.
     /// - A write keeps its pages locked while it waits for a lease.
-    writable: Mutex<HashMap<Ino, WriterCounts>>,
+    writable: Partitioned<HashMap<Ino, WriterCounts>>,
     /// The number of files that `commit_suspended` is still working on. That function commits the buffered
     /// writes that are left from a lost session. Further calls to it do nothing until this count is 0.
     pub(crate) resolving: AtomicUsize,
@@ -103,7 +103,7 @@ impl LeaseState {
 
     pub(crate) fn opened(&self, ino: Ino, flags: i32) {
         if is_write_access(flags) {
-            let mut writable = lock(&self.writable);
+            let mut writable = self.writable.lock(ino.0);
             let counts = writable.entry(ino).or_default();
             counts.opens += 1;
             counts.mappable += u32::from(is_mappable(flags));
@@ -118,7 +118,7 @@ impl LeaseState {
 
     pub(crate) fn released(&self, ino: Ino, flags: i32) {
         self.just_created.forget(ino);
-        let mut writable = lock(&self.writable);
+        let mut writable = self.writable.lock(ino.0);
         if is_write_access(flags)
             && let Some(counts) = writable.get_mut(&ino)
         {
@@ -131,7 +131,7 @@ impl LeaseState {
     }
 
     pub(crate) fn is_writable(&self, ino: Ino) -> bool {
-        lock(&self.writable).contains_key(&ino)
+        self.writable.lock(ino.0).contains_key(&ino)
     }
 
     /// Whether the file may have dirty pages from a memory mapping. If so, the caller should ask the kernel
@@ -141,13 +141,19 @@ impl LeaseState {
     /// write-backs.
     pub(crate) fn may_have_dirty_pages(&self, ino: Ino) -> bool {
         self.client.get().is_some()
-            && lock(&self.writable).get(&ino).is_some_and(|counts| counts.mappable > 0)
+            && self.writable.lock(ino.0).get(&ino).is_some_and(|counts| counts.mappable > 0)
     }
 
     /// Returns the files that are open with `O_RDWR`. Only these can have dirty pages from a writable memory
     /// mapping.
     pub(crate) fn mappable_files(&self) -> Vec<Ino> {
-        lock(&self.writable).iter().filter(|(_, counts)| counts.mappable > 0).map(|(&ino, _)| ino).collect()
+        self.writable
+            .lock_all()
+            .iter()
+            .flat_map(|part| part.iter())
+            .filter(|(_, counts)| counts.mappable > 0)
+            .map(|(&ino, _)| ino)
+            .collect()
     }
 
     /// Returns the lease mode that is needed to read the file's data into the page cache.

@@ -24,6 +24,7 @@ use std::sync::{Arc, PoisonError};
 use std::thread;
 
 use kos_types::lease::{LeasedCache, Leases};
+use kos_types::sizing::Sizing;
 use kos_types::{Error, Fabric, Ino, Kind, Result};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{major, minor};
@@ -46,9 +47,6 @@ pub(crate) use self::loop_device::SINCE as LOOP_DEVICE_SINCE;
 use self::mounted::HandOver;
 pub use self::mounted::{AddControl, MountRecall, Mounted};
 pub use self::options::{FuseBackendKind, MountFlags, MountOptions};
-
-/// The readahead size. The kernel's default is 128 KiB, but sequential reads get faster up to this value.
-const READAHEAD_KIB: u32 = 4096;
 
 /// Mounts the filesystem. The mount is serving requests when this returns.
 ///
@@ -373,5 +371,5 @@ fn raise_readahead(dev: u64) -> io::Result<()> {
     // major device number.
     let kind = if major(dev) == 0 { "" } else { "-fuseblk" };
     let path = format!("/sys/class/bdi/{}:{}{kind}/read_ahead_kb", major(dev), minor(dev));
-    fs::write(path, READAHEAD_KIB.to_string())
+    fs::write(path, (Sizing::local().kernel_read_ahead_bytes >> 10).to_string())
 }

@@ -27,7 +27,8 @@ fn slow_flush_times_out_and_succeeds_on_retry() {
     let (model, fs) = with_timeout(2000);
     let file = create(&fs, "a");
     // Use more stripes than a flush writes in parallel.
-    let bytes = Rng::seeded(1).bytes(5 * STRIPE_BYTES_MAX);
+    let bytes =
+        Rng::seeded(1).bytes((kos_types::sizing::Sizing::local().flush_threads + 1) * STRIPE_BYTES_MAX);
     fs.write(file, Some(0), &bytes, false).expect("write");
     let (handle, _) =
         fs.open(file, (libc::O_RDWR, kos_types::Consistency::Strong), &no_passthrough).expect("open");

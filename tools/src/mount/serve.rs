@@ -16,6 +16,7 @@ use kos_fuse::supervisor::{Inherited, SupervisorLink};
 use kos_fuse::{MountOptions, Mounted};
 use kos_kernels::gpu_memory;
 use kos_rpc::{Address, Client, ClientOptions, ControlInfo, Identity, cluster_files};
+use kos_types::sizing::Sizing;
 use kos_types::{FailureTimeout, ignore_not_found};
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
@@ -30,12 +31,6 @@ use crate::{control, history, report};
 
 /// How long a mount waits to connect to the local daemon, which may still be starting.
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
-/// The number of threads that serve FUSE requests. It does not depend on the number of cores.
-///
-/// Many threads are needed while the daemon is down, because each pending request then blocks one thread. The
-/// process that restarts the daemon may need to close a file on this mount. If no thread were free to serve
-/// that close, the restart would hang.
-const THREADS: usize = kos_rpc::limits::CLIENT_CONNECTIONS_MAX;
 
 type Outcome<T = ()> = Result<T, String>;
 
@@ -192,7 +187,7 @@ fn serve(args: &MountArgs, client: &Arc<Client>, startup: MountStartup) -> Outco
     let options = MountOptions {
         dir: initial_dir.clone(),
         source: args.source.to_string_lossy().into_owned(),
-        threads: THREADS,
+        threads: Sizing::local().request_threads,
         flags: args.flags,
         remote: true,
         leader_wait: args.request_timeout,

@@ -11,7 +11,7 @@ use kos_code::hash::HashKind;
 use kos_types::fabric::Stripes as _;
 use kos_types::{Error, Kind, Policy, Result, StripeId};
 
-use super::shard_transfer::{DirectIo, LocatedStripe};
+use super::shard_transfer::DirectIo;
 use super::{Client, answer, unexpected};
 use crate::discovery::leader_locator::LeaderLocator;
 use crate::protocol::message::{MountRequest, MountResponse, StripeLocations};
@@ -76,7 +76,8 @@ impl Client {
     pub(super) fn read_direct(&self, id: StripeId, at: usize, out: &mut [u8]) -> Result<()> {
         let locator = self.locator()?;
         let nodes = &self.nodes;
-        let known = match nodes.stripes.get(id).filter(|known| known.is_current()) {
+        let cached = nodes.stripes.lock(id.0).get(&id);
+        let known = match cached.filter(|known| known.is_current()) {
             Some(known) => known,
             None if !nodes.read_backoff.has_elapsed() => {
                 return Err(Error::new(Kind::Unsupported, "this request must go through the leader"));
@@ -89,12 +90,12 @@ impl Client {
                     }
                 })?;
                 nodes.read_backoff.reset();
-                let known = Arc::new(LocatedStripe::new(nodes, locator, &found));
-                nodes.stripes.insert(id, Arc::clone(&known));
+                let known = Arc::new(nodes.locate(locator, &found));
+                nodes.stripes.lock(id.0).insert(id, Arc::clone(&known));
                 known
             }
         };
         // After a failure, drop the cached locations, because the shards may have moved.
-        known.read(at, out).inspect_err(|_| nodes.stripes.remove(id))
+        known.read(at, out).inspect_err(|_| nodes.stripes.lock(id.0).remove(&id))
     }
 }

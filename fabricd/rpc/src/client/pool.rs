@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
+use kos_types::sizing::Sizing;
 use kos_types::{Error, Kind, Result, lock};
 
 use super::Client;
-use crate::limits::{CLIENT_CONNECTIONS_MAX, FRAME_DEADLINE, RESPONSE_DEADLINE};
+use crate::limits::{FRAME_DEADLINE, RESPONSE_DEADLINE};
 use crate::protocol::message::SessionClaim;
 use crate::transport::stream::Stream;
 
@@ -88,7 +89,7 @@ impl Client {
             if let Some(connection) = pool.idle.pop() {
                 return Ok(pool.checkout(self, connection));
             }
-            if pool.open < CLIENT_CONNECTIONS_MAX {
+            if pool.open < Sizing::local().request_threads {
                 pool.open += 1;
                 break;
             }

@@ -1,5 +1,7 @@
-//! The client of the shard protocol. Each connection carries one request at a time. Sending and receiving are
+//! The client of the shard protocol. Each connection serves one caller at a time. Sending and receiving are
 //! separate steps, so that one thread can query many nodes in parallel.
+
+mod transfers;
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -7,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use kos_types::sizing::Sizing;
 use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal, StripeId, detection_time, lock};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, recv};
@@ -21,7 +24,7 @@ use crate::auth::certificate::ANY_NODE_ID;
 use crate::auth::identity::Identity;
 use crate::auth::tls::TlsConnector;
 use crate::discovery::hosts::is_valid_hostname;
-use crate::limits::{FRAME_DEADLINE, SHARD_CONNECTIONS_IDLE, SHARDS_PER_MESSAGE_MAX};
+use crate::limits::{FRAME_DEADLINE, SHARDS_PER_MESSAGE_MAX};
 use crate::protocol::message::{decode, encode};
 use crate::statedir::backups::BackupChunk;
 use crate::transport::frame::{self, is_timeout};
@@ -260,15 +263,6 @@ impl ShardClient {
         let len = u32::try_from(len).map_err(|_| Error::new(Kind::Invalid, "read: longer than a shard"))?;
         let pending = self.send_request(&ShardRequest::Read { shard, at, len }, &[], timeout)?;
         Ok(PendingShardResponse { until: Instant::now() + FRAME_DEADLINE, ..pending })
-    }
-
-    /// Requests a shard's header and checksum table. Their combined size is
-    /// [`super::server::CHECKSUMS_BYTES`].
-    ///
-    /// # Errors
-    /// `TimedOut` if the request cannot be sent.
-    pub(crate) fn checksums(&self, shard: ShardName, timeout: Duration) -> Result<PendingShardResponse> {
-        self.send_request(&ShardRequest::Checksums(shard), &[], timeout)
     }
 
     /// Deletes shards from the node, using several requests if necessary.
@@ -522,11 +516,6 @@ impl ShardClient {
     pub fn close_connections(&self) {
         lock(&self.endpoint.idle).clear();
     }
-
-    /// Closes the connections that have been idle for at least `age`.
-    pub(crate) fn close_idle(&self, age: Duration) {
-        lock(&self.endpoint.idle).retain(|idle| idle.since.elapsed() < age);
-    }
 }
 
 fn unexpected(response: &ShardResponse) -> Error {
@@ -582,7 +571,7 @@ impl PendingShardResponse {
         let endpoint = self.endpoint;
         let outcome = endpoint.receive(&self.stream, self.until, buffer)?;
         let mut idle = lock(&endpoint.idle);
-        if idle.len() < SHARD_CONNECTIONS_IDLE {
+        if idle.len() < Sizing::local().idle_connections {
             idle.push(IdleShardConnection {
                 stream: self.stream,
                 timeout: self.timeout,

@@ -11,5 +11,6 @@ pub(crate) mod client;
 pub(crate) mod fence;
 pub(crate) mod message;
 pub(crate) mod server;
+pub(crate) mod shard_transport;
 #[cfg(test)]
 mod tests;

@@ -25,7 +25,8 @@ use crate::auth::tls::ServerConfig;
 use crate::discovery::hosts::local_hostname;
 use crate::discovery::leader_redirect;
 use crate::limits::{
-    DATA_BYTES_MAX, FRAME_DEADLINE, SHARD_CONNECTIONS_MAX, SHARD_CONNECTIONS_RESERVED, SHARDS_PER_MESSAGE_MAX,
+    BATCHED_READ_BYTES_MAX, DATA_BYTES_MAX, FRAME_DEADLINE, SHARD_CONNECTIONS_MAX,
+    SHARD_CONNECTIONS_RESERVED, SHARDS_PER_MESSAGE_MAX, SMALL_BYTES_MAX,
 };
 use crate::protocol::message::{decode, encode};
 use crate::server::listener_dispatch::ListenerDispatch;
@@ -413,7 +414,7 @@ fn serve_requests(
     stream: &TlsStream,
     answer: impl Fn(ShardRequest, &mut AlignedShardBuffer, usize) -> Result<(ShardResponse, usize)>,
 ) -> io::Result<()> {
-    let (mut message, mut data) = (Vec::new(), AlignedShardBuffer::default());
+    let (mut message, mut data, mut responses) = (Vec::new(), AlignedShardBuffer::default(), Vec::new());
     loop {
         let header = match frame::receive(stream, &mut message) {
             Ok(Some(header)) => header,
@@ -430,7 +431,17 @@ fn serve_requests(
         let len = if let Ok((_, len)) = answer { len } else { 0 };
         let outcome: ShardOutcome =
             answer.map(|(answer, _)| answer).map_err(|e| (e.kind(), e.step().to_owned()));
-        frame::send(stream, &encode(&outcome).map_err(io::Error::other)?, data.head(len))?;
+        frame::append(&mut responses, &encode(&outcome).map_err(io::Error::other)?, len)?;
+        let mut payload = data.head(len);
+        if len <= BATCHED_READ_BYTES_MAX {
+            responses.extend_from_slice(payload);
+            payload = &mut [];
+        }
+        // Small responses to requests that arrived together are sent together.
+        if !payload.is_empty() || responses.len() >= SMALL_BYTES_MAX || !stream.has_plaintext() {
+            stream.send_in_place(&responses, payload, Instant::now() + FRAME_DEADLINE)?;
+            responses.clear();
+        }
     }
 }
 

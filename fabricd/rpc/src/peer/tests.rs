@@ -24,6 +24,7 @@ use crate::auth::certificate::{ANY_NODE_ID, PeerRole};
 use crate::auth::identity::Identity;
 use crate::discovery::hosts::local_hostname;
 use crate::limits::DATA_BYTES_MAX;
+use crate::peer::shard_transport::{ShardRead, ShardTransport};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 const STORAGE: (Class, Pin) = (Class::Disk, Pin::None);
@@ -279,7 +280,11 @@ fn mount_can_only_write_and_read_shards() {
     let again = mount.put(name, STORAGE, &[b"other"], TIMEOUT).expect("sent").done();
     assert_eq!(again.map_err(|e| e.kind()), Err(Kind::InUse), "a mount cannot overwrite a shard");
     let mut sums = [0; CHECKSUMS_BYTES];
-    mount.checksums(name, TIMEOUT).expect("asked").bytes(&mut sums).expect("reads");
+    mount
+        .start_reads(&[ShardRead::Checksums(name)], TIMEOUT)
+        .expect("asked")
+        .receive(&mut sums)
+        .expect("reads");
     assert!(sums[..] == [&header[..], &table].concat()[..]);
     let mut read = vec![0; payload.len()];
     let at = header.len() as u64;
@@ -321,4 +326,30 @@ fn node_protocol_requires_matching_node_certificates() {
     }
     let missing = Identity::load(Path::new("/nowhere")).expect_err("no files").to_string();
     assert!(missing.contains("/nowhere/tls/ca.pem"), "{missing}");
+}
+
+#[test]
+fn pipelined_reads_are_answered_in_order_and_never_reach_another_caller() {
+    let cluster = TestCa::new();
+    let server = cluster.serve(2);
+    let client = client(&cluster.node(1), 2, &server);
+    let (shard, data) = ((StripeId(1), 0), Vec::from_iter((0..1 << 20).map(|at| (at % 251) as u8)));
+    client
+        .put(shard, (Class::Memory, Pin::None), &[&data], TIMEOUT)
+        .and_then(|put| put.done())
+        .expect("stores");
+    // The small responses exceed what the server sends at once, and surround a large one.
+    let ranges = Vec::from_iter((0..40).map(|at| (at, if at == 30 { 500_000 } else { 4096 })));
+    let mut reads = vec![ShardRead::Checksums((StripeId(2), 0))];
+    reads.extend(ranges.iter().map(|&(at, len)| ShardRead::Range { shard, at, len }));
+    // The first transfer is abandoned with unread responses.
+    for count in [3, ranges.len(), ranges.len()] {
+        let mut transfer = client.start_reads(&reads, TIMEOUT).expect("sends");
+        assert_eq!(transfer.receive(&mut []).map_err(|e| e.kind()), Err(Kind::NotFound));
+        for &(at, len) in &ranges[..count] {
+            let mut out = vec![0; len as usize];
+            transfer.receive(&mut out).expect("reads");
+            assert!(data[at as usize..].starts_with(&out), "the read at {at}");
+        }
+    }
 }

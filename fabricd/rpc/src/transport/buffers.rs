@@ -5,9 +5,10 @@ use std::ops::{Deref, DerefMut};
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Instant;
 
+use kos_types::sizing::Sizing;
 use kos_types::{Error, Kind, Result, lock};
 
-use crate::limits::{BUFFERS_IDLE_MAX, BUFFERS_MAX, RESPONSE_DEADLINE};
+use crate::limits::{BUFFERS_MAX, RESPONSE_DEADLINE};
 
 /// A pool that lends out at most [`BUFFERS_MAX`] buffers at a time.
 #[derive(Debug, Default)]
@@ -68,7 +69,7 @@ impl Drop for PayloadBuffer<'_> {
     fn drop(&mut self) {
         let mut pool = lock(&self.owner.pool);
         pool.lent -= 1;
-        if pool.idle.len() < BUFFERS_IDLE_MAX {
+        if pool.idle.len() < 2 * Sizing::local().flush_threads {
             pool.idle.push(std::mem::take(&mut self.bytes));
         }
         self.owner.returned.notify_one();

@@ -86,6 +86,60 @@ impl Cipher {
         }
     }
 
+    /// Whether the library works only in place, so that `encrypt` and `decrypt` have to copy the data.
+    pub(super) const fn needs_copy(&self) -> bool {
+        matches!(self, Self::Ring(_))
+    }
+
+    /// Encrypts a record where it is, and returns its tag. Returns `None` if the library fails.
+    pub(super) fn encrypt_in_place(
+        &self,
+        (nonce, header): RecordContext,
+        record: &mut [u8],
+    ) -> Option<[u8; TAG_BYTES]> {
+        match self {
+            Self::AwsLc(key) => {
+                let nonce = aws::Nonce::assume_unique_for_key(nonce);
+                key.seal_in_place_separate_tag(nonce, aws::Aad::from(header), record)
+                    .ok()?
+                    .as_ref()
+                    .try_into()
+                    .ok()
+            }
+            Self::Ring(key) => {
+                let nonce = aead::Nonce::assume_unique_for_key(nonce);
+                key.seal_in_place_separate_tag(nonce, aead::Aad::from(header), record)
+                    .ok()?
+                    .as_ref()
+                    .try_into()
+                    .ok()
+            }
+        }
+    }
+
+    /// Decrypts the record and tag in `bytes[start..]` to the beginning of `bytes`, and returns the plaintext.
+    /// Returns `None` if the tag does not match.
+    pub(super) fn decrypt_in_place<'a>(
+        &self,
+        (nonce, header): RecordContext,
+        bytes: &'a mut [u8],
+        start: usize,
+    ) -> Option<&'a mut [u8]> {
+        match self {
+            Self::AwsLc(key) => key
+                .open_within(aws::Nonce::assume_unique_for_key(nonce), aws::Aad::from(header), bytes, start..)
+                .ok(),
+            Self::Ring(key) => key
+                .open_within(
+                    aead::Nonce::assume_unique_for_key(nonce),
+                    aead::Aad::from(header),
+                    bytes,
+                    start..,
+                )
+                .ok(),
+        }
+    }
+
     /// Decrypts a record into a buffer of the same length. Returns `None` if the tag does not match.
     pub(super) fn decrypt(
         &self,

@@ -159,21 +159,32 @@ pub(crate) fn send_file(
     })
 }
 
+fn header(message: &[u8], data_len: usize) -> io::Result<[u8; HEADER_BYTES]> {
+    if message.len() > MESSAGE_BYTES_MAX || data_len > DATA_BYTES_MAX {
+        return Err(io::Error::new(ErrorKind::InvalidInput, "frame: too long"));
+    }
+    let mut header = [0; HEADER_BYTES];
+    // The check above ensures that both lengths fit in a u32.
+    header[..4].copy_from_slice(&(message.len() as u32).to_le_bytes());
+    header[4..].copy_from_slice(&(data_len as u32).to_le_bytes());
+    Ok(header)
+}
+
+/// Appends a frame without its payload to `out`. The caller must send `data_len` bytes of payload next.
+pub(crate) fn append(out: &mut Vec<u8>, message: &[u8], data_len: usize) -> io::Result<()> {
+    out.extend(header(message, data_len)?);
+    out.extend_from_slice(message);
+    Ok(())
+}
+
 /// Sends a frame by calling `write` repeatedly, because each call may write only part of the data.
 fn send_with(
     message: &[u8],
     data: &[&[u8]],
     mut write: impl FnMut(&[IoSlice<'_>]) -> io::Result<usize>,
 ) -> io::Result<()> {
-    let data_len = data.iter().map(|part| part.len()).sum::<usize>();
-    if message.len() > MESSAGE_BYTES_MAX || data_len > DATA_BYTES_MAX {
-        return Err(io::Error::new(ErrorKind::InvalidInput, "frame: too long"));
-    }
+    let header = header(message, data.iter().map(|part| part.len()).sum())?;
     let until = Instant::now() + FRAME_DEADLINE;
-    let mut header = [0; HEADER_BYTES];
-    // The check above ensures that both lengths fit in a u32.
-    header[..4].copy_from_slice(&(message.len() as u32).to_le_bytes());
-    header[4..].copy_from_slice(&(data_len as u32).to_le_bytes());
     // The payload has up to three parts: a shard's header, data and checksums.
     let mut parts = [IoSlice::new(&[]); 2 + PARTS_MAX];
     parts[..2].copy_from_slice(&[IoSlice::new(&header), IoSlice::new(message)]);

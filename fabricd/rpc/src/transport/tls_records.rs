@@ -19,6 +19,8 @@ pub(crate) const PLAIN_BYTES_MAX: usize = 16 << 10;
 pub(crate) const CIPHERTEXT_BYTES_MAX: usize = PLAIN_BYTES_MAX + 256;
 /// The maximum size of one socket read, chosen to fit in the CPU cache.
 const READ_BYTES: usize = 256 << 10;
+/// A caller's buffer must hold several records before ciphertext is received directly into it.
+const IN_PLACE_BYTES_MIN: usize = 4 * PLAIN_BYTES_MAX;
 /// The number of records after which the sender switches to a new key. It is half the number that AES-GCM can
 /// safely encrypt with one key. Tests use a small value to exercise key updates.
 const RECORDS_MAX: u64 = if cfg!(test) { 50 } else { 1 << 23 };
@@ -113,6 +115,30 @@ impl RecordEncryptor {
             .ok_or_else(|| tls_io_error(Error::EncryptError))
     }
 
+    /// Encrypts one full record at the start of `data`, which must be longer than that record. Only the record's
+    /// header and trailer are queued. Returns the position in the queue at which the encrypted data belongs.
+    pub(crate) fn encrypt_in_place(&mut self, data: &mut [u8]) -> io::Result<usize> {
+        let header = make_tls13_aad(PLAIN_BYTES_MAX + 1 + TAG_BYTES);
+        // The content type is encrypted together with the content, so it briefly replaces the following byte.
+        let displaced = std::mem::replace(&mut data[PLAIN_BYTES_MAX], ContentType::ApplicationData.into());
+        let context = (self.key.nonce(), header);
+        let tag = self
+            .key
+            .cipher
+            .encrypt_in_place(context, &mut data[..=PLAIN_BYTES_MAX])
+            .ok_or_else(|| tls_io_error(Error::EncryptError))?;
+        self.ciphertext.extend(header);
+        let position = self.ciphertext.len();
+        self.ciphertext.push(std::mem::replace(&mut data[PLAIN_BYTES_MAX], displaced));
+        self.ciphertext.extend(tag);
+        Ok(position)
+    }
+
+    /// Encrypts and queues all of `data`.
+    pub(crate) fn encrypt_all(&mut self, data: &[u8]) -> io::Result<()> {
+        data.chunks(PLAIN_BYTES_MAX).try_for_each(|record| self.encrypt(ContentType::ApplicationData, record))
+    }
+
     /// Encrypts up to one record's worth of data from the input buffers, and advances the buffers past that
     /// data. Returns the number of bytes consumed.
     pub(crate) fn encrypt_next(&mut self, parts: &mut &mut [IoSlice<'_>]) -> io::Result<usize> {
@@ -145,6 +171,24 @@ pub(crate) enum DecryptedRecord {
     KeyUpdate { update_requested: bool },
     /// The peer sent close_notify, and will send no more data.
     CloseNotify,
+}
+
+impl DecryptedRecord {
+    /// Interprets a record's plaintext: the content, one byte for the content type, and optional zero padding.
+    fn parse(plain: &[u8]) -> io::Result<Self> {
+        let end = plain.iter().rposition(|&byte| byte != 0).ok_or(ErrorKind::InvalidData)?;
+        match (ContentType::from(plain[end]), &plain[..end]) {
+            (ContentType::ApplicationData, _) => Ok(Self::Data(end)),
+            (ContentType::Handshake, [24, 0, 0, 1, asks @ 0..=1]) => {
+                Ok(Self::KeyUpdate { update_requested: *asks == 1 })
+            }
+            (ContentType::Alert, [_, 0]) => Ok(Self::CloseNotify),
+            (ContentType::Alert, &[_, why]) => {
+                Err(tls_io_error(Error::AlertReceived(AlertDescription::from(why))))
+            }
+            _ => Err(ErrorKind::InvalidData.into()),
+        }
+    }
 }
 
 /// Buffers and decrypts incoming TLS records.
@@ -203,24 +247,58 @@ impl RecordDecryptor {
             .cipher
             .decrypt((nonce, make_tls13_aad(len)), sealed, *tag, plain)
             .ok_or_else(|| tls_io_error(Error::DecryptError))?;
-        // The plaintext consists of the content, one byte for the content type, and optional zero padding.
-        let end = plain.iter().rposition(|&byte| byte != 0).ok_or(ErrorKind::InvalidData)?;
-        let (content, typ) = (&plain[..end], ContentType::from(plain[end]));
-        Ok(Some(match (typ, content) {
-            (ContentType::ApplicationData, _) if fits => DecryptedRecord::Data(end),
-            (ContentType::ApplicationData, _) => {
-                self.rest = 0..end;
+        Ok(Some(match DecryptedRecord::parse(plain)? {
+            DecryptedRecord::Data(len) if !fits => {
+                self.rest = 0..len;
                 DecryptedRecord::Data(0)
             }
-            (ContentType::Handshake, [24, 0, 0, 1, asks @ 0..=1]) => {
-                DecryptedRecord::KeyUpdate { update_requested: *asks == 1 }
-            }
-            (ContentType::Alert, [_, 0]) => DecryptedRecord::CloseNotify,
-            (ContentType::Alert, &[_, why]) => {
-                return Err(tls_io_error(Error::AlertReceived(AlertDescription::from(why))));
-            }
-            _ => return Err(ErrorKind::InvalidData.into()),
+            record => record,
         }))
+    }
+
+    /// Whether decrypted data is waiting to be read.
+    pub(crate) fn has_plaintext(&self) -> bool {
+        !self.rest.is_empty()
+    }
+
+    /// Returns the part of the caller's buffer into which the next ciphertext should be received, for
+    /// `decrypt_in_place`. Returns `None` if that would not save a copy; the caller must then use `read_from`.
+    pub(crate) fn space_in<'a>(&self, out: &'a mut [u8]) -> Option<&'a mut [u8]> {
+        let (is_worthwhile, end) =
+            (self.key.cipher.needs_copy() && out.len() >= IN_PLACE_BYTES_MIN, out.len().min(READ_BYTES));
+        is_worthwhile.then(|| &mut out[self.ciphertext.len()..end])
+    }
+
+    /// Decrypts the bytes that were received into `space_in(out)` to the start of `out`. Returns the length of the
+    /// plaintext. Stops at a record that is not data, and returns it too. The remaining ciphertext is buffered.
+    pub(crate) fn decrypt_in_place(
+        &mut self,
+        out: &mut [u8],
+        received: usize,
+    ) -> io::Result<(usize, Option<DecryptedRecord>)> {
+        let out = &mut out[..self.ciphertext.len() + received];
+        out[..self.ciphertext.len()].copy_from_slice(&self.bytes[self.ciphertext.clone()]);
+        let (mut filled, mut next, mut control) = (0, 0, None);
+        while control.is_none()
+            && let Some(&header) = out[next..].first_chunk()
+        {
+            let (start, len) = (next + HEADER_BYTES, record_len(header)?);
+            let Some(bytes) = out.get_mut(filled..start + len) else { break };
+            let context = (self.key.nonce(), make_tls13_aad(len));
+            let plain = self
+                .key
+                .cipher
+                .decrypt_in_place(context, bytes, start - filled)
+                .ok_or_else(|| tls_io_error(Error::DecryptError))?;
+            match DecryptedRecord::parse(plain)? {
+                DecryptedRecord::Data(len) => filled += len,
+                other => control = Some(other),
+            }
+            next = start + len;
+        }
+        self.ciphertext = 0..out.len() - next;
+        self.bytes[self.ciphertext.clone()].copy_from_slice(&out[next..]);
+        Ok((filled, control))
     }
 
     /// Reads more ciphertext from the socket, and returns the number of bytes read. All complete records must

@@ -13,6 +13,7 @@ use rustix::io::Errno;
 use rustix::net::sockopt::{
     set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl, set_tcp_user_timeout,
 };
+use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
 use rustls::ClientConfig;
 use rustls::client::UnbufferedClientConnection;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -26,7 +27,7 @@ use crate::transport::tls_records::{
 };
 
 /// The amount of data that is encrypted for one socket write, chosen to fit in the CPU cache.
-const WRITE_BYTES: usize = 8 * PLAIN_BYTES_MAX;
+const WRITE_BYTES: usize = 16 * PLAIN_BYTES_MAX;
 /// The idle time after which TCP keepalive probes start. They then repeat every second.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
 /// The TCP user timeout: the connection fails if the peer acknowledges nothing for this long.
@@ -142,20 +143,91 @@ impl TlsStream {
         result.inspect_err(|_| drop(self.socket.shutdown(Shutdown::Both)))
     }
 
-    /// Decrypts the next buffered record. Returns the number of bytes written to `out`, or `None` if no
-    /// complete record is buffered.
-    fn decrypt_next(&self, incoming: &mut RecordDecryptor, out: &mut [u8]) -> io::Result<Option<usize>> {
-        match incoming.decrypt_next(out)? {
-            Some(DecryptedRecord::Data(count)) => return Ok(Some(count)),
-            Some(DecryptedRecord::KeyUpdate { update_requested: asks }) => {
-                incoming.update_key(lock(&self.keys).next_receive_secrets().map_err(tls_io_error)?)?;
-                self.key_update_requested.fetch_or(asks, Ordering::Relaxed);
+    /// Acts on a decrypted record, and returns the number of data bytes that it delivered.
+    fn handle_record(&self, incoming: &mut RecordDecryptor, record: DecryptedRecord) -> io::Result<usize> {
+        match record {
+            DecryptedRecord::Data(count) => return Ok(count),
+            DecryptedRecord::KeyUpdate { update_requested } => {
+                let next = lock(&self.keys).next_receive_secrets().map_err(tls_io_error);
+                self.close_on_error(next.and_then(|next| incoming.update_key(next)))?;
+                self.key_update_requested.fetch_or(update_requested, Ordering::Relaxed);
             }
             // The peer sent close_notify, so make further reads return end-of-file.
-            Some(DecryptedRecord::CloseNotify) => drop(self.socket.shutdown(Shutdown::Read)),
-            None => return Ok(None),
+            DecryptedRecord::CloseNotify => drop(self.socket.shutdown(Shutdown::Read)),
         }
-        Ok(Some(0))
+        Ok(0)
+    }
+
+    /// Reads from the socket once. Returns the number of bytes that are already decrypted in `out`, or `None` at
+    /// the end of the stream.
+    fn receive(&self, incoming: &mut RecordDecryptor, out: &mut [u8]) -> io::Result<Option<usize>> {
+        let Some(space) = incoming.space_in(out) else {
+            return Ok((incoming.read_from(&self.socket)? > 0).then_some(0));
+        };
+        let received = (&*self.socket).read(space)?;
+        let (count, control) = self.close_on_error(incoming.decrypt_in_place(out, received))?;
+        control.map(|record| self.handle_record(incoming, record)).transpose()?;
+        Ok((received > 0).then_some(count))
+    }
+
+    /// Whether the peer's last record contains data that has not been read yet.
+    pub(crate) fn has_plaintext(&self) -> bool {
+        lock(&self.incoming).has_plaintext()
+    }
+
+    /// Empties the send queue, and switches to the next key if that is due.
+    fn begin_write(&self, outgoing: &mut RecordEncryptor) -> io::Result<()> {
+        outgoing.ciphertext.clear();
+        if self.key_update_requested.swap(false, Ordering::Relaxed) || outgoing.needs_key_update() {
+            outgoing.update_key(lock(&self.keys).next_send_secrets().map_err(tls_io_error)?)?;
+        }
+        Ok(())
+    }
+
+    /// Sends a short `head` and then all of `data`, or fails at the deadline. To save a copy, this encrypts `data`
+    /// in place, which destroys its contents.
+    pub(crate) fn send_in_place(
+        &self,
+        mut head: &[u8],
+        mut data: &mut [u8],
+        until: Instant,
+    ) -> io::Result<()> {
+        let mut outgoing = lock(&self.outgoing);
+        while !(head.is_empty() && data.is_empty()) {
+            if Instant::now() > until {
+                return self.close_on_error(Err(ErrorKind::TimedOut.into()));
+            }
+            let sent = self.close_on_error(self.send_some_in_place(&mut outgoing, head, data))?;
+            (head, data) = (&[], &mut data[sent..]);
+        }
+        Ok(())
+    }
+
+    /// Sends `head` and the start of `data` in one write. Returns the number of bytes sent from `data`.
+    fn send_some_in_place(
+        &self,
+        outgoing: &mut RecordEncryptor,
+        head: &[u8],
+        data: &mut [u8],
+    ) -> io::Result<usize> {
+        self.begin_write(outgoing)?;
+        outgoing.encrypt_all(head)?;
+        let (mut positions, mut count) = (Vec::new(), 0);
+        while count < WRITE_BYTES && data.len() - count > PLAIN_BYTES_MAX {
+            positions.push(outgoing.encrypt_in_place(&mut data[count..])?);
+            count += PLAIN_BYTES_MAX;
+        }
+        if data.len() - count <= PLAIN_BYTES_MAX {
+            outgoing.encrypt_all(&data[count..])?;
+            count = data.len();
+        }
+        let (mut parts, mut queued) = (Vec::with_capacity(2 * positions.len() + 1), 0);
+        for (position, record) in positions.into_iter().zip(data.chunks(PLAIN_BYTES_MAX)) {
+            parts.extend([&outgoing.ciphertext[queued..position], record].map(IoSlice::new));
+            queued = position;
+        }
+        parts.push(IoSlice::new(&outgoing.ciphertext[queued..]));
+        self.send(&mut parts).map(|()| count).map_err(timeout_as_reset)
     }
 
     /// Encrypts and sends data from the start of the input buffers. Returns the number of input bytes sent,
@@ -165,28 +237,27 @@ impl TlsStream {
         outgoing: &mut RecordEncryptor,
         mut parts: &mut [IoSlice<'_>],
     ) -> io::Result<usize> {
-        outgoing.ciphertext.clear();
-        if self.key_update_requested.swap(false, Ordering::Relaxed) || outgoing.needs_key_update() {
-            outgoing.update_key(lock(&self.keys).next_send_secrets().map_err(tls_io_error)?)?;
-        }
+        self.begin_write(outgoing)?;
         let mut count = 0;
         while count < WRITE_BYTES && !parts.is_empty() {
             count += outgoing.encrypt_next(&mut parts)?;
         }
-        self.send(&outgoing.ciphertext).map_err(timeout_as_reset)?;
+        self.send(&mut [IoSlice::new(&outgoing.ciphertext)]).map_err(timeout_as_reset)?;
         Ok(count)
     }
 
-    /// Writes all of `bytes`, and applies the socket's write timeout to the whole operation. The standard
+    /// Writes all of `parts`, and applies the socket's write timeout to the whole operation. The standard
     /// `write_all` could take much longer, because each partial write restarts the timeout.
-    fn send(&self, mut bytes: &[u8]) -> io::Result<()> {
+    fn send(&self, mut parts: &mut [IoSlice<'_>]) -> io::Result<()> {
         let began = Instant::now();
         loop {
-            match (&*self.socket).write(bytes) {
-                Ok(sent) if sent == bytes.len() => return Ok(()),
-                Ok(sent) => bytes = &bytes[sent..],
-                Err(e) if e.kind() == ErrorKind::Interrupted => {}
-                Err(e) => return Err(e),
+            match sendmsg(&self.socket, parts, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL) {
+                Ok(sent) => IoSlice::advance_slices(&mut parts, sent),
+                Err(Errno::INTR) => {}
+                Err(e) => return Err(e.into()),
+            }
+            if parts.is_empty() {
+                return Ok(());
             }
             // Allow some slack, because the kernel measures the timeout in ticks and may return early.
             if self.socket.write_timeout()?.is_some_and(|timeout| began.elapsed() >= timeout - timeout / 16) {
@@ -201,12 +272,15 @@ impl Read for &TlsStream {
         let mut incoming = lock(&self.incoming);
         let mut count = incoming.take(out);
         while count < out.len() {
-            match self.close_on_error(self.decrypt_next(&mut incoming, &mut out[count..]))? {
-                Some(more) => count += more + incoming.take(&mut out[count + more..]),
-                None if count > 0 || incoming.read_from(&self.socket).map_err(timeout_as_reset)? == 0 => {
-                    break;
-                }
-                None => {}
+            if let Some(record) = self.close_on_error(incoming.decrypt_next(&mut out[count..]))? {
+                count += self.handle_record(&mut incoming, record)?;
+                count += incoming.take(&mut out[count..]);
+            } else if count == 0
+                && let Some(decrypted) = self.receive(&mut incoming, out).map_err(timeout_as_reset)?
+            {
+                count = decrypted;
+            } else {
+                break;
             }
         }
         Ok(count)
@@ -306,6 +380,41 @@ pub(crate) mod tests {
             other.conn.send_close_notify();
             other.flush().expect("sends close_notify");
         });
+    }
+
+    #[test]
+    fn rustls_reads_what_is_encrypted_in_place() {
+        let (mut other, own) = pair_by(|mut socket, config, name| {
+            let mut tls = ClientConnection::new(config, name).expect("a connection");
+            tls.complete_io(&mut socket).expect("handshake");
+            StreamOwned::new(tls, socket)
+        });
+        let mut sent = vec![0; 3 << 20];
+        blake3::Hasher::new().finalize_xof().fill(&mut sent);
+        let record = PLAIN_BYTES_MAX;
+        for (head, len) in
+            [(9, 0), (0, 1), (9, record), (9, record + 1), (record + 1, 2 * record), (9, 2 << 20)]
+        {
+            let (mut data, mut received) = (sent[head..head + len].to_vec(), vec![0; head + len]);
+            thread::scope(|scope| {
+                scope.spawn(|| other.read_exact(&mut received).expect("reads"));
+                own.send_in_place(&sent[..head], &mut data, Instant::now() + Duration::from_mins(1))
+                    .expect("sends");
+            });
+            assert!(received == sent[..head + len], "{head} + {len} bytes");
+        }
+    }
+
+    #[test]
+    fn altered_record_is_rejected_whatever_the_size_of_the_read() {
+        for len in [10, 1 << 20] {
+            let (a, b) = pair();
+            let mut outgoing = lock(&a.outgoing);
+            outgoing.encrypt_all(&[7; 1000]).expect("encrypts");
+            outgoing.ciphertext[500] ^= 1;
+            a.socket().write_all(&outgoing.ciphertext).expect("sends");
+            assert_eq!((&b).read(&mut vec![0; len]).map_err(|e| e.kind()), Err(ErrorKind::InvalidData));
+        }
     }
 
     #[test]

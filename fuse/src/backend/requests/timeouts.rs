@@ -5,11 +5,11 @@
 //! the program continue. If the blocked thread replies later, the kernel ignores that reply.
 
 use std::io;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_types::{lock, scaled_timeout};
+use kos_types::{Partitioned, scaled_timeout};
 
 /// Extra time that a request gets on top of its normal timeout. It allows for one flush of buffered writes.
 const FLUSH_ALLOWANCE: Duration = Duration::from_mins(1);
@@ -17,7 +17,7 @@ const FLUSH_ALLOWANCE: Duration = Duration::from_mins(1);
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// The running requests that could block on a hung disk. Each entry holds a request's ID and start time.
-type RunningRequests = Mutex<Vec<(u64, Instant)>>;
+type RunningRequests = Partitioned<Vec<(u64, Instant)>>;
 
 /// Times out the hung requests of one mount.
 pub(super) struct RequestTimeouts(Arc<RunningRequests>);
@@ -52,14 +52,14 @@ impl RequestTimeouts {
 
     /// Starts the timeout for a request. Dropping the returned guard cancels it.
     pub(super) fn watch(&self, request: u64) -> TimeoutGuard {
-        lock(&self.0).push((request, Instant::now()));
+        self.0.lock(request).push((request, Instant::now()));
         TimeoutGuard(Arc::clone(&self.0), request)
     }
 }
 
 impl Drop for TimeoutGuard {
     fn drop(&mut self) {
-        let mut requests = lock(&self.0);
+        let mut requests = self.0.lock(self.1);
         if let Some(at) = requests.iter().position(|&(request, _)| request == self.1) {
             requests.swap_remove(at);
         }
@@ -73,8 +73,11 @@ fn expire_overdue(
     limit: Duration,
     answer: impl Fn(u64) -> io::Result<()>,
 ) -> Option<()> {
-    let late: Vec<u64> = lock(&*requests.upgrade()?)
-        .extract_if(.., |(_, since)| since.elapsed() > limit)
+    let late: Vec<u64> = requests
+        .upgrade()?
+        .lock_all()
+        .iter_mut()
+        .flat_map(|part| part.extract_if(.., |(_, since)| since.elapsed() > limit))
         .map(|(request, _)| request)
         .collect();
     for request in late {

@@ -1,0 +1,91 @@
+//! Sizes the threads, connections and buffers of the data path from the machine's cores and memory.
+
+use std::num::NonZero;
+use std::sync::LazyLock;
+use std::thread;
+
+use crate::limits::{DIRTY_BYTES_BASE, STRIPE_BYTES_MAX};
+
+const MIB: usize = 1 << 20;
+
+/// The largest value of [`Sizing::request_threads`].
+pub const REQUEST_THREADS_MAX: usize = 32;
+
+/// The limits of one process's data path. docs/reference/limits.md lists them for users.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Sizing {
+    /// The threads with which a network mount serves the kernel. Each may have a connection to the leader.
+    pub request_threads: usize,
+    /// The stripes that one flush encodes and sends in parallel.
+    pub flush_threads: usize,
+    /// A file is flushed as soon as it has this many buffered bytes.
+    pub flush_bytes: usize,
+    /// Writes wait for a flush while a mount buffers more than this.
+    pub dirty_bytes: usize,
+    pub read_ahead_threads: usize,
+    /// The data that a mount may hold for all sequential readers together.
+    pub read_ahead_bytes: usize,
+    /// How far the kernel reads ahead in the page cache, which serves memory mappings.
+    pub kernel_read_ahead_bytes: usize,
+    /// The small reads that may be in flight to one node before further ones are batched.
+    pub unbatched_reads: usize,
+    /// The unused connections that are kept open to each node.
+    pub idle_connections: usize,
+    /// A mount remembers the locations and checksums of one to two times this many stripes, in 8 KiB each.
+    pub located_stripes: usize,
+}
+
+impl Sizing {
+    /// Returns the limits for the machine on which this process runs.
+    #[must_use]
+    pub fn local() -> &'static Self {
+        static LOCAL: LazyLock<Sizing> = LazyLock::new(|| {
+            let system = rustix::system::sysinfo();
+            let memory = (system.totalram as usize).saturating_mul(system.mem_unit as usize);
+            Sizing::of(thread::available_parallelism().map_or(1, NonZero::get), memory)
+        });
+        &LOCAL
+    }
+
+    fn of(cores: usize, memory_bytes: usize) -> Self {
+        let dirty_bytes = (memory_bytes / 128).clamp(DIRTY_BYTES_BASE, 3 * DIRTY_BYTES_BASE);
+        // A flush gives each thread two stripes. Three flushes must fit into the buffers, so that writing
+        // continues during a flush.
+        let flush_threads = (cores / 2).clamp(4, dirty_bytes / 3 / (2 * STRIPE_BYTES_MAX));
+        let read_ahead_bytes = (memory_bytes / 256).clamp(128 * MIB, 1024 * MIB);
+        Self {
+            request_threads: cores.clamp(8, REQUEST_THREADS_MAX),
+            flush_threads,
+            flush_bytes: 2 * flush_threads * STRIPE_BYTES_MAX,
+            dirty_bytes,
+            read_ahead_threads: cores.clamp(2, read_ahead_bytes / 4 / STRIPE_BYTES_MAX),
+            read_ahead_bytes,
+            kernel_read_ahead_bytes: (cores / 2).clamp(4, 16) * MIB,
+            unbatched_reads: (cores / 2).clamp(1, REQUEST_THREADS_MAX),
+            idle_connections: (4 * cores).clamp(32, 256),
+            located_stripes: (memory_bytes / (4 * MIB)).clamp(8 << 10, 256 << 10),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parallelism_grows_with_the_machine_and_fits_its_buffers() {
+        let (small, large) = (Sizing::of(2, 4 << 30), Sizing::of(64, 512 << 30));
+        assert_eq!((small.flush_threads, small.flush_bytes, small.dirty_bytes), (4, 32 * MIB, 256 * MIB));
+        assert_eq!((large.flush_threads, large.read_ahead_threads, large.dirty_bytes), (32, 64, 768 * MIB));
+        for cores in [1, 7, 64, 4096] {
+            for memory in [0, 1 << 30, 48 << 30, usize::MAX] {
+                let sizing = Sizing::of(cores, memory);
+                assert!(3 * sizing.flush_bytes <= sizing.dirty_bytes, "{sizing:?}");
+                assert!(
+                    4 * sizing.read_ahead_threads * STRIPE_BYTES_MAX <= sizing.read_ahead_bytes,
+                    "{sizing:?}"
+                );
+            }
+        }
+    }
+}
