@@ -15,7 +15,6 @@ mod auth;
 mod client;
 mod discovery;
 pub mod limits;
-mod memory_limit;
 mod peer;
 mod protocol;
 mod server;
@@ -36,7 +35,6 @@ pub use client::{Client, ClientOptions, SessionHandoff};
 pub use discovery::address::{Address, is_host_local};
 pub use discovery::hosts::{local_hostname, normalize_hosts};
 pub use discovery::leader_hints::save_leader_addr;
-pub use memory_limit::cgroup_memory_limit;
 pub use peer::client::{CacheChunkStream, PendingShardResponse, ShardClient};
 pub use peer::fence::ClusterTerm;
 pub use peer::message::{

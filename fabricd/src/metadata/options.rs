@@ -38,12 +38,10 @@ const DELETIONS_WINDOW: usize = 1024;
 
 /// Returns the options for a primary database.
 pub(super) fn options() -> Options {
-    let machine = rustix::system::sysinfo();
-    options_with(cache_bytes(machine.totalram * u64::from(machine.mem_unit), kos_rpc::cgroup_memory_limit()))
+    options_with(cache_bytes(kos_types::usable_memory()))
 }
 
-fn cache_bytes(machine_bytes: u64, cgroup_limit: Option<u64>) -> usize {
-    let usable = machine_bytes.min(cgroup_limit.unwrap_or(u64::MAX));
+fn cache_bytes(usable: u64) -> usize {
     (usable / CACHE_DIVISOR).clamp(CACHE_BYTES_MIN, CACHE_BYTES_MAX) as usize
 }
 
@@ -98,7 +96,6 @@ mod tests {
 
     #[test]
     fn block_cache_follows_the_usable_memory() {
-        assert_eq!([1, 64, 4096].map(|gib| cache_bytes(gib << 30, None) >> 20), [64, 1024, 16384]);
-        assert_eq!(cache_bytes(4096 << 30, Some(8 << 30)), 128 << 20);
+        assert_eq!([1, 64, 4096].map(|gib| cache_bytes(gib << 30) >> 20), [64, 1024, 16384]);
     }
 }

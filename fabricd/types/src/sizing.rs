@@ -40,8 +40,7 @@ impl Sizing {
     #[must_use]
     pub fn local() -> &'static Self {
         static LOCAL: LazyLock<Sizing> = LazyLock::new(|| {
-            let system = rustix::system::sysinfo();
-            let memory = (system.totalram as usize).saturating_mul(system.mem_unit as usize);
+            let memory = crate::usable_memory() as usize;
             Sizing::of(thread::available_parallelism().map_or(1, NonZero::get), memory)
         });
         &LOCAL

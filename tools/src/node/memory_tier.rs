@@ -24,7 +24,7 @@ const SOURCE: &str = "kosfs-ram";
 /// 3. Otherwise the total is a quarter of the available memory.
 pub(crate) fn size(data_dir: &DataDir, others: &[DataDir], given: Option<u64>) -> Outcome<u64> {
     let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let limit = kos_rpc::cgroup_memory_limit().unwrap_or(u64::MAX);
+    let limit = kos_types::usable_memory();
     let nodes = 1 + others.len() as u64;
     let Some(bytes) = given else {
         let default = || memory(&meminfo, "MemAvailable:").map(|bytes| bytes.min(limit) / 4);
