@@ -8,9 +8,9 @@ use kos_fuse::{ControlFile, WriteControl};
 use kos_rpc::{MachinePart, local_hostname as host};
 use kos_types::{NodeId, Result};
 
+use super::super::commands;
 use super::health::health;
 use super::view::{DaemonView, replica_state};
-use crate::daemon::commands;
 
 fn removable_line(is_removable: bool) -> String {
     format!("may_go {}\n", if is_removable { "yes" } else { "no" })

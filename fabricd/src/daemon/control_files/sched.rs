@@ -6,8 +6,8 @@ use fabricd::MetadataServer;
 use kos_core::settings::check_policy;
 use kos_fuse::{ControlFile, jobs_table};
 
+use super::super::settings::Setting;
 use super::view::DaemonView;
-use crate::daemon::settings::Setting;
 
 impl DaemonView {
     /// Returns the scheduler's control files, under `/kos/sched`.

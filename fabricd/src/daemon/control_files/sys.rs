@@ -9,8 +9,8 @@ use kos_fuse::ControlFile;
 use kos_kernels::gpu_memory;
 use kos_types::{Fabric, Result};
 
+use super::super::settings::Setting;
 use super::view::DaemonView;
-use crate::daemon::settings::Setting;
 
 impl DaemonView {
     pub(super) fn sys_files(self: &Arc<Self>) -> Vec<ControlFile> {
