@@ -7,7 +7,6 @@
 //! with namespaces.
 
 mod backups;
-mod bench;
 mod cluster;
 mod commands;
 mod config;
