@@ -391,7 +391,7 @@ impl<F: Fabric> FileTable<F> {
         let file = self.get_or_insert(ino);
         let is_full = || self.is_full(file.state().bytes());
         if is_full() {
-            // A flush that is already running usually makes room. The program can then go on writing while the
+            // A flush that is already running usually makes room. The program can then keep writing while the
             // background thread runs the next flush.
             drop(file.lock_flush(self.deadline())?);
         }

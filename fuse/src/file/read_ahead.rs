@@ -154,7 +154,7 @@ impl ReadAhead {
         Arc::into_inner(spare.remove(unused))
     }
 
-    /// Returns the part of a read that lies in a chunk, without copying it. Returns `None` if the chunk's read
+    /// Returns the part of a read that a chunk holds, without copying it. Returns `None` if the chunk's read
     /// failed. The chunk is dropped once a read reaches its end.
     fn consume(&self, fabric: &impl Stripes, chunk: &Chunk, read: Range<u64>) -> Option<ReadData> {
         let (data, Range { start, end }) = (self.load(fabric, chunk), chunk.range.clone());

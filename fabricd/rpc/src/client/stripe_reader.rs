@@ -202,7 +202,7 @@ impl LocatedStripe {
             }
             match self.receive_blocks(*range, out, |blocks| node.record_outcome(transfer.receive(blocks))) {
                 Err(e) if e.kind() == Kind::TimedOut => return Err(e),
-                // Go on after any other error, because a connection with an unread response cannot be reused.
+                // Continue after other errors, because a connection with an unread response cannot be reused.
                 received => result = result.and(received),
             }
         }

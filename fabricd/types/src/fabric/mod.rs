@@ -295,7 +295,7 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
     /// keep other mounts out of the directory until it has called [`Self::send_deferred`].
     ///
     /// # Errors
-    /// Those of [`Self::send_deferred`].
+    /// Fails if the queue is full and [`Self::send_deferred`] fails.
     fn defer_create(&self, _create: &Op, _dir: &Attr) -> Result<Option<DirOpReply>> {
         Ok(None)
     }
