@@ -72,7 +72,7 @@ BENCH_DEPS += ocl-icd-opencl-dev# builds the reference OpenCL program
 BENCH_DEPS += task-spooler# a queue for programs of one machine
 BENCH_DEPS += slurm-wlm python3-distributed# what clusters start programs with; Ray too, if pip has installed it
 BENCH_DEPS += libopenblas0-pthread# numpy multiplies by it
-BENCH_DEPS += glusterfs-server iproute2# what a cluster of six nodes stands beside
+BENCH_DEPS += glusterfs-server iproute2# a distributed filesystem, for comparison
 BENCH_DEPS += moosefs-master moosefs-chunkserver moosefs-client# another distributed filesystem, for comparison
 BENCH_DEPS += s3fs# mounts a bucket, for comparison with upstream directories
 BENCH_DEPS += bindfs# a filesystem behind FUSE that stores nothing: what is slow for it, too, is the kernel's way to it
@@ -92,7 +92,7 @@ FAULTS := kill-daemon,kill-mount,stop-6,cut-5,one-way-out,lossy,slow-disk,hung-d
 # Expands to the arguments that select the cluster tests of a target, which is test or soak.
 cluster_tests = --exact $(shell sed -n 's/^$(1) //p' tests/cluster-tests.txt)
 
-.PHONY: help deps test-deps toolchain rocksdb build install package first-build run cluster demo stop test test-own test-others test-fuzz soak bench gpu gpu-test gpu-bench clean
+.PHONY: help deps test-deps toolchain rocksdb build install package first-build run cluster demo stop test test-own test-others test-faults test-fuzz soak bench gpu gpu-test gpu-bench clean
 
 help:
 	@echo "make run     build, start a node here, mount it at /kos and show what it does"
@@ -157,7 +157,7 @@ stop: toolchain
 	@[ -x "$(BIN)/kos" ] || { echo "make: nothing is built, so nothing of it runs"; exit 0; }; \
 	$(KOS) down || { code=$$?; [ "$$code" = 3 ] || exit "$$code"; }
 
-# Everything is compiled first, because cargo runs one build at a time. stress-ng runs alone: its sync(2) waits for every mount of
+# Everything is compiled first, because cargo runs one build at a time. stress-ng runs beside no other mount: its sync(2) waits for every mount of
 # the machine, and can deadlock with a test that has stopped its daemon.
 test: test-deps rocksdb
 	@$(STEP) begin
@@ -173,9 +173,8 @@ test: test-deps rocksdb
 	@$(STEP) programs env RUSTC_WRAPPER="$(CURDIR)/tools/test-rustc.sh" cargo test --release --locked --workspace --no-run
 	@$(STEP) suites-programs tests/suites/tools.sh
 	@$(STEP) s3-servers tests/upstream/install.sh minio rclone
-	@$(MAKE) --no-print-directory -j test-own test-others test-fuzz || { $(STEP) end; exit 1; }
-	@$(STEP) stress tests/suites/run.sh stress
-	@$(STEP) chaos $(CHAOS) --pause 2 --rebuild-delay 10 --faults $(FAULTS)
+	@$(MAKE) --no-print-directory -j test-own test-others || { $(STEP) end; exit 1; }
+	@$(MAKE) --no-print-directory -j test-faults test-fuzz || { $(STEP) end; exit 1; }
 	@$(STEP) end
 
 # Most of the time these wait, and so two go on at once.
@@ -195,7 +194,11 @@ test-others:
 	@$(STEP) suites-fuser env KOS_SESSION=fuser tests/suites/run.sh pjdfstest fsx
 	@$(STEP) suites-uring env KOS_SESSION=uring tests/suites/run.sh pjdfstest fsx
 
-# This only computes, and has what they leave of the processors.
+test-faults:
+	@$(STEP) stress tests/suites/run.sh stress
+	@$(STEP) chaos $(CHAOS) --pause 2 --rebuild-delay 10 --faults $(FAULTS)
+
+# The fuzzer runs at idle priority beside test-faults. The other tests keep two cores busy and would starve it.
 test-fuzz:
 	@$(STEP) --aside fuzz tests/fuzz/run.sh 3
 
@@ -298,7 +301,7 @@ soak-nodes:
 bench: test-deps build
 	@tools/deps.sh $(BENCH_DEPS) || echo "make: the benchmark goes on without"
 	@tests/suites/tools.sh
-	@$(STEP) bench $(AS_ROOT) $(foreach name,KOS_BENCH_ONLY KOS_BENCH_SCALE,$(if $($(name)),$(name)="$($(name))")) "$(BIN)/kos-bench"
+	@$(STEP) bench $(AS_ROOT) CARGO_MANIFEST_DIR="$(CURDIR)/tests" $(foreach name,KOS_BENCH_ONLY KOS_BENCH_SCALE,$(if $($(name)),$(name)="$($(name))")) "$(BIN)/kos-bench"
 	@$(STEP) opencl $(SUDO) benches/opencl/compare.py "$(BIN)"
 	@for name in small-files large-files cache-dirs; do \
 		[[ $$name = *"$(KOS_BENCH_ONLY)"* ]] || continue; \

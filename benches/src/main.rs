@@ -4,8 +4,8 @@
 //! tables also show CPU seconds per GiB and the daemon's peak memory.
 //!
 //! This file measures a standalone node, with the workloads in the `work` module. The other modules cover
-//! clusters, mount caches, the cache of sealed (immutable) files, metadata throughput, FUSE backends,
-//! recovery and jobs.
+//! mount caches, the cache of sealed (immutable) files, metadata throughput, FUSE backends, recovery and
+//! jobs. The scripts in `benches/cluster` measure file I/O between machines.
 
 mod backends;
 mod bindfs;
@@ -241,7 +241,6 @@ fn main() {
     if WORKLOADS.iter().any(|work| is_selected(work.name)) {
         classes();
     }
-    cluster::table();
     caching::table();
     caching::many_mounts();
     sealed_cache::table();

@@ -112,32 +112,6 @@ const READ: Workload = Workload {
     run: read_large,
 };
 
-/// The workloads for clusters. The order matters, because the reads use the file that the first workload
-/// writes.
-pub(crate) const CLUSTER_WORKLOADS: [Workload; 4] = [
-    WRITE,
-    READ,
-    Workload {
-        name: "4 KiB random read, cold, median",
-        kind: ResultKind::Latency,
-        amount: latency_sample_count,
-        cold: true,
-        prepare: no_setup,
-        run: read_singly,
-    },
-    Workload {
-        name: "create, 1 thread",
-        kind: ResultKind::Operations,
-        amount: empty_file_count,
-        cold: false,
-        prepare: remove_many,
-        run: |target| {
-            each_empty(target.dir, 1, create);
-            None
-        },
-    },
-];
-
 /// A baseline for raw network speed: one thread sends data to another thread over TCP. The amount equals the
 /// size of the large test file.
 pub(crate) const TCP_BASELINE: Workload = Workload {
@@ -577,8 +551,8 @@ fn create(path: &Path) {
     drop(File::create_new(path).expect("create"));
 }
 
-fn each_empty(dir: &Path, threads: u64, f: impl Fn(&Path) + Sync) {
-    in_threads(threads, |number| {
+fn each_empty(dir: &Path, f: impl Fn(&Path) + Sync) {
+    in_threads(THREADS, |number| {
         for i in 0..empty_file_count() {
             f(&dir.join(format!("many-{number}")).join(i.to_string()));
         }
@@ -594,7 +568,7 @@ fn remove_many(target: &WorkloadTarget<'_>) {
 }
 
 fn create_many(target: &WorkloadTarget<'_>) -> Option<Duration> {
-    each_empty(target.dir, THREADS, create);
+    each_empty(target.dir, create);
     None
 }
 
@@ -604,17 +578,17 @@ fn create_again(target: &WorkloadTarget<'_>) {
 }
 
 fn stat_many(target: &WorkloadTarget<'_>) -> Option<Duration> {
-    each_empty(target.dir, THREADS, |path| assert!(path.exists(), "stat"));
+    each_empty(target.dir, |path| assert!(path.exists(), "stat"));
     None
 }
 
 fn rename_many(target: &WorkloadTarget<'_>) -> Option<Duration> {
-    each_empty(target.dir, THREADS, |path| fs::rename(path, path.with_extension("new")).expect("rename"));
+    each_empty(target.dir, |path| fs::rename(path, path.with_extension("new")).expect("rename"));
     None
 }
 
 fn unlink_many(target: &WorkloadTarget<'_>) -> Option<Duration> {
-    each_empty(target.dir, THREADS, |path| fs::remove_file(path).expect("unlink"));
+    each_empty(target.dir, |path| fs::remove_file(path).expect("unlink"));
     None
 }
 

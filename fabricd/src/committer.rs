@@ -30,8 +30,8 @@ use crate::metadata::policy_cache::PolicyCache;
 use crate::metadata::staged::StagedBytes;
 use crate::storage::cache_coordinator::CacheCoordinator;
 use crate::storage::cache_dirs::CacheDirState;
-use crate::storage::eviction;
-use crate::storage::local_cache::LocalSealedCache;
+use crate::storage::eviction::ManagedMemory;
+use crate::storage::memory_pressure;
 use crate::storage::reservations::{Reservations, coded};
 use crate::storage::snapshots::AutoSnapshotState;
 use crate::storage::stripes::{StripeIdAllocator, Stripes};
@@ -66,10 +66,8 @@ pub(crate) struct NodeState {
     pub(crate) snapshots: AutoSnapshotState,
     pub(crate) cache_dirs: CacheDirState,
     pub(crate) upstreams: Upstreams,
-    /// The cache of sealed files in this process's memory tier.
-    pub(crate) sealed_cache: LocalSealedCache,
-    /// Tracks which other nodes cache which sealed files.
-    pub(crate) remote_sealed_caches: CacheCoordinator,
+    /// Tracks which nodes cache which sealed files.
+    pub(crate) sealed_caches: CacheCoordinator,
     /// The group-commit queue, which applies the commands of concurrent callers together.
     pub(crate) committer: GroupCommit<Proposal, Result<Reply>>,
     pub(crate) sync: GroupSync,
@@ -205,15 +203,9 @@ impl NodeState {
         ran.into_iter().map(end).collect()
     }
 
-    /// Lists the nodes that cache a sealed file in memory, as (node, bytes cached). This process's own cache
-    /// comes first.
-    pub(crate) fn cache_holders(&self, ino: Ino) -> Vec<(NodeId, u64)> {
-        let has_local_tier = !self.stripes.tiers().nodes.is_colocated();
-        let own = (has_local_tier && self.sealed_cache.contains(ino))
-            .then(|| read::inode(&*self.db, ino).ok())
-            .flatten();
-        let own = own.map(|inode| (NodeId::FIRST, inode.attr.size));
-        own.into_iter().chain(self.remote_sealed_caches.holders(ino)).collect()
+    /// Returns a share of the memory tier, or the whole local tier for `Share::NONE`.
+    pub(crate) fn memory(&self, share: Share) -> ManagedMemory<'_> {
+        ManagedMemory { stripes: &self.stripes, cache: self.sealed_caches.local.as_ref(), log: self, share }
     }
 
     /// Deletes the stored replies to requests from this daemon's own mount. The server stores each reply so
@@ -236,16 +228,14 @@ impl NodeState {
         self.upstreams.applied(op, reply);
         if let Op::Upstream { op: UpstreamOp::Release(files), .. } = op {
             for &ino in files {
-                self.sealed_cache.forget(ino);
-                self.remote_sealed_caches.forget(ino);
+                self.sealed_caches.forget(ino);
             }
         }
         if matches!(op, Op::DropSnapshot { .. } | Op::TakeDueSnapshot) {
             self.prune.store(true, Ordering::Relaxed);
         }
         if let Op::Reap { ino } = op {
-            self.sealed_cache.forget(*ino);
-            self.remote_sealed_caches.forget(*ino);
+            self.sealed_caches.forget(*ino);
             if read::inode(&*self.db, *ino).is_ok() {
                 lock(&self.partly_deleted).push(*ino);
             }
@@ -332,7 +322,7 @@ impl NodeState {
     /// memory quota, and only data charged to that quota is evicted. `Share::NONE` allows any data to be
     /// evicted.
     pub(crate) fn evict_from_memory(&self, share: Share, bytes: u64) -> Result<()> {
-        eviction::make_space(&self.stripes, &self.sealed_cache, self, share, bytes)
+        memory_pressure::make_room(&self.memory(share), bytes)
     }
 
     pub(crate) fn upstream_files(&self, root: Ino) -> UpstreamFiles<'_> {
@@ -364,9 +354,18 @@ impl NodeState {
     pub(crate) fn commit_all(&self, ops: Vec<(Origin, Op)>) -> Vec<Result<Reply>> {
         let mut group = Vec::with_capacity(ops.len());
         let take = |(origin, op): (Origin, Op)| {
-            let mut op = self.stripe_inline_data_if_full(op, &group)?;
-            self.stripes.correct_codes(&mut op);
-            let durable = self.make_durable(origin, &op)?;
+            let prepare = |mut op: Op| {
+                self.stripes.correct_codes(&mut op);
+                self.make_durable(origin, &op).map(|durable| (op, durable))
+            };
+            let (op, durable) = if !matches!(op, Op::Commit { .. }) || self.staged.has_capacity() {
+                prepare(op)?
+            } else {
+                // The create is applied in any case, so a failure here would leave a closed file empty.
+                let inline = fills_closed_file(&op, &group).then(|| op.clone());
+                let striped = self.stripe_inline_data(op, &group).and_then(prepare);
+                striped.or_else(|error| prepare(inline.ok_or(error)?))?
+            };
             group.push(Proposal { origin, op, index: durable.index(), placed: durable.placements() });
             Ok(durable)
         };
@@ -381,33 +380,33 @@ impl NodeState {
         durable.into_iter().map(end).collect()
     }
 
-    /// Moves a commit's file data into a new stripe if the metadata store has no room for that data.
+    /// Moves a commit's file data into a new stripe, because the metadata store has no room for that data.
     ///
     /// The data of small writes is normally stored inline, that is, in the metadata store. A background
     /// thread moves it into stripes later.
     ///
-    /// A file no larger than `INLINE_BYTES_MAX` is exempt from the check for room, and always stays inline.
-    fn stripe_inline_data_if_full(&self, mut op: Op, earlier: &[Proposal]) -> Result<Op> {
+    /// A file no larger than `INLINE_BYTES_MAX` always stays inline.
+    fn stripe_inline_data(&self, mut op: Op, earlier: &[Proposal]) -> Result<Op> {
         let Op::Commit { ino, stripes, extents, inline, size_min, .. } = &mut op else { return Ok(op) };
         let len = inline.iter().map(|(_, bytes)| bytes.len()).sum::<usize>();
         // Do not move inline data that exceeds `INLINE_COMMIT_MAX`. Such a command is invalid, and is
         // rejected when it is applied.
-        if !(1..=INLINE_COMMIT_MAX).contains(&len) || self.staged.has_capacity() {
+        if !(1..=INLINE_COMMIT_MAX).contains(&len) {
             return Ok(op);
         }
         let ends = inline.iter().map(|(off, bytes)| off.saturating_add(bytes.len() as u64));
-        // A file that the same group creates is not stored yet. It is empty, and has its directory's policy.
-        let created_in = earlier.iter().find_map(|proposal| match &proposal.op {
-            Op::CreateDeferred(create) if create.ino == *ino => Some(create.parent),
-            _ => None,
+        // The file and the directories above it may be created by this batch. Find the nearest inode that exists.
+        let existing = earlier.iter().rev().fold(*ino, |at, proposal| match &proposal.op {
+            Op::CreateDeferred(create) if create.ino == at => create.parent,
+            _ => at,
         });
         let is_small = |size| size <= INLINE_BYTES_MAX as u64;
         if ends.chain([*size_min]).all(is_small)
-            && (created_in.is_some() || is_small(read::inode(&*self.db, *ino)?.attr.size))
+            && (existing != *ino || is_small(read::inode(&*self.db, *ino)?.attr.size))
         {
             return Ok(op);
         }
-        let policy = self.policies.of(&*self.db, created_in.unwrap_or(*ino))?;
+        let policy = self.policies.of(&*self.db, existing)?;
         let mut data = Vec::with_capacity(len);
         let puts = std::mem::take(inline).into_iter().map(|(off, bytes)| {
             let at = data.len() as u64;
@@ -451,6 +450,14 @@ impl NodeState {
             Err(_) => self.stripes.discard(durable),
         }
     }
+}
+
+/// Whether `op` carries the inline contents of a file that `earlier` creates, and whose writer was already told of success.
+fn fills_closed_file(op: &Op, earlier: &[Proposal]) -> bool {
+    let Op::Commit { ino, stripes, may_exceed_quota: true, .. } = op else { return false };
+    let creates =
+        |proposal: &Proposal| matches!(&proposal.op, Op::CreateDeferred(create) if create.ino == *ino);
+    stripes.is_empty() && earlier.iter().any(creates)
 }
 
 impl StorageLog for NodeState {

@@ -53,7 +53,7 @@ pub use metadata::recovery::survey as survey_replicas;
 pub use metrics::metric_header;
 pub use node::{AccountUsage, MetadataServer, NodeOptions, StorageNodeInfo, TermStart};
 pub use rescue::{RescueCounts, RescueOptions, rescue};
-pub use restore::RestoreTarget;
+pub use restore::{RestoreTarget, salvage_replica};
 pub use sessions::{EmbeddedMountHooks, MountDescription, SESSION_RETENTION, Session, Sessions};
 pub use shard_store::ShardNode;
 pub use status::{ClusterStatus, DiskStatus, MountStatus, NodeOutage, NodeStatus, PoolSpace, UpgradeStatus};

@@ -105,10 +105,7 @@ pub fn memory(tier: Result<(u64, u64), Error>, shares: Vec<ShareUsage>) -> Strin
         Ok(usage) => usage,
         Err(e) => return format!("error {e}\n"),
     };
-    let share = |ShareUsage { name, bytes_used, bytes_max }| {
-        format!("share {name} bytes_used {bytes_used} bytes_total {bytes_max}\n")
-    };
-    let shares: String = shares.into_iter().map(share).collect();
+    let shares = share_lines(shares);
     format!(
         "bytes_total {}\nbytes_available {}\ntier_bytes_total {total}\ntier_bytes_used {used}\n\
          daemon_bytes {}\ndaemon_bytes_peak {}\n{shares}",
@@ -117,6 +114,15 @@ pub fn memory(tier: Result<(u64, u64), Error>, shares: Vec<ShareUsage>) -> Strin
         bytes(&own, "VmRSS"),
         bytes(&own, "VmHWM"),
     )
+}
+
+/// Describes the shares of the memory tier, with one line for each.
+#[must_use]
+pub fn share_lines(shares: Vec<ShareUsage>) -> String {
+    let line = |ShareUsage { name, bytes_used, bytes_max }| {
+        format!("share {name} bytes_used {bytes_used} bytes_total {bytes_max}\n")
+    };
+    shares.into_iter().map(line).collect()
 }
 
 /// The device a directory is on, as mount(8) shows it.

@@ -21,13 +21,13 @@ use std::time::UNIX_EPOCH;
 use kos_core::id_counters::{self, MetadataLoss};
 use kos_core::{Changes, MetadataRead as _, Pair, read};
 use kos_rpc::backups::{self, Backup};
-use kos_rpc::{Disks, MemberList, cluster_files};
+use kos_rpc::{Disks, MemberList, cluster_files, local_nodes};
 use kos_store::Location;
 use kos_types::state_files::{FORCE_TAKEOVER_MARKER, LEADER_MARKER, METADATA_DIR, RAFT_STATE_FILE};
 use kos_types::{Error, Kind, NodeId, Result, StripeId, atomic_file, ignore_not_found};
 
 use crate::committer::now;
-use crate::metadata::backup;
+use crate::metadata::{self, backup};
 use crate::rescue::offline_metadata::OfflineMetadata;
 use crate::rescue::shards::{ScannedShards, segment_number};
 use crate::storage::abandoned;
@@ -83,7 +83,7 @@ impl RestoreTarget {
             let dirs = disks.dirs();
             (Some(disks), dirs, MemberList::load(state)?.members)
         };
-        data_dirs.extend(members.iter().filter_map(|member| member.state.clone()));
+        data_dirs.extend(local_nodes::list(state).map_err(io_error_at(state))?.into_values());
         let mut all = Vec::new();
         for home in data_dirs {
             let found = backups::list(&home).map_err(io_error_at(&home))?;
@@ -165,6 +165,39 @@ impl RestoreTarget {
         File::open(dir)?.sync_all()?;
         if self.disks.is_none() { atomic_file::write(dir, FORCE_TAKEOVER_MARKER, b"") } else { Ok(()) }
     }
+}
+
+/// Repairs a stopped cluster's only metadata replica, keeping what is still readable. At its next start, the node
+/// restarts the cluster from that replica, as it does from a restored backup.
+///
+/// # Errors
+/// `Invalid` if the cluster has another replica; `NotFound` if nothing is left of this one; `Io`.
+pub fn salvage_replica(state: &Path, report: &dyn Fn(&str)) -> Result<()> {
+    let dir = state.join(cluster_files::REPLICA_DIR);
+    if kos_replication::read_cluster_state(&dir)?.is_some_and(|cluster| cluster.copies.len() > 1) {
+        return Err(Error::new(
+            Kind::Invalid,
+            "other nodes have metadata replicas; run `kos up`, or else `kos recover`",
+        ));
+    }
+    let (dirs, meta) = (std::slice::from_ref(&dir), dir.join(METADATA_DIR));
+    if metadata::newest_mirror(dirs, true)?.is_none() {
+        return Err(Error::new(
+            Kind::NotFound,
+            format!("there is no metadata to repair in {}", meta.display()),
+        ));
+    }
+    let db = metadata::open(dirs, true, report)?;
+    let mut changes = id_counters::on_startup(&db, MetadataLoss::Any, 1)?;
+    changes.extend(REPLICA_LOCAL_KEYS.map(|key| (key.to_vec(), None)));
+    db.write(changes)?;
+    db.sync_now()?;
+    db.close();
+    drop(db);
+    metadata::forget_epochs(&meta)
+        .and_then(|()| ignore_not_found(fs::remove_file(meta.join(kos_replication::DAMAGE_MARKER))))
+        .and_then(|()| atomic_file::write(&dir, FORCE_TAKEOVER_MARKER, b""))
+        .map_err(io_error_at(&dir))
 }
 
 /// Returns metadata changes that advance the ID counters, so that no ID issued since the backup is issued

@@ -3,21 +3,19 @@
 //! The new process executes every unanswered request from the start. If the old process had already executed
 //! part of a request, that part would be applied twice.
 
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
 use kos_types::lock;
 
-#[derive(Debug, Default)]
-struct PauseState {
-    is_paused: bool,
-    in_flight: usize,
-}
-
 /// Counts the running requests that modify the filesystem, and can make new ones wait.
 #[derive(Debug, Default)]
 pub(crate) struct RequestPause {
-    state: Mutex<PauseState>,
+    is_paused: AtomicBool,
+    in_flight: AtomicUsize,
+    /// Requests take this lock only during a pause.
+    waiting: Mutex<()>,
     changed: Condvar,
 }
 
@@ -27,9 +25,9 @@ pub(crate) struct InFlightGuard(Arc<RequestPause>);
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        let mut state = lock(&self.0.state);
-        state.in_flight -= 1;
-        if state.is_paused {
+        self.0.in_flight.fetch_sub(1, Ordering::SeqCst);
+        if self.0.is_paused.load(Ordering::SeqCst) {
+            let _waiting = lock(&self.0.waiting);
             self.0.changed.notify_all();
         }
     }
@@ -38,9 +36,15 @@ impl Drop for InFlightGuard {
 impl RequestPause {
     /// Registers a request, after waiting for any pause to end.
     pub(crate) fn begin(self: &Arc<Self>) -> InFlightGuard {
-        let waited = self.changed.wait_while(lock(&self.state), |state| state.is_paused);
-        waited.unwrap_or_else(PoisonError::into_inner).in_flight += 1;
-        InFlightGuard(Arc::clone(self))
+        loop {
+            self.in_flight.fetch_add(1, Ordering::SeqCst);
+            let guard = InFlightGuard(Arc::clone(self));
+            if !self.is_paused.load(Ordering::SeqCst) {
+                return guard;
+            }
+            drop(guard);
+            drop(self.changed.wait_while(lock(&self.waiting), |()| self.is_paused.load(Ordering::SeqCst)));
+        }
     }
 
     /// Runs the callback `act` while no request is modifying the filesystem. To get there, it blocks new
@@ -49,12 +53,14 @@ impl RequestPause {
     /// Returns `None` if they do not finish within the time limit. The limit prevents a deadlock, because a
     /// running request may depend on one of the blocked requests.
     pub(crate) fn while_paused<R>(&self, limit: Duration, act: impl FnOnce() -> R) -> Option<R> {
-        let mut state = lock(&self.state);
-        state.is_paused = true;
-        let waited = self.changed.wait_timeout_while(state, limit, |state| state.in_flight > 0);
+        self.is_paused.store(true, Ordering::SeqCst);
+        let waited = self
+            .changed
+            .wait_timeout_while(lock(&self.waiting), limit, |()| self.in_flight.load(Ordering::SeqCst) > 0);
         let is_drained = !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out();
         let done = is_drained.then(act);
-        lock(&self.state).is_paused = false;
+        let _waiting = lock(&self.waiting);
+        self.is_paused.store(false, Ordering::SeqCst);
         self.changed.notify_all();
         done
     }

@@ -27,14 +27,23 @@ def trees(here: Here) -> None:
         if got:
             return
         tag = f"{number}:{time.monotonic_ns()}:{random.choice((120, 3000, 9000))}"
-        with op("tree-file", name, tag) as got, (directory / tag).open("xb", 0) as file:
-            file.write(body(tag))
+        path = path_of(directory, tag)
+        with op("tree-file", name, tag) as got:
+            if path.parent != directory:
+                path.parent.mkdir()
+            with path.open("xb", 0) as file:
+                file.write(body(tag))
     with op("list") as got:
         name = max(os.listdir(HOME / "trees"), key=lambda name: int(name.split(".")[1]), default=name)
     if not got:
         with op("tree-list", name) as got:
             got.append(str(len(os.listdir(HOME / "trees" / name))))
     time.sleep(0.1 * here.machines)
+
+
+def path_of(directory: Path, tag: str) -> Path:
+    """One file has a subdirectory to itself, so that a queued mkdir meets the faults too."""
+    return directory / "sub" / tag if tag.startswith("3:") else directory / tag
 
 
 def set_buffered(directory: Path) -> None:
@@ -70,7 +79,7 @@ def lost_files(writes: list[Op], faults: list[Fault], directory: Path) -> Iterat
     """A closed file is complete. Only buffered files may vanish, and only together with those written after them."""
     vanished = None
     for write in writes:
-        path = directory / write.value
+        path = path_of(directory, write.value)
         if not path.exists():
             vanished = write
             if not any(fault.may_discard(write.machine) for fault in risks(write, faults)):

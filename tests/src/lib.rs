@@ -226,9 +226,11 @@ impl Daemon {
         let killed = self.serving_pid().expect("a daemon");
         send_signal(killed, rustix::process::Signal::KILL);
         self.await_replacement(killed);
-        // A mount process writes no `run.json`. It has taken over when it answers a request.
-        if self.cluster.is_some() {
-            rustix::fs::statfs(self.mount()).expect("statfs");
+        // A mount process writes no `run.json`. It logs when it has taken over.
+        if let Some(cluster) = &self.cluster {
+            let has_recovered =
+                |pid| cluster.log().contains(&format!("process {pid} has recovered the mount"));
+            wait_for("the mount to recover", || cluster.mount_pid().is_some_and(has_recovered));
         }
     }
 

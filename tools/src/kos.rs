@@ -1,7 +1,7 @@
 //! The `kos` command-line tool.
 //!
-//! The module `cli` defines the commands. The modules `node`, `cluster`, `files`, `jobs` and `slurm`
-//! implement them. The module `process` finds and controls the local kosfs processes.
+//! The module `cli` defines the commands. The modules `node`, `cluster`, `files`, `jobs`, `slurm` and
+//! `bench` implement them. The module `process` finds and controls the local kosfs processes.
 //!
 //! `kos` does not contain the daemon's code. It controls the daemon through signals and through files in the
 //! data directory. Commands for files and jobs use ordinary file operations on the mount.
@@ -9,6 +9,7 @@
 //! To check a mount's health, `kos` starts a child process (`kos probe`). A hung mount then blocks only that
 //! child.
 
+mod bench;
 mod cli;
 mod cluster;
 mod files;
@@ -66,6 +67,8 @@ fn run(args: Args) -> Outcome {
         Command::Du(args) => files::du::run(&args),
         Command::Quota(args) => files::quota::run(&args),
         Command::Doctor(args) => node::doctor::run(&args),
+        Command::Bench(args) => bench::run(&args),
+        Command::BenchWorker(args) => bench::worker::run(&args),
         Command::Drain(args) => cluster::drain::drain(&args),
         Command::Undrain(args) => cluster::drain::undrain(&args),
         Command::History(args) => files::history::run(&args),

@@ -128,7 +128,10 @@ fn insert_extent<T: MetadataRead>(
     // Add the new extent's stripe reference before removing the old extents. They may use the same stripe,
     // which would be freed if its reference count reached zero.
     add_ref(txn, record)?;
-    inode.attr.bytes -= unmap_range(txn, ino, off, end)?;
+    // A new file has no extents to search for.
+    if inode.attr.bytes > 0 {
+        inode.attr.bytes -= unmap_range(txn, ino, off, end)?;
+    }
     txn.tables.put(keys::extent(ino, off), record.encode());
     inode.attr.bytes += record.len;
     // Grow the file to cover the extent. Data mapped beyond the end would reappear if the file were extended.
@@ -146,7 +149,9 @@ fn put_inline<T: MetadataRead>(
         return Err(Error::new(Kind::Invalid, "commit: no inline bytes"));
     }
     let (ino, end) = (inode.attr.ino, end_of(off, bytes.len() as u64)?);
-    inode.attr.bytes -= unmap_range(txn, ino, off, end)?;
+    if inode.attr.bytes > 0 {
+        inode.attr.bytes -= unmap_range(txn, ino, off, end)?;
+    }
     // Try to merge this write with the inline extent directly before it. Inline extents store their data in
     // the metadata, and have a size limit. If this write alone reaches that limit, no merge is possible, so
     // skip the lookup.

@@ -66,6 +66,18 @@ pub fn back_link(ino: Ino, parent: Ino, name: &[u8]) -> Vec<u8> {
     key(b'P', &[ino.0, parent.0], name)
 }
 
+/// For the key of an extended attribute or a back link, returns the prefix that its inode's other such keys share.
+#[must_use]
+pub fn inode_prefix(key: &[u8]) -> Option<&[u8]> {
+    key.get(..9).filter(|prefix| matches!(prefix[0], b'X' | b'P'))
+}
+
+/// Returns the inode whose record has this key.
+#[must_use]
+pub fn inode_of(key: &[u8]) -> Option<Ino> {
+    (key.len() == 9 && key[0] == b'I').then(|| Ino(field(key, 1)))
+}
+
 /// `P|ino`: the key prefix of an inode's back links, which record the directory entries that refer to the
 /// inode.
 #[must_use]

@@ -16,8 +16,8 @@ use kos_types::{Ino, NodeId, Seal};
 /// The maximum number of files that the planner tracks. When the limit is reached, the planner forgets the
 /// file with the fewest opens.
 pub const FILES_MAX: usize = 8192;
-/// The maximum number of cache entries on one node.
-pub const ENTRIES_MAX: usize = 1024;
+/// The maximum number of cache entries on one node. A node of release 0.1.0 refuses a longer list.
+pub const ENTRIES_MAX: usize = 4096;
 /// A file is cached once it has been opened this many times, counted across all machines. One open is not
 /// enough, because the file may never be read again.
 const OPENS_MIN: u32 = 2;
@@ -53,9 +53,20 @@ pub enum CacheReason {
     Requested,
 }
 
+/// Which file a full cache gives up.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub enum CacheEviction {
+    /// The file with the fewest opens for each cached copy. This keeps the caches stable, which matters when
+    /// they are filled over the network.
+    #[default]
+    LeastOpened,
+    /// The least recently used file. This suits a standalone node, which fills its cache cheaply.
+    LeastRecent,
+}
+
 /// How valuable a cache entry is. The entry with the lowest value is evicted first. The first field is the
-/// reason for caching. The second field breaks ties: it is `1000 * opens of the file / cached copies of the
-/// file`.
+/// reason for caching. The second field breaks ties. Depending on [`CacheEviction`], it is `1000 * opens of the
+/// file / cached copies of the file`, or the time of the last use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct CachePriority(CacheReason, u64);
 
@@ -63,13 +74,14 @@ impl CachePriority {
     /// Returns true if an entry with this priority should be evicted to make room for a new entry. `new` is
     /// the new entry's priority.
     ///
-    /// If both entries have the same `CacheReason`, the new priority must be higher by a margin. The margin
+    /// If both entries have the same `CacheReason`, a new count of opens must be higher by a margin. The margin
     /// matters when a set of files is read over and over in turn. Those files have nearly equal open counts,
     /// and would otherwise keep evicting each other.
-    const fn yields_to(self, new: Self) -> bool {
+    const fn yields_to(self, new: Self, eviction: CacheEviction) -> bool {
         match (self.0, new.0) {
             (CacheReason::Opened, CacheReason::Requested) => true,
             (CacheReason::Requested, CacheReason::Opened) => false,
+            _ if matches!(eviction, CacheEviction::LeastRecent) => new.1 > self.1,
             _ => new.1 > self.1 + self.1 / 8 + 1000,
         }
     }
@@ -80,10 +92,9 @@ struct TrackedFile {
     file: CacheableFile,
     /// The number of times the file was opened, halved every hour.
     opens: u32,
+    /// The logical time at which the file was last opened or assigned.
+    last_used: u64,
     entries: BTreeMap<NodeId, PlannedEntry>,
-    /// True if the leader also has a cached copy of the file. This planner does not manage the leader's own
-    /// cache.
-    is_on_leader: bool,
 }
 
 #[derive(Debug)]
@@ -120,6 +131,9 @@ struct NodeCache {
 pub struct SealedCachePlanner {
     files: BTreeMap<Ino, TrackedFile>,
     nodes: BTreeMap<NodeId, NodeCache>,
+    eviction: CacheEviction,
+    /// The logical time, which advances with each open and each assignment.
+    clock: u64,
 }
 
 impl NodeCache {
@@ -133,21 +147,27 @@ impl TrackedFile {
     /// Returns the priority of one cached copy of this file. `others` is the number of other nodes that cache
     /// the file. The more copies exist, the lower the priority. This encourages the nodes to cache different
     /// files.
-    fn priority(&self, reason: CacheReason, others: usize) -> CachePriority {
-        CachePriority(
-            reason,
-            u64::from(self.opens) * 1000 / (1 + others + usize::from(self.is_on_leader)) as u64,
-        )
+    fn priority(&self, reason: CacheReason, others: usize, eviction: CacheEviction) -> CachePriority {
+        if eviction == CacheEviction::LeastRecent {
+            return CachePriority(reason, self.last_used);
+        }
+        CachePriority(reason, u64::from(self.opens) * 1000 / (1 + others) as u64)
     }
 
     /// Returns the priority of this file in the cache of `node`, or `None` if that node was not told to cache
     /// it.
-    fn priority_at(&self, node: NodeId) -> Option<CachePriority> {
-        self.entries.get(&node).map(|entry| self.priority(entry.reason, self.entries.len() - 1))
+    fn priority_at(&self, node: NodeId, eviction: CacheEviction) -> Option<CachePriority> {
+        self.entries.get(&node).map(|entry| self.priority(entry.reason, self.entries.len() - 1, eviction))
     }
 }
 
 impl SealedCachePlanner {
+    /// Creates a planner that knows no files and no nodes.
+    #[must_use]
+    pub fn new(eviction: CacheEviction) -> Self {
+        Self { eviction, ..Self::default() }
+    }
+
     /// Returns how many bytes of the file `node` has cached, counted from the start of the file.
     fn cached_bytes(&self, node: NodeId, seal: Seal) -> u64 {
         self.nodes.get(&node).and_then(|node| node.cached.get(&seal)).copied().unwrap_or(0)
@@ -166,15 +186,23 @@ impl SealedCachePlanner {
         if self.files.get(&file.seal.ino).is_some_and(|tracked| tracked.file != file) {
             self.drop_file(file.seal.ino);
         }
-        let new = || TrackedFile { file, opens: 0, entries: BTreeMap::new(), is_on_leader: false };
+        let new = || TrackedFile { file, opens: 0, last_used: 0, entries: BTreeMap::new() };
         self.files.entry(file.seal.ino).or_insert_with(new)
+    }
+
+    /// Like `track`, and also marks the file as the most recently used one.
+    fn touch(&mut self, file: CacheableFile) -> &mut TrackedFile {
+        self.clock += 1;
+        let (now, tracked) = (self.clock, self.track(file));
+        tracked.last_used = now;
+        tracked
     }
 
     /// Records that `file` was opened. `at` lists the nodes on whose machines the file is now open. Once the
     /// file has been opened often enough, the planner tries to assign it to the caches of those nodes.
     /// Returns true if any assignment is new.
     pub fn opened(&mut self, file: CacheableFile, at: &[NodeId]) -> bool {
-        let tracked = self.track(file);
+        let tracked = self.touch(file);
         tracked.opens = tracked.opens.saturating_add(1);
         tracked.opens >= OPENS_MIN
             && at.iter().filter(|&&node| self.assign(file, node, CacheReason::Opened)).count() > 0
@@ -204,12 +232,12 @@ impl SealedCachePlanner {
         if !self.nodes.contains_key(&node) {
             return false;
         }
-        let tracked = self.track(file);
+        let (eviction, tracked) = (self.eviction, self.track(file));
         if let Some(entry) = tracked.entries.get_mut(&node) {
             entry.reason = entry.reason.max(reason);
             return false;
         }
-        let own = tracked.priority(reason, tracked.entries.len());
+        let own = tracked.priority(reason, tracked.entries.len(), eviction);
         let Some(NodeCache { capacity, entries, bytes, .. }) = self.nodes.get(&node) else { return false };
         let (mut short, is_full) = ((bytes + file.bytes).saturating_sub(*capacity), *entries >= ENTRIES_MAX);
         if short > 0 || is_full {
@@ -219,7 +247,7 @@ impl SealedCachePlanner {
                 // Take the next eviction candidate from the end of the list, where the least valuable entries
                 // are.
                 let least = left.checked_sub(1).map(|last| others[last]);
-                let Some((_, least)) = least.filter(|(priority, _)| priority.yields_to(own)) else {
+                let Some((_, least)) = least.filter(|(priority, _)| priority.yields_to(own, eviction)) else {
                     return false;
                 };
                 short = short.saturating_sub(least.bytes);
@@ -235,7 +263,7 @@ impl SealedCachePlanner {
     fn add_entry(&mut self, file: CacheableFile, node: NodeId, reason: CacheReason) {
         let Some(taker) = self.nodes.get_mut(&node) else { return };
         (taker.entries, taker.bytes) = (taker.entries + 1, taker.bytes + file.bytes);
-        self.track(file).entries.insert(node, PlannedEntry::new(reason));
+        self.touch(file).entries.insert(node, PlannedEntry::new(reason));
         self.choose_source(file.seal.ino, node);
     }
 
@@ -243,6 +271,10 @@ impl SealedCachePlanner {
         let tracked = self.files.get(&ino).filter(|tracked| tracked.entries.contains_key(&node));
         let Some(bytes) = tracked.map(|tracked| tracked.file.bytes) else { return };
         self.unlink(ino, node);
+        // Require repeated opens again. Otherwise a scan of more files than fit would copy a file at every open.
+        if self.eviction == CacheEviction::LeastRecent {
+            self.files.entry(ino).and_modify(|tracked| tracked.opens = 0);
+        }
         self.nodes.get_mut(&node).into_iter().for_each(|node| node.remove_entry(bytes));
     }
 
@@ -257,10 +289,25 @@ impl SealedCachePlanner {
 
     /// Returns the files assigned to `node`, most valuable first.
     fn entries_by_priority(&self, node: NodeId) -> Vec<(CachePriority, CacheableFile)> {
-        let own = self.files.values().filter_map(|tracked| Some((tracked.priority_at(node)?, tracked.file)));
+        let own = self
+            .files
+            .values()
+            .filter_map(|tracked| Some((tracked.priority_at(node, self.eviction)?, tracked.file)));
         let mut own: Vec<_> = own.collect();
         own.sort_unstable_by_key(|(priority, file)| (core::cmp::Reverse(*priority), file.seal));
         own
+    }
+
+    /// Counts the files in a node's report that it has finished caching since its previous report.
+    #[must_use]
+    pub fn newly_cached(&self, node: NodeId, cached: &[(Seal, u64)]) -> usize {
+        let Some(before) = self.nodes.get(&node) else { return 0 };
+        let is_complete =
+            |seal: &Seal, bytes| self.files.get(&seal.ino).is_some_and(|tracked| tracked.file.size == bytes);
+        cached
+            .iter()
+            .filter(|(seal, bytes)| is_complete(seal, *bytes) && before.cached.get(seal) != Some(bytes))
+            .count()
     }
 
     /// Handles a node's report of its cache capacity and contents. Evicts the entries that no longer fit in
@@ -311,9 +358,20 @@ impl SealedCachePlanner {
         self.drop_file(ino).is_some_and(|tracked| !tracked.entries.is_empty())
     }
 
-    /// Records which files are in the leader's own cache.
-    pub fn set_leader_entries(&mut self, cached: impl Fn(Ino) -> bool) {
-        self.files.iter_mut().for_each(|(&ino, tracked)| tracked.is_on_leader = cached(ino));
+    /// Whether the planner's record of the file is for this version of it.
+    #[must_use]
+    pub fn tracks(&self, seal: Seal) -> bool {
+        self.files.get(&seal.ino).is_some_and(|tracked| tracked.file.seal == seal)
+    }
+
+    /// Returns the total size of the complete copies on the nodes that `includes` selects.
+    pub fn complete_bytes(&self, includes: impl Fn(NodeId) -> bool) -> u64 {
+        let reported = self.nodes.iter().filter(|(id, _)| includes(**id)).flat_map(|(_, node)| &node.cached);
+        let complete = |(seal, &bytes): (&Seal, &u64)| {
+            let file = self.files.get(&seal.ino)?.file;
+            (file.size == bytes).then_some(file.bytes)
+        };
+        reported.filter_map(complete).sum()
     }
 
     /// Halves all open counts, and forgets files that are neither used nor cached. Call this once an hour.

@@ -4,12 +4,16 @@
 //! as a closure, and another thread runs it later. Blocking could deadlock, because a recall needs the FUSE
 //! threads, for example to write back dirty mapped pages.
 
+mod busy_files;
+
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use kos_core::lease::TREE;
 use kos_core::lease::{LeaseInput, LeaseOutput, MountLeaseState};
 use kos_types::lease::LeaseOffer;
 use kos_types::lease::{
@@ -103,6 +107,7 @@ struct LeaseClientState {
 
 struct LeaseClientShared {
     state: Mutex<LeaseClientState>,
+    busy: busy_files::BusyFiles,
     timer: Condvar,
     ready: Condvar,
     recall_tasks: Condvar,
@@ -169,6 +174,11 @@ impl Drop for RequestLeaseGuard {
 
 impl Leases for LeaseClient {
     fn with_leases(&self, wants: &[LeaseSpec], holds: HeldPages, timeout: Duration, run: LeaseCallback) {
+        if let [want] = wants
+            && let Some(guard) = self.shared.busy.join(now(), want, holds)
+        {
+            return run(Ok(guard));
+        }
         let mut state = lock(&self.shared.state);
         state.requests += 1;
         let request = RequestId(state.requests);
@@ -178,6 +188,9 @@ impl Leases for LeaseClient {
         let outputs = state.client.step(at, begin);
         if outputs.contains(&LeaseOutput::Ready { request }) {
             self.shared.apply_outputs(&mut state, outputs);
+            if let [want @ LeaseSpec { lane: Lane::Data, .. }] = wants {
+                self.shared.busy.count(want, || self.shared.start_standing(&mut state, at, want));
+            }
             drop(state);
             return run(Ok(self.shared.guard(GrantedRequest { request, admitted: None })));
         }
@@ -196,7 +209,8 @@ impl Leases for LeaseClient {
     }
 
     fn pages_held(&self, ino: Ino) -> Vec<Span> {
-        lock(&self.shared.state).client.locked_pages(ino)
+        let alone = lock(&self.shared.state).client.locked_pages(ino);
+        [alone, self.shared.busy.locked_pages(ino)].concat()
     }
 
     fn holds(&self, want: &LeaseSpec) -> bool {
@@ -235,6 +249,7 @@ impl LeaseClient {
         let [timer, ready, returns, turns, stops] = [(); 5].map(|()| Condvar::new());
         let shared = Arc::new(LeaseClientShared {
             state: Mutex::new(state),
+            busy: busy_files::BusyFiles::default(),
             timer,
             ready,
             recall_tasks: returns,
@@ -273,7 +288,11 @@ impl LeaseClient {
             // safe: if the leader recalls them later, the mount acknowledges immediately.
             *span = Span::ALL;
         }
+        let recalled = if let ToClient::Recall { ino, .. } = message { Some(ino) } else { None };
         self.shared.step(LeaseInput::Message { epoch, message });
+        if let Some(ino) = recalled {
+            self.shared.busy.withdraw(ino);
+        }
     }
 
     /// Reports a new connection to the leader of `term`.
@@ -319,6 +338,27 @@ impl LeaseClientShared {
     fn guard(self: &Arc<Self>, granted: GrantedRequest) -> Box<dyn LeaseGuard> {
         let GrantedRequest { request, admitted } = granted;
         Box::new(RequestLeaseGuard { shared: Arc::clone(self), request: Some(request), admitted })
+    }
+
+    /// Starts a standing request for a busy file, if the mount has leased the whole file.
+    fn start_standing(
+        self: &Arc<Self>,
+        state: &mut LeaseClientState,
+        at: u64,
+        want: &LeaseSpec,
+    ) -> Option<RequestLeaseGuard> {
+        let whole = LeaseSpec { span: Span::ALL, ..*want };
+        if !state.client.may_use(at, &whole) {
+            return None;
+        }
+        state.requests += 1;
+        let request = RequestId(state.requests);
+        let outputs = state.client.step(
+            at,
+            LeaseInput::Begin { request, wants: vec![whole], deadline: at, holds: HeldPages::Nothing },
+        );
+        self.apply_outputs(state, outputs);
+        Some(RequestLeaseGuard { shared: Arc::clone(self), request: Some(request), admitted: None })
     }
 
     fn step(&self, input: LeaseInput) {
@@ -380,6 +420,7 @@ impl LeaseClientShared {
         let valid_until = state.client.valid_until().unwrap_or(0);
         if valid_until != state.valid_until {
             state.valid_until = valid_until;
+            self.busy.valid_until.store(valid_until, Ordering::SeqCst);
             self.cache.valid_until(valid_until);
             self.link.valid_until(valid_until);
         }
@@ -406,7 +447,9 @@ impl LeaseClientShared {
             self.apply_outputs(&mut state, outputs);
             let delay = sleep_time(now(), state.client.next_deadline());
             state.timer_at = now() + delay.as_micros() as u64;
-            state = wait_for(&self.timer, state, delay);
+            drop(wait_for(&self.timer, state, delay));
+            self.busy.withdraw(TREE);
+            state = lock(&self.state);
         }
     }
 
@@ -500,6 +543,7 @@ impl LeaseClientShared {
             }
             SessionTask::Abandon => {
                 kos_types::log!("kos-lease: the session was lost");
+                self.busy.withdraw(TREE);
                 self.cache.abandon();
                 self.step(LeaseInput::Abandoned);
             }
@@ -531,6 +575,7 @@ fn wait_for<'a>(
 impl Drop for LeaseClient {
     fn drop(&mut self) {
         lock(&self.shared.state).stopping = true;
+        self.shared.busy.withdraw(TREE);
         for wake in [
             &self.shared.timer,
             &self.shared.ready,

@@ -208,6 +208,16 @@ impl LeaseServer {
         self.shared.step(&mut lock(&self.shared.state), LeaseEvent::Resuming(resumes));
     }
 
+    /// Reserves a crashed mount's files for its next process; see [`LeaseEvent::BeginRestart`].
+    pub fn begin_restart(&self, crashed: SessionId, successor: Option<SessionId>) {
+        self.shared.step(&mut lock(&self.shared.state), LeaseEvent::BeginRestart { crashed, successor });
+    }
+
+    /// Lets other mounts use a crashed mount's files again.
+    pub fn end_restart(&self, crashed: SessionId) {
+        self.shared.step(&mut lock(&self.shared.state), LeaseEvent::EndRestart(crashed));
+    }
+
     /// Registers a session that was just created in the session store.
     pub fn opened(&self, session: SessionId, epoch: Epoch) {
         self.shared.step(&mut lock(&self.shared.state), LeaseEvent::Opened { session, epoch });

@@ -136,7 +136,7 @@ impl Mount {
             done.send(held.end().then_some(result)).expect("the caller is waiting");
         };
         self.client().with_leases(
-            &[LeaseSpec::attr(ino, mode)],
+            &[LeaseSpec::data(ino, 0, u64::MAX, mode)],
             HeldPages::Pages(Span::ALL),
             TIMEOUT,
             Box::new(run),
@@ -471,4 +471,22 @@ fn partitioned_leader_fences_no_sessions() {
         thread::sleep(Duration::from_millis(10));
     }
     drop(server);
+}
+
+#[test]
+fn busy_file_is_recalled_and_fenced_like_any_other() {
+    const BUSY: u64 = 500;
+    let (fabric, mounts) = cluster(2, SHORT);
+    let add = |mount: &Arc<Mount>| {
+        (0..BUSY).for_each(|_| _ = mount.with_lease(Ino(1), Mode::Exclusive, |mount| mount.add(Ino(1))))
+    };
+    [0, 1, 0].into_iter().for_each(|turn| add(&mounts[turn]));
+    mounts[0].is_partitioned.store(true, Ordering::SeqCst);
+    add(&mounts[1]);
+    mounts[0].heal();
+    add(&mounts[0]);
+    let settled = committed_sum(&fabric, &mounts);
+    let discarded: u64 = mounts.iter().map(|mount| mount.discarded.load(Ordering::SeqCst)).sum();
+    assert!(discarded > 0);
+    assert_eq!(settled, 5 * BUSY - discarded);
 }

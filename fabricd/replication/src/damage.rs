@@ -15,7 +15,7 @@ use crate::replica::{Replica, ReplicaInner};
 
 /// The name of the file that marks a replica's directory as damaged. The daemon replaces a marked replica at
 /// its next start.
-pub(crate) const DAMAGE_MARKER: &str = "KOSFS-RESYNC";
+pub const DAMAGE_MARKER: &str = "KOSFS-RESYNC";
 /// The time between two scrubs. A scrub reads the whole replica to detect damaged blocks.
 const SCRUB_INTERVAL: Duration = Duration::from_hours(6);
 /// The number of records that the background check for damage reads between two pauses.

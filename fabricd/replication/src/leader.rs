@@ -74,6 +74,16 @@ impl LeaderHandle {
         }
     }
 
+    /// Returns whether this node has other nodes beside it, but none that may hold a replica.
+    #[must_use]
+    pub fn is_irreplaceable(&self) -> bool {
+        let ReplicaInner { node_id, shards_only, .. } = &*self.0;
+        let has_no_peer = |state: Arc<ClusterState>| {
+            state.current_machines().all(|(node, _)| node == *node_id || shards_only.contains(&node))
+        };
+        !shards_only.is_empty() && self.cluster_state().is_some_and(has_no_peer)
+    }
+
     /// Transfers the leadership to another machine whose replica is in sync. Does nothing if there is none.
     pub fn resign(&self) {
         let in_sync =
@@ -174,7 +184,7 @@ enum ReplyCondition {
 
 impl ReplicationState {
     /// Returns the leader state machine if this machine is still the leader of `term`.
-    fn leader_of(&mut self, term: u64) -> Option<&mut LeaderStateMachine> {
+    pub(crate) fn leader_of(&mut self, term: u64) -> Option<&mut LeaderStateMachine> {
         self.leader.as_mut().filter(|leader| leader.term() == term)
     }
 }
@@ -189,15 +199,29 @@ impl ReplicaInner {
         self.step_leader_locked(&mut lock(&self.state), event);
     }
 
-    fn step_leader_locked(&self, state: &mut ReplicationState, event: LeaderEvent) {
+    pub(crate) fn step_leader_locked(&self, state: &mut ReplicationState, event: LeaderEvent) {
+        self.step_after_write(state, event, None);
+    }
+
+    /// `direct_after` is the position before a small change that was just written. Requests that carry only that change
+    /// are left for the thread that awaits it.
+    fn step_after_write(&self, state: &mut ReplicationState, event: LeaderEvent, direct_after: Option<u64>) {
         let Some(leader) = &mut state.leader else { return };
         if let LeaderEvent::Progress(node, _, ReplicaProgress { is_up_to_date: false, .. }) = event {
             state.rebooted.insert(node);
         }
         let effects = leader.step(now(), &state.replica, event);
         let term = leader.term();
+        for (node, request) in state.unsent.drain(..) {
+            self.queues.send(node, ReplicationJob::Replicate { term, request });
+        }
         for effect in effects {
             match effect {
+                LeaderEffect::Send(node, request @ ReplicationRequest::Append { after, .. })
+                    if node != self.node_id && direct_after == Some(after.number) =>
+                {
+                    state.unsent.push((node, request))
+                }
                 LeaderEffect::Send(node, request) => {
                     self.queues.send(node, ReplicationJob::Replicate { term, request })
                 }
@@ -311,14 +335,16 @@ impl ReplicaInner {
         let last = tables.last_sequence();
         let mut state = lock(&self.state);
         if written.is_ok() && last == after + count {
+            let direct_after = (bytes.len() <= crate::direct_send::DIRECT_BYTES_MAX).then_some(after);
             tables.cache_batch(after, bytes);
             // Record that the local replica now has the change. Do this even if another leader has been
             // elected in the meantime. That leader needs to know which changes this replica has.
             _ = state.replica.next_task(term, &request, Some(ReplicaTask::Write));
             let progress = state.replica.progress();
-            self.step_leader_locked(
+            self.step_after_write(
                 &mut state,
                 LeaderEvent::Progress(self.node_id, ReplicationChannel::Changes, progress),
+                direct_after,
             );
             return Ok(());
         }
@@ -347,7 +373,7 @@ impl ReplicaInner {
         limit: Duration,
     ) -> Result<()> {
         let (sender, receiver) = sync_channel(1);
-        let id = {
+        let (id, unsent) = {
             let mut state = lock(&self.state);
             if !state.leader_of(term).is_some_and(|leader| leader.is_serving()) {
                 return Err(not_leader_error());
@@ -360,6 +386,7 @@ impl ReplicaInner {
             // supply none, and neither do clients of release 0.1.0.
             let (machine, sent) = clock.map_or_else(|| (0, now()), |clock| (clock.client, clock.sent));
             state.waiters.insert(id, sender);
+            let unsent = std::mem::take(&mut state.unsent);
             self.step_leader_locked(
                 &mut state,
                 LeaderEvent::AwaitReplication(PendingResponse {
@@ -370,8 +397,9 @@ impl ReplicaInner {
                     sent,
                 }),
             );
-            id
+            (id, unsent)
         };
+        self.send_directly(term, unsent);
         match receiver.recv_timeout(limit) {
             Ok(()) => Ok(()),
             Err(RecvTimeoutError::Disconnected) => Err(not_leader_error()),
@@ -409,6 +437,7 @@ impl ReplicaInner {
         state.elected = None;
         // Dropping the senders wakes the waiting threads with an error.
         state.waiters.clear();
+        state.unsent.clear();
         if state.leader.take().is_some() {
             state.rebooted.clear();
             self.announce_role(ReplicaRole::Follower);
@@ -473,7 +502,7 @@ impl ReplicaInner {
         let answering: BTreeSet<NodeId> = all.iter().copied().filter(answers).collect();
         let current = raft.voters();
         let (replicas, voters) = (
-            placement::replicas(&cluster_state, &unreachable_for(REPLACE_REPLICA_AFTER)),
+            placement::replicas(&cluster_state, &unreachable_for(REPLACE_REPLICA_AFTER), &self.shards_only),
             placement::voters(&cluster_state, &current, &answering),
         );
         if now >= since + MIN_TENURE {

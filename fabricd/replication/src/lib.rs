@@ -15,6 +15,7 @@
 
 mod connectivity;
 mod damage;
+mod direct_send;
 mod follower;
 mod leader;
 mod lineage;
@@ -33,6 +34,7 @@ use std::time::Duration;
 
 use kos_types::{NodeId, Result};
 
+pub use damage::DAMAGE_MARKER;
 pub use damage::scrub;
 pub use kos_raft::{RaftPosition, has_raft_state, read_cluster_state, reset_raft_state};
 pub use leader::LeaderHandle;
@@ -53,4 +55,27 @@ pub trait ReplicationTransport: Send + Sync + 'static {
     /// # Errors
     /// `TimedOut` if the machine does not respond within `limit`.
     fn call(&self, node: NodeId, message: &[u8], data: &[u8], limit: Duration) -> Result<(Vec<u8>, Vec<u8>)>;
+
+    /// Starts a call if that needs no waiting, as on an open and idle connection. After `None`, use [`Self::call`].
+    fn try_start(
+        &self,
+        _node: NodeId,
+        _message: &[u8],
+        _data: &[u8],
+        _limit: Duration,
+    ) -> Option<Box<dyn PendingCall>> {
+        None
+    }
+}
+
+/// A call that has been sent, and whose response has not been read.
+pub trait PendingCall: Send + std::fmt::Debug {
+    /// Waits up to `time`. Returns true if [`Self::finish`] will not block.
+    fn wait(&self, time: Duration) -> bool;
+
+    /// Waits for the response.
+    ///
+    /// # Errors
+    /// As for [`ReplicationTransport::call`].
+    fn finish(self: Box<Self>) -> Result<Vec<u8>>;
 }

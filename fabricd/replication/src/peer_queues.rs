@@ -14,7 +14,7 @@ use crate::messages::{ReplicationMessage, ReplicationResponse};
 use crate::replica::{ReplicaInner, unexpected};
 
 /// The timeouts for a replica to append changes, and to sync them to disk.
-const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for a full resync of a replica.
 const RESYNC_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -37,6 +37,11 @@ pub(crate) enum ReplicationJob {
         is_lossy: bool,
     },
     SendClusterFiles(Arc<Vec<u8>>),
+    /// Awaits the response to a change that another thread has sent.
+    Finish {
+        term: u64,
+        call: Box<dyn crate::PendingCall>,
+    },
 }
 
 impl ReplicationJob {
@@ -188,6 +193,7 @@ impl ReplicaInner {
                     LeaderEvent::Progress(node, queue, progress)
                 }));
             }
+            ReplicationJob::Finish { term, call } => self.finish_append(node, term, call)?,
             ReplicationJob::StartTerm { term, terms, is_lossy } => self.start_term(term, terms, is_lossy),
             ReplicationJob::SendClusterFiles(bytes) if node == self.node_id => drop(bytes),
             ReplicationJob::SendClusterFiles(bytes) => {
@@ -222,10 +228,17 @@ impl ReplicaInner {
             ReplicationRequest::Resync(_) => limit = RESYNC_TIMEOUT,
             ReplicationRequest::Sync => limit = SYNC_TIMEOUT,
         }
-        match self.call(node, ReplicationMessage::Replicate { term, request }, &data, limit)?.0 {
-            ReplicationResponse::Has(progress) => Ok(Some(progress)),
-            ReplicationResponse::Replaced(_) => Ok(None),
-            other => Err(unexpected(&other)),
-        }
+        progress_in(self.call(node, ReplicationMessage::Replicate { term, request }, &data, limit)?.0)
+    }
+}
+
+/// Returns a follower's progress, or `None` if it follows a newer leader.
+pub(crate) fn progress_in(
+    response: ReplicationResponse,
+) -> Result<Option<kos_core::cluster::ReplicaProgress>> {
+    match response {
+        ReplicationResponse::Has(progress) => Ok(Some(progress)),
+        ReplicationResponse::Replaced(_) => Ok(None),
+        other => Err(unexpected(&other)),
     }
 }

@@ -46,6 +46,8 @@ pub struct ReplicaConfig {
     /// True if this machine creates the cluster. Its existing database then becomes the first replica, even
     /// if that database has never been replicated.
     pub bootstraps: bool,
+    /// The nodes to which this machine gives no replica while it leads.
+    pub shards_only: BTreeSet<NodeId>,
     /// A function that builds an archive of the cluster's keys and member list from the files in a directory.
     /// It fails with `NotFound` if the files do not exist.
     ///
@@ -96,6 +98,8 @@ pub(crate) struct ReplicationState {
     /// Channels that wake the threads waiting for replication, keyed by wait ID.
     pub(crate) waiters: BTreeMap<u64, SyncSender<()>>,
     pub(crate) last_wait_id: u64,
+    /// The latest change's requests, for the next waiting thread to send. Any other event queues them instead.
+    pub(crate) unsent: Vec<(NodeId, kos_core::cluster::ReplicationRequest)>,
     /// Machines whose replicas may have lost unsynced changes in a reboot. Cleared when this machine's
     /// leadership ends.
     pub(crate) rebooted: BTreeSet<NodeId>,
@@ -107,6 +111,7 @@ pub(crate) struct ReplicaInner {
     pub(crate) options: Options,
     pub(crate) network: Arc<dyn ReplicationTransport>,
     pub(crate) pack_cluster_files: fn(&Path) -> io::Result<Vec<u8>>,
+    pub(crate) shards_only: BTreeSet<NodeId>,
     raft: OnceLock<Raft>,
     pub(crate) replica_db: RwLock<Option<Arc<ReplicaDb>>>,
     /// Serializes writes to the database. Must be locked before `state`.
@@ -157,7 +162,15 @@ impl Replica {
     /// # Errors
     /// `Io`, or `Unsupported` if the cluster state was written by a later version.
     pub fn start(config: ReplicaConfig) -> Result<(Self, Receiver<ReplicaRole>)> {
-        let ReplicaConfig { node_id: own, dir, options, network, bootstraps, pack_cluster_files } = config;
+        let ReplicaConfig {
+            node_id: own,
+            dir,
+            options,
+            network,
+            bootstraps,
+            shards_only,
+            pack_cluster_files,
+        } = config;
         let tables = ReplicaDb::open(&resync::recover_db_dir(&dir)?, &options)?;
         let (roles, role_changes) = channel();
         let inner = Arc::new_cyclic(|inner: &Weak<ReplicaInner>| ReplicaInner {
@@ -165,6 +178,7 @@ impl Replica {
             options,
             network,
             pack_cluster_files,
+            shards_only,
             raft: OnceLock::new(),
             replica_db: RwLock::new(Some(Arc::new(tables))),
             write_lock: Mutex::default(),
@@ -176,6 +190,7 @@ impl Replica {
                 followed_at: None,
                 waiters: BTreeMap::new(),
                 last_wait_id: 0,
+                unsent: Vec::new(),
                 rebooted: BTreeSet::new(),
             }),
             queues: PeerQueues::new(inner.clone()),
@@ -393,6 +408,11 @@ impl ReplicaInner {
         _ = lock(&self.roles).send(role);
     }
 
+    pub(crate) fn envelope(&self, message: ReplicationMessage) -> Result<Vec<u8>> {
+        let cluster = self.cluster_state().map_or(0, |cluster_state| cluster_state.id);
+        encode(&Envelope { cluster, from: self.node_id, message })
+    }
+
     /// Sends a message and its payload to `node`, and waits up to `limit` for the response.
     pub(crate) fn call(
         &self,
@@ -401,8 +421,7 @@ impl ReplicaInner {
         data: &[u8],
         limit: Duration,
     ) -> Result<(ReplicationResponse, Vec<u8>)> {
-        let cluster = self.cluster_state().map_or(0, |cluster_state| cluster_state.id);
-        let envelope = encode(&Envelope { cluster, from: self.node_id, message })?;
+        let envelope = self.envelope(message)?;
         let (response, data) = self.network.call(node, &envelope, data, limit)?;
         Ok((decode(&response)?, data))
     }

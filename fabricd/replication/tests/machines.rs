@@ -88,6 +88,7 @@ impl TestMachine {
                 options: options(),
                 network: Arc::new(TestTransport { own: self.node, switch: Arc::clone(switch) }),
                 bootstraps: false,
+                shards_only: [].into(),
                 pack_cluster_files: |_| Ok(b"packed".to_vec()),
             };
             started = Some(Replica::start(config));
@@ -393,6 +394,7 @@ fn first_replica_survives_a_restart_before_its_first_term() {
         options: options(),
         network,
         bootstraps: true,
+        shards_only: [].into(),
         pack_cluster_files: |_| Ok(Vec::new()),
     };
     drop(Replica::start(config).expect("starts"));

@@ -40,7 +40,7 @@ pub use peer::fence::ClusterTerm;
 pub use peer::message::{
     LegacyReplicaRequest, LegacyReplicaState, MachinePart, PeerAnnouncement, RemovalEpoch, RepairReport,
     RepairTask, SealedCacheAssignment, SealedCacheStatus, ShardName, ShardSource, ShardStatus, TierBytes,
-    TierMove,
+    TierMove, TierTraffic,
 };
 pub use peer::server::{ShardIo, ShardServer, ShardStore, serve_shards};
 pub use protocol::agent_connection::{AgentConnection, AgentResponse, AgentSendQueue};
@@ -61,6 +61,7 @@ pub use statedir::disks;
 pub use statedir::disks::Disks;
 pub use statedir::hint_files::saved_leader_addr;
 pub use statedir::joined::JoinSettings;
+pub use statedir::local_nodes;
 pub use statedir::members::{MemberEntry, MemberList};
 pub use statedir::rack::{is_valid_rack, rack, set_rack};
 pub use statedir::sealed_cache_paths;

@@ -58,10 +58,7 @@ pub(crate) fn run(
     sync: &dyn Fn() -> Result<()>,
 ) -> Result<()> {
     each_line(node, bytes, |line| match line {
-        "drain" => Err(Error::new(
-            Kind::Unsupported,
-            "this machine cannot be drained, because no other machine could take over its metadata",
-        )),
+        "drain" => Err(cannot_drain()),
         "undrain" => undrain_machine(node, workers),
         _ => run_gpu_command(line, |minor, drains| gpus::drain(state, minor, drains))
             .unwrap_or_else(|| run_global_command(node, line, sync)),
@@ -116,7 +113,7 @@ pub(crate) fn run_for_agent(
 /// Executes the commands written to a storage node's `ctl` file.
 pub(crate) fn run_for_node(
     (node, workers): (&MetadataServer, &Workers),
-    id: NodeId,
+    (id, is_irreplaceable): (NodeId, bool),
     bytes: &[u8],
     sync: &dyn Fn() -> Result<()>,
 ) -> Result<()> {
@@ -136,11 +133,19 @@ pub(crate) fn run_for_node(
         node.drain(id, drains)
     };
     each_line(node, bytes, |line| match line {
+        "drain" if is_irreplaceable => Err(cannot_drain()),
         "drain" => drain(true),
         "undrain" => drain(false),
         _ => run_gpu_command(line, |minor, drains| node.drain_gpu(id, minor, drains))
             .unwrap_or_else(|| run_global_command(node, line, sync)),
     })
+}
+
+fn cannot_drain() -> Error {
+    Error::new(
+        Kind::Unsupported,
+        "this machine cannot be drained, because no other machine could take over its metadata",
+    )
 }
 
 fn unknown() -> Error {

@@ -34,7 +34,7 @@ impl DaemonView {
         // If several agents share the machine, give each its own directory under `nodes/`. An agent that has
         // the whole machine needs no directory, because the node's own files describe it.
         let agents = self.workers.expected().iter().filter(|name| **name != host());
-        files.extend(agents.flat_map(|name| self.agent_files(name)));
+        files.extend(agents.flat_map(|name| self.agent_files(name, name)));
         let script = |name| {
             let read = Box::new(move || fabricd::slurm_script(name).into_bytes());
             ControlFile { path: format!("bin/{name}"), read, live: false, write: None, query: None }

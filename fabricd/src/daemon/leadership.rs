@@ -175,6 +175,8 @@ impl Leadership {
             TermStart { unreachable, ..term_start },
         )?);
         node.events().inherit(&events);
+        node.events()
+            .add("start", &format!("fabricd {}, pid {}", env!("CARGO_PKG_VERSION"), std::process::id()));
         node.events().add("lead", &format!("{} is now the leader", NodeId(own.id).name()));
         let workers = Arc::new(node.workers(&dir, Vec::new(), false)?);
         for id in

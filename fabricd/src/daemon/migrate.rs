@@ -6,6 +6,8 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use fabricd::migrate::{self, Proof};
+use fabricd::{MetadataServer, NodeOptions};
+use kos_rpc::MemberList;
 
 pub(crate) const MODE: &str = "--migrate";
 
@@ -22,6 +24,12 @@ pub(crate) struct Args {
     /// Continue even if the metadata here is damaged, or another machine has newer metadata.
     #[arg(long, conflicts_with = "without_quorum")]
     accept_loss: bool,
+    /// Only open and close the standalone node, which creates its metadata if the node is new.
+    #[arg(long, conflicts_with_all = ["without_quorum", "accept_loss"])]
+    create: bool,
+    /// Only repair the damaged metadata replica of a cluster that has no other replica.
+    #[arg(long, conflicts_with_all = ["without_quorum", "accept_loss", "create"])]
+    salvage: bool,
     /// The primary data directory.
     state: PathBuf,
 }
@@ -36,9 +44,28 @@ pub(crate) fn run(args: Args) -> ExitCode {
     // result from the exit status.
     let report = |line: &str| _ = writeln!(io::stdout(), "{line}");
     let mut dirs = vec![args.state];
-    let prepared =
-        super::super::resolve_data_dirs(&mut dirs).and_then(|()| migrate::prepare(&dirs, proof, &report));
+    let prepared = super::super::resolve_data_dirs(&mut dirs).and_then(|()| {
+        if args.create {
+            create(dirs)
+        } else if args.salvage {
+            fabricd::salvage_replica(&dirs[0], &report)
+        } else {
+            migrate::prepare(&dirs, proof, &report)
+        }
+    });
     let Err(e) = prepared else { return ExitCode::SUCCESS };
     _ = writeln!(io::stderr(), "{}", e.step());
     ExitCode::FAILURE
+}
+
+fn create(data_dirs: Vec<PathBuf>) -> kos_types::Result<()> {
+    let cluster = MemberList::default();
+    MetadataServer::open(&NodeOptions {
+        data_dirs,
+        ram_bytes: 0,
+        resumes: false,
+        accepts_loss: false,
+        cluster,
+    })?
+    .close()
 }

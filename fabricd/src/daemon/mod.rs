@@ -61,8 +61,11 @@ const CONNECTIONS_MIN: usize = 64;
 /// How long shutdown waits for exiting threads to release the metadata server.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long startup waits for the job agents to register. The daemon reports the mount as ready only after
-/// this wait. The agents normally register much sooner.
-const AGENT_START_TIMEOUT: Duration = Duration::from_millis(500);
+/// this wait, so that the first job finds a node. An agent needs seconds to start if the machine is busy or
+/// its GPU driver is slow.
+const AGENT_START_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same wait for a daemon that takes over a mount. Its agents are already running and only reconnect.
+const AGENT_RECONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of threads that serve FUSE requests.
 const THREADS_MAX: usize = 8;
 
@@ -140,7 +143,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         // shutdown that always fails would then cause endless restarts.
         Ok(_) if was_gone => Ok(StopReason::Unmounted),
         Ok(_) => {
-            view.workers.await_expected(AGENT_START_TIMEOUT);
+            view.workers.await_expected(if resumes { AGENT_RECONNECT_TIMEOUT } else { AGENT_START_TIMEOUT });
             serve(&view, args, &stop_receiver, &mut supervised)
         }
         Err(e) => Err(e.clone()),

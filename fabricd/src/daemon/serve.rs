@@ -41,6 +41,7 @@ pub(super) fn serve(
     };
     publish_run_file(supervised.supervisor_pid())?;
     supervised.notify_serving();
+    fabricd::migrate::remove_old_copies(state);
     view.node.metadata_health().serving();
     let mut health = "ok\n".to_owned();
     let mut heap = AllocatorTrim::default();

@@ -135,6 +135,7 @@ fn run_cluster_node(args: Args, data_dir: &Path) -> Result<()> {
     migrate::enlist_peers(data_dir)?;
     ShardNode::convert_standalone(&options)?;
     let mut store = retry_until_released(|| ShardNode::open(&options))?;
+    migrate::remove_old_copies(data_dir);
     let (replica, roles) = store.start_replica(Identity::load(data_dir)?, args.listen)?;
     let joined = JoinSettings::load(data_dir)?
         .ok_or_else(|| Error::new(Kind::Invalid, "this machine has not joined a cluster"))?;

@@ -14,7 +14,6 @@ use kos_core::sealed_cache::CacheReason;
 use kos_types::{Ino, Job, JobId, NodeId, Result, Submitter};
 
 use crate::committer::NodeState;
-use crate::storage::eviction::LOW_WATERMARK;
 
 /// How long a cached path lookup stays valid.
 const CACHE_TTL: Duration = Duration::from_secs(1);
@@ -178,16 +177,14 @@ impl InputLocator {
     fn cached_by_machine(&self, files: &[(Ino, u64)]) -> BTreeMap<NodeId, CachedBytes> {
         let mut parts = BTreeMap::<NodeId, CachedBytes>::new();
         for &(ino, size) in files {
-            let own = (self.has_local_cache() && self.node.sealed_cache.contains(ino))
-                .then_some((NodeId::FIRST, size));
             let copies = self
                 .node
-                .remote_sealed_caches
+                .sealed_caches
                 .assigned_nodes(ino)
                 .into_iter()
                 .map(|(node, bytes)| (self.machine(node), bytes));
             // Count each machine once, even if two of its nodes cache the file.
-            let copies: BTreeMap<_, _> = copies.chain(own).collect();
+            let copies: BTreeMap<_, _> = copies.collect();
             for (machine, bytes) in copies {
                 let (part, has) = (parts.entry(machine).or_default(), bytes.min(size));
                 part.actual += has;
@@ -203,42 +200,18 @@ impl InputLocator {
     pub(super) fn locality(&self, data: &JobInputs, machine: NodeId) -> CachedInput {
         let there = data.cached_on(machine).weighted;
         let rest = data.size() - there;
-        let free = if machine == NodeId::FIRST {
-            self.local_cache_free()
-        } else {
-            self.node.remote_sealed_caches.free_capacity(machine)
-        };
+        let free = self.node.sealed_caches.free_capacity(machine);
         CachedInput { cached: there, cacheable: if rest <= free { rest } else { 0 } }
     }
 
-    /// Whether the metadata server's own process has a cache of sealed files.
-    fn has_local_cache(&self) -> bool {
-        !self.node.stripes.tiers().nodes.is_colocated()
-    }
-
-    /// Returns how many more bytes of sealed files the leader's machine can cache.
-    fn local_cache_free(&self) -> u64 {
-        let tiers = self.node.stripes.tiers();
-        if !self.has_local_cache() {
-            let members = tiers.nodes.all();
-            let colocated = members.iter().filter(|node| node.is_local);
-            return colocated
-                .map(|node| self.node.remote_sealed_caches.free_capacity(node.client.node()))
-                .max()
-                .unwrap_or(0);
-        }
-        let (used, total) = tiers.ram_usage().unwrap_or_default();
-        let copies = (total / 2).saturating_sub(self.node.sealed_cache.bytes());
-        copies.min((total / 100 * LOW_WATERMARK).saturating_sub(used + tiers.pinned_reservation()))
-    }
-
-    /// Maps a node ID to an ID for the node's machine. All nodes on the local machine map to `NodeId::FIRST`.
-    /// Any other node maps to its own ID.
+    /// Maps a node ID to an ID for the node's machine. All nodes on the local machine map to the lowest of their
+    /// IDs. Any other node maps to its own ID.
     pub(super) fn machine(&self, node: NodeId) -> NodeId {
-        let members = self.node.stripes.tiers().nodes.all();
-        let mut others = members.iter();
-        let is_local = others.any(|other| other.is_local && other.client.node() == node);
-        if is_local { NodeId::FIRST } else { node }
+        let nodes = &self.node.stripes.tiers().nodes;
+        let members = nodes.all();
+        let local = members.iter().filter(|other| other.is_local).map(|other| other.client.node());
+        let local = local.chain((!nodes.is_colocated()).then_some(NodeId::FIRST));
+        if local.clone().any(|other| other == node) { local.fold(node, NodeId::min) } else { node }
     }
 
     /// Asks `node` to prefetch the job's inputs that it does not cache yet.
@@ -251,11 +224,7 @@ impl InputLocator {
             return;
         }
         let files = data.files().map(|(ino, _)| ino);
-        if node == NodeId::FIRST {
-            files.for_each(|ino| self.node.sealed_cache.enqueue(ino));
-        } else if let Err(e) =
-            self.node.remote_sealed_caches.assign(&*self.node.db, files, node, CacheReason::Opened)
-        {
+        if let Err(e) = self.node.sealed_caches.assign(&*self.node.db, files, node, CacheReason::Opened) {
             return kos_types::log!("fabricd: jobs: cannot cache the inputs of job {}: {e}", job.0);
         }
         self.last_prefetch.set(Instant::now());

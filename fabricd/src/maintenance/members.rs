@@ -69,8 +69,8 @@ impl NodeWorkers {
             }
             let mut workers =
                 vec![node_monitor::start(Arc::clone(&self.state), Arc::clone(node), self.port)?];
-            if self.state.remote_sealed_caches.is_enabled {
-                workers.push(sealed_cache::start(Arc::clone(&self.state), Arc::clone(node))?);
+            if self.state.sealed_caches.uses_remote_caches {
+                workers.push(sealed_cache::start_poller(Arc::clone(&self.state), Arc::clone(node))?);
             }
             self.running.push((Arc::clone(node), workers));
         }

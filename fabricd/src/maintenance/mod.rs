@@ -8,7 +8,7 @@
 //! - Space: `garbage`, `compaction`, `destage`, `spill`, `balance` and `cache_dirs`.
 //! - Redundancy: `rebuild`, `scrub`, `hung_disks`, `disks`, `members` and `node_monitor`.
 //! - Recovery: `snapshots`, `backups` and `set_aside`.
-//! - Caching of sealed files: `sealed_copier` for this node, and `sealed_cache` for the other nodes.
+//! - Caching of sealed files: `sealed_cache` assigns them, and `sealed_copier` fills a standalone node's cache.
 
 pub(crate) mod backups;
 pub(crate) mod balance;
@@ -26,7 +26,7 @@ mod pace;
 pub(crate) mod rebuild;
 pub(crate) mod remote_memory;
 pub(crate) mod scrub;
-mod sealed_cache;
+pub(crate) mod sealed_cache;
 pub(crate) mod sealed_copier;
 pub(crate) mod set_aside;
 pub(crate) mod snapshots;

@@ -43,6 +43,7 @@ pub(super) fn start(state: Arc<NodeState>, node: Arc<RemoteNode>, port: Option<u
             watch.reconcile(stop);
             watch.reassess(stop);
             watch.track_drain();
+            watch.report_spilling();
         }
     })
 }
@@ -72,6 +73,8 @@ struct NodeMonitor<'a> {
     became_unreachable: bool,
     /// The earliest time of the next scan for stripes that reference the draining node.
     search_at: Instant,
+    /// The time of the last "spilling" event, and the bytes that the node had spilled by then.
+    spill_event: Option<(Instant, u64)>,
 }
 
 impl<'a> NodeMonitor<'a> {
@@ -92,6 +95,7 @@ impl<'a> NodeMonitor<'a> {
             must_reassess: false,
             became_unreachable: false,
             search_at: Instant::now(),
+            spill_event: None,
         }
     }
 
@@ -126,6 +130,22 @@ impl<'a> NodeMonitor<'a> {
         let is_stalled = self.node.is_disk_stalled();
         if !std::mem::replace(&mut self.stall_reported, is_stalled) && is_stalled {
             self.log_event("receives no new shards: its disk does not answer");
+        }
+    }
+
+    fn report_spilling(&mut self) {
+        let kos_rpc::ShardStatus { ram_used, ram_total, .. } = self.node.status();
+        let is_due = self.spill_event.is_none_or(|(time, _)| time.elapsed() >= super::spill::EVENT_INTERVAL);
+        if !is_due || ram_used <= ram_total / 2 || !self.state.db.is_elected() {
+            return;
+        }
+        self.state.stripes.collect_traffic(self.node);
+        let spilled = self.node.spilled_bytes();
+        if spilled > 0 && self.spill_event.is_none_or(|(_, reported)| reported != spilled) {
+            self.spill_event = Some((Instant::now(), spilled));
+            self.state
+                .events
+                .add("spilling", &format!("{} has moved its least recently used data to disk", self.name));
         }
     }
 

@@ -11,7 +11,8 @@ use kos_rpc::TierMove;
 use kos_types::{Class, Pin, Result, Share, StripeId};
 
 use crate::committer::NodeState;
-use crate::storage::eviction::{LOW_WATERMARK, STRIPES_MAX};
+use crate::storage::eviction::STRIPES_MAX;
+use crate::storage::memory_pressure::LOW_WATERMARK;
 use crate::sync::thread::{Stop, Worker};
 
 /// The pause between two rounds.
@@ -101,6 +102,7 @@ fn survey_all(node: &NodeState, stop: &Stop) -> Result<bool> {
         node.stripes.move_remote(&charged, None)?;
         is_complete &= promote(node, &pinned, Pin::Ram, stop)?;
     }
+    kos_types::lock(&node.stripes.tiers().pinned).is_complete = true;
     Ok(is_complete)
 }
 

@@ -6,11 +6,11 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kos_core::{MetadataRead, keys, record};
+use kos_types::map_unordered;
 use kos_types::{Result, StripeId};
 
 use super::pace::{Pace, Rates};
 use crate::committer::{NodeState, now};
-use crate::sync::parallel::map_unordered;
 use crate::sync::thread::{Stop, Worker};
 
 /// Interval between checks for whether a scrub pass is due.

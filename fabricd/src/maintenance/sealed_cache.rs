@@ -1,11 +1,13 @@
-//! Tells the other nodes which sealed (immutable) files to cache. There is one thread for each node. It sends
-//! the node its list of files, and receives the node's progress.
+//! Tells the nodes which sealed (immutable) files to cache. One thread for each remote node sends the node its
+//! list of files, and receives the node's progress. The planner thread does the work that concerns all nodes, and
+//! polls a standalone node's own cache.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kos_types::Result;
 
+use super::sealed_copier::memory_usage;
 use crate::committer::NodeState;
 use crate::storage::cache_coordinator::SentAssignments;
 use crate::storage::nodes::RemoteNode;
@@ -13,6 +15,10 @@ use crate::sync::thread::Worker;
 
 /// Interval between checks for changes to the list of files that a node should cache.
 const PERIOD: Duration = Duration::from_millis(20);
+/// Interval between rounds of the planner.
+const PLANNER_PERIOD: Duration = Duration::from_millis(50);
+/// Interval between polls of a standalone node's own cache while the memory tier's usage is changing.
+const BUSY_STATUS_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between status requests to a node, while its list of files to cache stays the same.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks for a slow node in a fetch chain. In a fetch chain, each node copies a file from
@@ -23,47 +29,94 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 const SLOW_NODE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 const HOUR: Duration = Duration::from_hours(1);
 
-/// Starts the worker that tells one remote node which sealed (immutable) files to cache.
-pub(super) fn start(state: Arc<NodeState>, node: Arc<RemoteNode>) -> Result<Worker> {
-    Worker::start("near", move |stop| {
-        let nodes = &state.stripes.tiers().nodes;
-        let (mut sent, mut polled_at) = (SentAssignments::default(), None::<Instant>);
+/// Polls the cache of a standalone node.
+#[derive(Default)]
+struct LocalPoller {
+    sent: SentAssignments,
+    /// The time of the last poll, and the memory tier's usage at that time.
+    last: Option<(Instant, (u64, u64))>,
+}
+
+impl LocalPoller {
+    fn poll_if_due(&mut self, state: &NodeState) -> Result<()> {
+        if state.sealed_caches.local.is_none() {
+            return Ok(());
+        }
+        let usage = memory_usage(state)?;
+        let is_due = self.last.is_none_or(|(at, before)| {
+            at.elapsed() >= if usage == before { STATUS_INTERVAL } else { BUSY_STATUS_INTERVAL }
+        });
+        if !is_due && !state.sealed_caches.needs_poll(&self.sent) {
+            return Ok(());
+        }
+        self.last = Some((Instant::now(), usage));
+        state.sealed_caches.poll_local(
+            &*state.db,
+            usage,
+            &mut self.sent,
+            &state.counters.cache_entries_created,
+        )
+    }
+}
+
+pub(crate) fn start_planner(state: Arc<NodeState>) -> Result<Worker> {
+    // Poll before any mount is served, because no file is assigned to a cache of unknown capacity.
+    let mut local = LocalPoller::default();
+    local.poll_if_due(&state)?;
+    Worker::start("cache-planner", move |stop| {
+        let (caches, nodes) = (&state.sealed_caches, &state.stripes.tiers().nodes);
         let (mut checked_at, mut halved) = (Instant::now(), Instant::now());
-        let mut failed = false;
-        while stop.sleep(PERIOD) {
-            let is_due = polled_at.is_none_or(|polled_at| polled_at.elapsed() >= STATUS_INTERVAL);
-            if !is_due && !state.remote_sealed_caches.needs_poll(&sent) {
-                continue;
+        // This also runs during the scan of a tree, which can take long.
+        let mut poll_and_continue = || {
+            if let Err(e) = local.poll_if_due(&state) {
+                kos_types::log!("fabricd: cannot update the cached copies: {e}; retrying");
+                stop.sleep(STATUS_INTERVAL);
             }
-            // The worker of the lowest-numbered node also does the work that concerns all nodes.
-            let is_first = nodes.all().first().is_some_and(|first| Arc::ptr_eq(first, &node));
-            if is_first && is_due {
-                state.remote_sealed_caches.record_leader_entries(|ino| state.sealed_cache.contains(ino));
-            }
-            if is_first && checked_at.elapsed() >= SLOW_NODE_CHECK_INTERVAL {
-                state.remote_sealed_caches.check_slow_nodes();
+            !stop.is_set()
+        };
+        while stop.sleep(PLANNER_PERIOD) && poll_and_continue() {
+            if checked_at.elapsed() >= SLOW_NODE_CHECK_INTERVAL {
+                caches.check_slow_nodes();
                 checked_at = Instant::now();
             }
-            while is_first && let Some(ino) = state.remote_sealed_caches.next_prefetch() {
-                if let Err(e) =
-                    state.remote_sealed_caches.prefetch_tree(&*state.db, nodes, ino, || !stop.is_set())
-                {
+            while let Some(ino) = caches.next_prefetch() {
+                if let Err(e) = caches.prefetch_tree(&*state.db, nodes, ino, &mut poll_and_continue) {
                     kos_types::log!("fabricd: cannot cache the files under inode {}: {e}", ino.0);
                 }
             }
-            if is_first && halved.elapsed() >= HOUR {
-                state.remote_sealed_caches.decay_usage();
+            if halved.elapsed() >= HOUR {
+                caches.decay_usage();
                 halved = Instant::now();
+            }
+        }
+    })
+}
+
+/// Starts the worker that tells one remote node which sealed (immutable) files to cache.
+pub(super) fn start_poller(state: Arc<NodeState>, node: Arc<RemoteNode>) -> Result<Worker> {
+    Worker::start("near", move |stop| {
+        let nodes = &state.stripes.tiers().nodes;
+        let (mut sent, mut polled_at) = (SentAssignments::default(), None::<Instant>);
+        let mut failed = false;
+        while stop.sleep(PERIOD) {
+            let is_due = polled_at.is_none_or(|polled_at| polled_at.elapsed() >= STATUS_INTERVAL);
+            if !is_due && !state.sealed_caches.needs_poll(&sent) {
+                continue;
             }
             polled_at = Some(Instant::now());
             // Do not tell the node what to cache if it is unreachable, or if another machine may have
             // become the leader.
             if !node.is_reachable() || !state.db.has_lease() {
                 sent = SentAssignments::default();
-                state.remote_sealed_caches.remove_node(node.client.node());
+                state.sealed_caches.remove_node(node.client.node());
                 continue;
             }
-            let exchanged = state.remote_sealed_caches.poll_node(&*state.db, (nodes, &node), &mut sent);
+            let exchanged = state.sealed_caches.poll_node(
+                &*state.db,
+                (nodes, &node),
+                &mut sent,
+                &state.counters.cache_entries_created,
+            );
             if let Err(e) = &exchanged
                 && !failed
             {
@@ -74,6 +127,6 @@ pub(super) fn start(state: Arc<NodeState>, node: Arc<RemoteNode>) -> Result<Work
             }
             failed = exchanged.is_err();
         }
-        state.remote_sealed_caches.remove_node(node.client.node());
+        state.sealed_caches.remove_node(node.client.node());
     })
 }

@@ -14,8 +14,9 @@ use std::time::{Duration, Instant};
 use kos_types::{Kind, Result, Share};
 
 use crate::committer::NodeState;
-use crate::storage::eviction::{BYTES_MAX, HIGH_WATERMARK, LOW_WATERMARK, spill};
+use crate::storage::eviction::BYTES_MAX;
 use crate::storage::location::TargetTier;
+use crate::storage::memory_pressure::{self, LOW_WATERMARK, SpillableMemory as _};
 use crate::storage::memory_shares::ShareUsage;
 use crate::sync::thread::{Stop, Worker};
 
@@ -26,7 +27,7 @@ const RETRY: Duration = Duration::from_secs(10);
 /// Limit on the bytes moved between memory and disk per second.
 const BYTES_PER_SEC: u64 = 512 << 20;
 /// Minimum interval between two "spilling" events.
-const EVENT_INTERVAL: Duration = Duration::from_mins(1);
+pub(super) const EVENT_INTERVAL: Duration = Duration::from_mins(1);
 
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     Worker::start("spiller", move |stop| {
@@ -78,29 +79,18 @@ fn shrink(
     share: Share,
     name: &str,
 ) -> Result<bool> {
-    let usage = || node.stripes.tiers().usage_of(share);
-    let (mut used, total) = usage()?;
-    let low = total / 100 * LOW_WATERMARK;
-    if used <= total / 100 * HIGH_WATERMARK {
-        return Ok(false);
-    }
-    if share == Share::NONE && node.sealed_cache.shrink(used - low) > 0 {
-        used = usage()?.0;
-    }
-    while used > low {
-        let start = Instant::now();
-        let Some(bytes) = spill(&node.stripes, node, share, used - low)? else { break };
+    let (memory, mut start) = (node.memory(share), Instant::now());
+    let (used, total) = memory.usage()?;
+    memory_pressure::relieve(&memory, |bytes| {
         if bytes > 0 && last_event.is_none_or(|when| when.elapsed() >= EVENT_INTERVAL) {
             let what = "moving the least recently used data to disk";
             node.events.add("spilling", &format!("{used} of {total} bytes of {name} are used: {what}"));
             *last_event = Some(start);
         }
-        if !throttle(stop, start, bytes) {
-            break;
-        }
-        used = usage()?.0;
-    }
-    Ok(true)
+        let is_running = throttle(stop, start, bytes);
+        start = Instant::now();
+        is_running
+    })
 }
 
 /// Moves stripes from disk back into memory if they are pinned or were recently read. Stops when memory usage

@@ -13,6 +13,7 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kos_core::cluster::{ClusterEntry, ClusterMachine, ClusterState, MachineDetails, MachineRole, VERSION};
+use kos_replication::PendingCall;
 use kos_replication::{
     Replica, ReplicaConfig, ReplicaRole, ReplicationTransport, has_raft_state, read_cluster_state,
     reset_raft_state,
@@ -20,7 +21,7 @@ use kos_replication::{
 use kos_rpc::cluster_files::BOOTSTRAP;
 use kos_rpc::{
     Identity, MemberEntry, MemberList, PeerAnnouncement, ShardClient, access_records, cluster_files,
-    local_hostname, saved_leader_addr,
+    local_hostname, local_nodes, saved_leader_addr,
 };
 use kos_types::state_files::NEW_CLUSTER;
 use kos_types::{Error, Kind, NodeId, Result, lock};
@@ -225,7 +226,30 @@ fn discover_peers(peers: &Weak<PeerConnections>) {
     }
 }
 
+#[derive(Debug)]
+struct PendingReplicaCall(kos_rpc::PendingShardResponse);
+
+impl PendingCall for PendingReplicaCall {
+    fn wait(&self, time: Duration) -> bool {
+        self.0.wait(time)
+    }
+
+    fn finish(self: Box<Self>) -> Result<Vec<u8>> {
+        self.0.replica_response().map(|(response, _)| response)
+    }
+}
+
 impl ReplicationTransport for PeerConnections {
+    fn try_start(
+        &self,
+        node: NodeId,
+        message: &[u8],
+        data: &[u8],
+        limit: Duration,
+    ) -> Option<Box<dyn PendingCall>> {
+        Some(Box::new(PendingReplicaCall(self.client(node).ok()?.try_send_to_replica(message, data, limit)?)))
+    }
+
     fn call(&self, node: NodeId, message: &[u8], data: &[u8], limit: Duration) -> Result<(Vec<u8>, Vec<u8>)> {
         let client = self.client(node)?;
         client.call_replica(message, data, limit).inspect_err(|e| {
@@ -269,6 +293,8 @@ pub(crate) fn start(
             options: replica_options(),
             network,
             bootstraps: begins,
+            shards_only: local_nodes::on_shared_devices(state)
+                .map_err(|e| Error::io("cannot list the nodes of this machine", &e))?,
             pack_cluster_files: cluster_files::pack_for_replicas,
         })
     };

@@ -33,6 +33,7 @@ use super::mirror::Mirror;
 use super::mirrors::{MirrorSet, prepare_mirror_dir};
 use super::options::options;
 use super::overwrite_cache::OverwriteCache;
+use super::prefix_cache::PrefixCache;
 use super::record_cache::{Change, RecordCache};
 use crate::metadata::extent_cache::ExtentCache;
 use crate::sync::timed_lock::{TimedLock, TimedLockGuard};
@@ -102,6 +103,7 @@ struct MetadataStoreInner {
     mirrors: MirrorSet,
     /// A cache of recently read and written records.
     record_cache: RecordCache,
+    prefix_cache: PrefixCache,
     extent_cache: ExtentCache,
     overwrite_cache: OverwriteCache,
     /// Set if a write has failed, or if the next write is expected to fail. While it is set, the store checks
@@ -172,7 +174,11 @@ impl MetadataStoreInner {
             fault::at(fault::METADATA_WRITTEN).map_err(|e| Error::io("metadata: written", &e))
         };
         let changing = self.overwrite_cache.begin_write(&files, &changes);
-        let appended = self.record_cache.change(changes, || self.extent_cache.change(&files, append));
+        let new_inode = |(key, _): &Change| keys::inode_of(key).filter(|_| self.record_cache.is_absent(key));
+        let created: Vec<_> = changes.iter().filter_map(new_inode).collect();
+        let appended = self.prefix_cache.change(changes, &created, |changes| {
+            self.record_cache.change(changes, || self.extent_cache.change(&files, append))
+        });
         self.overwrite_cache.end_write(&files, changing, appended.is_ok());
         match (&appended, copied) {
             (_, None) => {}
@@ -251,6 +257,7 @@ impl MetadataStore {
             leader,
             mirrors,
             record_cache: RecordCache::default(),
+            prefix_cache: PrefixCache::default(),
             extent_cache: ExtentCache::default(),
             overwrite_cache: OverwriteCache::default(),
             write_failed: AtomicBool::new(false),

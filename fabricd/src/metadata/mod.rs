@@ -37,6 +37,7 @@ mod open;
 mod options;
 mod overwrite_cache;
 pub(crate) mod policy_cache;
+mod prefix_cache;
 pub(crate) mod record_cache;
 pub(crate) mod recovery;
 #[cfg(test)]

@@ -71,6 +71,11 @@ impl RecordCache {
         Ok(value)
     }
 
+    /// Whether the key is known not to exist.
+    pub(crate) fn is_absent(&self, key: &[u8]) -> bool {
+        self.partition(key).get(key) == Some(None)
+    }
+
     /// Applies `changes` to both the database and the cache. The `write` callback performs the database
     /// write. This method must not be called concurrently.
     ///

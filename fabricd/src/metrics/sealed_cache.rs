@@ -1,7 +1,5 @@
 //! Reports which nodes cache which sealed files in memory.
 
-use std::collections::BTreeSet;
-
 use kos_core::read;
 use kos_types::{Attr, Kind, NodeId, Result};
 
@@ -11,16 +9,16 @@ use crate::committer::NodeState;
 /// Lists every cached copy of a sealed (immutable) file, with the file's attributes, the caching node and the
 /// number of cached bytes.
 pub(super) fn cache_entries(node: &NodeState) -> Result<Vec<(Attr, NodeId, u64)>> {
-    let files: BTreeSet<_> =
-        node.sealed_cache.files().into_iter().chain(node.remote_sealed_caches.files()).collect();
     let mut all = Vec::new();
-    for ino in files {
+    for ino in node.sealed_caches.files() {
         let attr = match read::inode(&*node.db, ino) {
             // Skip a file that has been deleted since it was cached.
             Err(e) if e.kind() == Kind::Stale => continue,
             inode => inode?.attr,
         };
-        all.extend(node.cache_holders(ino).into_iter().map(|(holder, bytes)| (attr.clone(), holder, bytes)));
+        all.extend(
+            node.sealed_caches.holders(ino).into_iter().map(|(holder, bytes)| (attr.clone(), holder, bytes)),
+        );
     }
     Ok(all)
 }

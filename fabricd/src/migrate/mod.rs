@@ -1,7 +1,7 @@
 //! Migrates existing metadata to Raft. The metadata becomes the initial state of a new Raft cluster. This is
 //! needed in two cases:
 //!
-//! - A standalone node becomes a cluster, because another machine has joined it.
+//! - A standalone node becomes a cluster, because it gets more nodes or another machine has joined it.
 //! - A *legacy* cluster is upgraded. Release 0.1.0 and earlier builds used their own replication protocol
 //!   instead of Raft.
 //!
@@ -13,6 +13,7 @@
 //! node, the migration becomes final when the `kos` command writes `joined.toml`.
 
 mod peers;
+mod sealed_copies;
 mod verdict;
 
 use std::fs;
@@ -21,12 +22,14 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_rpc::{Identity, MemberEntry, MemberList, cluster_files};
+use kos_rpc::{Identity, MemberEntry, MemberList, cluster_files, local_nodes};
 use kos_types::state_files::{FORCE_TAKEOVER_MARKER, LEADER_MARKER, METADATA_DIR, NEW_CLUSTER};
 use kos_types::{Error, Kind, NodeId, Result, atomic_file, ignore_not_found};
 
 pub(crate) use self::peers::{describe_replica, node_with_replica};
 pub use self::peers::{enlist_peers, is_joining_raft_cluster};
+pub use self::sealed_copies::remove_old_copies;
+pub(crate) use self::sealed_copies::{link_for_rollback, link_old_copies};
 pub use self::verdict::Proof;
 use self::verdict::{LegacyReplica, PeerReport, Verdict};
 use crate::metadata;
@@ -77,7 +80,10 @@ pub fn prepare(dirs: &[PathBuf], proof: Proof, report: &dyn Fn(&str)) -> Result<
     }
     db.sync_now()?;
     db.close();
-    Ok(())
+    // Nodes that have never run start as Raft members. Otherwise they would restart just after the mount appears.
+    let local = local_nodes::list(state).map_err(failed)?;
+    let mut unused = local.values().filter(|dir| is_new && !dir.join(METADATA_DIR).exists());
+    unused.try_for_each(|dir| metadata::cluster::prepare_to_join(dir))
 }
 
 fn failed(e: io::Error) -> Error {
@@ -139,7 +145,14 @@ fn is_replaced(state: &Path, dirs: &[PathBuf], members: &[MemberEntry], proof: P
                 return Ok(false);
             }
             Verdict::Behind(newer) => {
-                let why = "has newer metadata than this machine; run `kos recover` there, then `kos up` here";
+                let is_local = !state.join(cluster_files::JOINED).exists()
+                    && members.iter().any(|member| member.id == newer.0 && member.state.is_some());
+                let why = if is_local {
+                    "of this machine has newer metadata than the leader; to set that replica aside and lose its \
+                     latest changes, run: kos up --accept-loss"
+                } else {
+                    "has newer metadata than this machine; run `kos recover` there, then `kos up` here"
+                };
                 return Err(Error::new(Kind::Stale, format!("{} {why}", newer.name())));
             }
             Verdict::NoQuorum if began.elapsed() > QUORUM_TIMEOUT => {

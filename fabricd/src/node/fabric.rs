@@ -296,10 +296,10 @@ impl fabric::SealedCacheAccess for MetadataServer {
     }
 
     fn prefetch_sealed(&self, ino: Ino) {
-        self.state.sealed_cache.enqueue(ino);
+        self.cache_locally(ino);
     }
 
     fn borrow_cached(&self, ino: Ino) -> Option<File> {
-        self.state.sealed_cache.lend(ino)
+        self.open_cached(ino)
     }
 }

@@ -25,6 +25,17 @@ impl MetadataServer {
         self.metrics.embedded_calls.get_or_init(|| take);
     }
 
+    /// Updates the counters that include the storage nodes' reads and spills.
+    pub fn collect_node_traffic(&self) {
+        let stripes = &self.state.stripes;
+        let nodes = stripes.tiers().nodes.all();
+        std::thread::scope(|scope| {
+            for node in nodes.iter().filter(|_| stripes.tiers().nodes.is_colocated()) {
+                scope.spawn(|| stripes.collect_traffic(node));
+            }
+        });
+    }
+
     /// Renders call latency, stripe redundancy and rebuild progress in the Prometheus text format.
     #[must_use]
     pub fn prometheus_metrics(&self) -> String {

@@ -13,6 +13,8 @@ mod cache_dirs;
 mod cluster;
 #[cfg(test)]
 mod compaction_tests;
+#[cfg(test)]
+mod deferred_tests;
 mod disks;
 mod drain;
 mod fabric;
@@ -378,10 +380,10 @@ impl MetadataServer {
         Some(old.checked_sub(unavailable)?.min(spare(live.remote_nodes)))
     }
 
-    /// Returns the bytes of the memory tier that cached sealed files occupy.
+    /// Returns the bytes of all memory tiers that cached sealed files occupy.
     #[must_use]
     pub fn sealed_cache_bytes(&self) -> u64 {
-        self.state.sealed_cache.bytes()
+        self.state.sealed_caches.cached_bytes()
     }
 
     /// Returns the used and the total bytes of the memory tier that this server manages.
@@ -418,19 +420,10 @@ impl MetadataServer {
         state.forget_replies()?;
         state.db.write(kos_core::id_counters::on_clean_shutdown(&*state.db)?)?;
         state.sync()?;
-        state.sealed_cache.clear()?;
+        state.sealed_caches.local.iter().try_for_each(|cache| cache.clear())?;
         state.stripes.shards.evacuate_memory()?;
         state.db.close();
         Ok(())
-    }
-
-    /// Unseals a file, which makes it writable again. First drops the file's cached copy. Then calls
-    /// `propose`, which must commit the change to the metadata.
-    ///
-    /// # Errors
-    /// As [`Self::propose_as`], or `InUse` while a program reads the cached copy directly.
-    pub(crate) fn unseal(&self, ino: Ino, propose: impl FnOnce() -> Result<Reply>) -> Result<Reply> {
-        self.state.sealed_cache.unseal(ino, propose)
     }
 
     /// Commits one operation on behalf of the mount session named in `origin`.

@@ -20,7 +20,7 @@ use crate::counters::Counters;
 use crate::events::EventLog;
 use crate::jobs::changes::ChangedJobs;
 use crate::maintenance::{
-    backups, balance, compaction, destage, disks, garbage, hung_disks, members, rebuild, scrub,
+    backups, balance, compaction, destage, disks, garbage, hung_disks, members, rebuild, scrub, sealed_cache,
     sealed_copier, snapshots, spill,
 };
 use crate::metadata::changed_files::ChangedFiles;
@@ -32,7 +32,6 @@ use crate::metadata::{self, MetadataMonitor};
 use crate::metrics::ServerMetrics;
 use crate::storage::cache_coordinator::CacheCoordinator;
 use crate::storage::cache_dirs::CacheDirState;
-use crate::storage::local_cache::{LocalSealedCache, cache_footprint};
 use crate::storage::nodes::RemoteNodes;
 use crate::storage::reconcile;
 use crate::storage::reservations::Reservations;
@@ -164,17 +163,11 @@ impl MetadataServer {
         for failed in tiers.failed() {
             events.add("failed", &failed.to_string());
         }
-        // Decide which cached file copies to keep from the previous daemon process. A copy is kept if its
-        // file is still sealed (immutable). Such a copy cannot be outdated: changing the file requires
-        // unsealing it, which deletes the copy first.
-        let retained_bytes = |ino, size| {
-            let attr = options.resumes.then(|| read::inode(&*db, ino).ok())??.attr;
-            (attr.sealed && attr.size == size).then(|| cache_footprint(&attr).0)
-        };
+        let cache =
+            tiers.has_memory_tier().then(|| Self::open_sealed_cache(data_dir, options.resumes, &db, events));
         let geometry = tiers.geometry();
         let state = NodeState {
-            sealed_cache: LocalSealedCache::open(tiers.cache_dir(), retained_bytes)?,
-            remote_sealed_caches: CacheCoordinator::new(options.cluster.listen.is_some()),
+            sealed_caches: CacheCoordinator::new(cache.transpose()?, options.cluster.listen.is_some()),
             stripes: Stripes::new(tiers, Arc::clone(&db), Arc::clone(&counters), Arc::clone(events)),
             db,
             counters,
@@ -271,6 +264,7 @@ impl MetadataServer {
             crate::maintenance::fetchers::start,
             compaction::start,
             destage::start,
+            sealed_cache::start_planner,
             sealed_copier::start,
             rebuild::start,
             balance::start,

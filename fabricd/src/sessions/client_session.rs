@@ -100,6 +100,14 @@ impl ClientSession for Session {
         self.sessions.node.outcome_of_fenced((fenced.session, fenced.epoch), seq)
     }
 
+    fn begin_restart(&self, crashed: SessionId) -> Result<()> {
+        self.reserve_for_restart(crashed)
+    }
+
+    fn end_restart(&self, crashed: SessionId) -> Result<()> {
+        self.complete_restart(crashed)
+    }
+
     fn cluster_version(&self) -> u32 {
         self.sessions.node.cluster_version().unwrap_or(1)
     }
@@ -143,7 +151,7 @@ impl ClientSession for Session {
         if !self.is_remote_mount || self.is_guest() || !self.has_open(ino) {
             return None;
         }
-        self.sessions.opened_sealed(ino);
+        self.sessions.opened_sealed(ino, false);
         self.sessions.node.seal(ino)
     }
 
@@ -217,7 +225,7 @@ impl Session {
                 now.push((origin, op));
                 continue;
             };
-            self.untrack_tmpfile(ino);
+            self.untrack_unnamed(ino);
             if self.sessions.defer_reap(&mut table, ino, Instant::now()) {
                 later.push(at);
             } else {
@@ -232,7 +240,7 @@ impl Session {
 
     pub(super) fn propose_as(&self, origin: Origin, op: Op) -> Result<Reply> {
         if let Op::Reap { ino } = op {
-            self.untrack_tmpfile(ino);
+            self.untrack_unnamed(ino);
             return self.sessions.reap(ino, Instant::now());
         }
         self.sessions.check_cache_support(&op)?;
@@ -253,7 +261,14 @@ impl Session {
         {
             self.check_not_running(*ino)?;
         }
-        let creates_unnamed = matches!(op, Op::CreateUnnamed { .. });
+        let changes_links = matches!(
+            op,
+            Op::CreateUnnamed { .. }
+                | Op::Link { .. }
+                | Op::Unlink { .. }
+                | Op::Rmdir { .. }
+                | Op::Rename { .. }
+        );
         let cache_policy_changed = match &op {
             Op::SetXattr { ino, name, .. } if name == xattr::NEAR => Some(*ino),
             _ => None,
@@ -261,7 +276,7 @@ impl Session {
         let propose = || self.sessions.node.propose_as(origin, op);
         let reply = match touches.seal {
             Some((ino, seals)) => self.sessions.seal(ino, seals, propose),
-            None if creates_unnamed => self.track_tmpfile(propose()),
+            None if changes_links => propose().inspect(|reply| self.track_unnamed(reply)),
             None => propose(),
         }?;
         cache_policy_changed.into_iter().for_each(|ino| self.sessions.node.on_cache_attr_changed(ino));

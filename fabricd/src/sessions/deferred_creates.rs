@@ -16,6 +16,9 @@ use kos_types::{
 use super::invalidation::found;
 use super::{Session, Sessions};
 
+/// This many of the highest reserved inode numbers also get the lease that a private directory needs.
+const RESERVED_DIRS: usize = 96;
+
 /// How long a repeated create waits for the lease on its directory. The mount tries again after a timeout.
 const LEASE_WAIT: Duration = Duration::from_secs(1);
 
@@ -64,7 +67,13 @@ impl Session {
         // Without the sync, the same numbers could be handed out again after a power cut.
         self.sessions.node.sync()?;
         let lease = |number| LeaseSpec::data(Ino(number), 0, u64::MAX, Mode::Exclusive);
-        let leases: Vec<_> = (first..first + RESERVED_INODES).map(lease).collect();
+        let numbers = first..first + RESERVED_INODES;
+        let dirs = numbers
+            .clone()
+            .rev()
+            .take(RESERVED_DIRS)
+            .map(|number| LeaseSpec::names(Ino(number), Mode::Exclusive));
+        let leases: Vec<_> = numbers.map(lease).chain(dirs).collect();
         Ok((Ino(first), self.sessions.leases.offer((self.origin.session, Epoch(self.origin.epoch)), &leases)))
     }
 
@@ -97,7 +106,7 @@ impl Session {
                 lost("the file was created without its contents")
             }
             (Ok(Some(reply)), _) => reply.into_attr(),
-            (_, Some(_)) => Ok(Attr::new(ino, FileKind::File, create.mode, create.owner, create.time)),
+            (_, Some(_)) => Ok(create.attr()),
             (Err(_), None) => lost("the leader no longer remembers the mount's session"),
             (Ok(None), None) if has_lost_locks => lost("the mount lost a lock while it was fenced"),
             (Ok(None), None) => {

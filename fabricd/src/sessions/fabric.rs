@@ -60,6 +60,7 @@ impl Fabric for Session {
     }
 
     fn flush_mounts(&self) -> Result<()> {
+        self.refuse_guest()?;
         self.sessions.flush_all()
     }
 
@@ -172,7 +173,6 @@ impl fabric::Files for Session {
         // Check the file's attributes only after recording the file as open, so that the check is still valid
         // when the mount gets the reply. An open file cannot be freed. A file that is open for writing also
         // cannot be sealed (made immutable).
-        self.untrack_tmpfile(ino);
         let attr = self.sessions.node.attr(ino).and_then(|attr| attr.check_open(access));
         let attr = attr.and_then(|attr| self.sessions.check_cache_hit(attr, access));
         // Report a file that is being unsealed as not sealed, so that the mount does not cache it.
@@ -325,7 +325,7 @@ impl fabric::SealedCacheAccess for Session {
         if self.is_remote_mount {
             return None;
         }
-        self.sessions.opened_sealed(ino);
+        self.sessions.opened_sealed(ino, true);
         let mut table = lock(&self.sessions.table);
         table.opens.get(&ino)?.get(&self.number)?;
         let copy = self.sessions.node.borrow_cached(ino)?;

@@ -89,6 +89,12 @@ impl FencedOpens {
         is_open
     }
 
+    /// Forgets a session whose files have been reopened. Returns the files to check again, as [`Self::expire`] does.
+    pub(super) fn remove(&mut self, session: SessionId) -> HashSet<Ino> {
+        self.sessions.remove(&session);
+        std::mem::take(&mut self.deferred)
+    }
+
     /// Forgets the fenced sessions that have run out of time to reopen their files.
     ///
     /// If any session expired, returns all files whose deletion was deferred. Some of these files may still

@@ -87,24 +87,35 @@ impl FileLockManager {
         if !self.reclaims().is_fenced(fenced) {
             return Ok(false);
         }
-        // First release any locks that the old, fenced session still holds. Fencing does not release the
-        // locks of a mount on the leader's own machine. Those locks stay until the session's last connection
-        // closes.
-        let earlier: Vec<u64> =
-            lock(&self.holders).iter().filter(|of| *of.1 == fenced).map(|of| *of.0).collect();
-        earlier.into_iter().for_each(|earlier| self.release_all(&mut table, earlier));
+        // The fenced session still has its locks if its mount is restarting, or is connected over the Unix socket.
+        let mut earlier = self.forget_holders(fenced);
+        // A repeated request replaces the locks that the first one has granted.
+        earlier.push(SessionId(mount));
         let is_uncontended =
             locks.iter().all(|(ino, lock)| self.reclaims().is_uncontended(fenced, *ino, lock));
-        if !is_uncontended || wanted.iter().any(|(ino, lock)| table.test(*ino, lock).is_some()) {
-            return Ok(false);
-        }
         lock(&self.holders).insert(mount, session);
-        let has_all =
-            wanted.into_iter().all(|(ino, lock)| table.set(ino, lock, None).0 == LockOutcome::Granted);
-        if !has_all {
-            self.release_all(&mut table, mount);
+        let (is_granted, woken) =
+            table.replace_sessions(&earlier, if is_uncontended { &wanted } else { &[] });
+        self.notify_waiters(&woken);
+        Ok(is_uncontended && is_granted)
+    }
+
+    /// Releases any locks that a fenced session still has.
+    pub(crate) fn end_fenced(&self, fenced: SessionId) {
+        let mut table = self.table();
+        self.notify_waiters(&table.replace_sessions(&self.forget_holders(fenced), &[]).1);
+    }
+
+    /// Records that a session is losing its locks. Returns the IDs under which the lock table has them.
+    fn forget_holders(&self, session: SessionId) -> Vec<SessionId> {
+        let holders: Vec<_> = lock(&self.holders)
+            .extract_if(|_, of| *of == session)
+            .map(|(mount, _)| SessionId(mount))
+            .collect();
+        if !holders.is_empty() {
+            self.reclaims().released(session);
         }
-        Ok(has_all)
+        holders
     }
 
     fn release_all(&self, table: &mut LockTable, mount: u64) {

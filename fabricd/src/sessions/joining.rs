@@ -21,7 +21,7 @@ use super::{PersistedSession, Session, Sessions};
 ///
 /// This session is not stored in the metadata. The leader therefore rejects changes from these clients, and a
 /// new leader does not wait for them to reconnect.
-const READER: SessionId = SessionId(u64::MAX);
+pub(super) const READER: SessionId = SessionId(u64::MAX);
 
 impl Sessions {
     /// Registers a mount that has connected.
@@ -148,6 +148,7 @@ impl Sessions {
     /// `Io`; the next call continues the work.
     pub fn expire(&self, now: Instant) -> Result<()> {
         self.locks.reclaims().expire(self.locks.micros(now));
+        self.expire_restarts(now);
         self.reap_deferred(now)?;
         // Block joins, so that no mount resumes a session while it is being ended.
         let _no_joining = lock(&self.joining);

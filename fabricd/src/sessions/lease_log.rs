@@ -67,7 +67,10 @@ impl SessionStore for LeaseLog {
                 // - The mount is known to be on another machine.
                 // - This is a Raft cluster. A mount that never connected to this leader may then also be on
                 //   another machine.
-                if fenced.is_some() || self.node.is_elected() {
+                //
+                // A restarting mount needs no delay, because it reports when it has reopened its files.
+                let is_restarting = lock(&self.table).restarts.contains_key(&session);
+                if !is_restarting && (fenced.is_some() || self.node.is_elected()) {
                     lock(&self.table).retain_orphans_for(UNLINKED_GRACE);
                 } else if is_awaited {
                     lock(&self.table).retain_orphans_for(RECONNECT_GRACE);

@@ -33,6 +33,7 @@ mod joining;
 mod lease_log;
 mod mount_description;
 mod reclaim;
+mod restarts;
 mod retention;
 mod sealed_dirs;
 mod seals;
@@ -137,6 +138,8 @@ struct SessionTable {
     /// Until this time no unlinked inode is freed, because a fenced or rejoining mount may reopen it.
     retain_orphans_until: Option<Instant>,
     fenced_opens: FencedOpens,
+    /// The crashed sessions whose mounts are restarting, each with the time at which the leader stops waiting.
+    restarts: BTreeMap<SessionId, Instant>,
     loans: CacheLoans,
     unreachable_mounts: UnreachableMounts,
     fence_history: FenceHistory,
@@ -266,8 +269,8 @@ pub struct Session {
     reserved: Mutex<HashMap<Ino, u64>>,
     /// True if the leader has set space aside for this mount's small writes.
     has_credit: AtomicBool,
-    /// Unnamed (`O_TMPFILE`) files that a client mount has created but not yet opened.
-    unopened_tmpfiles: Mutex<HashSet<Ino>>,
+    /// The inodes that a client mount has unlinked or created without a name, and has not freed yet.
+    unfreed: Mutex<HashSet<Ino>>,
     /// Whether the session has ended. An ended session cannot open files, take locks or reserve space.
     ended: RwLock<bool>,
     /// The access restrictions, if the mount is a guest.
@@ -394,7 +397,7 @@ impl Sessions {
             was_resumed,
             reserved: Mutex::default(),
             has_credit: AtomicBool::new(false),
-            unopened_tmpfiles: Mutex::default(),
+            unfreed: Mutex::default(),
             ended: RwLock::new(false),
             guest_scope: None,
         }
@@ -599,7 +602,8 @@ impl Session {
                 .persisted
                 .get(&self.origin.session)
                 .is_some_and(|persisted| persisted.users > 0 && !persisted.is_fenced);
-            if !has_rejoined || self.is_leaving() {
+            let is_restarting = table.restarts.contains_key(&self.origin.session);
+            if !has_rejoined && !is_restarting || self.is_leaving() {
                 self.sessions.locks.end(self.lock_holder);
             }
             let own = table.opens.iter().filter(|(_, sessions)| sessions.contains_key(&self.number));

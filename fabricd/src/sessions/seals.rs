@@ -62,8 +62,12 @@ impl Sessions {
     }
 
     fn unseal(&self, ino: Ino, propose: impl FnOnce() -> Result<Reply>) -> Result<Reply> {
-        if !self.node.attr(ino)?.sealed {
-            return self.node.unseal(ino, propose);
+        {
+            // Hold the lock, so that no mount borrows a cached copy if the file is sealed at this moment.
+            let _no_loans = lock(&self.table);
+            if !self.node.attr(ino)?.sealed {
+                return propose();
+            }
         }
         self.await_client_closes(ino, |_| true);
 
@@ -79,13 +83,13 @@ impl Sessions {
         if self.client_mounts.load(Ordering::SeqCst) > 0 && table.opens.contains_key(&ino) {
             return Err(Error::new(Kind::InUse, "unseal: a mount has it open"));
         }
-        self.node.unseal(ino, propose)
+        propose()
     }
 
     /// Reports the nodes on which a sealed file is open, so that the leader can decide where to cache the
-    /// file. Called when a mount first opens the file.
-    pub(super) fn opened_sealed(&self, ino: Ino) {
-        if !self.node.has_remote_caches() {
+    /// file. Called when a mount first opens the file. `is_local` is false for a remote mount.
+    pub(super) fn opened_sealed(&self, ino: Ino, is_local: bool) {
+        if !self.node.has_caches() {
             return;
         }
         let at: Vec<NodeId> = {
@@ -93,6 +97,6 @@ impl Sessions {
             let numbers = table.opens.get(&ino).into_iter().flat_map(BTreeMap::keys);
             numbers.filter_map(|number| table.client_mounts.get(number)?.node).collect()
         };
-        self.node.opened_sealed(ino, &at);
+        self.node.opened_sealed(ino, at, is_local);
     }
 }

@@ -33,7 +33,9 @@ impl Sessions {
     /// Whether the leader must keep all unlinked inodes for now. This is the case while it waits for a mount
     /// to reconnect, and does not know which files that mount has open.
     pub(super) fn retains_orphans(&self, table: &SessionTable, now: Instant) -> bool {
-        self.in_grace_period() || table.retain_orphans_until.is_some_and(|until| now < until)
+        self.in_grace_period()
+            || !table.restarts.is_empty()
+            || table.retain_orphans_until.is_some_and(|until| now < until)
     }
 
     /// Defers freeing an unlinked inode if a mount has it open or may still reopen it. Returns true if it was
@@ -123,28 +125,32 @@ impl Sessions {
 }
 
 impl Session {
-    /// Tracks a newly created unnamed file, so that it is freed even if the mount is killed before opening
-    /// it.
-    pub(super) fn track_tmpfile(&self, created: Result<Reply>) -> Result<Reply> {
+    /// Notes an inode that a change has left without a name, so that it is freed even if the mount is killed.
+    pub(super) fn track_unnamed(&self, reply: &Reply) {
         if self.is_client_mount()
-            && let Ok(Reply::Attr(attr)) = &created
+            && let Reply::Attr(attr) | Reply::Unlinked(attr) | Reply::Renamed { replaced: Some(attr), .. } =
+                reply
         {
-            lock(&self.unopened_tmpfiles).insert(attr.ino);
+            let mut unfreed = lock(&self.unfreed);
+            if attr.nlink == 0 {
+                unfreed.insert(attr.ino);
+            } else {
+                unfreed.remove(&attr.ino);
+            }
         }
-        created
     }
 
-    /// Stops tracking a newly created unnamed file, because it has now been opened or is being freed.
-    pub(super) fn untrack_tmpfile(&self, ino: Ino) {
+    /// Stops tracking an inode that the mount is freeing.
+    pub(super) fn untrack_unnamed(&self, ino: Ino) {
         if self.is_client_mount() {
-            lock(&self.unopened_tmpfiles).remove(&ino);
+            lock(&self.unfreed).remove(&ino);
         }
     }
 
     /// Ends the session of a fenced remote mount. Remembers the mount's open files, because the mount may
     /// only be cut off from the network and may reopen them later.
     pub(super) fn end_fenced(&self) {
-        let mut files = lock(&self.unopened_tmpfiles).clone();
+        let mut files = lock(&self.unfreed).clone();
         {
             let table = &mut *lock(&self.sessions.table);
             let open = table.opens.iter().filter(|(_, sessions)| sessions.contains_key(&self.number));
@@ -161,7 +167,7 @@ impl Session {
         if !self.is_client_mount() {
             return;
         }
-        let created = std::mem::take(&mut *lock(&self.unopened_tmpfiles));
+        let created = std::mem::take(&mut *lock(&self.unfreed));
         let unnamed = |ino: &Ino| self.sessions.node.attr(*ino).is_ok_and(|attr| attr.nlink == 0);
         let left: Vec<Ino> = held.iter().copied().chain(created).filter(unnamed).collect();
         let mut table = lock(&self.sessions.table);

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kos_code::shard::{self, HEADER_BYTES};
+use kos_rpc::TierTraffic;
 use kos_rpc::backups::{self, BackupChunk};
 use kos_rpc::{
     LegacyReplicaState, MachinePart, PeerAnnouncement, RemovalEpoch, RepairReport, RepairTask,
@@ -21,6 +22,7 @@ use crate::gpus;
 use crate::machine;
 use crate::metadata::db::WriteThread;
 use crate::storage::location::{ShardLocation, TargetTier, TierId};
+use crate::storage::memory_pressure;
 use crate::storage::shards::{self, ShardIndexEntry};
 use crate::storage::writing::placement_rotation;
 
@@ -84,7 +86,8 @@ impl ShardIo for ShardNodeState {
             cache.make_space_for_shard(self.shards.tiers.ram_usage()?, bytes.len() as u64);
         }
         if durability.1 == Pin::Ram {
-            spill::make_room_for_pinned(self, bytes.len() as u64)?;
+            // A pinned shard cannot overflow to disk.
+            memory_pressure::make_room(self, bytes.len() as u64)?;
         }
         let _move_guard = self.move_lock();
         let new = self.append(name, TargetTier::from(durability), bytes)?;
@@ -245,6 +248,14 @@ impl ShardStore for ShardNodeState {
             // The cast is safe: a store has at most 32 shard directories.
             failed_dirs: self.shards.tiers.failed().len() as u32,
         })
+    }
+
+    fn traffic(&self) -> TierTraffic {
+        TierTraffic {
+            spilled: self.spilled_bytes.load(Ordering::Relaxed),
+            read_from_disk: self.shards.tiers.bytes_read_from(TierId::Disk),
+            read_from_memory: self.shards.tiers.bytes_read_from(TierId::Memory),
+        }
     }
 
     fn oldest_write_age(&self) -> Duration {

@@ -74,7 +74,8 @@ fn full_tier_overflows_to_disk_and_makes_room_for_pinned_shards() {
         (1..=8).for_each(|id| put(node, id, MIB, Pin::None));
         assert_eq!([1, 8].map(|id| tier_of(node, id)), [TierId::Memory, TierId::Disk]);
         put(node, 9, MIB, Pin::Ram);
-        assert_eq!([1, 9].map(|id| tier_of(node, id)), [TierId::Disk, TierId::Memory]);
+        // Shard 1 has just been read, so shard 2 is the least recently used.
+        assert_eq!([1, 2, 9].map(|id| tier_of(node, id)), [TierId::Memory, TierId::Disk, TierId::Memory]);
     });
 }
 

@@ -15,9 +15,10 @@
 //! - `index` and `generation`: open and validate the index.
 //! - `disks` and `spill`: move shards within the node.
 //! - `strays`: examines the old shards of a disk that has returned.
-//! - `sealed_cache`: caches sealed (immutable) files.
+//! - `cache_fill`: fills the cache of sealed (immutable) files.
 //! - `split`: converts a standalone node into a cluster member.
 
+mod cache_fill;
 mod disks;
 mod generation;
 mod handlers;
@@ -25,7 +26,6 @@ mod in_flight;
 mod index;
 mod leader_check;
 mod repair;
-mod sealed_cache;
 mod set_aside;
 mod spare_memory;
 mod spill;
@@ -60,9 +60,9 @@ use crate::storage::tiers::{Tiers, VolatileStorage};
 use crate::sync::thread::Worker;
 
 use self::in_flight::InFlightWrites;
-use self::sealed_cache::NodeSealedCache;
 use self::state::ShardNodeState;
 use self::unreadable::UnreadableShards;
+use crate::storage::sealed_cache::NodeSealedCache;
 
 /// A node that stores shards for a cluster. [`Self::close`] shuts it down and releases its memory tier.
 pub struct ShardNode {
@@ -108,8 +108,8 @@ impl ShardNode {
         for failed in tiers.failed() {
             events.add("failed", &failed.to_string());
         }
-        let has_memory = tiers.cache_dir().is_some();
-        let cache = has_memory
+        let cache = tiers
+            .has_memory_tier()
             .then(|| NodeSealedCache::open(kos_rpc::sealed_cache_paths::dir(first), Arc::clone(&events)));
         let lru = Lru::default();
         shards::spillable_stripes(&db)?.into_iter().for_each(|id| lru.insert(id));
@@ -129,6 +129,7 @@ impl ShardNode {
             unfreed: Mutex::default(),
             unreadable: UnreadableShards::default(),
             lru,
+            spilled_bytes: AtomicU64::new(0),
             repairs: repair::NodeRepairs::new(first.clone()),
             generation: AtomicU64::new(generation),
             member: RwLock::default(),
@@ -151,7 +152,7 @@ impl ShardNode {
         let own = Arc::clone(&inner);
         let workers = vec![
             spill::start(Arc::clone(&inner))?,
-            sealed_cache::start(Arc::clone(&inner))?,
+            cache_fill::start(Arc::clone(&inner))?,
             maintenance::set_aside::expire_in(
                 vec![first.clone(), first.join(kos_rpc::cluster_files::REPLICA_DIR)],
                 Arc::clone(&events),

@@ -2,6 +2,7 @@
 //! Also moves shards in either direction when the leader asks for it.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -9,8 +10,8 @@ use kos_rpc::{TierBytes, TierMove};
 use kos_types::{Pin, Result, StripeId, lock};
 
 use super::state::ShardNodeState;
-use crate::storage::eviction::{HIGH_WATERMARK, LOW_WATERMARK};
 use crate::storage::location::{ShardLocation, TargetTier, TierId};
+use crate::storage::memory_pressure::{self, LOW_WATERMARK, SpillableMemory};
 use crate::storage::shards;
 use crate::sync::thread::Worker;
 
@@ -22,7 +23,7 @@ const STRIPES_MAX: usize = 32;
 pub(super) fn start(store: Arc<ShardNodeState>) -> Result<Worker> {
     Worker::start("spiller", move |stop| {
         while stop.sleep(PERIOD) {
-            if let Err(e) = round(&store) {
+            if let Err(e) = memory_pressure::relieve(&*store, |_| !stop.is_set()) {
                 kos_types::log!(
                     "fabricd: cannot move data from the memory tier to disk: {e}; retrying in {PERIOD:?}"
                 );
@@ -31,39 +32,43 @@ pub(super) fn start(store: Arc<ShardNodeState>) -> Result<Worker> {
     })
 }
 
-/// Spills now if the memory tier has no room for a pinned shard, which cannot overflow to disk.
-pub(super) fn make_room_for_pinned(store: &ShardNodeState, len: u64) -> Result<()> {
-    while store.shards.tiers.ram_free()? < len {
-        let turn = lock(&store.tier_moves);
-        let ids = store.lru.oldest(STRIPES_MAX, None);
-        if ids.is_empty() || store.shards.tiers.ram_free()? >= len {
-            break;
-        }
-        move_batch(store, &ids, TierMove::Disk, &turn)?;
+impl SpillableMemory for ShardNodeState {
+    fn usage(&self) -> Result<(u64, u64)> {
+        self.shards.tiers.ram_usage()
     }
-    Ok(())
+
+    fn shrink_cache(&self, bytes: u64) {
+        if let Some(cache) = &self.near {
+            cache.shrink(bytes);
+        }
+    }
+
+    fn spill(&self, bytes: u64) -> Result<Option<u64>> {
+        let before = self.usage()?.0;
+        let turn = lock(&self.tier_moves);
+        // Another thread may have freed memory while this one waited for the lock.
+        let bytes = bytes.saturating_sub(before.saturating_sub(self.usage()?.0));
+        let ids = victims(self, bytes)?;
+        if ids.is_empty() {
+            return Ok((bytes == 0).then_some(0));
+        }
+        let moved = move_batch(self, &ids, TierMove::Disk, &turn)?;
+        self.spilled_bytes.fetch_add(moved, Ordering::Relaxed);
+        Ok(Some(moved))
+    }
 }
 
-fn round(store: &ShardNodeState) -> Result<()> {
-    let usage = || store.shards.tiers.ram_usage();
-    let (mut used, total) = usage()?;
-    if used <= total / 100 * HIGH_WATERMARK {
-        return Ok(());
-    }
-    if let Some(cache) = &store.near {
-        cache.shrink(used - total / 100 * LOW_WATERMARK);
-        used = usage()?.0;
-    }
-    while used > total / 100 * LOW_WATERMARK {
-        let turn = lock(&store.tier_moves);
-        let ids = store.lru.oldest(STRIPES_MAX, None);
-        if ids.is_empty() {
+/// Returns the least recently used stripes, but no more of them than are needed to free `bytes`.
+fn victims(store: &ShardNodeState, mut bytes: u64) -> Result<Vec<StripeId>> {
+    let mut victims = Vec::new();
+    for id in store.lru.oldest(STRIPES_MAX, None) {
+        if bytes == 0 {
             break;
         }
-        move_batch(store, &ids, TierMove::Disk, &turn)?;
-        used = usage()?.0;
+        bytes = bytes.saturating_sub(tier_bytes(store, id)?.memory);
+        victims.push(id);
     }
-    Ok(())
+    Ok(victims)
 }
 
 /// Returns the size of this node's shards of a stripe in each tier.
@@ -79,15 +84,16 @@ pub(super) fn tier_bytes(store: &ShardNodeState, id: StripeId) -> Result<TierByt
 /// Moves this node's shards of the given stripes to a tier. A stripe stays on disk if it would fill the
 /// memory tier beyond the low watermark.
 pub(super) fn move_stripes(store: &ShardNodeState, ids: &[StripeId], to: TierMove) -> Result<()> {
-    move_batch(store, ids, to, &lock(&store.tier_moves))
+    move_batch(store, ids, to, &lock(&store.tier_moves)).map(drop)
 }
 
+/// Returns the number of bytes that were moved.
 fn move_batch(
     store: &ShardNodeState,
     ids: &[StripeId],
     to: TierMove,
     _turn: &MutexGuard<'_, ()>,
-) -> Result<()> {
+) -> Result<u64> {
     let (from, target) = match to {
         TierMove::Disk => (TierId::Memory, TargetTier::Disk),
         TierMove::Memory(_) => (TierId::Disk, TargetTier::Pinned),
@@ -108,7 +114,8 @@ fn move_batch(
     let exclusive = exclude();
     let tracked = ids.iter().try_for_each(|&id| track(store, id, to == TierMove::Memory(Pin::Ram)));
     drop(exclusive);
-    store.free_replaced(replaced).and(moved).and(tracked)
+    let bytes = replaced.iter().map(|old| old.location.len).sum();
+    store.free_replaced(replaced).and(moved).and(tracked).map(|()| bytes)
 }
 
 /// Records whether a stripe's in-memory shards may be spilled to disk. If `pins` is true, pins them in

@@ -11,7 +11,6 @@ use kos_types::{Error, Kind, Result, lock};
 use super::disks;
 use super::in_flight::InFlightWrites;
 use super::repair::NodeRepairs;
-use super::sealed_cache::NodeSealedCache;
 use super::unreadable::UnreadableShards;
 use crate::events::EventLog;
 use crate::metadata::cluster::PeerConnections;
@@ -19,6 +18,7 @@ use crate::metadata::db::{self, MetadataStore};
 use crate::metadata::group_sync::GroupSync;
 use crate::storage::location::ShardLocation;
 use crate::storage::lru::Lru;
+use crate::storage::sealed_cache::NodeSealedCache;
 use crate::storage::shards::Shards;
 
 /// The state that a shard node's request handlers and background workers share.
@@ -48,6 +48,7 @@ pub(super) struct ShardNodeState {
     /// The stripes that can be spilled from memory to disk, in order of last use. A stripe is listed if it
     /// has unpinned shards in memory.
     pub(super) lru: Lru,
+    pub(super) spilled_bytes: AtomicU64,
     pub(super) repairs: NodeRepairs,
     /// A counter that changes whenever this node may have lost shards, such as after a restart or a disk
     /// failure. When the leader sees a new value, it compares the node's shards with the metadata.

@@ -1,19 +1,23 @@
-//! Lets the leader manage the other nodes' caches of sealed (immutable) files. The leader decides which files
+//! Lets the leader manage the nodes' caches of sealed (immutable) files. The leader decides which files
 //! each node should cache, and tracks each node's progress in fetching them. It also has the cached copies
 //! evicted when a file is unsealed.
 
+mod local;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_core::sealed_cache::{self, CacheAssignment, CacheReason, CacheableFile};
+use kos_core::sealed_cache::{self, CacheAssignment, CacheEviction, CacheReason, CacheableFile};
 use kos_core::{MetadataRead, policy, read};
 use kos_rpc::{SealedCacheAssignment, SealedCacheStatus};
+use kos_types::limits::SEALED_CACHE_FILE_BYTES_MIN;
 use kos_types::{Dirent, Error, FileKind, Ino, Kind, NodeId, Result, Seal, lock};
 
-use super::local_cache::{BYTES_MIN, cache_footprint};
 use super::nodes::{RemoteNode, RemoteNodes};
+use super::sealed_cache::{NodeSealedCache, is_dense};
 
 /// Timeout for a node to report the status of its cache.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,9 +50,11 @@ struct CacheCoordinatorState {
 
 /// Decides which nodes cache which sealed files, and tracks their progress.
 pub(crate) struct CacheCoordinator {
-    /// Whether cache coordination is active. It is off if the cluster is confined to one machine, because no
-    /// mount would then read the other nodes' caches.
-    pub(crate) is_enabled: bool,
+    /// Whether the caches of other nodes are used. They are not if no other machine can connect, because no
+    /// mount would then read them.
+    pub(crate) uses_remote_caches: bool,
+    /// A standalone node's own cache. Its methods may be called while `state` is locked.
+    pub(crate) local: Option<NodeSealedCache>,
     state: Mutex<CacheCoordinatorState>,
 }
 
@@ -70,8 +76,14 @@ impl Drop for UnsealGuard<'_> {
 }
 
 impl CacheCoordinator {
-    pub(crate) fn new(is_used: bool) -> Self {
-        Self { is_enabled: is_used, state: Mutex::default() }
+    pub(crate) fn new(local: Option<NodeSealedCache>, uses_remote_caches: bool) -> Self {
+        let eviction = if local.is_some() { CacheEviction::LeastRecent } else { CacheEviction::LeastOpened };
+        let table = sealed_cache::SealedCachePlanner::new(eviction);
+        Self {
+            uses_remote_caches,
+            local,
+            state: Mutex::new(CacheCoordinatorState { table, ..Default::default() }),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, CacheCoordinatorState> {
@@ -82,13 +94,13 @@ impl CacheCoordinator {
     /// Returns `None` if the file is not sealed or is too small to cache.
     fn cacheable_file<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Option<CacheableFile>> {
         let attr = read::inode(tables, ino)?.attr;
-        if attr.size < BYTES_MIN || attr.has_unfetched_data() {
+        if attr.size < SEALED_CACHE_FILE_BYTES_MIN || attr.has_unfetched_data() {
             return Ok(None);
         }
         Ok(read::seal(tables, &attr)?.map(|seal| CacheableFile {
             seal,
             size: attr.size,
-            bytes: cache_footprint(&attr).0,
+            bytes: if is_dense(attr.size, attr.bytes) { attr.size } else { attr.bytes },
         }))
     }
 
@@ -147,7 +159,7 @@ impl CacheCoordinator {
         tables: &T,
         nodes: &RemoteNodes,
         top: Ino,
-        should_continue: impl Fn() -> bool,
+        mut should_continue: impl FnMut() -> bool,
     ) -> Result<()> {
         let (mut stack, mut seen) = (vec![(top, 0)], 0);
         while let Some((ino, after)) = stack.pop().filter(|_| should_continue() && seen < PREFETCH_SCAN_MAX) {
@@ -169,7 +181,7 @@ impl CacheCoordinator {
         Ok(())
     }
 
-    /// Schedules one file to be cached on other nodes. The file's `user.kos.near` attribute names those
+    /// Schedules one file to be cached in advance. The file's `user.kos.near` attribute names the
     /// nodes. The attribute may be inherited from a directory.
     pub(crate) fn prefetch_file<T: MetadataRead>(
         &self,
@@ -184,6 +196,7 @@ impl CacheCoordinator {
         let members = nodes.all();
         let others = members.iter().map(|node| node.client.node());
         others
+            .chain(self.local_node())
             .filter(|&node| at.includes(node))
             .try_for_each(|node| self.assign(tables, std::iter::once(ino), node, CacheReason::Requested))
     }
@@ -191,6 +204,12 @@ impl CacheCoordinator {
     /// Returns the nodes that have a cache entry for the file, each with the bytes fetched so far.
     pub(crate) fn holders(&self, ino: Ino) -> Vec<(NodeId, u64)> {
         self.state().table.holders(ino)
+    }
+
+    /// Returns the total size of the complete cached copies on all nodes.
+    pub(crate) fn cached_bytes(&self) -> u64 {
+        let remote = self.state().table.complete_bytes(|node| Some(node) != self.local_node());
+        remote + self.local.as_ref().map_or(0, NodeSealedCache::complete_bytes)
     }
 
     /// Returns the files that are assigned to the cache of any node.
@@ -225,6 +244,7 @@ impl CacheCoordinator {
         tables: &T,
         (nodes, node): (&RemoteNodes, &RemoteNode),
         sent: &mut SentAssignments,
+        copies_made: &AtomicU64,
     ) -> Result<()> {
         let id = node.client.node();
         let (version, wanted) = {
@@ -250,6 +270,17 @@ impl CacheCoordinator {
             other => other.inspect_err(|_| *sent = SentAssignments::default())?,
         };
         *sent = SentAssignments { files: Some(files), version: Some(version) };
+        self.record_status(tables, (id, version), &status, copies_made)
+    }
+
+    /// Records the status that a node reported after it had received `version` of its assignments.
+    fn record_status<T: MetadataRead>(
+        &self,
+        tables: &T,
+        (id, version): (NodeId, u64),
+        status: &SealedCacheStatus,
+        copies_made: &AtomicU64,
+    ) -> Result<()> {
         let unknown = {
             let mut state = self.state();
             if state.acknowledged.insert(id, version).is_none() {
@@ -258,6 +289,7 @@ impl CacheCoordinator {
                 let known = state.table.files();
                 state.prefetch_queue.extend(known);
             }
+            copies_made.fetch_add(state.table.newly_cached(id, &status.files) as u64, Ordering::Relaxed);
             state.table.on_report(id, status.capacity, &status.files)
         };
         for seal in unknown {
@@ -294,11 +326,6 @@ impl CacheCoordinator {
         }
     }
 
-    /// Records which files are in the leader's own cache. The callback returns true for those files.
-    pub(crate) fn record_leader_entries(&self, has: impl Fn(Ino) -> bool) {
-        self.state().table.set_leader_entries(has);
-    }
-
     /// Keeps slow nodes from delaying the caching of a file. Nodes fetch a file in a chain, in which each
     /// node copies from the previous one. A slow node delays all nodes after it, so this moves it to the end
     /// of the chain. Called every few seconds.
@@ -315,9 +342,10 @@ impl CacheCoordinator {
         self.state().table.decay_opens();
     }
 
-    /// Removes a deleted file from all cache assignments.
+    /// Removes a file from all cache assignments. A copy that is open is evicted after it has been closed.
     pub(crate) fn forget(&self, ino: Ino) {
         let mut state = self.state();
+        self.evict_local(ino);
         if state.table.forget(ino) {
             state.version += 1;
         }
@@ -337,6 +365,9 @@ impl CacheCoordinator {
     pub(crate) fn begin_unseal(&self, ino: Ino, nodes: &RemoteNodes) -> Result<UnsealGuard<'_>> {
         let version = {
             let mut state = self.state();
+            if !self.evict_local(ino) {
+                return Err(Error::new(Kind::InUse, "unseal: a program is reading the cached copy"));
+            }
             if !state.unsealing.insert(ino) {
                 return Err(Error::new(Kind::InUse, "unseal: the file is already being unsealed"));
             }
@@ -356,8 +387,10 @@ impl CacheCoordinator {
                 !node.is_reachable()
                     || state.acknowledged.get(&node.client.node()).is_some_and(|sent| *sent >= version)
             };
-            let all_acknowledged = !self.is_enabled || nodes.all().iter().all(has_acknowledged);
-            if all_acknowledged && state.table.holders(ino).is_empty() {
+            let all_acknowledged = !self.uses_remote_caches || nodes.all().iter().all(has_acknowledged);
+            if all_acknowledged
+                && state.table.holders(ino).iter().all(|&(node, _)| Some(node) == self.local_node())
+            {
                 drop(state);
                 return Ok(guard);
             }

@@ -2,28 +2,21 @@
 
 use std::sync::atomic::Ordering;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kos_code::shard;
 use kos_core::read;
 use kos_types::{Class, Kind, Pin, Policy, Result, Share, StripeId};
 
 use super::StorageLog;
-use super::local_cache::LocalSealedCache;
 use super::location::{ShardLocation, TargetTier, TierId};
+use super::memory_pressure::{LOW_WATERMARK, SpillableMemory};
 use super::reservations::coded;
+use super::sealed_cache::NodeSealedCache;
 use super::shards::ShardMove;
 use super::stripes::Stripes;
 use super::writing::placement_rotation;
 
-/// The high watermark: eviction starts when memory usage exceeds this percentage. Cached copies of sealed
-/// files are evicted first, and then stripes are moved to disk.
-///
-/// The threshold applies to the whole memory tier. It also applies separately to each share, which is a named
-/// portion of the tier.
-pub(crate) const HIGH_WATERMARK: u64 = 90;
-/// The low watermark, in percent. Eviction stops when usage has fallen to this level.
-pub(crate) const LOW_WATERMARK: u64 = 80;
 /// Stripes are moved between tiers in batches, with one sync per batch. These constants limit the bytes and
 /// the number of stripes in a batch.
 pub(crate) const BYTES_MAX: u64 = 32 << 20;
@@ -31,58 +24,42 @@ pub(crate) const STRIPES_MAX: usize = 256;
 /// How long to wait before trying again to spill stripes to disk. A retry is needed if all candidate stripes
 /// are busy, because other threads are moving or repairing them.
 const CONTENTION_PAUSE: Duration = Duration::from_millis(5);
-/// Maximum time that a write waits for space in the memory tier.
-const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Moves the least recently used stripes from memory to disk. `bytes` is the approximate amount to move.
-/// `share` selects the portion of the memory tier to spill from; `Share::NONE` means the whole tier. Returns
-/// the bytes moved, or `None` if there is nothing left to move.
-pub(crate) fn spill(
-    stripes: &Stripes,
-    log: &dyn StorageLog,
-    share: Share,
-    bytes: u64,
-) -> Result<Option<u64>> {
-    let of_share = (share != Share::NONE).then(|| stripes.tiers().shares.stripes(share));
-    let ids = stripes.lru.oldest(STRIPES_MAX, of_share.as_deref());
-    let (moved, tried) = if stripes.tiers().nodes.is_colocated() {
-        stripes.spill_remote(&ids, share, bytes.min(BYTES_MAX))?
-    } else {
-        stripes.relocate(&ids, TargetTier::Disk, bytes.min(BYTES_MAX), log)?
-    };
-    stripes.counters.spilled_bytes.fetch_add(moved, Ordering::Relaxed);
-    if tried == 0 && !ids.is_empty() {
-        thread::sleep(CONTENTION_PAUSE);
-    }
-    Ok((!ids.is_empty()).then_some(moved))
+/// Memory that the metadata server manages: a share, or the whole local tier if `share` is `Share::NONE`.
+pub(crate) struct ManagedMemory<'a> {
+    pub(crate) stripes: &'a Stripes,
+    pub(crate) cache: Option<&'a NodeSealedCache>,
+    pub(crate) log: &'a dyn StorageLog,
+    pub(crate) share: Share,
 }
 
-/// Tries to free `bytes` of memory by moving unpinned stripes to disk. `share` is the portion of the memory
-/// tier that needs the space, or `Share::NONE` for the whole tier. Returns `Ok` even if too little was freed.
-pub(crate) fn make_space(
-    stripes: &Stripes,
-    copies: &LocalSealedCache,
-    log: &dyn StorageLog,
-    share: Share,
-    bytes: u64,
-) -> Result<()> {
-    let start = Instant::now();
-    let usage = || stripes.tiers().usage_of(share);
-    if usage()?.1 < bytes {
-        return Ok(());
+impl SpillableMemory for ManagedMemory<'_> {
+    fn usage(&self) -> Result<(u64, u64)> {
+        self.stripes.tiers().usage_of(self.share)
     }
-    let missing = || usage().map(|(used, total)| used.saturating_add(bytes).saturating_sub(total));
-    let mut short = missing()?;
-    if share == Share::NONE && short > 0 && copies.shrink(short) > 0 {
-        short = missing()?;
-    }
-    while short > 0 && start.elapsed() < WAIT_MAX {
-        if spill(stripes, log, share, short)?.is_none() {
-            break;
+
+    fn shrink_cache(&self, bytes: u64) {
+        // Cached copies are not charged to any share.
+        if let Some(cache) = self.cache.filter(|_| self.share == Share::NONE) {
+            cache.shrink(bytes);
         }
-        short = missing()?;
     }
-    Ok(())
+
+    fn spill(&self, bytes: u64) -> Result<Option<u64>> {
+        let Self { stripes, log, share, .. } = *self;
+        let of_share = (share != Share::NONE).then(|| stripes.tiers().shares.stripes(share));
+        let ids = stripes.lru.oldest(STRIPES_MAX, of_share.as_deref());
+        let (moved, tried) = if stripes.tiers().nodes.is_colocated() {
+            stripes.spill_remote(&ids, share, bytes.min(BYTES_MAX))?
+        } else {
+            stripes.relocate(&ids, TargetTier::Disk, bytes.min(BYTES_MAX), log)?
+        };
+        stripes.counters.spilled_bytes.fetch_add(moved, Ordering::Relaxed);
+        if tried == 0 && !ids.is_empty() {
+            thread::sleep(CONTENTION_PAUSE);
+        }
+        Ok((!ids.is_empty()).then_some(moved))
+    }
 }
 
 impl Stripes {

@@ -68,11 +68,6 @@ impl RamDir {
         (0..RAM_SHARD_DIRS).map(|i| self.dir.join(i.to_string())).collect()
     }
 
-    /// Returns the directory of the cached copies of sealed files.
-    pub(super) fn cache_dir(&self) -> PathBuf {
-        self.dir.join("copies")
-    }
-
     pub(super) fn detach(&self) -> Result<()> {
         let unmounted = match unmount(&self.dir, UnmountFlags::empty()) {
             // Applications still have cached copies open, so unmount lazily. The memory is released once

@@ -14,8 +14,8 @@
 //! - Reading and freeing: `stripes` and `shards`.
 //! - Placement: `tiers`, `nodes`, `layout` and `location`.
 //! - Redundancy: `redundancy` and `safety` decide; `repair`, `reconcile`, `surplus` and `strays` act.
-//! - Memory: `memory_tier`, `memory_shares`, `lru`, `eviction` and `remote_memory`.
-//! - Caching of sealed files: `local_cache` on this node, and `cache_coordinator` on the others.
+//! - Memory: `memory_tier`, `memory_shares`, `memory_pressure`, `lru`, `eviction` and `remote_memory`.
+//! - Caching of sealed files: `cache_coordinator` decides, and `sealed_cache` holds the copies.
 
 use kos_types::{NodeId, Result, StripeId};
 
@@ -28,14 +28,15 @@ pub(crate) mod cache_dirs;
 mod degraded;
 pub(crate) mod eviction;
 pub(crate) mod layout;
-pub(crate) mod local_cache;
 pub(crate) mod location;
 pub(crate) mod lru;
 mod machines;
 pub(crate) mod mapped_file;
+pub(crate) mod memory_pressure;
 pub(crate) mod memory_shares;
 pub(crate) mod memory_tier;
 pub(crate) mod nodes;
+mod pinned_memory;
 mod rebuild_delay;
 pub(crate) mod reconcile;
 pub(crate) mod redundancy;
@@ -44,6 +45,7 @@ mod remote_repair;
 pub(crate) mod repair;
 pub(crate) mod reservations;
 pub(crate) mod safety;
+pub(crate) mod sealed_cache;
 pub(crate) mod set_aside;
 pub(crate) mod shards;
 pub(crate) mod snapshots;

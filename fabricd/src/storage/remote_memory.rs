@@ -6,10 +6,14 @@
 //! move or to look up the stripe.
 
 use kos_core::read;
+use kos_rpc::TierTraffic;
 use kos_rpc::{TierBytes, TierMove};
 use kos_types::{Class, Pin, Policy, Result, Share, StripeId};
+use std::sync::atomic::Ordering;
 
+use super::location::TierId;
 use super::location::{ShardLocation, TargetTier};
+use super::nodes::RemoteNode;
 use super::reservations::coded;
 use super::stripes::Stripes;
 
@@ -34,9 +38,24 @@ impl Stripes {
     ) {
         if self.tiers().nodes.is_colocated() && policy.class != Class::Disk {
             self.tiers().shares.set_stripe_bytes(policy.share, id, coded(policy, len));
+            self.account_pinned(id, policy, coded(policy, len));
         } else {
             self.account_memory(id, policy, locations);
         }
+    }
+
+    pub(super) fn account_pinned(&self, id: StripeId, policy: Policy, bytes: u64) {
+        if TargetTier::from(policy) == TargetTier::Pinned {
+            kos_types::lock(&self.tiers().pinned).set(id, bytes);
+        }
+    }
+
+    /// Adds a node's recent reads and spills to the cluster's metrics.
+    pub(crate) fn collect_traffic(&self, node: &RemoteNode) {
+        let TierTraffic { spilled, read_from_disk, read_from_memory } = node.poll_traffic();
+        self.counters.spilled_bytes.fetch_add(spilled, Ordering::Relaxed);
+        self.tiers().add_bytes_read(TierId::Disk, read_from_disk);
+        self.tiers().add_bytes_read(TierId::Memory, read_from_memory);
     }
 
     /// Moves stripes from memory to disk, in the order of `ids`, until their recorded memory use reaches
@@ -65,10 +84,9 @@ impl Stripes {
         // stripe's memory use.
         let _collecting_waits = self.repairing();
         for (&id, bytes) in ids.iter().zip(&found) {
-            if let Some(policy) = read::stripe(&*self.db, id)?
-                .map(|stripe| stripe.policy)
-                .filter(|policy| policy.share != Share::NONE)
-            {
+            let Some(policy) = read::stripe(&*self.db, id)?.map(|stripe| stripe.policy) else { continue };
+            self.account_pinned(id, policy, bytes.memory + bytes.disk);
+            if policy.share != Share::NONE {
                 self.tiers().shares.set_stripe_bytes(policy.share, id, bytes.memory);
                 self.lru.set_spillable(id, bytes.memory > 0 && policy.pin == Pin::None);
             }

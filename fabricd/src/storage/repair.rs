@@ -8,6 +8,7 @@ use kos_code::compress::Layout;
 use kos_code::{shard, stripe};
 use kos_core::{keys, read, record};
 use kos_rpc::ShardName;
+use kos_types::map_unordered;
 use kos_types::{Class, Error, Geometry, Kind, NodeId, Pin, Policy, Result, StripeId, lock};
 
 use super::location::{Destination, ShardLocation, TierId};
@@ -15,7 +16,6 @@ use super::redundancy::{self, can_place, excess};
 use super::shards::{self, ShardIndexEntry, ShardMove, Stray};
 use super::stripes::Stripes;
 use super::{IndexChanges, StorageLog};
-use crate::sync::parallel::map_unordered;
 
 /// Limits the size of one repair batch. [`Stripes::repair_batch`] syncs once it has read and written this
 /// many bytes of shards for each machine.
@@ -177,6 +177,7 @@ impl Stripes {
         if self.tiers().nodes.is_colocated() && locations.peek().is_some() {
             return;
         }
+        self.account_pinned(id, policy, 0);
         let in_memory = locations.filter(|location| location.tier == TierId::Memory);
         self.tiers().shares.set_stripe_bytes(
             policy.share,

@@ -280,7 +280,7 @@ impl ReservationTable {
         let (wanted_disk, wanted_memory) = match tier {
             // Check only that all pinned data fits in memory. Reservations for unpinned data do not count
             // here, because that data can overflow to disk.
-            TargetTier::Pinned => return Ok(self.pinned + needed <= memory),
+            TargetTier::Pinned => return Ok(self.pinned + needed <= tiers.ram_for_pinning(memory)),
             TargetTier::Disk => (self.disk + needed, self.memory),
             TargetTier::Memory => (self.disk, self.memory + needed),
         };

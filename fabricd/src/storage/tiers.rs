@@ -15,6 +15,7 @@ use super::location::{Destination, PlacementView, ShardLocation, TargetTier, Tie
 use super::memory_shares::MemoryShares;
 use super::memory_tier::RamDir;
 use super::nodes::RemoteNodes;
+use super::pinned_memory::PinnedMemory;
 
 /// Disk space that is kept free for metadata, so that deletes and commits still work when the pool is full.
 const RESERVE_BYTES: u64 = 64 << 20;
@@ -68,6 +69,7 @@ pub(crate) struct Tiers {
     ram: Option<(RamDir, Store)>,
     /// The bytes of memory that are reserved for buffered writes to pinned files.
     pinned_reservation: AtomicU64,
+    pub(crate) pinned: std::sync::Mutex<PinnedMemory>,
     /// The usage and limit of each share. A share is a named part of the memory tier's capacity.
     pub(crate) shares: MemoryShares,
     pub(crate) nodes: RemoteNodes,
@@ -114,6 +116,7 @@ impl Tiers {
             disks_changed: AtomicBool::new(false),
             ram,
             pinned_reservation,
+            pinned: std::sync::Mutex::default(),
             shares,
             nodes,
             bytes_read,
@@ -155,9 +158,8 @@ impl Tiers {
         self.ram.as_ref().map(|(_, store)| store)
     }
 
-    /// Returns the directory of the sealed-file cache, or `None` if there is no memory tier.
-    pub(crate) fn cache_dir(&self) -> Option<PathBuf> {
-        self.ram.as_ref().map(|(dir, _)| dir.cache_dir())
+    pub(crate) const fn has_memory_tier(&self) -> bool {
+        self.ram.is_some()
     }
 
     /// Returns the local store, disk or memory, that holds a shard.
@@ -416,11 +418,23 @@ impl Tiers {
     /// share counts once.
     pub(crate) fn usage(&self) -> Result<Usage> {
         let mut known: BTreeSet<u64> = self.disks()?.iter().map(|disk| disk.device).collect();
+        let (members, local) = (self.nodes.all(), self.local_usage()?);
+        // A cluster's leader measures only the first disk of its machine. If the machine has more, use the report
+        // of its shard node, which is less recent.
+        let own = members
+            .iter()
+            .filter(|node| self.nodes.is_colocated() && node.accepts_shards())
+            .filter(|node| node.device.is_some_and(|device| known.contains(&device)))
+            .map(|node| node.status())
+            .find(|status| status.bytes_total > local.bytes_total)
+            .map_or(local, |status| Usage { bytes_total: status.bytes_total, bytes_free: status.bytes_free });
         let mut is_new = |device: Option<u64>| device.is_none_or(|device| known.insert(device));
-        let members = self.nodes.all();
-        let others = members.iter().filter(|node| node.accepts_shards() && is_new(node.device));
+        let local_device = |id| self.nodes.local_devices.get(&id).copied();
+        let others = members.iter().filter(|node| {
+            node.accepts_shards() && is_new(node.device.or_else(|| local_device(node.client.node())))
+        });
         let others = others.map(|node| node.status());
-        Ok(others.fold(self.local_usage()?, |all, other| Usage {
+        Ok(others.fold(own, |all, other| Usage {
             bytes_total: all.bytes_total.saturating_add(other.bytes_total),
             bytes_free: all.bytes_free.saturating_add(other.bytes_free),
         }))
@@ -459,12 +473,35 @@ impl Tiers {
         if !self.nodes.remote_only() {
             return self.ram_free();
         }
-        let mut free = BTreeMap::<_, u64>::new();
-        for node in self.nodes.all().iter().filter(|node| node.accepts_shards()) {
-            let (machine, status) = (self.nodes.machines().of(node.client.node()), node.status());
-            *free.entry(machine).or_default() += status.ram_total.saturating_sub(status.ram_used);
+        Ok(self.spread_evenly(|status| status.ram_total.saturating_sub(status.ram_used)))
+    }
+
+    /// Returns how many more bytes of shards can be pinned, given the result of [`Self::ram_for_stripes`].
+    pub(crate) fn ram_for_pinning(&self, free: u64) -> u64 {
+        if !self.nodes.remote_only() {
+            return free;
         }
-        Ok(free.values().min().map_or(0, |least| least.saturating_mul(free.len() as u64)))
+        let total = self.spread_evenly(|status| status.ram_total);
+        kos_types::lock(&self.pinned).available(total, free)
+    }
+
+    /// Returns how much of the nodes' space can be used if every machine gets the same amount of data.
+    fn spread_evenly(&self, space: impl Fn(kos_rpc::ShardStatus) -> u64) -> u64 {
+        let mut by_machine = BTreeMap::<_, u64>::new();
+        for node in self.nodes.all().iter().filter(|node| node.accepts_shards()) {
+            *by_machine.entry(self.nodes.machines().of(node.client.node())).or_default() +=
+                space(node.status());
+        }
+        by_machine.values().min().map_or(0, |least| least.saturating_mul(by_machine.len() as u64))
+    }
+
+    /// Counts shard bytes that another node has read from one of its tiers.
+    pub(crate) fn add_bytes_read(&self, tier: TierId, bytes: u64) {
+        self.bytes_read[tier as usize].fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn bytes_read_from(&self, tier: TierId) -> u64 {
+        self.bytes_read[tier as usize].load(Ordering::Relaxed)
     }
 
     /// Returns the used bytes and the limit of a share, which is a named part of the memory tier. For

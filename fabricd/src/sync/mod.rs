@@ -10,6 +10,5 @@
 
 pub(crate) mod change_counter;
 pub(crate) mod group_commit;
-pub(crate) mod parallel;
 pub(crate) mod thread;
 pub(crate) mod timed_lock;

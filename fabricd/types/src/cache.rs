@@ -14,8 +14,8 @@ use crate::lock;
 #[derive(Debug)]
 pub struct GenerationalCache<K, V> {
     generation: usize,
-    young: HashMap<K, V>,
-    old: HashMap<K, V>,
+    young: HashMap<K, V, foldhash::fast::RandomState>,
+    old: HashMap<K, V, foldhash::fast::RandomState>,
 }
 
 impl<K: Hash + Eq, V: Clone> GenerationalCache<K, V> {
@@ -23,7 +23,7 @@ impl<K: Hash + Eq, V: Clone> GenerationalCache<K, V> {
     /// recently used values.
     #[must_use]
     pub fn new(generation: usize) -> Self {
-        Self { generation, young: HashMap::new(), old: HashMap::new() }
+        Self { generation, young: HashMap::default(), old: HashMap::default() }
     }
 
     /// Returns the cached value, and marks the entry as recently used by moving it into the `young` map.

@@ -6,6 +6,8 @@
 //!
 //! Operations are sent over the network in a positional encoding, so new variants must be added at the end.
 
+#[cfg(feature = "serde")]
+mod byte_ranges;
 mod effects;
 mod reply;
 
@@ -218,6 +220,7 @@ pub enum Op {
         extents: Vec<ExtentPut>,
         /// Data to store inline in the metadata, each as (offset, data). Applied last. The total is at most
         /// [`crate::limits::INLINE_COMMIT_MAX`] bytes.
+        #[cfg_attr(feature = "serde", serde(with = "byte_ranges"))]
         inline: Vec<(u64, Vec<u8>)>,
         /// The file is at least this long afterwards.
         size_min: u64,
@@ -349,7 +352,7 @@ pub struct StagedExtent {
     pub at: u64,
 }
 
-/// A regular file that a mount has created without waiting for the leader.
+/// A regular file or a directory that a mount has created without waiting for the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct DeferredCreate {
@@ -365,4 +368,14 @@ pub struct DeferredCreate {
     /// Set if the create is repeated after its session was fenced: that session, and the create's sequence
     /// number in it.
     pub repeats: Option<(SessionId, u64)>,
+    pub is_dir: bool,
+}
+
+impl DeferredCreate {
+    /// Returns the attributes that the new inode starts with.
+    #[must_use]
+    pub const fn attr(&self) -> crate::Attr {
+        let kind = if self.is_dir { FileKind::Dir } else { FileKind::File };
+        crate::Attr::new(self.ino, kind, self.mode, self.owner, self.time)
+    }
 }

@@ -117,7 +117,7 @@ pub const READ_LEASES_MAX: usize = 16_384;
 pub const POLICIES: Ino = Ino(1);
 
 /// A callback that is invoked when an inode's read lease ends.
-pub type OnReadLeaseEnd = Box<dyn Fn(Ino) + Send>;
+pub type OnReadLeaseEnd = Box<dyn Fn(Ino) + Send + Sync>;
 
 /// Describes a lease that is requested or held.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -55,6 +55,9 @@ pub const COPIES: &[u8] = b"user.kos.copies";
 /// Lists the files whose buffered writes the mount has discarded. This attribute is read-only, and exists on
 /// the mount's root directory. See [`crate::Losses`].
 pub const LOSSES: &[u8] = b"user.kos.losses";
+/// Lists the user IDs that own files whose buffered writes the mount cannot flush, one per line. This attribute is
+/// read-only, and exists on the mount's root directory.
+pub const UNFLUSHED: &[u8] = b"user.kos.unflushed";
 
 /// The value of [`SEAL`] on a sealed file.
 pub const SEALED: &[u8] = b"1";

@@ -33,7 +33,7 @@ use self::convert::{
     value, written,
 };
 use super::requests::{RequestContext, RequestHandler, WriteArgs, kind_of_mode};
-use super::{BACKGROUND_MAX, FuseBackend, WRITE_BYTES_MAX};
+use super::{BACKGROUND_MAX, CLIENT_BACKGROUND_MAX, CONGESTION_THRESHOLD, FuseBackend, WRITE_BYTES_MAX};
 use crate::fs::{Fs, is_privileged};
 use crate::kernel_cache::KernelCache;
 
@@ -119,9 +119,11 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
             );
         }
         self.0.fs.passthrough.store(passthrough, Ordering::Relaxed);
-        // If the limits are rejected, the kernel's defaults apply, which only costs speed.
+        let background_max = if self.0.fs.is_client_mount { CLIENT_BACKGROUND_MAX } else { BACKGROUND_MAX };
+        // If the limits are rejected, the kernel's defaults apply.
         if config.set_max_write(WRITE_BYTES_MAX).is_err()
-            || config.set_max_background(BACKGROUND_MAX).is_err()
+            || config.set_max_background(background_max).is_err()
+            || config.set_congestion_threshold(CONGESTION_THRESHOLD).is_err()
         {
             kos_types::log!("kos-fuse: the kernel rejected the request size limits; using its defaults");
         }

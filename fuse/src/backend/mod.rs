@@ -39,6 +39,12 @@ pub(crate) const WRITE_BYTES_MAX: u32 = (1 << 20) + PAGE_BYTES;
 pub(crate) const READ_BYTES_MAX: u32 = 1 << 20;
 /// The maximum number of background requests, such as readahead, that the kernel may have in flight.
 const BACKGROUND_MAX: u16 = 64;
+/// The same limit for a client mount. It must exceed the 1,024 requests that can wait for leases. Otherwise
+/// waiting reads could take every slot, and the kernel would hold back further requests whose pages it has already
+/// locked. After a lost session, the mount would then wait forever to invalidate those pages.
+const CLIENT_BACKGROUND_MAX: u16 = 2048;
+/// The kernel stops speculative readahead while this many background requests are in flight.
+const CONGESTION_THRESHOLD: u16 = 48;
 
 /// Raises the kernel's limit on the size of a FUSE request to `bytes`. The new limit applies only to mounts
 /// that are created afterwards. If this fails, mounts still work but use smaller requests.

@@ -1,8 +1,6 @@
 //! Flushes write buffers: packs the data of many files into few stripes, writes the stripes, and then commits
 //! each file.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-
 use kos_types::limits::{GROUP_MAX, INLINE_BYTES_MAX, INLINE_COMMIT_MAX};
 use kos_types::sizing::Sizing;
 use kos_types::{Attr, Class, Error, Fabric, Ino, Kind, Op, Pin, Policy, Reply, Result, StripeId};
@@ -257,23 +255,10 @@ fn write_stripes<F: Fabric>(
     packed: &[PackedStripe<'_>],
     deadline: Deadline,
 ) -> Vec<Result<StripeId>> {
-    let next = AtomicUsize::new(0);
-    let work = || {
-        let mut written = Vec::new();
-        loop {
-            let at = next.fetch_add(1, Ordering::Relaxed);
-            let Some(packed) = packed.get(at) else { return written };
-            let id = deadline.check(TIMEOUT_MESSAGE).and_then(|()| fabric.write_stripe(policy, &packed.data));
-            written.push((at, id));
-        }
-    };
-    let mut ids = vec![Err(Error::new(Kind::Io, "the flush thread panicked")); packed.len()];
-    std::thread::scope(|scope| {
-        let others: Vec<_> =
-            (1..Sizing::local().flush_threads.min(packed.len())).map(|_| scope.spawn(work)).collect();
-        let own = work();
-        let written = others.into_iter().filter_map(|other| other.join().ok()).flatten().chain(own);
-        written.for_each(|(at, id)| ids[at] = id);
+    let numbered: Vec<_> = packed.iter().enumerate().collect();
+    let mut ids = kos_types::map_unordered(&numbered, Sizing::local().flush_threads, |&(at, packed)| {
+        (at, deadline.check(TIMEOUT_MESSAGE).and_then(|()| fabric.write_stripe(policy, &packed.data)))
     });
-    ids
+    ids.sort_unstable_by_key(|&(at, _)| at);
+    ids.into_iter().map(|(_, id)| id).collect()
 }

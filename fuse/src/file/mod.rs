@@ -18,17 +18,21 @@ mod buffered_attrs;
 mod deadline;
 mod dirty;
 mod flush;
+mod flush_batches;
 mod flusher;
 mod losses;
 mod open_file;
 mod opens;
 mod pack;
+mod range_lru;
 mod read;
 mod read_ahead;
 mod read_cache;
+mod reap;
 mod recover;
 mod state;
 mod suspended;
+mod write;
 mod writers;
 mod zeros;
 
@@ -36,22 +40,18 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::SyncSender;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use std::thread;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use kos_types::limits::GROUP_MAX;
-use kos_types::sizing::Sizing;
 use kos_types::{
-    Attr, Consistency, Error, Fabric, FileKind, Ino, Kind, Op, Partitioned, Reply, Result, Seal, SetAttr,
-    Source, lock,
+    Attr, Consistency, Error, Fabric, FileKind, Ino, Kind, Op, Partitioned, Result, Seal, SetAttr, Source,
+    lock,
 };
 
 use deadline::{Deadline, TimedLock};
 use losses::LossLog;
 
-use crate::arena::{BufferOwner, BufferPool, exactly_once};
-use crate::eviction_wait;
+use crate::arena::{BufferOwner, BufferPool};
 use crate::kernel_cache::Backing;
 pub(crate) use deadline::REQUEST_TIMEOUT;
 pub(crate) use flusher::Flusher;
@@ -61,12 +61,6 @@ pub(crate) use opens::{IoMode, OpenAccess};
 pub(crate) use read::ReadData;
 use read_cache::ReadCache;
 pub(crate) use state::{FileUsers, now};
-
-/// Small files are flushed in batches of about this many bytes, and of at most `BATCH_FILES` files.
-const BATCH_BYTES: usize = 16 << 20;
-const BATCH_FILES: usize = 1024;
-/// Number of threads that flush batches of files in parallel.
-const FLUSHERS: usize = 4;
 
 /// How long to wait for a FUSE RELEASE that may be in flight. close(2) returns before the mount receives the
 /// RELEASE, so operations that depend on the file being closed have to wait for it.
@@ -285,6 +279,14 @@ impl<F: Fabric> FileTable<F> {
         self.select(|file| Some(file.ino()))
     }
 
+    /// Returns the owners of the files whose last flush failed, or whose writes are left from a lost session.
+    pub(crate) fn owners_of_unflushed(&self) -> Result<HashSet<u32>> {
+        let is_stuck =
+            |state: &state::FileState| !state.deleted && (state.failing || state.suspended.is_some());
+        let stuck: Vec<Ino> = self.select(|file| is_stuck(&file.state()).then(|| file.ino()));
+        stuck.into_iter().map(|ino| Ok(self.fabric.attr(ino)?.uid)).collect()
+    }
+
     /// All files that are open.
     pub(crate) fn open_files(&self) -> Vec<Ino> {
         self.select(|file| file.state().opens.any().then(|| file.ino()))
@@ -373,192 +375,9 @@ impl<F: Fabric> FileTable<F> {
         }
     }
 
-    /// Whether too much data is buffered, so that a write must wait for a flush. This throttles programs that
-    /// outpace the background flusher. `own` is the number of bytes buffered for the file being written.
-    fn is_full(&self, own: usize) -> bool {
-        self.dirty.load(Ordering::Relaxed) > Sizing::local().dirty_bytes
-            || own > 2 * Sizing::local().flush_bytes
-    }
-
-    /// Whether a write to the file would currently have to wait for a flush.
-    pub(crate) fn throttles_writes(&self, ino: Ino) -> bool {
-        self.is_full(self.find(ino).map_or(0, |file| file.state().bytes()))
-    }
-
-    /// Buffers a write at offset `off`. If `off` is `None`, the data is appended. Returns the file offset at
-    /// which the data was placed.
-    pub(crate) fn write(&self, ino: Ino, off: Option<u64>, data: &[u8]) -> Result<u64> {
-        let file = self.get_or_insert(ino);
-        let is_full = || self.is_full(file.state().bytes());
-        if is_full() {
-            // A flush that is already running usually makes room. The program can then keep writing while the
-            // background thread runs the next flush.
-            drop(file.lock_flush(self.deadline())?);
-        }
-        if is_full() {
-            // If the flush fails, refuse the write. Otherwise a program that keeps retrying would exhaust the
-            // memory.
-            self.flush_file(&file)?;
-        }
-        self.reserve(ino, off, data.len() as u64)?;
-        let written = match file.write(&*self.fabric, off, data) {
-            Err(e) if e.kind() == Kind::NoSpace => {
-                // Many tiny writes have used up all buffers, so flush to free some. Flush errors can be
-                // ignored here, because they are recorded for the affected files.
-                drop(self.flush_all(None));
-                file.write(&*self.fabric, off, data)
-            }
-            result => result,
-        };
-        let grown = written.as_ref().map_or(0, |(_, grown)| *grown);
-        self.fabric.release(ino, (data.len() - grown) as u64);
-        let (at, _) = written?;
-        self.dirty.fetch_add(grown, Ordering::Relaxed);
-        if file.state().is_large() {
-            self.wake_flusher();
-        }
-        Ok(at)
-    }
-
-    /// Buffers pages that the kernel writes back from a memory mapping. The program has already modified the
-    /// pages and cannot be given an error. The pages are therefore accepted even beyond space and quota
-    /// limits, as long as memory is available.
-    pub(crate) fn write_mapped(&self, ino: Ino, off: u64, data: &[u8]) -> Result<u64> {
-        let stored = self.buffer_mapped(ino, off, data);
-        self.note_writer(ino, writers::UNKNOWN);
-        stored
-    }
-
-    /// Records which thread wrote to a file's buffer.
-    pub(crate) fn note_writer(&self, ino: Ino, thread: u32) {
-        if let Some(file) = self.find(ino) {
-            file.state().writers.add(thread);
-        }
-    }
-
-    /// Whether all of the file's buffered data was written by other processes that are still running. If so,
-    /// the calling process need not commit the data. The writers will commit it when they close the file.
-    ///
-    /// `thread` is the ID of the calling thread.
-    pub(crate) fn is_written_by_others(&self, ino: Ino, thread: u32) -> bool {
-        self.find(ino)
-            .map(|file| file.state().writers.clone())
-            .is_some_and(|writers| writers.are_others_than(thread))
-    }
-
-    fn buffer_mapped(&self, ino: Ino, off: u64, data: &[u8]) -> Result<u64> {
-        let file = self.get_or_insert(ino);
-        if !file.is_overcommitted() {
-            match self.write(ino, Some(off), data) {
-                // Accept the data beyond the quota, and report no error. The commit will skip the quota
-                // check, so the data is not at risk.
-                Err(e) if e.kind() == Kind::QuotaExceeded => file.overcommit(e, false),
-                Err(e) if e.kind() == Kind::NoSpace => file.overcommit(e, true),
-                // The leader is unreachable, so buffer the data without reserving space for it.
-                Err(e)
-                    if matches!(e.kind(), Kind::Fenced | Kind::Io | Kind::TimedOut)
-                        && !self.throttles_writes(ino) => {}
-                result => return result,
-            }
-        }
-        let (at, grown) = file.write(&*self.fabric, Some(off), data)?;
-        self.dirty.fetch_add(grown, Ordering::Relaxed);
-        Ok(at)
-    }
-
-    /// Wakes the background flush thread, so that it flushes large buffers now.
-    fn wake_flusher(&self) {
-        if let Some(flusher) = self.flusher.get() {
-            // Ignore a failed send. Either a wake-up is already queued, or the mount is stopping and will
-            // flush everything anyway.
-            let _ = flusher.try_send(FlusherCommand::Flush);
-        }
-    }
-
-    /// Reserves space for a write, so that a lack of space fails the write itself instead of the later flush.
-    pub(crate) fn reserve(&self, ino: Ino, off: Option<u64>, bytes: u64) -> Result<()> {
-        match self.fabric.reserve(ino, bytes, bytes) {
-            Err(e) if matches!(e.kind(), Kind::NoSpace | Kind::QuotaExceeded) => {
-                self.reap();
-                // Flush all files and try again. A flush can free space in two ways:
-                // - Buffered writes may need less space than they reserved.
-                // - A stripe's space is counted twice until the stripe is committed.
-                //
-                // Flush errors can be ignored here, because they are recorded for the affected files.
-                drop(self.flush_all(None));
-                let grows = off.map_or(Ok(bytes), |off| self.unmapped(ino, off, bytes))?;
-                eviction_wait::retry(&*self.fabric, ino, || self.fabric.reserve(ino, bytes, grows))
-            }
-            result => result,
-        }
-    }
-
-    /// Returns how many bytes of the range have no committed data yet. These bytes are in holes or beyond the
-    /// end of the file.
-    fn unmapped(&self, ino: Ino, off: u64, len: u64) -> Result<u64> {
-        let map = self.fabric.extents(ino, off, len)?;
-        let mapped: u64 = map.extents.iter().filter(|e| e.source != Source::Hole).map(|e| e.len).sum();
-        Ok(len - mapped)
-    }
-
     fn release_buffered(&self, ino: Ino, bytes: usize) {
         self.dirty.fetch_sub(bytes, Ordering::Relaxed);
         self.fabric.release(ino, bytes as u64);
-    }
-
-    /// Flushes `files`, which must be sorted by inode, and returns the files that failed.
-    ///
-    /// If the leader has deleted a file that is still open here, the file's buffered writes can never be
-    /// committed. They are discarded and reported as lost.
-    fn flush_batch<'a>(&self, files: impl Iterator<Item = &'a OpenFile>) -> Vec<(&'a OpenFile, Error)> {
-        self.flush_through(files, &|ops| self.fabric.propose_all(ops))
-    }
-
-    fn flush_through<'a>(
-        &self,
-        files: impl Iterator<Item = &'a OpenFile>,
-        send: flush::SendCommits<'_>,
-    ) -> Vec<(&'a OpenFile, Error)> {
-        let (released, mut failed) = flush::flush(&*self.fabric, files, self.deadline(), send);
-        self.dirty.fetch_sub(released, Ordering::Relaxed);
-        for (file, e) in &mut failed {
-            if flush::is_deleted(&*self.fabric, file, e) {
-                *e = Error::new(Kind::Io, "the leader deleted the file while it was still open");
-                self.discard(file.ino(), e);
-            }
-        }
-        failed
-    }
-
-    fn flush_file(&self, file: &OpenFile) -> Result<()> {
-        let failed = self.flush_batch(std::iter::once(file));
-        failed.into_iter().next().map_or(Ok(()), |(_, e)| Err(e))
-    }
-
-    /// Commits a file's buffered writes.
-    pub(crate) fn flush(&self, ino: Ino) -> Result<()> {
-        self.find(ino).map_or(Ok(()), |file| self.flush_file(&file))
-    }
-
-    /// Commits a file's buffered writes, and makes the leader sync its log in the same round trip. Returns
-    /// the outcome of the sync, or `None` if there was nothing to commit and therefore no sync.
-    pub(crate) fn flush_and_sync(&self, ino: Ino) -> Result<Option<Result<()>>> {
-        let (file, synced) = (self.find(ino), std::cell::Cell::new(None));
-        let send = |ops| {
-            let (replies, outcome) = self.fabric.propose_all_and_sync(ops);
-            synced.set(Some(synced.take().unwrap_or(Ok(())).and(outcome)));
-            replies
-        };
-        let failed = self.flush_through(file.as_deref().into_iter(), &send);
-        failed.into_iter().next().map_or_else(|| Ok(synced.take()), |(_, e)| Err(e))
-    }
-
-    /// Flushes the file if it has buffered attribute changes, so that they reach the leader before any later
-    /// change does.
-    pub(crate) fn commit_attributes(&self, ino: Ino) -> Result<()> {
-        self.find(ino)
-            .filter(|file| file.state().attrs.is_some())
-            .map_or(Ok(()), |file| self.flush_file(&file))
     }
 
     /// Discards a file's buffer, and reports the loss to the file's users and to the leader.
@@ -590,53 +409,6 @@ impl<F: Fabric> FileTable<F> {
     /// counts the errors that this descriptor has seen, and is updated.
     pub(crate) fn unseen_error(&self, ino: Ino, seen: &mut u64) -> Result<()> {
         self.find(ino).map_or(Ok(()), |file| file.unseen_error(seen))
-    }
-
-    /// Flushes every file, even if some flushes fail, and returns the first error. If a user ID is given,
-    /// errors for other users' files are not returned. Those files are still flushed.
-    pub(crate) fn flush_all(&self, user: Option<u32>) -> Result<()> {
-        let reports_error = |file: &OpenFile| {
-            user.is_none_or(|uid| self.fabric.attr(file.ino()).map_or(true, |attr| attr.uid == uid))
-        };
-        self.flush_matching(|_| true, reports_error)
-    }
-
-    /// Flushes a selection of files, and returns the first error. It takes two callbacks:
-    /// - `wanted` selects the files to flush.
-    /// - `reports_error` selects the files whose errors may be returned.
-    fn flush_matching(
-        &self,
-        wanted: impl Fn(&OpenFile) -> bool,
-        reports_error: impl Fn(&OpenFile) -> bool + Sync,
-    ) -> Result<()> {
-        let all: Vec<(Ino, Arc<OpenFile>)> = self.select(|file| Some((file.ino(), Arc::clone(file))));
-        let (mut due, idle): (Vec<_>, Vec<_>) = all.into_iter().partition(|(_, file)| wanted(file));
-        due.sort_unstable_by_key(|(ino, _)| *ino);
-        let batches = batches(&due);
-        let next = AtomicUsize::new(0);
-        let first = Mutex::new(Ok(()));
-        thread::scope(|scope| {
-            for _ in 0..FLUSHERS.min(batches.len()) {
-                scope.spawn(|| {
-                    while let Some(batch) = batches.get(next.fetch_add(1, Ordering::Relaxed)) {
-                        let files = batch.iter().map(|(_, file)| &**file);
-                        let failed = self.flush_batch(files);
-                        for (_, e) in failed.into_iter().filter(|(file, _)| reports_error(file)) {
-                            let mut first = lock(&first);
-                            if first.is_ok() {
-                                *first = Err(e);
-                            }
-                        }
-                    }
-                });
-            }
-        });
-        drop(batches);
-        for (ino, file) in due.into_iter().chain(idle) {
-            drop(file);
-            self.evict_if_idle(ino);
-        }
-        first.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn set_attr(&self, ino: Ino, set: SetAttr) -> Result<Attr> {
@@ -683,77 +455,4 @@ impl<F: Fabric> FileTable<F> {
         self.release_buffered(to, released);
         Ok(())
     }
-
-    /// Queues an unlinked, unused inode to be freed within a second. Inodes are freed in batches, because a
-    /// separate operation for each inode would double the cost of deleting a file.
-    pub(crate) fn queue_reap(&self, ino: Ino) {
-        if let Some(file) = self.find(ino) {
-            self.release_buffered(ino, file.drop_buffer(self.deadline()));
-        }
-        self.evict_if_idle(ino);
-        let waiting = {
-            let mut reaps = lock(&self.reap_queue);
-            reaps.push(ino);
-            reaps.len()
-        };
-        if waiting >= GROUP_MAX {
-            self.reap();
-        }
-    }
-
-    /// Returns the inodes that are queued to be freed. Returns `None` while [`Self::reap`] is running. The
-    /// list would be incomplete then, because `reap` takes inodes off the queue before it frees them.
-    pub(crate) fn queued_reaps(&self) -> Option<Vec<Ino>> {
-        let _not_reaping = self.reaping.try_lock().ok()?;
-        Some(lock(&self.reap_queue).clone())
-    }
-
-    /// Frees all unlinked inodes that were queued before this call.
-    pub(crate) fn reap(&self) {
-        let _one_at_a_time = lock(&self.reaping);
-        let inodes = std::mem::take(&mut *lock(&self.reap_queue));
-        for group in inodes.chunks(GROUP_MAX) {
-            let replies = self.fabric.propose_all(group.iter().map(|&ino| Op::Reap { ino }).collect());
-            for (ino, reply) in group.iter().zip(replies) {
-                if let Err(e) = reply {
-                    kos_types::log!("kos-fuse: cannot free inode {}: {e}; the next start frees it", ino.0);
-                }
-            }
-        }
-    }
-
-    /// Sends a metadata change to the leader. If the change fails for lack of space or quota, frees the
-    /// unlinked inodes that are queued for deletion, and retries once.
-    pub(crate) fn propose(&self, op: Op) -> Result<Reply> {
-        self.retry_after_reap(|| self.fabric.propose_once(op.clone(), exactly_once::request_id()))
-    }
-
-    /// Runs the callback `apply`. If it fails for lack of space or quota, this function frees the unlinked
-    /// inodes that are queued for deletion. It then runs the callback once more.
-    pub(crate) fn retry_after_reap<R>(&self, apply: impl Fn() -> Result<R>) -> Result<R> {
-        match apply() {
-            Err(e) if matches!(e.kind(), Kind::NoSpace | Kind::QuotaExceeded) => {
-                self.reap();
-                apply()
-            }
-            result => result,
-        }
-    }
-}
-
-/// Splits files into batches of about [`BATCH_BYTES`], so that small files share stripes, commits and syncs.
-fn batches(files: &[(Ino, Arc<OpenFile>)]) -> Vec<&[(Ino, Arc<OpenFile>)]> {
-    let mut batches = Vec::new();
-    let (mut start, mut bytes) = (0, 0);
-    for (at, (_, file)) in files.iter().enumerate() {
-        bytes += file.state().bytes();
-        if bytes >= BATCH_BYTES || at + 1 - start == BATCH_FILES {
-            batches.push(&files[start..=at]);
-            (start, bytes) = (at + 1, 0);
-        }
-    }
-    if start < files.len() {
-        batches.push(&files[start..]);
-    }
-    batches
 }

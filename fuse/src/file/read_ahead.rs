@@ -10,6 +10,7 @@ use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use kos_types::Partitioned;
 use kos_types::fabric::Stripes;
 use kos_types::limits::STRIPE_BYTES_MAX;
 use kos_types::sizing::Sizing;
@@ -71,7 +72,6 @@ struct Chunk {
 
 #[derive(Default)]
 struct ReadAheadState {
-    chunks: BTreeMap<(StripeId, u64), Arc<Chunk>>,
     /// The keys of the chunks that no worker has picked up yet.
     queue: VecDeque<(StripeId, u64)>,
     /// The buffers of consumed chunks, at most two for each worker. Reusing them avoids page faults. A reply to
@@ -83,6 +83,8 @@ struct ReadAheadState {
 /// The read-ahead buffers and threads of one mount.
 #[derive(Default)]
 pub(super) struct ReadAhead {
+    /// The requested chunks, by stripe and offset. Lock `state` first if both are needed.
+    chunks: Partitioned<BTreeMap<(StripeId, u64), Arc<Chunk>>>,
     state: Mutex<ReadAheadState>,
     queued: Condvar,
 }
@@ -102,14 +104,20 @@ impl ReadAhead {
         mut range: Range<u64>,
     ) {
         let mut state = lock(&self.state);
-        let held: u64 = state.chunks.values().map(|chunk| chunk.range.end - chunk.range.start).sum();
+        let (mut count, held) = self
+            .chunks
+            .lock_all()
+            .iter()
+            .flat_map(|part| part.values())
+            .fold((0, 0), |(count, bytes), chunk| (count + 1, bytes + chunk.range.end - chunk.range.start));
         range.end =
             range.end.min(range.start + (Sizing::local().read_ahead_bytes as u64).saturating_sub(held));
-        while !range.is_empty() && state.chunks.len().max(state.queue.len()) < CHUNKS_MAX {
+        while !range.is_empty() && count.max(state.queue.len()) < CHUNKS_MAX {
             let end = (range.start + 1).next_multiple_of(CHUNK_BYTES).min(range.end);
             let chunk =
                 || Chunk { stripe, range: range.start..end, created: Instant::now(), data: OnceLock::new() };
-            state.chunks.entry((stripe, range.start)).or_insert_with(|| Arc::new(chunk()));
+            count += 1;
+            self.chunks.lock(stripe.0).entry((stripe, range.start)).or_insert_with(|| Arc::new(chunk()));
             state.queue.push_back((stripe, range.start));
             self.queued.notify_one();
             range.start = end;
@@ -132,7 +140,7 @@ impl ReadAhead {
                 state.spare.clear();
                 return;
             };
-            let Some(chunk) = state.chunks.get(&key).cloned() else { continue };
+            let Some(chunk) = self.chunks.lock(key.0.0).get(&key).cloned() else { continue };
             drop(state);
             self.load(fabric, &chunk);
         }
@@ -160,7 +168,7 @@ impl ReadAhead {
         let (data, Range { start, end }) = (self.load(fabric, chunk), chunk.range.clone());
         if read.end >= end {
             let mut state = lock(&self.state);
-            if state.chunks.remove(&(chunk.stripe, start)).is_some() {
+            if self.chunks.lock(chunk.stripe.0).remove(&(chunk.stripe, start)).is_some() {
                 state.spare.extend(data.cloned());
             }
             if state.spare.len() > 2 * state.workers {
@@ -203,14 +211,16 @@ impl ReadAhead {
 
     /// Returns the chunk that contains an offset of a stripe.
     fn find(&self, stripe: StripeId, at: u64) -> Option<Arc<Chunk>> {
-        let chunks = &lock(&self.state).chunks;
+        let chunks = self.chunks.lock(stripe.0);
         let (_, chunk) = chunks.range((stripe, 0)..=(stripe, at)).next_back()?;
         chunk.range.contains(&at).then(|| Arc::clone(chunk))
     }
 
     /// Drops the chunks that no program has consumed in time.
     pub(super) fn trim(&self) {
-        lock(&self.state).chunks.retain(|_, chunk| chunk.created.elapsed() < IDLE);
+        for mut part in self.chunks.lock_all() {
+            part.retain(|_, chunk| chunk.created.elapsed() < IDLE);
+        }
     }
 }
 

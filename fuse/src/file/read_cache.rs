@@ -3,89 +3,23 @@
 //! Entries never become stale, because stripes are immutable and their IDs are never reused. A range is
 //! cached only on its second read, so a large scan costs no extra copy and evicts nothing.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use kos_types::{Result, StripeId, lock};
+use kos_types::Result;
 
 use super::ReadData;
+use super::range_lru::{RangeLru, StripeOffset};
 use super::read_ahead::ReadAhead;
 
 /// The cache capacity of one mount.
 const BYTES_MAX: u64 = 256 << 20;
-/// The memory that an entry's bookkeeping uses. It counts towards the cache's capacity, in addition to the
-/// entry's data.
-const ENTRY_OVERHEAD_BYTES: u64 = 192;
-
-/// A stripe and a byte offset within it.
-type StripeOffset = (StripeId, u64);
-
-struct LruRange<T> {
-    len: u64,
-    /// The logical time of the entry's last use, for LRU eviction.
-    last_used: u64,
-    value: T,
-}
-
-/// Non-overlapping ranges of stripes. The least recently used ranges are evicted when the capacity is
-/// exceeded.
-struct RangeLru<T> {
-    entries: BTreeMap<StripeOffset, LruRange<T>>,
-    order: BTreeMap<u64, StripeOffset>,
-    clock: u64,
-    bytes: u64,
-    bytes_max: u64,
-}
-
-impl<T: Clone> RangeLru<T> {
-    const fn new(bytes_max: u64) -> Self {
-        Self { entries: BTreeMap::new(), order: BTreeMap::new(), clock: 0, bytes: 0, bytes_max }
-    }
-
-    /// Returns the entries that together cover a range, in offset order. Each comes with its start offset.
-    /// Returns `None` if any part of the range has no entry.
-    fn cover(&mut self, (stripe, at): StripeOffset, len: u64) -> Option<Vec<(u64, T)>> {
-        let (mut found, mut next) = (Vec::new(), at);
-        while next < at + len {
-            let (&position, piece) = self.entries.range_mut((stripe, 0)..=(stripe, next)).next_back()?;
-            next = Some(position.1 + piece.len).filter(|&end| end > next)?;
-            self.clock += 1;
-            self.order.remove(&std::mem::replace(&mut piece.last_used, self.clock));
-            self.order.insert(self.clock, position);
-            found.push((position.1, piece.value.clone()));
-        }
-        Some(found)
-    }
-
-    /// Inserts an entry, and removes any entries that it overlaps.
-    fn insert(&mut self, (stripe, at): StripeOffset, len: u64, value: T) {
-        let before = self.entries.range((stripe, 0)..(stripe, at + len)).rev();
-        let overlapped =
-            before.take_while(|(position, piece)| position.1 + piece.len > at).map(|(&position, _)| position);
-        overlapped.collect::<Vec<_>>().into_iter().for_each(|position| self.remove(position));
-        self.clock += 1;
-        self.entries.insert((stripe, at), LruRange { len, last_used: self.clock, value });
-        self.order.insert(self.clock, (stripe, at));
-        self.bytes += len + ENTRY_OVERHEAD_BYTES;
-        while let Some((_, &oldest)) = self.order.first_key_value().filter(|_| self.bytes > self.bytes_max) {
-            self.remove(oldest);
-        }
-    }
-
-    fn remove(&mut self, position: StripeOffset) {
-        if let Some(piece) = self.entries.remove(&position) {
-            self.order.remove(&piece.last_used);
-            self.bytes -= piece.len + ENTRY_OVERHEAD_BYTES;
-        }
-    }
-}
 
 /// The stripe data cache of one mount.
 pub(super) struct ReadCache {
     /// The ranges that were read recently, without their data. A range's data is cached only if the range is
     /// read again while it is listed here.
-    seen: Mutex<RangeLru<()>>,
-    cached: Mutex<RangeLru<Arc<Vec<u8>>>>,
+    seen: RangeLru<()>,
+    cached: RangeLru<Arc<Vec<u8>>>,
     pub(super) ahead: Arc<ReadAhead>,
 }
 
@@ -97,20 +31,16 @@ impl Default for ReadCache {
 
 impl ReadCache {
     fn new(bytes_max: u64) -> Self {
-        Self {
-            ahead: Arc::default(),
-            seen: Mutex::new(RangeLru::new(bytes_max)),
-            cached: Mutex::new(RangeLru::new(bytes_max)),
-        }
+        Self { ahead: Arc::default(), seen: RangeLru::new(bytes_max), cached: RangeLru::new(bytes_max) }
     }
 
     pub(super) fn contains(&self, position: StripeOffset, len: u64) -> bool {
-        lock(&self.cached).cover(position, len).is_some()
+        self.cached.cover(position, len).is_some()
     }
 
     /// Returns `len` bytes without copying them, if a single entry contains them all.
     pub(super) fn get_contiguous(&self, position: StripeOffset, len: usize) -> Option<ReadData> {
-        let [(start, piece)] = <[_; 1]>::try_from(lock(&self.cached).cover(position, len as u64)?).ok()?;
+        let [(start, piece)] = <[_; 1]>::try_from(self.cached.cover(position, len as u64)?).ok()?;
         let from = (position.1 - start) as usize;
         Some(ReadData::Cached(piece, from..from + len))
     }
@@ -123,7 +53,7 @@ impl ReadCache {
         read: impl FnOnce(&mut [u8]) -> Result<()>,
     ) -> Result<()> {
         let len = out.len() as u64;
-        let found = lock(&self.cached).cover(position, len);
+        let found = self.cached.cover(position, len);
         if let Some(pieces) = found {
             let mut done = 0;
             for (start, bytes) in pieces {
@@ -139,18 +69,19 @@ impl ReadCache {
 
     /// Records that data was read from elsewhere, and caches it if it was also read recently.
     pub(super) fn record_miss(&self, position: StripeOffset, data: &[u8]) {
-        let (mut seen, len) = (lock(&self.seen), data.len() as u64);
-        if seen.cover(position, len).is_none() {
-            return seen.insert(position, len, ());
+        let len = data.len() as u64;
+        if self.seen.cover(position, len).is_none() {
+            return self.seen.insert(position, len, ());
         }
-        drop(seen);
         let bytes = Arc::new(data.to_vec());
-        lock(&self.cached).insert(position, len, bytes);
+        self.cached.insert(position, len, bytes);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use kos_types::StripeId;
+
     use super::*;
 
     fn byte(stripe: u64, at: u64) -> u8 {
@@ -198,10 +129,7 @@ mod tests {
         };
         for _ in 0..20_000 {
             hits += u32::from(is_hit(&cache, below(3), 50 * below(40), 50 + 50 * below(4)));
-            let cached = lock(&cache.cached);
-            let bytes: u64 =
-                cached.entries.values().map(|piece| piece.value.len() as u64 + ENTRY_OVERHEAD_BYTES).sum();
-            assert!(bytes == cached.bytes && bytes <= BUDGET && cached.order.len() == cached.entries.len());
+            assert!(cache.cached.checked_bytes(|data| data.len()) <= BUDGET);
         }
         assert!(hits > 1000, "{hits}");
     }

@@ -72,7 +72,7 @@ impl<F: Fabric> FileTable<F> {
             let bytes = self.get_or_insert(ino).recover(own);
             // Reserve space for the data again. Keep the data even if the reservation fails, because programs
             // were already told that the writes had succeeded.
-            if let Err(e) = self.fabric.reserve(ino, bytes as u64, bytes as u64) {
+            if let Err(e) = self.reserve_recovered(ino, bytes as u64) {
                 kos_types::log!(
                     "kos-fuse: inode {}: cannot reserve space for {bytes} buffered bytes: {e}",
                     ino.0
@@ -84,6 +84,25 @@ impl<F: Fabric> FileTable<F> {
             all += bytes;
         }
         all
+    }
+
+    fn reserve_recovered(&self, ino: Ino, bytes: u64) -> kos_types::Result<()> {
+        match self.fabric.reserve(ino, bytes, bytes) {
+            // The previous process may have committed some of the data already, and the quota must not count that twice.
+            Err(e) if e.kind() == Kind::QuotaExceeded => {
+                let ranges: Vec<_> = self
+                    .get_or_insert(ino)
+                    .state()
+                    .dirty
+                    .iter()
+                    .map(|(off, data)| (off, data.len() as u64))
+                    .collect();
+                let grows: kos_types::Result<u64> =
+                    ranges.into_iter().map(|(off, len)| self.unmapped(ino, off, len)).sum();
+                self.fabric.reserve(ino, bytes, grows?)
+            }
+            result => result,
+        }
     }
 }
 

@@ -25,16 +25,21 @@ impl<F: Fabric> Fs<F> {
     }
 
     /// Makes a directory that this mount has just created private, if its leases came with the response.
-    pub(super) fn adopt_new_dir(&self, dir: Ino) {
+    pub(super) fn adopt_new_dir(&self, attr: &kos_types::Attr, is_deferred: bool) {
+        let dir = attr.ino;
         // Check the leases last. A recall that starts after the check removes the mark itself.
-        self.leases.names.begin(dir);
+        let version = self.leases.names.begin(dir);
+        if is_deferred {
+            self.leases.names.insert_attr(version, attr.clone());
+            self.leases.names.insert_listing(version, Vec::new());
+        }
         self.leases.names.make_private(dir);
         if !private_leases(dir).iter().all(|lease| self.holds_lease(lease)) {
             self.leases.names.forget(dir);
         }
     }
 
-    /// Tries to create and open a file without a request. The caller must hold the directory's `private_leases`.
+    /// Tries to create a file or directory without a request. The caller must hold the directory's `private_leases`.
     pub(super) fn try_defer(&self, (dir, name): Name<'_>, create: &Op) -> Result<Option<DirOpReply>> {
         let names = &self.leases.names;
         if !names.is_private(dir) || names.target(dir, name) != Some(None) {
@@ -64,7 +69,7 @@ impl<F: Fabric> Fs<F> {
                     self.locks.mark_handle(handle, create.ino);
                 }
             }
-            self.leases.names.forget(create.parent);
+            [create.parent, create.ino].into_iter().for_each(|dir| self.leases.names.forget(dir));
             self.files.discard_new(create, why);
         });
     }

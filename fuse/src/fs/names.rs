@@ -44,6 +44,7 @@ impl<F: Fabric> Fs<F> {
         found.filter(|&ino| InodeDomain::of(ino).is_shared())
     }
 
+    #[cfg(test)]
     pub(crate) fn create(
         &self,
         name: Name<'_>,
@@ -57,8 +58,8 @@ impl<F: Fabric> Fs<F> {
 
     /// Creates an inode, and returns its attributes.
     ///
-    /// If `opens` is set, the node is asked to open the new file in the same call. The returned flag is true if the
-    /// node did so. `may_defer` says that the file is opened for writing, under [`Fs::with_private_leases`].
+    /// If `opens` is set, the node is asked to open the new file in the same call. The returned flag is true if the node
+    /// did so. `may_defer` says that the caller uses [`Fs::with_private_leases`], and that a file is opened for writing.
     pub(crate) fn create_and_open(
         &self,
         (parent, name): Name<'_>,
@@ -77,6 +78,7 @@ impl<F: Fabric> Fs<F> {
         let (cred, target, own) = (caller.cred, target.to_vec(), name.to_vec());
         let op = Op::Create { parent, name: own, kind, mode, umask, cred, rdev, target };
         let deferred = if may_defer { self.try_defer((parent, name), &op)? } else { None };
+        let is_deferred = deferred.is_some();
         let created = match deferred {
             Some(created) => self.name_changed((parent, name), Ok(created)),
             None => self.files.retry_after_reap(|| self.change_name((parent, name), op.clone(), opens)),
@@ -88,7 +90,7 @@ impl<F: Fabric> Fs<F> {
             // Either the directory was private already, or this create has removed its attributes from all other kernels.
             self.leases.names.make_private(parent);
         } else if kind == FileKind::Dir && self.is_client_mount {
-            self.adopt_new_dir(attr.ino);
+            self.adopt_new_dir(&attr, is_deferred);
         }
         self.job_created((parent, name), attr.ino, caller);
         Ok((attr, is_open))

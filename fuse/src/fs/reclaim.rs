@@ -142,8 +142,8 @@ impl<F: Fabric> Fs<F> {
         if self.commit_on_release(ino).is_err() {
             self.files.forbid_reclaim(ino);
         }
-        // The lock may protect files that were closed in a buffered directory. After a failure they stay queued.
-        if let Err(e) = self.retry_while_fenced(|| self.send_deferred(DeferredScope::Inode(ino))) {
+        // The lock may protect any file that this mount has created. After a failure they stay queued.
+        if let Err(e) = self.retry_while_fenced(|| self.send_deferred(DeferredScope::All)) {
             kos_types::log!("kos-fuse: cannot send new files before unlocking inode {}: {e}", ino.0);
         }
     }

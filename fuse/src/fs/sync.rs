@@ -90,11 +90,16 @@ impl<F: Fabric> Fs<F> {
 
     /// Handles fsync(2) of a directory.
     ///
-    /// An fsync of the mount's root flushes all mounts. Do not make that call on a thread that serves FUSE requests,
-    /// because the other mounts' flushes may depend on this mount serving requests.
+    /// An fsync of the mount's root flushes the whole mount. On a standalone node's own mount, it also flushes the other
+    /// mounts. Do not make that call on a thread that serves FUSE requests, because their flushes may depend on this mount.
     pub(crate) fn fsync_dir(&self, ino: Ino) -> Result<()> {
-        let flushed =
-            if InodeDomain::of(ino).is_stored() { self.sync_entries(ino) } else { self.flush_all_mounts() };
+        let flushed = if InodeDomain::of(ino).is_stored() {
+            self.sync_entries(ino)
+        } else if self.is_client_mount {
+            self.commit_all()
+        } else {
+            self.flush_all_mounts()
+        };
         self.await_submissions();
         // Sync even if a flush failed, so that the other files become durable.
         let synced = self.fabric.sync().and(flushed);

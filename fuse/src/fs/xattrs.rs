@@ -42,6 +42,14 @@ impl<F: Fabric> Fs<F> {
         if ino == crate::control::MOUNT_ROOT && name == LOSSES {
             return Ok(kos_types::lock(&self.files.losses).report().to_string().into_bytes());
         }
+        if ino == crate::control::MOUNT_ROOT && name == kos_types::xattr::UNFLUSHED {
+            return Ok(self
+                .files
+                .owners_of_unflushed()?
+                .iter()
+                .flat_map(|uid| format!("{uid}\n").into_bytes())
+                .collect());
+        }
         if !InodeDomain::of(ino).is_stored() {
             return Err(Error::new(Kind::NoAttr, "xattr"));
         }

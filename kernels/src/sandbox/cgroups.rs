@@ -5,6 +5,7 @@
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::thread;
@@ -363,11 +364,7 @@ fn claim(at: &Path) -> io::Result<(PathBuf, File)> {
             Err(e) if e.kind() == ErrorKind::AlreadyExists => continue,
             made => made?,
         }
-        // Lock the cgroup, and then check that it still exists. Before it was locked, another launcher may
-        // have considered it abandoned and removed it.
-        if let Some(locked) = lock(&path)
-            && path.exists()
-        {
+        if let Some(locked) = lock(&path) {
             return Ok((path, locked));
         }
     }
@@ -379,8 +376,14 @@ fn claim(at: &Path) -> io::Result<(PathBuf, File)> {
 
 /// Locks a cgroup's directory. Returns `None` if another launcher holds the lock.
 fn lock(group: &Path) -> Option<File> {
-    let group = File::open(group).ok()?;
-    flock(&group, FlockOperation::NonBlockingLockExclusive).ok().map(|()| group)
+    lock_opened(File::open(group).ok()?, group)
+}
+
+/// Locks `opened` if it still is the directory at `path`. Another launcher may have removed it as abandoned, and a
+/// launcher with the same PID in another container may have reused its name.
+fn lock_opened(opened: File, path: &Path) -> Option<File> {
+    flock(&opened, FlockOperation::NonBlockingLockExclusive).ok()?;
+    (opened.metadata().ok()?.ino() == fs::metadata(path).ok()?.ino()).then_some(opened)
 }
 
 /// Removes the cgroups that dead launchers have left in the directory `at`.
@@ -413,5 +416,20 @@ fn sweep(own: &Path, until: Instant) {
             }
             _ => return,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replaced_directory_is_not_locked_through_its_old_handle() {
+        let root = tempfile::tempdir().expect("a directory");
+        let path = root.path().join("group");
+        let old = fs::create_dir(&path).and_then(|()| File::open(&path)).expect("opens");
+        fs::remove_dir(&path).and_then(|()| fs::create_dir(&path)).expect("replaces");
+        assert!(lock_opened(old, &path).is_none());
+        assert!(lock(&path).is_some());
     }
 }

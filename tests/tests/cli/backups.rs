@@ -121,14 +121,11 @@ fn backups_on_every_node_survive_leader_loss() {
 
     // Delete the leader's metadata and shards. The leader must then refuse to start, because starting with
     // empty metadata would make the other nodes free all their shards.
-    for name in ["meta", "shards"] {
+    for name in ["first/meta", "meta", "shards"] {
         fs::remove_dir_all(state.join(name)).expect("lose it");
     }
     let output = env.kos(&["up"], 1);
-    assert!(
-        output.contains("has no metadata, although a backup shows") && output.contains("--from-backup"),
-        "{output}"
-    );
+    assert!(output.contains("is a backup") && output.contains("--from-backup"), "{output}");
     fs::remove_file(&backup).expect("lose it");
     env.kos(&["up", "--from-backup"], 0);
     assert_eq!(describe_tree(&files), before);

@@ -17,9 +17,10 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
+use crate::refusals::corrupt_metadata_log;
 use crate::test_env::{LEN, TestEnv, cmdline, entries, expect, run, with_timeout};
 
-/// A test environment with several nodes on one machine. The additional nodes are killed on drop.
+/// A test environment with several nodes on one machine. The nodes are killed on drop.
 pub(crate) struct LocalCluster(pub(crate) TestEnv);
 
 impl LocalCluster {
@@ -30,11 +31,10 @@ impl LocalCluster {
     }
 
     fn data_dir_of(&self, node: u64) -> PathBuf {
-        self.0.state().join("nodes").join(node.to_string())
+        if node == 1 { self.0.state() } else { self.0.state().join("nodes").join(node.to_string()) }
     }
 
-    /// Returns the PID of one of the additional storage nodes, if it is running. Their IDs start at 2,
-    /// because node 1 is the main daemon.
+    /// Returns the PID of a storage node, if it is running.
     pub(crate) fn pid_of(&self, node: u64) -> Option<u32> {
         let names = fs::read_dir("/proc").expect("/proc").map(|entry| entry.expect("/proc").file_name());
         let mut pids = names.filter_map(|name| name.to_str()?.parse().ok());
@@ -75,6 +75,14 @@ impl LocalCluster {
     /// Waits until the status reports that the cluster tolerates exactly `nodes` node failures.
     fn wait_for_fault_tolerance(&self, nodes: u64) {
         wait_for("the fault tolerance", || self.status()["nodes_may_fail"] == nodes);
+    }
+
+    /// Returns the nodes that hold a Raft replica of the metadata.
+    fn replicas(&self) -> Vec<u64> {
+        let status = self.status();
+        let holders =
+            status["nodes"].as_array().expect("nodes").iter().filter(|node| node["copy"].is_string());
+        holders.map(|node| node["id"].as_u64().expect("a number")).collect()
     }
 
     fn events(&self) -> String {
@@ -142,7 +150,7 @@ impl LocalCluster {
         ClusterMount(dir)
     }
 
-    fn metric(&self, name: &str) -> u64 {
+    pub(crate) fn metric(&self, name: &str) -> u64 {
         let text = fs::read_to_string(self.0.mount().join("sys/metrics")).expect("metrics");
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         value.and_then(|value| value.parse().ok()).expect("a metric")
@@ -151,7 +159,7 @@ impl LocalCluster {
 
 impl Drop for LocalCluster {
     fn drop(&mut self) {
-        for node in 2..=7 {
+        for node in 1..=9 {
             if thread::panicking() {
                 let log =
                     fs::read_to_string(self.data_dir_of(node).join("log/fabricd.log")).unwrap_or_default();
@@ -331,6 +339,25 @@ fn data_is_rebalanced_onto_added_nodes() {
 
     let output = cluster.0.kos(&["up", "--nodes", "2"], 1);
     assert!(output.contains("has 3 nodes"), "{output}");
+    cluster.0.kos(&["up", "--nodes", "6"], 0);
+    cluster.wait_until_healthy(2);
+    assert_eq!(cluster.replicas(), [1]);
+    assert!(cluster.0.kos(&["up", "--nodes", "7"], 1).contains("kos down, then kos up --nodes"));
+    cluster.kill(2);
+    cluster.kill(3);
+    assert!(cluster.local_mount("third").read("file") == data);
+    cluster.0.kos(&["down", "--wipe"], 0);
+    assert!(entries(&cluster.0.state()).is_empty());
+}
+
+#[test]
+fn node_with_several_disks_keeps_its_metadata_mirrors() {
+    let cluster = LocalCluster(TestEnv::with_data_dirs(&["state", "second"]));
+    cluster.0.kos(&["up", "--nodes", "3"], 0);
+    let data = Rng::new(8).bytes(LEN);
+    cluster.0.write_synced("file", &data);
+    assert!(cluster.replicas().is_empty() && cluster.status()["nodes_up"] == 3);
+    cluster.0.kos(&["down"], 0);
     // Without nodes.toml the other nodes cannot be found. Startup must fail without deleting anything.
     let list = cluster.0.state().join("nodes.toml");
     let text = fs::read(&list).expect("the list");
@@ -340,8 +367,78 @@ fn data_is_rebalanced_onto_added_nodes() {
     fs::write(&list, text).expect("writes");
     cluster.0.kos(&["up"], 0);
     assert!(cluster.0.read("file") == data);
-    cluster.0.kos(&["down", "--wipe"], 0);
-    assert!(entries(&cluster.0.state()).is_empty());
+    cluster.0.kos(&["down"], 0);
+}
+
+#[test]
+fn nodes_on_their_own_filesystems_take_over_from_node_1() {
+    let cluster = LocalCluster(TestEnv::new());
+    cluster.0.kos(&["up"], 0);
+    cluster.0.kos(&["down"], 0);
+    for dir in [2, 4].map(|node| cluster.data_dir_of(node)) {
+        fs::create_dir_all(&dir).expect("mkdir");
+        mount("kos-test", &dir, "tmpfs", MountFlags::empty(), None).expect("tmpfs");
+    }
+    cluster.0.kos(&["up", "--nodes", "4"], 0);
+    let data = Rng::new(9).bytes(LEN);
+    cluster.0.write_synced("file", &data);
+    wait_for("three replicas", || {
+        cluster.replicas() == [1, 2, 4] && cluster.status()["leader_may_fail"] == true
+    });
+    cluster.kill(1);
+    cluster.0.write_synced("later", &data);
+    assert!(cluster.local_mount("second").read("file") == data);
+    cluster.0.kos(&["down"], 0);
+    cluster.0.kos(&["up"], 0);
+    assert!(cluster.0.read("later") == data);
+    cluster.0.kos(&["down"], 0);
+}
+
+#[test]
+fn local_cluster_keeps_the_paths_and_options_of_a_standalone_node() {
+    let cluster = LocalCluster::start(&["3", "--agents", "2"]);
+    let (env, host) = (&cluster.0, kos_rpc::local_hostname());
+    let status = |dir: &str| fs::read_to_string(env.mount().join("nodes").join(dir).join("status"));
+    assert!(status(&host).expect("the host's directory").starts_with("id 1\n"));
+    wait_for("the agent", || status(&format!("{host}-2")).is_ok_and(|text| text.starts_with("state up\n")));
+    assert_eq!(env.status(0)["mount_source"].as_str(), env.state().join("kos.sock").to_str());
+    let drained = fs::write(env.mount().join("nodes/node-1/ctl"), "drain\n");
+    assert_eq!(drained.map_err(|e| e.kind()), Err(ErrorKind::Unsupported), "it holds the only replica");
+
+    let second = cluster.remote_mount("second");
+    wait_for("both mounts", || cluster.status()["mounts"].as_array().map(Vec::len) == Some(2));
+    drop(second);
+    env.kos(&["forget", "--accept-loss", "node-3"], 1);
+
+    let elsewhere = env.root.path().join("elsewhere");
+    let state = env.state();
+    let up = ["up", "--state", &state.to_string_lossy(), "--mount", &elsewhere.to_string_lossy()];
+    assert!(env.kos_verbatim(&up, 1).contains("is already mounted at"));
+    env.write("file", b"words");
+    env.kos(&["down"], 0);
+    env.kos(&["sync"], 3);
+    env.kos_verbatim(&up, 0);
+    assert_eq!(fs::read(elsewhere.join("mem/file")).expect("reads"), b"words");
+    env.kos(&["down"], 0);
+}
+
+#[test]
+fn only_replica_is_repaired_once_the_loss_is_accepted() {
+    let cluster = LocalCluster::start(&["3"]);
+    let (env, data) = (&cluster.0, Rng::new(10).bytes(LEN));
+    env.write_synced("file", &data);
+    (0..100).for_each(|number| env.write_synced(&number.to_string(), &[7; 3000]));
+    unmount(env.mount(), UnmountFlags::DETACH).expect("unmounts");
+    cluster.kill(1);
+    env.kos(&["down"], 0);
+    corrupt_metadata_log(&env.state().join("first/meta"));
+    env.kos(&["up"], 1);
+    assert!((1..=3).all(|node| cluster.pid_of(node).is_none()));
+    env.kos(&["up", "--accept-loss"], 0);
+    assert!(env.read("0") == [7; 3000] && env.read("file") == data && !env.mem("99").exists());
+    env.write_synced("later", &data);
+    cluster.wait_until_healthy(1);
+    env.kos(&["down"], 0);
 }
 
 /// Shard placement must tolerate the loss of a rack. Each node reads its rack from a file in its data
@@ -351,8 +448,7 @@ fn a_whole_rack_may_fail() {
     let cluster = LocalCluster::start(&["9"]);
     cluster.0.kos(&["down"], 0);
     for node in 1..=9 {
-        let dir = if node == 1 { cluster.0.state() } else { cluster.data_dir_of(node) };
-        fs::write(dir.join("rack"), format!("R{}", (node - 1) / 3)).expect("writes");
+        fs::write(cluster.data_dir_of(node).join("rack"), format!("R{}", (node - 1) / 3)).expect("writes");
     }
     cluster.0.kos(&["up"], 0);
     cluster.wait_until_healthy(2);
@@ -426,6 +522,9 @@ fn clusters_from_older_versions_open_intact() {
             None => format!("{line}\n"),
         };
         let list: String = list.lines().map(line).collect();
+        // Without the list, `--nodes` must not replace the nodes with empty ones.
+        fs::remove_file(state.join("nodes.toml")).expect("removes");
+        assert!(cluster.0.kos(&["up", "--nodes", "6"], 1).contains("nodes.toml does not list"));
         fs::write(state.join("nodes.toml"), list).expect("writes");
         drop(ports);
         cluster.0.kos(&["up"], 0);

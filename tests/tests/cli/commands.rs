@@ -151,9 +151,6 @@ fn submit_here_finds_relative_paths_and_logs_label_ranks() {
 #[test]
 fn warm_caches_the_sealed_files_of_a_directory() {
     let cluster = LocalCluster::start(&["3", "--tier-ram", "384M"]);
-    // Create a TCP mount, only to make the cluster listen for other machines. Until it listens, only the
-    // leader caches files. This test needs all nodes to be able to cache files.
-    let _other = cluster.remote_mount("other");
     let env = &cluster.0;
     fs::create_dir_all(env.mem("model/sub")).expect("mkdir");
     env.write("model/sub/weights", &Rng::new(1).bytes(LEN));

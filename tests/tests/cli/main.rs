@@ -7,6 +7,7 @@
 //! with namespaces.
 
 mod backups;
+mod bench;
 mod cluster;
 mod commands;
 mod config;

@@ -290,16 +290,9 @@ fn data_dir_lost_while_running_causes_no_data_loss() {
     env.kos(&["down"], 0);
 }
 
-#[test]
-fn damaged_metadata_is_refused_until_the_loss_is_accepted() {
-    let env = TestEnv::new();
-    env.kos(&["up"], 0);
-    for number in 0..100 {
-        env.write_synced(&number.to_string(), &[7; 3000]);
-    }
-    env.kill();
-    let tables =
-        fs::read_dir(env.state().join("meta")).expect("tables").map(|file| file.expect("file").path());
+/// Flips one bit in the middle of a metadata database's write-ahead log.
+pub(crate) fn corrupt_metadata_log(dir: &Path) {
+    let tables = fs::read_dir(dir).expect("tables").map(|file| file.expect("file").path());
     let len = |log: &std::path::PathBuf| fs::metadata(log).expect("log").len();
     let log = tables
         .filter(|path| path.extension().is_some_and(|found| found == "log"))
@@ -309,6 +302,17 @@ fn damaged_metadata_is_refused_until_the_loss_is_accepted() {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     fs::write(&log, bytes).expect("log");
+}
+
+#[test]
+fn damaged_metadata_is_refused_until_the_loss_is_accepted() {
+    let env = TestEnv::new();
+    env.kos(&["up"], 0);
+    for number in 0..100 {
+        env.write_synced(&number.to_string(), &[7; 3000]);
+    }
+    env.kill();
+    corrupt_metadata_log(&env.state().join("meta"));
     let output = env.kos(&["up"], 1);
     assert!(
         output.contains("changes that were synced are missing") && output.contains("--accept-loss"),

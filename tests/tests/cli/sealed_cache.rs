@@ -27,9 +27,6 @@ fn set_near(path: &Path, nodes: &str) {
 #[test]
 fn nodes_named_in_policy_cache_file_before_first_read() {
     let cluster = LocalCluster::start(&["3", "--tier-ram", "384M"]);
-    // Create a TCP mount, only to make the cluster listen for other machines. Until it listens, only the
-    // leader caches files. This test needs all nodes to be able to cache files.
-    let _other = cluster.remote_mount("other");
     let [before, after] = ["before", "after"].map(|name| cluster.0.mem(name));
     let write = |dir: &Path| {
         fs::create_dir_all(dir).expect("mkdir");
@@ -43,9 +40,13 @@ fn nodes_named_in_policy_cache_file_before_first_read() {
     set_near(&before, "all");
     seal(&file);
     wait_for("copies everywhere", || caching_nodes(&file) == ["node-1", "node-2", "node-3"]);
+    assert_eq!(cluster.metric("kos_copies_made_total"), 3);
+    assert_eq!(cluster.metric("kos_copies_bytes"), 3 * LEN as u64);
     let below = write(&after.join("below"));
     seal(&below);
-    wait_for("the leader's cache entry", || caching_nodes(&below) == ["node-1"]);
+    // Without the attribute, a machine caches a file at its second open.
+    (0..2).for_each(|_| assert_eq!(fs::read(&below).expect("reads").len(), LEN));
+    wait_for("the reader's cache entry", || caching_nodes(&below) == ["node-1"]);
     set_near(&after, "node-3");
     wait_for("a copy there", || caching_nodes(&below) == ["node-1", "node-3"]);
     assert_eq!(

@@ -130,6 +130,19 @@ finish $job
 }
 
 #[test]
+fn first_job_finds_a_node_although_the_driver_starts_slowly() {
+    let lines = run(r#"
+"$KOS" down --state state >&2
+touch /mnt/faults/hang
+(until [ -e kos/sys/health ]; do sleep 0.05; done; sleep 2; rm /mnt/faults/hang) &
+"$KOS" up --state state --tier-gpu 0 >&2 || { kill $!; exit 1; }
+"$KOS" submit --wait --gpus=1 -- /bin/true 2>&1
+wait
+"#);
+    assert_eq!(lines, ["1"]);
+}
+
+#[test]
 #[ignore = "waits a minute for the driver"]
 fn soak_driver_that_hangs_at_startup_does_not_block_other_jobs() {
     let lines = run(r#"

@@ -45,7 +45,8 @@ fn fsynced_memory_survives_kill_and_moves_to_disk_at_the_end() {
     for class in ["memory", "scratch"] {
         write(&class_dir(&daemon, class).join("file"), &data);
     }
-    assert!(ram_used(&daemon) > 18 * MIB, "{}", ram_used(&daemon));
+    // A cluster's nodes report their usage with a short delay.
+    kos_tests::wait_for("both files to be in memory", || ram_used(&daemon) > 18 * MIB);
     let check = |daemon: &Daemon, when: &str| {
         for class in ["memory", "scratch"] {
             assert!(fs::read(daemon.mem().join(class).join("file")).expect("read") == data, "{class} {when}");

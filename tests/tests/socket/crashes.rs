@@ -62,6 +62,24 @@ fn open_files_buffers_and_locks_survive_a_crash() {
     }
 }
 
+/// Many open files make the recovery last longer than several attempts to open the lease connection.
+#[test]
+fn lock_survives_a_slow_recovery() {
+    let (mut daemon, second, supervisor) = supervised(false);
+    let create = |nth| File::create_new(second.mem().join(format!("file-{nth}"))).expect("create");
+    let files: Vec<_> = (0..600).map(create).collect();
+    flock(&files[0], FlockOperation::LockExclusive).expect("lock");
+    files.iter().for_each(|file| file.write_all_at(b"before", 0).expect("write"));
+    crash(supervisor);
+    files[0].write_all_at(b"!", 6).expect("write");
+    assert_eq!(fs::read(daemon.mem().join("file-0")).expect("read"), b"before!");
+    let rival = File::open(daemon.mem().join("file-0")).expect("open");
+    assert_eq!(flock(&rival, FlockOperation::NonBlockingLockExclusive), Err(Errno::AGAIN));
+    drop((files, rival));
+    second.umount(false);
+    daemon.stop();
+}
+
 #[test]
 fn requests_that_a_crash_interrupts_take_effect_once() {
     let (mut daemon, second, supervisor) = supervised(true);
@@ -143,6 +161,32 @@ fn mappings_survive_a_crash() {
         .arg(process));
     assert_eq!(output, (Some(0), "108".to_owned()));
     assert_eq!(fs::read(daemon.mem().join("file")).expect("read")[..2], [9, 1]);
+    second.umount(false);
+    daemon.stop();
+}
+
+/// Caches every second page of a file, kills the mount, and asks for the rest. Each gap is a separate read.
+const SPARSE_READER: &str = "
+import mmap, os, sys
+fd = os.open(sys.argv[1], os.O_RDONLY)
+pages = mmap.mmap(fd, 0, prot=mmap.PROT_READ)
+pages.madvise(mmap.MADV_RANDOM)
+sum(pages[::8192])
+os.kill(int(sys.argv[2]), 9)
+os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_WILLNEED)
+print(sum(pages[::4096]), end='')
+";
+
+#[test]
+fn mount_restarts_while_hundreds_of_page_reads_wait() {
+    let (mut daemon, second, _) = supervised(true);
+    fs::write(daemon.mem().join("file"), vec![1; 512 * 4096]).expect("write");
+    let process = mount_pid(&daemon).as_raw_nonzero().to_string();
+    let output = run(std::process::Command::new("timeout")
+        .args(["--signal=KILL", "60", "python3", "-c", SPARSE_READER])
+        .arg(second.mem().join("file"))
+        .arg(process));
+    assert_eq!(output, (Some(0), "512".to_owned()));
     second.umount(false);
     daemon.stop();
 }

@@ -118,7 +118,7 @@ impl Outage {
     /// the daemon's mount, and the writer. Its list `files` holds the two files, or the directory if they are closed.
     fn strand_files(&self) -> (PathBuf, Program) {
         let write = if self.mode == "buffered" {
-            "[os.close(create(name)) for name in 'ab']"
+            "os.makedirs('sub/dir'); [os.close(create(name)) for name in ('sub/dir/c', 'a', 'b')]"
         } else {
             "files = [create(name) for name in 'ab']"
         };
@@ -146,6 +146,9 @@ impl Outage {
         assert_eq!(program.run("[os.fsync(file) for file in files]"), 0);
         program.finish();
         assert_eq!(["a", "b"].map(|name| fs::read_to_string(dir.join(name)).expect("read")), ["a", "b"]);
+        if self.mode == "buffered" {
+            assert_eq!(fs::read_to_string(dir.join("sub/dir/c")).expect("read"), "sub/dir/c");
+        }
         assert_eq!(self.sync_and_stop(), None);
     }
 
@@ -297,6 +300,35 @@ fn create_travels_with_the_commit() {
         daemon.metric("kos_mount_requests_total") - before < 4
     });
     drop(dir);
+    second.umount(false);
+    daemon.stop();
+}
+
+#[test]
+fn buffered_subdirectories_look_the_same_on_every_mount() {
+    let (mut daemon, second) = mounted(true);
+    set_policy(&daemon, "names", "buffered");
+    chown(daemon.mem(), None, Some(7))
+        .and_then(|()| fs::set_permissions(daemon.mem(), Permissions::from_mode(0o2755)))
+        .expect("setgid");
+    let describe = |path: PathBuf| {
+        let found = path.metadata().expect("stat");
+        let entries = fs::read_dir(path).expect("list").count();
+        ((found.nlink(), entries, found.gid(), found.mode() & 0o2000), found.ino(), found.modified().ok())
+    };
+    let dirs = [("", 3, 1), ("a", 4, 2), ("a/full", 2, 1), ("a/empty", 2, 0)];
+    for (round, (dir, links, entries)) in dirs.into_iter().cycle().take(8).enumerate() {
+        let [own, other] = [second.mem(), daemon.mem()].map(|mount| mount.join(round.to_string()));
+        ["a/full", "a/empty"]
+            .into_iter()
+            .try_for_each(|name| fs::create_dir_all(own.join(name)))
+            .expect("mkdir");
+        fs::write(own.join("a/full/file"), [1; 9000]).expect("write");
+        let order = if round < dirs.len() { [&own, &other] } else { [&other, &own] };
+        let [first, next] = order.map(|root| describe(root.join(dir)));
+        assert_eq!((first.0, first), ((links, entries, 7, 0o2000), next), "round {round}");
+        fs::remove_dir_all(own).expect("remove");
+    }
     second.umount(false);
     daemon.stop();
 }

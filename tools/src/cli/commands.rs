@@ -12,7 +12,7 @@ use super::{
 use crate::cluster::drain;
 use crate::files::{du, info, policy, quota, snap, upstream, warm};
 use crate::node::doctor;
-use crate::{jobs, slurm};
+use crate::{bench, jobs, slurm};
 
 /// kosfs is a distributed POSIX filesystem with a built-in job scheduler.
 #[derive(Debug, Parser)]
@@ -65,6 +65,15 @@ pub(crate) enum Command {
     /// kosfs is not running, only the kernel, FUSE and GPUs of this machine are checked. Warnings do not change the
     /// exit code.
     Doctor(doctor::Doctor),
+    /// Measure the speed of kosfs and compare it with the hardware
+    ///
+    /// In about a minute, the command measures large files, page faults and small files: with one thread, on one whole
+    /// machine and on all machines at once. It also measures plain TCP, memory and this machine's disks, and shows what
+    /// share of their speed kosfs reaches. Measuring the disks requires access to the data directories.
+    ///
+    /// The command runs a job with the lowest priority on each machine, and slows other programs down meanwhile. It
+    /// uses only part of the free memory tier and disk space, and removes its files and jobs, also after Ctrl-C.
+    Bench(bench::Bench),
     /// List, add or drain the disks of this machine
     ///
     /// Programs and jobs keep running while data moves between disks.
@@ -144,6 +153,9 @@ pub(crate) enum Command {
     /// nodes. With `near=readers`, the default, a node caches a file only when it reads the file.
     ///
     /// `tier=gpu` seals each file when it is closed and loads it into GPU memory. `tier=none`, the default, turns this off.
+    ///
+    /// `names=committed|buffered` chooses whether changes to small files in a directory wait for the leader.
+    /// With `buffered` they do not, and losing a machine loses its last few milliseconds of changes.
     ///
     /// `consistency=strong|release|eventual` chooses how soon other mounts see a write. With `strong`, the default,
     /// they see it at once. With `release`, they see it if they open or lock the file after the writer has closed,
@@ -232,6 +244,9 @@ pub(crate) enum Command {
     /// Run a Slurm-compatible command (internal)
     #[command(hide = true, alias = "slurm-command")]
     SlurmCall(slurm::Call),
+    /// Run the measurements of `kos bench` on one machine (internal)
+    #[command(hide = true)]
+    BenchWorker(bench::worker::BenchWorker),
     /// Check whether a mount responds (internal)
     #[command(hide = true)]
     Probe(Probe),

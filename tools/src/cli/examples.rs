@@ -2,7 +2,7 @@
 
 /// Headings and their commands, in the order of the help.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
-    ("Start and stop", &["up", "down", "status", "doctor", "top", "sync"]),
+    ("Start and stop", &["up", "down", "status", "doctor", "bench", "top", "sync"]),
     ("Manage a cluster", &["init", "join", "drain", "undrain", "forget", "disk", "upgrade"]),
     ("Manage files", &["info", "set", "seal", "unseal", "warm", "near", "du", "quota"]),
     ("Use buckets and model hubs", &["upstream", "fetch", "release", "export"]),
@@ -44,6 +44,8 @@ pub(super) const EXAMPLES: &[(&str, &str, &str)] = &[
     ("status", "Check the health of the cluster", "kos status"),
     ("status", "Read one field in a script", "kos status --json | jq -r .health"),
     ("doctor", "Check all machines", "kos doctor"),
+    ("bench", "Measure all machines", "sudo kos bench"),
+    ("bench", "Save a report to send with a question about speed", "sudo kos bench --json > bench.json"),
     ("top", "Watch nodes and jobs", "kos top"),
     ("sync", "Make all completed writes durable", "kos sync"),
     ("init", "Start a cluster that two more machines can join", "sudo kos init --joins 2"),

@@ -56,9 +56,10 @@ pub(crate) fn run(args: &cli::Forget) -> Outcome {
 /// Removes a machine from a Raft cluster by sending the request to the leader. Works on any member.
 fn forget_via_leader(args: &cli::Forget, state: &DataDir, joined: &LocalMembership) -> Outcome {
     let status = Value::Object(status::read_cluster(joined.mount())?);
+    let own = joined.nodes(state)?;
     let member = |node: &Value| {
         let id = node["id"].as_u64()?.try_into().ok()?;
-        let state = (id == joined.node_id()).then(|| state.path.clone());
+        let state = own.iter().find(|(node, _)| node.id == id).map(|(_, dir)| dir.path.clone());
         Some(MemberEntry { id, addr: node["addr"].as_str()?.parse().ok()?, state })
     };
     let cluster =

@@ -19,13 +19,10 @@ const POLL: Duration = Duration::from_millis(20);
 
 pub(crate) fn run(args: &cli::Init) -> Outcome {
     let node = DataDir::primary(&args.up.place)?;
-    if let Some(joined) = LocalMembership::load(&node)? {
-        let Some(addr) = joined.addr().filter(|_| local_metadata::uses_raft(&node)) else {
-            return joined.refuse_leader_only(&node, "init");
-        };
-        let token =
-            |guest: Option<GuestRights>| request_token(joined.host(), &node.path, args.joins, guest.as_ref());
-        return print_join_command(args, joined.mount(), addr, token);
+    if let Some(joined) = LocalMembership::load(&node)?
+        && !(joined.private || args.listen.is_some() && joined.is_local_cluster(&node)?)
+    {
+        return invite(args, &node, &joined);
     }
     let before = nodes::cluster(&node)?.listen;
     let listen = args.listen.or(before).unwrap_or_else(|| (Ipv4Addr::UNSPECIFIED, PORT).into());
@@ -36,6 +33,10 @@ pub(crate) fn run(args: &cli::Init) -> Outcome {
         )
     })?;
     up::run(&args.up)?;
+    if let Some(joined) = LocalMembership::load(&node)? {
+        let joined = joined.listen_on(&node, SocketAddr::new(host, listen.port()), given.is_none())?;
+        return invite(args, &node, &joined);
+    }
     let lock = node.lock()?;
     let mut cluster = nodes::cluster(&node)?;
     nodes::authority(&node)?;
@@ -49,6 +50,16 @@ pub(crate) fn run(args: &cli::Init) -> Outcome {
     let run = node.run_file().map_err(|error| Failure::io("read", &node.path, &error))?;
     let (mount, at) = (run.map(|run| run.mount).unwrap_or_default(), SocketAddr::new(host, listen.port()));
     print_join_command(args, &mount, at, |guest| JoinToken::issue(&node.path, args.joins, guest))
+}
+
+/// Prints the `kos join` command on a cluster member, which gets the token from the leader.
+fn invite(args: &cli::Init, node: &DataDir, joined: &LocalMembership) -> Outcome {
+    let Some(addr) = joined.addr().filter(|_| local_metadata::uses_raft(node)) else {
+        return joined.refuse_leader_only(node, "init");
+    };
+    let token =
+        |guest: Option<GuestRights>| request_token(joined.host(), &node.path, args.joins, guest.as_ref());
+    print_join_command(args, joined.mount(), addr, token)
 }
 
 /// Creates a token and prints the `kos join` command. `at` is the address that the other machine connects to.

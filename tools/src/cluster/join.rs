@@ -7,6 +7,7 @@
 //! The main submodules are:
 //! - `supervise`, which starts these processes and keeps them running.
 //! - `lifecycle`, which stops and upgrades them.
+//! - `local`, which runs several members on one machine.
 //! - `mount`, which manages the mount.
 //! - `health`, which checks the member for `kos status`.
 //! - `leaderless`, which tells the user why the cluster has no leader.
@@ -16,6 +17,7 @@ mod convert;
 pub(crate) mod health;
 mod leaderless;
 mod lifecycle;
+mod local;
 mod mount;
 mod staged_upgrade;
 mod supervise;
@@ -42,7 +44,9 @@ use crate::process::mounts;
 use clap::CommandFactory;
 use clap::error::ErrorKind;
 use kos_fuse::FuseBackendKind;
-use kos_rpc::{Address, Identity, MemberEntry, announce, join, normalize_hosts, save_leader_addr};
+use kos_rpc::{
+    Address, Identity, MemberEntry, announce, is_host_local, join, normalize_hosts, save_leader_addr,
+};
 use kos_types::{Kind, NodeId};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -54,7 +58,7 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to keep trying to tell the leader this node's address when the answer is "not permitted". After
 /// any other error, the longer `ANNOUNCE_TIMEOUT` applies.
 const REFUSED_TIMEOUT: Duration = Duration::from_secs(2);
-const POLL: Duration = Duration::from_millis(200);
+const POLL: Duration = Duration::from_millis(50);
 
 pub(crate) fn run(args: &cli::Join) -> Outcome {
     let done = join_cluster(args)?;
@@ -216,7 +220,7 @@ impl LocalMembership {
 
     /// Picks and records a new listen address if this machine's IP address has changed.
     fn refresh_address(self, data_dir: &DataDir) -> Outcome<Self> {
-        if self.addr.is_none_or(|addr| address::is_local(addr.ip())) {
+        if self.addr.is_none_or(|addr| is_host_local(addr.ip()) || address::is_local(addr.ip())) {
             return Ok(self);
         }
         // If this machine has no usable IP address, keep the old one. The storage node will then report that
@@ -233,7 +237,7 @@ impl LocalMembership {
     /// Starts this machine's storage node and announces its address to the leader.
     pub(crate) fn start_and_announce_node(&self, data_dir: &DataDir, tier_ram: u64) -> Outcome<()> {
         convert::remove_standalone_files(data_dir)?;
-        nodes::start(self.nodes(data_dir)?, tier_ram)?;
+        self.start_nodes(data_dir, tier_ram)?;
         convert::migrate_elected_leader(data_dir)?;
         for (MemberEntry { id: node, addr, .. }, dir) in self.nodes(data_dir)? {
             let started = Instant::now();
@@ -254,6 +258,10 @@ impl LocalMembership {
     }
 
     pub(crate) fn start(&self, data_dir: &DataDir, tier_ram: u64) -> Outcome {
+        self.stop_after_failure(data_dir, self.start_and_mount(data_dir, tier_ram))
+    }
+
+    fn start_and_mount(&self, data_dir: &DataDir, tier_ram: u64) -> Outcome {
         self.start_and_announce_node(data_dir, tier_ram)?;
         let (dir, host) = (self.mount.display(), &self.host);
         match self.probe_and_remove_dead()? {
@@ -302,7 +310,15 @@ impl LocalMembership {
 
     /// Starts this machine's storage node unless it is already running.
     pub(crate) fn start_node(&self, data_dir: &DataDir) -> Outcome<()> {
-        nodes::start(self.nodes(data_dir)?, memory_tier::size(data_dir, &nodes::local_dirs(data_dir)?, None)?)
+        self.start_nodes(data_dir, memory_tier::size(data_dir, &nodes::local_dirs(data_dir)?, None)?)
+    }
+
+    /// Starts the additional nodes before the main node. As the leader it needs them, and with `--netns` their
+    /// network links give it its address.
+    fn start_nodes(&self, data_dir: &DataDir, tier_ram: u64) -> Outcome<()> {
+        let mut main = self.nodes(data_dir)?;
+        nodes::start(main.split_off(main.len().min(1)), tier_ram)?;
+        nodes::start(main, tier_ram)
     }
 
     /// Stops this machine's storage node and waits for it to exit.

@@ -13,6 +13,7 @@ use serde::Deserialize;
 use crate::cli::{Failure, Outcome};
 use crate::node::data_dir::DataDir;
 use crate::node::nodes;
+use crate::process::netns;
 
 /// This machine's cluster membership, as stored in its data directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -27,11 +28,20 @@ pub(crate) struct LocalMembership {
     /// Whether the node listens on all addresses of the machine.
     #[serde(default)]
     pub(super) everywhere: bool,
+    /// Whether `kos up --nodes` chose the address, and `kos init` has not replaced it yet.
+    #[serde(default)]
+    pub(super) private: bool,
     /// The number of job agents to start, as last set with `--agents`.
     #[serde(default)]
     pub(super) agents: u32,
     /// The FUSE backend to use, as last set with `--session`.
     pub(super) session: Option<String>,
+}
+
+/// Returns where an additional node listens if the machine's main node listens on `main`. The node keeps the port of
+/// its previous address `own`, and keeps its network namespace if the main node is reachable from there.
+pub(super) fn beside(main: SocketAddr, own: SocketAddr) -> SocketAddr {
+    if netns::reaches(own, main.ip()) { own } else { SocketAddr::new(main.ip(), own.port()) }
 }
 
 impl LocalMembership {
@@ -61,7 +71,7 @@ impl LocalMembership {
     }
 
     fn to_toml(&self) -> String {
-        let Self { host, mount, node, addr, everywhere, agents, session } = self;
+        let Self { host, mount, node, addr, everywhere, private, agents, session } = self;
         let mut text = format!(
             "# How this machine belongs to a cluster; kos join wrote it.\nhost = {host:?}\nmount = {mount:?}\n"
         );
@@ -75,6 +85,9 @@ impl LocalMembership {
         if let Some(session) = session {
             let _ = writeln!(text, "session = {session:?}");
         }
+        if *private {
+            text.push_str("private = true\n");
+        }
         if *everywhere {
             text.push_str("everywhere = true\n");
         }
@@ -85,13 +98,13 @@ impl LocalMembership {
     /// additional nodes created with `kos up --nodes`.
     pub(crate) fn nodes(&self, data_dir: &DataDir) -> Outcome<Vec<(MemberEntry, DataDir)>> {
         let Some((id, addr)) = self.node.zip(self.addr) else { return Ok(Vec::new()) };
-        let node = |id, port, dir: DataDir| {
-            (MemberEntry { id, addr: SocketAddr::new(addr.ip(), port), state: Some(dir.path.clone()) }, dir)
+        let node = |id, own, dir: DataDir| {
+            (MemberEntry { id, addr: beside(addr, own), state: Some(dir.path.clone()) }, dir)
         };
-        let mut all = vec![node(id, addr.port(), data_dir.clone())];
+        let mut all = vec![node(id, addr, data_dir.clone())];
         for dir in nodes::local_dirs(data_dir)? {
             let local = Self::load(&dir)?.and_then(|local| local.node.zip(local.addr));
-            all.extend(local.map(|(id, addr)| node(id, addr.port(), dir)));
+            all.extend(local.map(|(id, addr)| node(id, addr, dir)));
         }
         Ok(all)
     }
@@ -140,6 +153,7 @@ mod tests {
             node: Some(3),
             addr: "10.0.0.3:7660".parse().ok(),
             everywhere: true,
+            private: true,
             agents: 3,
             session: Some("uring".into()),
         };

@@ -25,6 +25,7 @@ pub(crate) const POLICIES: &[Policy] = &[
     Policy { key: "near", accepted: "all, readers, or a list such as node-2,node-3", is_valid: is_node_list },
     Policy { key: "tier", accepted: "gpu or none", is_valid: |value| ["gpu", "none"].contains(&value) },
     Policy { key: "consistency", accepted: "strong, release or eventual", is_valid: |value| ["strong", "release", "eventual"].contains(&value) },
+    Policy { key: "names", accepted: "committed or buffered", is_valid: |value| ["committed", "buffered"].contains(&value) },
     Policy { key: "type", accepted: "a memory type from /kos/sched/quotas, such as AI_MODEL", is_valid: |_| true },
 ];
 

@@ -71,6 +71,10 @@ impl LeaseReceiver {
 }
 
 impl LeaseHandler for LeaseReceiver {
+    fn has_session(&self) -> bool {
+        matches!(*lock(&self.socket.current), CurrentSession::Open(_))
+    }
+
     fn connected(&self, session: SessionId, term: u64) -> bool {
         let present = *lock(&self.socket.current);
         // Check whether the old session ended while the mount was disconnected, and if so, tell the lease
@@ -121,7 +125,7 @@ pub(crate) enum InitialLeases {
     AfterLoss,
     /// The previous mount process crashed. This process reclaims its locks and buffered writes in a new
     /// session.
-    AfterCrash,
+    AfterCrash(SessionId),
     /// This process continues the previous process's session with the leader, and inherits these leases.
     Resumed(LeaseHandoff),
 }
@@ -143,7 +147,7 @@ pub(crate) fn start_client(
     let (current, leases) = match start {
         InitialLeases::Fresh => (CurrentSession::None, lease::MountLeaseState::new(limits)),
         InitialLeases::AfterLoss => (CurrentSession::Lost, lease::MountLeaseState::after_loss(limits)),
-        InitialLeases::AfterCrash => (CurrentSession::None, lease::MountLeaseState::after_loss(limits)),
+        InitialLeases::AfterCrash(_) => (CurrentSession::None, lease::MountLeaseState::after_loss(limits)),
         InitialLeases::Resumed(holdings) => {
             (CurrentSession::Open(holdings.session), lease::MountLeaseState::resume(limits, holdings))
         }

@@ -149,8 +149,8 @@ fn connect(args: &MountArgs, origin: MountOrigin) -> Outcome<(Arc<Client>, Mount
     };
     let client = client.map_err(|e| e.to_string())?;
     let control = client.control_files().map_err(|e| e.to_string())?;
-    let leases = if crashed.is_some() {
-        InitialLeases::AfterCrash
+    let leases = if let Some(crashed) = crashed {
+        InitialLeases::AfterCrash(crashed.id)
     } else if is_new || takeover_marker(args).exists() {
         InitialLeases::Fresh
     } else {
@@ -198,6 +198,7 @@ fn serve(args: &MountArgs, client: &Arc<Client>, startup: MountStartup) -> Outco
         recovers_submissions: false,
     };
     let (files, mut holder) = (control::files(client, data_dir, &control), Weak::new());
+    let crashed = if let InitialLeases::AfterCrash(session) = leases { Some(session) } else { None };
     let lease = |cache| {
         let lease_client = leases::start_client(client, args.request_timeout, cache, leases)?;
         holder = Arc::downgrade(&lease_client);
@@ -211,12 +212,18 @@ fn serve(args: &MountArgs, client: &Arc<Client>, startup: MountStartup) -> Outco
         kos_fuse::mount(Arc::clone(client), &options, Some((&link, inherited)), files, lease, ended);
     let mounted = mounted.map_err(failed)?;
     mounted.flush_inherited_caches();
+    if let Some(crashed) = crashed {
+        client.end_restart(crashed);
+    }
     if is_hidden {
         mount_subtree(&initial_dir, &args.subtree, &dir)?;
     }
     if let Err(e) = report_ready(args, origin, &link) {
         flush_and_detach(mounted, &dir)?;
         return Err(format!("cannot report that the mount is ready: {e}"));
+    }
+    if crashed.is_some() {
+        kos_types::log!("mount.kosfs: process {} has recovered the mount", std::process::id());
     }
     let control = Arc::new(Mutex::new(control));
     control::watch_for_new_files(

@@ -38,7 +38,7 @@ pub(crate) fn confirm(state: &DataDir) -> Outcome<()> {
 /// still has metadata that is newer than the backup.
 pub(crate) fn describe_fallback(state: &DataDir) -> Option<String> {
     let has_any = |state: &DataDir| backups::list(&state.path).is_ok_and(|all| !all.is_empty());
-    if !has_any(state) && !nodes::local(state).ok()?.iter().any(|(_, other)| has_any(other)) {
+    if !has_any(state) && !nodes::local_dirs(state).ok()?.iter().any(has_any) {
         return None;
     }
     let program = daemon_binary().ok()?;

@@ -8,7 +8,7 @@ use crate::cluster::local_metadata;
 use crate::cluster::membership::LocalMembership;
 use crate::jobs::table;
 use crate::node::data_dir::{DataDir, DataDirCondition};
-use crate::node::up::refuse_overlaps;
+use crate::node::mount_point::refuse_overlaps;
 use crate::node::{fstab, status_file};
 use crate::process::daemon::DaemonProcess;
 use crate::process::mounts;
@@ -197,6 +197,11 @@ fn add(node: &DataDir, mut disks: Disks, mut dir: DataDir, mount: &Path) -> Outc
             print_line(format_args!(
                 "added {path}; data is being rebalanced onto it, and `kos status` shows the progress"
             ));
+            if LocalMembership::load(node)?.map_or(Ok(false), |joined| joined.is_local_cluster(node))? {
+                print_line(
+                    "note: a cluster member stores only file data on an added disk, and no mirror of the metadata",
+                );
+            }
             Ok(Exit::Done)
         }
         disk => {

@@ -6,6 +6,7 @@
 mod risks;
 
 use crate::cli::{self, Exit, Failure, Outcome, print_line};
+use crate::cluster::local_metadata;
 use crate::cluster::membership::LocalMembership;
 use crate::node::console;
 use crate::node::data_dir::{DataDir, DataDirCondition, LOST_FOUND, MARKER};
@@ -19,6 +20,8 @@ use crate::node::status;
 use crate::process::daemon::{self, DaemonProcess};
 use crate::process::mounts;
 use crate::process::notify::ProgressDeadline;
+use kos_fuse::probe::{self, ProbeOutcome};
+use rustix::io::Errno;
 use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -48,7 +51,12 @@ pub(crate) fn run(args: &cli::Down) -> Outcome {
     // mount.
     let had_gpu_memory = gpu_memory::stop(&node)?;
     console::stop(&node);
-    let did_something = if let Some(joined) = LocalMembership::load(&node)? {
+    let membership = LocalMembership::load(&node)?;
+    let did_something = if let Some(joined) = &membership
+        && joined.is_local_cluster(&node)?
+    {
+        stop_local_cluster(&node, joined, args.wipe)?
+    } else if let Some(joined) = membership {
         // Warn if stopping this machine endangers the cluster. If the status cannot be read, the cluster has
         // no leader and is already unavailable, so no warning is needed.
         if let Some(cluster) = status::try_read_cluster(joined.mount()) {
@@ -72,13 +80,37 @@ pub(crate) fn run(args: &cli::Down) -> Outcome {
     )))
 }
 
+/// Stops a cluster whose nodes all run on this machine. No leader will remain, so every mount is flushed first.
+fn stop_local_cluster(node: &DataDir, joined: &LocalMembership, wipes: bool) -> Outcome<bool> {
+    let responds = joined.mount_responds()?.filter(|_| !wipes);
+    if responds == Some(true) {
+        for dir in nodes::local_dirs(node)?.iter().chain([node]) {
+            let Some(leader) = local_metadata::local_leader_dir(dir)? else { continue };
+            let run = leader.run_file().map_err(|error| Failure::io("read", &leader.path, &error))?;
+            flush_all_mounts(&leader, run.as_ref());
+        }
+    }
+    let flushed = responds.map(|_| probe::fsync(joined.mount(), STOP_TIMEOUT, |_waited| ())).transpose();
+    let flushed = flushed.map_err(|error| Failure::io("flush", joined.mount(), &error))?;
+    let was_running = joined.down(node)?;
+    report_other_mounts(node, wipes);
+    match flushed {
+        // `ENOTCONN` means that the mount's process had died before this command.
+        None | Some(ProbeOutcome::Fuse | ProbeOutcome::Error(Errno::NOTCONN)) => Ok(was_running),
+        Some(_) => Err(Failure::new(format!(
+            "kosfs has stopped without confirming that all data was flushed; data written before an fsync is safe; see {}",
+            node.path.join("log/mount.log").display()
+        ))),
+    }
+}
+
 /// Stops the main daemon, its mount, and any additional storage nodes on this machine. Returns whether there
 /// was anything to stop or clean up.
 fn stop_node(node: &DataDir, daemon: Option<&DaemonProcess>, wipes: bool) -> Outcome<bool> {
     let did_something = match daemon {
         Some(daemon) => {
             if !wipes {
-                flush_all_mounts(node, daemon);
+                flush_all_mounts(node, daemon.run.as_ref());
             }
             stop(node, daemon)?;
             let stays =
@@ -97,9 +129,9 @@ fn stop_node(node: &DataDir, daemon: Option<&DaemonProcess>, wipes: bool) -> Out
     Ok(others > 0 || did_something)
 }
 
-/// Flushes all mounts and warns about unresponsive ones. The daemon flushes them once more when it exits.
-fn flush_all_mounts(node: &DataDir, daemon: &DaemonProcess) {
-    let Some(run) = &daemon.run else { return };
+/// Flushes all mounts and warns about unresponsive ones.
+fn flush_all_mounts(node: &DataDir, run: Option<&daemon::RunFile>) {
+    let Some(run) = run else { return };
     match flush::all_mounts(node, run, FLUSH_TIMEOUT) {
         Ok(flushed) => flushed.warn_unresponsive(),
         Err(failure) => cli::print_error(failure.message),

@@ -109,6 +109,31 @@ fn may_write(dir: &Path) -> io::Result<()> {
     Ok(access(dir, Access::WRITE_OK | Access::EXEC_OK)?)
 }
 
+/// Checks that the data directories and the mount point do not overlap. None of them may be inside another.
+/// Otherwise the mount could hide a node's data, or `kos down --wipe` could delete too much.
+pub(crate) fn refuse_overlaps(data_dirs: &[DataDir], mount: &Path) -> Outcome<()> {
+    let data_dirs: Vec<&Path> = data_dirs.iter().map(|data_dir| data_dir.path.as_path()).collect();
+    for (nth, one) in data_dirs.iter().enumerate() {
+        for other in data_dirs[nth + 1..].iter().chain([&mount]) {
+            if one.starts_with(other) || other.starts_with(one) {
+                let (one, other) = (one.display(), other.display());
+                return Err(Failure::new(format!(
+                    "{one} and {other} overlap, because one contains the other; choose separate directories"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the error for a `--mount` that differs from the running node's mount point.
+pub(crate) fn mounted_elsewhere(node: &DataDir, dir: &Path, requested: &Path) -> Failure {
+    let (data_dir, dir, requested) = (node.path.display(), dir.display(), requested.display());
+    Failure::new(format!(
+        "{data_dir} is already mounted at {dir}, not at {requested}; stop it first (kos down) or leave --mount out"
+    ))
+}
+
 /// Checks that `dir` can be used as a mount point.
 pub(crate) fn check_available(dir: &Path) -> Outcome<()> {
     inspect(dir).map(drop)

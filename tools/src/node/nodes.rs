@@ -6,17 +6,15 @@ use crate::process::daemon::{self, DaemonProcess};
 use crate::process::launch::spawn;
 use crate::process::netns;
 use crate::process::notify::ProgressDeadline;
-use kos_rpc::{CertificateAuthority, MemberEntry, MemberList};
+use kos_rpc::{CertificateAuthority, MemberEntry, MemberList, local_nodes};
 use kos_types::NodeId;
+use kos_types::state_files::METADATA_DIR;
 use rustix::process::Signal;
 use std::ffi::OsString;
 use std::net::{TcpListener, TcpStream};
 use std::process::Child;
 use std::time::{Duration, Instant};
 
-/// The directory that holds the data of the additional nodes from `--nodes`, with one subdirectory per node.
-/// It is inside the leader's data directory.
-const DIR: &str = "nodes";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,6 +48,38 @@ pub(crate) fn authority(leader_dir: &DataDir) -> Outcome<CertificateAuthority> {
     made.map_err(|error| Failure::io("read or make the certificates in", &leader_dir.path, &error))
 }
 
+/// Fails if `--nodes` asks for fewer nodes than exist. Its default, 1, accepts any number.
+pub(crate) fn refuse_shrinking(data_dir: &DataDir, existing: u32, wanted: u32) -> Outcome<()> {
+    if wanted > 1 && wanted < existing {
+        return Err(Failure::new(format!(
+            "{} has {existing} nodes, and --nodes cannot reduce that number; omit --nodes, or use --nodes \
+             {existing} or more",
+            data_dir.path.display()
+        )));
+    }
+    Ok(())
+}
+
+/// Fails if a data directory with an empty member list contains a node that has run. A new list would omit that node,
+/// and its shards would become unreachable.
+pub(crate) fn refuse_unlisted(data_dir: &DataDir) -> Outcome<()> {
+    let dirs =
+        local_nodes::list(&data_dir.path).map_err(|error| Failure::io("read", &data_dir.path, &error))?;
+    let Some(used) = dirs.values().find(|dir| dir.join(METADATA_DIR).exists()) else { return Ok(()) };
+    Err(Failure::new(format!(
+        "{} holds a node that nodes.toml does not list; restore that file, or move the directory away if you \
+         have removed the node",
+        used.display()
+    )))
+}
+
+/// Returns the error for an attempt to add nodes while kosfs runs.
+pub(crate) fn must_stop_to_grow() -> Failure {
+    Failure::new(
+        "kosfs is already running with fewer nodes; to add nodes, run kos down, then kos up --nodes N",
+    )
+}
+
 /// Adds storage nodes on this machine until the cluster has the wanted number of nodes. That number includes
 /// the leader.
 ///
@@ -58,13 +88,7 @@ pub(crate) fn authority(leader_dir: &DataDir) -> Outcome<CertificateAuthority> {
 pub(crate) fn grow_to(leader_dir: &DataDir, wanted: u32, in_namespaces: bool) -> Outcome<()> {
     let mut cluster = cluster(leader_dir)?;
     let existing = cluster.members.len() as u32 + 1;
-    if wanted > 1 && wanted < existing {
-        return Err(Failure::new(format!(
-            "{} has {existing} nodes, and --nodes cannot reduce that number; omit --nodes, or use --nodes \
-             {existing} or more",
-            leader_dir.path.display()
-        )));
-    }
+    refuse_shrinking(leader_dir, existing, wanted)?;
     let network = netns::network(&cluster.members, in_namespaces)?;
     if wanted <= existing {
         return Ok(());
@@ -80,7 +104,7 @@ pub(crate) fn grow_to(leader_dir: &DataDir, wanted: u32, in_namespaces: bool) ->
     for port in &ports {
         let node = CertificateAuthority::allocate_node_id(&leader_dir.path, &cluster.members)
             .map_err(|error| Failure::io("write to", &leader_dir.path, &error))?;
-        let path = leader_dir.path.join(DIR).join(node.0.to_string());
+        let path = leader_dir.path.join(local_nodes::DIR).join(node.0.to_string());
         let mut data_dir = DataDir::resolve(&path).map_err(|error| Failure::io("find", &path, &error))?;
         if data_dir.condition()? != DataDirCondition::Initialized {
             data_dir.create()?;
@@ -98,6 +122,8 @@ pub(crate) fn grow_to(leader_dir: &DataDir, wanted: u32, in_namespaces: bool) ->
 
 /// Starts the nodes that are not running, and waits until each accepts connections.
 pub(crate) fn start(nodes: Vec<(MemberEntry, DataDir)>, tier_ram: u64) -> Outcome<()> {
+    // Create all network namespaces first. Packets for a missing one would follow the host's default route.
+    nodes.iter().try_for_each(|(member, _)| netns::run_inside(member.addr, || Ok(())))?;
     let mut starting = Vec::new();
     for (member, data_dir) in nodes {
         if DaemonProcess::find_store(&data_dir)?.is_some() {
@@ -163,15 +189,28 @@ pub(crate) fn upgrade(nodes: Vec<(MemberEntry, DataDir)>) -> Outcome<usize> {
 
 /// Stops the nodes and removes their network namespaces. Returns how many were running.
 pub(crate) fn stop(nodes: Vec<(MemberEntry, DataDir)>) -> Outcome<usize> {
-    let (mut stopping, mut addrs) = (Vec::new(), Vec::new());
+    let addrs: Vec<_> = nodes.iter().map(|(member, _)| member.addr).collect();
+    let count = stop_with(nodes, Signal::TERM)?;
+    addrs.into_iter().try_for_each(netns::remove)?;
+    Ok(count)
+}
+
+/// Stops the nodes, but keeps their memory tiers and network namespaces for their next start.
+pub(crate) fn stop_for_restart(nodes: Vec<(MemberEntry, DataDir)>) -> Outcome<()> {
+    stop_with(nodes, Signal::HUP).map(drop)
+}
+
+fn stop_with(nodes: Vec<(MemberEntry, DataDir)>, how: Signal) -> Outcome<usize> {
+    let mut stopping = Vec::new();
     for (member, data_dir) in nodes {
-        addrs.push(member.addr);
         if let Some(daemon) = DaemonProcess::find_store(&data_dir)? {
             stopping.push((member.id, data_dir, daemon));
         }
     }
-    signal_and_wait(&stopping, Signal::TERM)?;
-    addrs.into_iter().try_for_each(netns::remove)?;
+    // The first node may be the leader, which must not see the others as failed.
+    let (first, others) = stopping.split_at(stopping.len().min(1));
+    signal_and_wait(first, how)?;
+    signal_and_wait(others, how)?;
     Ok(stopping.len())
 }
 
@@ -209,11 +248,7 @@ fn signal_and_wait(nodes: &[(u16, DataDir, DaemonProcess)], how: Signal) -> Outc
 /// Returns the data directories of the additional nodes that `--nodes` has created. They are inside the given
 /// data directory.
 pub(crate) fn local_dirs(data_dir: &DataDir) -> Outcome<Vec<DataDir>> {
-    let dir = data_dir.path.join(DIR);
-    match std::fs::read_dir(&dir)
-        .and_then(|entries| entries.map(|entry| DataDir::resolve(&entry?.path())).collect())
-    {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
-        dirs => dirs.map_err(|error| Failure::io("read", &dir, &error)),
-    }
+    let dirs = local_nodes::list(&data_dir.path)
+        .and_then(|nodes| nodes.values().map(|dir| DataDir::resolve(dir)).collect());
+    dirs.map_err(|error| Failure::io("list the nodes in", &data_dir.path, &error))
 }

@@ -224,8 +224,13 @@ fn member_report(state: &DataDir, joined: &LocalMembership) -> Outcome<StatusRep
     let how = |responds| if responds { "mounted" } else { "hung" };
     let mount = |responds| json!({ "dir": joined.mount(), "source": joined.host(), "pid": null, "state": how(responds) });
     body.insert("health".to_owned(), health.into());
-    body.insert("mounts".to_owned(), mounted.map(mount).into_iter().collect());
-    body.insert("mount_source".to_owned(), Value::Null);
+    let is_local = joined.is_local_cluster(state)?;
+    // A local cluster lists all of its mounts, as a standalone node does.
+    if !is_local || body["mounts"].as_array().is_none_or(Vec::is_empty) {
+        body.insert("mounts".to_owned(), mounted.map(mount).into_iter().collect());
+    }
+    let socket = is_local.then(|| state.path.join("kos.sock").to_string_lossy().into_owned());
+    body.insert("mount_source".to_owned(), socket.into());
     // Show this machine's disks rather than the leader's.
     let own = local_metadata::uses_raft(state).then(|| read_local(state)?.remove("disks")).flatten();
     body.extend(own.map(|disks| ("disks".to_owned(), disks)));

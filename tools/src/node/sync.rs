@@ -25,7 +25,9 @@ pub(crate) fn run(args: &cli::Sync) -> Outcome {
 
 fn mount_of(args: &cli::Sync) -> Outcome<(DataDir, PathBuf)> {
     let node = DataDir::primary(&args.at.place()?)?;
-    if let Some(joined) = LocalMembership::load(&node)? {
+    if let Some(joined) = LocalMembership::load(&node)?
+        && (!joined.is_local_cluster(&node)? || joined.mount_responds()?.is_some())
+    {
         let mount = joined.mount().to_owned();
         return Ok((node, mount));
     }

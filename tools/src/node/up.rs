@@ -2,10 +2,12 @@
 //! responds.
 
 use crate::cli::{self, Exit, Failure, Outcome, locations, print_line};
+use crate::cluster::address;
 use crate::cluster::failure_timeout;
-use crate::cluster::join::Conversion;
+use crate::cluster::join::{self, Conversion};
 use crate::cluster::membership::LocalMembership;
 use crate::cluster::rack;
+use crate::cluster::recover;
 use crate::cluster::rejoin;
 use crate::node::console;
 use crate::node::data_dir::{DataDir, DataDirCondition};
@@ -24,6 +26,7 @@ use crate::process::launch::spawn;
 use crate::process::mounts;
 use crate::process::notify::{self, ProgressDeadline};
 use kos_fuse::FuseBackendKind;
+use kos_types::state_files::{METADATA_DIR, NEW_CLUSTER};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
@@ -72,11 +75,14 @@ fn up(args: &cli::Up) -> Outcome {
     check_fuse_access()?;
     let mut data_dirs = DataDir::all(&args.place)?;
     rejoin::resume(&data_dirs[0])?;
-    if LocalMembership::load(&data_dirs[0])?.is_some() {
-        if args.from_backup {
+    if let Some(joined) = LocalMembership::load(&data_dirs[0])? {
+        if args.from_backup && !joined.is_local_cluster(&data_dirs[0])? {
             return Err(Failure::new(
                 "this machine is a member of a cluster; to restore a backup, run: kos recover --from-backup",
             ));
+        }
+        if args.from_backup {
+            recover::run(&cli::Recover { from_backup: true, place: args.place.clone() })?;
         }
         hardware::store(&data_dirs[0], &args.hardware)?;
         rack::store(&data_dirs[0], args.rack.as_deref())?;
@@ -87,7 +93,7 @@ fn up(args: &cli::Up) -> Outcome {
     let wanted = args.mount.clone().unwrap_or_else(|| PathBuf::from(locations::MOUNT_DEFAULT));
     let mount =
         mounts::resolve(&wanted).map_err(|error| Failure::io("find the mount directory", &wanted, &error))?;
-    refuse_overlaps(&data_dirs, &mount)?;
+    mount_point::refuse_overlaps(&data_dirs, &mount)?;
 
     let _lock = init_and_lock(&mut data_dirs, &mount)?;
     let node = &data_dirs[0];
@@ -97,11 +103,24 @@ fn up(args: &cli::Up) -> Outcome {
     let members = nodes::cluster(node)?.members.len();
     let daemon = DaemonProcess::find(node)?;
     if daemon.is_some() && args.nodes > members as u32 + 1 {
-        return Err(Failure::new(
-            "kosfs is already running with fewer nodes; to add nodes, run kos down, then kos up --nodes N",
-        ));
+        return Err(nodes::must_stop_to_grow());
+    }
+    // A member has no metadata mirrors, so a node with several disks keeps them until another machine joins.
+    let has_mirrors = data_dirs.len() > 1;
+    // After `kos init`, a member needs an address that other machines can reach.
+    let listens_everywhere = nodes::cluster(node)?.listen.is_some_and(|addr| addr.ip().is_unspecified());
+    let stays_standalone = has_mirrors || listens_everywhere && address::external().is_none();
+    let is_new_cluster = members == 0 && args.nodes > 1 && !stays_standalone;
+    if members == 0 && args.nodes > 1 {
+        nodes::refuse_unlisted(node)?;
+    }
+    if is_new_cluster && !args.from_backup && !node.path.join(METADATA_DIR).exists() {
+        join::migrate(node, Some("--create")).map_err(|failure| backup::add_restore_advice(node, failure))?;
     }
     nodes::grow_to(node, args.nodes, args.netns)?;
+    if is_new_cluster {
+        node.write(NEW_CLUSTER, b"").map_err(|error| Failure::io("write to", &node.path, &error))?;
+    }
     let local_nodes = nodes::local(node)?;
     let others: Vec<DataDir> = local_nodes.iter().map(|(_, data_dir)| data_dir.clone()).collect();
     let tier_ram = memory_tier::size(node, &others, args.tier_ram)?;
@@ -122,10 +141,13 @@ fn up(args: &cli::Up) -> Outcome {
         backup::confirm(node)?;
         backup::restore(node)?;
     }
-    if nodes::cluster(node)?.spans_machines() {
+    if nodes::cluster(node)?.spans_machines() || !local_nodes.is_empty() && !stays_standalone {
+        mount_point::check_available(&mount)?;
         // Start the additional local nodes before converting the cluster to Raft. The conversion contacts the
         // cluster's voting nodes, and the local nodes may be among them.
-        nodes::start(local_nodes, tier_ram)?;
+        if !is_new_cluster {
+            nodes::start(local_nodes, tier_ram)?;
+        }
         let how = if args.accept_loss || args.from_backup {
             Conversion::AcceptingLoss
         } else {
@@ -179,23 +201,6 @@ fn check_fuse_access() -> Outcome<()> {
     found.map_err(|error| Failure::new(format!("{error}, or: {}", cli::sudo_command())))
 }
 
-/// Checks that the data directories and the mount point do not overlap. None of them may be inside another.
-/// Otherwise the mount could hide a node's data, or `kos down --wipe` could delete too much.
-pub(crate) fn refuse_overlaps(data_dirs: &[DataDir], mount: &Path) -> Outcome<()> {
-    let data_dirs: Vec<&Path> = data_dirs.iter().map(|data_dir| data_dir.path.as_path()).collect();
-    for (nth, one) in data_dirs.iter().enumerate() {
-        for other in data_dirs[nth + 1..].iter().chain([&mount]) {
-            if one.starts_with(other) || other.starts_with(one) {
-                let (one, other) = (one.display(), other.display());
-                return Err(Failure::new(format!(
-                    "{one} and {other} overlap, because one contains the other; choose separate directories"
-                )));
-            }
-        }
-    }
-    Ok(())
-}
-
 /// Initializes the node's data directories, locks the first directory, and returns that lock. Nothing is
 /// created until all checks have passed.
 ///
@@ -225,7 +230,7 @@ fn init_and_lock(data_dirs: &mut Vec<DataDir>, mount: &Path) -> Outcome<File> {
         if conditions[0] != DataDirCondition::Initialized {
             mount_dir?;
         }
-        refuse_overlaps(data_dirs, mount)?;
+        mount_point::refuse_overlaps(data_dirs, mount)?;
         let lacking = conditions
             .iter()
             .zip(&*data_dirs)
@@ -273,10 +278,7 @@ fn already_running(
         }
         MountWait::Ready(pid, dir) => {
             if let Some(requested) = requested.filter(|requested| *requested != dir) {
-                let (data_dir, dir, requested) = (node.path.display(), dir.display(), requested.display());
-                return Err(Failure::new(format!(
-                    "{data_dir} is already mounted at {dir}, not at {requested}; stop it first (kos down) or leave --mount out"
-                )));
+                return Err(mount_point::mounted_elsewhere(node, &dir, requested));
             }
             print_line(format_args!(
                 "already up: {} (pid {pid}, data in {})",
@@ -438,7 +440,7 @@ mod tests {
     fn nested_directories_are_refused() {
         let refused = |data_dirs: &[&str], mount: &str| {
             let data_dirs: Vec<DataDir> = data_dirs.iter().map(|path| state(path)).collect();
-            refuse_overlaps(&data_dirs, Path::new(mount)).is_err()
+            mount_point::refuse_overlaps(&data_dirs, Path::new(mount)).is_err()
         };
         assert!(!refused(&["/var/lib/kosfs"], "/kos"));
         assert!(!refused(&["/a", "/ab"], "/abc"));

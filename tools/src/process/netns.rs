@@ -31,6 +31,11 @@ ip link set "$1" up
 ip -n "$1" address add "$3" peer "$2" dev eth0
 ip -n "$1" link set lo up # a node that ends calls itself
 ip -n "$1" link set eth0 up
+# The nodes reach each other through the host, unless a container forbids that setting.
+if [ -w "/proc/sys/net/ipv4/conf/$1/forwarding" ]; then
+    echo 1 >"/proc/sys/net/ipv4/conf/$1/forwarding"
+    ip -n "$1" route add "${2%.*}.0/24" via "$2"
+fi
 trap - EXIT
 "#;
 const REMOVE: &str = r#"
@@ -82,12 +87,18 @@ pub(crate) fn node_address(network: Ipv4Addr, id: u16) -> Ipv4Addr {
     Ipv4Addr::new(first, a, b, u8::try_from(id).unwrap_or(u8::MAX))
 }
 
+/// Returns whether the node at `addr` is in a namespace from which it reaches the host at `host`.
+pub(crate) fn reaches(addr: SocketAddr, host: IpAddr) -> bool {
+    namespace_of(addr).is_some_and(|(_, own)| own == host)
+}
+
 /// Finds the network namespace of the node with this address. Returns the namespace's name, and the IP
 /// address at which the node reaches the host. Returns `None` if the node has no namespace.
 fn namespace_of(addr: SocketAddr) -> Option<(String, Ipv4Addr)> {
     let IpAddr::V4(ip) = addr.ip() else { return None };
     let [first, a, b, node] = ip.octets();
-    (first == FIRST_OCTET).then(|| (format!("kos-{a}-{b}-{node}"), Ipv4Addr::new(first, a, b, 1)))
+    (first == FIRST_OCTET && node != 1)
+        .then(|| (format!("kos-{a}-{b}-{node}"), Ipv4Addr::new(first, a, b, 1)))
 }
 
 /// Runs `act` in the network namespace of the node at `addr`, if the node uses one. Creates the namespace if

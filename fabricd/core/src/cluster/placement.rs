@@ -21,13 +21,17 @@ const fn replica_count(machines: usize) -> usize {
 }
 
 /// Returns the machines that should hold metadata replicas. `unreachable` lists the machines that have not
-/// responded for at least [`super::REPLACE_REPLICA_AFTER`].
+/// responded for at least [`super::REPLACE_REPLICA_AFTER`]. The nodes in `shards_only` get no replica unless they lead.
 ///
 /// When a replica moves away from a reachable machine, the result includes both the old and the new machine.
 /// The old machine is dropped once the new replicas are in sync.
 #[must_use]
-pub fn replicas(cluster: &ClusterState, unreachable: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-    let members = one_node_per_machine(cluster, unreachable);
+pub fn replicas(
+    cluster: &ClusterState,
+    unreachable: &BTreeSet<NodeId>,
+    shards_only: &BTreeSet<NodeId>,
+) -> BTreeSet<NodeId> {
+    let members = one_node_per_machine(cluster, unreachable, shards_only);
     let reachable = members.iter().filter(|(node, _)| !unreachable.contains(node)).count();
     // If fewer than five machines are reachable, shrink from five replicas to three. Never shrink to two,
     // because two replicas lose their quorum after any failure.
@@ -131,10 +135,12 @@ pub fn is_drained(cluster: &ClusterState, node: NodeId) -> bool {
 fn one_node_per_machine<'a>(
     cluster: &'a ClusterState,
     unreachable: &BTreeSet<NodeId>,
+    shards_only: &BTreeSet<NodeId>,
 ) -> Vec<(NodeId, &'a ClusterMachine)> {
     let mut members: Vec<_> =
         cluster.current_machines().filter(|(_, machine)| machine.state == MachineRole::Member).collect();
     let leader = cluster.leader.map(|(_, leader)| leader);
+    members.retain(|(node, _)| leader == Some(*node) || !shards_only.contains(node));
     members.sort_by_key(|(node, _)| {
         (leader != Some(*node), unreachable.contains(node), !cluster.copies.contains(node), *node)
     });

@@ -16,7 +16,10 @@ impl LeaseTable {
     /// Returns true if the session can take more leases without exceeding its limit. `more` is the number of
     /// new leases. If there is no room, starts recalling some of the session's leases and returns false.
     pub(super) fn ensure_capacity(&mut self, now: u64, session: SessionId, more: usize) -> bool {
-        let bound = self.limits.session_leases;
+        self.ensure_below(now, session, more, self.limits.session_leases)
+    }
+
+    fn ensure_below(&mut self, now: u64, session: SessionId, more: usize, bound: usize) -> bool {
         let held = self.sessions.get(&session).map_or(0, |state| state.leases);
         if held + more <= bound {
             return true;
@@ -26,6 +29,12 @@ impl LeaseTable {
             self.recall_some(now, session, more);
         }
         false
+    }
+
+    /// Starts recalling leases when a session is nearly full. An offer cannot wait for room, and a mount that gets no
+    /// offers needs an extra round trip for every file.
+    pub(super) fn evict_ahead(&mut self, now: u64, session: SessionId) {
+        self.ensure_below(now, session, 0, self.limits.session_leases - self.limits.session_leases / 16);
     }
 
     /// If too many inodes are leased, recalls some leases from the session that holds the most. No request
@@ -67,7 +76,9 @@ impl LeaseTable {
                 let own = inode.ranges.iter().filter(|p| p.owner == session && p.recall.is_none());
                 due.extend(own.map(|p| (ino, *p)));
             }
-            due.sort_by_key(|(_, p)| (p.mode, p.since));
+            if due.len() > count - reads.len() {
+                due.select_nth_unstable_by_key(count - reads.len(), |(ino, p)| (p.mode, p.since, *ino));
+            }
             due.truncate(count - reads.len());
         }
         for read in reads {

@@ -132,13 +132,36 @@ impl LockTable {
     /// Drops all locks and waiting requests of a session. Returns the waiters that were granted their locks
     /// as a result.
     pub fn end_session(&mut self, session: SessionId) -> Vec<LockWaiter> {
+        self.remove_session(session);
+        self.wake()
+    }
+
+    /// Replaces the locks of the `earlier` sessions with `locks`, before any waiter can take them. Returns whether `locks`
+    /// were granted, and the waiters that got a lock. If any of `locks` conflicts with a remaining lock, none is granted.
+    pub fn replace_sessions(
+        &mut self,
+        earlier: &[SessionId],
+        locks: &[(Ino, RangeLock)],
+    ) -> (bool, Vec<LockWaiter>) {
+        earlier.iter().for_each(|&session| self.remove_session(session));
+        let is_available = |(ino, lock): &(Ino, RangeLock)| {
+            let count = self.counts.get(&lock.owner.session).copied().unwrap_or(0);
+            count + locks.len() < SESSION_LOCKS_MAX && self.test(*ino, lock).is_none()
+        };
+        let is_granted = locks.iter().all(is_available);
+        if is_granted {
+            locks.iter().for_each(|&(ino, lock)| self.put(ino, lock));
+        }
+        (is_granted, self.wake())
+    }
+
+    fn remove_session(&mut self, session: SessionId) {
         self.waiting.retain(|wait| wait.waiter.session != session);
         self.held.retain(|_, locks| {
             locks.retain(|lock| lock.owner.session != session);
             !locks.is_empty()
         });
         self.counts.remove(&session);
-        self.wake()
     }
 
     /// Returns the held locks of a file, in no particular order.

@@ -1,7 +1,8 @@
 //! Cleans up a mount after the leader has fenced (revoked) its session. The mount stops flushing the old
 //! session's writes, and empties its caches. Only then does it open a new session.
 
-use super::client::{LeaseOutput, MountLeaseState, SessionPhase};
+use super::LeaseOutput;
+use super::client::{MountLeaseState, SessionPhase};
 
 impl MountLeaseState {
     pub(super) fn lose_session(&mut self) {

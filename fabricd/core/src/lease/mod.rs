@@ -12,6 +12,7 @@
 //! reorder them, or deliver a message from an old connection after the first message of a new one.
 
 mod client;
+mod client_io;
 mod eviction;
 mod holders;
 mod locks;
@@ -23,6 +24,7 @@ mod read_leases;
 mod readers;
 mod recall;
 mod reclaim;
+mod restarts;
 mod table;
 
 use kos_types::FailureTimeout;
@@ -30,7 +32,8 @@ pub use kos_types::lease::{
     Epoch, GrantId, HeldPages, Lane, LeaseOffer, LeaseSpec, Mode, RequestId, Span, TREE, ToClient, ToLeader,
 };
 
-pub use client::{LeaseInput, LeaseOutput, MountLeaseState};
+pub use client::MountLeaseState;
+pub use client_io::{LeaseInput, LeaseOutput};
 pub use locks::{Answer, LockHolder, LockKind, LockTable, LockWaiter, RangeLock};
 pub use reclaim::Reclaims;
 pub use table::{LeaseAction, LeaseEvent, LeaseTable, Locality};

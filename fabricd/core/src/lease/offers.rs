@@ -38,6 +38,8 @@ impl LeaseTable {
         {
             return None;
         }
+        // Evict first. A mount ignores an offer if it has received many recalls that are newer than the offer.
+        self.evict_ahead(now, session);
         let mut leases = Vec::new();
         for want in wants {
             if self.is_available(session, want) {
@@ -61,7 +63,10 @@ impl LeaseTable {
             inode.waiting.is_empty() && inode.ranges.iter().all(|range| range.recall.is_none())
         });
         let excludes_readers = want.mode == Mode::Exclusive && self.readers.is_held((want.ino, want.lane));
-        is_idle && !excludes_readers && self.blockers(session, want).next().is_none()
+        is_idle
+            && !excludes_readers
+            && !self.is_reserved_against(session, want.ino)
+            && self.blockers(session, want).next().is_none()
     }
 }
 

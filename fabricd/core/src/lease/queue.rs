@@ -86,6 +86,9 @@ impl LeaseTable {
         if (self.retired || self.is_resuming && !is_colocated) && !self.is_in_process(session) {
             return;
         }
+        if self.awaits_restart(session, &wants) {
+            return;
+        }
         // Wait behind earlier conflicting requests. The exception is a request for `Span::END`, a lease that
         // only keeps the file's size fixed. It comes from a truncation that is blocking a lease recall. The
         // earlier requests may be waiting for that recall, so waiting behind them could deadlock.
@@ -118,7 +121,12 @@ impl LeaseTable {
         let before = inodes.flat_map(|inode| inode.waiting.range(..arrival));
         before
             .filter_map(|before| self.requests.get(before))
-            .any(|other| other.session != session && other.wants.iter().any(|theirs| theirs.conflicts(want)))
+            .filter(|other| other.session != session && !self.awaits_restart(other.session, &other.wants))
+            .any(|other| other.wants.iter().any(|theirs| theirs.conflicts(want)))
+    }
+
+    fn awaits_restart(&self, session: SessionId, wants: &[LeaseSpec]) -> bool {
+        wants.iter().any(|want| self.is_reserved_against(session, want.ino))
     }
 
     /// Returns the leases of other sessions that conflict with the wanted lease.

@@ -10,7 +10,8 @@
 
 use kos_types::Ino;
 
-use super::client::{LeaseOutput, MountLeaseState};
+use super::LeaseOutput;
+use super::client::MountLeaseState;
 use super::ranges::LeaseRange;
 use super::{GrantId, Lane, LeaseSpec, Mode, Span, TREE, ToLeader};
 

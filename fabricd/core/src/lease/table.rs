@@ -14,6 +14,7 @@ use super::holders::{HolderBitmaps, SessionBit, SessionBits};
 use super::queue::QueuedLeaseRequest;
 use super::ranges::LeaseRanges;
 use super::read_leases::ReadLeaseTable;
+use super::restarts::Restart;
 use super::{Epoch, GrantId, Lane, LeaseLimits, LeaseSpec, RequestId, TREE, ToClient, ToLeader};
 
 /// Where a mount runs, relative to the leader. The location determines how long the mount's session stays
@@ -95,6 +96,15 @@ pub enum LeaseEvent {
     /// buffered writes from before the restart, and no lease protects them. Other mounts must therefore wait
     /// until those writes are committed.
     Resuming(bool),
+    /// A new process is replacing a crashed mount. The files that the mount was writing are reserved for it.
+    BeginRestart {
+        /// The crashed process's session.
+        crashed: SessionId,
+        /// The new process's session, if it has one yet.
+        successor: Option<SessionId>,
+    },
+    /// Ends the reservations of [`LeaseEvent::BeginRestart`] for this crashed session.
+    EndRestart(SessionId),
     /// The leader is about to change these inodes. Their read leases are recalled, and no new ones are
     /// granted. See [`LeaseTable::may_change`].
     BeginChange(Vec<Ino>),
@@ -233,6 +243,8 @@ pub struct LeaseTable {
     /// had buffered. During that time, only two kinds of mount are granted leases: mounts inside the leader's
     /// process, and mounts with `Locality::Colocated`.
     pub(super) is_resuming: bool,
+    /// The mounts that are restarting, by their crashed sessions.
+    pub(super) restarts: BTreeMap<SessionId, Restart>,
     /// Timers for recalls that were postponed because the lease was too new. A mount may keep a new lease for
     /// a minimum time. Each entry is `(time at which the recall is allowed, inode)`.
     pub(super) hold_timers: BTreeSet<(u64, Ino)>,
@@ -269,6 +281,7 @@ impl LeaseTable {
             to_recheck: BTreeSet::new(),
             retired: false,
             is_resuming: false,
+            restarts: BTreeMap::new(),
             hold_timers: BTreeSet::new(),
             leader_lease_left: u64::MAX,
             out: Vec::new(),
@@ -353,6 +366,8 @@ impl LeaseTable {
                 self.is_resuming = resumes;
                 self.to_recheck.extend(self.requests.keys());
             }
+            LeaseEvent::BeginRestart { crashed, successor } => self.begin_restart(crashed, successor),
+            LeaseEvent::EndRestart(crashed) => self.end_restart(crashed),
             LeaseEvent::BeginChange(inodes) => self.begin_change(now, &inodes),
             LeaseEvent::EndChange(inodes) => self.end_change(&inodes),
             LeaseEvent::ReleaseInProcess(session, inodes) => {

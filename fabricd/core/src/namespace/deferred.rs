@@ -4,7 +4,7 @@
 use alloc::vec::Vec;
 
 use kos_types::limits::RESERVED_INODES;
-use kos_types::{Attr, DeferredCreate, EVICTABLE, Error, FileKind, Ino, Kind, Result};
+use kos_types::{Attr, DeferredCreate, EVICTABLE, Error, Ino, Kind, Result};
 
 use super::{INO_BASE, check_name, flags, put_entry};
 use crate::metadata_store::MetadataRead;
@@ -24,7 +24,7 @@ pub(crate) fn create_deferred<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     create: &DeferredCreate,
 ) -> Result<Attr> {
-    let &DeferredCreate { parent, ref name, ino, mode, owner, time, repeats } = create;
+    let &DeferredCreate { parent, ref name, ino, mode, time, repeats, is_dir, .. } = create;
     check_name(name)?;
     if !(INO_BASE..txn.seq().0 + INO_BASE).contains(&ino.0) || txn.tables.get(&keys::inode(ino))?.is_some() {
         return Err(Error::new(Kind::Invalid, "create: the inode number is not reserved"));
@@ -37,12 +37,14 @@ pub(crate) fn create_deferred<T: MetadataRead>(
     // A mount defers nothing under a quota, so any quota is newer than this file.
     txn.ignores_quotas = true;
     let mode = mode & 0o7777 | if dir.attr.is_in_cache_tree() { EVICTABLE } else { 0 };
-    let attr = Attr::new(ino, FileKind::File, mode, owner, time);
+    let attr = Attr { mode, ..create.attr() };
     let inode = Inode { birth: txn.seq(), attr, tree: dir.tree, target: Vec::new() };
     // Creates may arrive out of order, so the directory keeps the latest time. After a fence, other mounts may
     // have seen the directory without this file, so its times must change again.
     let changed = if repeats.is_some() { txn.now } else { time.max(dir.attr.ctime) };
     (dir.attr.mtime, dir.attr.ctime) = (changed, changed);
+    let too_many = || Error::new(Kind::TooManyLinks, "directory: too many subdirectories");
+    dir.attr.nlink = dir.attr.nlink.checked_add(is_dir.into()).ok_or_else(too_many)?;
     txn.put_inode(dir);
     txn.state.inodes += 1;
     put_entry(txn, parent, name, ino, None);

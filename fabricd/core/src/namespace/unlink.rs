@@ -77,7 +77,8 @@ pub(crate) fn reap<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino) -> Result<()
             return Ok(());
         }
     }
-    if inode.attr.bytes > 0 {
+    // Most files have one extent, which the exact range finds without a search.
+    if inode.attr.bytes > 0 && extents::unmap_range(txn, ino, 0, inode.attr.size)? < inode.attr.bytes {
         extents::unmap_range(txn, ino, 0, u64::MAX)?;
     }
     let prefix = keys::xattrs(ino);

@@ -7,7 +7,16 @@ use crate::fs::Fs;
 
 fn create(name: &str, ino: u64) -> DeferredCreate {
     let (owner, time) = (Cred { uid: 7, gid: 8 }, Time::default());
-    DeferredCreate { parent: ROOT, name: name.into(), ino: Ino(ino), mode: 0o644, owner, time, repeats: None }
+    DeferredCreate {
+        parent: ROOT,
+        name: name.into(),
+        ino: Ino(ino),
+        mode: 0o644,
+        owner,
+        time,
+        repeats: None,
+        is_dir: false,
+    }
 }
 
 #[test]

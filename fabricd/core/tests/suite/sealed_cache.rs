@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use kos_core::sealed_cache::{CacheReason, CacheableFile, SealedCachePlanner};
+use kos_core::sealed_cache::{CacheEviction, CacheReason, CacheableFile, SealedCachePlanner};
 use kos_types::{Ino, NodeId, Seal, Seq};
 
 use crate::rng::{Rng, for_seeds};
@@ -223,15 +223,30 @@ fn cyclic_reads_do_not_thrash() {
 }
 
 #[test]
-fn file_cached_on_leader_is_evicted_first() {
+fn file_cached_on_another_node_is_evicted_first() {
     let (mut planner, files) = (SealedCachePlanner::default(), [1, 2, 3].map(|ino| file(ino, 50)));
     drop(planner.on_report(NODE, 100, &[]));
     for turn in 0..30 {
         _ = planner.opened(files[turn % 3], &[NODE]);
     }
     assert_eq!(wanted(&planner), [1, 2]);
-    planner.set_leader_entries(|ino| ino == Ino(1));
+    drop(planner.on_report(NodeId::FIRST, 100, &[]));
+    planner.adopt(files[0], NodeId::FIRST);
     assert!(planner.opened(files[2], &[NODE]) && wanted(&planner) == [3, 2]);
+}
+
+#[test]
+fn standalone_cache_gives_up_the_least_recently_used_file() {
+    let (mut planner, files) =
+        (SealedCachePlanner::new(CacheEviction::LeastRecent), [1, 2, 3].map(|ino| file(ino, 50)));
+    drop(planner.on_report(NODE, 100, &[]));
+    (0..1000).for_each(|_| _ = planner.opened(files[0], &[NODE]));
+    assert!(planner.assign(files[1], NODE, CacheReason::Opened));
+    assert!(!planner.assign(files[2], NODE, CacheReason::Opened), "an unused file evicts nothing");
+    assert_eq!([(); 2].map(|()| planner.opened(files[2], &[NODE])), [false, true]);
+    assert_eq!(wanted(&planner), [3, 2]);
+    assert_eq!([(); 2].map(|()| planner.opened(files[0], &[NODE])), [false, true]);
+    assert_eq!(wanted(&planner), [1, 3]);
 }
 
 #[test]

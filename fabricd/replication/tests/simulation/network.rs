@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use kos_replication::PendingCall;
 use kos_replication::{Replica, ReplicationTransport};
 use kos_types::{Error, Kind, NodeId, Result, lock};
 
@@ -54,15 +55,16 @@ impl Switch {
 
 /// One process's connection to the simulated network. A restarted machine gets a new port, so no message
 /// survives a restart.
+#[derive(Clone)]
 pub(crate) struct Port {
     own: NodeId,
     switch: Arc<Switch>,
-    is_open: AtomicBool,
+    is_open: Arc<AtomicBool>,
 }
 
 impl Port {
     pub(crate) fn new(own: NodeId, switch: &Arc<Switch>) -> Self {
-        Self { own, switch: Arc::clone(switch), is_open: AtomicBool::new(true) }
+        Self { own, switch: Arc::clone(switch), is_open: Arc::new(AtomicBool::new(true)) }
     }
 
     pub(crate) fn listen(&self, member: &Arc<Replica>) {
@@ -104,7 +106,35 @@ fn unreachable() -> Error {
     Error::new(Kind::TimedOut, "the machine does not answer")
 }
 
+#[derive(Debug)]
+struct CallInTransit(thread::JoinHandle<Result<(Vec<u8>, Vec<u8>)>>);
+
+impl PendingCall for CallInTransit {
+    fn wait(&self, time: Duration) -> bool {
+        thread::sleep(time / 2);
+        self.0.is_finished()
+    }
+
+    fn finish(self: Box<Self>) -> Result<Vec<u8>> {
+        self.0.join().expect("the receiver panicked").map(|(response, _)| response)
+    }
+}
+
 impl ReplicationTransport for Port {
+    fn try_start(
+        &self,
+        node: NodeId,
+        message: &[u8],
+        data: &[u8],
+        limit: Duration,
+    ) -> Option<Box<dyn PendingCall>> {
+        let (port, message, data) = (self.clone(), message.to_vec(), data.to_vec());
+        let has_connection = lock(&self.switch.rng).within(0..4) > 0;
+        has_connection.then(|| {
+            Box::new(CallInTransit(thread::spawn(move || port.call(node, &message, &data, limit)))) as _
+        })
+    }
+
     fn call(&self, node: NodeId, message: &[u8], data: &[u8], limit: Duration) -> Result<(Vec<u8>, Vec<u8>)> {
         self.sleep(Duration::ZERO)?;
         let forge = |forger: &mut Forger| forger.answer(self.own, node, message);

@@ -59,6 +59,7 @@ impl Process {
                 options: options(),
                 network,
                 bootstraps: false,
+                shards_only: [].into(),
                 pack_cluster_files: |_| Ok(Vec::new()),
             })
         };

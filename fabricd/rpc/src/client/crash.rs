@@ -1,8 +1,8 @@
 //! Recovers a client's session after the mount process has crashed.
 //!
-//! The new process treats the crash as a network outage. It waits until the leader has fenced the old
-//! session, which settles the outcome of all running requests. It then reclaims the locks and buffered writes
-//! in a new session; see the `reclaim` module.
+//! The new process asks the leader to keep the old session's locks and files for it. It waits until the leader has
+//! fenced that session, which settles the outcome of all running requests. It then reclaims the locks and buffered
+//! writes in a new session, as after a network outage; see the `reclaim` module.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -47,10 +47,33 @@ impl Client {
                 "the server now serves a different filesystem; unmount and mount again",
             ));
         }
+        observer.report_restart(&MountRequest::BeginRestart(crashed.id));
         observer.await_fence(crashed.id);
         let client = Self::connect(options, wait)?;
+        client.report_restart(&MountRequest::BeginRestart(crashed.id));
         *lock(&client.leased_session) = Some(crashed.id);
         Ok(client)
+    }
+
+    /// Tells the leader that this client has taken over a crashed session's locks, open files and buffered writes.
+    pub fn end_restart(&self, crashed: SessionId) {
+        // The lease client reclaims the locks on another thread.
+        let started = Instant::now();
+        let has_locks = || {
+            let is_in_doubt = lock(&self.locks).is_in_doubt();
+            !is_in_doubt && self.session().is_ok_and(|(claim, _)| self.is_leased(claim))
+        };
+        while !has_locks() && started.elapsed() < FENCE_WAIT {
+            thread::sleep(POLL_INTERVAL);
+        }
+        self.report_restart(&MountRequest::EndRestart(crashed));
+    }
+
+    /// Only logs a failure, because the mount can still recover as after a network outage.
+    fn report_restart(&self, request: &MountRequest) {
+        if let Err(e) = self.call(request) {
+            kos_types::log!("kos-rpc: cannot tell the leader about this mount's restart: {e}");
+        }
     }
 
     fn filesystem_id(&self) -> u64 {

@@ -4,6 +4,8 @@
 //! depends on it, if a lease is recalled, or after [`DELAY`]. It keeps its sequence number in all attempts, so the
 //! leader applies it once. The design is in docs/design/leases.md.
 
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -35,6 +37,8 @@ type BatchOutcome = (Vec<Result<Reply>>, Result<()>);
 #[derive(Default)]
 pub(super) struct DeferredCreates {
     queue: Mutex<DeferredQueue>,
+    /// Whether any file is queued. Most requests need only this, and not the lock.
+    has_files: AtomicBool,
     /// Notified when a file is queued, and when a request ends.
     changed: Condvar,
     /// Held while refused files are being reported.
@@ -58,6 +62,15 @@ impl Client {
         lock(&self.deferred.queue)
     }
 
+    /// Returns the queue unless it has no files.
+    pub(super) fn queued(&self) -> Option<MutexGuard<'_, DeferredQueue>> {
+        self.deferred.has_files.load(Ordering::SeqCst).then(|| self.deferred())
+    }
+
+    pub(super) fn is_queued(&self, ino: Ino) -> bool {
+        self.queued().is_some_and(|mut queue| queue.find(ino).is_some())
+    }
+
     fn await_deferred<'a>(&self, queue: MutexGuard<'a, DeferredQueue>) -> MutexGuard<'a, DeferredQueue> {
         self.deferred.changed.wait_timeout(queue, POLL_INTERVAL).unwrap_or_else(PoisonError::into_inner).0
     }
@@ -67,18 +80,35 @@ impl Client {
     }
 
     pub(super) fn queue_create(&self, op: &Op, dir: &Attr) -> Result<Option<DirOpReply>> {
-        let &Op::Create { parent, ref name, kind: FileKind::File, mode, umask, cred, .. } = op else {
-            return Ok(None);
-        };
-        let Some(settings) =
-            self.metadata_cache.with(|cache, now| cache.settings_for_create(now, parent, cred.uid))
+        let &Op::Create {
+            parent,
+            ref name,
+            kind: kind @ (FileKind::File | FileKind::Dir),
+            mode,
+            umask,
+            cred,
+            ..
+        } = op
         else {
             return Ok(None);
         };
+        let Some(settings) =
+            self.metadata_cache.read(|cache, now| cache.settings_for_create(now, parent, cred.uid))
+        else {
+            return Ok(None);
+        };
+        let (is_dir, is_buffered) =
+            (kind == FileKind::Dir, settings.deferral.is_some_and(|deferral| deferral.is_buffered));
+        if is_dir && !is_buffered {
+            return Ok(None);
+        }
+        if !self.deferred().has_room_for(FILE_OPS_MAX) {
+            self.send_files(&DeferredFile::is_ordered, (&[], false), self.options.timeout)?;
+        }
         if !self.deferred().has_room_for(FILE_OPS_MAX) {
             self.send_scope(DeferredScope::All)?;
         }
-        let Some((claim, ino)) = self.next_inode() else { return Ok(None) };
+        let Some((claim, ino)) = self.next_inode(is_dir) else { return Ok(None) };
         let (seq, _) = self.begin_numbers(FILE_OPS_MAX);
         if let Some(earlier) = self.begin_once(seq, op).transpose() {
             self.end_numbers(seq);
@@ -86,14 +116,15 @@ impl Client {
         }
         let owner = Cred { gid: if dir.mode & SETGID == 0 { cred.gid } else { dir.gid }, ..cred };
         let (name, mode, time) = (name.clone(), mode & 0o7777 & !umask, time_after(dir.ctime));
+        let mode = mode | if is_dir { dir.mode & SETGID } else { 0 };
         let record = DeferredRecord {
             claim,
             seq,
-            create: DeferredCreate { parent, name, ino, mode, owner, time, repeats: None },
+            create: DeferredCreate { parent, name, ino, mode, owner, time, repeats: None, is_dir },
             contents: Vec::new(),
             sharing: settings.sharing,
             policy: settings.policy,
-            is_buffered: settings.deferral.is_some_and(|deferral| deferral.is_buffered),
+            is_buffered,
         };
         let (attr, mut queue) = (record.attr(), self.deferred());
         let Some(saved) =
@@ -102,22 +133,35 @@ impl Client {
             self.end_numbers(seq);
             return Ok(None);
         };
+        self.deferred.has_files.store(true, Ordering::SeqCst);
         queue.files.push(DeferredFile {
             record,
             saved,
-            opens: vec![Access::Write],
+            opens: if is_dir { Vec::new() } else { vec![Access::Write] },
+            was_closed: false,
             state: SendState::Unsent,
             since: now(),
         });
         self.deferred.changed.notify_all();
-        let dir = Some(Attr { mtime: time, ctime: time, ..dir.clone() });
-        Ok(Some(DirOpReply { reply: Reply::Attr(attr.clone()), dir, opened: Some(attr) }))
+        drop(queue);
+        if is_dir {
+            self.metadata_cache.with(|cache, _| cache.inherit_deferral(parent, ino));
+        }
+        let dir = Some(Attr {
+            mtime: time,
+            ctime: time,
+            nlink: dir.nlink.saturating_add(is_dir.into()),
+            ..dir.clone()
+        });
+        Ok(Some(DirOpReply { reply: Reply::Attr(attr.clone()), dir, opened: (!is_dir).then_some(attr) }))
     }
 
     /// Takes a reserved inode number. After a failure the caller sends an ordinary create, which reports the error.
-    fn next_inode(&self) -> Option<(SessionClaim, Ino)> {
+    fn next_inode(&self, is_dir: bool) -> Option<(SessionClaim, Ino)> {
         let session = self.session().ok().filter(|(claim, _)| self.is_leased(*claim))?;
-        let take = || self.deferred().reserved.as_mut().filter(|(of, _)| *of == session)?.1.next();
+        // The highest numbers come with the leases that a directory needs.
+        let next = if is_dir { Range::next_back } else { Range::next };
+        let take = || next(&mut self.deferred().reserved.as_mut().filter(|(of, _)| *of == session)?.1);
         let reserve = || {
             let Ok(MountResponse::ReservedInodes(Ino(first), offer)) =
                 self.call_once(&MountRequest::ReserveInodes)
@@ -127,20 +171,20 @@ impl Client {
             if let Some((handler, offer)) = self.lease_handler.get().and_then(Weak::upgrade).zip(offer) {
                 handler.offered(offer);
             }
-            self.deferred().reserved = Some((session, first + 1..first + RESERVED_INODES));
-            Some(first)
+            self.deferred().reserved = Some((session, first..first + RESERVED_INODES));
+            take()
         };
         take().or_else(reserve).map(|number| (session.0, Ino(number)))
     }
 
-    fn is_leased(&self, claim: SessionClaim) -> bool {
+    pub(super) fn is_leased(&self, claim: SessionClaim) -> bool {
         *lock(&self.leased_session) == Some(claim.session)
     }
 
     /// Handles the flush of a queued file: queues `ops` too, or sends them with the create. Returns `None` if the
     /// caller must send them.
     pub(super) fn flush_deferred(&self, ops: &[Op], sync: bool) -> Option<BatchOutcome> {
-        let (ino, mut queue) = (flushed_file(ops)?, self.deferred());
+        let (ino, mut queue) = (flushed_file(ops)?, self.queued()?);
         queue.find(ino)?;
         if let Some(file) = queue.accepting(ops).filter(|_| !sync) {
             let mut record = DeferredRecord { contents: ops.to_vec(), ..file.record.clone() };
@@ -160,6 +204,12 @@ impl Client {
     }
 
     pub(super) fn send_scope(&self, scope: DeferredScope) -> Result<()> {
+        if let DeferredScope::Closed(ino) = scope
+            && let Some(mut queue) = self.queued()
+            && let Some(file) = queue.find(ino)
+        {
+            file.was_closed = true;
+        }
         self.send_files(&|file| file.is_in(scope), (&[], false), self.options.timeout).map(drop)
     }
 
@@ -187,7 +237,8 @@ impl Client {
         is_needed: &dyn Fn(&DeferredFile) -> bool,
         timeout: Duration,
     ) -> Result<Vec<(DeferredRecord, Vec<Access>)>> {
-        let (mut queue, started) = (self.deferred(), Instant::now());
+        let Some(mut queue) = self.queued() else { return Ok(Vec::new()) };
+        let started = Instant::now();
         while queue.select(is_needed).iter().any(|file| file.state == SendState::InFlight) {
             if started.elapsed() > timeout + RESPONSE_DEADLINE || self.should_give_up() {
                 return Err(Error::new(Kind::Io, "the leader has not confirmed a new file"));
@@ -251,6 +302,7 @@ impl Client {
             }
             self.end_numbers(file.record.seq);
             queue.refused.extend(outcome.err().map(|e| (file, e)));
+            self.deferred.has_files.store(!queue.files.is_empty(), Ordering::SeqCst);
         }
         self.metadata_cache.with(|cache, _| cache.closes.extend(unused));
         self.deferred.changed.notify_all();
@@ -309,10 +361,12 @@ impl Client {
         let mut proposals = lock(&self.proposals);
         proposals.last = proposals.last.max(record.seq);
         queue.files.retain(|file| file.ino() != record.create.ino);
+        self.deferred.has_files.store(true, Ordering::SeqCst);
         queue.files.push(DeferredFile {
             record,
             saved,
             opens: Vec::new(),
+            was_closed: true,
             state: SendState::Unconfirmed,
             since: now(),
         });
@@ -322,7 +376,7 @@ impl Client {
 
     /// Opens a queued file that cannot be sent, because its session is lost. Crash recovery needs this.
     pub(super) fn open_stranded(&self, ino: Ino, access: Access) -> Option<Attr> {
-        let mut queue = self.deferred();
+        let mut queue = self.queued()?;
         let claim = queue.find(ino)?.record.claim;
         if self.session().is_ok_and(|(current, _)| current == claim) {
             return None;
@@ -340,7 +394,7 @@ impl Client {
         let close = |file: &mut DeferredFile| {
             Some(file.opens.swap_remove(file.opens.iter().position(|&open| open == access)?))
         };
-        self.deferred().find(ino).and_then(close).is_some()
+        self.queued().and_then(|mut queue| close(queue.find(ino)?)).is_some()
     }
 
     pub(super) fn report_refused(&self, report: &dyn Fn(&DeferredCreate, &Error)) {

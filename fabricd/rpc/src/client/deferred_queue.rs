@@ -1,4 +1,4 @@
-//! The files that this mount has created but the leader does not know yet.
+//! The files and directories that this mount has created but the leader does not know yet.
 //!
 //! The queue answers queries about these files, and decides which of them must be sent before a request. It
 //! performs no I/O; the `deferred` module sends the files.
@@ -8,8 +8,8 @@ use std::ops::Range;
 use kos_types::fabric::DeferredScope;
 use kos_types::limits::GROUP_MAX;
 use kos_types::{
-    Access, Attr, DeferredCreate, Error, Extent, ExtentMap, FileKind, Ino, Kind, Op, Policy, Result, SetAttr,
-    Sharing, Source, Time, TimeChange,
+    Access, Attr, DeferredCreate, Error, Extent, ExtentMap, Ino, Kind, Op, Policy, Result, SetAttr, Sharing,
+    Source, Time, TimeChange,
 };
 use serde::{Deserialize, Serialize};
 
@@ -42,8 +42,8 @@ impl DeferredRecord {
 
     /// Predicts the attributes that the leader will give the file.
     pub(super) fn attr(&self) -> Attr {
-        let DeferredCreate { ino, mode, owner, time, .. } = self.create;
-        let mut attr = Attr::new(ino, FileKind::File, mode, owner, time);
+        let DeferredCreate { mode, owner, time, .. } = self.create;
+        let mut attr = self.create.attr();
         let changed = |change, old: Time| if let Some(TimeChange::Set(new)) = change { new } else { old };
         for op in &self.contents {
             if let Op::Commit { size_min, mtime, .. } = *op {
@@ -101,6 +101,8 @@ pub(super) struct DeferredFile {
     pub(super) saved: Box<dyn Send>,
     /// The modes in which programs have the file open. The leader learns of them with the create.
     pub(super) opens: Vec<Access>,
+    /// Whether a program has called `close` on the file. The kernel reports the end of the open only later.
+    pub(super) was_closed: bool,
     pub(super) state: SendState,
     /// When the file was queued, in microseconds.
     pub(super) since: u64,
@@ -111,11 +113,20 @@ impl DeferredFile {
         self.record.create.ino
     }
 
+    /// Whether this buffered file or directory is complete, and must therefore reach the leader before any later change.
+    ///
+    /// A file that is still being written stays behind. Sending its create would make its `close` wait, and that
+    /// request would in turn send the open files of all other programs.
+    pub(super) fn is_ordered(&self) -> bool {
+        self.record.is_buffered
+            && (self.was_closed || self.opens.is_empty() || !self.record.contents.is_empty())
+    }
+
     pub(super) fn is_in(&self, scope: DeferredScope) -> bool {
         let DeferredRecord { create, is_buffered, .. } = &self.record;
         match scope {
             DeferredScope::All => true,
-            DeferredScope::Inode(ino) => *is_buffered || ino == create.ino || ino == create.parent,
+            DeferredScope::Inode(ino) => self.is_ordered() || ino == create.ino || ino == create.parent,
             DeferredScope::Closed(ino) => !is_buffered && ino == create.ino,
         }
     }
@@ -132,11 +143,12 @@ impl DeferredFile {
         match *request {
             MountRequest::ProposeDeferred(_) => false,
             MountRequest::List { dir, .. } | MountRequest::ListSealed { dir, .. } => {
-                dir == self.record.create.parent
+                dir == self.record.create.parent || dir == self.ino()
             }
             MountRequest::SetLock(ino, lock, _) => ino == self.ino() && lock.kind.is_some(),
             MountRequest::Open(ino, ..)
             | MountRequest::OpenWriter(ino)
+            | MountRequest::Lookup(ino, _)
             | MountRequest::Reserve { ino, .. }
             | MountRequest::Xattr(ino, _) => ino == self.ino(),
             _ => request.ops().iter().any(precedes_op),
@@ -179,13 +191,10 @@ impl DeferredQueue {
         })
     }
 
-    /// Returns the files to send together. Buffered files are all sent or none, which keeps them in order.
+    /// Returns the files to send together. Any file takes all complete buffered ones with it, so it cannot overtake them.
     pub(super) fn select(&mut self, is_needed: &dyn Fn(&DeferredFile) -> bool) -> Vec<&mut DeferredFile> {
-        let has_buffered = self.files.iter().any(|file| file.record.is_buffered && is_needed(file));
-        self.files
-            .iter_mut()
-            .filter(|file| is_needed(file) || has_buffered && file.record.is_buffered)
-            .collect()
+        let sends = self.files.iter().any(is_needed);
+        self.files.iter_mut().filter(|file| is_needed(file) || sends && file.is_ordered()).collect()
     }
 
     /// Returns the time of the latest queued create in a directory.
@@ -196,6 +205,10 @@ impl DeferredQueue {
             .filter(|create| create.parent == dir)
             .map(|create| create.time)
             .max()
+    }
+
+    pub(super) fn has_subdir_of(&self, dir: Ino) -> bool {
+        self.files.iter().any(|file| file.record.create.is_dir && file.record.create.parent == dir)
     }
 
     pub(super) fn lookup(&self, dir: Ino, name: &[u8]) -> Option<Attr> {
@@ -211,6 +224,7 @@ impl DeferredQueue {
         Some(Ok(match *request {
             MountRequest::Attr(_) => MountResponse::Attr(record.attr()),
             MountRequest::Parent(_) => MountResponse::Ino(record.create.parent),
+            MountRequest::JobOf(_) => MountResponse::JobOf(None),
             MountRequest::Sharing(_) => MountResponse::Sharing(record.sharing),
             MountRequest::Policy(_) => MountResponse::Policy(record.policy),
             MountRequest::Xattrs(_) => MountResponse::Names(Vec::new()),
@@ -218,5 +232,50 @@ impl DeferredQueue {
             MountRequest::Extents { off, len, .. } => MountResponse::Extents(record.extents(off, len)),
             _ => return None,
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kos_types::{Cred, ROOT, SessionId};
+
+    use super::*;
+
+    fn file(ino: u64, is_buffered: bool, was_closed: bool) -> DeferredFile {
+        let create = DeferredCreate {
+            parent: ROOT,
+            name: ino.to_string().into_bytes(),
+            ino: Ino(ino),
+            mode: 0o600,
+            owner: Cred { uid: 0, gid: 0 },
+            time: Time::default(),
+            repeats: None,
+            is_dir: false,
+        };
+        let record = DeferredRecord {
+            claim: SessionClaim { session: SessionId(1), epoch: 1 },
+            seq: ino,
+            create,
+            contents: Vec::new(),
+            sharing: Sharing::default(),
+            policy: Policy::default(),
+            is_buffered,
+        };
+        let (saved, opens) = (Box::new(()), vec![Access::Write]);
+        DeferredFile { record, saved, opens, was_closed, state: SendState::Unsent, since: 0 }
+    }
+
+    #[test]
+    fn closed_buffered_files_go_with_any_other_file_and_open_ones_stay() {
+        let files = vec![file(100, true, true), file(101, true, false), file(102, false, true)];
+        let mut queue = DeferredQueue { files, ..DeferredQueue::default() };
+        let mut sent = |scope| -> Vec<u64> {
+            queue.select(&|file| file.is_in(scope)).iter().map(|file| file.ino().0).collect()
+        };
+        assert!(sent(DeferredScope::Closed(Ino(100))).is_empty());
+        assert_eq!(sent(DeferredScope::Closed(Ino(102))), [100, 102]);
+        assert_eq!(sent(DeferredScope::Inode(Ino(99))), [100]);
+        assert_eq!(sent(DeferredScope::Inode(Ino(101))), [100, 101]);
+        assert_eq!(sent(DeferredScope::Inode(ROOT)), [100, 101, 102]);
     }
 }

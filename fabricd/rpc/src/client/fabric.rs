@@ -45,6 +45,10 @@ impl Fabric for Client {
         self.call(&MountRequest::Sync).map(drop)
     }
 
+    fn flush_mounts(&self) -> Result<()> {
+        self.call(&MountRequest::FlushMounts).map(drop)
+    }
+
     fn report_loss(&self, ino: Ino, reason: &str) -> Option<String> {
         let report = || answer!(Bytes, self.call_once(&MountRequest::ReportLoss(ino, reason.to_owned())));
         let path = report();
@@ -82,7 +86,7 @@ impl Fabric for Client {
     fn with_read_lease(&self, attr: &Attr, act: &mut dyn FnMut(Duration)) {
         // Fetch a directory's read lease if it is missing. `attr` may come from the mount's name cache, which
         // holds no read leases.
-        if attr.kind == kos_types::FileKind::Dir && attr.nlink > 0 {
+        if attr.kind == kos_types::FileKind::Dir && attr.nlink > 0 && !self.is_queued(attr.ino) {
             self.fetch_leases(|cache, now| {
                 Vec::from_iter(cache.attr(now, attr.ino).is_none().then_some((attr.ino, LeasePurpose::Query)))
             });
@@ -146,7 +150,7 @@ impl fabric::Files for Client {
 
     fn sharing(&self, ino: Ino) -> Result<Sharing> {
         // A file that is cached under its directory's lease has no settings of its own, except that it is sealed.
-        let dir = self.metadata_cache.with(|cache, now| cache.sealed_dir_of(now, ino));
+        let dir = self.metadata_cache.read(|cache, now| cache.sealed_dir_of(now, ino));
         let sharing: Sharing = answer!(Sharing, self.call(&MountRequest::Sharing(dir.unwrap_or(ino))))?;
         Ok(Sharing { seal_on_close: sharing.seal_on_close && dir.is_none(), ..sharing })
     }
@@ -189,11 +193,11 @@ impl fabric::Files for Client {
     }
 
     fn lookup_sealed(&self, dir: Ino, name: &[u8]) -> Option<Attr> {
-        self.metadata_cache.with(|cache, now| cache.lookup_sealed(now, dir, name))
+        self.metadata_cache.read(|cache, now| cache.lookup_sealed(now, dir, name))
     }
 
     fn is_cached_as_sealed(&self, ino: Ino) -> bool {
-        self.metadata_cache.with(|cache, now| cache.sealed_dir_of(now, ino).is_some())
+        self.metadata_cache.read(|cache, now| cache.sealed_dir_of(now, ino).is_some())
     }
 
     fn prefetch_sealed_dir(&self, dir: Ino) {
@@ -251,7 +255,7 @@ impl Client {
             Attachments { bytes: out, ..Attachments::default() },
         );
         let read = self.exchange(&request, b"", &mut out, timeout);
-        match read.inspect_err(|_| self.metadata_cache.with(|cache, _| cache.invalidate_extents()))? {
+        match read.inspect_err(|_| self.metadata_cache.with(|cache, _| cache.invalidate_extents(stripe)))? {
             MountResponse::Data => Ok(()),
             other => Err(unexpected(&other)),
         }
@@ -278,8 +282,11 @@ impl fabric::Locks for Client {
     fn restore_lock(&self, ino: Ino, held: &FileLock) -> Result<LockOutcome> {
         let (current, _) = self.session()?;
         if lock(&self.leased_session).is_some_and(|leased| leased != current.session) {
-            // The lock belongs to a lost session. Only record it here, so that the mount reclaims it later.
-            lock(&self.locks).record(ino, *held);
+            // The lock belongs to a lost session, so the mount must reclaim it later. Suspend it at once.
+            // Otherwise a reconnect would register it as a new lock, which would conflict with the reclaim.
+            let mut locks = lock(&self.locks);
+            locks.record(ino, *held);
+            locks.suspend(None);
             return Ok(LockOutcome::Granted);
         }
         self.take_lock(&MountRequest::RestoreLock(ino, *held), ino, held)

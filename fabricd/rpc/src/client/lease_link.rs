@@ -119,6 +119,9 @@ impl LeaseLinkShared {
         kos_types::raise_thread_priority();
         while !self.stopping.load(Ordering::SeqCst) {
             match self.client.connect_for_leases() {
+                // An unused connection does not count as broken. That would close the client's other
+                // connections too, and a recovering mount would register its open files again and again.
+                Ok(_) if !handler.has_session() => handler.disconnected(),
                 Ok(connection) => {
                     if let Err(e) = self.run_connection(&connection, handler) {
                         kos_types::log!("kos-rpc: the lease connection closed: {e}");

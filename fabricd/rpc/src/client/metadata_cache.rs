@@ -19,7 +19,9 @@ mod sealed;
 mod tests;
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
+use kos_types::StripeId;
 use kos_types::lease::{GrantId, Lane, POLICIES, READ_LEASES_MAX, TREE, ToClient, ToLeader};
 use kos_types::{Access, Attr, Ino, JOBS, JOBS_BY_NAME, JOBS_REJECTED, JOBS_VIEWS, Result};
 
@@ -63,16 +65,27 @@ struct ReadLease {
     /// The length of the current backoff in cache misses, from which `misses_left` counts down. It is 0 if
     /// the last lease produced enough cache hits to be worthwhile.
     backoff: u32,
-    hits: u32,
+    /// The number of cache hits, counted up to `BREAK_EVEN_HITS`.
+    hits: AtomicU32,
     /// The reference bit for CLOCK eviction: set by a hit, and cleared by the eviction scan.
-    is_used: bool,
+    is_used: AtomicBool,
 }
 
 impl ReadLease {
+    /// Writes only if that changes something, so that the cores need not pass a busy inode's memory around.
+    fn record_hit(&self) {
+        if self.hits.load(Ordering::Relaxed) < BREAK_EVEN_HITS {
+            self.hits.fetch_add(1, Ordering::Relaxed);
+        }
+        if !self.is_used.load(Ordering::Relaxed) {
+            self.is_used.store(true, Ordering::Relaxed);
+        }
+    }
+
     /// Records that the leader recalled or refused the lease. If the lease produced too few cache hits, the
     /// client waits for four times as many misses as before until it requests the lease again.
     fn back_off(&mut self) {
-        let was_worthwhile = std::mem::take(&mut self.hits) >= BREAK_EVEN_HITS;
+        let was_worthwhile = std::mem::take(self.hits.get_mut()) >= BREAK_EVEN_HITS;
         self.backoff = if was_worthwhile { 0 } else { (self.backoff * 4).clamp(4, MISSES_MAX) };
         self.misses_left = self.backoff;
     }
@@ -142,14 +155,13 @@ impl MetadataCache {
     }
 
     /// Answers a query from the cache, or returns `None` on a miss.
-    pub(crate) fn get(&mut self, now: u64, request: &MountRequest) -> Option<Result<MountResponse>> {
+    pub(crate) fn get(&self, now: u64, request: &MountRequest) -> Option<Result<MountResponse>> {
         let ino = queried_inode(request)?;
         let own = self.cached(now, ino).and_then(|inode| inode.answer(request, self.settings_age(now)));
         let (ino, response) = own
             .map(|response| (ino, response))
             .or_else(|| self.sealed.answer(ino, request).filter(|_| self.is_live(now)))?;
-        let lease = self.inodes.get_mut(&ino)?;
-        (lease.hits, lease.is_used) = (lease.hits.saturating_add(1), true);
+        self.inodes.get(&ino)?.record_hit();
         Some(response)
     }
 
@@ -159,7 +171,7 @@ impl MetadataCache {
 
     /// Returns how many microseconds the given attributes can stay valid, which is the time left until the
     /// session expires. Returns `None` unless exactly these attributes are cached.
-    pub(crate) fn time_left(&mut self, now: u64, attr: &Attr) -> Option<u64> {
+    pub(crate) fn time_left(&self, now: u64, attr: &Attr) -> Option<u64> {
         // Require the inode's own lease, because only its end invalidates the kernel's cache.
         self.cached(now, attr.ino)?;
         let cached = self.get(now, &MountRequest::Attr(attr.ino))?.ok()?;
@@ -270,8 +282,8 @@ impl MetadataCache {
 
     /// Drops all cached extents after a failed stripe read. They may be stale, because the leader moves data
     /// to new stripes without recalling read leases.
-    pub(crate) fn invalidate_extents(&mut self) {
-        self.sealed.clear();
+    pub(crate) fn invalidate_extents(&mut self, stripe: StripeId) {
+        self.sealed.forget_users_of(stripe);
         for inode in self.inodes.values_mut().filter_map(|lease| lease.cached.as_mut()) {
             self.bytes -= std::mem::take(&mut inode.extents).bytes();
         }
@@ -328,7 +340,7 @@ impl MetadataCache {
         while self.inodes.len() > inodes_max || self.bytes > METADATA_CACHE_BYTES_MAX {
             let Some(ino) = self.order.pop_front() else { return };
             let lease = self.lease(ino);
-            if std::mem::take(&mut lease.is_used) {
+            if std::mem::take(lease.is_used.get_mut()) {
                 self.order.push_back(ino);
                 continue;
             }

@@ -136,7 +136,7 @@ pub struct Client {
     /// The leader's responses, cached under read leases.
     pub(crate) metadata_cache: SharedMetadataCache,
     /// The space reservations of files with buffered writes.
-    reservations: Mutex<WriteReservations>,
+    reservations: WriteReservations,
     siblings: Siblings,
     deferred: deferred::DeferredCreates,
     journal: OnceLock<Box<dyn CrashJournal>>,
@@ -232,7 +232,7 @@ impl Client {
             proposals: Mutex::default(),
             nodes: DirectIo::new(),
             metadata_cache: SharedMetadataCache::default(),
-            reservations: Mutex::default(),
+            reservations: WriteReservations::default(),
             siblings: Siblings::new(),
             deferred: deferred::DeferredCreates::default(),
             journal: OnceLock::new(),
@@ -393,7 +393,7 @@ impl Client {
             // Discard a connection that belongs to a previous session. Such a connection can remain if it was
             // in use when the session changed.
             let is_outdated = lock(&self.session).is_none_or(|session| session.claim != *claim)
-                || self.metadata_cache.with(|cache, _| cache.registration != connection.registration);
+                || self.metadata_cache.read(|cache, _| cache.registration != connection.registration);
             if is_outdated && Instant::now() < until + RESPONSE_DEADLINE {
                 continue;
             }

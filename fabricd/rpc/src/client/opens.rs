@@ -107,7 +107,7 @@ impl Client {
     /// Tells the leader about the open sealed files whose directories are no longer cached. The directories can then
     /// be closed, which allows their other files to be unsealed and freed.
     pub(crate) fn report_sealed_opens(&self) {
-        for ino in self.metadata_cache.with(|cache, _| cache.sealed.opens_to_report()) {
+        for ino in self.metadata_cache.read(|cache, _| cache.sealed.opens_to_report()) {
             let mut attached = Attachments::default();
             // After a failure the directory stays open, and the next call tries again.
             if self

@@ -33,7 +33,7 @@ fn is_missing(cache: &MetadataCache, now: u64, ino: Ino, what: Prefetch) -> bool
 impl Client {
     /// Loads an inode into the metadata cache, together with some other entries of its directory.
     pub(super) fn prefetch_with_siblings(&self, ino: Ino, what: Prefetch) {
-        if self.deferred().find(ino).is_some() {
+        if self.is_queued(ino) || !self.metadata_cache.read(|cache, now| is_missing(cache, now, ino, what)) {
             return;
         }
         let purpose = if what == Prefetch::Contents { LeasePurpose::Read } else { LeasePurpose::Stat };
@@ -50,7 +50,7 @@ impl Client {
     /// Caches more of a directory's sealed files, if this mount reads many such files.
     pub(super) fn fetch_sealed_page(&self, dir: Ino) {
         if let Some((request, purpose)) =
-            self.metadata_cache.with(|cache, now| cache.next_sealed_page(now, dir))
+            self.metadata_cache.read(|cache, now| cache.next_sealed_page(now, dir))
             && self.call_about(&request, dir, purpose).is_err()
         {
             // The files are fetched one by one instead, and those requests report any lasting error.

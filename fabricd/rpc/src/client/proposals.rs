@@ -15,6 +15,8 @@ use crate::protocol::trailer::LeasePurpose;
 /// may crash before it passes a reply to the kernel, and the restarted process then asks for that reply
 /// again.
 const RETAINED_REPLIES: u64 = 256;
+/// The client releases stored replies in steps of this many, because each step costs the leader a database scan.
+const RELEASED_TOGETHER: u64 = 48;
 
 /// Returns the inodes that an operation changes, and what the mount will probably do with them next.
 fn changed_inodes(op: &Op) -> impl Iterator<Item = (Ino, LeasePurpose)> {
@@ -40,7 +42,9 @@ impl Client {
         let seq = proposals.last + 1;
         proposals.last += count as u64;
         proposals.in_flight.insert(seq);
-        (seq, proposals.in_flight.first().map_or(0, |first| first.saturating_sub(1 + RETAINED_REPLIES)))
+        let answered =
+            proposals.in_flight.first().map_or(0, |first| first.saturating_sub(1 + RETAINED_REPLIES));
+        (seq, answered - answered % RELEASED_TOGETHER)
     }
 
     pub(super) fn end_numbers(&self, first: u64) {

@@ -4,6 +4,7 @@
 use std::sync::Weak;
 use std::time::Duration;
 
+use kos_types::fabric::DeferredScope;
 use kos_types::limits::LIST_ENTRIES_MAX;
 use kos_types::{Attr, Dirent, ExtentMap, Ino, Result};
 
@@ -27,17 +28,19 @@ impl Client {
     }
 
     pub(super) fn cached(&self, request: &MountRequest) -> Option<Result<MountResponse>> {
-        let mut deferred = self.deferred();
-        if deferred
-            .files
-            .iter()
-            .any(|file| matches!(request, MountRequest::List { .. }) && file.precedes(request))
-        {
-            return None;
+        if let Some(mut deferred) = self.queued() {
+            if deferred
+                .files
+                .iter()
+                .any(|file| matches!(request, MountRequest::List { .. }) && file.precedes(request))
+            {
+                return None;
+            }
+            if let Some(answer) = deferred.answer(request) {
+                return Some(answer);
+            }
         }
-        let answer = deferred.answer(request);
-        drop(deferred);
-        answer.or_else(|| self.metadata_cache.with(|cache, now| cache.get(now, request)))
+        self.metadata_cache.read(|cache, now| cache.get(now, request))
     }
 
     /// Sends a request, and asks for the read lease on one inode.
@@ -79,7 +82,11 @@ impl Client {
 
     /// Returns an inode's attributes. The times of a directory include its deferred creates.
     pub(super) fn current_attr(&self, ino: Ino) -> Result<Attr> {
-        let changed = self.deferred().last_change(ino);
+        // The link count would depend on whether the leader has applied a queued mkdir yet.
+        if self.queued().is_some_and(|queue| queue.has_subdir_of(ino)) {
+            self.send_scope(DeferredScope::Inode(ino))?;
+        }
+        let changed = self.queued().and_then(|queue| queue.last_change(ino));
         let mut attr = self.attributes(&MountRequest::Attr(ino))?;
         if let Some(time) = changed.filter(|&time| time > attr.ctime) {
             (attr.mtime, attr.ctime) = (time, time);
@@ -89,17 +96,25 @@ impl Client {
 
     /// Looks up a name. Also leases the inode that is found, unless other mounts keep changing the directory.
     pub(super) fn look_up(&self, dir: Ino, name: &[u8]) -> Result<Attr> {
-        if let Some(attr) = self.deferred().lookup(dir, name) {
-            return Ok(attr);
+        if let Some(attr) = self.queued().and_then(|queue| queue.lookup(dir, name)) {
+            return self.with_queued_entries(attr);
         }
+        let request = MountRequest::Lookup(dir, name.to_vec());
+        self.send_preceding(&request, self.options.timeout)?;
         let leases = self.metadata_cache.with(|cache, now| ReadLeaseRequest {
             for_result: cache.is_wanted(now, dir).then_some(LeasePurpose::Stat),
             ..cache.request(now, Vec::new())
         });
-        answer!(
+        self.with_queued_entries(answer!(
             Attr,
-            self.call_with_leases(&MountRequest::Lookup(dir, name.to_vec()), leases, self.options.timeout)
-        )
+            self.call_with_leases(&request, leases, self.options.timeout)
+        )?)
+    }
+
+    /// Updates a directory's attributes if it has entries that the leader does not know yet.
+    fn with_queued_entries(&self, attr: Attr) -> Result<Attr> {
+        let has_entries = self.queued().is_some_and(|queue| queue.last_change(attr.ino).is_some());
+        if has_entries { self.current_attr(attr.ino) } else { Ok(attr) }
     }
 
     /// Lists a directory. If the listing can be cached, this fetches a full page even if fewer entries are
@@ -109,7 +124,7 @@ impl Client {
         if let Some(response) = self.cached(&request(max)) {
             return answer!(Entries, response);
         }
-        let is_cacheable = self.metadata_cache.with(|cache, now| cache.is_wanted(now, dir));
+        let is_cacheable = self.metadata_cache.read(|cache, now| cache.is_wanted(now, dir));
         let mut entries =
             answer!(Entries, self.call(&request(if is_cacheable { LIST_ENTRIES_MAX } else { max })))?;
         if is_cacheable {

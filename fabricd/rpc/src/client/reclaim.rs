@@ -38,19 +38,17 @@ impl Client {
     /// Asks the leader to give back the locks of the lost session. The leader grants either all of them or
     /// none. If it grants none, the lost locks are passed to the `lose` callback.
     pub(super) fn reclaim(&self, lose: OnLocksLost<'_>) -> Result<()> {
-        let (fenced, locks) = {
-            let held = lock(&self.locks);
-            (held.fenced(), held.suspended().to_vec())
-        };
-        let is_reclaimed = match fenced {
-            _ if locks.is_empty() => true,
-            Some(fenced) if locks.len() <= LOCKS_PER_MESSAGE_MAX => {
-                self.is_allowed(&MountRequest::ReclaimLocks(fenced, locks))?
+        let (lost, released) = loop {
+            let restorations = lock(&self.locks).restorations;
+            let is_reclaimed = self.request_suspended_locks()?;
+            self.repeat_deferred(!is_reclaimed)?;
+            // Ask again if the client has registered with a leader meanwhile. A registration leaves out the
+            // suspended locks, so that leader may not know them.
+            let mut locks = lock(&self.locks);
+            if !is_reclaimed || locks.restorations == restorations {
+                break locks.resume(is_reclaimed);
             }
-            _ => false,
         };
-        self.repeat_deferred(!is_reclaimed)?;
-        let (lost, released) = lock(&self.locks).resume(is_reclaimed);
         if !lost.is_empty() {
             lose(&lost);
         }
@@ -65,6 +63,21 @@ impl Client {
         lock(&self.locks).end_suspension();
         self.save_session();
         Ok(())
+    }
+
+    /// Returns true if the leader grants all locks of the lost session, or if there are none.
+    fn request_suspended_locks(&self) -> Result<bool> {
+        let (fenced, locks) = {
+            let held = lock(&self.locks);
+            (held.fenced(), held.suspended().to_vec())
+        };
+        match fenced {
+            _ if locks.is_empty() => Ok(true),
+            Some(fenced) if locks.len() <= LOCKS_PER_MESSAGE_MAX => {
+                self.is_allowed(&MountRequest::ReclaimLocks(fenced, locks))
+            }
+            _ => Ok(false),
+        }
     }
 
     /// Asks the leader for the outcome of a metadata change. Used when the session was fenced (ended) before

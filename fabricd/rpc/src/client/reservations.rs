@@ -7,7 +7,7 @@
 //!   session.
 //! - A series of writes reserves extra space in advance. The next flush releases the unused part.
 
-use kos_types::{Ino, Kind, Result, lock};
+use kos_types::{Ino, Kind, Result};
 
 use super::Client;
 use crate::limits::RESERVE_AHEAD_MAX;
@@ -17,11 +17,10 @@ use crate::protocol::trailer::{LeasePurpose, SpaceRule};
 impl Client {
     /// Returns how writes to a file must reserve space, if the client knows.
     pub(super) fn space_rule(&self, ino: Ino) -> Option<SpaceRule> {
-        let is_deferred = self.deferred().find(ino).is_some();
-        if is_deferred {
+        if self.is_queued(ino) {
             Some(SpaceRule::SessionCredit)
         } else {
-            self.metadata_cache.with(|cache, now| cache.space_rule(now, ino))
+            self.metadata_cache.read(|cache, now| cache.space_rule(now, ino))
         }
     }
 
@@ -31,7 +30,7 @@ impl Client {
             return self.call(&request(0)).map(drop);
         }
         let rule = self.space_rule(ino);
-        let Some(more) = lock(&self.reservations).take(ino, bytes, rule.unwrap_or(SpaceRule::Exact)) else {
+        let Some(more) = self.reservations.take(ino, bytes, rule.unwrap_or(SpaceRule::Exact)) else {
             return Ok(());
         };
         let reserve = |more| match rule {
@@ -44,15 +43,15 @@ impl Client {
             }
             reserved => reserved.map(|_| more),
         }?;
-        let mut reservations = lock(&self.reservations);
-        let file = reservations.files.entry(ino).or_default();
+        let mut files = self.reservations.files.lock(ino.0);
+        let file = files.entry(ino).or_default();
         (file.used, file.ahead) = (file.used + bytes, file.ahead + ahead);
         file.is_ahead_refused |= ahead < more;
         Ok(())
     }
 
     pub(super) fn release_space(&self, ino: Ino, bytes: u64) {
-        let bytes = if bytes > 0 { lock(&self.reservations).release(ino, bytes) } else { 0 };
+        let bytes = if bytes > 0 { self.reservations.release(ino, bytes) } else { 0 };
         if bytes > 0 {
             // Ignore a failure to release the space. If the server has stopped, the space is free anyway,
             // because reservations do not survive a restart.

@@ -2,8 +2,10 @@
 //! the leader for more. The `reservations` module sends those requests.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use kos_types::Ino;
+use kos_types::Partitioned;
 
 use crate::limits::{RESERVE_AHEAD_MAX, RESERVE_AHEAD_THRESHOLD, SESSION_CREDIT_BYTES};
 use crate::protocol::trailer::SpaceRule;
@@ -29,23 +31,26 @@ pub(super) struct FileSpace {
 
 #[derive(Debug, Default)]
 pub(super) struct WriteReservations {
-    pub(super) files: HashMap<Ino, FileSpace>,
+    pub(super) files: Partitioned<HashMap<Ino, FileSpace>>,
     /// The total of all files' `on_credit` bytes.
-    on_credit: u64,
+    on_credit: AtomicU64,
 }
 
 impl WriteReservations {
     /// Tries to cover a write with space that the client already has, and returns `None` on success.
     /// Otherwise returns the number of extra bytes that the caller should reserve in advance.
-    pub(super) fn take(&mut self, ino: Ino, bytes: u64, rule: SpaceRule) -> Option<u64> {
-        let used_credit = self.files.get(&ino).map_or(0, |file| file.on_credit);
-        let credit = (FILE_CREDIT_BYTES - used_credit).min(SESSION_CREDIT_BYTES - self.on_credit);
-        if rule == SpaceRule::SessionCredit && bytes <= credit {
-            self.files.entry(ino).or_default().on_credit += bytes;
-            self.on_credit += bytes;
+    pub(super) fn take(&self, ino: Ino, bytes: u64, rule: SpaceRule) -> Option<u64> {
+        let mut files = self.files.lock(ino.0);
+        let used_credit = files.get(&ino).map_or(0, |file| file.on_credit);
+        let borrow = |total: u64| Some(total + bytes).filter(|&total| total <= SESSION_CREDIT_BYTES);
+        if rule == SpaceRule::SessionCredit
+            && used_credit + bytes <= FILE_CREDIT_BYTES
+            && self.on_credit.try_update(Ordering::Relaxed, Ordering::Relaxed, borrow).is_ok()
+        {
+            files.entry(ino).or_default().on_credit += bytes;
             return None;
         }
-        let Some(file) = self.files.get_mut(&ino).filter(|_| rule != SpaceRule::Exact) else {
+        let Some(file) = files.get_mut(&ino).filter(|_| rule != SpaceRule::Exact) else {
             return Some(0);
         };
         if file.ahead >= bytes {
@@ -60,12 +65,13 @@ impl WriteReservations {
     /// Releases `bytes` of a file's reserved space, plus all space that was reserved for it in advance.
     /// Returns the number of bytes to release at the leader, which excludes the bytes that return to the
     /// session's credit.
-    pub(super) fn release(&mut self, ino: Ino, bytes: u64) -> u64 {
-        let file = self.files.remove(&ino).unwrap_or_default();
+    pub(super) fn release(&self, ino: Ino, bytes: u64) -> u64 {
+        let mut files = self.files.lock(ino.0);
+        let file = files.remove(&ino).unwrap_or_default();
         let repaid = file.on_credit.min(bytes);
-        self.on_credit -= repaid;
+        self.on_credit.fetch_sub(repaid, Ordering::Relaxed);
         if file.on_credit > repaid {
-            self.files.entry(ino).or_default().on_credit = file.on_credit - repaid;
+            files.entry(ino).or_default().on_credit = file.on_credit - repaid;
         }
         bytes - repaid + file.ahead
     }
@@ -77,7 +83,7 @@ mod tests {
 
     #[test]
     fn credit_is_bounded_per_file_and_per_session_and_is_repaid() {
-        let mut space = WriteReservations::default();
+        let space = WriteReservations::default();
         assert_eq!(space.take(Ino(0), 1, SpaceRule::InAdvance), Some(0));
         let fits = |&ino: &u64| space.take(Ino(ino), FILE_CREDIT_BYTES, SpaceRule::SessionCredit).is_none();
         assert_eq!((0..100).filter(fits).count(), 16);

@@ -169,7 +169,7 @@ impl Client {
             id: number,
             sends_trailers,
             grants_read_leases: sends_trailers && welcome.proof == 0,
-            registration: self.metadata_cache.with(|cache, _| cache.registration),
+            registration: self.metadata_cache.read(|cache, _| cache.registration),
             idle_since: Instant::now(),
         })
     }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
+use crossbeam_utils::sync::{ShardedLock, ShardedLockReadGuard, ShardedLockWriteGuard};
 use kos_types::lease::{Epoch, OnReadLeaseEnd, ToLeader};
 use kos_types::{Attr, lock};
 use rustix::time::{ClockId, clock_gettime};
@@ -26,7 +27,10 @@ type SharedCacheState = (MetadataCache, Option<LeaseChannel>, Option<OnReadLease
 
 #[derive(Default)]
 pub(crate) struct SharedMetadataCache {
-    state: Mutex<SharedCacheState>,
+    /// Threads that only read use different parts of this lock, so cache hits do not contend.
+    state: ShardedLock<SharedCacheState>,
+    /// Set when the queue of closed files gets its first entry.
+    has_new_closes: Mutex<bool>,
     closable: Condvar,
     /// Counts how often a request has emptied the queue of closed files.
     reports: AtomicU64,
@@ -40,10 +44,23 @@ pub(crate) fn now() -> u64 {
 }
 
 impl SharedMetadataCache {
+    fn shared(&self) -> ShardedLockReadGuard<'_, SharedCacheState> {
+        self.state.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn exclusive(&self) -> ShardedLockWriteGuard<'_, SharedCacheState> {
+        self.state.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Passes the cache and the current time to a callback that changes nothing.
+    pub(crate) fn read<R>(&self, query: impl FnOnce(&MetadataCache, u64) -> R) -> R {
+        query(&self.shared().0, now())
+    }
+
     /// Locks the cache, and passes it to the callback together with the current time. Afterwards, sends the
     /// leader any lease messages that the cache has queued.
     pub(crate) fn with<R>(&self, act: impl FnOnce(&mut MetadataCache, u64) -> R) -> R {
-        self.act(&mut lock(&self.state), act)
+        self.act(&mut self.exclusive(), act)
     }
 
     fn act<R>(
@@ -65,6 +82,7 @@ impl SharedMetadataCache {
         if had_closes && cache.closes.is_empty() {
             self.reports.fetch_add(1, Ordering::Relaxed);
         } else if !had_closes && !cache.closes.is_empty() {
+            *lock(&self.has_new_closes) = true;
             self.closable.notify_one();
         }
         result
@@ -73,7 +91,7 @@ impl SharedMetadataCache {
     /// Sets or clears the lease connection, and empties the cache. Pass the connection once `Hello` has been
     /// sent on it. Pass `None` after a disconnect.
     pub(crate) fn connected(&self, channel: Option<LeaseChannel>) {
-        let mut state = lock(&self.state);
+        let mut state = self.exclusive();
         let is_connected = channel.is_some();
         state.1 = channel;
         self.act(&mut state, |cache, now| cache.connected(now, is_connected));
@@ -81,13 +99,13 @@ impl SharedMetadataCache {
 
     /// Sets the callback that runs when a read lease ends; see [`kos_types::Fabric::on_read_lease_end`].
     pub(crate) fn on_read_lease_end(&self, callback: Option<OnReadLeaseEnd>) {
-        lock(&self.state).2 = callback;
+        self.exclusive().2 = callback;
     }
 
     /// Runs the callback if the given attributes are in the cache and a read lease protects them. See
     /// [`kos_types::Fabric::with_read_lease`].
     pub(crate) fn with_read_lease(&self, attr: &Attr, act: &mut dyn FnMut(Duration)) {
-        let (cache, _, callback) = &mut *lock(&self.state);
+        let (cache, _, callback) = &*self.shared();
         if let Some(left) = cache.time_left(now(), attr).filter(|_| callback.is_some()) {
             act(Duration::from_micros(left));
         }
@@ -97,13 +115,16 @@ impl SharedMetadataCache {
     /// close to the leader. Returns true if none did, in which case the caller must report it. Returns false
     /// while the leader may be unreachable.
     pub(crate) fn await_overdue_closes(&self, wait: Duration) -> bool {
-        let is_pending = |(cache, ..): &SharedCacheState| !cache.closes.is_empty() && cache.is_live(now());
-        let waited = self.closable.wait_timeout_while(lock(&self.state), wait, |state| !is_pending(state));
-        let reports = self.reports.load(Ordering::Relaxed);
-        if waited.unwrap_or_else(PoisonError::into_inner).1.timed_out() {
-            return false;
+        let is_pending = || self.read(|cache, now| !cache.closes.is_empty() && cache.is_live(now));
+        if !is_pending() {
+            let waited =
+                self.closable.wait_timeout_while(lock(&self.has_new_closes), wait, |has_new| !*has_new);
+            if !std::mem::take(&mut *waited.unwrap_or_else(PoisonError::into_inner).0) {
+                return false;
+            }
         }
+        let reports = self.reports.load(Ordering::Relaxed);
         std::thread::sleep(CLOSE_DELAY);
-        is_pending(&lock(&self.state)) && self.reports.load(Ordering::Relaxed) == reports
+        is_pending() && self.reports.load(Ordering::Relaxed) == reports
     }
 }

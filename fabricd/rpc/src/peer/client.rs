@@ -1,33 +1,32 @@
 //! The client of the shard protocol. Each connection serves one caller at a time. Sending and receiving are
 //! separate steps, so that one thread can query many nodes in parallel.
 
+mod responses;
 mod transfers;
 
 use std::fmt;
-use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use kos_types::sizing::Sizing;
 use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal, StripeId, detection_time, lock};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, recv};
 
 use super::fence::{ClusterTerm, RemovalEpochs};
+use super::message::TierTraffic;
 use super::message::{
     LegacyReplicaRequest, LegacyReplicaState, MOUNT_PROTOCOL, MachinePart, PROTOCOL, PeerAnnouncement,
-    Removal, RemovalEpoch, RepairReport, RepairTask, SealedCacheAssignment, SealedCacheStatus, ShardName,
-    ShardOutcome, ShardRequest, ShardResponse, ShardStatus, TierBytes, TierMove,
+    Removal, RemovalEpoch, RepairTask, SealedCacheAssignment, ShardName, ShardRequest, ShardResponse,
+    ShardStatus, TierMove,
 };
 use crate::auth::certificate::ANY_NODE_ID;
 use crate::auth::identity::Identity;
 use crate::auth::tls::TlsConnector;
 use crate::discovery::hosts::is_valid_hostname;
 use crate::limits::{FRAME_DEADLINE, SHARDS_PER_MESSAGE_MAX};
-use crate::protocol::message::{decode, encode};
+use crate::protocol::message::encode;
 use crate::statedir::backups::BackupChunk;
-use crate::transport::frame::{self, is_timeout};
+use crate::transport::frame;
 use crate::transport::tls_stream::TlsStream;
 
 /// The TCP connect timeout. It allows for one lost packet.
@@ -49,52 +48,6 @@ struct ShardEndpoint {
     node: NodeId,
     /// The open connections on which no request is in progress.
     idle: Mutex<Vec<IdleShardConnection>>,
-}
-
-impl ShardEndpoint {
-    /// Converts any transport error to `TimedOut`. That kind tells callers that the node is only unreachable,
-    /// and that its shards may still be intact.
-    fn transport_error(&self, step: &str, e: &io::Error) -> Error {
-        Error::new(Kind::TimedOut, format!("node {}: {step}: {e}", self.node.0))
-    }
-
-    /// Converts an error response from the node, adding the node's ID to the message.
-    fn remote_error(&self, (kind, step): (Kind, String)) -> Error {
-        Error::new(kind, format!("node {}: {step}", self.node.0))
-    }
-
-    /// Reads a response. The callback `buffer` is given the length of the response's payload, and returns the
-    /// slice to read the payload into. After an error, the connection must not be reused.
-    fn receive<'o>(
-        &self,
-        stream: &TlsStream,
-        until: Instant,
-        buffer: impl FnOnce(usize) -> &'o mut [u8],
-    ) -> Result<ShardOutcome> {
-        let mut message = Vec::new();
-        let header = frame::receive(stream, &mut message)
-            .and_then(|header| header.ok_or_else(|| ErrorKind::UnexpectedEof.into()))
-            .map_err(|e| {
-                if is_timeout(&e) {
-                    self.transport_error("no answer", &e)
-                } else {
-                    self.transport_error("answer", &e)
-                }
-            })?;
-        let outcome: ShardOutcome = decode(&message)?;
-        let has_bytes = matches!(
-            outcome,
-            Ok(ShardResponse::Data | ShardResponse::CacheChunk(_) | ShardResponse::Replica(_))
-        );
-        let out = if has_bytes { buffer(header.data) } else { &mut [] };
-        if header.data != out.len() {
-            return Err(Error::new(Kind::Io, "shards: the response has the wrong length"));
-        }
-        if header.data > 0 {
-            frame::read_exact_until(stream, out, until).map_err(|e| self.transport_error("answer", &e))?;
-        }
-        Ok(outcome)
-    }
 }
 
 /// An idle connection in the pool.
@@ -190,19 +143,30 @@ impl ShardClient {
 
     /// Returns an idle connection that the peer has not closed, or opens a new connection.
     fn stream(&self, timeout: Duration) -> Result<TlsStream> {
-        let (stream, before) = loop {
-            let idle = lock(&self.endpoint.idle).pop();
-            let Some(IdleShardConnection { stream, timeout: before, .. }) = idle else {
+        let connection = match self.idle_stream() {
+            Some(idle) => idle,
+            None => {
                 let limit = timeout.min(detection_time(HANDSHAKE_TIMEOUT));
                 let called =
                     self.connector.connect(self.addr, limit.min(detection_time(CONNECT_TIMEOUT)), limit);
-                break (called.map_err(|e| self.endpoint.transport_error("connect", &e))?, limit);
-            };
-            let peeked = recv(stream.socket(), &mut [0_u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT);
-            if peeked.is_err_and(|e| e == rustix::io::Errno::AGAIN) {
-                break (stream, before);
+                (called.map_err(|e| self.endpoint.transport_error("connect", &e))?, limit)
             }
         };
+        self.with_timeout(connection, timeout)
+    }
+
+    /// Takes an open connection from the pool. Also returns its current timeout.
+    fn idle_stream(&self) -> Option<(TlsStream, Duration)> {
+        loop {
+            let IdleShardConnection { stream, timeout, .. } = lock(&self.endpoint.idle).pop()?;
+            let peeked = recv(stream.socket(), &mut [0_u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT);
+            if peeked.is_err_and(|e| e == rustix::io::Errno::AGAIN) {
+                return Some((stream, timeout));
+            }
+        }
+    }
+
+    fn with_timeout(&self, (stream, before): (TlsStream, Duration), timeout: Duration) -> Result<TlsStream> {
         if before != timeout {
             let socket = stream.socket();
             let set = socket.set_read_timeout(Some(timeout));
@@ -387,6 +351,17 @@ impl ShardClient {
         }
     }
 
+    /// Returns the node's counters of reads and spills.
+    ///
+    /// # Errors
+    /// `TimedOut`, `Io`; `Invalid` if the node runs release 0.1.0.
+    pub fn traffic(&self, timeout: Duration) -> Result<TierTraffic> {
+        match self.send_request(&ShardRequest::Traffic, &[], timeout)?.response(&mut [])? {
+            ShardResponse::Traffic(traffic) => Ok(traffic),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     /// Returns a human-readable description of one part of the node's hardware.
     ///
     /// # Errors
@@ -456,17 +431,25 @@ impl ShardClient {
     /// # Errors
     /// `TimedOut`, or the error that the replica returns.
     pub fn call_replica(&self, message: &[u8], data: &[u8], timeout: Duration) -> Result<(Vec<u8>, Vec<u8>)> {
-        let mut payload = Vec::new();
-        let pending = self.send_request(&ShardRequest::Replica(message.to_vec()), &[data], timeout)?;
-        let buffer = &mut payload;
-        let response = pending.response_with(move |len| {
-            buffer.resize(len, 0);
-            buffer
-        });
-        match response? {
-            ShardResponse::Replica(response) => Ok((response, payload)),
-            other => Err(unexpected(&other)),
-        }
+        self.send_request(&ShardRequest::Replica(message.to_vec()), &[data], timeout)?.replica_response()
+    }
+
+    /// Sends a replication message on an idle connection. Returns `None` if there is none, or if sending fails.
+    pub fn try_send_to_replica(
+        &self,
+        message: &[u8],
+        data: &[u8],
+        timeout: Duration,
+    ) -> Option<PendingShardResponse> {
+        let timeout = detection_time(timeout);
+        let stream = self.with_timeout(self.idle_stream()?, timeout).ok()?;
+        frame::send_parts(&stream, &encode(&ShardRequest::Replica(message.to_vec())).ok()?, &[data]).ok()?;
+        Some(PendingShardResponse {
+            endpoint: Arc::clone(&self.endpoint),
+            stream,
+            timeout,
+            until: Instant::now() + timeout,
+        })
     }
 
     /// Exchanges announcements with the node, and returns the node's announcement. An announcement lists the
@@ -544,113 +527,6 @@ impl CacheChunkStream<'_> {
             Ok(ShardResponse::CacheChunk(sum)) => Ok(sum),
             Ok(other) => Err(unexpected(&other)),
             Err(refused) => Err(self.client.endpoint.remote_error(refused)),
-        }
-    }
-}
-
-impl PendingShardResponse {
-    /// Waits for the response, for at most the given duration. Returns true if the response has started to
-    /// arrive or the connection has closed.
-    #[must_use]
-    pub fn wait(&self, time: Duration) -> bool {
-        let socket = self.stream.socket();
-        let time = Timespec { tv_sec: time.as_secs().cast_signed(), tv_nsec: time.subsec_nanos().into() };
-        // Treat an interrupted poll like an early timeout.
-        poll(&mut [PollFd::new(socket, PollFlags::IN)], Some(&time)).is_ok_and(|ready| ready > 0)
-    }
-
-    /// Reads the response, and stores its payload in `out`. The connection returns to the pool unless reading
-    /// fails.
-    fn response(self, out: &mut [u8]) -> Result<ShardResponse> {
-        self.response_with(|_| out)
-    }
-
-    /// Reads a response whose payload length is not known in advance. The callback `buffer` is given that
-    /// length, and returns the slice to read the payload into.
-    fn response_with<'o>(self, buffer: impl FnOnce(usize) -> &'o mut [u8]) -> Result<ShardResponse> {
-        let endpoint = self.endpoint;
-        let outcome = endpoint.receive(&self.stream, self.until, buffer)?;
-        let mut idle = lock(&endpoint.idle);
-        if idle.len() < Sizing::local().idle_connections {
-            idle.push(IdleShardConnection {
-                stream: self.stream,
-                timeout: self.timeout,
-                since: Instant::now(),
-            });
-        }
-        drop(idle);
-        outcome.map_err(|refused| endpoint.remote_error(refused))
-    }
-
-    /// Waits for the node to acknowledge the request.
-    ///
-    /// # Errors
-    /// `TimedOut`, or the error that the node returns.
-    pub fn done(self) -> Result<()> {
-        // Use the deadline set at send time, so that several requests to a stalled node time out together
-        // rather than one after another.
-        while !self.wait(self.until.saturating_duration_since(Instant::now())) {
-            if Instant::now() >= self.until {
-                return Err(self.endpoint.transport_error("no answer", &ErrorKind::TimedOut.into()));
-            }
-        }
-        match self.response(&mut [])? {
-            ShardResponse::Done => Ok(()),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// Reads the requested data into `out`, which must have the requested length.
-    ///
-    /// # Errors
-    /// `TimedOut`, or the error that the node returns.
-    pub fn bytes(self, out: &mut [u8]) -> Result<()> {
-        match self.response(out)? {
-            ShardResponse::Data => Ok(()),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// Reads the response to [`ShardClient::repair`].
-    ///
-    /// # Errors
-    /// `TimedOut`, or the node's error.
-    pub fn repaired(self) -> Result<RepairReport> {
-        match self.response(&mut [])? {
-            ShardResponse::Repaired(report) => Ok(report),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// Reads the response to [`ShardClient::move_to_tier`].
-    ///
-    /// # Errors
-    /// `TimedOut`; `Invalid` if the node runs release 0.1.0; or the error that the node returns.
-    pub fn tier_bytes(self) -> Result<Vec<TierBytes>> {
-        match self.response(&mut [])? {
-            ShardResponse::TierBytes(bytes) => Ok(bytes),
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// Reads a response that contains a list of shards.
-    ///
-    /// # Errors
-    /// `TimedOut`, or the error that the node returns.
-    pub fn shards(self) -> Result<Vec<ShardName>> {
-        match self.response(&mut [])? {
-            ShardResponse::Shards(shards) => Ok(shards),
-            other => Err(unexpected(&other)),
-        }
-    }
-    /// Reads a response that contains the status of the node's sealed cache.
-    ///
-    /// # Errors
-    /// `TimedOut`, or the error that the node returns.
-    pub fn sealed_cache_status(self) -> Result<SealedCacheStatus> {
-        match self.response(&mut [])? {
-            ShardResponse::SealedCache(status) => Ok(status),
-            other => Err(unexpected(&other)),
         }
     }
 }

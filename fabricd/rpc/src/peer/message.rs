@@ -80,6 +80,8 @@ pub(crate) enum ShardRequest {
     MoveToTier { stripes: Vec<StripeId>, to: Option<TierMove> },
     /// Asks the node to verify or rebuild a shard by itself. Release 0.1.0 rejects this request.
     Repair(RepairTask),
+    /// Asks for the node's counters of reads and spills.
+    Traffic,
 }
 
 /// Work on one shard that a node does for the leader, so that the data does not pass through the leader.
@@ -272,6 +274,7 @@ pub(crate) enum ShardResponse {
     /// For each stripe in a `MoveToTier` request, the bytes that it now occupies in memory and on disk.
     TierBytes(Vec<TierBytes>),
     Repaired(RepairReport),
+    Traffic(TierTraffic),
 }
 
 /// The capacity and health of a storage node.
@@ -294,3 +297,14 @@ pub struct ShardStatus {
 
 /// The wire form of a shard request's result.
 pub(crate) type ShardOutcome = Result<ShardResponse, (Kind, String)>;
+
+/// The bytes of shards that a node has read and spilled since it started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TierTraffic {
+    /// Bytes that the node moved to disk because its memory tier was nearly full.
+    pub spilled: u64,
+    /// Bytes read from the node's disks.
+    pub read_from_disk: u64,
+    /// Bytes read from the node's memory tier.
+    pub read_from_memory: u64,
+}

@@ -14,6 +14,7 @@ use kos_types::{Class, Error, Kind, Pin, Result, Seal, StripeId, lock};
 use rustix::net::shutdown;
 
 use super::fence::RemovalFence;
+use super::message::TierTraffic;
 use super::message::{
     LegacyReplicaRequest, LegacyReplicaState, MOUNT_PROTOCOL, MachinePart, PROTOCOL, PeerAnnouncement,
     Removal, RemovalEpoch, RepairReport, RepairTask, SealedCacheAssignment, SealedCacheStatus, ShardName,
@@ -137,6 +138,9 @@ pub trait ShardStore: ShardIo {
 
     /// Returns how long the oldest unfinished shard write has been running, or zero if there is none.
     fn oldest_write_age(&self) -> Duration;
+
+    /// Returns the node's counters of reads and spills.
+    fn traffic(&self) -> TierTraffic;
 
     /// Returns a human-readable description of one part of the machine.
     fn describe(&self, part: MachinePart) -> String;
@@ -539,6 +543,7 @@ fn handle_node_request<H: ShardStore>(
             ShardResponse::Shards(store.list(after, (max as usize).min(SHARDS_PER_MESSAGE_MAX))?)
         }
         ShardRequest::Status => ShardResponse::Status(store.status()?),
+        ShardRequest::Traffic => ShardResponse::Traffic(store.traffic()),
         ShardRequest::OldestWriteAge => {
             ShardResponse::OldestWriteAge(store.oldest_write_age().as_millis().try_into().unwrap_or(u32::MAX))
         }

@@ -58,6 +58,10 @@ impl ShardIo for FakeShardStore {
 }
 
 impl ShardStore for FakeShardStore {
+    fn traffic(&self) -> crate::TierTraffic {
+        crate::TierTraffic::default()
+    }
+
     fn oldest_write_age(&self) -> Duration {
         Duration::ZERO
     }

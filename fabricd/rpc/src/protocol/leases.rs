@@ -12,6 +12,9 @@ pub type LeaseOutbox = Box<dyn FnMut(Epoch, ToClient) + Send>;
 
 /// The client-side handler for events on the lease connection.
 pub trait LeaseHandler: Send + Sync + 'static {
+    /// Whether the handler has a session. Until it does, the link closes each new connection unused.
+    fn has_session(&self) -> bool;
+
     /// Called when a session's lease connection has been established. `term` is the connected leader's term.
     /// Returning false closes the connection.
     fn connected(&self, session: SessionId, term: u64) -> bool;

@@ -291,6 +291,12 @@ pub(crate) enum MountRequest {
         after: u64,
         with_data: bool,
     },
+    /// Asks the leader to keep a crashed session's locks and files for the sender.
+    BeginRestart(SessionId),
+    /// Reports that the sender has taken over a crashed session's locks, open files and buffered writes.
+    EndRestart(SessionId),
+    /// Makes all mounts commit their buffered writes.
+    FlushMounts,
 }
 
 impl MountRequest {

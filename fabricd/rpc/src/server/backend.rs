@@ -165,6 +165,18 @@ pub trait ClientSession: Fabric + 'static {
     /// `Io` if the outcome is unknown.
     fn outcome_of_fenced(&self, fenced: SessionClaim, seq: u64) -> Result<Option<Reply>>;
 
+    /// Keeps a crashed session's locks and files for the caller, which is the same mount's next process.
+    ///
+    /// # Errors
+    /// `NotPermitted` for a guest.
+    fn begin_restart(&self, crashed: SessionId) -> Result<()>;
+
+    /// Releases what [`Self::begin_restart`] has kept.
+    ///
+    /// # Errors
+    /// `NotPermitted` for a guest.
+    fn end_restart(&self, crashed: SessionId) -> Result<()>;
+
     /// Records that the client is leaving and will not reconnect. The session then ends as soon as its
     /// connections close.
     fn leave(&self);

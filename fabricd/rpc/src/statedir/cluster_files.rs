@@ -4,7 +4,9 @@
 
 use std::fs;
 use std::io;
+use std::panic::resume_unwind;
 use std::path::{Component, Path};
+use std::thread;
 
 use kos_types::atomic_file::write;
 pub use kos_types::state_files::CLUSTER_FILES;
@@ -196,7 +198,8 @@ pub fn member_list(bytes: &[u8]) -> Result<MemberList> {
 
 /// Returns the cluster's members, according to the last member list that a leader replicated to this node.
 /// Empty if the node has not received a list.
-pub(crate) fn replicated_members(state: &Path) -> Vec<MemberEntry> {
+#[must_use]
+pub fn replicated_members(state: &Path) -> Vec<MemberEntry> {
     let cluster =
         fs::read(state.join(REPLICA_DIR).join(CLUSTER_FILES)).ok().and_then(|bytes| member_list(&bytes).ok());
     cluster.map_or_else(Vec::new, |cluster| cluster.members)
@@ -207,21 +210,30 @@ pub(crate) fn replicated_members(state: &Path) -> Vec<MemberEntry> {
 /// # Errors
 /// If a file cannot be written, or if `bytes` was not produced by [`pack`].
 pub fn unpack(bytes: &[u8], state: &Path) -> io::Result<()> {
-    let files: PackedFiles = decode(bytes).map_err(io::Error::other)?;
-    for (name, text) in files.into_iter().filter(|(name, _)| name != EVENTS) {
-        let path = Path::new(&name);
-        let is_below = path.components().all(|part| matches!(part, Component::Normal(_)));
-        let (Some(dir), Some(name), true) =
-            (path.parent(), path.file_name().and_then(|name| name.to_str()), is_below)
-        else {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                "a file name points outside the data directory",
-            ));
-        };
-        write(&state.join(dir), name, text)?;
+    /// Files are written concurrently, because all programs wait while a new leader syncs them.
+    const WRITERS_MAX: usize = 16;
+    let mut files: PackedFiles = decode(bytes).map_err(io::Error::other)?;
+    files.retain(|(name, _)| name != EVENTS);
+    files.chunks(WRITERS_MAX).try_for_each(|batch| {
+        thread::scope(|scope| {
+            let writers: Vec<_> = batch
+                .iter()
+                .map(|(name, text)| scope.spawn(move || write_below(state, name, text)))
+                .collect();
+            writers
+                .into_iter()
+                .try_for_each(|writer| writer.join().unwrap_or_else(|panic| resume_unwind(panic)))
+        })
+    })
+}
+
+fn write_below(state: &Path, name: &str, contents: impl AsRef<[u8]>) -> io::Result<()> {
+    let path = Path::new(name);
+    let is_below = path.components().all(|part| matches!(part, Component::Normal(_)));
+    match (path.parent(), path.file_name().and_then(|name| name.to_str())) {
+        (Some(dir), Some(name)) if is_below => write(&state.join(dir), name, contents),
+        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "a file name points outside the data directory")),
     }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ pub mod cluster_files;
 pub mod disks;
 pub(crate) mod hint_files;
 pub(crate) mod joined;
+pub mod local_nodes;
 pub(crate) mod members;
 pub(crate) mod rack;
 pub mod sealed_cache_paths;

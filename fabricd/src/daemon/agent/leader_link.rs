@@ -198,6 +198,7 @@ impl Agent {
                     task.attempt,
                     AssignedAttempt {
                         began: Some(Instant::now()),
+                        uid: task.uid,
                         needs_gpus: task.gpu_count > 0,
                         shared_gpu: task.gpu_share.map(|share| share.id),
                         ..AssignedAttempt::default()

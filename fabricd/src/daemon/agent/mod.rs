@@ -201,6 +201,8 @@ struct RemoteDaemon {
 #[derive(Default)]
 struct AssignedAttempt {
     began: Option<Instant>,
+    /// The user as whom the task runs.
+    uid: u32,
     ended: Option<Ended>,
     needs_gpus: bool,
     /// If the attempt uses only a fraction of a GPU, the scheduler's ID for that GPU.
@@ -458,19 +460,19 @@ impl Agent {
     /// The check is skipped if the agent is connected to a local daemon through its socket. In that case the
     /// daemon flushes the mount.
     fn verify(&self, ended: Ended) -> Result<()> {
-        let began = self
+        let task = self
             .attempts
             .get(&ended.attempt)
-            .and_then(|assigned| assigned.began)
+            .and_then(|assigned| Some((assigned.began?, assigned.uid)))
             .filter(|_| self.is_remote());
         let (mount, events) = (self.about.mount.clone(), self.events.clone());
         // Ignore a failed send, because the event loop may already have ended during shutdown.
         let report = move |ended| drop(events.send(AgentEvent::Verified(ended)));
-        let Some(began) = began else {
+        let Some(task) = task else {
             report(ended);
             return Ok(());
         };
-        let verify = move || report(output::verify(&mount, began, ended));
+        let verify = move || report(output::verify(&mount, task, ended));
         thread::Builder::new()
             .name("output".into())
             .spawn(verify)

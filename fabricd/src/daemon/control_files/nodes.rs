@@ -1,11 +1,13 @@
 //! The control files under `/kos/nodes`, which describe and control each node and agent.
 
 use std::fmt::Write as _;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use fabricd::{NodeOutage, gpus, machine};
 use kos_fuse::{ControlFile, WriteControl};
-use kos_rpc::{MachinePart, local_hostname as host};
+use kos_replication::LeaderHandle;
+use kos_rpc::{MachinePart, is_host_local, local_hostname as host};
 use kos_types::{NodeId, Result};
 
 use super::super::commands;
@@ -124,11 +126,20 @@ impl DaemonView {
         };
         let view = Arc::clone(self);
         let ctl = Box::new(move |bytes: &[u8], sync: &dyn Fn() -> Result<()>| {
-            commands::run_for_node((&view.node, &view.workers), id, bytes, &|| view.sync_all(sync))
+            let is_irreplaceable = view.leader_id == Some(id)
+                && view.leader_handle.as_ref().is_some_and(LeaderHandle::is_irreplaceable);
+            commands::run_for_node((&view.node, &view.workers), (id, is_irreplaceable), bytes, &|| {
+                view.sync_all(sync)
+            })
         });
         let part = |name, part| {
-            let ask =
-                move |view: &Self| view.node.describe(id, part).unwrap_or_else(|e| format!("error {e}\n"));
+            let ask = move |view: &Self| match view.node.describe(id, part) {
+                // A cluster's shares cover the memory of all its nodes.
+                Ok(text) if part == MachinePart::Memory && view.leader_id.is_some() => {
+                    text + &machine::share_lines(view.node.shares())
+                }
+                text => text.unwrap_or_else(|e| format!("error {e}\n")),
+            };
             file(name, Box::new(ask))
         };
         [
@@ -148,21 +159,39 @@ impl DaemonView {
         ]
     }
 
-    /// Returns the directory names under `/kos/nodes`. In a Raft cluster, each node also appears under its
-    /// host name if that name is unique.
+    /// Returns the directory names under `/kos/nodes`. In a Raft cluster, the first node of each machine also appears
+    /// under its host name, unless another machine has the same name.
     fn directories(&self) -> Vec<(NodeId, String)> {
-        let (others, uses_raft) = (self.storage_nodes(), self.leader_id.is_some());
-        let named = others.iter().filter(|one| uses_raft && !one.host.is_empty());
-        let hosts: Vec<_> = named.map(|one| (one.id, one.host.clone())).collect();
-        let is_unique = |name: &String| hosts.iter().filter(|(_, other)| other == name).count() == 1;
-        let hosts = hosts.iter().filter(|(_, name)| is_unique(name)).cloned();
-        others.iter().map(|other| (other.id, other.id.name())).chain(hosts).collect()
+        let (nodes, uses_raft) = (self.storage_nodes(), self.leader_id.is_some());
+        let machine = |addr: SocketAddr| Some(addr.ip()).filter(|&ip| !is_host_local(ip));
+        let hosts = nodes.iter().filter(|one| {
+            let mut namesakes = nodes.iter().filter(|other| other.host == one.host);
+            uses_raft
+                && !one.host.is_empty()
+                && namesakes.all(|other| other.id >= one.id && machine(other.addr) == machine(one.addr))
+        });
+        nodes
+            .iter()
+            .map(|node| (node.id, node.id.name()))
+            .chain(hosts.map(|node| (node.id, node.host.clone())))
+            .collect()
     }
 
     /// Returns the control files of the current storage nodes. In a Raft cluster, nodes can join and leave at
     /// any time, so the fixed list from [`Self::control_files`] omits these files.
     pub(crate) fn member_files(self: &Arc<Self>) -> Vec<ControlFile> {
-        self.directories().into_iter().flat_map(|(id, dir)| self.storage_node_files(id, &dir)).collect()
+        let (dirs, workers) = (self.directories(), self.workers.status());
+        let mut files: Vec<_> = dirs.iter().flat_map(|(id, dir)| self.storage_node_files(*id, dir)).collect();
+        // The agents `node-N-1`, `node-N-2`, … of a machine appear under each name of its node.
+        for (id, dir) in dirs.iter().filter(|_| self.leader_id.is_some()) {
+            let prefix = format!("{}-", id.name());
+            for worker in &workers {
+                let own = worker.name.strip_prefix(&prefix).map(|number| format!("{dir}-{number}"));
+                let own = own.filter(|own| dirs.iter().all(|(_, taken)| taken != own));
+                files.extend(own.into_iter().flat_map(|own| self.agent_files(&worker.name, &own)));
+            }
+        }
+        files
     }
 
     fn agent_status(&self, name: &str) -> String {
@@ -188,8 +217,8 @@ impl DaemonView {
     }
 
     /// Returns the control files for one agent. They are needed when several agents share the machine.
-    pub(super) fn agent_files(self: &Arc<Self>, name: &str) -> [ControlFile; 2] {
-        let path = |file: &str| format!("nodes/{name}/{file}");
+    pub(super) fn agent_files(self: &Arc<Self>, name: &str, dir: &str) -> [ControlFile; 2] {
+        let path = |file: &str| format!("nodes/{dir}/{file}");
         let (view, of) = (Arc::clone(self), name.to_owned());
         let status = Box::new(move || view.agent_status(&of).into_bytes());
         let (view, of) = (Arc::clone(self), name.to_owned());

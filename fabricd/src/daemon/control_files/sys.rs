@@ -62,6 +62,7 @@ impl DaemonView {
     }
 
     fn metrics(&self) -> String {
+        self.node.collect_node_traffic();
         let mut text = String::new();
         for (name, value) in self.node.counters().list().into_iter().chain(self.node.bytes_read_by_tier()) {
             let _ = writeln!(text, "{}{name} {value}", metric_header(name, "counter"));

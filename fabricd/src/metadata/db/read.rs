@@ -134,6 +134,12 @@ impl MetadataRead for MetadataStore {
         if from >= to {
             return Ok(Vec::new());
         }
+        if keys::inode_prefix(from) == Some(from) && to == keys::prefix_end(from) {
+            return self
+                .inner
+                .prefix_cache
+                .scan(from, max, |max| self.read("metadata: scan", scan_in(from, to, max)));
+        }
         let in_cache = |extents: &ExtentRecords| extents.scan(from, to, max);
         self.search("metadata: scan", (from, to), in_cache, scan_in(from, to, max))
     }

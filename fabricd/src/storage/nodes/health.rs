@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use kos_rpc::TierTraffic;
 use kos_rpc::{
     ClusterTerm, Identity, MachinePart, MemberEntry, PeerAnnouncement, PendingShardResponse, ShardClient,
     ShardStatus, is_valid_rack,
@@ -25,6 +26,9 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 /// The threshold for deciding that a node's stalled disk has recovered. The disk counts as recovered when no
 /// pending shard write has been running for this long.
 const STALL_CLEAR_THRESHOLD: Duration = Duration::from_millis(500);
+/// How long a read of the metrics waits for a node's counters.
+const TRAFFIC_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// How long a node is treated as slow after it fails to answer a sync request in time. During this period,
 /// syncs do not wait for the node if the other nodes hold enough shards.
 const STRAGGLER_PERIOD: Duration = Duration::from_secs(10);
@@ -67,6 +71,8 @@ pub(crate) struct RemoteNode {
     /// The moving average of the node's read latency, in microseconds.
     pub(super) read_latency_micros: AtomicU64,
     status: Mutex<ShardStatus>,
+    /// The node's counters at the last call of `poll_traffic`.
+    traffic: Mutex<TierTraffic>,
     /// The host name of the node's machine. Empty until the node has reported it.
     host: Mutex<String>,
     /// The node's kosfs version and commit, if it has reported them.
@@ -102,6 +108,7 @@ impl RemoteNode {
             outage: Mutex::default(),
             read_latency_micros: AtomicU64::new(0),
             status: Mutex::default(),
+            traffic: Mutex::default(),
             host: Mutex::default(),
             version: Mutex::default(),
             rack: Mutex::default(),
@@ -209,6 +216,27 @@ impl RemoteNode {
         let status = *lock(&self.status);
         let bytes_free = status.bytes_free.saturating_sub(self.sent.load(Ordering::Relaxed));
         ShardStatus { bytes_free, ..status }
+    }
+
+    /// Returns the node's traffic since the previous call. If the node does not answer, a later call returns it.
+    pub(crate) fn poll_traffic(&self) -> TierTraffic {
+        let mut known = lock(&self.traffic);
+        let Some(Ok(now)) = self.is_reachable().then(|| self.client.traffic(TRAFFIC_TIMEOUT)) else {
+            return TierTraffic::default();
+        };
+        let before = std::mem::replace(&mut *known, now);
+        // A counter decreases when the node restarts.
+        let growth = |of: fn(TierTraffic) -> u64| of(now).checked_sub(of(before)).unwrap_or_else(|| of(now));
+        TierTraffic {
+            spilled: growth(|traffic| traffic.spilled),
+            read_from_disk: growth(|traffic| traffic.read_from_disk),
+            read_from_memory: growth(|traffic| traffic.read_from_memory),
+        }
+    }
+
+    /// Returns the bytes that the node had spilled at the last call of `poll_traffic`.
+    pub(crate) fn spilled_bytes(&self) -> u64 {
+        lock(&self.traffic).spilled
     }
 
     /// Returns the node's host name, or an empty string if it has not reported one.

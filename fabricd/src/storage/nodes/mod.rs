@@ -11,6 +11,7 @@ mod repair;
 mod requests;
 mod state;
 
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -66,6 +67,8 @@ pub(crate) struct RemoteNodes {
     /// The leader then stores no shards itself. Otherwise one failure would lose both the leader's shards and
     /// that node's shards.
     is_colocated: bool,
+    /// The devices of the cluster members that share this machine.
+    pub(super) local_devices: BTreeMap<NodeId, u64>,
     /// Determines what `NodeId::FIRST` means in a stripe record. If true, it is the ID of one of these remote
     /// nodes. If false, it stands for the leader's own disks and memory.
     first_id_is_remote: AtomicBool,
@@ -112,6 +115,8 @@ impl RemoteNodes {
             .iter()
             .any(|member| member.state.as_deref().is_some_and(|state| own.parent() == Some(state)));
         let first_id_is_remote = members.iter().any(|member| member.id == NodeId::FIRST.0);
+        let local_devices =
+            own.parent().filter(|_| is_colocated).map(kos_rpc::local_nodes::devices).transpose();
         let rack = rack(own).map(Arc::from);
         let machines = if is_colocated { Machines::new(members) } else { Machines::default() };
         let set = RwLock::new(NodeSet { nodes: nodes.into(), machines, version: 0 });
@@ -121,6 +126,9 @@ impl RemoteNodes {
             leadership,
             cluster_ids: cluster_ids.to_vec(),
             is_colocated,
+            local_devices: local_devices
+                .map_err(|e| Error::io("cannot list the nodes of this machine", &e))?
+                .unwrap_or_default(),
             first_id_is_remote: first_id_is_remote.into(),
             rack,
             busy_reports: AtomicU64::new(0),

@@ -25,6 +25,10 @@ const LAGGING_PUT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout for moving a batch of shards between a node's memory and its disks.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 
+fn put_timeout(node: &RemoteNode) -> Duration {
+    if node.is_lagging() { LAGGING_PUT_TIMEOUT } else { PUT_TIMEOUT }
+}
+
 /// A shard write that has been sent to a node but not yet acknowledged.
 pub(crate) struct PendingShardWrite {
     node: Arc<RemoteNode>,
@@ -39,11 +43,7 @@ impl PendingShardWrite {
         // Start the timeout at the moment when the shard was sent. The caller may wait for several writes to
         // one node in turn, and their timeouts must not add up.
         let waited = self.sent.elapsed();
-        let limit = || match (self.node.is_disk_stalled(), self.node.is_lagging()) {
-            (true, _) => Duration::ZERO,
-            (false, true) => LAGGING_PUT_TIMEOUT,
-            (false, false) => PUT_TIMEOUT,
-        };
+        let limit = || if self.node.is_disk_stalled() { Duration::ZERO } else { put_timeout(&self.node) };
         let answered = self.node.await_response(&self.request, || limit().saturating_sub(waited));
         answered.inspect_err(|_| self.node.mark_write_stuck())?;
         self.request.done()?;
@@ -63,7 +63,8 @@ impl RemoteNodes {
         let node = self.find_reachable(node)?;
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
         node.sent.fetch_add(bytes as u64, Ordering::Relaxed);
-        let request = node.client.put(name, (policy.class, policy.pin), parts, PUT_TIMEOUT)?;
+        // Opening a connection to a stalled node, or sending to it, blocks until the timeout too.
+        let request = node.client.put(name, (policy.class, policy.pin), parts, put_timeout(&node))?;
         Ok(PendingShardWrite { node, request, name, sent: Instant::now() })
     }
 

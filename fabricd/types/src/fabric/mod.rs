@@ -31,7 +31,7 @@ pub enum Source {
     /// The data is in this stripe, starting at this offset of the stripe's user data.
     Stripe(StripeId, u64),
     /// The data is stored inline in the metadata, and is included here.
-    Inline(Vec<u8>),
+    Inline(#[cfg_attr(feature = "serde", serde(with = "serde_bytes"))] Vec<u8>),
     /// The file is in an upstream directory, and this range has not been fetched.
     Upstream,
 }
@@ -131,7 +131,7 @@ pub trait CrashJournal: Send + Sync {
 #[derive(Clone, Copy, Debug)]
 pub enum DeferredScope {
     All,
-    /// This file or the entries of this directory, and all files in buffered directories.
+    /// This file or the entries of this directory, and all closed files and subdirectories of buffered directories.
     Inode(Ino),
     /// This file, unless it is in a buffered directory.
     Closed(Ino),
@@ -290,6 +290,8 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
 
     /// Tries to create a file, and to open it for writing, without a request to the leader. Returns `None` if the
     /// caller must propose `create` instead.
+    ///
+    /// In a buffered directory, `create` may also make a subdirectory.
     ///
     /// `dir` holds the directory's current attributes. The caller must know that the name is free. It must also
     /// keep other mounts out of the directory until it has called [`Self::send_deferred`].

@@ -50,7 +50,9 @@ use super::protocol::{
     opcode,
 };
 use super::requests::RequestHandler;
-use super::{BACKGROUND_MAX, FuseBackend, PAGE_BYTES, WRITE_BYTES_MAX};
+use super::{
+    BACKGROUND_MAX, CLIENT_BACKGROUND_MAX, CONGESTION_THRESHOLD, FuseBackend, PAGE_BYTES, WRITE_BYTES_MAX,
+};
 use crate::fs::Fs;
 use crate::kernel_cache::{Backing, KernelCache};
 
@@ -197,7 +199,9 @@ impl<F: Fabric + 'static, const RING: bool> FuseBackend<F> for NativeBackend<F, 
             max_write: WRITE_BYTES_MAX,
             max_readahead: MAX_READAHEAD,
             max_pages: WRITE_BYTES_MAX.div_ceil(PAGE_BYTES) as u16,
-            max_background: BACKGROUND_MAX,
+            // With io_uring, more background requests could take all of a queue's entries.
+            max_background: if fs.is_client_mount && !RING { CLIENT_BACKGROUND_MAX } else { BACKGROUND_MAX },
+            congestion_threshold: CONGESTION_THRESHOLD,
             // Passthrough backing files are never on a stacked filesystem such as overlayfs, so a stacking
             // depth of 1 is enough.
             max_stack_depth: 1,

@@ -120,9 +120,10 @@ pub(crate) struct InitConfig {
     pub(crate) max_readahead: u32,
     /// Maximum pages per request. Used only with [`flag::MAX_PAGES`].
     pub(crate) max_pages: u16,
-    /// Maximum concurrent background requests, or 0 for the kernel's default. Readahead stops at three
-    /// quarters of this limit.
+    /// Maximum concurrent background requests, or 0 for the kernel's default.
     pub(crate) max_background: u16,
+    /// The number of background requests at which readahead stops, or 0 for the kernel's default.
+    pub(crate) congestion_threshold: u16,
     /// The granularity of timestamps in nanoseconds. 0 is treated as 1.
     pub(crate) time_gran: u32,
     /// How many layers of stacked filesystems FUSE passthrough may involve: 1 or 2. A value of 0 disables
@@ -272,10 +273,7 @@ fn encode_reply(negotiated: &Negotiated, wanted: &InitConfig) -> Vec<u8> {
         .u32(negotiated.minor)
         .u32(negotiated.max_readahead)
         .u32((negotiated.flags & FIRST_WORD) as u32);
-    // Set the limit on background requests, and the congestion threshold. The threshold is three quarters of
-    // the limit. It must be set explicitly, because the kernel does not adjust its default threshold to a new
-    // limit.
-    out.u16(wanted.max_background).u16(wanted.max_background / 4 * 3);
+    out.u16(wanted.max_background).u16(wanted.congestion_threshold);
     out.u32(negotiated.max_write).u32(wanted.time_gran.max(1));
     out.u16(negotiated.max_pages).u16(0);
     out.u32((negotiated.flags >> u32::BITS) as u32);

@@ -10,6 +10,8 @@
 //! - `retrying` repeats a change that failed because the mount was fenced (lost its session with the leader).
 //! - `timeouts` fails requests that hang.
 
+mod attributes;
+mod locks;
 mod names;
 mod readdir;
 mod replies;
@@ -18,34 +20,31 @@ mod retrying;
 mod timeouts;
 mod upstream;
 mod writing;
+mod xattrs;
 
 use std::io;
 use std::sync::Arc;
 use std::thread;
 
 use kos_types::fabric::Prefetch;
-use kos_types::lease::{LeaseSpec, Mode};
-use kos_types::upstream::{CALL_XATTR, LinkDirection};
-use kos_types::{
-    APPEND_ONLY, Consistency, Cred, Error, Fabric, FileLock, IMMUTABLE, Ino, Kind, LockKind, SetAttr,
-    SetSize, XattrMode, xattr,
-};
+use kos_types::lease::Mode;
+use kos_types::{Consistency, Cred, Error, Fabric, Ino};
 
+pub(crate) use self::locks::LockArgs;
 pub(crate) use self::names::CreateReply;
 pub(crate) use self::replies::{
     AttrReply, DirReply, FuseResult, OpenReply, ReadReply, ReplyFn, StatfsReply, XattrReply, kind_of_mode,
 };
-use self::replies::{attributes, errno, lock_result, map_errno, reply_getattr, reply_with_size, value};
-use self::retrying::{LeasedWork, leases, retrying, unless_fenced};
+use self::replies::{errno, map_errno};
+use self::retrying::{leases, retrying, unless_fenced};
 use self::timeouts::{RequestTimeouts, TimeoutGuard};
 use self::writing::{LeasedWrite, fsync};
 use crate::arena::exactly_once;
 use crate::control;
 use crate::file::ReadData;
 use crate::fs::{ATTEMPTS_MAX, Allocate, Caller, Fs, InodeDomain};
-use crate::jobs::CONFINE;
 use crate::kernel_cache::CacheMode;
-use crate::leases::{AccessedRange, KernelNotification, is_write_access, whole_file};
+use crate::leases::{AccessedRange, is_write_access, whole_file};
 use crate::waiting::Requester;
 
 /// Handles the FUSE requests of one mount.
@@ -53,10 +52,6 @@ pub(crate) struct RequestHandler<F> {
     pub(crate) fs: Arc<Fs<F>>,
     timeouts: RequestTimeouts,
 }
-
-/// The supported inode flags. Each tuple holds the flag's bit in linux/fs.h, its bit in a kosfs inode's mode,
-/// and its letter in chattr(1).
-const FLAGS: [(u32, u32, u8); 2] = [(0x10, IMMUTABLE, b'i'), (0x20, APPEND_ONLY, b'a')];
 
 /// The ID and caller of a request.
 #[derive(Debug, Clone, Copy)]
@@ -95,33 +90,6 @@ pub(crate) struct WriteArgs<'a> {
     pub(crate) mapped: bool,
     /// Whether to clear the setuid and setgid bits.
     pub(crate) kill_suidgid: bool,
-}
-
-/// The arguments of a lock request.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct LockArgs {
-    pub(crate) owner: u64,
-    pub(crate) start: u64,
-    /// The last byte of the range, inclusive.
-    pub(crate) last: u64,
-    /// `F_RDLCK`, `F_WRLCK` or `F_UNLCK`.
-    pub(crate) kind: i32,
-    pub(crate) pid: u32,
-    /// Whether this is a flock(2) lock rather than a POSIX lock.
-    pub(crate) flock: bool,
-}
-
-impl LockArgs {
-    fn to_file_lock(self) -> Option<FileLock> {
-        let kind = match self.kind {
-            libc::F_RDLCK => Some(LockKind::Read),
-            libc::F_WRLCK => Some(LockKind::Write),
-            libc::F_UNLCK => None,
-            _ => return None,
-        };
-        let end = self.last.saturating_add(1);
-        Some(FileLock { owner: self.owner, kind, start: self.start, end, pid: self.pid, flock: self.flock })
-    }
 }
 
 impl<F: Fabric + 'static> RequestHandler<F> {
@@ -180,71 +148,6 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         self.fs.interrupts.record(request);
         self.fs.locks.interrupt(&*self.fs.fabric, request);
         self.fs.job_waiters.interrupt(request);
-    }
-
-    pub(crate) fn getattr(&self, node: Ino, context: RequestContext, reply: impl ReplyFn<AttrReply>) {
-        let thread = context.caller.pid;
-        if let Some(found) = self.fs.job_before_getattr(node).transpose() {
-            return reply(attributes(&self.fs, found));
-        }
-        if let Some(attr) = self.fs.leases.just_created.take(node, thread) {
-            return reply(attributes(&self.fs, Ok(attr)));
-        }
-        if self.fs.has_cached_attr(node) && self.fs.sole_mount().is_none() {
-            return self.fs.acquire(vec![LeaseSpec::names(node, Mode::Shared)], move |fs, leased| {
-                let found = leased.and_then(|()| fs.cached_or_fetched_attr(node));
-                reply_getattr(fs, thread, found.or_else(|e| fs.removed_dir(node, e)), reply);
-            });
-        }
-        if let Some(attr) = self.fs.attr_while_disconnected(node) {
-            return reply_with_size(&self.fs, attributes(&self.fs, Ok(attr)), reply);
-        }
-        let want = || vec![whole_file(node, Mode::Shared)];
-        self.fs.with_leases(want, move |fs, leased| {
-            match leased.and_then(|()| fs.attr(node)).or_else(|e| fs.removed_dir(node, e)) {
-                // The request failed, possibly because the leader has just become unreachable. Use locally
-                // saved attributes if there are any. The mount saves them only for sealed (immutable) files
-                // that are open with FUSE passthrough.
-                Err(e) => {
-                    reply_with_size(fs, attributes(fs, fs.attr_while_disconnected(node).ok_or(e)), reply)
-                }
-                found => reply_getattr(fs, thread, found, reply),
-            }
-        });
-    }
-
-    /// Handles SETATTR. `is_open` says whether the call was made on a descriptor, as with ftruncate(2).
-    pub(crate) fn setattr(
-        &self,
-        node: Ino,
-        (set, is_open): (SetAttr, bool),
-        context: RequestContext,
-        reply: impl ReplyFn<AttrReply>,
-    ) {
-        if let Err(e) = self.check_attr_change(node, context) {
-            return reply(Err(errno(&e)));
-        }
-        if let (Some(file), Some(to)) = (self.fs.control.settings(node), set.size) {
-            let truncated = self.fs.control.drafts.truncate(node, file, to.size, context.caller.pid);
-            return reply(attributes(&self.fs, truncated.and_then(|()| self.fs.attr(node))));
-        }
-        let empties = set.size == Some(SetSize { size: 0 }) && !is_open;
-        if empties && self.fs.is_own_output(node, context.caller.pid) {
-            return self.getattr(node, context, reply);
-        }
-        let guards = (self.start_timeout(context), self.once_on_client(context));
-        // Write back the file's mapped pages before setting the mtime, because a later write-back would
-        // overwrite the mtime. Skip this if the request also changes the size: the kernel suspends write-back
-        // during a size change.
-        if set.mtime.is_some() && set.size.is_none() && self.fs.leases.may_have_dirty_pages(node) {
-            let fs = Arc::clone(&self.fs);
-            let change = move || set_attributes(&fs, (node, context.caller.pid), set, guards, reply);
-            // Apply the change on a new thread, so that a slow disk cannot block the thread that sends
-            // notifications to the kernel. If the spawn fails, `reply` is dropped, which sends EIO.
-            let then = || drop(thread::Builder::new().name("setattr".into()).spawn(change));
-            return self.fs.leases.notify_then(node, KernelNotification::Invalidate, Box::new(then));
-        }
-        set_attributes(&self.fs, (node, context.caller.pid), set, guards, reply);
     }
 
     pub(crate) fn readlink(&self, node: Ino) -> FuseResult<Vec<u8>> {
@@ -429,55 +332,6 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         map_errno(closed.and(unlocked))
     }
 
-    /// Returns a lock that conflicts with `lock`, or the kind `F_UNLCK` if there is none.
-    pub(crate) fn getlk(&self, node: Ino, lock: LockArgs) -> FuseResult<LockArgs> {
-        let wanted = lock.to_file_lock().ok_or(libc::EINVAL)?;
-        let held = map_errno(self.fs.fabric.test_lock(node, &wanted))?;
-        Ok(held.map_or(LockArgs { kind: libc::F_UNLCK, pid: 0, ..lock }, |held| LockArgs {
-            owner: held.owner,
-            start: held.start,
-            last: held.end - 1,
-            kind: if held.kind == Some(LockKind::Read) { libc::F_RDLCK } else { libc::F_WRLCK },
-            pid: held.pid,
-            flock: held.flock,
-        }))
-    }
-
-    /// Acquires or releases a file lock. If `sleep` is true, the request waits until the lock is available.
-    pub(crate) fn setlk(
-        &self,
-        (node, handle): (Ino, u64),
-        lock: LockArgs,
-        sleep: bool,
-        context: RequestContext,
-        reply: impl ReplyFn<()>,
-    ) {
-        let Some(wanted) = lock.to_file_lock() else { return reply(Err(libc::EINVAL)) };
-        if wanted.kind.is_some() {
-            if let Err(e) = self.fs.locks.check(handle) {
-                return reply(Err(errno(&e)));
-            }
-            // Commit the file's buffered writes first, because this request may downgrade a write lock to a
-            // read lock. Other mounts can then lock and read the file.
-            if wanted.kind == Some(LockKind::Read) && self.fs.locks.locked_through(handle).is_some() {
-                self.fs.commit_before_unlock(node);
-            }
-            let fs = Arc::clone(&self.fs);
-            let respond =
-                move |answer| fs.invalidate_on_acquire(node, answer, |answer| reply(lock_result(answer)));
-            let deliver = Box::new(respond);
-            return self.fs.locks.acquire(
-                &*self.fs.fabric,
-                (node, handle),
-                (wanted, sleep),
-                context.requester(),
-                deliver,
-            );
-        }
-        self.fs.commit_before_unlock(node);
-        reply(lock_result(self.fs.locks.unlock(&*self.fs.fabric, (node, handle), &wanted)));
-    }
-
     pub(crate) fn release(&self, handle: u64) -> FuseResult<()> {
         self.fs.control.drafts.release(handle);
         if let Some(ino) = self.fs.locks.locked_through(handle) {
@@ -517,122 +371,6 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let (blocks, free) = (usage.bytes_total / block, usage.bytes_free / block);
         // There is no fixed limit on inodes, so report one free inode for each free block.
         Ok(StatfsReply { blocks, blocks_free: free, files: usage.inodes_used + free, files_free: free })
-    }
-
-    /// Handles SETXATTR with the given setxattr(2) flags.
-    pub(crate) fn setxattr(
-        &self,
-        node: Ino,
-        (name, value): (&[u8], &[u8]),
-        flags: i32,
-        context: RequestContext,
-        reply: impl ReplyFn<()>,
-    ) {
-        if node == control::MOUNT_ROOT && name == CONFINE {
-            return reply(map_errno(self.fs.confine((context.uid(), context.caller.pid), value)));
-        }
-        if let Err(e) = self.check_attr_change(node, context) {
-            return reply(Err(errno(&e)));
-        }
-        if name == CALL_XATTR.as_bytes() {
-            return upstream::run_command(&self.fs, (node, value), context.requester(), reply);
-        }
-        if name == xattr::SEAL_ENTRIES {
-            let timeout = self.start_timeout(context);
-            return self.fs.seal_entries(node, value, context.caller, move |sealed| {
-                reply(map_errno(sealed));
-                drop(timeout);
-            });
-        }
-        let mode = match flags {
-            0 => XattrMode::Any,
-            libc::XATTR_CREATE => XattrMode::Create,
-            libc::XATTR_REPLACE => XattrMode::Replace,
-            _ => return reply(Err(libc::EINVAL)),
-        };
-        let (timeout, once) = (self.start_timeout(context), self.exactly_once(context));
-        let (name, value) = (name.to_vec(), value.to_vec());
-        // Setting an ACL can change a directory's mode. Other mounts may cache that mode while they hold a
-        // lease on the directory's entries. The inode may be a directory, so take that lease exclusively.
-        //
-        // If the attribute seals a file (makes it immutable), also take the lease on the file's contents.
-        // This makes other mounts commit their buffered writes first.
-        let mut want = vec![LeaseSpec::names(node, Mode::Exclusive)];
-        want.extend((name == xattr::SEAL).then(|| whole_file(node, Mode::Exclusive)));
-        let is_quota = xattr::is_quota(&name);
-        let run = move |fs: &Arc<Fs<F>>| {
-            retrying(fs, leases(want), reply, move |fs, leased, reply| {
-                let (_timeout, _current) = (&timeout, once.enter());
-                let set = |()| match LinkDirection::of_xattr(&name) {
-                    Some(direction) => fs.link_dir(node, direction, (&value, mode), context.caller),
-                    None => fs.set_xattr(node, &name, (&value, mode), context.uid()),
-                };
-                unless_fenced(leased.and_then(set), reply, |reply, done| reply(map_errno(done)))
-            });
-        };
-        if !is_quota {
-            return run(&self.fs);
-        }
-        // Flush all mounts before setting a quota, so that earlier writes are committed first. Those writes
-        // then count towards the quota, but the quota cannot make their fsync(2) fail.
-        //
-        // Flush errors can be ignored here, because they are recorded for the affected files. If the thread
-        // cannot be started, `reply` is dropped, which sends EIO.
-        let fs = Arc::clone(&self.fs);
-        let set = move || {
-            drop(fs.flush_all_mounts());
-            run(&fs);
-        };
-        drop(thread::Builder::new().name("quota".into()).spawn(set));
-    }
-
-    /// Returns the inode flags that lsattr(1) shows.
-    pub(crate) fn flags(&self, node: Ino) -> FuseResult<u32> {
-        let mode = map_errno(self.fs.attr(node))?.mode;
-        Ok(FLAGS.iter().filter(|(_, bit, _)| mode & bit != 0).map(|(flag, ..)| flag).sum())
-    }
-
-    /// Sets inode flags for chattr(1). The kernel has already checked the caller's permission.
-    pub(crate) fn set_flags(&self, node: Ino, flags: u32, context: RequestContext, reply: impl ReplyFn<()>) {
-        let letters = FLAGS.iter().filter(|(flag, ..)| flags & flag != 0).map(|&(.., letter)| letter);
-        if flags & !FLAGS.iter().map(|(flag, ..)| flag).sum::<u32>() != 0 {
-            return reply(Err(libc::EOPNOTSUPP));
-        }
-        self.setxattr(node, (xattr::FLAGS, &letters.collect::<Vec<_>>()), 0, context, reply);
-    }
-
-    /// Handles GETXATTR. `size` is the caller's buffer size, or 0 to request only the length.
-    pub(crate) fn getxattr(&self, node: Ino, name: &[u8], size: u32) -> FuseResult<XattrReply> {
-        value(size, self.fs.xattr(node, name).map_err(|e| self.fs.error_in_dir(node, e, Kind::NoAttr)))
-    }
-
-    pub(crate) fn listxattr(&self, node: Ino, size: u32) -> FuseResult<XattrReply> {
-        let names = self.fs.xattrs(node);
-        let ended = |name: Vec<u8>| name.into_iter().chain([0]);
-        value(size, names.map(|names| names.into_iter().flat_map(ended).collect()))
-    }
-
-    pub(crate) fn removexattr(
-        &self,
-        node: Ino,
-        name: &[u8],
-        context: RequestContext,
-        reply: impl ReplyFn<()>,
-    ) {
-        if let Err(e) = self.check_attr_change(node, context) {
-            return reply(Err(errno(&e)));
-        }
-        let (timeout, once, name) = (self.start_timeout(context), self.exactly_once(context), name.to_vec());
-        retrying(
-            &self.fs,
-            leases(vec![LeaseSpec::names(node, Mode::Exclusive)]),
-            reply,
-            move |fs, leased, reply| {
-                let (_timeout, _current) = (&timeout, once.enter());
-                let removed = leased.and_then(|()| fs.remove_xattr(node, &name, context.uid()));
-                unless_fenced(removed, reply, |reply, done| reply(map_errno(done)))
-            },
-        );
     }
 
     /// Handles FALLOCATE with the given fallocate(2) mode.
@@ -709,43 +447,4 @@ impl<F: Fabric + 'static> RequestHandler<F> {
 /// program on another mount.
 const fn busy_text(errno: i32) -> i32 {
     if errno == libc::EBUSY { libc::ETXTBSY } else { errno }
-}
-
-/// Changes an inode's attributes under the necessary leases.
-fn set_attributes<F: Fabric + 'static>(
-    fs: &Arc<Fs<F>>,
-    (node, thread): (Ino, u32),
-    set: SetAttr,
-    (timeout, once): (TimeoutGuard, exactly_once::TrackedRequest),
-    reply: impl ReplyFn<AttrReply>,
-) {
-    let size = set.size;
-    let lease = move |fs: &Arc<Fs<F>>, run: LeasedWork<F>| with_attribute_leases(fs, node, size, run);
-    retrying(fs, lease, reply, move |fs, leased, reply| {
-        let (_timeout, _current) = (&timeout, once.enter());
-        let allowed = leased.and_then(|()| fs.locks.check_process(thread));
-        let changed = allowed.and_then(|()| fs.set_attr(node, set.clone()));
-        unless_fenced(changed, reply, |reply, changed| reply(attributes(fs, changed).map_err(busy_text)))
-    });
-}
-
-fn with_attribute_leases<F: Fabric + 'static>(
-    fs: &Arc<Fs<F>>,
-    node: Ino,
-    size: Option<SetSize>,
-    run: LeasedWork<F>,
-) {
-    if let Some(_sole_mount) = fs.sole_mount() {
-        return run(fs, Ok(()));
-    }
-    if let Some(SetSize { size }) = size {
-        return resizing::acquire(fs, node, size, run);
-    }
-    let mut wants = vec![whole_file(node, Mode::Exclusive)];
-    // Also take the lease on the inode's directory entries, in case it is a directory. That lease is what
-    // allows other mounts to cache a directory's attributes.
-    if !fs.files.find(node).is_some_and(|file| file.state().opens.any()) {
-        wants.push(LeaseSpec::names(node, Mode::Exclusive));
-    }
-    fs.acquire(wants, run);
 }

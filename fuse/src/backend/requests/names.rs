@@ -99,10 +99,14 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let Some(kind) = kind else { return reply(Err(libc::EINVAL)) };
         let (name, target) = (name.to_vec(), target.to_vec());
         let (timeout, once) = (self.start_timeout(context), self.exactly_once(context));
-        let lease = name_leases((vec![dir], context.caller.pid), Vec::new());
+        let may_defer = kind == FileKind::Dir && self.fs.leases.names.is_private(dir);
+        let lease = create_leases((dir, context.caller.pid), may_defer);
         retrying_create(&self.fs, dir, lease, reply, move |fs, leased, reply| {
             let (_timeout, _current) = (&timeout, once.enter());
-            let made = leased.and_then(|()| fs.create((dir, &name), kind, bits, context.caller, &target));
+            let create = |()| {
+                fs.create_and_open((dir, &name), (kind, &target), bits, context.caller, (None, may_defer))
+            };
+            let made = leased.and_then(create).map(|(attr, _)| attr);
             unless_fenced(made, reply, |reply, made| reply(entry(fs, dir, made)))
         });
     }
@@ -200,13 +204,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let (name, bits) = (name.to_vec(), (mode & 0o7777, umask, 0));
         // Nothing is cached for the new file yet, so only the directory needs a lease.
         let may_defer = is_write_access(flags) && self.fs.leases.names.note_create(dir);
-        let lease = move |fs: &Arc<Fs<F>>, run: LeasedWork<F>| {
-            if may_defer {
-                fs.with_private_leases((dir, context.caller.pid), run);
-            } else {
-                fs.with_name_leases((vec![dir], context.caller.pid), Vec::new(), run);
-            }
-        };
+        let lease = create_leases((dir, context.caller.pid), may_defer);
         let made = Cell::new(None);
         retrying_create(&self.fs, dir, lease, reply, move |fs, leased, reply| {
             let (_timeout, _current) = (&timeout, once.enter());
@@ -260,6 +258,20 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             let (_timeout, _current) = (timeout, once.enter());
             reply(open_tmpfile(fs, dir, flags, &made, leased));
         });
+    }
+}
+
+/// Returns the function that acquires the leases for a create in `dir`.
+fn create_leases<F: Fabric + 'static>(
+    (dir, thread): (Ino, u32),
+    may_defer: bool,
+) -> impl Fn(&Arc<Fs<F>>, LeasedWork<F>) + Clone + Send + 'static {
+    move |fs, run| {
+        if may_defer {
+            fs.with_private_leases((dir, thread), run);
+        } else {
+            fs.with_name_leases((vec![dir], thread), Vec::new(), run);
+        }
     }
 }
 

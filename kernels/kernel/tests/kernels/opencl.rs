@@ -2,7 +2,6 @@
 //! `KOS_GPU_VENDOR` selects a real GPU.
 
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 
 use super::{FakeMount, sample_values, stderr_of};
@@ -46,8 +45,7 @@ fn translated_examples_match_the_cpu_backend() {
     let mount = FakeMount::new();
     mount.write_values("a", &sample_values(1600, 1));
     mount.write_values("b", &sample_values(1600, 2));
-    let examples =
-        fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples")).expect("examples");
+    let examples = fs::read_dir("../../examples").expect("examples");
     let kernels: Vec<_> =
         examples.flatten().filter(|example| example.path().join("kernel.toml").exists()).collect();
     assert!(kernels.len() >= 2);

@@ -22,6 +22,25 @@ impl Machine {
 }
 
 #[test]
+fn capacity_includes_all_disks_of_the_leader() {
+    let (machines, _switch) = form_cluster((0..3).map(|_| Machine::boot()).collect());
+    wait_for("three replicas", || machines[0].replicas_in_sync() == 3);
+    let free_mib = |machine: &Machine, dir: &str| -> u64 {
+        let script = format!("df -BM --output=avail {dir} | tr -dc 0-9");
+        machine.expect(&["sh", "-ec", &script]).trim().parse().expect("a size")
+    };
+    // Every machine gets a second disk, so it does not matter which one leads afterwards.
+    let mut raw = 0;
+    for machine in &machines {
+        machine.attach_disk("/two", "12G");
+        machine.kos(&["disk", "add", "/two/kosfs"]);
+        raw += free_mib(machine, "/var/lib/kosfs") + free_mib(machine, "/two");
+    }
+    // The margin covers the space that each node reserves for metadata. A missing disk would cost 8 GiB.
+    wait_for("the capacity of six disks", || free_mib(&machines[0], "/kos/mem").abs_diff(raw / 3 * 2) < 1024);
+}
+
+#[test]
 fn disks_can_be_added_and_drained_on_any_machine() {
     let machines: Vec<_> = (0..3).map(|_| Machine::boot()).collect();
     // The machine that creates the cluster starts with two disks.

@@ -8,6 +8,7 @@
 //! faults by taking links down and by killing or pausing processes.
 
 mod administration;
+mod bench;
 mod cache_dirs;
 mod disks;
 mod doctor;

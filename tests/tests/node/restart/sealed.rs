@@ -2,7 +2,7 @@
 //! file straight from its cached copy, without asking the daemon.
 
 use std::fs::{self, File, OpenOptions};
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 use kos_tests::seal::{map, seal, start_if_passthrough, unseal, write_sealed};
@@ -59,6 +59,30 @@ fn passthrough_file_stays_readable_and_sealed_across_restarts() {
     assert!(fs::read(&path).expect("read") == other);
     wait_for("a copy", || uses_passthrough(&daemon, &path));
     assert!(fs::read(&path).expect("read") == other);
+    daemon.stop();
+}
+
+#[test]
+fn cached_copy_of_the_first_release_stays_in_use_across_an_upgrade() {
+    let Some(mut daemon) = start_if_passthrough(|| Daemon::supervised(256 << 20)) else { return };
+    let data = Rng::new(4).bytes(3 * MIB);
+    let path = write_sealed(&daemon, daemon.mem().join("file"), &data);
+    let mapping = map(&File::open(&path).expect("open"));
+    // Move the copy to where release 0.1.0 keeps it.
+    let (old_dir, ino) = (daemon.ram().join("copies"), fs::metadata(&path).expect("stat").ino());
+    let copy =
+        fs::read_dir(daemon.ram().join("near")).expect("cache").next().expect("a copy").expect("entry");
+    fs::create_dir(&old_dir)
+        .and_then(|()| fs::rename(copy.path(), old_dir.join(ino.to_string())))
+        .expect("move");
+    daemon.upgrade();
+    wait_for("the old names to go", || !old_dir.exists());
+    assert_eq!(daemon.metric("kos_copies_bytes"), data.len() as u64);
+    assert_eq!((daemon.metric("kos_copies_made_total"), unseal(&path)), (0, Err(Errno::BUSY)));
+    assert!(mapping[..] == data);
+    drop(mapping);
+    wait_for("the release", || unseal(&path).is_ok());
+    assert_eq!(daemon.metric("kos_copies_bytes"), 0);
     daemon.stop();
 }
 

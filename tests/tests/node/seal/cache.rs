@@ -272,11 +272,7 @@ fn unrecoverable_file_is_not_cached() {
     assert_eq!((cached_bytes(&daemon), daemon.metric("kos_copies_made_total")), (0, 0));
     let error = fs::read(&path).expect_err("lost");
     assert_eq!(error.raw_os_error(), Some(libc::EIO));
-    assert_eq!(
-        fs::read_dir(daemon.ram().join("copies")).expect("copies").count(),
-        0,
-        "no half of one is left"
-    );
+    assert_eq!(fs::read_dir(daemon.ram().join("near")).expect("copies").count(), 0, "no half of one is left");
     daemon.stop();
 }
 

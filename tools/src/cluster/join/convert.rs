@@ -8,11 +8,12 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use kos_rpc::cluster_files;
+use kos_rpc::{MemberList, cluster_files};
 use kos_types::NodeId;
 
+use super::local;
 use crate::cli::{Failure, Outcome};
-use crate::cluster::membership::LocalMembership;
+use crate::cluster::membership::{LocalMembership, beside};
 use crate::cluster::rejoin;
 use crate::cluster::{address, local_metadata};
 use crate::node::data_dir::DataDir;
@@ -53,7 +54,7 @@ pub(super) fn migrate_elected_leader(state: &DataDir) -> Outcome<()> {
 ///
 /// This runs at every start, because the machine may have crashed between the conversion and this cleanup.
 pub(super) fn remove_standalone_files(data_dir: &DataDir) -> Outcome<()> {
-    if nodes::cluster(data_dir)?.listen.is_none() {
+    if nodes::cluster(data_dir)? == MemberList::default() {
         return Ok(());
     }
     cluster_files::remove_leader_files(&data_dir.path)
@@ -75,9 +76,8 @@ impl LocalMembership {
         }
         let failed = |error: io::Error| Failure::io("create a cluster member from", &state.path, &error);
         let mut cluster = nodes::cluster(state)?;
-        let listen = cluster
-            .listen
-            .ok_or_else(|| Failure::new("this node does not accept other machines; run `kos init` first"))?;
+        let listen = cluster.listen.map_or_else(|| local::private_address(&cluster.members), Ok)?;
+        let private = cluster.listen.is_none();
         let ip = Some(listen.ip()).filter(|ip| !ip.is_unspecified()).or_else(address::external);
         let ip =
             ip.ok_or_else(|| Failure::new("this machine has no address that other machines can reach"))?;
@@ -89,13 +89,14 @@ impl LocalMembership {
             node: Some(NodeId::FIRST.0),
             addr: Some(addr),
             everywhere: listen.ip().is_unspecified(),
+            private,
             ..Self::default()
         };
-        // Switch the additional nodes on this machine (from `--nodes`) to the machine's external IP address.
+        // Switch the additional nodes on this machine (from `--nodes`) to the main node's IP address.
         // Another machine may become the leader, and must then be able to reach them.
         for member in &mut cluster.members {
             let Some(dir) = &member.state else { continue };
-            member.addr.set_ip(ip);
+            member.addr = beside(addr, member.addr);
             let local = Self { node: Some(member.id), addr: Some(member.addr), ..joined.clone() };
             DataDir::resolve(dir).and_then(|dir| local.write(&dir)).map_err(failed)?;
         }

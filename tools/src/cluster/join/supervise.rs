@@ -33,17 +33,13 @@ fn notify_systemd(message: &str) {
 impl LocalMembership {
     /// Starts the node and the mount unless they are already running. Under systemd, retries after a failure.
     pub(crate) fn resume(data_dir: &DataDir, args: &cli::Up) -> Outcome {
-        if args.nodes as usize > 1 + nodes::local_dirs(data_dir)?.len() {
-            return Err(Failure::new(
-                "--nodes cannot add nodes to a cluster member; add machines with `kos init` and `kos join`",
-            ));
-        }
         let started = Instant::now();
         loop {
             let lock = data_dir.lock()?;
             let Some(joined) = Self::load(data_dir)? else {
                 return Err(Failure::new("this machine is no longer a member of a cluster; run: kos up"));
             };
+            let joined = joined.with_local_options(data_dir, args)?;
             match joined.with_options(data_dir, args.agents, args.session)?.up(data_dir, args.tier_ram) {
                 // Leave the node running between attempts, because the other machines may need it in order to
                 // start.

@@ -235,7 +235,7 @@ impl ClusterSim {
         let answers =
             |node: &NodeId| process.acked.get(node).is_some_and(|&at| own <= at + CONNECTIVITY_CHECK_AFTER);
         let answering = (0..self.machines.len()).map(node).filter(answers).chain([node(m)]).collect();
-        let replicas = placement::replicas(&disk.cluster_state, &unreachable);
+        let replicas = placement::replicas(&disk.cluster_state, &unreachable, &[].into());
         let voters = placement::voters(&disk.cluster_state, &self.raft.voters, &answering);
         let term = leader.term();
         if replicas != disk.cluster_state.copies {

@@ -68,7 +68,7 @@ fn replica_of_a_removed_machine_is_replaced_at_once() {
     let mut state = cluster(&[None; 4]);
     converge_placement(&mut state, &[]);
     state.apply(ClusterEntry::State { node: NodeId(3), state: MachineRole::Gone, now: 5 }).expect("removes");
-    let replicas = placement::replicas(&state, &nodes(&[]));
+    let replicas = placement::replicas(&state, &nodes(&[]), &nodes(&[]));
     state.apply(ClusterEntry::Copies { term: 3, nodes: replicas }).expect("valid replicas");
     assert_eq!(state.copies, nodes(&[1, 2, 4]));
 }
@@ -127,7 +127,7 @@ fn version_rises_a_week_after_all_support_it() {
 /// round, it treats every reachable replica as having caught up with the leader.
 fn converge_placement(state: &mut ClusterState, unreachable: &[u16]) -> BTreeSet<NodeId> {
     for _ in 0..3 {
-        state.copies = placement::replicas(state, &nodes(unreachable));
+        state.copies = placement::replicas(state, &nodes(unreachable), &nodes(&[]));
         state.in_sync = state.copies.iter().filter(|node| !unreachable.contains(&node.0)).copied().collect();
     }
     state.copies.clone()
@@ -148,11 +148,11 @@ fn replicas_are_placed_to_survive_the_next_failure() {
 
     let mut four = cluster(&[None; 4]);
     converge_placement(&mut four, &[]);
-    assert_eq!(placement::replicas(&four, &nodes(&[2])), nodes(&[1, 3, 4]));
+    assert_eq!(placement::replicas(&four, &nodes(&[2]), &nodes(&[])), nodes(&[1, 3, 4]));
     four.apply(ClusterEntry::State { node: NodeId(3), state: MachineRole::Drained, now: 5 })
         .expect("it is drained");
     assert_eq!(
-        placement::replicas(&four, &nodes(&[])),
+        placement::replicas(&four, &nodes(&[]), &nodes(&[])),
         nodes(&[1, 2, 3, 4]),
         "it stays until the new one is in sync"
     );

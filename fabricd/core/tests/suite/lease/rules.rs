@@ -177,6 +177,21 @@ fn one_session_has_the_tree_until_another_asks() {
 }
 
 #[test]
+fn offers_continue_after_a_session_has_reached_its_limit() {
+    let mut leader = Leader::new(1, LeaseLimits { session_leases: 512, ttl: u64::MAX / 4, ..LIMITS });
+    for first in (100..3000).step_by(16) {
+        let wants: Vec<_> =
+            (first..first + 16).map(|ino| LeaseSpec::attr(Ino(ino), Mode::Exclusive)).collect();
+        let offer = leader.table.offer(leader.now, (SessionId(0), Epoch(1)), &wants);
+        assert_eq!(offer.map(|offer| offer.leases), Some(wants));
+        for (_, recall, _) in recalls(&leader.step(LeaseEvent::Tick)) {
+            leader.receive(0, ToLeader::Ack { recall, seq: 0 });
+        }
+        assert!(leader.table.leased() <= 512);
+    }
+}
+
+#[test]
 fn a_session_holds_a_bounded_number_of_leases() {
     const BOUND: u64 = 100;
     let mut leader = Leader::new(1, LeaseLimits { session_leases: BOUND as usize, ..LIMITS });
@@ -662,4 +677,20 @@ fn session_stays_valid_without_a_leader() {
         matches!(&hello[..], [LeaseOutput::Send { message: ToLeader::Hello { held, .. }, .. }] if held.len() == 1),
         "{hello:?}"
     );
+}
+
+#[test]
+fn crashed_mounts_files_go_to_its_successor_first() {
+    let mut leader = Leader::new(3, LIMITS);
+    let (crashed, other, successor) = (SessionId(0), 1, 2);
+    let write = |ino| [LeaseSpec::data(ino, 0, 1, Mode::Exclusive)];
+    leader.ask(crashed.0, &write(FILE));
+    leader.ask(other, &write(FILE));
+    leader.step(LeaseEvent::BeginRestart { crashed, successor: None });
+    assert_eq!(grants(&leader.step(LeaseEvent::Closed { session: crashed })), []);
+    assert_eq!(grants(&leader.ask(other, &write(Ino(10)))).len(), 1, "other files are available");
+    leader.step(LeaseEvent::BeginRestart { crashed, successor: Some(SessionId(successor)) });
+    assert_eq!(grants(&leader.ask(successor, &write(FILE)))[0].0, successor);
+    let (_, recall, _) = recalls(&leader.step(LeaseEvent::EndRestart(crashed)))[0];
+    assert_eq!(grants(&leader.receive(successor, ToLeader::Ack { recall, seq: 0 }))[0].0, other);
 }

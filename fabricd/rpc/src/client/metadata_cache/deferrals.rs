@@ -34,6 +34,14 @@ impl MetadataCache {
         (is_current && owner == uid && self.is_live(now)).then_some(settings)
     }
 
+    /// Extends a directory's permission to a subdirectory whose own creation is deferred.
+    pub(crate) fn inherit_deferral(&mut self, parent: Ino, dir: Ino) {
+        let dirs = &mut self.deferrals.0;
+        if let Some(&permission) = dirs.get(&parent).filter(|_| dirs.len() < DIRS_MAX) {
+            dirs.insert(dir, permission);
+        }
+    }
+
     /// Drops a directory's permission before a change that may end it, or whose response will replace it.
     pub(crate) fn end_deferral(&mut self, op: &Op) {
         if let Op::Create { parent: ino, kind: FileKind::File, .. }

@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 
 use kos_types::{Access, Attr, Dirent, Error, ExtentMap, Ino, Kind, Result};
+use kos_types::{Source, StripeId};
 
 use super::MetadataCache;
 use crate::protocol::message::{MountRequest, MountResponse, decode, encode};
@@ -29,6 +30,8 @@ struct SealedDir {
     entries: Vec<(u64, Box<[u8]>)>,
     /// The files that the directory's lease covers.
     by_name: HashMap<Box<[u8]>, Ino>,
+    /// The stripes that the covered files' extents refer to.
+    stripes: std::collections::HashSet<StripeId>,
     is_complete: bool,
     bytes: usize,
 }
@@ -75,7 +78,12 @@ impl SealedDirs {
         }
         for entry in &page.entries {
             let (Dirent { cookie, name, attr }, Ok(encoded)) = (&entry.dirent, encode(entry)) else { return };
-            if entry.file.is_some() {
+            if let Some(file) = &entry.file {
+                for extent in &file.extents {
+                    if let Source::Stripe(stripe, _) = extent.source {
+                        dir.stripes.insert(stripe);
+                    }
+                }
                 dir.by_name.insert(name[..].into(), attr.ino);
                 self.files.insert(attr.ino, (ino, dir.entries.len()));
             }
@@ -92,6 +100,12 @@ impl SealedDirs {
             self.bytes -= dir.bytes;
             self.back_off();
         }
+    }
+
+    pub(super) fn forget_users_of(&mut self, stripe: StripeId) {
+        let users: Vec<_> =
+            self.dirs.iter().filter(|(_, dir)| dir.stripes.contains(&stripe)).map(|(&ino, _)| ino).collect();
+        users.into_iter().for_each(|dir| self.forget(dir));
     }
 
     pub(super) fn clear(&mut self) {

@@ -183,7 +183,7 @@ fn overlapping_extent_responses_answer_any_covered_range() {
     assert_eq!(harness.0.get(NOW, &range(250, u64::MAX)), Some(Ok(expected)));
     assert_eq!(harness.0.get(NOW, &range(SIZE, 1)), Some(Ok(map(Vec::new()))));
     assert_eq!(harness.0.get(NOW, &range(99, 2)), None);
-    harness.0.invalidate_extents();
+    harness.0.invalidate_extents(kos_types::StripeId(1));
     assert_eq!(harness.0.get(NOW, &range(250, 1)), None);
     harness.recall(FILE);
     assert_eq!(harness.0.bytes, 0);

@@ -16,6 +16,7 @@ const WANTED: InitConfig = InitConfig {
     max_readahead: 1 << 20,
     max_pages: 257,
     max_background: 64,
+    congestion_threshold: 48,
     time_gran: 1,
     max_stack_depth: 1,
     request_timeout: 300,

@@ -112,6 +112,7 @@ impl RingMount {
             max_readahead: 128 << 10,
             max_pages: (PAYLOAD_BYTES / 4096) as u16,
             max_background: 64,
+            congestion_threshold: 48,
             ..InitConfig::default()
         };
         let agreed = handshake(&device, &wanted).expect("INIT");

@@ -6,17 +6,17 @@ use std::ops::Range;
 use std::time::Instant;
 
 use kos_rpc::SealedCacheAssignment;
-use kos_types::{Error, Kind, Result, Seal};
+use kos_types::{Error, Ino, Kind, Result, Seal, Seq};
 
-use crate::storage::eviction::LOW_WATERMARK;
+use crate::storage::memory_pressure::LOW_WATERMARK;
 
 /// Size of the blocks in which nodes transfer cache entries. Each block has its own checksum.
-pub(super) const TRANSFER_BLOCK_BYTES: usize = 1 << 20;
+pub(crate) const TRANSFER_BLOCK_BYTES: usize = 1 << 20;
 
 /// Whether a file is dense, which means that at least 7/8 of it is data rather than holes. The cache
 /// allocates memory for the whole of a dense file, including its holes. Only dense files can be fetched from
 /// another node's cache.
-pub(super) const fn is_dense(size: u64, bytes: u64) -> bool {
+pub(crate) const fn is_dense(size: u64, bytes: u64) -> bool {
     bytes >= size / 8 * 7
 }
 
@@ -128,9 +128,22 @@ impl NodeCacheTable {
         }
     }
 
-    /// Returns the number of fetched bytes of each entry.
+    /// Removes a file from the list of files to cache.
+    pub(super) fn unlist(&mut self, ino: Ino) {
+        self.list.iter_mut().for_each(|list| list.retain(|file| file.seal.ino != ino));
+    }
+
+    /// Returns the cached versions of a file.
+    pub(super) fn versions(&self, ino: Ino) -> Vec<Seal> {
+        let all = Seal { ino, since: Seq(0) }..=Seal { ino, since: Seq(u64::MAX) };
+        self.entries.range(all).map(|(&seal, _)| seal).collect()
+    }
+
+    /// Returns the number of fetched bytes of each entry. The last byte counts only once applications can open
+    /// the entry.
     pub(super) fn progress(&self) -> Vec<(Seal, u64)> {
-        self.entries.iter().map(|(&seal, entry)| (seal, entry.filled)).collect()
+        let limit = |entry: &NodeCacheEntry| entry.size.saturating_sub(u64::from(!entry.is_complete));
+        self.entries.iter().map(|(&seal, entry)| (seal, entry.filled.min(limit(entry)))).collect()
     }
 
     /// Returns the cache's capacity in bytes. Shards and cache together must stay below the memory tier's low
@@ -249,7 +262,7 @@ impl NodeCacheTable {
 
 #[cfg(test)]
 mod tests {
-    use kos_types::{Ino, NodeId, Seq};
+    use kos_types::NodeId;
 
     use super::*;
 
@@ -332,7 +345,7 @@ mod tests {
         assert_eq!(piece(&table, 0, TRANSFER_BLOCK_BYTES), Ok(Some((1, false))));
         assert_eq!(piece(&table, 2, TRANSFER_BLOCK_BYTES), Ok(None));
         table.fetching_entry(a.seal).expect("it is made").record_fetched(MIB..2 * MIB, &[2]);
-        assert_eq!(table.progress(), [(a.seal, a.size)]);
+        assert_eq!(table.progress(), [(a.seal, a.size - 1)], "the entry cannot be opened yet");
         assert_eq!(piece(&table, 3, 5), Ok(Some((4, false))));
         assert!(piece(&table, 3, 6).is_err() && piece(&table, 4, 1).is_err());
     }

@@ -1,22 +1,45 @@
 //! The worker that fills this node's cache of sealed files. The leader chooses the files, and the worker
 //! fetches them one at a time.
 
+mod chain;
+mod local_shards;
+
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kos_rpc::{Client, Identity, ShardClient};
-use kos_types::fabric::Files as _;
-use kos_types::{Kind, NodeId, Result};
+use kos_rpc::{Address, Client, ClientOptions, Identity, ShardClient, saved_leader_addr};
+use kos_types::{Error, Extent, Ino, Kind, NodeId, Result, StripeId, fabric};
 
-use super::local_shards::LocalShardReader;
-use super::partial_entry::PartialCacheEntry;
-use super::{NodeSealedCache, chain, from_shards};
-use crate::shard_store::state::ShardNodeState;
+use self::local_shards::LocalShardReader;
+use super::state::ShardNodeState;
+use crate::storage::sealed_cache::from_shards::{self, FileSource};
+use crate::storage::sealed_cache::{NodeSealedCache, PartialCacheEntry};
 use crate::sync::thread::{Stop, Worker};
 
-/// Interval at which the idle worker checks whether entries can be evicted or memory has become available.
-const PERIOD: Duration = Duration::from_millis(200);
+/// How long to wait for an unreachable leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Connects to the leader as a read-only client without a mount, in order to look up extents.
+fn connect(state: &Path) -> Result<Client> {
+    let first = saved_leader_addr(state)
+        .ok_or_else(|| Error::new(Kind::NotFound, "the address of the leader is unknown"))?;
+    let server = Address::cluster(&first.to_string(), Identity::load(state)?)?;
+    let options =
+        ClientOptions { server, dir: String::new(), source: String::new(), timeout: LEADER_TIMEOUT };
+    Client::connect(options, LEADER_TIMEOUT)
+}
+
+impl FileSource for Client {
+    fn extents(&self, ino: Ino, off: u64, len: u64) -> Result<Vec<Extent>> {
+        Ok(fabric::Files::extents(self, ino, off, len)?.extents)
+    }
+
+    fn read_stripe(&self, id: StripeId, at: u64, out: &mut [u8]) -> Result<()> {
+        fabric::Stripes::read_stripe(self, id, at, out)
+    }
+}
 
 /// The connections that the worker uses to fill the cache. One goes to the leader. The other goes to the node
 /// from which a file is being copied. Both stay open only while there are files to fetch.
@@ -27,38 +50,22 @@ struct FetchSources<'a> {
 }
 
 /// Starts the worker that fills the cache. It exits immediately if the node has no memory tier.
-pub(in crate::shard_store) fn start(store: Arc<ShardNodeState>) -> Result<Worker> {
+pub(super) fn start(store: Arc<ShardNodeState>) -> Result<Worker> {
     Worker::start("copier", move |stop| {
         let Some(cache) = &store.near else { return };
         let mut sources = FetchSources { store: &store, node: None, fabric: None };
         while !stop.is_set() {
-            let begun = store.shards.tiers.ram_usage().and_then(|usage| cache.begin_fetch(usage));
-            let fetched = begun.and_then(|partial| {
-                let Some(partial) = partial else { return Ok(false) };
-                sources.fetch(cache, &partial, stop).map(|()| true)
-            });
-            match fetched {
-                Ok(true) => continue,
-                Ok(false) => {}
-                Err(e) if e.kind() == Kind::Interrupted => continue,
-                // Do not log the expected failures: the file does not fit in the cache (`NoSpace`), or has
-                // changed (`Stale`).
-                Err(e) if matches!(e.kind(), Kind::NoSpace | Kind::Stale) => {}
-                Err(e) => cache.events.add("uncopied", &e.to_string()),
+            if !cache.fetch_next(store.shards.tiers.ram_usage(), |partial| sources.fill(cache, partial, stop))
+            {
+                sources.disconnect();
+                cache.wait_for_work();
             }
-            sources.disconnect();
-            cache.wait_for_work(PERIOD);
         }
         sources.disconnect();
     })
 }
 
 impl<'a> FetchSources<'a> {
-    fn fetch(&mut self, cache: &NodeSealedCache, partial: &PartialCacheEntry, stop: &Stop) -> Result<()> {
-        let fetched = self.fill(cache, partial, stop).and_then(|()| cache.finish(partial));
-        fetched.inspect_err(|e| cache.abandon_fetch(partial.file.seal, e.kind() != Kind::Interrupted))
-    }
-
     fn fill(&mut self, cache: &NodeSealedCache, partial: &PartialCacheEntry, stop: &Stop) -> Result<()> {
         if let Some((node, addr)) = partial.file.from.filter(|_| partial.is_dense) {
             let local = self.local_reader(partial, cache.filled_len(partial)?);
@@ -81,16 +88,17 @@ impl<'a> FetchSources<'a> {
     /// number of bytes that are already cached. The reader covers only the rest of the file.
     fn local_reader(&mut self, partial: &PartialCacheEntry, filled: u64) -> LocalShardReader<'a> {
         let file = partial.file;
-        let map = self.fabric().and_then(|fabric| fabric.extents(file.seal.ino, filled, file.size - filled));
+        let extents =
+            self.fabric().and_then(|fabric| fabric.extents(file.seal.ino, filled, file.size - filled));
         // If the extent lookup failed, give the reader no extents. It then finds nothing locally, so all
         // blocks are fetched from the other node.
-        LocalShardReader::new(self.store, map.map(|map| map.extents).unwrap_or_default())
+        LocalShardReader::new(self.store, extents.unwrap_or_default())
     }
 
     fn fabric(&mut self) -> Result<&Client> {
         let fabric = match self.fabric.take() {
             Some(fabric) => fabric,
-            None => from_shards::connect(&self.store.state)?,
+            None => connect(&self.store.state)?,
         };
         Ok(self.fabric.insert(fabric))
     }

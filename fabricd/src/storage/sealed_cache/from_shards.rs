@@ -1,16 +1,11 @@
-//! Fills a cache entry by reading the file's stripes from the nodes that store their shards, several stripes
-//! in parallel.
+//! Fills a cache entry by reading the file's stripes from their shards, several stripes in parallel.
 
 use std::ops::Range;
-use std::path::Path;
 use std::sync::Mutex;
 use std::thread;
-use std::time::Duration;
 
-use kos_rpc::{Address, Client, ClientOptions, Identity, saved_leader_addr};
-use kos_types::fabric::{Files as _, Stripes as _};
 use kos_types::limits::{BLOCK_BYTES, STRIPE_BYTES_MAX};
-use kos_types::{Error, Extent, Kind, Result, Source, lock};
+use kos_types::{Error, Extent, Ino, Kind, Result, Source, StripeId, lock};
 use memmap2::MmapMut;
 
 use super::NodeSealedCache;
@@ -25,23 +20,20 @@ const THREADS: usize = 2;
 /// Maximum number of retries for one range. A retry is needed when compaction moves the data during the
 /// fetch.
 const TRIES_MAX: u32 = 16;
-/// How long to wait for an unreachable leader.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Connects to the leader as a read-only client without a mount, in order to look up extents.
-pub(super) fn connect(state: &Path) -> Result<Client> {
-    let first = saved_leader_addr(state)
-        .ok_or_else(|| Error::new(Kind::NotFound, "the address of the leader is unknown"))?;
-    let server = Address::cluster(&first.to_string(), Identity::load(state)?)?;
-    let options =
-        ClientOptions { server, dir: String::new(), source: String::new(), timeout: LEADER_TIMEOUT };
-    Client::connect(options, LEADER_TIMEOUT)
+/// Access to the extents and stripes of files.
+pub(crate) trait FileSource: Sync {
+    /// Returns the first extents of a byte range, in order and without gaps.
+    fn extents(&self, ino: Ino, off: u64, len: u64) -> Result<Vec<Extent>>;
+
+    /// Fills `out` with verified data from offset `at` of a stripe. Fails with `NotFound` if the stripe is gone.
+    fn read_stripe(&self, id: StripeId, at: u64, out: &mut [u8]) -> Result<()>;
 }
 
 struct ShardFetch<'a> {
     cache: &'a NodeSealedCache,
     partial: &'a PartialCacheEntry,
-    client: &'a Client,
+    source: &'a dyn FileSource,
     /// The offset of the next range that no thread has claimed yet.
     next: Mutex<u64>,
 }
@@ -50,15 +42,15 @@ struct ShardFetch<'a> {
 ///
 /// # Errors
 /// `Interrupted` if the fetch was cancelled; `Stale` if the file has changed; `NoSpace`; `Io`.
-pub(super) fn fetch(
+pub(crate) fn fetch(
     cache: &NodeSealedCache,
     partial: &PartialCacheEntry,
-    client: &Client,
+    source: &dyn FileSource,
     stop: &Stop,
 ) -> Result<()> {
     let next = cache.filled_len(partial)?;
     let parts = (partial.file.size - next).div_ceil(PART);
-    let transfer = ShardFetch { cache, partial, client, next: Mutex::new(next) };
+    let transfer = ShardFetch { cache, partial, source, next: Mutex::new(next) };
     thread::scope(|scope| {
         let others = (1..THREADS as u64).take_while(|&thread| thread < parts);
         let others: Vec<_> = others.map(|_| scope.spawn(|| transfer.run(|| false))).collect();
@@ -98,12 +90,8 @@ impl ShardFetch<'_> {
         let mut end = (start / PART + 1) * PART;
         if !self.partial.is_dense {
             // Skip a hole in one step, because it can span exbibytes.
-            let first = self
-                .client
-                .extents(self.partial.file.seal.ino, start, size - start)?
-                .extents
-                .into_iter()
-                .next();
+            let first =
+                self.source.extents(self.partial.file.seal.ino, start, size - start)?.into_iter().next();
             let hole =
                 first.filter(|first| first.source == Source::Hole).map_or(0, |hole| hole.off + hole.len);
             end = end.max(if hole == size { size } else { hole / PART * PART });
@@ -119,7 +107,7 @@ impl ShardFetch<'_> {
         let mut map = self.partial.map(part.clone())?;
         let (mut at, mut tries) = (part.start, 0);
         while at < part.end {
-            let extents = self.client.extents(self.partial.file.seal.ino, at, part.end - at)?.extents;
+            let extents = self.source.extents(self.partial.file.seal.ino, at, part.end - at)?;
             if extents.is_empty() {
                 return Err(Error::new(Kind::Stale, "cache: the file was truncated"));
             }
@@ -157,7 +145,7 @@ impl ShardFetch<'_> {
             Source::Hole => to[range].fill(0),
             Source::Upstream => return Err(Error::new(Kind::Stale, "cache: the fetched data was evicted")),
             Source::Inline(bytes) => to[range].copy_from_slice(bytes),
-            &Source::Stripe(id, from) => self.client.read_stripe(id, from, &mut to[range])?,
+            &Source::Stripe(id, from) => self.source.read_stripe(id, from, &mut to[range])?,
         }
         Ok(())
     }

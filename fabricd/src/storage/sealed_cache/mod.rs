@@ -1,4 +1,4 @@
-//! A shard node's cache of sealed (immutable) files. It holds complete copies in the memory tier, which local
+//! A node's cache of sealed (immutable) files. It holds complete copies in the memory tier, which local
 //! applications read directly.
 //!
 //! The leader sends a prioritized list of files to cache. The node also serves cached blocks to other nodes,
@@ -9,14 +9,12 @@
 //!
 //! [`kos_rpc::sealed_cache_paths`] defines the file names. The main submodules are:
 //! - `table`: decides what to fetch and what to evict.
-//! - `copier`: runs the fetches.
-//! - `chain`: fetches a file from another node's cache.
 //! - `from_shards`: fetches a file from its shards.
+//!
+//! A standalone node and a cluster member use the same cache. They differ only in where the data comes from; see
+//! `maintenance::sealed_copier` and `shard_store::cache_fill`.
 
-mod chain;
-mod copier;
-mod from_shards;
-mod local_shards;
+pub(crate) mod from_shards;
 mod partial_entry;
 mod table;
 
@@ -27,26 +25,28 @@ use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use kos_core::sealed_cache::ENTRIES_MAX;
 use kos_rpc::{SealedCacheAssignment, SealedCacheStatus, sealed_cache_paths};
-use kos_types::{Error, Kind, Result, Seal, ignore_not_found, lock};
+use kos_types::{Error, Ino, Kind, Result, Seal, ignore_not_found, lock};
 
-pub(super) use self::copier::start;
-use self::partial_entry::{PartialCacheEntry, failed};
-use self::table::{NodeCacheTable, TRANSFER_BLOCK_BYTES};
+pub(crate) use self::partial_entry::PartialCacheEntry;
+use self::partial_entry::failed;
+use self::table::NodeCacheTable;
+pub(crate) use self::table::{TRANSFER_BLOCK_BYTES, is_dense};
 use crate::events::EventLog;
-use crate::storage::eviction::{HIGH_WATERMARK, LOW_WATERMARK};
 use crate::storage::mapped_file;
+use crate::storage::memory_pressure::{HIGH_WATERMARK, LOW_WATERMARK};
 
-/// Maximum number of files that the leader may assign to the cache.
-const LIST_MAX: usize = 4096;
+/// Interval at which an idle cache checks whether entries can be evicted or memory has become available.
+const IDLE_PERIOD: Duration = Duration::from_millis(200);
 /// How long this node holds another node's request for a block that it has not fetched yet. If the block
 /// arrives in that time, the requester needs no retry. The value is half of the requester's timeout.
 const BLOCK_WAIT: Duration = Duration::from_secs(1);
 /// Delay before a failed fetch is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// A shard node's cache of sealed files.
-pub(super) struct NodeSealedCache {
+/// A node's cache of sealed files.
+pub(crate) struct NodeSealedCache {
     dir: PathBuf,
     table: Mutex<NodeCacheTable>,
     /// Notified when the leader sends a new list of files, and when blocks arrive.
@@ -56,7 +56,7 @@ pub(super) struct NodeSealedCache {
 
 impl NodeSealedCache {
     /// Opens the cache in `dir`, keeping the complete entries that an earlier process left there.
-    pub(super) fn open(dir: PathBuf, events: Arc<EventLog>) -> Result<Self> {
+    pub(crate) fn open(dir: PathBuf, events: Arc<EventLog>) -> Result<Self> {
         let mut table = NodeCacheTable::default();
         fs::create_dir_all(&dir).map_err(|e| failed(&e))?;
         let entries = fs::read_dir(&dir).and_then(Iterator::collect::<std::io::Result<Vec<_>>>);
@@ -81,14 +81,14 @@ impl NodeSealedCache {
 
     /// Handles a poll by the leader and returns the cache's status. `files` is the new list of files to
     /// cache, or `None` if it is unchanged. `usage` is the used and total bytes of the memory tier.
-    pub(super) fn update(
+    pub(crate) fn update(
         &self,
         files: Option<Vec<SealedCacheAssignment>>,
         usage: (u64, u64),
     ) -> Result<SealedCacheStatus> {
         let mut table = lock(&self.table);
         match &files {
-            Some(files) if files.len() > LIST_MAX => {
+            Some(files) if files.len() > ENTRIES_MAX => {
                 return Err(Error::new(
                     Kind::TooLarge,
                     "cache: the list has more files than a node can cache",
@@ -152,7 +152,7 @@ impl NodeSealedCache {
 
     /// Evicts cache entries until the given number of bytes has been freed. Entries with the lowest priority
     /// go first. Entries that an application has open are skipped.
-    pub(super) fn shrink(&self, bytes: u64) {
+    pub(crate) fn shrink(&self, bytes: u64) {
         let mut table = lock(&self.table);
         let mut freed = 0;
         for seal in table.eviction_order() {
@@ -163,9 +163,43 @@ impl NodeSealedCache {
         }
     }
 
+    /// Evicts all versions of a file now, and does not fetch them again before the next list arrives. Returns
+    /// false if an application still has one open.
+    pub(crate) fn evict(&self, ino: Ino) -> bool {
+        let mut table = lock(&self.table);
+        for seal in table.versions(ino) {
+            self.evict_if_idle(&mut table, seal);
+            if table.entries.contains_key(&seal) {
+                return false;
+            }
+        }
+        table.unlist(ino);
+        true
+    }
+
+    /// Opens a complete entry for direct reading. The kernel tells the cache when the file has been closed.
+    pub(crate) fn open_complete(&self, seal: Seal) -> Result<Option<File>> {
+        let table = lock(&self.table);
+        let entry = table.entries.get(&seal).filter(|entry| entry.is_complete);
+        entry
+            .map(|_| File::open(sealed_cache_paths::complete_path(&self.dir, seal)).map_err(|e| failed(&e)))
+            .transpose()
+    }
+
+    /// Returns the bytes of file data in the complete entries.
+    pub(crate) fn complete_bytes(&self) -> u64 {
+        let table = lock(&self.table);
+        table
+            .entries
+            .values()
+            .filter(|entry| entry.is_complete)
+            .map(|entry| entry.size.min(entry.memory_bytes))
+            .sum()
+    }
+
     /// Makes room for a new shard of size `bytes`. Cache entries are evicted if the shard would take the
     /// memory tier above its high watermark.
-    pub(super) fn make_space_for_shard(&self, (used, total): (u64, u64), bytes: u64) {
+    pub(crate) fn make_space_for_shard(&self, (used, total): (u64, u64), bytes: u64) {
         if used + bytes > total / 100 * HIGH_WATERMARK {
             self.shrink(used + bytes - total / 100 * LOW_WATERMARK);
         }
@@ -173,7 +207,7 @@ impl NodeSealedCache {
 
     /// Reads one block of a cached file into `out`, to answer another node's request. `at` is the block's
     /// offset in the file. Returns the block's checksum.
-    pub(super) fn read_block(&self, seal: Seal, at: u64, out: &mut [u8]) -> Result<u32> {
+    pub(crate) fn read_block(&self, seal: Seal, at: u64, out: &mut [u8]) -> Result<u32> {
         let not_cached = || Error::new(Kind::NotFound, "cache: the block is not cached on this node");
         if !at.is_multiple_of(TRANSFER_BLOCK_BYTES as u64)
             || out.is_empty()
@@ -215,6 +249,30 @@ impl NodeSealedCache {
         Ok(sum)
     }
 
+    /// Fetches the most important missing file by calling `fill`, and reports any unexpected failure. Returns
+    /// false if the caller should wait for more work.
+    pub(crate) fn fetch_next(
+        &self,
+        usage: Result<(u64, u64)>,
+        fill: impl FnOnce(&PartialCacheEntry) -> Result<()>,
+    ) -> bool {
+        let fetched = usage.and_then(|usage| self.begin_fetch(usage)).and_then(|partial| {
+            let Some(partial) = partial else { return Ok(false) };
+            let seal = partial.file.seal;
+            fill(&partial).and_then(|()| self.finish(partial)).map(|()| true).map_err(|e| {
+                self.abandon_fetch(seal, e.kind() != Kind::Interrupted);
+                Error::new(e.kind(), format!("cached copy of inode {}: {e}", seal.ino.0))
+            })
+        });
+        fetched.unwrap_or_else(|e| {
+            // These failures are expected: the fetch was cancelled, the file does not fit, or it has changed.
+            if !matches!(e.kind(), Kind::Interrupted | Kind::NoSpace | Kind::Stale) {
+                self.events.add("uncopied", &e.to_string());
+            }
+            e.kind() == Kind::Interrupted
+        })
+    }
+
     /// Chooses the next file to fetch, makes space for it and opens its entry. Returns `None` if nothing can
     /// be fetched now.
     fn begin_fetch(&self, usage: (u64, u64)) -> Result<Option<PartialCacheEntry>> {
@@ -240,17 +298,22 @@ impl NodeSealedCache {
         partial.map(Some)
     }
 
-    /// Waits up to `time` for the leader to send a new list of files.
-    fn wait_for_work(&self, time: Duration) {
+    /// Waits briefly for the leader to send a new list of files.
+    pub(crate) fn wait_for_work(&self) {
         let table = lock(&self.table);
         if !table.list_changed {
-            drop(self.wait(table, time));
+            drop(self.wait(table, IDLE_PERIOD));
         }
     }
 
     /// Records that a byte range of the file has been fetched, and tells readers about the progress. `sums`
     /// holds the checksum of each block in the range.
-    fn record_fetched(&self, partial: &PartialCacheEntry, bytes: Range<u64>, sums: &[u32]) -> Result<()> {
+    pub(crate) fn record_fetched(
+        &self,
+        partial: &PartialCacheEntry,
+        bytes: Range<u64>,
+        sums: &[u32],
+    ) -> Result<()> {
         let mut table = lock(&self.table);
         let copy = table.fetching_entry(partial.file.seal)?;
         copy.record_fetched(bytes, sums);
@@ -262,13 +325,15 @@ impl NodeSealedCache {
 
     /// Returns how many bytes have been fetched contiguously from the start of the file. Fails with
     /// `Interrupted` if the fetch was cancelled.
-    fn filled_len(&self, partial: &PartialCacheEntry) -> Result<u64> {
+    pub(crate) fn filled_len(&self, partial: &PartialCacheEntry) -> Result<u64> {
         lock(&self.table).fetching_entry(partial.file.seal).map(|copy| copy.filled)
     }
 
     /// Marks a fully fetched entry as complete, so that applications can read it directly.
-    fn finish(&self, partial: &PartialCacheEntry) -> Result<()> {
+    fn finish(&self, partial: PartialCacheEntry) -> Result<()> {
         let (mut table, seal) = (lock(&self.table), partial.file.seal);
+        // Close the file first, or it would appear to be open in an application.
+        drop(partial);
         let copy = table.fetching_entry(seal)?;
         if copy.filled < copy.size {
             return Err(Error::new(Kind::Io, "cache: the cached copy is incomplete"));
@@ -293,7 +358,7 @@ impl NodeSealedCache {
     }
 
     /// Deletes all entries at shutdown, including those that are in use.
-    pub(super) fn clear(&self) -> Result<()> {
+    pub(crate) fn clear(&self) -> Result<()> {
         *lock(&self.table) = NodeCacheTable::default();
         fs::remove_dir_all(&self.dir).map_err(|e| failed(&e))
     }

@@ -3,15 +3,11 @@
 use std::sync::Mutex;
 use std::thread;
 
-use kos_types::lock;
+use crate::lock;
 
 /// Calls `act` for each item, on at most `threads` threads including the caller's. The items are started in
 /// order, and the results are returned in the order of completion.
-pub(crate) fn map_unordered<T: Sync, R: Send>(
-    items: &[T],
-    threads: usize,
-    act: impl Fn(&T) -> R + Sync,
-) -> Vec<R> {
+pub fn map_unordered<T: Sync, R: Send>(items: &[T], threads: usize, act: impl Fn(&T) -> R + Sync) -> Vec<R> {
     let (rest, results) = (Mutex::new(items.iter()), Mutex::new(Vec::with_capacity(items.len())));
     let work = || {
         for item in std::iter::from_fn(|| lock(&rest).next()) {

@@ -21,10 +21,10 @@ pub(super) fn failed(e: &io::Error) -> Error {
 }
 
 /// A cache entry that is still being fetched.
-pub(super) struct PartialCacheEntry {
-    pub(super) file: SealedCacheAssignment,
+pub(crate) struct PartialCacheEntry {
+    pub(crate) file: SealedCacheAssignment,
     /// Whether the file consists mostly of data rather than holes.
-    pub(super) is_dense: bool,
+    pub(crate) is_dense: bool,
     bytes: File,
     progress: File,
 }
@@ -48,7 +48,7 @@ impl PartialCacheEntry {
 
     /// Memory-maps a byte range of the cached copy for writing. If the file has few holes (is dense), this
     /// also allocates the memory. Otherwise the caller must allocate it with [`populate`] before writing.
-    pub(super) fn map(&self, range: Range<u64>) -> Result<MmapMut> {
+    pub(crate) fn map(&self, range: Range<u64>) -> Result<MmapMut> {
         let len = (range.end - range.start) as usize;
         let map = mapped_file::map(&self.bytes, range.start, len).map_err(|e| failed(&e))?;
         let pages = if self.is_dense { Advice::HugePage } else { Advice::NoHugePage };

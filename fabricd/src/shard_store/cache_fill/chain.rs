@@ -9,10 +9,8 @@ use kos_rpc::ShardClient;
 use kos_types::{Error, Kind, Result};
 use memmap2::MmapMut;
 
-use super::NodeSealedCache;
 use super::local_shards::LocalShardReader;
-use super::partial_entry::PartialCacheEntry;
-use super::table::TRANSFER_BLOCK_BYTES;
+use crate::storage::sealed_cache::{NodeSealedCache, PartialCacheEntry, TRANSFER_BLOCK_BYTES};
 use crate::sync::thread::Stop;
 
 /// The maximum number of block requests in flight to the source node.
