@@ -117,19 +117,19 @@ impl<F: Fabric> Fs<F> {
         }
     }
 
-    /// Calls `flush`, and retries as long as it fails with `Fenced`. That error means that the mount has lost
+    /// Calls `request`, and retries as long as it fails with `Fenced`. That error means that the mount has lost
     /// its session.
     ///
     /// The caller must not hold a lease. The retry needs a new session, and the mount cannot open one while
     /// any request holds a lease.
-    pub(super) fn retry_while_fenced(&self, flush: impl Fn() -> Result<()>) -> Result<()> {
+    pub(crate) fn retry_while_fenced<T>(&self, request: impl Fn() -> Result<T>) -> Result<T> {
         let deadline = self.files.deadline();
         loop {
-            match flush() {
+            match request() {
                 Err(e) if e.kind() == Kind::Fenced && self.is_client_mount && deadline.allows_waiting() => {
                     thread::sleep(FENCE_RETRY_DELAY);
                 }
-                flushed => return flushed,
+                result => return result,
             }
         }
     }

@@ -20,6 +20,7 @@ use crate::second_mount::*;
 
 const NAMES: &str = "user.kos.names";
 const MODES: [&str; 2] = ["committed", "buffered"];
+const DEADLINE: Duration = Duration::from_secs(120);
 
 fn create(dir: &File, name: &str) -> File {
     let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
@@ -79,17 +80,21 @@ impl Program {
         Self { child, results }
     }
 
-    fn run_within(&self, line: &str, time: Duration) -> Option<i32> {
+    fn begin(&self, line: &str) {
         writeln!(self.child.stdin.as_ref().expect("stdin"), "{line}").expect("write");
+    }
+
+    fn result_within(&self, time: Duration) -> Option<i32> {
         self.results.recv_timeout(time).ok()
     }
 
     fn run(&self, line: &str) -> i32 {
-        self.run_within(line, Duration::from_secs(120)).expect(line)
+        self.begin(line);
+        self.result_within(DEADLINE).expect(line)
     }
 
     fn finish(mut self) {
-        writeln!(self.child.stdin.as_ref().expect("stdin"), "sys.exit()").expect("write");
+        self.begin("sys.exit()");
         assert!(self.child.wait().expect("wait").success());
     }
 }
@@ -129,7 +134,8 @@ impl Outage {
             let program = Program::start(&self.second.mem().join(attempt.to_string()));
             assert_eq!(program.run("os.fsync(create('first'))"), 0);
             self.proxy.set_down(true);
-            if let Some(result) = program.run_within(write, Duration::from_millis(500)) {
+            program.begin(write);
+            if let Some(result) = program.result_within(Duration::from_millis(500)) {
                 assert_eq!(result, 0);
                 stranded = Some(program);
             } else {
@@ -170,6 +176,22 @@ fn unsent_files_survive_a_fence_and_a_crash() {
         if crashes {
             crash(supervisor);
         }
+        outage.expect_both_files(&dir, program);
+    }
+}
+
+#[test]
+fn queries_about_unsent_directories_survive_a_fence() {
+    // These calls bypass the mount's name cache and take no lease, so they wait for the queue at once.
+    let get_flags = "import fcntl; fcntl.ioctl(files[0], 0x80086601, bytes(8))";
+    for (query, errno) in [(get_flags, 0), ("os.getxattr('sub', 'user.kos.usage')", libc::ENODATA)] {
+        let outage = Outage::new("buffered");
+        let (dir, program) = outage.strand_files();
+        program.begin(query);
+        assert!(!dir.join("a").exists(), "the lookup waits for the fence");
+        outage.proxy.set_down(false);
+        assert_eq!(program.result_within(DEADLINE), Some(errno), "{query}");
+        assert_eq!(program.run("assert [os.stat(dir).st_nlink for dir in ('.', 'sub')] == [3, 3]"), 0);
         outage.expect_both_files(&dir, program);
     }
 }

@@ -374,11 +374,11 @@ impl Client {
         Ok(())
     }
 
-    /// Opens a queued file that cannot be sent, because its session is lost. Crash recovery needs this.
+    /// Opens a queued file that cannot be sent, because its session is lost.
     pub(super) fn open_stranded(&self, ino: Ino, access: Access) -> Option<Attr> {
         let mut queue = self.queued()?;
         let claim = queue.find(ino)?.record.claim;
-        if self.session().is_ok_and(|(current, _)| current == claim) {
+        if self.is_leased(claim) && self.session().is_ok_and(|(current, _)| current == claim) {
             return None;
         }
         while queue.find(ino)?.state == SendState::InFlight {

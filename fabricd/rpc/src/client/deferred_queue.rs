@@ -207,8 +207,9 @@ impl DeferredQueue {
             .max()
     }
 
-    pub(super) fn has_subdir_of(&self, dir: Ino) -> bool {
-        self.files.iter().any(|file| file.record.create.is_dir && file.record.create.parent == dir)
+    pub(super) fn subdirs_of(&self, dir: Ino) -> impl Iterator<Item = Ino> {
+        let creates = self.files.iter().map(|file| &file.record.create);
+        creates.filter(move |create| create.is_dir && create.parent == dir).map(|create| create.ino)
     }
 
     pub(super) fn lookup(&self, dir: Ino, name: &[u8]) -> Option<Attr> {

@@ -6,12 +6,23 @@ use std::time::Duration;
 
 use kos_types::fabric::DeferredScope;
 use kos_types::limits::LIST_ENTRIES_MAX;
-use kos_types::{Attr, Dirent, ExtentMap, Ino, Result};
+use kos_types::{Attr, Dirent, Error, ExtentMap, Ino, Kind, Result};
 
 use super::metadata_cache::queried_inode;
 use super::{Attachments, Client, answer, unexpected};
 use crate::protocol::message::{MountRequest, MountResponse};
 use crate::protocol::trailer::{LeasePurpose, ReadLeaseRequest};
+
+/// Whether queued files could not be sent because their session is lost. Passes on any other error.
+///
+/// A lookup or `stat` must then be answered without sending them. It cannot wait for the next session, which starts
+/// only after the caller has released its leases.
+fn is_fenced(sent: Result<()>) -> Result<bool> {
+    match sent {
+        Err(e) if e.kind() == Kind::Fenced => Ok(true),
+        sent => sent.map(|()| false),
+    }
+}
 
 impl Client {
     /// Returns the response from the metadata cache if possible, and otherwise sends the request.
@@ -83,15 +94,53 @@ impl Client {
     /// Returns an inode's attributes. The times of a directory include its deferred creates.
     pub(super) fn current_attr(&self, ino: Ino) -> Result<Attr> {
         // The link count would depend on whether the leader has applied a queued mkdir yet.
-        if self.queued().is_some_and(|queue| queue.has_subdir_of(ino)) {
-            self.send_scope(DeferredScope::Inode(ino))?;
-        }
+        let has_subdirs = self.queued().is_some_and(|queue| queue.subdirs_of(ino).next().is_some());
+        let is_stranded = has_subdirs && is_fenced(self.send_scope(DeferredScope::Inode(ino)))?;
         let changed = self.queued().and_then(|queue| queue.last_change(ino));
-        let mut attr = self.attributes(&MountRequest::Attr(ino))?;
+        let mut attr = if is_stranded {
+            self.attr_with_stranded_subdirs(ino)
+        } else {
+            self.attributes(&MountRequest::Attr(ino))
+        }?;
         if let Some(time) = changed.filter(|&time| time > attr.ctime) {
             (attr.mtime, attr.ctime) = (time, time);
         }
         Ok(attr)
+    }
+
+    /// Returns the attributes of a directory whose queued subdirectories must wait for the next session.
+    fn attr_with_stranded_subdirs(&self, dir: Ino) -> Result<Attr> {
+        // The next session may apply a mkdir at any moment, so repeat until the same ones are missing before and after
+        // the query. The loop ends because nothing is queued until that session has emptied the queue.
+        let mut missing = self.uncounted_subdirs(dir)?;
+        loop {
+            let attr = self.attributes(&MountRequest::Attr(dir))?;
+            let before = std::mem::replace(&mut missing, self.uncounted_subdirs(dir)?);
+            if before == missing {
+                return Ok(Attr { nlink: attr.nlink.saturating_add(missing.len() as u32), ..attr });
+            }
+        }
+    }
+
+    /// Returns the queued subdirectories that the link count in an `Attr` response for `dir` leaves out.
+    fn uncounted_subdirs(&self, dir: Ino) -> Result<Vec<Ino>> {
+        let queued: Vec<_> = self.deferred().subdirs_of(dir).collect();
+        if self.is_queued(dir) {
+            return Ok(queued);
+        }
+        let mut missing = Vec::new();
+        for ino in queued {
+            match self.exchange(
+                &MountRequest::Attr(ino),
+                b"",
+                &mut Attachments::default(),
+                self.options.timeout,
+            ) {
+                Err(e) if e.kind() == Kind::Stale => missing.push(ino),
+                response => drop(response?),
+            }
+        }
+        Ok(missing)
     }
 
     /// Looks up a name. Also leases the inode that is found, unless other mounts keep changing the directory.
@@ -100,15 +149,16 @@ impl Client {
             return self.with_queued_entries(attr);
         }
         let request = MountRequest::Lookup(dir, name.to_vec());
-        self.send_preceding(&request, self.options.timeout)?;
+        let is_stranded = is_fenced(self.send_preceding(&request, self.options.timeout))?;
         let leases = self.metadata_cache.with(|cache, now| ReadLeaseRequest {
             for_result: cache.is_wanted(now, dir).then_some(LeasePurpose::Stat),
             ..cache.request(now, Vec::new())
         });
-        self.with_queued_entries(answer!(
-            Attr,
-            self.call_with_leases(&request, leases, self.options.timeout)
-        )?)
+        match self.call_with_leases(&request, leases, self.options.timeout) {
+            // The leader does not know the directory yet, so its only entries are the queued ones.
+            Err(e) if is_stranded && e.kind() == Kind::Stale => Err(Error::new(Kind::NotFound, "lookup")),
+            response => self.with_queued_entries(answer!(Attr, response)?),
+        }
     }
 
     /// Updates a directory's attributes if it has entries that the leader does not know yet.

@@ -104,7 +104,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
 
     /// Handles GETXATTR. `size` is the caller's buffer size, or 0 to request only the length.
     pub(crate) fn getxattr(&self, node: Ino, name: &[u8], size: u32) -> FuseResult<XattrReply> {
-        value(size, self.fs.xattr(node, name).map_err(|e| self.fs.error_in_dir(node, e, Kind::NoAttr)))
+        // The leader computes some attributes, so a deferred file may have to be sent first.
+        let found = self.fs.retry_while_fenced(|| self.fs.xattr(node, name));
+        value(size, found.map_err(|e| self.fs.error_in_dir(node, e, Kind::NoAttr)))
     }
 
     pub(crate) fn listxattr(&self, node: Ino, size: u32) -> FuseResult<XattrReply> {
