@@ -10,7 +10,7 @@ use kos_types::{NodeId, Result, lock};
 
 use crate::PendingCall;
 use crate::messages::{ReplicationMessage, decode};
-use crate::peer_queues::{ReplicationJob, progress_in};
+use crate::peer_queues::{ReplicationJob, is_reported_elsewhere, progress_in};
 use crate::replica::ReplicaInner;
 
 /// The largest change that is sent directly. It fits into an idle socket's buffer, so sending does not block.
@@ -31,7 +31,9 @@ impl ReplicaInner {
         for (node, call) in calls {
             if !call.wait(until.saturating_duration_since(Instant::now())) {
                 self.queues.send(node, ReplicationJob::Finish { term, call });
-            } else if let Err(e) = self.finish_append(node, term, call) {
+            } else if let Err(e) = self.finish_append(node, term, call)
+                && !is_reported_elsewhere(&e)
+            {
                 kos_types::log!("kos-replication: cannot replicate to {}: {e}", node.name());
             }
         }

@@ -147,14 +147,18 @@ impl PeerQueues {
     }
 }
 
+/// Whether an error only says that a peer is unreachable or has no replica yet.
+pub(crate) fn is_reported_elsewhere(error: &Error) -> bool {
+    matches!(error.kind(), Kind::TimedOut | Kind::Busy | Kind::Unsupported)
+}
+
 fn run(inner: &Weak<ReplicaInner>, node: NodeId, jobs: &Receiver<ReplicationJob>) {
     let mut reported = None;
     for job in jobs {
         let Some(inner) = inner.upgrade() else { return };
-        // Run the job, and log unexpected errors. Do not log that a peer is unreachable or has no replica
-        // yet, because those conditions are reported elsewhere. Log a repeating error only once.
+        // Log a repeating error only once.
         if let Err(e) = inner.run_job(node, job)
-            && !matches!(e.kind(), Kind::TimedOut | Kind::Busy | Kind::Unsupported)
+            && !is_reported_elsewhere(&e)
             && reported.replace(e.clone()).as_ref() != Some(&e)
         {
             kos_types::log!("kos-replication: cannot replicate to {}: {e}", node.name());
