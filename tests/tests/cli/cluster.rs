@@ -371,6 +371,28 @@ fn node_with_several_disks_keeps_its_metadata_mirrors() {
 }
 
 #[test]
+fn interrupted_start_of_a_local_cluster_can_be_repeated() {
+    let cluster = LocalCluster(TestEnv::new());
+    cluster.0.kos(&["up"], 0);
+    cluster.0.write_synced("file", b"words");
+    cluster.0.kos(&["down"], 0);
+    // A directory in place of node 3's settings makes the conversion fail halfway.
+    let (dir, settings) = (cluster.data_dir_of(3), cluster.data_dir_of(3).join("joined.toml"));
+    fs::create_dir_all(&settings).expect("mkdir");
+    fs::copy(cluster.0.state().join("kosfs-state"), dir.join("kosfs-state")).expect("copies");
+    assert!(cluster.0.kos(&["up", "--nodes", "3"], 1).contains("create a cluster member from"));
+    fs::remove_dir(&settings).expect("rmdir");
+    cluster.0.kos(&["up", "--nodes", "3"], 0);
+    cluster.wait_until_healthy(1);
+    assert_eq!(cluster.0.read("file"), b"words");
+    cluster.0.kos(&["down"], 0);
+
+    fs::remove_file(&settings).expect("removes");
+    assert!(cluster.0.kos(&["up"], 0).contains("joined.toml is missing"));
+    cluster.0.kos(&["down"], 0);
+}
+
+#[test]
 fn nodes_on_their_own_filesystems_take_over_from_node_1() {
     let cluster = LocalCluster(TestEnv::new());
     cluster.0.kos(&["up"], 0);
@@ -525,9 +547,14 @@ fn clusters_from_older_versions_open_intact() {
         // Without the list, `--nodes` must not replace the nodes with empty ones.
         fs::remove_file(state.join("nodes.toml")).expect("removes");
         assert!(cluster.0.kos(&["up", "--nodes", "6"], 1).contains("nodes.toml does not list"));
-        fs::write(state.join("nodes.toml"), list).expect("writes");
+        // The list may name a directory anywhere.
+        let moved = cluster.0.root.path().join("moved");
+        fs::rename(cluster.data_dir_of(3), &moved).expect("moves");
+        fs::write(state.join("nodes.toml"), list.replace("nodes/3", &moved.to_string_lossy()))
+            .expect("writes");
         drop(ports);
         cluster.0.kos(&["up"], 0);
+        wait_for("all nodes", || cluster.status()["nodes_up"] == 1 + list.matches("[[node]]").count());
         let mut listing = Command::new("python3");
         listing.arg(states.with_file_name("look.py")).arg(&mount);
         let expected =
@@ -544,7 +571,9 @@ fn shards_of_node_that_stays_down_are_rebuilt() {
     // Use the fault-injection build of the daemon, which supports `KOS_HASTE`. The daemon normally waits one
     // minute before it rebuilds the shards of an unreachable node. `KOS_HASTE=6` shortens that wait to ten
     // seconds.
-    copy_binary("kos", &env.root.path().join("kos"));
+    for name in ["kos", "mount-kosfs"] {
+        copy_binary(name, &env.root.path().join(name));
+    }
     fs::copy(faulty_daemon(), env.root.path().join("fabricd")).expect("copies");
     let kos = |args: &[&str], code| {
         let mut command = Command::new(env.root.path().join("kos"));

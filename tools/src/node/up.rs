@@ -144,8 +144,9 @@ fn up(args: &cli::Up) -> Outcome {
     if nodes::cluster(node)?.spans_machines() || !local_nodes.is_empty() && !stays_standalone {
         mount_point::check_available(&mount)?;
         // Start the additional local nodes before converting the cluster to Raft. The conversion contacts the
-        // cluster's voting nodes, and the local nodes may be among them.
-        if !is_new_cluster {
+        // cluster's voting nodes, and the local nodes may be among them. A new cluster contacts nobody, and after an
+        // interrupted attempt its nodes cannot start until the conversion is complete.
+        if !node.path.join(NEW_CLUSTER).exists() {
             nodes::start(local_nodes, tier_ram)?;
         }
         let how = if args.accept_loss || args.from_backup {

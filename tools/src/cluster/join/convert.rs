@@ -4,11 +4,13 @@
 //! First, `fabricd --migrate` confirms that this machine has the newest metadata. The conversion takes effect
 //! when `joined.toml` is written. If the machine crashes before that, all steps can safely be repeated.
 
+use std::fs::{self, File};
 use std::io;
 use std::net::SocketAddr;
+use std::os::unix::fs::symlink;
 use std::path::Path;
 
-use kos_rpc::{MemberList, cluster_files};
+use kos_rpc::{MemberList, cluster_files, local_nodes};
 use kos_types::NodeId;
 
 use super::local;
@@ -61,6 +63,20 @@ pub(super) fn remove_standalone_files(data_dir: &DataDir) -> Outcome<()> {
         .map_err(|error| Failure::io("clean up in", &data_dir.path, &error))
 }
 
+/// Makes `nodes/ID` lead to an additional node's data directory. A member list can name any directory, but a cluster
+/// member looks for its additional nodes only there.
+fn link_moved_node(state: &DataDir, id: u16, dir: &DataDir) -> Outcome<()> {
+    let parent = state.path.join(local_nodes::DIR);
+    let usual = parent.join(id.to_string());
+    if usual.canonicalize().is_ok_and(|path| path == dir.path) {
+        return Ok(());
+    }
+    fs::create_dir_all(&parent)
+        .and_then(|()| symlink(&dir.path, &usual))
+        .and_then(|()| File::open(&parent)?.sync_all())
+        .map_err(|error| Failure::io(&format!("create a link to node {id} at"), &usual, &error))
+}
+
 impl LocalMembership {
     /// Converts a node into a member of a Raft cluster. `state` is the node's data directory. Its daemon must
     /// not be running.
@@ -98,7 +114,9 @@ impl LocalMembership {
             let Some(dir) = &member.state else { continue };
             member.addr = beside(addr, member.addr);
             let local = Self { node: Some(member.id), addr: Some(member.addr), ..joined.clone() };
-            DataDir::resolve(dir).and_then(|dir| local.write(&dir)).map_err(failed)?;
+            let dir = DataDir::resolve(dir).map_err(failed)?;
+            link_moved_node(state, member.id, &dir)?;
+            local.write(&dir).map_err(failed)?;
         }
         nodes::write(state, &cluster)?;
         let mut replica = DataDir::resolve(&state.path.join(cluster_files::REPLICA_DIR)).map_err(failed)?;

@@ -33,6 +33,21 @@ pub(super) fn private_address(members: &[MemberEntry]) -> Outcome<SocketAddr> {
     }
 }
 
+/// Names the additional nodes that have credentials but cannot be started, because their settings are missing.
+fn warn_of_unconfigured_nodes(data_dir: &DataDir) -> Outcome<()> {
+    for dir in nodes::local_dirs(data_dir)? {
+        if dir.path.join("tls").exists() && LocalMembership::load(&dir)?.is_none() {
+            cli::print_error(format_args!(
+                "the node in {} is not started, because its file {} is missing; copy that file from another \
+                 node, and give it this node's number and a free port",
+                dir.path.display(),
+                cluster_files::JOINED
+            ));
+        }
+    }
+    Ok(())
+}
+
 impl LocalMembership {
     /// Returns whether this machine runs several nodes, and the cluster has no others.
     pub(crate) fn is_local_cluster(&self, data_dir: &DataDir) -> Outcome<bool> {
@@ -74,6 +89,7 @@ impl LocalMembership {
 
     /// Applies `--nodes` and `--netns`, and in a local cluster also `--mount` and `--accept-loss`.
     pub(super) fn with_local_options(mut self, data_dir: &DataDir, args: &cli::Up) -> Outcome<Self> {
+        warn_of_unconfigured_nodes(data_dir)?;
         let additional = self.additional_nodes(data_dir)?;
         let existing = additional.len() as u32 + 1;
         nodes::refuse_shrinking(data_dir, existing, args.nodes)?;
