@@ -45,6 +45,8 @@ fn files_cached_under_their_directory_stay_coherent() {
     fill(&here.join("set"), FILES);
     let cases = ["chmod", "unlink", "unseal", "busy"];
     cases.iter().for_each(|case| fill(&here.join(case), 3));
+    // The daemon's own mount buffers closed files for some seconds, and each late commit recalls a prefetched lease.
+    File::open(daemon.mount()).and_then(|root| root.sync_all()).expect("sync");
     let sealing =
         requests(&daemon, || assert_eq!(seal_tree(&there), (Some(0), "sealed: 1212 files\n".into())));
     assert!(sealing < FILES / 2, "{sealing}");
