@@ -7,7 +7,7 @@
 use std::fs;
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -50,22 +50,38 @@ fn is_stuck(process: u32) -> bool {
     let stat = |dir: PathBuf| fs::read_to_string(dir.join("stat")).unwrap_or_default();
     let dir = PathBuf::from(format!("/proc/{process}"));
     let main = stat(dir.clone());
-    let waits = |thread: fs::DirEntry| holds_connection(&main, &stat(thread.path()));
+    let waits = |thread: fs::DirEntry| {
+        holds_connection(&main, &stat(thread.path()), || is_notifying_kernel(&thread.path()))
+    };
     fs::read_dir(dir.join("task")).is_ok_and(|all| all.flatten().any(waits))
 }
 
 /// Whether a blocked thread is keeping the FUSE connection of a killed process open. If so, the watchdog may
 /// abort the connection.
 ///
-/// Both arguments are `stat` lines from /proc. The first describes the process's main thread, and the second
+/// `main` and `thread` are `stat` lines from /proc. The first describes the process's main thread, and the second
 /// describes the thread to check.
 ///
 /// - In `mount.kosfs`, every blocked thread counts. That process never waits for a data disk.
-/// - In a daemon, a blocked thread counts only if it invalidates directory entries. Other threads may just be
+/// - In a daemon, a blocked thread counts only if it invalidates the kernel's caches. Other threads may just be
 ///   waiting for a disk. Aborting would then destroy a connection that the next daemon needs.
-fn holds_connection(main: &str, thread: &str) -> bool {
-    main.contains("(mount.kosfs) Z ") && thread.contains(") D ")
-        || main.contains(") Z ") && thread.contains(&format!("({SWEEPER}) D "))
+fn holds_connection(main: &str, thread: &str, is_notifying: impl FnOnce() -> bool) -> bool {
+    main.contains(") Z ")
+        && thread.contains(") D ")
+        && (main.contains("(mount.kosfs) ") || thread.contains(&format!("({SWEEPER}) ")) || is_notifying())
+}
+
+/// Whether the thread with this directory in /proc is writing to the FUSE device. Only an invalidation blocks there.
+fn is_notifying_kernel(thread: &Path) -> bool {
+    let device = || {
+        // The file starts with the number of the system call and its first argument.
+        let call = fs::read_to_string(thread.join("syscall")).ok()?;
+        let mut words = call.split(' ');
+        words.next()?.parse().ok().filter(|number| [libc::SYS_write, libc::SYS_writev].contains(number))?;
+        let descriptor = u32::from_str_radix(words.next()?.strip_prefix("0x")?, 16).ok()?;
+        fs::read_link(thread.join("fd").join(descriptor.to_string())).ok()
+    };
+    device().is_some_and(|path| path == Path::new("/dev/fuse"))
 }
 
 /// Returns the current time in microseconds of CLOCK_BOOTTIME, the clock of [`Arena::valid_until`].
@@ -239,11 +255,26 @@ mod tests {
     #[test]
     fn a_killed_mount_process_is_stuck_if_any_thread_waits_in_the_kernel() {
         let (recall, sweep) = ("8 (lease-return) D 1", format!("8 ({SWEEPER}) D 1"));
-        assert!(
-            holds_connection("7 (mount.kosfs) Z 1", recall) && holds_connection("7 (fabricd) Z 1", &sweep)
-        );
-        assert!(
-            !holds_connection("7 (mount.kosfs) S 1", recall) && !holds_connection("7 (fabricd) Z 1", recall)
-        );
+        let holds = |main, thread| holds_connection(main, thread, || false);
+        assert!(holds("7 (mount.kosfs) Z 1", recall) && holds("7 (fabricd) Z 1", &sweep));
+        assert!(!holds("7 (mount.kosfs) S 1", recall) && !holds("7 (fabricd) Z 1", recall));
+    }
+
+    #[test]
+    fn a_killed_daemon_is_stuck_if_a_thread_waits_in_an_invalidation() {
+        let thread = tempfile::tempdir().expect("a directory");
+        fs::create_dir(thread.path().join("fd")).expect("mkdir");
+        for (descriptor, target) in [("fd/26", "/dev/fuse"), ("fd/27", "/var/lib/kosfs/shards/0")] {
+            std::os::unix::fs::symlink(target, thread.path().join(descriptor)).expect("symlink");
+        }
+        let holds = |main, number, descriptor| {
+            fs::write(thread.path().join("syscall"), format!("{number} {descriptor} 0x7f00 0x28\n"))
+                .expect("write");
+            holds_connection(main, "8 (pages) D 1", || is_notifying_kernel(thread.path()))
+        };
+        assert!(holds("7 (fabricd) Z 1", libc::SYS_write, "0x1a"));
+        assert!(!holds("7 (fabricd) S 1", libc::SYS_write, "0x1a"));
+        assert!(!holds("7 (fabricd) Z 1", libc::SYS_write, "0x1b"));
+        assert!(!holds("7 (fabricd) Z 1", libc::SYS_fsync, "0x1a"));
     }
 }
