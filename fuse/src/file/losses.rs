@@ -43,6 +43,15 @@ pub(crate) struct LossLog {
     /// The total number of losses at each of the last two fsyncs of the mount's root, older first. These
     /// values are used to count the losses since either fsync.
     reported: (u64, u64),
+    /// The total number of losses at the last syncfs(2) or sync(2).
+    seen_by_syncfs: u64,
+}
+
+fn fail_if_any(count: u64) -> Result<()> {
+    match count {
+        0 => Ok(()),
+        count => Err(Error::new(Kind::Io, format!("sync: buffered writes of {count} files were discarded"))),
+    }
 }
 
 fn unix_time() -> Duration {
@@ -58,6 +67,7 @@ impl LossLog {
             listed: VecDeque::new(),
             total: 0,
             reported: (0, 0),
+            seen_by_syncfs: 0,
         }
     }
 
@@ -133,12 +143,14 @@ impl LossLog {
     pub(crate) fn check_mount(&mut self) -> Result<()> {
         let before = self.reported.1;
         self.mark_reported(before);
-        match self.total - before {
-            0 => Ok(()),
-            count => {
-                Err(Error::new(Kind::Io, format!("sync: buffered writes of {count} files were discarded")))
-            }
-        }
+        fail_if_any(self.total - before)
+    }
+
+    /// Fails if any file has lost buffered writes since the last call or [`Self::check_mount`]. The losses do not
+    /// count as reported, because the caller may be sync(2), which ignores errors.
+    pub(crate) fn check_syncfs(&mut self) -> Result<()> {
+        let seen = std::mem::replace(&mut self.seen_by_syncfs, self.total);
+        fail_if_any(self.total - seen.max(self.reported.1))
     }
 
     pub(crate) fn report(&self) -> Report {
@@ -157,6 +169,7 @@ mod tests {
         assert_eq!(losses.check_mount(), Ok(()));
         (0..2 * LISTED_MAX as u64).for_each(|nth| losses.add(Ino(nth), Some("é".repeat(PATH_BYTES_MAX))));
         assert!(losses.check_file(Ino(0)).is_err() && losses.check_file(Ino(0)).is_ok());
+        assert!(losses.check_syncfs().is_err() && losses.check_syncfs().is_ok());
         assert!(losses.check_mount().is_err());
         let text = losses.report().to_string();
         let report = Report::parse(&text).expect("a report");

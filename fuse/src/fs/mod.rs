@@ -51,6 +51,7 @@ pub(crate) use self::domain::InodeDomain;
 use self::handles::Handles;
 pub(crate) use self::recall::{CacheThreads, MountCache, TrackedCaches};
 pub(crate) use self::reclaim::{ATTEMPTS_MAX, FENCE_RETRY_DELAY, should_retry};
+pub(crate) use self::sync::SyncCall;
 use crate::arena::{Arena, BufferPool, KernelInodes, exactly_once};
 use crate::control::{ControlFile, ControlTree};
 use crate::file::{FileTable, now};

@@ -7,6 +7,14 @@ use super::{Fs, InodeDomain};
 use crate::control::MOUNT_ROOT;
 use crate::file::IoMode;
 
+/// The system call that syncs a directory.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum SyncCall {
+    Fsync,
+    /// syncfs(2) or sync(2), which the kernel sends as the same request.
+    SyncFs,
+}
+
 impl<F: Fabric> Fs<F> {
     /// Handles close(2) of one descriptor.
     ///
@@ -88,11 +96,11 @@ impl<F: Fabric> Fs<F> {
         if flags & libc::O_DSYNC != 0 && is_direct() { self.fsync(ino, handle) } else { Ok(()) }
     }
 
-    /// Handles fsync(2) of a directory.
+    /// Handles fsync(2) of a directory, or syncfs(2) of the mount's root.
     ///
     /// An fsync of the mount's root flushes the whole mount. On a standalone node's own mount, it also flushes the other
     /// mounts. Do not make that call on a thread that serves FUSE requests, because their flushes may depend on this mount.
-    pub(crate) fn fsync_dir(&self, ino: Ino) -> Result<()> {
+    pub(crate) fn fsync_dir(&self, ino: Ino, call: SyncCall) -> Result<()> {
         let flushed = if InodeDomain::of(ino).is_stored() {
             self.sync_entries(ino)
         } else if self.is_client_mount {
@@ -103,7 +111,11 @@ impl<F: Fabric> Fs<F> {
         self.await_submissions();
         // Sync even if a flush failed, so that the other files become durable.
         let synced = self.fabric.sync().and(flushed);
-        if ino == MOUNT_ROOT { lock(&self.files.losses).check_mount().and(synced) } else { synced }
+        match call {
+            _ if ino != MOUNT_ROOT => synced,
+            SyncCall::Fsync => lock(&self.files.losses).check_mount().and(synced),
+            SyncCall::SyncFs => lock(&self.files.losses).check_syncfs().and(synced),
+        }
     }
 
     /// Sends a directory's deferred creates. Fails once if any of its creates was lost.

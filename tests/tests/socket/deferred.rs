@@ -241,6 +241,9 @@ fn unsent_files_are_dropped_with_a_lost_lock() {
     assert_eq!(fs::read_dir(dir).expect("list").count(), 1);
     drop(held);
     program.finish();
+    // sync(2) sends the same request and ignores the error, so it must not use up the report.
+    let synced = rustix::fs::syncfs(File::open(outage.second.dir()).expect("open"));
+    assert!(matches!(synced, Err(Errno::IO) | Ok(())), "{synced:?}: older kernels do not forward the call");
     assert_eq!(outage.sync_and_stop(), Some(Errno::IO));
 }
 

@@ -184,7 +184,8 @@ impl<F: Fabric + 'static> FuseDispatcher<F> {
                 all.readdir(node, off, dir_listing::<true>(reply, size));
             }
             Operation::Releasedir { .. } | Operation::Destroy => reply.done(Ok(())),
-            Operation::Fsyncdir { .. } | Operation::SyncFs => all.fsyncdir(node, context, empty(reply)),
+            Operation::Fsyncdir { .. } => all.fsyncdir(node, context, empty(reply)),
+            Operation::SyncFs => all.syncfs(node, context, empty(reply)),
             Operation::Getlk(wanted) => reply.answer(all.getlk(node, lock_of(&wanted)).map(lock)),
             Operation::Setlk { lock, wait } => {
                 all.setlk((node, lock.fh), lock_of(&lock), wait, context, empty(reply));

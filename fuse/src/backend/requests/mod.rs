@@ -42,7 +42,7 @@ use self::writing::{LeasedWrite, fsync};
 use crate::arena::exactly_once;
 use crate::control;
 use crate::file::ReadData;
-use crate::fs::{ATTEMPTS_MAX, Allocate, Caller, Fs, InodeDomain};
+use crate::fs::{ATTEMPTS_MAX, Allocate, Caller, Fs, InodeDomain, SyncCall};
 use crate::kernel_cache::CacheMode;
 use crate::leases::{AccessedRange, is_write_access, whole_file};
 use crate::waiting::Requester;
@@ -349,6 +349,14 @@ impl<F: Fabric + 'static> RequestHandler<F> {
     }
 
     pub(crate) fn fsyncdir(&self, node: Ino, context: RequestContext, reply: impl ReplyFn<()>) {
+        self.sync_dir(node, SyncCall::Fsync, context, reply);
+    }
+
+    pub(crate) fn syncfs(&self, root: Ino, context: RequestContext, reply: impl ReplyFn<()>) {
+        self.sync_dir(root, SyncCall::SyncFs, context, reply);
+    }
+
+    fn sync_dir(&self, node: Ino, call: SyncCall, context: RequestContext, reply: impl ReplyFn<()>) {
         let timeout = self.start_timeout(context);
         if !InodeDomain::of(node).is_stored() {
             let fs = Arc::clone(&self.fs);
@@ -357,12 +365,12 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             // dropped, which sends EIO.
             let flush = move || {
                 let _timeout = timeout;
-                reply(map_errno(fs.fsync_dir(node)));
+                reply(map_errno(fs.fsync_dir(node, call)));
             };
             drop(thread::Builder::new().name("sync".into()).spawn(flush));
             return;
         }
-        reply(map_errno(self.fs.fsync_dir(node)));
+        reply(map_errno(self.fs.fsync_dir(node, call)));
     }
 
     pub(crate) fn statfs(&self, node: Ino) -> FuseResult<StatfsReply> {
