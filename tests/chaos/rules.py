@@ -14,6 +14,8 @@ GRACE = 5.0
 WRITEBACK = 8.0
 # Operations on files that no other machine changes. A mount that was only silent must complete them.
 PRIVATE = ("create", "sync", "journal", "tree-file")
+# The directories of those files.
+PRIVATE_DIRS = ("/names/", "/journals/", "/trees/")
 
 
 def during(faults: list[Fault], start: float, end: float) -> list[Fault]:
@@ -27,6 +29,17 @@ def error_rule(kind: str, machine: int, faults: list[Fault]) -> str | None:
     if any(fault.hits(machine) for fault in faults):
         return "rule 2" if kind in PRIVATE else None
     return "rule 5"
+
+
+def failed_sync(message: str, machine: int, faults: list[Fault]) -> Iterator[str]:
+    """`kos sync` may fail only to report losses that the faults allow, such as that of a file that others changed."""
+    _, _, paths = message.partition("Recent writes to these files were lost:\n")
+    if not paths:
+        yield f"kos sync fails on machine {machine}: {message}"
+    for path in paths.splitlines():
+        kind = "create" if any(directory in path for directory in PRIVATE_DIRS) else "write"
+        if rule := error_rule(kind, machine, faults):
+            yield f"{rule}: machine {machine} discarded writes to {path.strip()}"
 
 
 def unsynced_at_power_cut(faults: list[Fault], closed: float) -> bool:

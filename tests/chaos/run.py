@@ -19,6 +19,7 @@ from pathlib import Path
 import cache_load
 import lock_gate
 import overload
+import rules
 import timeline
 from audit import Audit
 from history import Fault, Op, history
@@ -162,9 +163,15 @@ class Run:
         self.audit.check_mount(last, "at the end")
         self.audit.check_disks(random.sample(self.machines.all, len(self.machines.all) - 1), "at the end")
         self.stuck += self.audit.violations
+        # The first sync reports the losses of the whole run. The second must succeed.
+        synced = self.machines.on(
+            last, "for i in $(seq 60); do kos ps | grep -q root || break; sleep 1; done; kos sync", 300
+        )
+        if synced.returncode:
+            self.stuck += rules.failed_sync(synced.stderr, last, self.faults)
         copied = self.machines.on(
             last,
-            "for i in $(seq 60); do kos ps | grep -q root || break; sleep 1; done; kos sync && rm -rf"
+            "kos sync && rm -rf"
             f" {COPY} && mkdir {COPY} && cd {HOME} && cp -r log flock lockf guarded names jobs journals trees {COPY}"
             f" && mkdir {COPY}/results && cd /kos/jobs && for job in [0-9]*; do [ -d $job ] || continue;"
             f" mkdir {COPY}/results/$job; for file in status stdout result; do [ ! -e $job/$file ]"

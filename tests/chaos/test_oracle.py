@@ -9,6 +9,7 @@ from audit import missing
 from history import Fault, Op, body
 from promises import Check
 from records import JOB_OUTPUT, record
+from rules import failed_sync
 
 ONE = frozenset({1})
 CUT = Fault("cut-5", 1, 10, 20, silent=ONE)
@@ -117,6 +118,17 @@ class Oracle(unittest.TestCase):
         self.store(tags[1], bytes(120))
         self.store(f"{tags[2]}.damaged", body(tags[2]))
         self.assertEqual(missing(tags, self.files), tags[1:])
+
+    def test_final_sync_reports_only_losses_that_a_fault_allows(self) -> None:
+        def verdict(path: str, fault: Fault) -> str:
+            message = f"kos: not all data could be synced\nRecent writes to these files were lost:\n  {path}\n"
+            return "\n".join(failed_sync(message, 1, [fault]))
+
+        shared, private = "/kos/mem/chaos/page", "/kos/mem/chaos/journals/1.5"
+        self.assertEqual([verdict(shared, CUT), verdict(private, CUT_WITH_LOCK)], ["", ""])
+        self.assertIn("rule 2", verdict(private, CUT))
+        self.assertIn("rule 5", verdict(shared, OVERLOAD))
+        self.assertIn("kos sync fails", "\n".join(failed_sync("kos: timed out\n", 1, [HALT])))
 
     def test_errors_need_a_crash_or_silence_of_their_machine(self) -> None:
         failed = Op(1, "append", "-", "1.5", 12, 13, "!EIO")
