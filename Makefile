@@ -89,6 +89,8 @@ TUTORIALS := $(MACHINES) tests/tutorials/run.py
 CHAOS := $(MACHINES) tests/chaos/run.py
 # The faults of make test. make soak runs all faults.
 FAULTS := kill-daemon,kill-mount,stop-6,cut-5,one-way-out,lossy,slow-disk,hung-disk-8,full,flicker,down,drain,upgrade,clone,flip-bits
+# This test checks a documented latency limit, so it runs while no other test competes for the CPU.
+LATENCY_TEST := stalled_node_delays_writes_within_documented_limit
 # Expands to the arguments that select the cluster tests of a target, which is test or soak.
 cluster_tests = --exact $(shell sed -n 's/^$(1) //p' tests/cluster-tests.txt)
 
@@ -174,6 +176,7 @@ test: test-deps rocksdb
 	@$(STEP) suites-programs tests/suites/tools.sh
 	@$(STEP) s3-servers tests/upstream/install.sh minio rclone
 	@$(MAKE) --no-print-directory -j test-own test-others || { $(STEP) end; exit 1; }
+	@$(STEP) latency $(TEST) --test cli -- $(LATENCY_TEST)
 	@$(MAKE) --no-print-directory -j test-faults test-fuzz || { $(STEP) end; exit 1; }
 	@$(STEP) end
 
@@ -185,7 +188,7 @@ test-own:
 	@$(STEP) topology env KOS_TOPOLOGY=cluster $(TEST) --test node --test jobs -- --test-threads 3 $(call cluster_tests,test)
 
 test-others:
-	@$(STEP) machines $(TEST) --test cli -- --test-threads 2 machines::
+	@$(STEP) machines $(TEST) --test cli -- --test-threads 2 --skip $(LATENCY_TEST) machines::
 	@$(STEP) demo $(MACHINES) examples/serve/machines.sh
 	@$(STEP) python $(MACHINES) tests/python/run.sh
 	@$(STEP) upstream $(MACHINES) tests/upstream/run.py
