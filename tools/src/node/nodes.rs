@@ -207,7 +207,7 @@ fn stop_with(nodes: Vec<(MemberEntry, DataDir)>, how: Signal) -> Outcome<usize> 
             stopping.push((member.id, data_dir, daemon));
         }
     }
-    // The first node may be the leader, which must not see the others as failed.
+    // Stop the main node before the others. It may be the leader, which must not see them as failed.
     let (first, others) = stopping.split_at(stopping.len().min(1));
     signal_and_wait(first, how)?;
     signal_and_wait(others, how)?;

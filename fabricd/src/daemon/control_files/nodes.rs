@@ -159,7 +159,7 @@ impl DaemonView {
         ]
     }
 
-    /// Returns the directory names under `/kos/nodes`. In a Raft cluster, the first node of each machine also appears
+    /// Returns the directory names under `/kos/nodes`. In a Raft cluster, the main node of each machine also appears
     /// under its host name, unless another machine has the same name.
     fn directories(&self) -> Vec<(NodeId, String)> {
         let (nodes, uses_raft) = (self.storage_nodes(), self.leader_id.is_some());

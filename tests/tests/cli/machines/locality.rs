@@ -45,7 +45,7 @@ fn first_node_prefetches_inputs_and_is_not_mistaken_for_the_leader() {
     machines[1].expect(&["setfattr", "-n", "user.kos.seal", "-v", "1", "/kos/mem/file"]);
     // The job never opens the file, so only the scheduler's prefetch can cache it.
     let data_on = |node: &str| run_command(&machines[1], &format!("node={node}"), "true").1;
-    wait_for("a copy on the first machine", || data_on("node-1") == ALL);
+    wait_for("a copy on node 1", || data_on("node-1") == ALL);
     assert_ne!(data_on("node-2"), ALL);
     assert_ne!(data_on("node-3"), ALL);
 }
