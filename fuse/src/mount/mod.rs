@@ -204,12 +204,14 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     let hand_over = hand_over(&fs, &backend);
     let backend_ended = serve(backend, ended)?;
     let connection = match fs.arena.server() {
+        // The mount was unmounted or aborted, and its number may belong to another mount by now.
+        _ if was_gone => None,
         // Reuse the connection number that the previous process saved. Looking it up by path could go wrong,
         // because the mount may have been moved or covered by another mount.
-        Some((_, connection)) if options.remote => connection,
-        _ => find_connection(&options.dir, was_gone)?,
+        Some((_, connection)) if options.remote => Some(connection),
+        _ => Some(find_connection(&options.dir)?),
     };
-    fs.arena.set_server(std::process::id(), connection);
+    connection.inspect(|&connection| fs.arena.set_server(std::process::id(), connection));
     let flusher = Flusher::start(Arc::clone(&fs.files))?;
     let waiter_threads = (
         WaiterThread::start(&fs.fabric, &fs.job_waiters, F::jobs_changed)?,
@@ -219,7 +221,7 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     Ok(Mounted {
         dir: options.dir.clone(),
         connection,
-        abort: attach::AbortHandle::open(connection).ok(),
+        abort: connection.and_then(|connection| attach::AbortHandle::open(connection).ok()),
         write_back: Arc::new({
             let (fs, caches) = (Arc::clone(&fs), Arc::clone(&caches));
             move || write_back(&*caches, &fs.leases.mappable_files())
@@ -250,7 +252,6 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
             move || fs.drain().and_then(|()| write_back(&*caches, &fs.inodes_with_droppable_pages()))
         }),
         flush: Arc::new(move |user| fs.flush_all(user)),
-        was_unmounted: was_gone,
         _namespace: namespace()?,
         ended: backend_ended,
         _flusher: flusher,
@@ -268,9 +269,9 @@ fn open_arena(inherited: Option<OwnedFd>) -> Result<Arc<Arena>> {
 
 /// Returns the FUSE connection number of the mount at `dir`. Also raises the kernel's readahead size for that
 /// mount. The mount must already be serving requests.
-fn find_connection(dir: &Path, was_gone: bool) -> Result<u32> {
+fn find_connection(dir: &Path) -> Result<u32> {
     let dev = fs::metadata(dir).map_err(|e| Error::io("mount: stat", &e))?.dev();
-    if !was_gone && let Err(e) = raise_readahead(dev) {
+    if let Err(e) = raise_readahead(dev) {
         kos_types::log!("kos-fuse: readahead stays at the kernel's default: {e}");
     }
     // The connection number is the device number in the kernel's internal encoding.

@@ -45,8 +45,9 @@ const ABORT_AFTER: Duration = Duration::from_secs(2);
 /// A mount in this process.
 pub struct Mounted {
     pub(super) dir: PathBuf,
-    /// The FUSE connection number, as listed in fusectl.
-    pub(super) connection: u32,
+    /// The FUSE connection number, as listed in fusectl. `None` if the connection had already ended when this
+    /// process took over.
+    pub(super) connection: Option<u32>,
     /// The handle for aborting the FUSE connection. `None` if fusectl was not available when the mount
     /// started.
     pub(super) abort: Option<AbortHandle>,
@@ -61,8 +62,6 @@ pub struct Mounted {
     pub(super) flush_inherited_caches: Box<dyn Fn() + Send + Sync>,
     pub(super) hand_over: Box<HandOver>,
     pub(super) add_control: Arc<AddControl>,
-    /// Whether the filesystem was already unmounted when this process took over.
-    pub(super) was_unmounted: bool,
     pub(super) _namespace: File,
     /// A channel for waiting until the FUSE backend has stopped. It disconnects once the backend has exited
     /// and has dropped its reference to the `Fabric`.
@@ -134,12 +133,12 @@ impl Mounted {
         }
     }
 
-    /// Whether the filesystem was already unmounted when this process took over. That happens if the previous
-    /// process was killed during or after an unmount. This process still flushes the inherited write buffers
-    /// when it shuts down.
+    /// Whether the FUSE connection had already ended when this process took over. That happens if the previous
+    /// process was killed during or after an unmount, or if the mount was aborted. This process still flushes
+    /// the inherited write buffers when it shuts down.
     #[must_use]
     pub const fn was_unmounted(&self) -> bool {
-        self.was_unmounted
+        self.connection.is_none()
     }
 
     /// Invalidates the pages that the previous mount process had cached, and commits that process's buffered
@@ -234,7 +233,8 @@ impl Mounted {
     }
 
     fn abort_connection(&self) -> Result<()> {
-        match self.abort.as_ref().map_or_else(|| abort(self.connection), AbortHandle::abort) {
+        let Some(connection) = self.connection else { return Ok(()) };
+        match self.abort.as_ref().map_or_else(|| abort(connection), AbortHandle::abort) {
             // The connection has already ended, so there is nothing to abort.
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
             other => other.map_err(|e| Error::io("unmount: abort", &e)),

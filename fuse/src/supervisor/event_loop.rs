@@ -106,7 +106,10 @@ pub(super) fn run(program: &Path, command: CommandFactory, upgrade: Option<&Path
                     SupervisorAction::SignalDaemon(what) => supervisor.signal(what),
                     SupervisorAction::Exit(code) => {
                         supervisor.watchdog.iter().filter(|_| code != 0).for_each(Watchdog::give_up);
-                        return Ok(code);
+                        // An aborted mount is a failure even if the last daemon has shut down cleanly. A service
+                        // manager then mounts the filesystem again.
+                        let was_aborted = supervisor.watchdog.is_some_and(|watchdog| watchdog.has_aborted);
+                        return Ok(code.max(was_aborted.into()));
                     }
                 }
             }

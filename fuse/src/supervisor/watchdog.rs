@@ -107,11 +107,13 @@ pub(super) struct Watchdog {
     handled_expiry: u64,
     /// When the watchdog first noticed that the mount's process had been killed but could not exit.
     stuck_since: Option<Instant>,
+    /// Whether the watchdog has aborted the mount of a process that could not exit.
+    pub(super) has_aborted: bool,
 }
 
 impl Watchdog {
     pub(super) const fn new(arena: Arc<Arena>, device: Arc<OwnedFd>) -> Self {
-        Self { arena, device, handled_expiry: 0, stuck_since: None }
+        Self { arena, device, handled_expiry: 0, stuck_since: None, has_aborted: false }
     }
 
     /// Returns the time until the next check.
@@ -142,7 +144,9 @@ impl Watchdog {
         };
         if self.stuck_since.get_or_insert_with(Instant::now).elapsed() > STUCK {
             self.stuck_since = None;
-            match abort(connection) {
+            let aborted = abort(connection);
+            self.has_aborted |= aborted.is_ok();
+            match aborted {
                 Ok(()) => kos_types::log!(
                     "kos-fuse: the mount's process was killed but could not exit; the mount was aborted"
                 ),
