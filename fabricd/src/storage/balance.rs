@@ -7,9 +7,10 @@ use kos_types::Result;
 
 use super::StorageLog;
 use super::location::{PlacementView, TierId};
+use super::mover::ShardMove;
 use super::redundancy::can_place;
 use super::repair::REPAIR_BATCH_BYTES;
-use super::shards::{self, ShardMove};
+use super::shards;
 use super::stripes::Stripes;
 
 /// Maximum number of index entries that one rebalancing step scans. Each step ends with a sync.

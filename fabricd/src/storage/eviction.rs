@@ -4,18 +4,17 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
-use kos_code::shard;
 use kos_core::read;
-use kos_types::{Class, Kind, Pin, Policy, Result, Share, StripeId};
+use kos_rpc::ShardName;
+use kos_types::{Class, Error, Kind, Pin, Policy, Result, Share, StripeId};
 
 use super::StorageLog;
 use super::location::{ShardLocation, TargetTier, TierId};
 use super::memory_pressure::{LOW_WATERMARK, SpillableMemory};
+use super::mover::ShardMove;
 use super::reservations::coded;
 use super::sealed_cache::NodeSealedCache;
-use super::shards::ShardMove;
 use super::stripes::Stripes;
-use super::writing::placement_rotation;
 
 /// Stripes are moved between tiers in batches, with one sync per batch. These constants limit the bytes and
 /// the number of stripes in a batch.
@@ -136,28 +135,15 @@ impl Stripes {
             self.reassess(id, |damaged| damaged)?;
         }
         let good = self.intact_locations(id, geometry, self.defects.damaged(id))?;
-        let mut siblings: Vec<ShardLocation> = good.iter().flatten().copied().collect();
-        for (index, old) in (0..).zip(good) {
-            let Some(old) = old.filter(|old| old.tier != to.tier() && old.tier != TierId::Nodes) else {
-                continue;
-            };
-            let (payload, layout) = match self.shards.read_whole(id, index) {
-                Ok(whole) => whole,
-                // The shard's disk is stalled, so the shard cannot be moved until the disk recovers.
-                Err(e) if e.kind() == Kind::TimedOut => return Err(e),
-                // Mark the shard as damaged. The rebuilder will recreate and report it.
-                Err(_) => {
-                    self.reassess(id, |damaged| damaged | 1 << index)?;
-                    continue;
-                }
-            };
-            let (header, table) = shard::frame(id, index, geometry, &layout, &payload)?;
-            let first = placement_rotation((id, index));
-            let new = self.tiers().append(to, first, &siblings, &[&header, &payload, &table])?;
-            *bytes += old.location.len;
-            siblings.push(new);
-            moves.push(ShardMove { id, index, old: Some(old), new, is_repair: false });
-        }
+        let stripe: Vec<_> = (0..).zip(good).filter_map(|(index, at)| Some((id, index, at?))).collect();
+        let is_moved = |at: &ShardLocation| at.tier != to.tier() && at.tier != TierId::Nodes;
+        let unreadable = |(_, index): ShardName, e: Error| match e.kind() {
+            // The shard's disk is stalled, so the shard cannot be moved until the disk recovers.
+            Kind::TimedOut => Err(e),
+            // Mark the shard as damaged. The rebuilder will recreate and report it.
+            _ => self.reassess(id, |damaged| damaged | 1 << index),
+        };
+        *bytes += self.shards.copy_stripe(&stripe, to, is_moved, |_| true, unreadable, moves)?;
         Ok(())
     }
 }

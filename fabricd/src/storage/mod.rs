@@ -14,7 +14,7 @@
 //! - Reading and freeing: `stripes` and `shards`.
 //! - Placement: `tiers`, `nodes`, `layout` and `location`.
 //! - Redundancy: `redundancy` and `safety` decide; `repair`, `reconcile`, `surplus` and `strays` act.
-//! - Memory: `memory_tier`, `memory_shares`, `memory_pressure`, `lru`, `eviction` and `remote_memory`.
+//! - Memory: `memory_tier`, `memory_shares`, `memory_pressure`, `lru`, `eviction`, `mover` and `remote_memory`.
 //! - Caching of sealed files: `cache_coordinator` decides, and `sealed_cache` holds the copies.
 
 use kos_types::{NodeId, Result, StripeId};
@@ -35,6 +35,7 @@ pub(crate) mod mapped_file;
 pub(crate) mod memory_pressure;
 pub(crate) mod memory_shares;
 pub(crate) mod memory_tier;
+mod mover;
 pub(crate) mod nodes;
 mod pinned_memory;
 mod rebuild_delay;

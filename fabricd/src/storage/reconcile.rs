@@ -10,10 +10,11 @@ use kos_types::{Kind, Result, StripeId};
 
 use super::StorageLog;
 use super::location::{PlacementView, ShardLocation};
+use super::mover::ShardMove;
 use super::nodes::{RemoteNode, RemoteNodes};
 use super::redundancy;
 use super::safety::SurplusDecision;
-use super::shards::{self, ShardIndexEntry, ShardMove};
+use super::shards::{self, ShardIndexEntry};
 use super::stripes::Stripes;
 use crate::metadata::db::MetadataStore;
 

@@ -12,8 +12,9 @@ use kos_types::map_unordered;
 use kos_types::{Class, Error, Geometry, Kind, NodeId, Pin, Policy, Result, StripeId, lock};
 
 use super::location::{Destination, ShardLocation, TierId};
+use super::mover::ShardMove;
 use super::redundancy::{self, can_place, excess};
-use super::shards::{self, ShardIndexEntry, ShardMove, Stray};
+use super::shards::{self, ShardIndexEntry, Stray};
 use super::stripes::Stripes;
 use super::{IndexChanges, StorageLog};
 

@@ -10,13 +10,11 @@ use kos_code::shard::{self, HEADER_BYTES, ShardHeader};
 use kos_code::stripe::FramedShard;
 use kos_core::{MetadataRead, keys, read, record};
 use kos_rpc::ShardName;
-use kos_store::fault;
 use kos_types::limits::BLOCK_BYTES;
 use kos_types::{Cache, Error, Kind, NodeId, Result, StripeId};
 
-use super::location::{Destination, ShardLocation, TargetTier, TierId};
+use super::location::{ShardLocation, TierId};
 use super::tiers::{Tiers, VolatileStorage};
-use super::writing::placement_rotation;
 use crate::events::EventLog;
 use crate::metadata::db::MetadataStore;
 
@@ -37,9 +35,6 @@ const DELETE_BATCH: usize = 8192;
 /// the first few records.
 const SCAN_PAGE: usize = 256;
 
-/// When shards are moved to disk, a sync runs each time this many bytes have been written.
-const MOVE_BYTES: u64 = 64 << 20;
-
 /// Maximum number of retries for a read whose shard is moved concurrently.
 const MOVES_MAX: u32 = 3;
 
@@ -53,7 +48,7 @@ struct OpenShard {
 /// Locates and reads shards, and caches their headers and checksum tables.
 pub(crate) struct Shards {
     pub(crate) tiers: Tiers,
-    db: Arc<MetadataStore>,
+    pub(super) db: Arc<MetadataStore>,
     cache: Cache<(StripeId, u8), Arc<OpenShard>>,
 }
 
@@ -67,18 +62,6 @@ pub(crate) fn key(id: StripeId, index: u8) -> Vec<u8> {
 
 /// An entry in the table of local shards: (stripe ID, shard number within the stripe, location).
 pub(crate) type ShardIndexEntry = (StripeId, u8, ShardLocation);
-
-/// A shard move that is not committed yet. The new copy has been written, but the shard index does not point
-/// to it.
-#[derive(Clone, Copy)]
-pub(crate) struct ShardMove {
-    pub(crate) id: StripeId,
-    pub(crate) index: u8,
-    pub(crate) old: Option<ShardLocation>,
-    pub(crate) new: ShardLocation,
-    /// True if the old shard was missing or damaged, and false if it is only being relocated.
-    pub(crate) is_repair: bool,
-}
 
 /// A local copy of a shard that the shard index does not list.
 #[derive(Debug, Clone, Copy)]
@@ -436,81 +419,6 @@ impl Shards {
         })
     }
 
-    /// Moves shards within this node, and updates the index. The list must be sorted by stripe.
-    ///
-    /// The predicate `moved` selects the shards to move, and `allowed` selects the permitted destinations.
-    /// The old locations are added to `replaced`, even if a later shard fails. The caller must sync the index
-    /// and free them.
-    ///
-    /// `exclude` returns a guard that keeps other threads from changing the index. A shard that they free or
-    /// replace while it is being copied is skipped.
-    pub(crate) fn move_local<G>(
-        &self,
-        shards: &[ShardIndexEntry],
-        to: TargetTier,
-        moved: impl Fn(&ShardLocation) -> bool,
-        allowed: impl Fn(Destination) -> bool,
-        exclude: impl Fn() -> G,
-        replaced: &mut Vec<ShardLocation>,
-    ) -> Result<()> {
-        let (mut copies, mut bytes) = (Vec::new(), 0);
-        let copied = shards.chunk_by(|a, b| a.0 == b.0).try_for_each(|stripe| {
-            let mut siblings: Vec<_> = stripe.iter().map(|shard| shard.2).filter(|at| !moved(at)).collect();
-            for &(id, index, old) in stripe.iter().filter(|shard| moved(&shard.2)) {
-                // The buffer is bounded: a shard has at most 4 MiB plus its header and checksum table.
-                let mut data = vec![0; old.location.len as usize];
-                match self.tiers.read(&old, 0, &mut data) {
-                    // The shard was freed meanwhile, so its range may already hold other data.
-                    _ if self.locate(id, index)? != Some(old) => continue,
-                    read => read?,
-                }
-                let new = self.tiers.append_where(
-                    to,
-                    placement_rotation((id, index)),
-                    &siblings,
-                    &[&data],
-                    &allowed,
-                )?;
-                siblings.push(new);
-                copies.push(((id, index, old), new));
-                bytes += old.location.len;
-            }
-            if bytes < MOVE_BYTES {
-                return Ok(());
-            }
-            bytes = 0;
-            self.commit_copies(&std::mem::take(&mut copies), &exclude, replaced)
-        });
-        self.commit_copies(&copies, &exclude, replaced).and(copied)
-    }
-
-    /// Syncs new copies of shards, and points the index at them. Each item is (old entry, new location).
-    fn commit_copies<G>(
-        &self,
-        copies: &[(ShardIndexEntry, ShardLocation)],
-        exclude: impl Fn() -> G,
-        replaced: &mut Vec<ShardLocation>,
-    ) -> Result<()> {
-        let on_disk = copies.iter().filter(|(_, new)| new.tier == TierId::Disk).map(|(_, new)| new.shard_dir);
-        if let Err(e) = self.sync_dirs(&on_disk.collect()).and_then(|()| self.db.check_writable()) {
-            return copies.iter().map(|(_, new)| self.tiers.free(new)).fold(Err(e), Result::and);
-        }
-        let (_excluded, mut current) = (exclude(), Vec::new());
-        for &((id, index, old), new) in copies {
-            if self.locate(id, index)? == Some(old) {
-                current.push(((id, index, old), new));
-            } else {
-                replaced.push(new);
-            }
-        }
-        self.db.write(current.iter().map(|&((id, index, _), new)| (key(id, index), new.encode())))?;
-        for ((id, index, old), _) in current {
-            self.invalidate(id, index);
-            replaced.push(old);
-        }
-        Ok(())
-    }
-
     /// Frees the local shards in the list, and logs any failure.
     pub(crate) fn free_local(&self, locations: &[ShardLocation]) {
         for location in locations.iter().filter(|location| location.as_remote().is_none()) {
@@ -529,22 +437,6 @@ impl Shards {
 
     pub(crate) fn sync_dirs(&self, shard_dirs: &BTreeSet<usize>) -> Result<()> {
         self.tiers.sync(shard_dirs).into_iter().try_for_each(|(_, synced)| synced)
-    }
-
-    /// Moves all shards from memory to disk, and then closes the memory tier. This ensures that a reboot
-    /// after a clean shutdown loses nothing.
-    pub(crate) fn evacuate_memory(&mut self) -> Result<()> {
-        fault::at(fault::MOVE).map_err(|e| Error::io("move to disk", &e))?;
-        self.move_local(
-            &all(&self.db)?,
-            TargetTier::Disk,
-            |at| at.tier == TierId::Memory,
-            |_| true,
-            || (),
-            &mut Vec::new(),
-        )?;
-        self.db.sync_now()?;
-        self.tiers.close_ram()
     }
 
     /// Invalidates the cached header and location of a shard that was moved or freed.

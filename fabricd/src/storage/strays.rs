@@ -14,9 +14,10 @@ use kos_types::limits::BLOCK_BYTES;
 use kos_types::{Result, lock};
 
 use super::location::{ShardLocation, TierId};
+use super::mover::ShardMove;
 use super::safety::SurplusDecision;
 use super::set_aside::SetAsideSegment;
-use super::shards::{ABSENT_DIRS, ShardMove, Shards, Stray};
+use super::shards::{ABSENT_DIRS, Shards, Stray};
 use super::stripes::Stripes;
 use super::{StorageLog, abandoned};
 use crate::metadata::db::MetadataStore;

@@ -17,8 +17,9 @@ use kos_types::{Cache, Class, Error, Geometry, Kind, NodeId, Pin, Policy, Result
 use super::IndexChanges;
 use super::location::ShardLocation;
 use super::lru::Lru;
+use super::mover::ShardMove;
 use super::redundancy::Defects;
-use super::shards::{self, ShardMove, Shards, Stray};
+use super::shards::{self, Shards, Stray};
 use super::tiers::Tiers;
 use super::writing::UncommittedStripes;
 use crate::counters::Counters;

@@ -11,8 +11,8 @@ use kos_types::{Kind, NodeId, Result};
 
 use super::StorageLog;
 use super::location::ShardLocation;
+use super::mover::ShardMove;
 use super::safety::{self, SurplusDecision};
-use super::shards::ShardMove;
 use super::stripes::Stripes;
 
 impl Stripes {

@@ -1,0 +1,137 @@
+//! Copies shards between the tiers and disks of one node.
+//!
+//! [`Shards::copy_stripe`] copies every shard that is spilled or promoted, on a standalone node and on a cluster
+//! member. A member commits the copies here, because it has only the shard index. A standalone node commits them
+//! with `Stripes::commit_moves`, which also maintains the stripe records and the repair queue.
+
+use kos_rpc::ShardName;
+use kos_store::fault;
+use kos_types::{Error, Result, StripeId};
+
+use super::location::{Destination, ShardLocation, TargetTier, TierId};
+use super::shards::{self, ShardIndexEntry, Shards};
+use super::writing::placement_rotation;
+
+/// When shards are moved to disk, a sync runs each time this many bytes have been written.
+const MOVE_BYTES: u64 = 64 << 20;
+
+/// A shard move that is not committed yet. The new copy has been written, but the shard index does not point
+/// to it.
+#[derive(Clone, Copy)]
+pub(crate) struct ShardMove {
+    pub(crate) id: StripeId,
+    pub(crate) index: u8,
+    pub(crate) old: Option<ShardLocation>,
+    pub(crate) new: ShardLocation,
+    /// True if the old shard was missing or damaged, and false if it is only being relocated.
+    pub(crate) is_repair: bool,
+}
+
+impl Shards {
+    /// Copies the local shards of one stripe that `moved` selects, and adds the copies to `moves`. The predicate
+    /// `allowed` selects the permitted destinations. Returns the bytes copied.
+    ///
+    /// A shard is copied together with its checksums, so a read or the scrub still detects any damage. If a shard
+    /// cannot be read, the callback `unreadable` decides whether the other shards are copied.
+    pub(super) fn copy_stripe(
+        &self,
+        stripe: &[ShardIndexEntry],
+        to: TargetTier,
+        moved: impl Fn(&ShardLocation) -> bool,
+        allowed: impl Fn(Destination) -> bool,
+        unreadable: impl Fn(ShardName, Error) -> Result<()>,
+        moves: &mut Vec<ShardMove>,
+    ) -> Result<u64> {
+        let mut bytes = 0;
+        let mut siblings: Vec<_> = stripe.iter().map(|shard| shard.2).filter(|at| !moved(at)).collect();
+        for &(id, index, old) in stripe.iter().filter(|shard| moved(&shard.2)) {
+            // The buffer is bounded: a shard has at most 4 MiB plus its header and checksum table.
+            let mut data = vec![0; old.location.len as usize];
+            match self.tiers.read(&old, 0, &mut data) {
+                // The shard was freed meanwhile, so its range may already hold other data.
+                _ if self.locate(id, index)? != Some(old) => {}
+                Err(e) => unreadable((id, index), e)?,
+                Ok(()) => {
+                    let first = placement_rotation((id, index));
+                    let new = self.tiers.append_where(to, first, &siblings, &[&data], &allowed)?;
+                    siblings.push(new);
+                    bytes += old.location.len;
+                    moves.push(ShardMove { id, index, old: Some(old), new, is_repair: false });
+                }
+            }
+        }
+        Ok(bytes)
+    }
+
+    /// Moves shards within this node, and updates the index. The list must be sorted by stripe.
+    ///
+    /// The predicate `moved` selects the shards to move, and `allowed` selects the permitted destinations.
+    /// The old locations are added to `replaced`, even if a later shard fails. The caller must sync the index
+    /// and free them.
+    ///
+    /// `exclude` returns a guard that keeps other threads from changing the index. A shard that they free or
+    /// replace while it is being copied is skipped.
+    pub(crate) fn move_local<G>(
+        &self,
+        shards: &[ShardIndexEntry],
+        to: TargetTier,
+        moved: impl Fn(&ShardLocation) -> bool,
+        allowed: impl Fn(Destination) -> bool,
+        exclude: impl Fn() -> G,
+        replaced: &mut Vec<ShardLocation>,
+    ) -> Result<()> {
+        let (mut moves, mut bytes) = (Vec::new(), 0);
+        let copied = shards.chunk_by(|a, b| a.0 == b.0).try_for_each(|stripe| {
+            bytes += self.copy_stripe(stripe, to, &moved, &allowed, |_, e| Err(e), &mut moves)?;
+            if bytes < MOVE_BYTES {
+                return Ok(());
+            }
+            bytes = 0;
+            self.commit_copies(&std::mem::take(&mut moves), &exclude, replaced)
+        });
+        self.commit_copies(&moves, &exclude, replaced).and(copied)
+    }
+
+    /// Syncs new copies of shards, and points the index at them.
+    fn commit_copies<G>(
+        &self,
+        moves: &[ShardMove],
+        exclude: impl Fn() -> G,
+        replaced: &mut Vec<ShardLocation>,
+    ) -> Result<()> {
+        let on_disk = moves.iter().filter(|one| one.new.tier == TierId::Disk).map(|one| one.new.shard_dir);
+        if let Err(e) = self.sync_dirs(&on_disk.collect()).and_then(|()| self.db.check_writable()) {
+            return moves.iter().map(|one| self.tiers.free(&one.new)).fold(Err(e), Result::and);
+        }
+        let (_excluded, mut current) = (exclude(), Vec::new());
+        for one in moves {
+            if self.locate(one.id, one.index)? == one.old {
+                current.push(one);
+            } else {
+                replaced.push(one.new);
+            }
+        }
+        self.db.write(current.iter().map(|one| (shards::key(one.id, one.index), one.new.encode())))?;
+        for one in current {
+            self.invalidate(one.id, one.index);
+            replaced.extend(one.old);
+        }
+        Ok(())
+    }
+
+    /// Moves all shards from memory to disk, and then closes the memory tier. This ensures that a reboot
+    /// after a clean shutdown loses nothing.
+    pub(crate) fn evacuate_memory(&mut self) -> Result<()> {
+        fault::at(fault::MOVE).map_err(|e| Error::io("move to disk", &e))?;
+        self.move_local(
+            &shards::all(&self.db)?,
+            TargetTier::Disk,
+            |at| at.tier == TierId::Memory,
+            |_| true,
+            || (),
+            &mut Vec::new(),
+        )?;
+        self.db.sync_now()?;
+        self.tiers.close_ram()
+    }
+}
