@@ -1,5 +1,6 @@
-//! Tests one-way network partitions, using the network namespaces of `kos up --nodes N --netns`.
+//! Tests of the network namespaces of `kos up --nodes N --netns`.
 
+use std::fs;
 use std::net::SocketAddrV4;
 use std::process::Command;
 use std::time::Duration;
@@ -31,12 +32,38 @@ fn ip(words: &str) -> Command {
     command
 }
 
-#[test]
-fn one_way_partition_loses_no_data() {
-    let cluster = LocalCluster::start(&["6", "--netns"]);
+/// Returns the first three octets of the namespaces' addresses.
+fn network(cluster: &LocalCluster) -> [u8; 3] {
     let addr: SocketAddrV4 =
         cluster.status()["nodes"][1]["addr"].as_str().and_then(|addr| addr.parse().ok()).expect("an address");
     let [first, a, b, _] = addr.ip().octets();
+    [first, a, b]
+}
+
+#[test]
+fn cluster_starts_after_an_interrupted_init() {
+    let cluster = LocalCluster::start(&["3", "--netns"]);
+    let [first, a, b] = network(&cluster);
+    let _namespaces = NamespaceGuard((2..=3).map(|node| format!("kos-{a}-{b}-{node}")).collect());
+    cluster.0.write_synced("file", b"text");
+    cluster.0.kos(&["down"], 0);
+    // `kos init` gives the additional nodes their new addresses first, and the main node last.
+    for node in 2..=3 {
+        let path = cluster.0.state().join(format!("nodes/{node}/joined.toml"));
+        let (before, inside) = (fs::read_to_string(&path).expect("read"), format!("{first}.{a}.{b}.{node}:"));
+        assert!(before.contains(&inside), "{before}");
+        fs::write(&path, before.replace(&inside, "127.0.0.1:")).expect("write");
+    }
+    cluster.0.kos(&["up"], 0);
+    wait_for("all nodes", || cluster.status()["nodes_up"] == 3);
+    assert_eq!(cluster.0.read("file"), b"text");
+    cluster.0.kos(&["down", "--wipe"], 0);
+}
+
+#[test]
+fn one_way_partition_loses_no_data() {
+    let cluster = LocalCluster::start(&["6", "--netns"]);
+    let [first, a, b] = network(&cluster);
     let namespaces = NamespaceGuard((2..=6).map(|node| format!("kos-{a}-{b}-{node}")).collect());
     let name = &namespaces.0[2];
     let old = Rng::new(1).bytes(LEN);

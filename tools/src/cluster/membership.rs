@@ -104,7 +104,13 @@ impl LocalMembership {
         let mut all = vec![node(id, addr, data_dir.clone())];
         for dir in nodes::local_dirs(data_dir)? {
             let local = Self::load(&dir)?.and_then(|local| local.node.zip(local.addr));
-            all.extend(local.map(|(id, addr)| node(id, addr, dir)));
+            // An interrupted `kos init` may have stored an address outside the node's namespace. The node stays
+            // inside as long as the main node's address says so.
+            let inside = |id, own: SocketAddr| {
+                netns::network_of_host(addr)
+                    .map_or(own, |net| (netns::node_address(net, id), own.port()).into())
+            };
+            all.extend(local.map(|(id, own)| node(id, inside(id, own), dir)));
         }
         Ok(all)
     }

@@ -87,6 +87,12 @@ pub(crate) fn node_address(network: Ipv4Addr, id: u16) -> Ipv4Addr {
     Ipv4Addr::new(first, a, b, u8::try_from(id).unwrap_or(u8::MAX))
 }
 
+/// Returns the IP address of `host` if that is the host's end of the links to the namespaces.
+pub(crate) fn network_of_host(host: SocketAddr) -> Option<Ipv4Addr> {
+    let IpAddr::V4(ip) = host.ip() else { return None };
+    matches!(ip.octets(), [FIRST_OCTET, _, _, 1]).then_some(ip)
+}
+
 /// Returns whether the node at `addr` is in a namespace from which it reaches the host at `host`.
 pub(crate) fn reaches(addr: SocketAddr, host: IpAddr) -> bool {
     namespace_of(addr).is_some_and(|(_, own)| own == host)
