@@ -107,6 +107,8 @@ def main() -> None:
         machines.run("machines", 0)
         for machine in machines.all:
             machines.boot(machine)
+        # Each machine has just received its own copy of the binaries. An fsync would wait for their writeback.
+        subprocess.run(["sync", "--file-system", str(directory)], check=True)
         longest = max(change_membership(machines))
         if longest > limit:
             for machine in machines.all:

@@ -184,7 +184,12 @@ fn unsent_files_survive_a_fence_and_a_crash() {
 fn queries_about_unsent_directories_survive_a_fence() {
     // These calls bypass the mount's name cache and take no lease, so they wait for the queue at once.
     let get_flags = "import fcntl; fcntl.ioctl(files[0], 0x80086601, bytes(8))";
-    for (query, errno) in [(get_flags, 0), ("os.getxattr('sub', 'user.kos.usage')", libc::ENODATA)] {
+    let queries = [
+        (get_flags, 0),
+        ("os.getxattr('sub', 'user.kos.usage')", libc::ENODATA),
+        ("os.stat('sub/dir/missing')", libc::ENOENT),
+    ];
+    for (query, errno) in queries {
         let outage = Outage::new("buffered");
         let (dir, program) = outage.strand_files();
         program.begin(query);
