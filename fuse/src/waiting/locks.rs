@@ -4,7 +4,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use kos_types::{Error, Fabric, FileLock, Ino, Kind, LockOutcome, Result, lock};
 
@@ -34,11 +34,19 @@ type Waiter = super::Waiter<PendingLock, LockOutcome>;
 /// handle, and whether the lock is a flock(2) lock.
 type HandleLockOwner = (Ino, u64, u64, bool);
 
+/// Whether the leader treats two entries as the same owner. It does not know file handles.
+fn is_same_owner(a: &HandleLockOwner, b: &HandleLockOwner) -> bool {
+    a.0 == b.0 && a.1 == b.1 && a.3 == b.3
+}
+
 /// Tracks a mount's file locks: who holds them, which have been lost, and which requests are waiting for one.
 pub(crate) struct MountLocks {
     interrupts: Arc<InterruptTracker>,
     records: LockRecords,
     owners: Mutex<HashSet<HandleLockOwner>>,
+    /// The owners whose handles are being released. Lock this before `owners`.
+    releasing: Mutex<Vec<HandleLockOwner>>,
+    release_ended: Condvar,
     /// The file handles whose locks were lost, with their inodes.
     lost: Mutex<HashMap<u64, (Ino, Note)>>,
     buffers: Arc<BufferPool>,
@@ -53,6 +61,8 @@ impl MountLocks {
             interrupts: signals,
             records: LockRecords::new(arena),
             owners: Mutex::default(),
+            releasing: Mutex::default(),
+            release_ended: Condvar::new(),
             lost: Mutex::default(),
             has_lost: AtomicBool::new(false),
             waiting: WaitList::new(),
@@ -164,7 +174,14 @@ impl MountLocks {
         requester: Requester,
         deliver: Deliver<LockOutcome>,
     ) {
+        let new = (ino, wanted.owner, handle, wanted.flock);
+        let is_reused = |old: &mut Vec<_>| old.iter().any(|old| is_same_owner(old, &new));
+        let releasing = self
+            .release_ended
+            .wait_while(lock(&self.releasing), is_reused)
+            .unwrap_or_else(PoisonError::into_inner);
         self.add_owner(ino, handle, &wanted);
+        drop(releasing);
         // Send the kernel's request ID to the leader as the ID of this lock request. If the mount restarts,
         // the request is replayed with the same ID. It therefore keeps its place in the leader's queue.
         let request = requester.request;
@@ -231,12 +248,44 @@ impl MountLocks {
         self.unlock_owners(fabric, |own| own.0 == ino && own.1 == owner && !own.3)
     }
 
-    /// Releases all locks, including flock(2) locks, that were taken through a handle that is now closed.
-    pub(crate) fn released<F: Fabric>(&self, fabric: &F, handle: u64) -> Result<()> {
+    /// Releases all locks, including flock(2) locks, that were taken through a handle that is now closed. The
+    /// callback runs before the unlock, and receives the file's inode if there may be such locks.
+    ///
+    /// The kernel derives the owner ID of a flock(2) or OFD lock from the address of the open file. It reuses that
+    /// address without waiting for this release, so a file that is opened next may have the same ID. The unlock must
+    /// not remove that file's lock:
+    /// - A lock request that arrives during the release waits for it.
+    /// - If the request has arrived first, the new handle takes over the old locks, and nothing is unlocked.
+    pub(crate) fn release<F: Fabric>(
+        &self,
+        fabric: &F,
+        handle: u64,
+        before_unlock: impl FnOnce(Option<Ino>),
+    ) -> Result<()> {
+        let locked = self.begin_release(handle);
+        before_unlock(locked);
         if self.has_lost.load(Ordering::Relaxed) {
             lock(&self.lost).remove(&handle);
         }
-        self.unlock_owners(fabric, |own| own.2 == handle)
+        if locked.is_none() {
+            return Ok(());
+        }
+        let unlocked = self.unlock_owners(fabric, |own| own.2 == handle);
+        lock(&self.releasing).retain(|own| own.2 != handle);
+        self.release_ended.notify_all();
+        unlocked
+    }
+
+    /// Marks the handle's owners as being released, except those that another handle uses by now. Returns the
+    /// file's inode if any owner was marked.
+    fn begin_release(&self, handle: u64) -> Option<Ino> {
+        let mut releasing = lock(&self.releasing);
+        let mut owners = lock(&self.owners);
+        let mut closed: Vec<_> = owners.extract_if(|own| own.2 == handle).collect();
+        closed.retain(|closed| !owners.iter().any(|other| is_same_owner(other, closed)));
+        owners.extend(&closed);
+        releasing.extend(&closed);
+        closed.first().map(|own| own.0)
     }
 
     fn unlock_owners<F: Fabric>(&self, fabric: &F, gone: impl Fn(&HandleLockOwner) -> bool) -> Result<()> {

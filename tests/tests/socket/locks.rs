@@ -338,6 +338,45 @@ fn flock_and_fcntl_locks_are_independent_and_span_mounts() {
     daemon.stop();
 }
 
+/// The kernel may give a newly opened file the lock owner ID of a file that the mount has not released yet.
+#[test]
+fn release_of_a_closed_file_keeps_the_lock_of_the_next_one() {
+    let (mut daemon, second) = mounts_with_backend(native_backend());
+    let (writer, rival) = (open(&second.mem(), "file"), open(&daemon.mem(), "file"));
+    for (round, uses_flock) in (0..100).zip([true, false].into_iter().cycle()) {
+        let lock = || {
+            let file = File::open(second.mem().join("file")).expect("open");
+            if uses_flock {
+                rustix::fs::flock(&file, FlockOperation::LockShared).expect("flock");
+            } else {
+                take(&file, libc::F_RDLCK, (0, 0)).expect("lock");
+            }
+            file
+        };
+        let closed = lock();
+        // The release commits these writes before it unlocks, which makes it slow.
+        writer.write_all_at(&vec![round + 1; 1 << 20], 0).expect("write");
+        drop(closed);
+        let _held = lock();
+        writer.sync_all().expect("fsync");
+        thread::sleep(Duration::from_millis(10));
+        let is_locked = if uses_flock {
+            rustix::fs::flock(&rival, FlockOperation::NonBlockingLockExclusive)
+                == Err(rustix::io::Errno::WOULDBLOCK)
+        } else {
+            !is_free(&rival, libc::F_WRLCK, (0, 0))
+        };
+        assert!(is_locked, "round {round}: the lock is gone");
+    }
+    wait_for("the last unlocks", || {
+        is_free(&rival, libc::F_WRLCK, (0, 0))
+            && rustix::fs::flock(&rival, FlockOperation::NonBlockingLockExclusive).is_ok()
+    });
+    drop((writer, rival));
+    second.umount(false);
+    daemon.stop();
+}
+
 #[test]
 fn a_signal_ends_the_wait_for_a_flock() {
     let (mut daemon, second) = mounts_with_backend(native_backend());

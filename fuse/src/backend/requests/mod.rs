@@ -334,11 +334,12 @@ impl<F: Fabric + 'static> RequestHandler<F> {
 
     pub(crate) fn release(&self, handle: u64) -> FuseResult<()> {
         self.fs.control.drafts.release(handle);
-        if let Some(ino) = self.fs.locks.locked_through(handle) {
-            self.fs.commit_before_unlock(ino);
-        }
-        self.fs.release(handle);
-        map_errno(self.fs.locks.released(&*self.fs.fabric, handle))
+        map_errno(self.fs.locks.release(&*self.fs.fabric, handle, |locked| {
+            if let Some(ino) = locked {
+                self.fs.commit_before_unlock(ino);
+            }
+            self.fs.release(handle);
+        }))
     }
 
     pub(crate) fn fsync(&self, node: Ino, handle: u64, context: RequestContext, reply: impl ReplyFn<()>) {
