@@ -84,21 +84,12 @@ impl OpeningShardDir {
         Self { dir: dir.to_path_buf(), queues, claim }
     }
 
-    /// Finishes opening the directory. `live` lists the byte ranges to keep in each segment, and all other
-    /// data is freed unless `retains` is true.
-    ///
-    /// This also returns `Ok` if the directory is broken or does not respond by the deadline. The returned
-    /// directory is then marked as failed.
+    /// Waits until the directory is locked. Also returns `Ok` if the directory is broken or does not respond by
+    /// the deadline.
     ///
     /// # Errors
     /// `Busy` if another store has locked the directory; `Invalid` if it previously had a different number.
-    pub(crate) fn open(
-        self,
-        until: Instant,
-        live: BTreeMap<u64, Vec<(u64, u64)>>,
-        retains: bool,
-        (segment_bytes, fds_max): (u64, usize),
-    ) -> Result<ShardDir> {
+    pub(crate) fn wait(self, until: Instant) -> Result<ClaimedShardDir> {
         let Self { dir, mut queues, claim } = self;
         let claimed = match claim {
             DirLockAttempt::Done(claimed) => claimed,
@@ -110,6 +101,30 @@ impl OpeningShardDir {
                 Err(Error::new(Kind::Io, why))
             }),
         };
+        match claimed {
+            Err(e) if matches!(e.kind(), Kind::Busy | Kind::Invalid) => Err(e),
+            claimed => Ok(ClaimedShardDir { dir, queues, claimed }),
+        }
+    }
+}
+
+/// A shard directory that is either locked or broken. None of its data has been freed yet.
+pub(crate) struct ClaimedShardDir {
+    dir: PathBuf,
+    queues: Option<DiskQueues>,
+    claimed: Result<LockedDir>,
+}
+
+impl ClaimedShardDir {
+    /// Finishes opening the directory. `live` lists the byte ranges to keep in each segment, and all other
+    /// data is freed unless `retains` is true. A broken directory is returned too, marked as failed.
+    pub(crate) fn open(
+        self,
+        live: BTreeMap<u64, Vec<(u64, u64)>>,
+        retains: bool,
+        (segment_bytes, fds_max): (u64, usize),
+    ) -> ShardDir {
+        let Self { dir, queues, claimed } = self;
         let mut retained = Vec::new();
         let opened = claimed.and_then(|LockedDir { dir: dir_file, lock, files }| {
             let mut found = SegmentInventory { files, live };
@@ -120,10 +135,9 @@ impl OpeningShardDir {
         });
         let log = match opened {
             Ok(log) => Ok(Arc::new(log)),
-            Err(e) if matches!(e.kind(), Kind::Busy | Kind::Invalid) => return Err(e),
             Err(e) => Err(Error::new(Kind::Io, format!("shard directory {} failed: {e}", dir.display()))),
         };
-        Ok(ShardDir { dir, log, queues, retained })
+        ShardDir { dir, log, queues, retained }
     }
 }
 

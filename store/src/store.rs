@@ -18,7 +18,7 @@ use crate::limits::{
     READ_TIMEOUT, SEGMENT_BYTES, SHARD_DIRS_MAX, SPARE_BYTES_MIN,
 };
 use crate::segment_log::{SegmentLog, SegmentUsage};
-use crate::shard_dir::{Medium, OpeningShardDir, ShardDir};
+use crate::shard_dir::{ClaimedShardDir, Medium, OpeningShardDir, ShardDir};
 
 /// Stores shards in a set of numbered shard directories. All methods are safe to call concurrently.
 #[derive(Debug)]
@@ -169,17 +169,20 @@ impl Store {
         // up.
         let until = Instant::now() + scaled_timeout(OPEN_TIMEOUT);
         let begin = |(number, dir): &(usize, PathBuf)| {
-            let live = claims.remove(number).unwrap_or_default();
-            (*number, OpeningShardDir::begin(dir, *number, !live.is_empty(), medium), live)
+            let is_claimed = claims.get(number).is_some_and(|live| !live.is_empty());
+            OpeningShardDir::begin(dir, *number, is_claimed, medium)
         };
         let begun: Vec<_> = dirs.iter().map(begin).collect();
-        let open = |(number, begun, live): (usize, OpeningShardDir, _)| {
-            Ok((
-                number,
-                Arc::new(begun.open(until, live, retaining.contains(&number), (segment_bytes, fds_max))?),
-            ))
+        // Wait for every directory before reporting a refusal. Otherwise an I/O thread could take a lock after this
+        // call has returned, or data could be freed although the list of directories is wrong.
+        let locked: Vec<_> = begun.into_iter().map(|opening| opening.wait(until)).collect();
+        let locked = locked.into_iter().collect::<Result<Vec<_>>>()?;
+        let open = |(&(number, _), locked): (&(usize, PathBuf), ClaimedShardDir)| {
+            let live = claims.remove(&number).unwrap_or_default();
+            let opened = locked.open(live, retaining.contains(&number), (segment_bytes, fds_max));
+            (number, Arc::new(opened))
         };
-        let shard_dirs = RwLock::new(begun.into_iter().map(open).collect::<Result<_>>()?);
+        let shard_dirs = RwLock::new(dirs.iter().zip(locked).map(open).collect());
         Ok(Self { shard_dirs, medium, segment_bytes, buffers: BufferPool::new(BUFFERS, BUFFER_BYTES_MAX) })
     }
 
@@ -198,7 +201,7 @@ impl Store {
         let begun = OpeningShardDir::begin(dir, number, false, self.medium);
         let share = (self.segment_bytes, READ_FDS_MAX / SHARD_DIRS_MAX);
         let shard_dir =
-            begun.open(Instant::now() + scaled_timeout(OPEN_TIMEOUT), BTreeMap::new(), false, share)?;
+            begun.wait(Instant::now() + scaled_timeout(OPEN_TIMEOUT))?.open(BTreeMap::new(), false, share);
         self.shard_dirs.write().unwrap_or_else(PoisonError::into_inner).insert(number, Arc::new(shard_dir));
         Ok(())
     }

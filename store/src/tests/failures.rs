@@ -157,6 +157,17 @@ fn directories_in_another_order_are_refused_before_anything_is_deleted() {
 }
 
 #[test]
+fn a_refused_open_frees_nothing_in_the_accepted_directories() {
+    let dirs = Dirs::new(3);
+    let store = dirs.open(&[]);
+    let location = put(&store, 0, 1, 1);
+    drop(store);
+    let swapped = [0, 2, 1].map(|number| dirs.dirs[number].clone());
+    assert_eq!(kind(Store::open(&swapped, [], Medium::Disk)), Some(Kind::Invalid));
+    assert_contents(&dirs.open(&[(0, location)]), 0, location, 1);
+}
+
+#[test]
 fn shard_dir_count_is_bounded() {
     for n in [0, 33] {
         assert_eq!(kind(Store::open(&Dirs::new(n).dirs, [], Medium::Disk)), Some(Kind::Invalid));
