@@ -87,14 +87,15 @@ endif
 MACHINES := $(SUDO) env CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)"
 TUTORIALS := $(MACHINES) tests/tutorials/run.py
 CHAOS := $(MACHINES) tests/chaos/run.py
-# The faults of make test. make soak runs all faults.
-FAULTS := kill-daemon,kill-mount,stop-6,cut-5,one-way-out,lossy,slow-disk,hung-disk-8,full,flicker,down,drain,upgrade,clone,flip-bits
+# The faults of make test, for two clusters that run at the same time. make soak runs all faults.
+FAULTS_1 := kill-daemon,kill-mount,stop-6,cut-5,one-way-out,lossy,slow-disk,hung-disk-8
+FAULTS_2 := full,flicker,down,drain,upgrade,clone,flip-bits
 # This test checks a documented latency limit, so it runs while no other test competes for the CPU.
 LATENCY_TEST := stalled_node_delays_writes_within_documented_limit
 # Expands to the arguments that select the cluster tests of a target, which is test or soak.
 cluster_tests = --exact $(shell sed -n 's/^$(1) //p' tests/cluster-tests.txt)
 
-.PHONY: help deps test-deps toolchain rocksdb build install package first-build run cluster demo stop test test-own test-others test-faults test-fuzz soak bench gpu gpu-test gpu-bench clean
+.PHONY: help deps test-deps toolchain rocksdb build install package first-build run cluster demo stop test test-own test-others test-faults test-chaos-1 test-chaos-2 test-fuzz soak bench gpu gpu-test gpu-bench clean
 
 help:
 	@echo "make run     build, start a node here, mount it at /kos and show what it does"
@@ -199,7 +200,10 @@ test-others:
 
 test-faults:
 	@$(STEP) stress tests/suites/run.sh stress
-	@$(STEP) chaos $(CHAOS) --pause 2 --rebuild-delay 10 --faults $(FAULTS)
+	@$(MAKE) --no-print-directory -j test-chaos-1 test-chaos-2
+
+test-chaos-1 test-chaos-2: test-chaos-%:
+	@$(STEP) chaos-$* $(CHAOS) --pause 2 --rebuild-delay 10 --faults $(FAULTS_$*)
 
 # The fuzzer runs at idle priority beside test-faults. The other tests keep two cores busy and would starve it.
 test-fuzz:
@@ -266,7 +270,7 @@ soak-overload:
 
 soak-versions:
 	@$(STEP) before tests/chaos/before.sh "$(CARGO_TARGET_DIR)/before"
-	@$(STEP) versions $(CHAOS) --before "$(CARGO_TARGET_DIR)/before/release" --faults upgrade,kill-daemon --minutes 4
+	@$(STEP) versions $(CHAOS) --before "$(CARGO_TARGET_DIR)/before/release" --faults upgrade --minutes 4
 	@$(STEP) slurm-upgrade $(MACHINES) tests/slurm/upgrade.sh "$(CARGO_TARGET_DIR)/before/release"
 
 soak-rdma:

@@ -44,7 +44,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use kos_tests::{binary, copy_binary, send_signal, wait_for};
+use kos_tests::{binary, send_signal, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -85,7 +85,8 @@ impl Machine {
             .expect("the output");
         assert_eq!(output, "up\n");
         let machine = Self { _dir: dir, namespace_holder };
-        copy_binary("mount-kosfs", &machine.root().join("sbin/mount.kosfs"));
+        let helper = binary("mount-kosfs");
+        machine.expect(&["ln", "-sf", helper.to_str().expect("a path"), "/sbin/mount.kosfs"]);
         machine
     }
 
