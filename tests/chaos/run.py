@@ -63,7 +63,9 @@ class Run:
         if "slow-fsync" in faults:
             prepare_slow_fsync(self.machines)
         if self.machines.before:
-            self.machines.exchange(self.machines.all[-1])
+            # A cluster that this build creates has a cluster version that an earlier release cannot join.
+            for machine in self.machines.all:
+                self.machines.exchange(machine)
         timeline.start(self.machines, self.began)
         self.machines.join()
         first = self.machines.all[0]
@@ -204,7 +206,7 @@ def main() -> None:
     parser.add_argument(
         "--before",
         type=Path,
-        help="programs of an earlier build: the last machine begins with them, and upgrade changes between both",
+        help="programs of an earlier build: all machines start with them, and the fault upgrade switches builds",
     )
     parser.add_argument("--keep", action="store_true", help="leave the machines as they are")
     parser.add_argument("--logs", action="store_true", help="leave operations and logs, too, where all was kept")
