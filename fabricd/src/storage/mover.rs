@@ -4,6 +4,7 @@
 //! member. A member commits the copies here, because it has only the shard index. A standalone node commits them
 //! with `Stripes::commit_moves`, which also maintains the stripe records and the repair queue.
 
+use kos_code::shard::{self, HEADER_BYTES};
 use kos_rpc::ShardName;
 use kos_store::fault;
 use kos_types::{Error, Result, StripeId};
@@ -27,19 +28,31 @@ pub(crate) struct ShardMove {
     pub(crate) is_repair: bool,
 }
 
+/// Whether `stored` is an intact copy of the named shard, including its header and checksum table.
+pub(super) fn is_intact(name: ShardName, stored: &[u8]) -> bool {
+    let verify = || {
+        let (block, rest) = stored.split_first_chunk::<HEADER_BYTES>()?;
+        let header = shard::decode_header(block).ok()?;
+        let (payload, rest) = rest.split_at_checked(header.payload_len as usize)?;
+        shard::decode_table(&header, rest.get(..shard::table_len(payload.len()))?).ok()?;
+        Some((header.stripe, header.index) == name && shard::verify_whole(&header, payload))
+    };
+    verify().unwrap_or(false)
+}
+
 impl Shards {
     /// Copies the local shards of one stripe that `moved` selects, and adds the copies to `moves`. The predicate
     /// `allowed` selects the permitted destinations. Returns the bytes copied.
     ///
-    /// A shard is copied together with its checksums, so a read or the scrub still detects any damage. If a shard
-    /// cannot be read, the callback `unreadable` decides whether the other shards are copied.
+    /// The callback `accepts` receives each shard's stored bytes or its read error. It returns whether to copy the
+    /// shard, or an error to stop.
     pub(super) fn copy_stripe(
         &self,
         stripe: &[ShardIndexEntry],
         to: TargetTier,
         moved: impl Fn(&ShardLocation) -> bool,
         allowed: impl Fn(Destination) -> bool,
-        unreadable: impl Fn(ShardName, Error) -> Result<()>,
+        accepts: impl Fn(ShardName, Result<&[u8]>) -> Result<bool>,
         moves: &mut Vec<ShardMove>,
     ) -> Result<u64> {
         let mut bytes = 0;
@@ -47,17 +60,14 @@ impl Shards {
         for &(id, index, old) in stripe.iter().filter(|shard| moved(&shard.2)) {
             // The buffer is bounded: a shard has at most 4 MiB plus its header and checksum table.
             let mut data = vec![0; old.location.len as usize];
-            match self.tiers.read(&old, 0, &mut data) {
-                // The shard was freed meanwhile, so its range may already hold other data.
-                _ if self.locate(id, index)? != Some(old) => {}
-                Err(e) => unreadable((id, index), e)?,
-                Ok(()) => {
-                    let first = placement_rotation((id, index));
-                    let new = self.tiers.append_where(to, first, &siblings, &[&data], &allowed)?;
-                    siblings.push(new);
-                    bytes += old.location.len;
-                    moves.push(ShardMove { id, index, old: Some(old), new, is_repair: false });
-                }
+            let read = self.tiers.read(&old, 0, &mut data);
+            // If the shard was freed meanwhile, its range may already hold other data.
+            if self.locate(id, index)? == Some(old) && accepts((id, index), read.map(|()| data.as_slice()))? {
+                let first = placement_rotation((id, index));
+                let new = self.tiers.append_where(to, first, &siblings, &[&data], &allowed)?;
+                siblings.push(new);
+                bytes += old.location.len;
+                moves.push(ShardMove { id, index, old: Some(old), new, is_repair: false });
             }
         }
         Ok(bytes)
@@ -82,7 +92,8 @@ impl Shards {
     ) -> Result<()> {
         let (mut moves, mut bytes) = (Vec::new(), 0);
         let copied = shards.chunk_by(|a, b| a.0 == b.0).try_for_each(|stripe| {
-            bytes += self.copy_stripe(stripe, to, &moved, &allowed, |_, e| Err(e), &mut moves)?;
+            bytes +=
+                self.copy_stripe(stripe, to, &moved, &allowed, |_, read| read.map(|_| true), &mut moves)?;
             if bytes < MOVE_BYTES {
                 return Ok(());
             }
