@@ -271,6 +271,8 @@ soak-overload:
 soak-versions:
 	@$(STEP) before tests/chaos/before.sh "$(CARGO_TARGET_DIR)/before"
 	@$(STEP) versions $(CHAOS) --before "$(CARGO_TARGET_DIR)/before/release" --faults upgrade --minutes 4
+	@$(STEP) parent tests/chaos/before.sh "$(CARGO_TARGET_DIR)/parent" HEAD~1
+	@$(STEP) versions-crashes $(CHAOS) --before "$(CARGO_TARGET_DIR)/parent/release" --faults upgrade,kill-daemon --minutes 4
 	@$(STEP) slurm-upgrade $(MACHINES) tests/slurm/upgrade.sh "$(CARGO_TARGET_DIR)/before/release"
 
 soak-rdma:
