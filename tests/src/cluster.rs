@@ -6,10 +6,9 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicU8, Ordering};
 
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Pid, Signal, kill_process};
@@ -55,10 +54,7 @@ impl Cluster {
     /// Creates empty data directories in `root`. The members' memory tiers have `ram_bytes` in total.
     #[must_use]
     pub fn unformed(root: &Path, ram_bytes: u64) -> Self {
-        // Each cluster has its own IP address, so that no other test takes the port of a stopped member.
-        static COUNT: AtomicU8 = AtomicU8::new(0);
-        let [.., high, low] = std::process::id().to_be_bytes();
-        let ip = Ipv4Addr::new(127, high % 128 + 1, low, COUNT.fetch_add(1, Ordering::Relaxed));
+        let ip = crate::own_loopback_ip();
         let ports = MEMBERS.map(|_| TcpListener::bind((ip, 0)).expect("a port"));
         let cluster = Self {
             root: root.to_owned(),

@@ -32,11 +32,12 @@ mod unused_variants;
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
 use kos_rpc::{CertificateAuthority, MemberList};
@@ -79,6 +80,14 @@ pub struct Daemon {
 pub fn repository() -> PathBuf {
     let tests = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
     Path::new(&tests).join("..")
+}
+
+/// Returns a loopback address that no other running test uses. A port on it stays free while its server is stopped.
+#[must_use]
+pub fn own_loopback_ip() -> Ipv4Addr {
+    static COUNT: AtomicU8 = AtomicU8::new(0);
+    let [.., high, low] = std::process::id().to_be_bytes();
+    Ipv4Addr::new(127, high % 128 + 1, low, COUNT.fetch_add(1, Ordering::Relaxed))
 }
 
 /// Writes and syncs the marker file that identifies a kosfs data directory, as `kos up` does.
@@ -327,7 +336,7 @@ impl Daemon {
         let state = self.state();
         let authority = CertificateAuthority::open_or_create(&state).expect("an authority");
         authority.issue_credentials(NodeId::FIRST, &state).expect("a certificate");
-        let port = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let port = TcpListener::bind((own_loopback_ip(), 0)).expect("a port");
         let cluster = MemberList { listen: port.local_addr().ok(), ..MemberList::default() };
         cluster.write(&state).expect("writes");
     }

@@ -4,7 +4,7 @@
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -25,7 +25,7 @@ pub(crate) struct LocalCluster(pub(crate) TestEnv);
 
 impl LocalCluster {
     pub(crate) fn start(nodes: &[&str]) -> Self {
-        let cluster = Self(TestEnv::new());
+        let cluster = Self(TestEnv::with_own_network(&["state"]));
         cluster.0.kos(&[&["up", "--nodes"], nodes].concat(), 0);
         cluster
     }
@@ -135,10 +135,9 @@ impl LocalCluster {
 
     /// Creates another mount over TCP, as a remote machine would.
     pub(crate) fn remote_mount(&self, name: &str) -> ClusterMount {
-        let addr = TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr()).expect("a free port");
-        let addr = addr.to_string();
-        self.0.kos(&["init", "--listen", &addr], 0);
-        self.mount(name, OsStr::new(&addr))
+        let addr = "127.0.0.1:7660";
+        self.0.kos(&["init", "--listen", addr], 0);
+        self.mount(name, OsStr::new(addr))
     }
 
     fn mount(&self, name: &str, source: &OsStr) -> ClusterMount {
@@ -318,7 +317,7 @@ fn corruption_disk_loss_and_stalled_node_lose_no_data() {
 
 #[test]
 fn data_is_rebalanced_onto_added_nodes() {
-    let env = TestEnv::new();
+    let env = TestEnv::with_own_network(&["state"]);
     env.kos(&["up"], 0);
     let data = Rng::new(5).bytes(LEN);
     env.write_synced("file", &data);
@@ -352,7 +351,7 @@ fn data_is_rebalanced_onto_added_nodes() {
 
 #[test]
 fn node_with_several_disks_keeps_its_metadata_mirrors() {
-    let cluster = LocalCluster(TestEnv::with_data_dirs(&["state", "second"]));
+    let cluster = LocalCluster(TestEnv::with_own_network(&["state", "second"]));
     cluster.0.kos(&["up", "--nodes", "3"], 0);
     let data = Rng::new(8).bytes(LEN);
     cluster.0.write_synced("file", &data);
@@ -372,7 +371,7 @@ fn node_with_several_disks_keeps_its_metadata_mirrors() {
 
 #[test]
 fn interrupted_start_of_a_local_cluster_can_be_repeated() {
-    let cluster = LocalCluster(TestEnv::new());
+    let cluster = LocalCluster(TestEnv::with_own_network(&["state"]));
     cluster.0.kos(&["up"], 0);
     cluster.0.write_synced("file", b"words");
     cluster.0.kos(&["down"], 0);
@@ -394,7 +393,7 @@ fn interrupted_start_of_a_local_cluster_can_be_repeated() {
 
 #[test]
 fn nodes_on_their_own_filesystems_take_over_from_node_1() {
-    let cluster = LocalCluster(TestEnv::new());
+    let cluster = LocalCluster(TestEnv::with_own_network(&["state"]));
     cluster.0.kos(&["up"], 0);
     cluster.0.kos(&["down"], 0);
     for dir in [2, 4].map(|node| cluster.data_dir_of(node)) {
@@ -491,7 +490,7 @@ fn a_whole_rack_may_fail() {
 
 #[test]
 fn shared_disk_is_counted_once_and_keeps_accepted_writes() {
-    let env = TestEnv::new();
+    let env = TestEnv::with_own_network(&["state"]);
     let state = env.state();
     fs::create_dir(&state).expect("mkdir");
     mount("kos-test", &state, "tmpfs", MountFlags::empty(), Some(c"size=600M")).expect("tmpfs");
@@ -527,20 +526,17 @@ fn clusters_from_older_versions_open_intact() {
     let states = repository().join("tests/states/clusters");
     let archives = entries(&states).into_iter().filter(|name| name.ends_with(".tar.gz"));
     for archive in archives {
-        let cluster = LocalCluster(TestEnv::new());
+        let cluster = LocalCluster(TestEnv::with_own_network(&["state"]));
         let (state, mount) = (cluster.0.state(), cluster.0.mount());
         fs::create_dir(&state).expect("mkdir");
         let mut unpack = Command::new("tar");
         unpack.arg("-xzf").arg(states.join(&archive)).arg("-C").arg(&state);
         expect(unpack, 0);
-        // Assign new ports, because the ports recorded in the archive may be in use.
+        // Assign ports that the kernel gives to no other socket. The archive's ports are ephemeral.
         let list = fs::read_to_string(state.join("nodes.toml")).expect("the list");
-        let ports =
-            list.lines().filter(|line| line.starts_with("addr")).map(|_| TcpListener::bind("127.0.0.1:0"));
-        let ports: Vec<TcpListener> = ports.collect::<Result<_, _>>().expect("free ports");
-        let mut next = ports.iter().map(|port| port.local_addr().expect("an address"));
+        let mut ports = 7661..;
         let line = |line: &str| match line.strip_prefix("addr") {
-            Some(_) => format!("addr = \"{}\"\n", next.next().expect("one for each")),
+            Some(_) => format!("addr = \"127.0.0.1:{}\"\n", ports.next().expect("a port")),
             None => format!("{line}\n"),
         };
         let list: String = list.lines().map(line).collect();
@@ -552,7 +548,6 @@ fn clusters_from_older_versions_open_intact() {
         fs::rename(cluster.data_dir_of(3), &moved).expect("moves");
         fs::write(state.join("nodes.toml"), list.replace("nodes/3", &moved.to_string_lossy()))
             .expect("writes");
-        drop(ports);
         cluster.0.kos(&["up"], 0);
         wait_for("all nodes", || cluster.status()["nodes_up"] == 1 + list.matches("[[node]]").count());
         let mut listing = Command::new("python3");
@@ -566,8 +561,25 @@ fn clusters_from_older_versions_open_intact() {
 }
 
 #[test]
+fn start_fails_if_another_program_has_the_port_of_a_node() {
+    let cluster = LocalCluster::start(&["3"]);
+    cluster.0.write_synced("file", b"text");
+    let addr: SocketAddr =
+        cluster.status()["nodes"][2]["addr"].as_str().expect("an address").parse().expect("an address");
+    assert!(addr.port() < 32_768, "{addr} has an ephemeral port");
+    cluster.0.kos(&["down"], 0);
+    let other = TcpListener::bind(addr).expect("the port is free");
+    let output = cluster.0.kos(&["up"], 1);
+    assert!(output.contains(&format!("cannot listen at {addr}")), "{output}");
+    drop(other);
+    cluster.0.kos(&["up"], 0);
+    wait_for("all nodes", || cluster.status()["nodes_up"] == 3);
+    assert_eq!(cluster.0.read("file"), b"text");
+}
+
+#[test]
 fn shards_of_node_that_stays_down_are_rebuilt() {
-    let env = TestEnv::new();
+    let env = TestEnv::with_own_network(&["state"]);
     // Use the fault-injection build of the daemon, which supports `KOS_HASTE`. The daemon normally waits one
     // minute before it rebuilds the shards of an unreachable node. `KOS_HASTE=6` shortens that wait to ten
     // seconds.

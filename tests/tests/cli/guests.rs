@@ -57,7 +57,7 @@ impl Drop for Guest<'_> {
 }
 
 fn address() -> String {
-    let port = TcpListener::bind("127.0.0.1:0").and_then(|port| port.local_addr());
+    let port = TcpListener::bind((kos_tests::own_loopback_ip(), 0)).and_then(|port| port.local_addr());
     port.expect("a free port").to_string()
 }
 

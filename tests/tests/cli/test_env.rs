@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use kos_tests::{binary, is_mounted, wait_for};
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::thread::{UnshareFlags, unshare_unsafe};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -55,6 +56,18 @@ impl TestEnv {
         let root = tempfile::Builder::new().prefix("kos-cli").tempdir().expect("temporary directory");
         let data_dirs = data_dirs.iter().map(|name| root.path().join(name)).collect();
         Self { root, data_dirs }
+    }
+
+    /// Creates an environment whose TCP ports no other test can take, even while its nodes are stopped. The calling
+    /// thread moves into a new network namespace, which its later threads and child processes inherit.
+    pub(crate) fn with_own_network(data_dirs: &[&str]) -> Self {
+        #[expect(unsafe_code, reason = "descriptors could be unshared, too")]
+        // SAFETY: only the network namespace is unshared, not the file descriptor table.
+        unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.expect("a network namespace");
+        let mut loopback = Command::new("ip");
+        loopback.args(["link", "set", "lo", "up"]);
+        expect(loopback, 0);
+        Self::with_data_dirs(data_dirs)
     }
 
     pub(crate) fn state(&self) -> PathBuf {

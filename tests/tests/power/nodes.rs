@@ -16,7 +16,7 @@ use std::time::Duration;
 use kos_rpc::{CertificateAuthority, MemberEntry, MemberList};
 use kos_store::fault;
 use kos_tests::power::{PowerCut, PowerFs, SimulatedDisk};
-use kos_tests::{Rng, faulty_daemon, seed, wait_for};
+use kos_tests::{Rng, faulty_daemon, own_loopback_ip, seed, wait_for};
 use kos_types::NodeId;
 use tempfile::TempDir;
 
@@ -39,9 +39,7 @@ struct StorageNode {
 impl StorageNode {
     fn new(id: u16) -> Self {
         let root = tempfile::Builder::new().prefix("kos-store").tempdir().expect("temporary directory");
-        // Listen on 127.0.0.2, so that the port stays free while the node is down. On 127.0.0.1, an outgoing
-        // connection could take it as its source port.
-        let port = TcpListener::bind("127.0.0.2:0").expect("a port");
+        let port = TcpListener::bind((own_loopback_ip(), 0)).expect("a port");
         let state = root.path().join("state");
         fs::create_dir(&state).expect("state directory");
         let power = PowerFs::mount(&state, SimulatedDisk::new(DISK_BYTES));
@@ -209,6 +207,14 @@ impl PowerCutCluster {
         wait_for("good health", || self.health() == "ok\n");
     }
 
+    /// Whether the cluster is healthy, apart from the disk of node 3. `write_slowly` stalls that disk, and the leader
+    /// reports it after a few seconds.
+    fn has_recovered(&self) -> bool {
+        let health = self.health();
+        health == "ok\n"
+            || health.starts_with("degraded: the disk of node 3 does not") && !health.contains(';')
+    }
+
     /// Waits until the leader reports exactly the listed nodes as unreachable.
     fn wait_until_unreachable(&self, nodes: &str) {
         let message = format!("no answer from node {nodes}: ");
@@ -228,7 +234,7 @@ impl PowerCutCluster {
         self.node.start(faults);
         // Wait until the cluster is healthy, or until the injected fault has aborted the node. The fault can
         // fire this early because a node frees its unneeded shards when it reconnects.
-        wait_for("good health", || !faults.is_empty() && self.node.has_exited() || self.health() == "ok\n");
+        wait_for("good health", || !faults.is_empty() && self.node.has_exited() || self.has_recovered());
     }
 
     /// Cuts and restores the power of node 2, and waits until the cluster is healthy.
@@ -236,7 +242,7 @@ impl PowerCutCluster {
         let off = self.node.power_off();
         self.wait_until_unreachable("2");
         self.node.power_on(&off, cut, &mut self.rng);
-        self.wait_until_healthy();
+        wait_for("good health", || self.has_recovered());
     }
 
     fn path(&self, number: u64) -> PathBuf {

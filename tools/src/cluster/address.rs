@@ -1,6 +1,7 @@
 //! Finds the address at which other machines can reach this machine.
 
 use crate::cli::{Failure, Outcome};
+use crate::process::ports;
 use kos_rpc::limits::PORT;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
@@ -8,11 +9,16 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddr
 /// Returns a free address to listen on. If the caller requests an address, only that address is tried.
 /// Otherwise the function uses the given IP address. It tries the default port first, and then any free port.
 pub(crate) fn find_free(requested: Option<SocketAddr>, ip: IpAddr) -> Outcome<SocketAddr> {
-    let tried = requested.map_or_else(|| vec![PORT, 0], |addr| vec![addr.port()]);
-    let ip = requested.map_or(ip, |addr| addr.ip());
-    let mut found =
-        tried.into_iter().map(|port| TcpListener::bind((ip, port)).and_then(|own| own.local_addr()));
-    found.find_map(Result::ok).ok_or_else(|| {
+    let first = requested.unwrap_or_else(|| SocketAddr::new(ip, PORT));
+    let ip = first.ip();
+    let found = if first.port() != 0 && TcpListener::bind(first).is_ok() {
+        Some(first)
+    } else if requested.is_none() || first.port() == 0 {
+        ports::choose(ip, &[]).ok().map(|port| SocketAddr::new(ip, port))
+    } else {
+        None
+    };
+    found.ok_or_else(|| {
         Failure::new(format!(
             "cannot listen on {ip}; give a free port on an address of this machine with --listen ADDRESS:PORT"
         ))

@@ -6,12 +6,13 @@ use crate::process::daemon::{self, DaemonProcess};
 use crate::process::launch::spawn;
 use crate::process::netns;
 use crate::process::notify::ProgressDeadline;
+use crate::process::ports;
 use kos_rpc::{CertificateAuthority, MemberEntry, MemberList, local_nodes};
 use kos_types::NodeId;
 use kos_types::state_files::METADATA_DIR;
 use rustix::process::Signal;
 use std::ffi::OsString;
-use std::net::{TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpStream};
 use std::process::Child;
 use std::time::{Duration, Instant};
 
@@ -94,14 +95,7 @@ pub(crate) fn grow_to(leader_dir: &DataDir, wanted: u32, in_namespaces: bool) ->
         return Ok(());
     }
     let authority = authority(leader_dir)?;
-    let failed =
-        |error: std::io::Error| Failure::new(format!("cannot find a free port on 127.0.0.1: {error}"));
-    // Keep all listeners open at once, so that each node gets a different port.
-    let ports: Vec<_> = (existing..wanted)
-        .map(|_| TcpListener::bind("127.0.0.1:0"))
-        .collect::<Result<_, _>>()
-        .map_err(failed)?;
-    for port in &ports {
+    for _ in existing..wanted {
         let node = CertificateAuthority::allocate_node_id(&leader_dir.path, &cluster.members)
             .map_err(|error| Failure::io("write to", &leader_dir.path, &error))?;
         let path = leader_dir.path.join(local_nodes::DIR).join(node.0.to_string());
@@ -111,13 +105,19 @@ pub(crate) fn grow_to(leader_dir: &DataDir, wanted: u32, in_namespaces: bool) ->
         }
         let signed = authority.issue_credentials(node, &data_dir.path);
         signed.map_err(|error| Failure::io("write certificates to", &data_dir.path, &error))?;
-        let mut addr = port.local_addr().map_err(failed)?;
-        if let Some(network) = network {
-            addr.set_ip(netns::node_address(network, node.0).into());
-        }
+        let ip = network.map_or(Ipv4Addr::LOCALHOST, |network| netns::node_address(network, node.0));
+        let addr = (ip, choose_port(&cluster.members)?).into();
         cluster.members.push(MemberEntry { id: node.0, addr, state: Some(data_dir.path) });
     }
     write(leader_dir, &cluster)
+}
+
+/// Returns a port that none of `members` has. It is free on all addresses, because `kos init` moves a node to another
+/// address but keeps its port.
+pub(crate) fn choose_port(members: &[MemberEntry]) -> Outcome<u16> {
+    let taken: Vec<_> = members.iter().map(|member| member.addr.port()).collect();
+    ports::choose(Ipv4Addr::UNSPECIFIED.into(), &taken)
+        .map_err(|error| Failure::new(format!("cannot find a free port for a node: {error}")))
 }
 
 /// Starts the nodes that are not running, and waits until each accepts connections.
@@ -156,7 +156,10 @@ fn await_start(
     child: &mut Child,
     start_time: Instant,
 ) -> Outcome<()> {
-    while TcpStream::connect_timeout(&member.addr, CONNECT_TIMEOUT).is_err() {
+    // A successful connection is no proof, because another program may have taken the node's port.
+    while TcpStream::connect_timeout(&member.addr, CONNECT_TIMEOUT).is_err()
+        || !ports::is_listener(child.id(), member.addr.port())
+    {
         let ended = !matches!(child.try_wait(), Ok(None));
         if ended || start_time.elapsed() > START_TIMEOUT {
             let what = if ended { "ended" } else { "does not answer" };

@@ -4,6 +4,7 @@
 //! - `mounts` and `mount_servers`: mounts and the processes that serve them.
 //! - `netns`: network namespaces.
 //! - `notify` and `units`: integration with systemd.
+//! - `ports`: the TCP ports of storage nodes.
 //!
 //! Process IDs are reused, so a process is checked against /proc before it gets a signal.
 
@@ -13,4 +14,5 @@ pub(crate) mod mount_servers;
 pub(crate) mod mounts;
 pub(crate) mod netns;
 pub(crate) mod notify;
+pub(crate) mod ports;
 pub(crate) mod units;

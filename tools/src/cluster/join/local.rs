@@ -25,12 +25,7 @@ const JOINING: &str = "nodes/joining";
 /// Returns a free port that none of `members` has, at an address that only they and this machine can reach.
 pub(super) fn private_address(members: &[MemberEntry]) -> Outcome<SocketAddr> {
     let ip = netns::network(members, false)?.unwrap_or(Ipv4Addr::LOCALHOST);
-    loop {
-        let port = address::find_free(Some((Ipv4Addr::UNSPECIFIED, 0).into()), ip.into())?.port();
-        if members.iter().all(|member| member.addr.port() != port) {
-            return Ok((ip, port).into());
-        }
-    }
+    Ok((ip, nodes::choose_port(members)?).into())
 }
 
 /// Names the additional nodes that have credentials but cannot be started, because their settings are missing.
