@@ -86,9 +86,7 @@ impl ClientSession for Session {
         }
         table.versions.insert(self.number, version);
         drop(table);
-        if version >= 2 {
-            self.sessions.leases.enable_flush(self.origin.session);
-        }
+        self.sessions.leases.set_flush_support(self.origin.session, version >= 2);
     }
 
     fn reclaim_locks_of(&self, fenced: SessionId, locks: &[(Ino, FileLock)]) -> Result<bool> {

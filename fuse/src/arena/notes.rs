@@ -11,7 +11,7 @@ use super::{ArenaBuf, BufferPool};
 /// Text that survives a crash of the mount process. Dropping the note erases it. The default note is empty.
 #[derive(Debug, Default)]
 pub(crate) struct Note {
-    _text: Option<ArenaBuf>,
+    text: Option<ArenaBuf>,
 }
 
 impl Note {
@@ -22,6 +22,10 @@ impl Note {
             kos_types::log!("kos-fuse: cannot save {lines:?}, which a crash of this process would lose: {e}");
             None
         };
-        Self { _text: saved.unwrap_or_else(log) }
+        Self { text: saved.unwrap_or_else(log) }
+    }
+
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.text.is_none()
     }
 }

@@ -121,9 +121,9 @@ impl LossLog {
         }
     }
 
-    /// Returns the files whose lost writes have not been reported by an fsync yet.
-    pub(crate) fn unsynced(&self) -> Vec<Ino> {
-        self.unsynced.keys().copied().collect()
+    /// Returns the files whose lost writes have been neither reported by an fsync nor noted in shared memory.
+    pub(crate) fn unsaved(&self) -> impl Iterator<Item = Ino> {
+        self.unsynced.iter().filter(|(_, note)| note.is_empty()).map(|(&ino, _)| ino)
     }
 
     /// Whether the next fsync of this file will report a loss.

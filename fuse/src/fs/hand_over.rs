@@ -93,7 +93,8 @@ impl<F: Fabric> Fs<F> {
         let outputs = self.handles.files().into_iter().filter(|&(handle, _)| self.outputs.has(handle));
         lines.extend(outputs.map(|(handle, _)| format!("output {handle}\n")));
         lines.extend(self.confined.serialize().iter().map(|job| format!("confined {job}\n")));
-        lines.extend(lock(&self.files.losses).unsynced().iter().map(|ino| format!("lost {}\n", ino.0)));
+        // Release 0.1.0 rejects the next kind of line, so use it only for what shared memory had no room for.
+        lines.extend(lock(&self.files.losses).unsaved().map(|ino| format!("lost {}\n", ino.0)));
         Some(lines.concat())
     }
 

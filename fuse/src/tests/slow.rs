@@ -185,7 +185,7 @@ fn buffer_of_an_open_file_that_the_leader_deleted_is_reported_as_lost() {
         model.propose(Op::Reap { ino }).expect("reap");
     }
     assert_eq!(kind(fs.files.flush_all(None)), Kind::Io);
-    assert_eq!(kos_types::lock(&fs.files.losses).unsynced(), [open]);
+    assert_eq!([open, closed].map(|ino| kos_types::lock(&fs.files.losses).is_unsynced(ino)), [true, false]);
     assert_eq!(kind(fs.close_descriptor(open, handle, (0, 0))), Kind::Io);
     assert_eq!(kind(fs.fsync(open, handle)), Kind::Io);
     assert_eq!(model.reserved.load(Ordering::Relaxed), 0);

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 
 use super::ranges::LeaseRange;
 use super::table::{LeaseSession, LeaseTable, OutstandingRecall};
-use super::{Lane, LeaseSpec, Mode, RequestId, Span, TREE, ToClient};
+use super::{GrantId, Lane, LeaseSpec, Mode, RequestId, Span, TREE, ToClient};
 use kos_types::{Ino, SessionId};
 
 #[derive(Debug)]
@@ -175,15 +175,19 @@ impl LeaseTable {
         let flushing: BTreeSet<_> =
             self.sessions.iter().filter(|_| !self.retired).filter_map(flushes).collect();
         flushing.iter().for_each(|&session| self.request_flush(now, session));
+        self.recall_where(now, |table, range| {
+            // At shutdown, do not recall the leases of the mount that runs inside the leader's process.
+            // That mount passes its unflushed writes to the next daemon process.
+            let is_other = !table.retired || !table.is_in_process(range.owner);
+            is_other && (retire || range.mode == Mode::Exclusive) && !flushing.contains(&range.owner)
+        });
+    }
+
+    /// Recalls the selected leases of live sessions, unless they are already being recalled.
+    fn recall_where(&mut self, now: u64, is_selected: impl Fn(&Self, &LeaseRange) -> bool) {
         let mut all: Vec<Blocker> = Vec::new();
         for (&ino, inode) in &self.inodes {
-            let due = |p: &&LeaseRange| {
-                // At shutdown, do not recall the leases of the mount that runs inside the leader's process.
-                // That mount passes its unflushed writes to the next daemon process.
-                let is_other = !self.retired || !self.is_in_process(p.owner);
-                let asked = is_other && (retire || p.mode == Mode::Exclusive);
-                asked && p.recall.is_none() && self.is_live(p.owner) && !flushing.contains(&p.owner)
-            };
+            let due = |p: &&LeaseRange| p.recall.is_none() && self.is_live(p.owner) && is_selected(self, p);
             all.extend(inode.ranges.iter().filter(due).map(|p| (ino, *p)));
         }
         for (ino, range) in all {
@@ -193,9 +197,43 @@ impl LeaseTable {
 
     fn request_flush(&mut self, now: u64, session: SessionId) {
         let id = self.next_id();
-        let (message, deadline) = (ToClient::Flush { id }, self.recall_deadline(now, session));
-        self.recalls.insert(id, OutstandingRecall { session, deadline, message: message.clone(), ino: TREE });
+        self.send_recall(now, session, (id, TREE), ToClient::Flush { id });
+    }
+
+    /// Sends a recall or a flush request, and starts the timer for its acknowledgement.
+    pub(super) fn send_recall(
+        &mut self,
+        now: u64,
+        session: SessionId,
+        (id, ino): (GrantId, Ino),
+        message: ToClient,
+    ) {
+        let deadline = self.recall_deadline(now, session);
+        self.recalls
+            .insert(id, OutstandingRecall { session, deadline, message: message.clone(), ino, order: id });
         self.send(session, message);
+    }
+
+    /// Records whether a session's mount understands flush requests. If it does not, its unanswered flush requests
+    /// are replaced by recalls of its exclusive leases, which also make it commit its writes.
+    pub(super) fn set_flush_support(&mut self, now: u64, session: SessionId, is_supported: bool) {
+        let Some(entry) = self.sessions.get_mut(&session) else { return };
+        entry.supports_flush = is_supported;
+        if is_supported {
+            return;
+        }
+        let is_flush = |recall: &OutstandingRecall| {
+            recall.session == session && matches!(recall.message, ToClient::Flush { .. })
+        };
+        let Some(first) = self.recalls.values().find(|recall| is_flush(recall)).map(|flush| flush.order)
+        else {
+            return;
+        };
+        self.recalls.retain(|_, recall| !is_flush(recall));
+        self.recall_where(now, |_, range| range.owner == session && range.mode == Mode::Exclusive);
+        for recall in self.recalls.values_mut().filter(|recall| recall.session == session) {
+            recall.order = recall.order.min(first);
+        }
     }
 
     pub(super) fn recall(&mut self, now: u64, ino: Ino, range: &LeaseRange, span: Span) {
@@ -204,10 +242,7 @@ impl LeaseTable {
         if !self.update_ranges(session, ino, |ranges| ranges.mark_recalled(session, lane, span, id)) {
             return;
         }
-        let message = ToClient::Recall { id, ino, lane, span };
-        let deadline = self.recall_deadline(now, session);
-        self.recalls.insert(id, OutstandingRecall { session, deadline, message: message.clone(), ino });
-        self.send(session, message);
+        self.send_recall(now, session, (id, ino), ToClient::Recall { id, ino, lane, span });
     }
 
     fn grant(&mut self, now: u64, arrival: u64) {

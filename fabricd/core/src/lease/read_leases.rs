@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 use kos_types::{Ino, SessionId};
 
 use super::holders::HolderBitmaps;
-use super::table::{LeaseTable, OutstandingRecall};
+use super::table::LeaseTable;
 use super::{Epoch, Lane, LeaseSpec, Mode, RequestId, Span, TREE, ToClient};
 
 #[derive(Debug, Default)]
@@ -165,8 +165,6 @@ impl LeaseTable {
         }
         let id = self.next_id();
         let message = ToClient::Recall { id, ino, lane: Lane::Attr, span: Span::ALL };
-        let deadline = self.recall_deadline(now, session);
-        self.recalls.insert(id, OutstandingRecall { session, deadline, message: message.clone(), ino });
-        self.send(session, message);
+        self.send_recall(now, session, (id, ino), message);
     }
 }

@@ -85,8 +85,9 @@ pub enum LeaseEvent {
         /// Where the session's mount runs.
         locality: Locality,
     },
-    /// A session's mount understands [`ToClient::Flush`].
-    SupportsFlush(SessionId),
+    /// States whether a session's mount understands [`ToClient::Flush`]. An upgrade or a rollback of the mount
+    /// changes this during a session.
+    FlushSupport { session: SessionId, is_supported: bool },
     /// The previous leader's machine is down, and these sessions belonged to mounts on that machine. Each
     /// session expires immediately, unless its mount has contacted this leader.
     MachineDown(Vec<SessionId>),
@@ -215,6 +216,9 @@ pub(super) struct OutstandingRecall {
     pub(super) deadline: u64,
     pub(super) message: ToClient,
     pub(super) ino: Ino,
+    /// The recall's position for [`LeaseTable::poll_recalls`]. This is its own ID, unless it replaces an earlier
+    /// flush request.
+    pub(super) order: GrantId,
 }
 
 /// The leader's state machine for sessions and leases.
@@ -351,8 +355,8 @@ impl LeaseTable {
                     (None, _) | (_, Locality::Standalone) => {}
                 }
             }
-            LeaseEvent::SupportsFlush(session) => {
-                _ = self.sessions.get_mut(&session).map(|entry| entry.supports_flush = true)
+            LeaseEvent::FlushSupport { session, is_supported } => {
+                self.set_flush_support(now, session, is_supported);
             }
             LeaseEvent::MachineDown(gone) => {
                 let gone = |(id, entry): &(&SessionId, &mut LeaseSession)| {
@@ -439,7 +443,7 @@ impl LeaseTable {
     #[must_use]
     pub fn poll_recalls(&self, since: Option<GrantId>) -> (bool, GrantId) {
         let last = since.unwrap_or(self.last);
-        (self.recalls.keys().next().is_none_or(|&oldest| oldest > last), last)
+        (self.recalls.values().all(|recall| recall.order > last), last)
     }
 
     pub(super) fn is_in_process(&self, session: SessionId) -> bool {

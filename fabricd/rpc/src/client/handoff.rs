@@ -2,6 +2,8 @@
 //! remote server, this looks like the same client reconnecting, so the session, open files and locks are
 //! preserved.
 
+use std::collections::HashMap;
+
 use kos_types::{Access, FileLock, Ino, Time, lock};
 use serde::{Deserialize, Serialize};
 
@@ -24,9 +26,19 @@ pub struct SessionHandoff {
     /// The IDs of the old process's connections. The server must ignore any delayed requests that arrive on
     /// them.
     lost: Vec<u64>,
-    /// The open count that the server has registered for each file and access mode.
+    /// The open count that the server has registered for each file and access mode. Each pair occurs only once,
+    /// because release 0.1.0 keeps only its last count.
     opens: Vec<(Ino, Access, u32)>,
     locks: Vec<(Ino, FileLock)>,
+}
+
+/// Adds up the open counts that belong to the same file and access mode.
+fn sum_opens(opens: impl Iterator<Item = (Ino, Access, u32)>) -> Vec<(Ino, Access, u32)> {
+    let mut sums = HashMap::new();
+    for (ino, access, count) in opens {
+        *sums.entry((ino, access)).or_default() += count;
+    }
+    sums.into_iter().map(|((ino, access), count)| (ino, access, count)).collect()
 }
 
 impl Client {
@@ -72,7 +84,7 @@ impl Client {
             connection: pool.last_id,
             proposal: proposals.last,
             lost: pool.all(),
-            opens: opens.collect(),
+            opens: sum_opens(opens),
             locks,
         });
         self.requeue_closes(registration, unused);
@@ -108,5 +120,18 @@ impl Client {
         for (ino, access, times) in inherited {
             (0..times).for_each(|_| self.close_file(ino, access));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn used_and_unused_opens_of_a_file_are_handed_over_as_one_count() {
+        let opens = [(Ino(7), Access::Read, 2), (Ino(7), Access::Write, 1), (Ino(7), Access::Read, 1)];
+        let mut summed = sum_opens(opens.into_iter());
+        summed.sort_by_key(|&(.., count)| count);
+        assert_eq!(summed, [(Ino(7), Access::Write, 1), (Ino(7), Access::Read, 3)]);
     }
 }

@@ -193,7 +193,11 @@ impl LeaseLinkShared {
                         // Close the lease connection. The link then reconnects, and reports the new session
                         // to the handler.
                         outgoing.close();
-                    } else if !self.client.metadata_cache.with(|cache, _| cache.handle_message(&message)) {
+                    } else if !connection.grants_read_leases
+                        || !self.client.metadata_cache.with(|cache, _| cache.handle_message(&message))
+                    {
+                        // Without read leases, the cache cannot send on this connection, so the handler gets every
+                        // message. After an upgrade, it acknowledges the previous process's read lease recalls.
                         self.client.close_idle_connections();
                         handler.received(session, epoch, message);
                     }

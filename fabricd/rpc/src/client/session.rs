@@ -67,6 +67,11 @@ impl Client {
         let connection = self.connect_once().inspect_err(|_| self.leader_unreachable(attempt))?;
         self.leader_reached();
         lock(&self.pool).lease_connection = connection.id;
+        if connection.sends_trailers {
+            // Each lease connection states its version, because an upgrade or a rollback changes the version in
+            // the middle of a session.
+            self.send_version(&connection.stream, connection.term).map_err(ConnectError::Temporary)?;
+        }
         let request = encode(&MountRequest::Leases).map_err(ConnectError::Permanent)?;
         match round_trip(&connection.stream, &request, b"", &mut Attachments::default()) {
             Ok(Ok(MountResponse::Done)) => Ok(connection),

@@ -312,7 +312,7 @@ fn serve_mount<H: RpcBackend>(
     };
     let opens = Arc::new(ConnectionOpens { session: Arc::downgrade(&session), ledger: Mutex::default() });
     shared.mounts.ledgers.insert(registration.key, Arc::clone(&opens));
-    let (mut message, mut small) = (Vec::new(), Vec::new());
+    let (mut message, mut small, mut version) = (Vec::new(), Vec::new(), 1);
     loop {
         let Some(header) = await_request(stream, &mut message)? else { return Ok(()) };
         session.record_activity();
@@ -329,7 +329,12 @@ fn serve_mount<H: RpcBackend>(
         };
         data.resize(header.data, 0);
         frame::read_exact_until(stream, &mut *data, Instant::now() + FRAME_DEADLINE)?;
+        if let Ok(MountRequest::Version(stated)) = request {
+            version = stated;
+        }
         if request == Ok(MountRequest::Leases) {
+            // After a rollback, a mount of release 0.1.0 continues the session, and states no version.
+            session.set_client_version(version);
             frame::send(
                 stream,
                 &encode(&MountOutcome::Ok(MountResponse::Done)).map_err(io::Error::other)?,
