@@ -406,6 +406,11 @@ impl Leadership {
         }
     }
 
+    /// Whether this machine is certain that it is still the leader.
+    pub(super) fn has_lease(&self) -> bool {
+        self.view.node.has_lease()
+    }
+
     /// Stops waiting for mounts to return their leases. This machine is no longer the leader, so the mounts
     /// will not answer it.
     pub(super) fn abandon_sessions(&self) {
@@ -423,8 +428,7 @@ impl Leadership {
             .into_iter()
             .try_for_each(|name| ignore_not_found(fs::remove_file(self.dir.join(name))));
         drop((self.waiters.take(), self.runner.take()));
-        let stopped = self.server.take().map_or(Ok(()), Server::stop);
-        self.view.sessions.detach_remote();
+        let stopped = self.view.sessions.detach_clients(|| self.server.take().map_or(Ok(()), Server::stop));
         let node = Arc::clone(&self.view.node);
         drop(self);
         drop(await_sole_owner(node)?);

@@ -291,8 +291,7 @@ fn unmount(
     if let Err(e) = view.sessions.retire() {
         view.node.events().add("lost", &format!("other mounts may lose their buffered writes: {e}"));
     }
-    let stopped = server.map_or(Ok(()), Server::stop);
-    view.sessions.detach_remote();
+    let stopped = view.sessions.detach_clients(|| server.map_or(Ok(()), Server::stop));
     let served = served.and_then(|end| stopped.map(|()| end));
     view.sessions.set_embedded_hooks(None);
     // Flush even if serving failed, so that applications do not lose their writes.

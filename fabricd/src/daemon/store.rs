@@ -280,5 +280,8 @@ fn role_loop(
         leadership.prepare_step_down(replica);
     }
     replica.step_down(STEP_DOWN_TIMEOUT);
+    if let Some(leadership) = leadership.as_ref().filter(|leadership| !leadership.has_lease()) {
+        leadership.abandon_sessions();
+    }
     leadership.map_or(Ok(()), Leadership::stop).map(|()| end)
 }

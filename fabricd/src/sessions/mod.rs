@@ -469,11 +469,17 @@ impl Sessions {
         }
     }
 
-    /// Drops the in-memory state of remote mounts. Their persisted sessions remain, so they can resume with
-    /// the next daemon.
-    pub fn detach_remote(&self) {
+    /// Drops the in-memory state of the client mounts, whose connections `stop_server` must close. Their persisted
+    /// sessions remain, so they can resume with the next daemon.
+    pub fn detach_clients<R>(&self, stop_server: impl FnOnce() -> R) -> R {
+        if self.client_mounts.load(Ordering::SeqCst) > 0 {
+            // This daemon is about to forget which files those mounts have open, so it must free no unlinked file.
+            lock(&self.table).retain_orphans_for(SESSION_RETENTION);
+        }
+        let stopped = stop_server();
         let remote = std::mem::take(&mut *lock(&self.remote));
         drop(remote);
+        stopped
     }
 
     /// Registers the callbacks of the embedded mount, or removes them with `None`.

@@ -158,3 +158,29 @@ fn unlinked_files_open_on_other_mount_survive_hot_restart() {
     second.umount(false);
     daemon.stop();
 }
+
+#[test]
+fn unlinked_file_open_on_other_mount_survives_clean_restart() {
+    let mut daemon = Daemon::start();
+    let second = SecondMount::mount(&daemon);
+    let (before, bytes) = (inodes(&daemon), Rng::new(1).bytes(100_000));
+    fs::write(daemon.mem().join("file"), &bytes).expect("write");
+    let file = fs::File::open(second.mem().join("file")).expect("open");
+    fs::remove_file(daemon.mem().join("file")).expect("unlink");
+    // After the second start, the daemon has inherited the unlinked file.
+    for _ in 0..2 {
+        daemon.stop();
+        daemon.spawn();
+        assert_eq!(file.metadata().expect("stat").nlink(), 0);
+    }
+    let mut found = vec![0; bytes.len()];
+    file.read_exact_at(&mut found, 0).expect("it is open");
+    assert!(found == bytes);
+    drop(file);
+    wait_for("the inode to be freed", || {
+        caches::drop_unused_inodes();
+        inodes(&daemon) == before
+    });
+    second.umount(false);
+    daemon.stop();
+}
