@@ -261,6 +261,30 @@ fn failed_move_leaves_one_copy_of_each_shard() {
     shards.check(StripeId(0), 0).expect("intact");
 }
 
+#[test]
+fn misread_shard_does_not_replace_its_original() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let options = options(&dir);
+    let store = ShardNode::open(&options).expect("opens");
+    put(&store, 0..1);
+    let (shards, index) = (&store.inner.shards, shards::all(&store.inner.db).expect("the index"));
+    let (name, at) = ((StripeId(0), 0), index[0].2);
+    let mut misread = vec![0; at.location.len as usize];
+    shards.tiers.read(&at, 0, &mut misread).expect("reads");
+    misread[5000] ^= 1;
+    shards.may_replace(name, &misread, TargetTier::Disk).expect_err("the original is intact");
+
+    let segment = options.shard_dirs()[at.shard_dir].join("seg-0000000000000000.kos");
+    let file = std::fs::File::options().write(true).open(segment).expect("a segment");
+    file.write_all_at(&[0; 512], 5000).expect("damages it");
+    for (to, moves) in [(TargetTier::Pinned, 0), (TargetTier::Disk, 1)] {
+        let mut replaced = Vec::new();
+        shards.move_local(&index, to, |_| true, |_| true, || (), &mut replaced).expect("damage is no error");
+        assert_eq!(replaced.len(), moves);
+    }
+    shards.check(StripeId(0), 0).expect_err("the damage is still detectable");
+}
+
 fn bytes_used(store: &ShardNode) -> u64 {
     store.inner.shards.tiers.shard_dirs().iter().map(|dir| dir.bytes_shards).sum()
 }

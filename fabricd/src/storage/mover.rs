@@ -7,7 +7,7 @@
 use kos_code::shard::{self, HEADER_BYTES};
 use kos_rpc::ShardName;
 use kos_store::fault;
-use kos_types::{Error, Result, StripeId};
+use kos_types::{Error, Kind, Result, StripeId};
 
 use super::location::{Destination, ShardLocation, TargetTier, TierId};
 use super::shards::{self, ShardIndexEntry, Shards};
@@ -92,8 +92,8 @@ impl Shards {
     ) -> Result<()> {
         let (mut moves, mut bytes) = (Vec::new(), 0);
         let copied = shards.chunk_by(|a, b| a.0 == b.0).try_for_each(|stripe| {
-            bytes +=
-                self.copy_stripe(stripe, to, &moved, &allowed, |_, read| read.map(|_| true), &mut moves)?;
+            let accepts = |name, read: Result<&[u8]>| self.may_replace(name, read?, to);
+            bytes += self.copy_stripe(stripe, to, &moved, &allowed, accepts, &mut moves)?;
             if bytes < MOVE_BYTES {
                 return Ok(());
             }
@@ -101,6 +101,26 @@ impl Shards {
             self.commit_copies(&std::mem::take(&mut moves), &exclude, replaced)
         });
         self.commit_copies(&moves, &exclude, replaced).and(copied)
+    }
+
+    /// Decides whether the bytes that were read from a shard may replace the original in the tier `to`.
+    ///
+    /// A damaged shard is not promoted. It does move to disk, because it must not block a spill or a shutdown, and its
+    /// intact blocks remain useful until it is rebuilt. A second read must first confirm that the original has the
+    /// same damage.
+    pub(crate) fn may_replace(&self, name: ShardName, read: &[u8], to: TargetTier) -> Result<bool> {
+        if is_intact(name, read) {
+            return Ok(true);
+        }
+        let Some(at) = self.locate(name.0, name.1)?.filter(|_| to == TargetTier::Disk) else {
+            return Ok(false);
+        };
+        let mut again = vec![0; read.len()];
+        self.tiers.read(&at, 0, &mut again)?;
+        if again != read {
+            return Err(Error::new(Kind::Io, "two reads of a shard differ, so it is not moved"));
+        }
+        Ok(true)
     }
 
     /// Syncs new copies of shards, and points the index at them.
