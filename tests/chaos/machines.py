@@ -172,4 +172,7 @@ class Machines:
         return next((machine for machine, _, leads in self.nodes() if leads), self.all[0])
 
     def end(self) -> None:
-        self.run("end")
+        # Deleting the disks and files of a long run takes minutes on a busy host.
+        ended = self.run("end", limit=600)
+        if ended.returncode:
+            raise RuntimeError(f"cannot remove the machines: {ended.stderr}")

@@ -96,15 +96,25 @@ fn soak_a_returning_machine_has_its_surplus_shards_adopted() {
         start(machine);
     }
     wait_until_healthy(&machines[0]);
-    let data = Rng::new(23).bytes(LEN);
+    let data = Rng::new(23).bytes(3 * LEN);
     machines[0].write("file", &data);
     let mut followers = machines.iter().rev().filter(|machine| !machine.is_leader());
-    let [returning, lost, reader] = [(); 3].map(|()| followers.next().expect("a follower"));
+    let returning = followers.next().expect("a follower");
+    let reader = machines.iter().find(|machine| machine.is_leader()).expect("a leader");
+    let stored_kib = |machine: &Machine| -> u64 {
+        let usage = machine.expect(&["du", "-sk", "/var/lib/kosfs/shards"]);
+        usage.split_whitespace().next().and_then(|size| size.parse().ok()).expect("a size")
+    };
+    let followers: Vec<_> = followers.map(|machine| (machine, stored_kib(machine))).collect();
 
     returning.reboot();
     wait_for("the rebuild", || {
         has_event(reader, "is still unreachable") && reader.status()["under_replicated_stripes"] == 0
     });
+    // A surplus shard is needed only if its rebuilt copy is lost, so lose a machine that has received such copies.
+    let grown =
+        followers.into_iter().max_by_key(|&(machine, before)| stored_kib(machine).saturating_sub(before));
+    let (lost, _) = grown.expect("a follower");
     lost.reboot();
     start(returning);
     wait_for("the adoption", || has_event(reader, "surplus shards were needed"));
