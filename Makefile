@@ -92,6 +92,8 @@ FAULTS_1 := kill-daemon,kill-mount,stop-6,cut-5,one-way-out,lossy,slow-disk,hung
 FAULTS_2 := full,flicker,down,drain,upgrade,clone,flip-bits
 # This test checks a documented latency limit, so it runs while no other test competes for the CPU.
 LATENCY_TEST := stalled_node_delays_writes_within_documented_limit
+# Selects the top-level `tests` module of each library. No other unit tests depend on the FUSE backend.
+BACKEND_TESTS := tests:: --skip ::tests::
 # Expands to the arguments that select the cluster tests of a target, which is test or soak.
 cluster_tests = --exact $(shell sed -n 's/^$(1) //p' tests/cluster-tests.txt)
 
@@ -184,12 +186,12 @@ test: test-deps rocksdb
 # Most of the time these wait, and so two go on at once.
 test-own:
 	@$(STEP) tests $(TEST) -- --skip machines::
-	@$(STEP) fuser env KOS_SESSION=fuser $(TEST) --lib tests::
-	@$(STEP) uring env KOS_SESSION=uring $(TEST) --lib tests::
-	@$(STEP) topology env KOS_TOPOLOGY=cluster $(TEST) --test node --test jobs -- --test-threads 3 $(call cluster_tests,test)
+	@$(STEP) fuser env KOS_SESSION=fuser $(TEST) --lib -- $(BACKEND_TESTS)
+	@$(STEP) uring env KOS_SESSION=uring $(TEST) --lib -- $(BACKEND_TESTS)
 
 test-others:
-	@$(STEP) machines $(TEST) --test cli -- --test-threads 2 --skip $(LATENCY_TEST) machines::
+	@$(STEP) machines $(TEST) --test cli -- --test-threads 3 --skip $(LATENCY_TEST) machines::
+	@$(STEP) topology env KOS_TOPOLOGY=cluster $(TEST) --test node --test jobs -- --test-threads 3 $(call cluster_tests,test)
 	@$(STEP) demo $(MACHINES) examples/serve/machines.sh
 	@$(STEP) python $(MACHINES) tests/python/run.sh
 	@$(STEP) upstream $(MACHINES) tests/upstream/run.py

@@ -22,4 +22,14 @@ for word; do
     esac
     words+=("$word")
 done
-exec clippy-driver "${words[@]}"
+clippy-driver "${words[@]}"
+
+# Cargo checks a crate again if an output is missing, so leave an empty file in its place. Programs get none, because
+# cargo would copy it over the real program.
+[[ " $* " =~ \ --out-dir\ ([^=]*/deps)\  ]] || exit 0
+directory=${BASH_REMATCH[1]}
+[[ " $* " =~ \ extra-filename=([^ ]*) ]] || exit 0
+case " $* " in
+*" --test "*) : >"$directory/$CARGO_CRATE_NAME${BASH_REMATCH[1]}" ;;
+*" --crate-type lib "*) : >"$directory/lib$CARGO_CRATE_NAME${BASH_REMATCH[1]}.rlib" ;;
+esac
