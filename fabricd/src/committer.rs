@@ -236,7 +236,8 @@ impl NodeState {
         }
         if let Op::Reap { ino } = op {
             self.sealed_caches.forget(*ino);
-            if read::inode(&*self.db, *ino).is_ok() {
+            // A file that has a name again, such as a linked `O_TMPFILE` file, exists too but must not be queued.
+            if self.db.get(&keys::orphan(*ino)).is_ok_and(|orphan| orphan.is_some()) {
                 lock(&self.partly_deleted).push(*ino);
             }
         }

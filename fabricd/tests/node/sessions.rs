@@ -605,3 +605,18 @@ fn unnamed_file_of_a_mount_that_an_earlier_leader_fenced_is_retained() {
     sessions.expire(start + SESSION_RETENTION).expect("expire");
     assert!(second.attr(ino).is_err());
 }
+
+/// A restarted leader tries to free the files that had no name at its start, even if one has been linked since.
+#[test]
+fn freeing_a_file_that_has_a_name_does_not_block_garbage_collection() {
+    let state = tempfile::tempdir().expect("temporary directory");
+    let node = node(state.path());
+    let Ok(Reply::Attr(named)) = node.propose(mkdir("named")) else { panic!("cannot create a directory") };
+    node.propose(Op::Reap { ino: named.ino }).expect("does nothing");
+    // Let the collector begin its next round, which the shutdown then waits for.
+    thread::sleep(Duration::from_secs(2));
+    node.attr(named.ino).expect("it still exists");
+    let closing = thread::spawn(|| Arc::into_inner(node).expect("no other owner").close());
+    crate::wait_for("the shutdown", || closing.is_finished());
+    closing.join().expect("no panic").expect("closes");
+}
