@@ -63,8 +63,11 @@ use read_cache::ReadCache;
 pub(crate) use state::{FileUsers, now};
 
 /// How long to wait for a FUSE RELEASE that may be in flight. close(2) returns before the mount receives the
-/// RELEASE, so operations that depend on the file being closed have to wait for it.
-pub(crate) const RELEASE_WAIT_MAX: Duration = Duration::from_millis(100);
+/// RELEASE, so operations that depend on the file being closed have to wait for it. An overloaded machine
+/// takes longer to deliver it.
+pub(crate) fn release_wait_max() -> Duration {
+    Duration::from_millis(100) * kos_types::overload_factor()
+}
 
 /// The open and dirty files of one mount.
 pub(crate) struct FileTable<F> {

@@ -15,7 +15,7 @@ use kos_types::{Access, Attr, Error, Fabric, FileKind, Ino, Kind, Op, Result, Xa
 
 use super::Fs;
 use crate::arena::exactly_once;
-use crate::file::{FileUsers, IoMode, RELEASE_WAIT_MAX};
+use crate::file::{FileUsers, IoMode, release_wait_max};
 use crate::kernel_cache::{Backing, RegisterBacking};
 use crate::leases::KernelNotification;
 
@@ -152,7 +152,7 @@ impl<F: Fabric> Fs<F> {
         // Keep programs from opening the file for writing until it is sealed. Buffered writes are flushed
         // before the sealing, so that they become part of the sealed contents.
         file.state().users.sealing += 1;
-        let released = file.await_close(RELEASE_WAIT_MAX, |users| users.writers == 0);
+        let released = file.await_close(release_wait_max(), |users| users.writers == 0);
         let sealed = if released || value != b"1" {
             self.files.flush(ino).and_then(|()| self.propose_seal(ino, value, mode))
         } else {
@@ -206,7 +206,7 @@ impl<F: Fabric> Fs<F> {
         let start = Instant::now();
         loop {
             match self.fabric.propose_once(op.clone(), exactly_once::request_id()) {
-                Err(e) if e.kind() == Kind::InUse && start.elapsed() < RELEASE_WAIT_MAX => {
+                Err(e) if e.kind() == Kind::InUse && start.elapsed() < release_wait_max() => {
                     thread::sleep(RELEASE_PAUSE)
                 }
                 other => return other.map(drop),
@@ -258,7 +258,7 @@ impl<F: Fabric> Fs<F> {
         if let Some(file) = self.files.find(ino) {
             // A timeout is not an error here. The kernel sends no RELEASE request while a duplicate of the
             // closed descriptor is still open.
-            file.await_close(RELEASE_WAIT_MAX, |users| users.writers == 0 || !users.closed_since_write);
+            file.await_close(release_wait_max(), |users| users.writers == 0 || !users.closed_since_write);
         }
     }
 
@@ -277,7 +277,7 @@ impl<F: Fabric> Fs<F> {
         if self.fabric.sharing(ino)?.seal_on_close {
             // Wait for the RELEASE of the closed descriptor. Ignore a timeout, because no RELEASE arrives
             // while a duplicate of the descriptor is still open.
-            file.await_close(RELEASE_WAIT_MAX, closed);
+            file.await_close(release_wait_max(), closed);
         }
         if file.await_close(self.files.timeout(), idle) {
             return Ok(());

@@ -8,7 +8,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use kos_types::{Error, Ino, JobId, Kind, Result, Submitter, lock};
 
 use super::recent::RecentSubmissions;
-use crate::file::RELEASE_WAIT_MAX;
+use crate::file::release_wait_max;
 
 /// Maximum number of submissions in progress.
 const SUBMISSIONS_MAX: usize = 4096;
@@ -168,7 +168,7 @@ impl PendingSubmissions {
         let closing = |all: &mut HashMap<Ino, SubmissionEntry>| {
             all.iter().any(|(&ino, entry)| entry.closing && wanted(ino, &entry.name))
         };
-        drop(self.removed.wait_timeout_while(lock(&self.all), RELEASE_WAIT_MAX, closing));
+        drop(self.removed.wait_timeout_while(lock(&self.all), release_wait_max(), closing));
     }
 
     fn take_foreign(&self, ino: Ino) -> Option<(Ino, Vec<u8>, Submitter)> {
