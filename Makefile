@@ -94,6 +94,8 @@ FAULTS_2 := full,flicker,down,drain,upgrade,clone,flip-bits
 LATENCY_TEST := stalled_node_delays_writes_within_documented_limit
 # Selects the top-level `tests` module of each library. No other unit tests depend on the FUSE backend.
 BACKEND_TESTS := tests:: --skip ::tests::
+# These tests need a mount on the Unix socket. The leader keeps the unnamed files of a remote mount for an hour.
+LOCAL_TESTS := passthrough:: fstab killed_mounts_unnamed_files
 # Expands to the arguments that select the cluster tests of a target, which is test or soak.
 cluster_tests = --exact $(shell sed -n 's/^$(1) //p' tests/cluster-tests.txt)
 
@@ -212,7 +214,7 @@ test-fuzz:
 	@$(STEP) --aside fuzz tests/fuzz/run.sh 3
 
 # The long suites take many hours in all. Each part also runs alone, as in `make soak-seeds` (docs/TESTING.md).
-SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale topology failover chaos overload versions tools upstream rdma boot one-mount two-mounts nodes)
+SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale topology leaders-1 leaders-2 failover chaos overload versions tools upstream rdma boot one-mount two-mounts nodes)
 .PHONY: soak-setup $(SOAK_PARTS)
 
 soak:
@@ -246,7 +248,7 @@ soak-scale:
 	@$(STEP) many-jobs env KOS_JOBS=100000 $(TEST) --test jobs pages_of_many
 	@$(STEP) console $(TEST) --test console -- --ignored --nocapture --test-threads 1
 	@$(STEP) memory env KOS_SCALE=5 $(TEST) --test node footprint::
-	@$(STEP) remote env KOS_REMOTE=1 $(TEST) --test socket -- --skip passthrough:: --skip fstab
+	@$(STEP) remote env KOS_REMOTE=1 $(TEST) --test socket -- $(addprefix --skip ,$(LOCAL_TESTS))
 	@$(STEP) datasets $(TEST) --test socket -- --ignored datasets::
 	@$(STEP) changes env KOS_STEPS=20000 $(TEST) --test socket random
 	@$(STEP) million env KOS_ENTRIES=1000000 $(TEST) --test node limits::
@@ -256,8 +258,11 @@ soak-topology:
 	@$(STEP) topology env KOS_TOPOLOGY=cluster $(TEST) --test node --test jobs --test socket -- --test-threads 3 $(call cluster_tests,soak)
 	@$(STEP) uring-socket env KOS_SESSION=uring $(TEST) --test socket
 
+# Each of the two parts has 100 failovers.
+soak-leaders-1 soak-leaders-2:
+	@$(STEP) $(@:soak-%=%) env KOS_FIRSTS=100 $(TEST) --test cli each_machine
+
 soak-failover:
-	@$(STEP) firsts env KOS_FIRSTS=200 $(TEST) --test cli each_machine
 	@$(STEP) machines $(TEST) --test cli -- --ignored --test-threads 1 soak
 	@$(STEP) membership $(MACHINES) tests/chaos/membership.py
 

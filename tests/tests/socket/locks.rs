@@ -13,7 +13,6 @@ use std::time::Duration;
 use kos_tests::tmpfile::{BACKEND_ENV, native_backend};
 use kos_tests::{Daemon, wait_for};
 use rustix::fs::FlockOperation;
-use rustix::process::{Signal, kill_process};
 
 use crate::second_mount::*;
 
@@ -153,13 +152,13 @@ fn waiters_wake_on_unlock_and_on_mount_death() {
         });
         take(waiter, libc::F_UNLCK, (0, 0)).expect("unlock");
     }
-    // Killing a mount's process must release the locks held through that mount.
+    // Killing a mount's process and its supervisor must release the locks held through that mount.
     take(&there, libc::F_WRLCK, (0, 0)).expect("lock");
     thread::scope(|scope| {
         let waiting = scope.spawn(|| wait_until_locked(&here, (0, 1)));
         thread::sleep(Duration::from_millis(100));
         assert!(!waiting.is_finished());
-        kill_process(mount_pid(&daemon), Signal::KILL).expect("kill");
+        destroy_mount(mount_pid(&daemon));
         waiting.join().expect("thread").expect("locked");
     });
     drop(there);
