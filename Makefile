@@ -235,7 +235,7 @@ soak-fuzz:
 
 soak-seeds:
 	@$(STEP) seeds env KOS_SEEDS=10000 $(TEST) --lib --test suite -- lease:: leases::ttls
-	@$(STEP) seeds-record env KOS_SEEDS=20000 $(TEST) --test suite -- cluster::no_seed
+	@$(STEP) seeds-record env KOS_SEEDS=20000 $(TEST) --test suite -- cluster::random_faults
 	@$(STEP) seeds-driver env KOS_SEEDS=200 $(TEST) --test simulation -- seeded
 
 soak-power:
