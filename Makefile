@@ -92,8 +92,10 @@ FAULTS_1 := kill-daemon,kill-mount,stop-6,cut-5,one-way-out,lossy,slow-disk,hung
 FAULTS_2 := full,flicker,down,drain,upgrade,clone,flip-bits
 # This test checks a documented latency limit, so it runs while no other test competes for the CPU.
 LATENCY_TEST := stalled_node_delays_writes_within_documented_limit
+# This test calls sync(2), which waits for every mount of the machine, so it also runs alone.
+SYNC_TEST := sync_and_syncfs_flush
 # Selects the top-level `tests` module of each library. No other unit tests depend on the FUSE backend.
-BACKEND_TESTS := tests:: --skip ::tests::
+BACKEND_TESTS := tests:: --skip ::tests:: --skip $(SYNC_TEST)
 # These tests need a mount on the Unix socket. The leader keeps the unnamed files of a remote mount for an hour.
 LOCAL_TESTS := passthrough:: fstab killed_mounts_unnamed_files
 # Expands to the arguments that select the cluster tests of a target, which is test or soak.
@@ -182,12 +184,13 @@ test: test-deps rocksdb
 	@$(STEP) s3-servers tests/upstream/install.sh minio rclone
 	@$(MAKE) --no-print-directory -j test-own test-others || { $(STEP) end; exit 1; }
 	@$(STEP) latency $(TEST) --test cli -- $(LATENCY_TEST)
+	@$(STEP) sync $(TEST) --lib -- $(SYNC_TEST)
 	@$(MAKE) --no-print-directory -j test-faults test-fuzz || { $(STEP) end; exit 1; }
 	@$(STEP) end
 
 # Most of the time these wait, and so two go on at once.
 test-own:
-	@$(STEP) tests $(TEST) -- --skip machines::
+	@$(STEP) tests $(TEST) -- --skip machines:: --skip $(SYNC_TEST)
 	@$(STEP) fuser env KOS_SESSION=fuser $(TEST) --lib -- $(BACKEND_TESTS)
 	@$(STEP) uring env KOS_SESSION=uring $(TEST) --lib -- $(BACKEND_TESTS)
 
