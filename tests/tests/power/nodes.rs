@@ -313,9 +313,9 @@ impl PowerCutCluster {
                 let pass = first + self.rng.below(4);
                 self.restart(&format!("{point}=abort@{pass}"));
                 if point == fault::FREE {
-                    // Delete two files. Node 2 stores two shards of each file, so it has four shards to free.
-                    // Each of them is a chance for the injected fault to fire.
-                    let some: Vec<u64> = self.acked.drain(..2).collect();
+                    // Each shard that node 2 frees is a chance for the injected fault to fire, and it may take four.
+                    // A file that was written during a fault may have only one shard there, so delete four files.
+                    let some: Vec<u64> = self.acked.drain(..4).collect();
                     some.iter().for_each(|&number| fs::remove_file(self.path(number)).expect("unlink"));
                 }
                 wait_for("the fault", || {
