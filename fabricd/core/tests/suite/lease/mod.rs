@@ -2,16 +2,17 @@
 //! - `world`, a deterministic simulation with paused mounts, broken connections and failovers. It checks that
 //!   no read is stale and that no request hangs.
 //! - `many_mounts`, which simulates a thousand mounts.
-//! - `rules`, `read_leases`, `readers` and `locks`, which test individual rules.
+//! - `leader_rules`, `mount_rules`, `read_leases`, `readers` and `locks`, which test individual rules.
 
+mod leader_rules;
 mod locks;
 mod log;
 mod many_mounts;
 mod mount;
+mod mount_rules;
 mod programs;
 mod read_leases;
 mod readers;
-mod rules;
 mod world;
 
 use world::{Bug, LeaseSim, Stats};

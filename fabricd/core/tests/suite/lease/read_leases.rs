@@ -6,7 +6,7 @@ use kos_core::lease::{
 };
 use kos_types::{Ino, SessionId};
 
-use super::rules::{Leader, grants, recalls};
+use super::leader_rules::{Leader, grants, recalls};
 
 const LIMITS: LeaseLimits = LeaseLimits::DEFAULT;
 const FILE: Ino = Ino(90);

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use kos_core::lease::{Epoch, LeaseAction, LeaseEvent, LeaseLimits, LeaseSpec, Mode, RequestId, ToLeader};
 use kos_types::{Ino, SessionId};
 
-use super::rules::{Leader, grants, recalls};
+use super::leader_rules::{Leader, grants, recalls};
 
 /// Limits with timeouts so long that no session expires during a test.
 const LIMITS: LeaseLimits = LeaseLimits { ttl: u64::MAX / 4, recall: u64::MAX / 4, ..LeaseLimits::DEFAULT };
