@@ -1,6 +1,7 @@
 //! Disk management on a shard node. The node itself moves shards off draining disks, and from its fullest
 //! disk to its emptiest. The leader rebuilds the shards of a failed disk.
 
+use std::cell::Cell;
 use std::path::PathBuf;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -14,7 +15,8 @@ use crate::events::EventLog;
 use crate::maintenance::disks::DiskOwner;
 use crate::metadata::db::MetadataStore;
 use crate::storage::location::{Destination, ShardLocation, TargetTier, TierId};
-use crate::storage::shards;
+use crate::storage::mover::MovePlan;
+use crate::storage::shards::{self, ShardIndexEntry};
 use crate::storage::tiers::Tiers;
 use crate::sync::thread::Stop;
 
@@ -126,30 +128,48 @@ impl ShardNodeState {
         let is_moved =
             |location: &ShardLocation| location.tier == TierId::Disk && from.contains(&location.shard_dir);
         let exclusive = self.move_lock.write().unwrap_or_else(PoisonError::into_inner);
-        let (mut batch, mut is_list_changed, mut bytes, mut last) = (Vec::new(), false, 0, None);
-        for (id, index, location) in shards::after(&self.db, after, SHARDS_MAX)? {
+        let (mut batch, mut bytes, mut last) = (Vec::new(), 0, None);
+        let is_list_changed = Cell::new(false);
+        let list_unreadable = |(id, index, location): ShardIndexEntry| {
+            if self.shards.tiers.is_draining(location.shard_dir) && self.unreadable.insert((id, index)) {
+                is_list_changed.set(true);
+            }
+        };
+        for shard @ (id, index, location) in shards::after(&self.db, after, SHARDS_MAX)? {
             last = Some((id, index));
             if !is_moved(&location) {
-                batch.push((id, index, location));
-            } else if self.shards.tiers.holds(&location) && self.shards.check(id, index).is_ok() {
-                batch.push((id, index, location));
+                batch.push(shard);
+            } else if self.shards.tiers.holds(&location) {
+                batch.push(shard);
                 bytes += location.location.len;
-                is_list_changed |= self.unreadable.remove((id, index));
-            } else if self.shards.tiers.is_draining(location.shard_dir) {
-                is_list_changed |= self.unreadable.insert((id, index));
+            } else {
+                list_unreadable(shard);
             }
             if bytes >= BYTES_MAX {
                 break;
             }
         }
-        if is_list_changed {
+        let plan = MovePlan {
+            to: TargetTier::Disk,
+            selects: &is_moved,
+            allows: &allowed,
+            on_damage: &|shard, _| {
+                list_unreadable(shard);
+                Ok(false)
+            },
+        };
+        let mut replaced = Vec::new();
+        let moved = self.shards.move_local(&batch, &plan, || (), &mut replaced);
+        for &(id, index, _) in batch.iter().filter(|shard| is_moved(&shard.2) && replaced.contains(&shard.2))
+        {
+            is_list_changed.set(self.unreadable.remove((id, index)) | is_list_changed.get());
+        }
+        if is_list_changed.get() {
             // Tell the leader about the unreadable shards by incrementing the `generation` counter. When the
             // leader sees a new value, it asks this node to list its shards. The list omits unreadable
             // shards, so the leader rebuilds them.
             self.generation.fetch_add(1, Ordering::Relaxed);
         }
-        let mut replaced = Vec::new();
-        let moved = self.shards.move_local(&batch, TargetTier::Disk, is_moved, allowed, || (), &mut replaced);
         drop(exclusive);
         self.free_replaced(replaced).and(moved).map(|()| last)
     }

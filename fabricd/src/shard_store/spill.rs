@@ -10,8 +10,9 @@ use kos_rpc::{TierBytes, TierMove};
 use kos_types::{Pin, Result, StripeId, lock};
 
 use super::state::ShardNodeState;
-use crate::storage::location::{ShardLocation, TargetTier, TierId};
+use crate::storage::location::{TargetTier, TierId};
 use crate::storage::memory_pressure::{self, LOW_WATERMARK, SpillableMemory};
+use crate::storage::mover::MovePlan;
 use crate::storage::shards;
 use crate::sync::thread::Worker;
 
@@ -109,8 +110,13 @@ fn move_batch(
             moving.extend(shards::of_stripe(&store.db, id)?);
         }
     }
-    let is_moved = |at: &ShardLocation| at.tier == from && store.shards.tiers.holds(at);
-    let moved = store.shards.move_local(&moving, target, is_moved, |_| true, exclude, &mut replaced);
+    let plan = MovePlan {
+        to: target,
+        selects: &|at| at.tier == from && store.shards.tiers.holds(at),
+        allows: &|_| true,
+        on_damage: &|shard, read| store.shards.may_copy_damaged(shard, read?, target),
+    };
+    let moved = store.shards.move_local(&moving, &plan, exclude, &mut replaced);
     let exclusive = exclude();
     let tracked = ids.iter().try_for_each(|&id| track(store, id, to == TierMove::Memory(Pin::Ram)));
     drop(exclusive);

@@ -10,7 +10,9 @@ use kos_types::{Class, Geometry, Pin, StripeId};
 use tempfile::TempDir;
 
 use super::*;
-use crate::storage::location::TargetTier;
+use crate::storage::location::{ShardLocation, TargetTier};
+use crate::storage::mover::{MovePlan, OnDamage};
+use crate::storage::shards::ShardIndexEntry;
 
 fn options(dir: &TempDir) -> NodeOptions {
     let state = vec![dir.path().to_owned()];
@@ -243,6 +245,23 @@ fn read_error_stops_an_index_rebuild() {
     store.close().expect("closes");
 }
 
+/// Moves the listed shards as a spill or a promotion does.
+fn move_all(
+    shards: &Shards,
+    index: &[ShardIndexEntry],
+    to: TargetTier,
+    exclude: impl Fn(),
+    replaced: &mut Vec<ShardLocation>,
+) -> Result<()> {
+    let on_damage: &OnDamage<'_> = &|shard, read| shards.may_copy_damaged(shard, read?, to);
+    shards.move_local(
+        index,
+        &MovePlan { to, selects: &|_| true, allows: &|_| true, on_damage },
+        exclude,
+        replaced,
+    )
+}
+
 #[test]
 fn failed_move_leaves_one_copy_of_each_shard() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -253,8 +272,7 @@ fn failed_move_leaves_one_copy_of_each_shard() {
     let used = || shards.tiers.shard_dirs().iter().map(|dir| dir.bytes_shards).sum::<u64>();
     let (before, index) = (used(), shards::all(&store.inner.db).expect("the index"));
     std::fs::File::create(options.shard_dirs()[1].join("seg-0000000000000000.kos")).expect("truncates");
-    shards
-        .move_local(&index, TargetTier::Disk, |_| true, |_| true, || (), &mut replaced)
+    move_all(shards, &index, TargetTier::Disk, || (), &mut replaced)
         .expect_err("the second shard is unreadable");
     store.inner.free_replaced(replaced).expect("frees");
     assert_eq!(used(), before);
@@ -268,18 +286,25 @@ fn misread_shard_does_not_replace_its_original() {
     let store = ShardNode::open(&options).expect("opens");
     put(&store, 0..1);
     let (shards, index) = (&store.inner.shards, shards::all(&store.inner.db).expect("the index"));
-    let (name, at) = ((StripeId(0), 0), index[0].2);
-    let mut misread = vec![0; at.location.len as usize];
-    shards.tiers.read(&at, 0, &mut misread).expect("reads");
-    misread[5000] ^= 1;
-    shards.may_replace(name, &misread, TargetTier::Disk).expect_err("the original is intact");
-
-    let segment = options.shard_dirs()[at.shard_dir].join("seg-0000000000000000.kos");
+    let segment = options.shard_dirs()[index[0].2.shard_dir].join("seg-0000000000000000.kos");
     let file = std::fs::File::options().write(true).open(segment).expect("a segment");
-    file.write_all_at(&[0; 512], 5000).expect("damages it");
+    let write_payload = |byte| file.write_all_at(&[byte; 512], 5000).expect("writes");
+
+    // The mover's first read returns damaged bytes, and its second read returns the original ones.
+    write_payload(0);
+    let on_damage: &OnDamage<'_> = &|shard, read| {
+        write_payload(7);
+        shards.may_copy_damaged(shard, read?, TargetTier::Disk)
+    };
+    let plan = MovePlan { to: TargetTier::Disk, selects: &|_| true, allows: &|_| true, on_damage };
+    shards.move_local(&index, &plan, || (), &mut Vec::new()).expect_err("the reads differ");
+    assert_eq!(shards::all(&store.inner.db).expect("the index"), index);
+    shards.check(StripeId(0), 0).expect("intact");
+
+    write_payload(0);
     for (to, moves) in [(TargetTier::Pinned, 0), (TargetTier::Disk, 1)] {
         let mut replaced = Vec::new();
-        shards.move_local(&index, to, |_| true, |_| true, || (), &mut replaced).expect("damage is no error");
+        move_all(shards, &index, to, || (), &mut replaced).expect("damage is no error");
         assert_eq!(replaced.len(), moves);
     }
     shards.check(StripeId(0), 0).expect_err("the damage is still detectable");
@@ -298,11 +323,7 @@ fn shard_that_is_freed_during_its_move_stays_freed() {
         (bytes_used(&store), shards::all(&store.inner.db).expect("the index"), Vec::new());
     let free = |id| store.inner.free(&[(StripeId(id), 0)]).expect("frees");
     free(0);
-    store
-        .inner
-        .shards
-        .move_local(&index, TargetTier::Disk, |_| true, |_| true, || free(1), &mut replaced)
-        .expect("moves");
+    move_all(&store.inner.shards, &index, TargetTier::Disk, || free(1), &mut replaced).expect("moves");
     store.inner.free_replaced(replaced).expect("frees");
     assert_eq!(store.inner.list(None, 9).expect("lists"), [(StripeId(2), 0)]);
     assert_eq!(bytes_used(&store), before / 3);

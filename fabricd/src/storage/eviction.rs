@@ -5,13 +5,12 @@ use std::thread;
 use std::time::Duration;
 
 use kos_core::read;
-use kos_rpc::ShardName;
 use kos_types::{Class, Kind, Pin, Policy, Result, Share, StripeId};
 
 use super::StorageLog;
-use super::location::{ShardLocation, TargetTier, TierId};
+use super::location::{TargetTier, TierId};
 use super::memory_pressure::{LOW_WATERMARK, SpillableMemory};
-use super::mover::{self, ShardMove};
+use super::mover::{MovePlan, ShardMove};
 use super::reservations::coded;
 use super::sealed_cache::NodeSealedCache;
 use super::stripes::Stripes;
@@ -136,16 +135,18 @@ impl Stripes {
         }
         let good = self.intact_locations(id, geometry, self.defects.damaged(id))?;
         let stripe: Vec<_> = (0..).zip(good).filter_map(|(index, at)| Some((id, index, at?))).collect();
-        let is_moved = |at: &ShardLocation| at.tier != to.tier() && at.tier != TierId::Nodes;
-        // The old copy is freed after the move, so a transient read fault must not end up in the new one.
-        let accepts = |name: ShardName, read: Result<&[u8]>| match read {
-            Ok(stored) if mover::is_intact(name, stored) => Ok(true),
-            // The shard's disk is stalled, so the shard cannot be moved until the disk recovers.
-            Err(e) if e.kind() == Kind::TimedOut => Err(e),
-            // Mark the shard as damaged. The rebuilder will recreate and report it.
-            _ => self.reassess(id, |damaged| damaged | 1 << name.1).map(|()| false),
+        let plan = MovePlan {
+            to,
+            selects: &|at| at.tier != to.tier() && at.tier != TierId::Nodes,
+            allows: &|_| true,
+            on_damage: &|(_, index, _), read| match read {
+                // The shard's disk is stalled, so the shard cannot be moved until the disk recovers.
+                Err(e) if e.kind() == Kind::TimedOut => Err(e),
+                // Mark the shard as damaged. The rebuilder will recreate and report it.
+                _ => self.reassess(id, |damaged| damaged | 1 << index).map(|()| false),
+            },
         };
-        *bytes += self.shards.copy_stripe(&stripe, to, is_moved, |_| true, accepts, moves)?;
+        *bytes += self.shards.copy_stripe(&stripe, &plan, moves)?;
         Ok(())
     }
 }

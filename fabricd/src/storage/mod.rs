@@ -35,7 +35,7 @@ pub(crate) mod mapped_file;
 pub(crate) mod memory_pressure;
 pub(crate) mod memory_shares;
 pub(crate) mod memory_tier;
-mod mover;
+pub(crate) mod mover;
 pub(crate) mod nodes;
 mod pinned_memory;
 mod rebuild_delay;

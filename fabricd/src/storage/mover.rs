@@ -4,8 +4,6 @@
 //! member. A member commits the copies here, because it has only the shard index. A standalone node commits them
 //! with `Stripes::commit_moves`, which also maintains the stripe records and the repair queue.
 
-use kos_code::shard::{self, HEADER_BYTES};
-use kos_rpc::ShardName;
 use kos_store::fault;
 use kos_types::{Error, Kind, Result, StripeId};
 
@@ -28,43 +26,46 @@ pub(crate) struct ShardMove {
     pub(crate) is_repair: bool,
 }
 
-/// Whether `stored` is an intact copy of the named shard, including its header and checksum table.
-pub(super) fn is_intact(name: ShardName, stored: &[u8]) -> bool {
-    let verify = || {
-        let (block, rest) = stored.split_first_chunk::<HEADER_BYTES>()?;
-        let header = shard::decode_header(block).ok()?;
-        let (payload, rest) = rest.split_at_checked(header.payload_len as usize)?;
-        shard::decode_table(&header, rest.get(..shard::table_len(payload.len()))?).ok()?;
-        Some((header.stripe, header.index) == name && shard::verify_whole(&header, payload))
-    };
-    verify().unwrap_or(false)
+/// Receives a shard that failed verification, with its stored bytes or its read error. Returns whether to copy the
+/// shard anyway, or an error to stop the move.
+pub(crate) type OnDamage<'a> = dyn Fn(ShardIndexEntry, Result<&[u8]>) -> Result<bool> + 'a;
+
+/// Says which shards to move, and where.
+pub(crate) struct MovePlan<'a> {
+    pub(crate) to: TargetTier,
+    /// Selects the shards to move by their current location.
+    pub(crate) selects: &'a dyn Fn(&ShardLocation) -> bool,
+    /// Selects the permitted destinations.
+    pub(crate) allows: &'a dyn Fn(Destination) -> bool,
+    pub(crate) on_damage: &'a OnDamage<'a>,
 }
 
 impl Shards {
-    /// Copies the local shards of one stripe that `moved` selects, and adds the copies to `moves`. The predicate
-    /// `allowed` selects the permitted destinations. Returns the bytes copied.
+    /// Copies the selected local shards of one stripe, and adds the copies to `moves`. Returns the bytes copied.
     ///
-    /// The callback `accepts` receives each shard's stored bytes or its read error. It returns whether to copy the
-    /// shard, or an error to stop.
+    /// Each shard is verified first. The original is freed after the move, so a transient read fault must not end up
+    /// in the copy.
     pub(super) fn copy_stripe(
         &self,
         stripe: &[ShardIndexEntry],
-        to: TargetTier,
-        moved: impl Fn(&ShardLocation) -> bool,
-        allowed: impl Fn(Destination) -> bool,
-        accepts: impl Fn(ShardName, Result<&[u8]>) -> Result<bool>,
+        plan: &MovePlan<'_>,
         moves: &mut Vec<ShardMove>,
     ) -> Result<u64> {
         let mut bytes = 0;
-        let mut siblings: Vec<_> = stripe.iter().map(|shard| shard.2).filter(|at| !moved(at)).collect();
-        for &(id, index, old) in stripe.iter().filter(|shard| moved(&shard.2)) {
+        let mut siblings: Vec<_> =
+            stripe.iter().map(|shard| shard.2).filter(|at| !(plan.selects)(at)).collect();
+        for &(id, index, old) in stripe.iter().filter(|shard| (plan.selects)(&shard.2)) {
             // The buffer is bounded: a shard has at most 4 MiB plus its header and checksum table.
             let mut data = vec![0; old.location.len as usize];
             let read = self.tiers.read(&old, 0, &mut data);
             // If the shard was freed meanwhile, its range may already hold other data.
-            if self.locate(id, index)? == Some(old) && accepts((id, index), read.map(|()| data.as_slice()))? {
+            if self.locate(id, index)? != Some(old) {
+                continue;
+            }
+            let is_intact = read.is_ok() && shards::verify_stored((id, index), &data).is_ok();
+            if is_intact || (plan.on_damage)((id, index, old), read.map(|()| data.as_slice()))? {
                 let first = placement_rotation((id, index));
-                let new = self.tiers.append_where(to, first, &siblings, &[&data], &allowed)?;
+                let new = self.tiers.append_where(plan.to, first, &siblings, &[&data], plan.allows)?;
                 siblings.push(new);
                 bytes += old.location.len;
                 moves.push(ShardMove { id, index, old: Some(old), new, is_repair: false });
@@ -75,7 +76,6 @@ impl Shards {
 
     /// Moves shards within this node, and updates the index. The list must be sorted by stripe.
     ///
-    /// The predicate `moved` selects the shards to move, and `allowed` selects the permitted destinations.
     /// The old locations are added to `replaced`, even if a later shard fails. The caller must sync the index
     /// and free them.
     ///
@@ -84,16 +84,13 @@ impl Shards {
     pub(crate) fn move_local<G>(
         &self,
         shards: &[ShardIndexEntry],
-        to: TargetTier,
-        moved: impl Fn(&ShardLocation) -> bool,
-        allowed: impl Fn(Destination) -> bool,
+        plan: &MovePlan<'_>,
         exclude: impl Fn() -> G,
         replaced: &mut Vec<ShardLocation>,
     ) -> Result<()> {
         let (mut moves, mut bytes) = (Vec::new(), 0);
         let copied = shards.chunk_by(|a, b| a.0 == b.0).try_for_each(|stripe| {
-            let accepts = |name, read: Result<&[u8]>| self.may_replace(name, read?, to);
-            bytes += self.copy_stripe(stripe, to, &moved, &allowed, accepts, &mut moves)?;
+            bytes += self.copy_stripe(stripe, plan, &mut moves)?;
             if bytes < MOVE_BYTES {
                 return Ok(());
             }
@@ -103,20 +100,27 @@ impl Shards {
         self.commit_copies(&moves, &exclude, replaced).and(copied)
     }
 
-    /// Decides whether the bytes that were read from a shard may replace the original in the tier `to`.
+    /// Decides whether a shard that failed verification may be copied to the tier `to`. This is the rule for nodes
+    /// that cannot rebuild the shard themselves.
     ///
     /// A damaged shard is not promoted. It does move to disk, because it must not block a spill or a shutdown, and its
     /// intact blocks remain useful until it is rebuilt. A second read must first confirm that the original has the
     /// same damage.
-    pub(crate) fn may_replace(&self, name: ShardName, read: &[u8], to: TargetTier) -> Result<bool> {
-        if is_intact(name, read) {
-            return Ok(true);
-        }
-        let Some(at) = self.locate(name.0, name.1)?.filter(|_| to == TargetTier::Disk) else {
+    pub(crate) fn may_copy_damaged(
+        &self,
+        (id, index, at): ShardIndexEntry,
+        read: &[u8],
+        to: TargetTier,
+    ) -> Result<bool> {
+        if to != TargetTier::Disk {
             return Ok(false);
-        };
+        }
         let mut again = vec![0; read.len()];
-        self.tiers.read(&at, 0, &mut again)?;
+        let reread = self.tiers.read(&at, 0, &mut again);
+        if self.locate(id, index)? != Some(at) {
+            return Ok(false);
+        }
+        reread?;
         if again != read {
             return Err(Error::new(Kind::Io, "two reads of a shard differ, so it is not moved"));
         }
@@ -154,14 +158,13 @@ impl Shards {
     /// after a clean shutdown loses nothing.
     pub(crate) fn evacuate_memory(&mut self) -> Result<()> {
         fault::at(fault::MOVE).map_err(|e| Error::io("move to disk", &e))?;
-        self.move_local(
-            &shards::all(&self.db)?,
-            TargetTier::Disk,
-            |at| at.tier == TierId::Memory,
-            |_| true,
-            || (),
-            &mut Vec::new(),
-        )?;
+        let plan = MovePlan {
+            to: TargetTier::Disk,
+            selects: &|at| at.tier == TierId::Memory,
+            allows: &|_| true,
+            on_damage: &|shard, read| self.may_copy_damaged(shard, read?, TargetTier::Disk),
+        };
+        self.move_local(&shards::all(&self.db)?, &plan, || (), &mut Vec::new())?;
         self.db.sync_now()?;
         self.tiers.close_ram()
     }

@@ -192,6 +192,18 @@ fn decode_entry(key: &[u8], value: &[u8]) -> Result<ShardIndexEntry> {
     Ok((StripeId(keys::field(key, 1)), index, ShardLocation::decode(value)?))
 }
 
+/// Verifies the header, checksum table and hash of the named shard in `stored`. Returns the header.
+pub(super) fn verify_stored(name: ShardName, stored: &[u8]) -> Result<ShardHeader> {
+    let header = shard::decode_header(stored)?;
+    let payload_len = header.payload_len as usize;
+    let body = stored.get(HEADER_BYTES..shard::stored_len(payload_len));
+    let (payload, table) =
+        body.ok_or_else(|| Error::new(Kind::Io, "shard: too short"))?.split_at(payload_len);
+    shard::decode_table(&header, table)?;
+    let is_intact = (header.stripe, header.index) == name && shard::verify_whole(&header, payload);
+    is_intact.then_some(header).ok_or_else(|| Error::new(Kind::Io, "shard: hash mismatch"))
+}
+
 impl Shards {
     pub(crate) fn new(tiers: Tiers, db: Arc<MetadataStore>) -> Self {
         Self { tiers, db, cache: Cache::new(CACHED) }
@@ -393,15 +405,14 @@ impl Shards {
         })
     }
 
-    /// Verifies the hash of a copy of a shard, which the index need not list. Returns the copy's header.
+    /// Reads and verifies a copy of a shard, which the index need not list. Returns the copy's header.
     pub(crate) fn verify_at(&self, name: ShardName, location: ShardLocation) -> Result<ShardHeader> {
-        let mut block = [0; HEADER_BYTES];
-        self.tiers.read(&location, 0, &mut block)?;
-        let header = shard::decode_header(&block)?;
-        let mut payload = vec![0; header.payload_len as usize];
-        self.tiers.read(&location, HEADER_BYTES as u64, &mut payload)?;
-        let is_intact = (header.stripe, header.index) == name && shard::verify_whole(&header, &payload);
-        is_intact.then_some(header).ok_or_else(|| Error::new(Kind::Io, "shard: hash mismatch"))
+        // The location of a remote shard has no length, so take the length from the header.
+        let mut stored = vec![0; HEADER_BYTES];
+        self.tiers.read(&location, 0, &mut stored)?;
+        stored.resize(shard::stored_len(shard::decode_header(&stored)?.payload_len as usize), 0);
+        self.tiers.read(&location, HEADER_BYTES as u64, &mut stored[HEADER_BYTES..])?;
+        verify_stored(name, &stored)
     }
 
     /// Reads a whole shard and verifies its header, block checksums and hash. Returns its stored size.
