@@ -4,6 +4,7 @@ use std::fs;
 use std::io;
 use std::net::{IpAddr, TcpListener};
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 
 use rustix::rand::{GetRandomFlags, getrandom};
 
@@ -43,13 +44,18 @@ fn candidates(ephemeral: &str, seed: u16) -> Vec<u16> {
 }
 
 /// Returns whether the process `pid` listens on the TCP port `port`. A process that has exited does not.
+///
+/// The kernel hides the descriptors of a program with file capabilities from its unprivileged parent. In that case,
+/// any listener on the port counts.
 pub(crate) fn is_listener(pid: u32, port: u16) -> bool {
     let tables = ["tcp", "tcp6"].map(|name| fs::read_to_string(format!("/proc/{pid}/net/{name}")));
     let sockets: Vec<_> = tables.iter().flatten().flat_map(|table| listening_sockets(table, port)).collect();
-    let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-    descriptors
-        .filter_map(|descriptor| fs::read_link(descriptor.path()).ok())
-        .any(|target| sockets.iter().any(|socket| target.as_os_str() == socket.as_str()))
+    let is_hidden = |error: io::Error| error.kind() == io::ErrorKind::PermissionDenied;
+    let is_socket = |target: PathBuf| sockets.iter().any(|socket| target.as_os_str() == socket.as_str());
+    !sockets.is_empty()
+        && fs::read_dir(format!("/proc/{pid}/fd")).map_or_else(is_hidden, |descriptors| {
+            descriptors.flatten().any(|entry| fs::read_link(entry.path()).map_or_else(is_hidden, is_socket))
+        })
 }
 
 /// Extracts the sockets that listen on `port` from the text of `/proc/net/tcp`, named as in `/proc/PID/fd`.
@@ -80,5 +86,18 @@ mod tests {
         let port = listener.local_addr().expect("an address").port();
         assert!(is_listener(std::process::id(), port));
         assert!(!is_listener(std::os::unix::process::parent_id(), port));
+    }
+
+    #[test]
+    fn listener_counts_if_the_descriptors_are_hidden() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let port = listener.local_addr().expect("an address").port();
+        let as_nobody = std::thread::spawn(move || {
+            rustix::thread::set_thread_uid(rustix::process::Uid::from_raw(65_534))
+                .expect("tests run as root");
+            let parent = std::os::unix::process::parent_id();
+            (is_listener(parent, port), is_listener(parent, 0))
+        });
+        assert_eq!(as_nobody.join().expect("no panic"), (true, false));
     }
 }
