@@ -126,6 +126,11 @@ impl LossLog {
         self.unsynced.iter().filter(|(_, note)| note.is_empty()).map(|(&ino, _)| ino)
     }
 
+    /// Whether the next fsync of the mount's root will report a loss.
+    pub(crate) const fn has_unreported(&self) -> bool {
+        self.total > self.reported.1
+    }
+
     /// Whether the next fsync of this file will report a loss.
     pub(crate) fn is_unsynced(&self, ino: Ino) -> bool {
         self.unsynced.contains_key(&ino)

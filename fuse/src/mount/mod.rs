@@ -314,7 +314,7 @@ fn hand_over<F: Fabric + 'static, S: FuseBackend<F>>(fs: &Arc<Fs<F>>, backend: &
     // after the backend has dropped the descriptors.
     let devices: Vec<_> = backend.devices().iter().map(Arc::downgrade).collect();
     let fs = Arc::clone(fs);
-    Box::new(move |timeout, exec| {
+    Box::new(move |timeout, successor, exec| {
         let devices: Vec<_> = devices.iter().filter_map(std::sync::Weak::upgrade).collect();
         if devices.is_empty() {
             return Error::new(Kind::Unsupported, "this needs the FUSE backend session=dev");
@@ -327,7 +327,7 @@ fn hand_over<F: Fabric + 'static, S: FuseBackend<F>>(fs: &Arc<Fs<F>>, backend: &
                 handover_state: note,
             })
         };
-        fs.hand_over(timeout, &|note| {
+        fs.hand_over(timeout, successor, &|note| {
             inherited(note)
                 .map_or_else(|e| Error::io("cannot duplicate the mount's file descriptors", &e), exec)
         })

@@ -50,7 +50,7 @@ fn main() -> ExitCode {
     if let [first, format] = &words[..]
         && first == upgrade::CHECK_FORMAT_FLAG
     {
-        return ExitCode::from(u8::from(*format != *upgrade::format()));
+        return ExitCode::from(u8::from(*format != *upgrade::format() && format != upgrade::LOSSES));
     }
     if words.first().is_some_and(|word| word == "--help" || word == "-h") {
         return match write!(io::stdout(), "{}", args::HELP) {

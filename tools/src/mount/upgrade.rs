@@ -12,7 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_fuse::supervisor::{Inherited, NEXT_MOUNT, SupervisorLink};
-use kos_fuse::{LAYOUT, Mounted};
+use kos_fuse::{LAYOUT, Mounted, Successor};
 use kos_lease::LeaseClient;
 use kos_rpc::{Client, ControlInfo, SessionHandoff};
 use kos_types::lease::LeaseHandoff;
@@ -27,6 +27,8 @@ pub(crate) const RESUME_VARIABLE: &str = "KOS_MOUNT_GOES_ON";
 /// A command-line flag that checks whether a new binary can take over a running mount. `mount.kosfs --takes
 /// FORMAT` exits with 0 if it can read saved mount state in that format.
 pub(crate) const CHECK_FORMAT_FLAG: &str = "--takes";
+/// `mount.kosfs --takes losses` exits with 0 if the binary inherits the records of discarded writes.
+pub(crate) const LOSSES: &str = "losses";
 /// How long an upgrade waits until the mount can be handed over to the new binary. The timeout allows for two
 /// delays:
 /// - Up to 8 s for the kernel's cached directory entries to expire.
@@ -74,13 +76,12 @@ pub(crate) fn write_result(data_dir: &Path, why: &str) {
     }
 }
 
-/// Checks that the new binary can read the state that this process will pass to it. Executing an incompatible
-/// binary would kill the mount.
-fn check_compatible(program: &Path) -> Result<()> {
+/// Asks the new binary whether it can take over state of the given format.
+fn takes(program: &Path, format: &str) -> Result<bool> {
     let failed = |e| Error::io(&program.display().to_string(), &e);
     let mut command = Command::new(program);
     command
-        .args([CHECK_FORMAT_FLAG, &format()])
+        .args([CHECK_FORMAT_FLAG, format])
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null());
@@ -88,10 +89,19 @@ fn check_compatible(program: &Path) -> Result<()> {
     while child.try_wait().map_err(failed)?.is_none() && started.elapsed() < CHECK_TIMEOUT {
         thread::sleep(POLL);
     }
-    let ended = child.kill().and_then(|()| child.wait()).map_err(failed)?;
-    let other =
-        || Error::new(Kind::Unsupported, format!("{} cannot take over this mount", program.display()));
-    ended.success().then_some(()).ok_or_else(other)
+    Ok(child.kill().and_then(|()| child.wait()).map_err(failed)?.success())
+}
+
+/// Checks that the new binary can read the state that this process will pass to it. Executing an incompatible
+/// binary would kill the mount.
+fn check_compatible(program: &Path) -> Result<Successor> {
+    if !takes(program, &format())? {
+        return Err(Error::new(
+            Kind::Unsupported,
+            format!("{} cannot take over this mount", program.display()),
+        ));
+    }
+    Ok(Successor { inherits_losses: takes(program, LOSSES)? })
 }
 
 impl RunningMount<'_> {
@@ -100,15 +110,16 @@ impl RunningMount<'_> {
     pub(crate) fn upgrade(&self) {
         let why = self.program().map_or_else(
             |e| e,
-            |program| {
-                self.mounted.hand_over(QUIESCE_TIMEOUT, &|inherited| self.exec_binary(&program, inherited))
+            |(program, successor)| {
+                self.mounted
+                    .hand_over(QUIESCE_TIMEOUT, successor, &|inherited| self.exec_binary(&program, inherited))
             },
         );
         kos_types::log!("mount.kosfs: {}: not upgraded: {why}", self.dir.display());
         write_result(self.data_dir, why.step());
     }
 
-    fn program(&self) -> Result<PathBuf> {
+    fn program(&self) -> Result<(PathBuf, Successor)> {
         if !self.client.is_remote() {
             return Err(Error::new(
                 Kind::Unsupported,
@@ -120,7 +131,7 @@ impl RunningMount<'_> {
         }
         let named = fs::read(self.data_dir.join(NEXT_MOUNT)).map_err(|e| Error::io(NEXT_MOUNT, &e))?;
         let program = PathBuf::from(OsStr::from_bytes(&named));
-        check_compatible(&program).map(|()| program)
+        check_compatible(&program).map(|successor| (program, successor))
     }
 
     /// Serializes the mount's state and executes `program`. Returns only on failure.

@@ -44,7 +44,7 @@ print(*map(outcome, steps), flush=True)
 /// 1. A machine that stays connected. During the outage, it runs the shell command given in `meanwhile`.
 /// 2. The machine that runs `WRITER` and is disconnected.
 /// 3. The network switch.
-fn across_outage(machines: [&Machine; 3], name: &str, meanwhile: &str) -> String {
+pub(super) fn across_outage(machines: [&Machine; 3], name: &str, meanwhile: &str) -> String {
     across_outage_and(machines, name, meanwhile, || ())
 }
 

@@ -9,6 +9,7 @@ use kos_tests::{binary, wait_for};
 use rustix::process::Pid;
 
 use super::failover::write_during;
+use super::outages::across_outage;
 use super::{Machine, cluster};
 
 /// The directory in which a machine's second set of binaries is installed.
@@ -324,4 +325,24 @@ fn lost_lock_is_not_reacquired_by_upgraded_mount() {
     for machine in [second, first] {
         machine.kos(&["down"]);
     }
+}
+
+#[test]
+fn rollback_of_a_mount_waits_until_its_losses_are_reported() {
+    let (machines, switch) = cluster(2);
+    let [first, second] = &machines[..] else { panic!("two") };
+    second.install_other();
+    // Like release 0.1.0, this program says that it cannot inherit losses.
+    let older = r#"mv mount-kosfs real
+        printf '#!/bin/bash\n[ "$*" != "--takes losses" ] && exec -a mount.kosfs %s/real "$@"\n' "$PWD" >mount-kosfs
+        chmod 755 mount-kosfs"#;
+    second.expect(&["sh", "-ec", &format!("cd {OTHER_BUILD_DIR}; {older}")]);
+    assert_eq!(across_outage([first, second, &switch], "taken", "printf theirs, >taken"), "ok EIO ok\n");
+
+    let output = second.other_kos(&["upgrade"]);
+    assert!(output.contains("/kos was not upgraded") && output.contains("run `kos sync` first"), "{output}");
+    let (code, output) = second.try_kos(&["sync"]);
+    assert!(code == Some(1) && output.contains("/kos/mem/taken"), "{code:?}: {output}");
+    assert!(second.other_kos(&["upgrade"]).contains("upgraded /kos\n"));
+    assert_eq!(second.read("taken"), b"theirs,after");
 }
