@@ -202,6 +202,7 @@ impl fabric::Files for MetadataServer {
 impl fabric::Stripes for MetadataServer {
     fn reserve(&self, ino: Ino, bytes: u64, grows: u64) -> Result<()> {
         let state = &self.state;
+        state.stripes.await_share_usage(|| state.policies.of(&*state.db, ino))?;
         let reserve = || {
             state.reservations.reserve(
                 &*state.db,

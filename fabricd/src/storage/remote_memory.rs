@@ -6,10 +6,13 @@
 //! move or to look up the stripe.
 
 use kos_core::read;
+use kos_core::record::Stripe;
 use kos_rpc::TierTraffic;
 use kos_rpc::{TierBytes, TierMove};
 use kos_types::{Class, Pin, Policy, Result, Share, StripeId};
 use std::sync::atomic::Ordering;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use super::location::TierId;
 use super::location::{ShardLocation, TargetTier};
@@ -17,7 +20,24 @@ use super::nodes::RemoteNode;
 use super::reservations::coded;
 use super::stripes::Stripes;
 
+/// How often a waiting write checks whether the leader has counted the stripes.
+const COUNT_POLL: Duration = Duration::from_millis(10);
+
 impl Stripes {
+    /// Delays a pinned write to a share until a new leader has counted the share's stripes. The share looks empty
+    /// before that, and pinned data that exceeds it could never be spilled. The callback returns the file's policy.
+    pub(crate) fn await_share_usage(&self, policy: impl FnOnce() -> Result<Policy>) -> Result<()> {
+        let pinned = || kos_types::lock(&self.tiers().pinned);
+        if !self.tiers().nodes.is_colocated() || pinned().is_complete {
+            return Ok(());
+        }
+        let Policy { pin, share, .. } = policy()?;
+        while pin == Pin::Ram && share != Share::NONE && pinned().should_await_count(Instant::now()) {
+            thread::sleep(COUNT_POLL);
+        }
+        Ok(())
+    }
+
     /// Whether a cluster must write a new unpinned stripe to disk, because the memory budget `policy.share`
     /// is exceeded. If the disks are nearly full, the stripe goes to memory anyway, because the write was
     /// already accepted.
@@ -79,15 +99,18 @@ impl Stripes {
     /// use. If `to` is `None`, nothing moves. Returns the bytes that the stripes occupy in each tier
     /// afterwards.
     pub(crate) fn move_remote(&self, ids: &[StripeId], to: Option<TierMove>) -> Result<Vec<TierBytes>> {
-        let found = self.tiers().nodes.move_to_tier(ids, to)?;
+        let (found, all_answered) = self.tiers().nodes.move_to_tier(ids, to)?;
         // Block garbage collection. It could otherwise delete a stripe just before this loop records the
         // stripe's memory use.
         let _collecting_waits = self.repairing();
         for (&id, bytes) in ids.iter().zip(&found) {
-            let Some(policy) = read::stripe(&*self.db, id)?.map(|stripe| stripe.policy) else { continue };
+            let Some(Stripe { policy, len, .. }) = read::stripe(&*self.db, id)? else { continue };
             self.account_pinned(id, policy, bytes.memory + bytes.disk);
             if policy.share != Share::NONE {
-                self.tiers().shares.set_stripe_bytes(policy.share, id, bytes.memory);
+                // A node that did not answer may return with its shards. Keep room for those of a pinned stripe,
+                // because they cannot be spilled.
+                let at_least = if policy.pin == Pin::Ram && !all_answered { coded(policy, len) } else { 0 };
+                self.tiers().shares.set_stripe_bytes(policy.share, id, bytes.memory.max(at_least));
                 self.lru.set_spillable(id, bytes.memory > 0 && policy.pin == Pin::None);
             }
         }
