@@ -94,6 +94,8 @@ FAULTS_2 := full,flicker,down,drain,upgrade,clone,flip-bits
 LATENCY_TEST := stalled_node_delays_writes_within_documented_limit
 # This test calls sync(2), which waits for every mount of the machine, so it also runs alone.
 SYNC_TEST := sync_and_syncfs_flush
+# These modules mostly wait for timeouts and restarts. They run in a step of their own, to even out the parallel steps.
+WAITING_TESTS := stalled_disks:: restart::
 # Selects the top-level `tests` module of each library. No other unit tests depend on the FUSE backend.
 BACKEND_TESTS := tests:: --skip ::tests:: --skip $(SYNC_TEST)
 # These tests need a mount on the Unix socket. The leader keeps the unnamed files of a remote mount for an hour.
@@ -101,7 +103,7 @@ LOCAL_TESTS := passthrough:: fstab killed_mounts_unnamed_files
 # Expands to the arguments that select the cluster tests of a target, which is test or soak.
 cluster_tests = --exact $(shell sed -n 's/^$(1) //p' tests/cluster-tests.txt)
 
-.PHONY: help deps test-deps toolchain rocksdb build install package first-build run cluster demo stop test test-own test-others test-faults test-chaos-1 test-chaos-2 test-fuzz soak bench gpu gpu-test gpu-bench clean
+.PHONY: help deps test-deps toolchain rocksdb build install package first-build run cluster demo stop test test-own test-others test-tools test-suites test-faults test-chaos-1 test-chaos-2 test-fuzz soak bench gpu gpu-test gpu-bench clean
 
 help:
 	@echo "make run     build, start a node here, mount it at /kos and show what it does"
@@ -188,19 +190,25 @@ test: test-deps rocksdb
 	@$(MAKE) --no-print-directory -j test-faults test-fuzz || { $(STEP) end; exit 1; }
 	@$(STEP) end
 
-# Most of the time these wait, and so two go on at once.
+# Tests mostly wait, so two steps run at a time. The machine tests need the most CPU time; after them, three steps run.
 test-own:
-	@$(STEP) tests $(TEST) -- --skip machines:: --skip $(SYNC_TEST)
+	@$(STEP) tests $(TEST) -- $(addprefix --skip ,machines:: $(SYNC_TEST) $(WAITING_TESTS))
 	@$(STEP) fuser env KOS_SESSION=fuser $(TEST) --lib -- $(BACKEND_TESTS)
 	@$(STEP) uring env KOS_SESSION=uring $(TEST) --lib -- $(BACKEND_TESTS)
 
 test-others:
 	@$(STEP) machines $(TEST) --test cli -- --test-threads 3 --skip $(LATENCY_TEST) machines::
+	@$(MAKE) --no-print-directory -j test-tools test-suites
+
+test-tools:
 	@$(STEP) topology env KOS_TOPOLOGY=cluster $(TEST) --test node --test jobs -- --test-threads 3 $(call cluster_tests,test)
 	@$(STEP) demo $(MACHINES) examples/serve/machines.sh
 	@$(STEP) python $(MACHINES) tests/python/run.sh
 	@$(STEP) upstream $(MACHINES) tests/upstream/run.py
 	@$(STEP) tutorials $(TUTORIALS) docs/tutorials/{one-machine,three-machines}.md docs/{JOBS,KERNELS}.md docs/guides/{slurm,services,small-file-datasets}.md
+
+test-suites:
+	@$(STEP) waiting $(TEST) --tests -- $(WAITING_TESTS) --skip machines::
 	@$(STEP) suites tests/suites/run.sh --skip stress
 	@$(STEP) suites-fuser env KOS_SESSION=fuser tests/suites/run.sh pjdfstest fsx
 	@$(STEP) suites-uring env KOS_SESSION=uring tests/suites/run.sh pjdfstest fsx
@@ -217,7 +225,7 @@ test-fuzz:
 	@$(STEP) --aside fuzz tests/fuzz/run.sh 3
 
 # The long suites take many hours in all. Each part also runs alone, as in `make soak-seeds` (docs/TESTING.md).
-SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale topology leaders-1 leaders-2 failover chaos overload versions tools upstream rdma boot one-mount two-mounts nodes)
+SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale topology leaders-1 leaders-2 failover chaos overload versions tools upstream rdma boot one-mount two-mounts nodes nodes-fsx nodes-fio nodes-two-mounts nodes-lose)
 .PHONY: soak-setup $(SOAK_PARTS)
 
 soak:
@@ -314,9 +322,23 @@ soak-one-mount:
 soak-two-mounts:
 	@$(STEP) two-mounts tests/suites/run.sh --long two-mounts
 
+FSX_SUITES := fsx fsx-aligned
+FIO_SUITES := fio fio-mmap fio-direct
+
 soak-nodes:
-	@$(STEP) cluster tests/suites/run.sh --long --nodes 6
-	@$(STEP) cluster-loses tests/suites/run.sh --nodes 6 --lose
+	@$(STEP) nodes tests/suites/run.sh --long --nodes 6 $(addprefix --skip ,$(FSX_SUITES) $(FIO_SUITES)) one-mount
+
+soak-nodes-fsx:
+	@$(STEP) nodes-fsx tests/suites/run.sh --long --nodes 6 $(FSX_SUITES)
+
+soak-nodes-fio:
+	@$(STEP) nodes-fio tests/suites/run.sh --long --nodes 6 $(FIO_SUITES)
+
+soak-nodes-two-mounts:
+	@$(STEP) nodes-two-mounts tests/suites/run.sh --long --nodes 6 two-mounts
+
+soak-nodes-lose:
+	@$(STEP) nodes-lose tests/suites/run.sh --nodes 6 --lose
 
 bench: test-deps build
 	@tools/deps.sh $(BENCH_DEPS) || echo "make: the benchmark goes on without"

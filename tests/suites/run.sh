@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Suites nobody here wrote, on a node and mount of their own: run.sh [--long] [--nodes N [--lose]] [SUITE…]; one-mount and
 # two-mounts are all of the first and of the second kind. With --lose nodes 3 and 5 are killed under the first of each kind.
-# With --running, the one-mount suites use the node that already runs on this machine at /kos. --skip SUITE leaves a suite out.
+# With --running, the one-mount suites use the node that already runs on this machine at /kos. Each --skip SUITE leaves a suite out.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 repository=$(cd "$here/../.." && pwd)
@@ -14,7 +14,7 @@ while [[ "${1:-}" = --* ]]; do
     --long) long=1 ;;
     --lose) lose=1 ;;
     --running) running=1 ;;
-    --skip) skipped=${2:?which suite} && shift ;;
+    --skip) skipped+=" ${2:?which suite} " && shift ;;
     --nodes) nodes=${2:?how many} && shift ;;
     *) echo "suites: no such option: $1" >&2 && exit 2 ;;
     esac
@@ -80,7 +80,7 @@ run() {
     local name=$1 limit=$2 began=$SECONDS status=0 health=0
     shift 2
     [[ "$wanted" = "  " || "$wanted" = *" $name "* || "$wanted" = *" $kind "* ]] || return 0
-    [ "$name" != "$skipped" ] || return 0
+    [[ "$skipped" != *" $name "* ]] || return 0
     ran=$((ran + 1))
     [ "$lose" = 0 ] || [ -z "$whole" ] || lose_two >/dev/null &
     # The function's own words, not this shell's.
