@@ -33,7 +33,15 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
         let nodes = &node.stripes.tiers().nodes;
         let (mut pause, mut surveyed, mut next_survey) = (PERIOD, Vec::new(), Instant::now());
         while nodes.is_colocated() && stop.sleep(pause) {
-            if !node.db.has_lease() || nodes.has_unreconciled() {
+            if !node.db.has_lease() {
+                continue;
+            }
+            if let Err(e) = count_pinned(&node, stop) {
+                kos_types::log!("fabricd: cannot count the pinned stripes: {e}; retrying in {RETRY:?}");
+                pause = RETRY;
+                continue;
+            }
+            if nodes.has_unreconciled() {
                 continue;
             }
             let mut result =
@@ -82,28 +90,53 @@ fn recount_shares(node: &NodeState, stop: &Stop) -> Result<()> {
         .try_for_each(|ids| node.stripes.move_remote(ids, None).map(drop))
 }
 
-/// Scans all stripes. Counts each stripe in memory towards its share (named portion of the memory tier), and
-/// moves pinned stripes into memory. Returns false if a pinned stripe is still on disk.
+/// Counts the pinned stripes of earlier leaders, unless that is done. Writes wait for this count, so it reads only
+/// the metadata and does not depend on any node.
+fn count_pinned(node: &NodeState, stop: &Stop) -> Result<()> {
+    let record = &node.stripes.tiers().pinned;
+    if !record.is_complete() {
+        scan_stripes(node, stop, |pinned, _| node.stripes.account_inherited(pinned))?;
+        record.mark_complete();
+    }
+    Ok(())
+}
+
+/// Counts each unpinned stripe in memory towards its share, and moves pinned stripes into memory. Returns false if
+/// a pinned stripe is still on disk.
 fn survey_all(node: &NodeState, stop: &Stop) -> Result<bool> {
-    let (mut from, end, mut is_complete) = (keys::STRIPES.to_vec(), keys::prefix_end(keys::STRIPES), true);
+    let mut is_complete = true;
+    scan_stripes(node, stop, |pinned, in_shares| {
+        node.stripes.move_remote(in_shares, None)?;
+        is_complete &= promote(node, pinned, Pin::Ram, stop)?;
+        Ok(())
+    })?;
+    Ok(is_complete)
+}
+
+/// Scans all stripe records. For each page of them, `act` receives the pinned stripes, and the other stripes that
+/// count towards a share while they are in memory.
+fn scan_stripes(
+    node: &NodeState,
+    stop: &Stop,
+    mut act: impl FnMut(&[StripeId], &[StripeId]) -> Result<()>,
+) -> Result<()> {
+    let (mut from, end) = (keys::STRIPES.to_vec(), keys::prefix_end(keys::STRIPES));
     while !stop.is_set() {
         let page = node.db.scan(&from, &end, STRIPES_MAX)?;
         let Some((last, _)) = page.last() else { break };
         from = [last.as_slice(), &[0]].concat();
-        let (mut pinned, mut charged) = (Vec::new(), Vec::new());
+        let (mut pinned, mut in_shares) = (Vec::new(), Vec::new());
         for (key, value) in &page {
             let (id, policy) = (StripeId(keys::field(key, 1)), Stripe::decode(value)?.policy);
             match (policy.class, policy.pin) {
                 (Class::Disk, _) => {}
                 (_, Pin::Ram) => pinned.push(id),
-                _ => charged.extend((policy.share != Share::NONE).then_some(id)),
+                _ => in_shares.extend((policy.share != Share::NONE).then_some(id)),
             }
         }
-        node.stripes.move_remote(&charged, None)?;
-        is_complete &= promote(node, &pinned, Pin::Ram, stop)?;
+        act(&pinned, &in_shares)?;
     }
-    kos_types::lock(&node.stripes.tiers().pinned).is_complete = true;
-    Ok(is_complete)
+    Ok(())
 }
 
 /// Moves stripes into memory as far as there is room. Returns false if any of them stays on disk.

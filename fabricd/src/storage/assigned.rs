@@ -133,7 +133,7 @@ impl Stripes {
             self.uncommitted.end(&self.tiers().nodes, id);
             return Err(Error::new(Kind::Invalid, "a shard of this stripe is missing"));
         }
-        self.account_written(id, entry.policy, len, &delivered);
+        self.account_written(id, entry.policy, (len, len), &delivered);
         let bytes = shard::stored_len(stripe::shard_len(entry.policy.geometry, len as usize));
         for (node, _) in delivered.iter().filter_map(ShardLocation::as_remote) {
             self.tiers().nodes.record_sent(node, bytes as u64);

@@ -2,14 +2,17 @@
 //!
 //! Each stripe's memory use is charged to a *share*, a named part of the memory tier's capacity. Only the
 //! leader knows a stripe's storage policy, and only a node knows whether its shards are in memory. The leader
-//! therefore estimates the charge for a new stripe. It corrects the estimate whenever it asks the nodes to
-//! move or to look up the stripe.
+//! therefore estimates the charge for a new unpinned stripe. It corrects the estimate whenever it asks the nodes
+//! to move or to look up the stripe.
+//!
+//! The charge for a pinned stripe comes from its metadata alone. All of its shards belong in memory, even those
+//! that are on disk after a restart or on a node that is down.
 
 use kos_core::read;
 use kos_core::record::Stripe;
 use kos_rpc::TierTraffic;
 use kos_rpc::{TierBytes, TierMove};
-use kos_types::{Class, Pin, Policy, Result, Share, StripeId};
+use kos_types::{Pin, Policy, Result, Share, StripeId};
 use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -27,12 +30,12 @@ impl Stripes {
     /// Delays a pinned write to a share until a new leader has counted the share's stripes. The share looks empty
     /// before that, and pinned data that exceeds it could never be spilled. The callback returns the file's policy.
     pub(crate) fn await_share_usage(&self, policy: impl FnOnce() -> Result<Policy>) -> Result<()> {
-        let pinned = || kos_types::lock(&self.tiers().pinned);
-        if !self.tiers().nodes.is_colocated() || pinned().is_complete {
+        let pinned = &self.tiers().pinned;
+        if pinned.is_complete() || !self.tiers().nodes.is_colocated() {
             return Ok(());
         }
         let Policy { pin, share, .. } = policy()?;
-        while pin == Pin::Ram && share != Share::NONE && pinned().should_await_count(Instant::now()) {
+        while pin == Pin::Ram && share != Share::NONE && pinned.should_await_count(Instant::now()) {
             thread::sleep(COUNT_POLL);
         }
         Ok(())
@@ -48,26 +51,48 @@ impl Stripes {
             && self.has_headroom() == Ok(true)
     }
 
-    /// Counts a new stripe with `len` bytes of data against the memory budget `policy.share`.
+    /// Counts a new stripe against the memory budget `policy.share`. The stripe has `len` bytes of file data, which
+    /// compression has reduced to `packed_len`.
     pub(super) fn account_written(
         &self,
         id: StripeId,
         policy: Policy,
-        len: u64,
+        (len, packed_len): (u64, u64),
         locations: &[ShardLocation],
     ) {
-        if self.tiers().nodes.is_colocated() && policy.class != Class::Disk {
-            self.tiers().shares.set_stripe_bytes(policy.share, id, coded(policy, len));
-            self.account_pinned(id, policy, coded(policy, len));
-        } else {
-            self.account_memory(id, policy, locations);
+        match (self.tiers().nodes.is_colocated(), TargetTier::from(policy)) {
+            (true, TargetTier::Pinned) => self.account_pinned(id, policy, len),
+            (true, TargetTier::Memory) => {
+                self.tiers().shares.set_stripe_bytes(policy.share, id, coded(policy, packed_len));
+            }
+            _ => self.account_memory(id, policy, locations),
         }
     }
 
-    pub(super) fn account_pinned(&self, id: StripeId, policy: Policy, bytes: u64) {
-        if TargetTier::from(policy) == TargetTier::Pinned {
-            kos_types::lock(&self.tiers().pinned).set(id, bytes);
+    /// Charges a pinned stripe at its uncompressed size, which is the only size that its metadata records.
+    fn account_pinned(&self, id: StripeId, policy: Policy, len: u64) {
+        self.tiers().shares.set_stripe_bytes(policy.share, id, coded(policy, len));
+        self.tiers().pinned.set(id, coded(policy, len));
+    }
+
+    /// Charges pinned stripes that an earlier leader has written.
+    pub(crate) fn account_inherited(&self, pinned: &[StripeId]) -> Result<()> {
+        self.with_records(pinned, |index, stripe| {
+            self.account_pinned(pinned[index], stripe.policy, stripe.len)
+        })
+    }
+
+    /// Calls `act` with the position and the record of each stripe in `ids` that still exists.
+    fn with_records(&self, ids: &[StripeId], act: impl Fn(usize, Stripe)) -> Result<()> {
+        // Block garbage collection. It could otherwise delete a stripe just before `act` records the stripe's
+        // memory use.
+        let _collecting_waits = self.repairing();
+        for (index, &id) in ids.iter().enumerate() {
+            if let Some(stripe) = read::stripe(&*self.db, id)? {
+                act(index, stripe);
+            }
         }
+        Ok(())
     }
 
     /// Adds a node's recent reads and spills to the cluster's metrics.
@@ -95,25 +120,18 @@ impl Stripes {
         Ok((bytes, count))
     }
 
-    /// Asks the nodes to move the given stripes to the tier `to`, and updates each stripe's recorded memory
-    /// use. If `to` is `None`, nothing moves. Returns the bytes that the stripes occupy in each tier
+    /// Asks the nodes to move the given stripes to the tier `to`, and updates each unpinned stripe's recorded
+    /// memory use. If `to` is `None`, nothing moves. Returns the bytes that the stripes occupy in each tier
     /// afterwards.
     pub(crate) fn move_remote(&self, ids: &[StripeId], to: Option<TierMove>) -> Result<Vec<TierBytes>> {
-        let (found, all_answered) = self.tiers().nodes.move_to_tier(ids, to)?;
-        // Block garbage collection. It could otherwise delete a stripe just before this loop records the
-        // stripe's memory use.
-        let _collecting_waits = self.repairing();
-        for (&id, bytes) in ids.iter().zip(&found) {
-            let Some(Stripe { policy, len, .. }) = read::stripe(&*self.db, id)? else { continue };
-            self.account_pinned(id, policy, bytes.memory + bytes.disk);
-            if policy.share != Share::NONE {
-                // A node that did not answer may return with its shards. Keep room for those of a pinned stripe,
-                // because they cannot be spilled.
-                let at_least = if policy.pin == Pin::Ram && !all_answered { coded(policy, len) } else { 0 };
-                self.tiers().shares.set_stripe_bytes(policy.share, id, bytes.memory.max(at_least));
-                self.lru.set_spillable(id, bytes.memory > 0 && policy.pin == Pin::None);
+        let found = self.tiers().nodes.move_to_tier(ids, to)?;
+        self.with_records(ids, |index, Stripe { policy, .. }| {
+            if policy.share != Share::NONE && policy.pin == Pin::None {
+                let (id, in_memory) = (ids[index], found[index].memory);
+                self.tiers().shares.set_stripe_bytes(policy.share, id, in_memory);
+                self.lru.set_spillable(id, in_memory > 0);
             }
-        }
+        })?;
         Ok(found)
     }
 }

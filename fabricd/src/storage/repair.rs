@@ -178,7 +178,9 @@ impl Stripes {
         if self.tiers().nodes.is_colocated() && locations.peek().is_some() {
             return;
         }
-        self.account_pinned(id, policy, 0);
+        if policy.pin == Pin::Ram {
+            self.tiers().pinned.set(id, 0);
+        }
         let in_memory = locations.filter(|location| location.tier == TierId::Memory);
         self.tiers().shares.set_stripe_bytes(
             policy.share,

@@ -69,7 +69,7 @@ pub(crate) struct Tiers {
     ram: Option<(RamDir, Store)>,
     /// The bytes of memory that are reserved for buffered writes to pinned files.
     pinned_reservation: AtomicU64,
-    pub(crate) pinned: std::sync::Mutex<PinnedMemory>,
+    pub(crate) pinned: PinnedMemory,
     /// The usage and limit of each share. A share is a named part of the memory tier's capacity.
     pub(crate) shares: MemoryShares,
     pub(crate) nodes: RemoteNodes,
@@ -116,7 +116,7 @@ impl Tiers {
             disks_changed: AtomicBool::new(false),
             ram,
             pinned_reservation,
-            pinned: std::sync::Mutex::default(),
+            pinned: PinnedMemory::default(),
             shares,
             nodes,
             bytes_read,
@@ -482,7 +482,7 @@ impl Tiers {
             return free;
         }
         let total = self.spread_evenly(|status| status.ram_total);
-        kos_types::lock(&self.pinned).available(total, free)
+        self.pinned.available(total, free)
     }
 
     /// Returns how much of the nodes' space can be used if every machine gets the same amount of data.

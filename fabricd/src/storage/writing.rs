@@ -148,8 +148,8 @@ impl Stripes {
         let locations = sealed.and_then(|sealed| self.append_all(id, stored, &sealed));
         self.buffers.recycle(scratch);
         let locations = locations.inspect_err(|_| self.uncommitted.end(nodes, id))?;
-        self.account_written(id, stored, coded.len() as u64, &locations);
         let len = data.len() as u64;
+        self.account_written(id, stored, (len, coded.len() as u64), &locations);
         self.uncommitted
             .pending()
             .insert(id, PendingStripe { since: Instant::now(), policy, len, locations });

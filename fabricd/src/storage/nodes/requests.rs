@@ -71,19 +71,14 @@ impl RemoteNodes {
     /// Asks the nodes to move their shards of the stripes `ids` to the tier `to`. If `to` is `None`, nothing
     /// moves. Returns the bytes that each stripe then occupies in each tier.
     ///
-    /// Skips nodes that are unreachable or stalled, or that run release 0.1.0. The second result is true if none
-    /// was skipped.
-    pub(crate) fn move_to_tier(
-        &self,
-        ids: &[StripeId],
-        to: Option<TierMove>,
-    ) -> Result<(Vec<TierBytes>, bool)> {
+    /// Skips nodes that are unreachable or stalled, or that run release 0.1.0.
+    pub(crate) fn move_to_tier(&self, ids: &[StripeId], to: Option<TierMove>) -> Result<Vec<TierBytes>> {
         let all = self.all();
         let nodes =
             all.iter().filter(|node| !ids.is_empty() && node.is_reachable() && !node.is_disk_stalled());
         let requests: Vec<_> =
             nodes.map(|node| (node, node.client.move_to_tier(ids.to_vec(), to, MOVE_TIMEOUT))).collect();
-        let (mut sums, mut answers) = (vec![TierBytes::default(); ids.len()], 0);
+        let mut sums = vec![TierBytes::default(); ids.len()];
         for (node, request) in requests {
             let request = request?;
             let found =
@@ -91,12 +86,11 @@ impl RemoteNodes {
                     Err(e) if e.kind() == Kind::Invalid => continue,
                     found => found?,
                 };
-            answers += 1;
             for (sum, bytes) in sums.iter_mut().zip(found) {
                 *sum = TierBytes { memory: sum.memory + bytes.memory, disk: sum.disk + bytes.disk };
             }
         }
-        Ok((sums, answers == all.len()))
+        Ok(sums)
     }
 
     /// Accounts for a shard that a mount has sent directly to `node`.

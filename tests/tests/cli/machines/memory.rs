@@ -97,11 +97,21 @@ fn shares_are_enforced_and_data_returns_to_memory() {
     writer.expect(&["rm", "/kos/mem/pinned/large", "/kos/mem/cache/old"]);
     wait_for("an empty share", || share(writer, "cache").1 == 0);
     writer.write("pinned/file", &data);
-    // Restart the leader. This moves its shards from memory to disk, and another machine takes over the
-    // memory accounting. The pinned file (6 MiB with parity) must return to memory and be counted again.
+    // A fixed size does not depend on which machines the next leader can reach.
+    let resize =
+        r#"table=$(sed 's/^cache = .*/cache = "19M"/' /kos/sched/quotas); echo "$table" >/kos/sched/quotas"#;
+    writer.expect(&["sh", "-ec", resize]);
+    // Stop the leader. This moves its shards from memory to disk, and another machine takes over the memory
+    // accounting. The pinned file takes 6 MiB with parity. The next file would fit only into an empty share, so the
+    // new leader must count before it accepts the write.
     first.kos(&["down"]);
+    let (code, output) = writer.run(&["sh", "-c", "head -c 9600K /dev/urandom 2>&1 >/kos/mem/pinned/more"]);
+    assert!(code == Some(1) && output.contains("No space left on device"), "{code:?}: {output}");
+    writer.expect(&["rm", "/kos/mem/pinned/more"]);
+    wait_for("the charge for all shards", || share(writer, "cache").1 / MIB == 6);
+    assert_eq!(share(writer, "cache").0, 19 * MIB);
     first.kos(&["up"]);
-    wait_for("the pinned file's return", || share(writer, "cache").1 >= 6 * MIB && used() >= 6 * MIB);
+    wait_for("the pinned file's return", || used() >= 6 * MIB);
     assert!(reader.read("pinned/file") == data);
     let versions = writer.kos(&["--version"]).trim().replace("kos ", "version  ") + " on node 1, 2, 3";
     wait_for("the versions", || writer.try_kos(&["status"]).1.contains(&versions));
