@@ -362,6 +362,35 @@ fn returning_disk_replaces_damaged_rebuilt_shards_and_frees_the_others() {
 }
 
 #[test]
+fn old_copy_with_a_damaged_checksum_table_is_not_adopted() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let options = options(&dir);
+    let (disk, store) = (options.shard_dirs().remove(0), ShardNode::open(&options).expect("opens"));
+    // Both shards go to the first of the six shard directories.
+    [0..1, 6..7].into_iter().for_each(|ids| put(&store, ids));
+    let damaged = store.inner.shards.locate(StripeId(0), 0).expect("locates").expect("a shard").location;
+    let intact_bytes = bytes_used(&store) / 2;
+    store.close().expect("closes");
+    let file = std::fs::File::options().write(true).open(disk.join("seg-0000000000000000.kos"));
+    let table_offset = damaged.offset + (shard::HEADER_BYTES + 4096) as u64;
+    file.expect("a segment").write_all_at(&[0; 4], table_offset).expect("damages the table");
+
+    std::fs::rename(&disk, dir.path().join("away")).expect("unmounts the disk");
+    let store = ShardNode::open(&options).expect("opens");
+    store.inner.free(&[(StripeId(0), 0), (StripeId(6), 0)]).expect("frees");
+    store.close().expect("closes");
+
+    std::fs::rename(dir.path().join("away"), &disk).expect("mounts the disk");
+    let (store, began) = (ShardNode::open(&options).expect("opens"), std::time::Instant::now());
+    let names = || store.inner.list(None, 9).expect("lists");
+    while names() != [(StripeId(6), 0)] || bytes_used(&store) != intact_bytes {
+        assert!(began.elapsed() < Duration::from_mins(1), "the node lists {:?}", names());
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    store.close().expect("closes");
+}
+
+#[test]
 fn returning_disk_keeps_the_shards_that_were_freed_while_it_was_missing() {
     let dir = tempfile::tempdir().expect("a directory");
     let options = options(&dir);

@@ -417,16 +417,11 @@ impl Shards {
 
     /// Reads a whole shard and verifies its header, block checksums and hash. Returns its stored size.
     pub(crate) fn check(&self, id: StripeId, index: u8) -> Result<u64> {
-        // Bypass the cache, so that the stored header and checksum table are verified too.
+        // The cached location may be outdated.
         self.invalidate(id, index);
         self.with_shard(id, index, |shard| {
-            let mut payload = vec![0; shard.header.payload_len as usize];
-            self.read_blocks(shard, 0, &mut payload)?;
-            if shard::verify_whole(&shard.header, &payload) {
-                Ok(shard::stored_len(payload.len()) as u64)
-            } else {
-                Err(Error::new(Kind::Io, "shard: hash mismatch"))
-            }
+            let header = self.verify_at((id, index), shard.location)?;
+            Ok(shard::stored_len(header.payload_len as usize) as u64)
         })
     }
 
