@@ -2,6 +2,7 @@
 //! disk to its emptiest. The leader rebuilds the shards of a failed disk.
 
 use std::cell::Cell;
+use std::collections::HashSet;
 use std::path::PathBuf;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -160,8 +161,8 @@ impl ShardNodeState {
         };
         let mut replaced = Vec::new();
         let moved = self.shards.move_local(&batch, &plan, || (), &mut replaced);
-        for &(id, index, _) in batch.iter().filter(|shard| is_moved(&shard.2) && replaced.contains(&shard.2))
-        {
+        let left: HashSet<_> = replaced.iter().collect();
+        for &(id, index, _) in batch.iter().filter(|shard| left.contains(&shard.2)) {
             is_list_changed.set(self.unreadable.remove((id, index)) | is_list_changed.get());
         }
         if is_list_changed.get() {

@@ -21,7 +21,7 @@ const PINNED_BIT: u8 = 0x40;
 const SHARD_DIR_BITS: u8 = 0x1f;
 
 /// The storage tier that holds a shard.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum TierId {
     /// This node's data directories.
     Disk,
@@ -83,7 +83,7 @@ impl From<Policy> for TargetTier {
 }
 
 /// The location of a shard, in a local shard directory or on another node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct ShardLocation {
     pub(crate) tier: TierId,
     pub(crate) shard_dir: usize,
