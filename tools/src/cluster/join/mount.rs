@@ -156,8 +156,12 @@ impl LocalMembership {
         let results =
             results.map_err(|error| Failure::io("upgrade the mounts of", &data_dir.path, &error))?;
         for (dir, why) in &results {
-            let how =
-                if *dir == self.mount { "run: kos down; kos up" } else { "unmount it and mount it again" };
+            // Unmounting discards the mount's record of lost writes, so `kos sync` has to report them first.
+            let how = if *dir == self.mount {
+                "run: kos sync; kos down; kos up"
+            } else {
+                "run `kos sync` for it, unmount it and mount it again"
+            };
             let dir = dir.display();
             match why {
                 None => print_line(format_args!("upgraded {dir}")),
