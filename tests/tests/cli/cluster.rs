@@ -233,6 +233,8 @@ fn two_node_failures_during_io_cause_no_errors() {
     wait_for("the report", || knows(&cluster.status()));
     let output = env.kos(&["status"], 4);
     assert!(output.contains("no answer from node 3, 5") && output.contains("kos up"), "{output}");
+    let is_called_stopped = |node| output.contains(&format!("{node} on this machine is not running"));
+    assert_eq!(["node 3", "node 5", "node 1", "the node"].map(is_called_stopped), [true, true, false, false]);
 
     let output = env.kos(&["up"], 0);
     assert!(output.contains("started node 3, 5"), "{output}");

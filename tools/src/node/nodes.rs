@@ -217,11 +217,15 @@ fn stop_with(nodes: Vec<(MemberEntry, DataDir)>, how: Signal) -> Outcome<usize> 
     Ok(stopping.len())
 }
 
-/// Returns whether all of the nodes are running.
-pub(crate) fn all_running(nodes: &[(MemberEntry, DataDir)]) -> Outcome<bool> {
-    nodes
-        .iter()
-        .try_fold(true, |all, (_, data_dir)| Ok(all && DaemonProcess::find_store(data_dir)?.is_some()))
+/// Returns the IDs of the nodes that are not running.
+pub(crate) fn stopped(nodes: &[(MemberEntry, DataDir)]) -> Outcome<Vec<u16>> {
+    let mut stopped = Vec::new();
+    for (member, data_dir) in nodes {
+        if DaemonProcess::find_store(data_dir)?.is_none() {
+            stopped.push(member.id);
+        }
+    }
+    Ok(stopped)
 }
 
 /// Signals the nodes and waits for them to exit.

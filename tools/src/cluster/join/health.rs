@@ -21,7 +21,9 @@ impl LocalMembership {
     /// Returns this machine's own health for `kos status`. The cluster's health is read separately, through
     /// the mount.
     pub(crate) fn status(&self, data_dir: &DataDir) -> Outcome<MemberHealth> {
-        let (mounted, is_running) = (self.mount_responds()?, nodes::all_running(&self.nodes(data_dir)?)?);
+        let (mounted, local_nodes) = (self.mount_responds()?, self.nodes(data_dir)?);
+        let stopped = nodes::stopped(&local_nodes)?;
+        let is_running = stopped.is_empty();
         let mut remarks = Vec::new();
         let leaderless =
             (is_running && mounted != Some(true)).then(|| leaderless::diagnose(data_dir)).flatten();
@@ -31,7 +33,11 @@ impl LocalMembership {
             let what = if mounted.is_some() { "does not answer" } else { "is not mounted" };
             remarks.push(format!("{} {what}; run: kos up", self.mount.display()));
         }
-        if !is_running {
+        if local_nodes.len() > 1 {
+            remarks.extend(
+                stopped.iter().map(|id| format!("node {id} on this machine is not running; run: kos up")),
+            );
+        } else if !is_running {
             remarks.push("the node on this machine is not running; run: kos up".to_owned());
         }
         remarks.extend(self.no_jobs_reason(data_dir)?);

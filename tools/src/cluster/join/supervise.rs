@@ -110,6 +110,7 @@ impl LocalMembership {
         let agents =
             daemon::agents(data_dir).map_err(|error| Failure::io("access", &data_dir.path, &error))?;
         Ok(self.node.is_none()
-            || (nodes::all_running(&self.nodes(data_dir)?)? && agents.len() >= self.agent_count() as usize))
+            || (nodes::stopped(&self.nodes(data_dir)?)?.is_empty()
+                && agents.len() >= self.agent_count() as usize))
     }
 }
