@@ -103,7 +103,7 @@ LOCAL_TESTS := passthrough:: fstab killed_mounts_unnamed_files
 # Expands to the arguments that select the cluster tests of a target, which is test or soak.
 cluster_tests = --exact $(shell sed -n 's/^$(1) //p' tests/cluster-tests.txt)
 
-.PHONY: help deps test-deps toolchain rocksdb build install package first-build run cluster demo stop test test-own test-others test-tools test-suites test-faults test-chaos-1 test-chaos-2 test-fuzz soak bench gpu gpu-test gpu-bench clean
+.PHONY: help deps test-deps toolchain rocksdb build install package first-build run cluster demo stop test test-own test-others test-tools test-suites test-faults test-backends test-chaos-1 test-chaos-2 test-fuzz soak bench gpu gpu-test gpu-bench clean
 
 help:
 	@echo "make run     build, start a node here, mount it at /kos and show what it does"
@@ -193,8 +193,6 @@ test: test-deps rocksdb
 # Tests mostly wait, so two steps run at a time. The machine tests need the most CPU time; after them, three steps run.
 test-own:
 	@$(STEP) tests $(TEST) -- $(addprefix --skip ,machines:: $(SYNC_TEST) $(WAITING_TESTS))
-	@$(STEP) fuser env KOS_SESSION=fuser $(TEST) --lib -- $(BACKEND_TESTS)
-	@$(STEP) uring env KOS_SESSION=uring $(TEST) --lib -- $(BACKEND_TESTS)
 
 test-others:
 	@$(STEP) machines $(TEST) --test cli -- --test-threads 3 --skip $(LATENCY_TEST) machines::
@@ -210,12 +208,16 @@ test-tools:
 test-suites:
 	@$(STEP) waiting $(TEST) --tests -- $(WAITING_TESTS) --skip machines::
 	@$(STEP) suites tests/suites/run.sh --skip stress
-	@$(STEP) suites-fuser env KOS_SESSION=fuser tests/suites/run.sh pjdfstest fsx
-	@$(STEP) suites-uring env KOS_SESSION=uring tests/suites/run.sh pjdfstest fsx
 
 test-faults:
 	@$(STEP) stress tests/suites/run.sh stress
-	@$(MAKE) --no-print-directory -j test-chaos-1 test-chaos-2
+	@$(MAKE) --no-print-directory -j test-chaos-1 test-chaos-2 test-backends
+
+test-backends:
+	@$(STEP) fuser env KOS_SESSION=fuser $(TEST) --lib -- $(BACKEND_TESTS)
+	@$(STEP) uring env KOS_SESSION=uring $(TEST) --lib -- $(BACKEND_TESTS)
+	@$(STEP) suites-fuser env KOS_SESSION=fuser tests/suites/run.sh pjdfstest fsx
+	@$(STEP) suites-uring env KOS_SESSION=uring tests/suites/run.sh pjdfstest fsx
 
 test-chaos-1 test-chaos-2: test-chaos-%:
 	@$(STEP) chaos-$* $(CHAOS) --pause 2 --rebuild-delay 10 --faults $(FAULTS_$*)
@@ -225,7 +227,7 @@ test-fuzz:
 	@$(STEP) --aside fuzz tests/fuzz/run.sh 3
 
 # The long suites take many hours in all. Each part also runs alone, as in `make soak-seeds` (docs/TESTING.md).
-SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale topology leaders-1 leaders-2 failover chaos overload versions tools upstream rdma boot one-mount two-mounts nodes nodes-fsx nodes-fio nodes-two-mounts nodes-lose)
+SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale topology leaders-1 leaders-2 failover chaos overload versions parent tools upstream rdma boot one-mount two-mounts nodes nodes-fsx nodes-fio nodes-two-mounts nodes-lose)
 .PHONY: soak-setup $(SOAK_PARTS)
 
 soak:
@@ -266,7 +268,7 @@ soak-scale:
 	@$(STEP) ten-million env KOS_FILES=10000000 $(TEST) --test cli -- --ignored --nocapture machines::scale::
 
 soak-topology:
-	@$(STEP) topology env KOS_TOPOLOGY=cluster $(TEST) --test node --test jobs --test socket -- --test-threads 3 $(call cluster_tests,soak)
+	@$(STEP) topology env KOS_TOPOLOGY=cluster $(TEST) --test node --test jobs -- --test-threads 3 $(call cluster_tests,soak)
 	@$(STEP) uring-socket env KOS_SESSION=uring $(TEST) --test socket
 
 # Each of the two parts has 100 failovers.
@@ -289,9 +291,11 @@ soak-overload:
 soak-versions:
 	@$(STEP) before tests/chaos/before.sh "$(CARGO_TARGET_DIR)/before"
 	@$(STEP) versions $(CHAOS) --before "$(CARGO_TARGET_DIR)/before/release" --faults upgrade --minutes 4
+	@$(STEP) slurm-upgrade $(MACHINES) tests/slurm/upgrade.sh "$(CARGO_TARGET_DIR)/before/release"
+
+soak-parent:
 	@$(STEP) parent tests/chaos/before.sh "$(CARGO_TARGET_DIR)/parent" HEAD~1
 	@$(STEP) versions-crashes $(CHAOS) --before "$(CARGO_TARGET_DIR)/parent/release" --faults upgrade,kill-daemon --minutes 4
-	@$(STEP) slurm-upgrade $(MACHINES) tests/slurm/upgrade.sh "$(CARGO_TARGET_DIR)/before/release"
 
 soak-rdma:
 	@tools/deps.sh qemu-system-x86 busybox-static kmod ibverbs-utils ibverbs-providers

@@ -266,6 +266,9 @@ postgres() { # SCALE SECONDS
 }
 
 clone() {
+    # Recomputing all deltas takes much CPU time and adds no kind of file operation.
+    local repack=()
+    [ -z "$long" ] || repack=(--aggressive)
     if git -C "$repository" rev-parse -q --verify HEAD >/dev/null; then
         # Repacking the whole history takes minutes of CPU time, so only the long run does that.
         local depth=(--depth 10)
@@ -278,7 +281,7 @@ clone() {
         git -C origin commit -qm one
     fi
     git clone -q "file://$PWD/origin" copy
-    git -C copy gc -q --aggressive --prune=now
+    git -C copy gc -q "${repack[@]}" --prune=now
     git -C copy fsck --full --strict
     find copy/ -name '*.rs' -exec sed -i '1i // changed' {} +
     git -C copy commit -qam two
