@@ -21,8 +21,14 @@ pub fn start_if_passthrough(start: impl FnOnce() -> Daemon) -> Option<Daemon> {
 }
 
 /// Seals a file, making its contents immutable.
+///
+/// Waits for the file's last writer to close it. A child that a concurrent test has forked inherits this process's
+/// descriptors. It keeps them until its exec returns, which can take seconds while that test's daemon restarts.
 pub fn seal(path: &Path) {
-    setxattr(path, SEAL, b"1", XattrFlags::empty()).expect("seal");
+    wait_for("the last close", || match setxattr(path, SEAL, b"1", XattrFlags::empty()) {
+        Err(Errno::BUSY) => false,
+        sealed => sealed.map(|()| true).expect("seal"),
+    });
 }
 
 /// Unseals a file.

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use kos_rpc::{Address, Client, ClientOptions, sealed_cache_paths};
-use kos_tests::seal::{bytes_cached, map, unseal};
+use kos_tests::seal::{bytes_cached, map, seal, unseal};
 use kos_tests::{Daemon, Rng, caches, wait_for};
 use kos_types::fabric::{Files as _, SealedCacheAccess as _};
 use kos_types::{Access, Ino, Seal};
@@ -82,12 +82,6 @@ fn mounted(remote: bool) -> (Daemon, SecondMount) {
     (daemon, second)
 }
 
-/// Seals a recently closed file. Retries, because sealing fails until the kernel has reported the close to
-/// the mount.
-fn seal_closed(path: &Path) {
-    wait_for("the seal", || setxattr(path, SEAL, b"1", XattrFlags::empty()).is_ok());
-}
-
 /// Returns the `Seal` value that identifies the contents of a sealed file. Asks the daemon over RPC, as a
 /// mount does.
 fn seal_of(daemon: &Daemon, path: &Path) -> Seal {
@@ -120,7 +114,7 @@ fn pages_stay_in_each_mount_as_long_as_the_seal() {
         for (seed, writer) in [(1, &here), (2, &there), (3, &here)] {
             let data = Rng::new(seed).bytes(BYTES);
             fs::write(writer, &data).expect("write");
-            seal_closed(writer);
+            seal(writer);
             let _inodes = [&here, &there].map(|path| caches::pin_inode(path));
             let _pages = [&here, &there].map(|reader| {
                 assert_eq!(cached_after_open(reader), 0, "what was there before is not the file");
@@ -163,7 +157,7 @@ fn file_extended_on_other_mount_before_seal_reads_in_full() {
             let mut file = OpenOptions::new().append(true).open(writer).expect("open");
             file.write_all(&data[5000..]).expect("append");
             drop(file);
-            seal_closed(writer);
+            seal(writer);
             // Reopen through /proc, which skips the lookup that would refresh the file size.
             let again = File::open(format!("/proc/self/fd/{}", old.as_raw_fd())).expect("open");
             for (how, file) in [("reopened", &again), ("original", &old)] {
@@ -188,7 +182,7 @@ fn page_cache_misses_are_served_from_partial_cache_entry() {
     let (mut daemon, second) = mounted(true);
     let there = second.mem().join("file");
     fs::write(&there, Rng::new(5).bytes(2 * HALF)).expect("write");
-    seal_closed(&there);
+    seal(&there);
     // Give the cached copy different contents from the real file, so that the test can tell which of the two
     // a read used.
     let copied = Rng::new(6).bytes(2 * HALF);
