@@ -256,7 +256,8 @@ postgres() { # SCALE SECONDS
         (SELECT count(*) FROM pgbench_history)"
     before=$(query "$sums")
     pg stop -m immediate
-    pg start -o "-c listen_addresses= -k '$PWD'"
+    # One process replays the log of the whole benchmark, so its deadline grows with the benchmark's duration.
+    pg start -t $((60 + $2)) -o "-c listen_addresses= -k '$PWD'"
     after=$(query "$sums")
     echo "before $before, after recovery $after"
     [[ "$before" = t\|[1-9]* && "$before" = "$after" ]]
