@@ -250,13 +250,16 @@ fn busy_server_on_ipv6_loopback_stays_healthy_until_its_timeout() {
         "import socket\nserver = socket.create_server({bind})\nwhile True:\n  \
         with server.accept()[0] as client: client.recv(999); client.send(b'HTTP/1.0 200')\n"
     );
-    let clients = [("default", ""), ("strict", "--health_timeout=1s")].map(|(name, options)| {
+    // With a timeout of 10 s, the replica is stopped while a further check is overdue.
+    let clients = [("default", ""), ("strict", "--health_timeout=10s")].map(|(name, options)| {
         let script = format!("#!/usr/bin/python3 -S\n#KOS --port=80 --health=/ {options}\n{program}");
         fs::write(jobs.dir.join(name), script).expect("submit");
         await_why(&jobs, name, "1 of 1 replicas are healthy");
         connect(&jobs.read(name, "address")).expect("connects")
     });
-    wait_for("the health timeout", || jobs.read("strict", "tasks").contains("no answer within 1 s"));
+    wait_for("the stop", || jobs.read("strict", "tasks").contains("it stopped passing its health check"));
+    let tasks = jobs.read("strict", "tasks");
+    assert!(tasks.contains("no answer within 10 s"), "{tasks}");
     await_why(&jobs, "default", "1 of 1 replicas are healthy\nhealth check of replica 0: no answer yet");
     assert_eq!(final_request(&clients[0], "done"), "HTTP/1.0 200");
     daemon.stop();

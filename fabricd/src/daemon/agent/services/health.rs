@@ -32,7 +32,12 @@ pub(super) fn watch(service: &ServiceEndpoint, report: impl Fn(InstanceHealth, O
             _ => (PERIOD, timeout),
         };
         thread::sleep(period);
-        let on_overdue = || report(health, Some("no answer yet; the replica may be busy"));
+        // A failing instance keeps its error, because the leader records that as the reason for stopping it.
+        let overdue = match health {
+            InstanceHealth::Failing => error.as_deref(),
+            _ => Some("no answer yet; the replica may be busy"),
+        };
+        let on_overdue = || report(health, overdue);
         (misses, error) = match check(service, Instant::now() + timeout, on_overdue) {
             Ok(()) => (0, None),
             Err(e) if is_timeout(&e) => {
