@@ -362,6 +362,27 @@ fn returning_disk_replaces_damaged_rebuilt_shards_and_frees_the_others() {
 }
 
 #[test]
+fn shard_with_a_wrongly_computed_checksum_table_fails_its_check() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let store = ShardNode::open(&options(&dir)).expect("opens");
+    let frame = |payload: &[u8]| {
+        let layout = Layout::plain(4 * payload.len());
+        let (header, table) =
+            shard::frame(StripeId(0), 0, Geometry::DEFAULT, &layout, payload).expect("seals");
+        (shard::decode_header(&header).expect("a header"), table)
+    };
+    // The hash matches the payload, and the table matches its own checksum, but it describes other data.
+    let payload = [7; 4096];
+    let ((mut header, _), (other, table)) = (frame(&payload), frame(&[8; 4096]));
+    header.table_crc = other.table_crc;
+    let bytes = [&shard::encode_header(&header)[..], &payload, &table].concat();
+    store.inner.put((StripeId(0), 0), (Class::Disk, Pin::None), &bytes).expect("keeps");
+    let error = store.inner.shards.check(StripeId(0), 0).expect_err("reads of this shard would fail");
+    assert!(error.to_string().contains("block checksum mismatch"), "{error}");
+    store.close().expect("closes");
+}
+
+#[test]
 fn old_copy_with_a_damaged_checksum_table_is_not_adopted() {
     let dir = tempfile::tempdir().expect("a directory");
     let options = options(&dir);

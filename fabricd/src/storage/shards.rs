@@ -192,14 +192,17 @@ fn decode_entry(key: &[u8], value: &[u8]) -> Result<ShardIndexEntry> {
     Ok((StripeId(keys::field(key, 1)), index, ShardLocation::decode(value)?))
 }
 
-/// Verifies the header, checksum table and hash of the named shard in `stored`. Returns the header.
+/// Verifies the header, block checksums and hash of the named shard in `stored`. Returns the header.
 pub(super) fn verify_stored(name: ShardName, stored: &[u8]) -> Result<ShardHeader> {
     let header = shard::decode_header(stored)?;
     let payload_len = header.payload_len as usize;
     let body = stored.get(HEADER_BYTES..shard::stored_len(payload_len));
     let (payload, table) =
         body.ok_or_else(|| Error::new(Kind::Io, "shard: too short"))?.split_at(payload_len);
-    shard::decode_table(&header, table)?;
+    // The hash does not cover the table, and reads fail if the table is wrong.
+    if !shard::verify_blocks(payload, 0, &shard::decode_table(&header, table)?) {
+        return Err(Error::new(Kind::Io, "shard: block checksum mismatch"));
+    }
     let is_intact = (header.stripe, header.index) == name && shard::verify_whole(&header, payload);
     is_intact.then_some(header).ok_or_else(|| Error::new(Kind::Io, "shard: hash mismatch"))
 }
@@ -234,13 +237,26 @@ impl Shards {
         Ok(other.map(|node| ShardLocation::remote(node, (id, index))))
     }
 
-    /// Opens a shard and passes it to the callback `act`. If another thread moves the shard meanwhile, the
-    /// old location reads as zeros. The call is then retried at the new location.
+    /// Opens a shard and passes it to the callback `act`, which runs again if the shard moves meanwhile.
     fn with_shard<T>(
         &self,
         id: StripeId,
         index: u8,
         mut act: impl FnMut(&OpenShard) -> Result<T>,
+    ) -> Result<T> {
+        self.with_location(id, index, |location, cached| {
+            let shard = cached.map_or_else(|| self.open(id, index, location), Ok)?;
+            act(&shard)
+        })
+    }
+
+    /// Passes a shard's location and its cache entry to the callback `act`. If another thread moves the shard
+    /// meanwhile, the old location reads as zeros. The call is then retried at the new location.
+    fn with_location<T>(
+        &self,
+        id: StripeId,
+        index: u8,
+        mut act: impl FnMut(ShardLocation, Option<Arc<OpenShard>>) -> Result<T>,
     ) -> Result<T> {
         let mut moves = 0;
         loop {
@@ -249,8 +265,7 @@ impl Shards {
                 Some(shard) => shard.location,
                 None => self.locate(id, index)?.ok_or_else(|| Error::new(Kind::Io, "shard: no record"))?,
             };
-            let shard = cached.map_or_else(|| self.open(id, index, location), Ok);
-            let error = match shard.and_then(|shard| act(&shard)) {
+            let error = match act(location, cached) {
                 Ok(done) => return Ok(done),
                 Err(e) => e,
             };
@@ -419,8 +434,8 @@ impl Shards {
     pub(crate) fn check(&self, id: StripeId, index: u8) -> Result<u64> {
         // The cached location may be outdated.
         self.invalidate(id, index);
-        self.with_shard(id, index, |shard| {
-            let header = self.verify_at((id, index), shard.location)?;
+        self.with_location(id, index, |location, _| {
+            let header = self.verify_at((id, index), location)?;
             Ok(shard::stored_len(header.payload_len as usize) as u64)
         })
     }
