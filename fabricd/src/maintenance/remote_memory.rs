@@ -81,10 +81,11 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
 }
 
 /// Updates the usage of each share (named portion of the memory tier). Asks the nodes where the share's
-/// stripes are, because the nodes may have moved some to disk.
+/// unpinned stripes are, because the nodes may have moved some to disk.
 fn recount_shares(node: &NodeState, stop: &Stop) -> Result<()> {
-    let shares = &node.stripes.tiers().shares;
-    let ids: Vec<_> = shares.all().into_iter().flat_map(|(share, _)| shares.stripes(share)).collect();
+    let (shares, pinned) = (&node.stripes.tiers().shares, &node.stripes.tiers().pinned);
+    let charged = shares.all().into_iter().flat_map(|(share, _)| shares.stripes(share));
+    let ids: Vec<_> = charged.filter(|&id| !pinned.contains(id)).collect();
     ids.chunks(STRIPES_MAX)
         .take_while(|_| !stop.is_set())
         .try_for_each(|ids| node.stripes.move_remote(ids, None).map(drop))

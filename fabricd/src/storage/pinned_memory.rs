@@ -41,6 +41,10 @@ impl PinnedMemory {
         *total = *total - before.unwrap_or(0) + bytes;
     }
 
+    pub(crate) fn contains(&self, id: StripeId) -> bool {
+        lock(&self.charges).stripes.contains_key(&id)
+    }
+
     pub(crate) fn is_complete(&self) -> bool {
         self.is_complete.load(Ordering::Acquire)
     }

@@ -172,21 +172,25 @@ impl Stripes {
         policy: Policy,
         locations: impl IntoIterator<Item = &'a ShardLocation>,
     ) {
-        let mut locations = locations.into_iter().peekable();
         // In a cluster, leave the stripe's recorded memory use unchanged, because a remote location does not
-        // show whether the shard is in memory. `Stripes::move_remote` gets that information from the nodes.
-        if self.tiers().nodes.is_colocated() && locations.peek().is_some() {
+        // show whether the shard is in memory. The module `remote_memory` keeps that record.
+        if self.tiers().nodes.is_colocated() {
             return;
         }
-        if policy.pin == Pin::Ram {
-            self.tiers().pinned.set(id, 0);
-        }
-        let in_memory = locations.filter(|location| location.tier == TierId::Memory);
+        let in_memory = locations.into_iter().filter(|location| location.tier == TierId::Memory);
         self.tiers().shares.set_stripe_bytes(
             policy.share,
             id,
             in_memory.map(|location| location.location.len).sum(),
         );
+    }
+
+    /// Removes the recorded memory usage of a stripe that was deleted or discarded.
+    pub(super) fn release_memory(&self, id: StripeId, policy: Policy) {
+        if policy.pin == Pin::Ram {
+            self.tiers().pinned.set(id, 0);
+        }
+        self.tiers().shares.set_stripe_bytes(policy.share, id, 0);
     }
 
     /// Returns the locations of a stripe's intact shards. Element `i` is the location of shard `i`. It is

@@ -307,7 +307,7 @@ impl Stripes {
             // Call `forget` before clearing the stripe's memory usage. Another thread may be running
             // `reassess`, which would record the usage again. `forget` waits for that thread to finish.
             self.defects.forget(*id);
-            self.account_memory(*id, record.policy, &[]);
+            self.release_memory(*id, record.policy);
             self.lru.remove(*id);
         }
         fault::at(fault::COLLECTED).map_err(|e| Error::io("collect", &e))?;

@@ -387,7 +387,7 @@ impl Stripes {
     }
 
     fn drop_pending(&self, id: StripeId, dropped: &PendingStripe) {
-        self.account_memory(id, dropped.policy, &[]);
+        self.release_memory(id, dropped.policy);
         self.free(&dropped.locations);
         self.uncommitted.end(&self.tiers().nodes, id);
     }
@@ -418,7 +418,7 @@ impl Stripes {
     /// Frees the shards of stripes whose commit was rejected.
     pub(crate) fn discard(&self, durable: &DurableStripes) {
         for ClaimedStripe { id, policy, locations } in &durable.stripes {
-            self.account_memory(*id, *policy, &[]);
+            self.release_memory(*id, *policy);
             self.free(&locations.iter().flatten().copied().collect::<Vec<_>>());
             self.uncommitted.end(&self.tiers().nodes, *id);
         }

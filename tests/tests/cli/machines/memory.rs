@@ -111,7 +111,7 @@ fn shares_are_enforced_and_data_returns_to_memory() {
     wait_for("the charge for all shards", || share(writer, "cache").1 / MIB == 6);
     assert_eq!(share(writer, "cache").0, 19 * MIB);
     first.kos(&["up"]);
-    wait_for("the pinned file's return", || used() >= 6 * MIB);
+    wait_for("the pinned file's return", || used() >= 6 * MIB && share(writer, "cache").1 >= 6 * MIB);
     assert!(reader.read("pinned/file") == data);
     let versions = writer.kos(&["--version"]).trim().replace("kos ", "version  ") + " on node 1, 2, 3";
     wait_for("the versions", || writer.try_kos(&["status"]).1.contains(&versions));
