@@ -1,12 +1,9 @@
 //! Tests of deferred creates and of `user.kos.names=buffered`.
 
 use std::fs::{self, File, Permissions};
-use std::io::{BufRead, BufReader, Write};
+use std::io::Write;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::mpsc;
-use std::thread;
 use std::time::Duration;
 
 use kos_tests::proxy::Proxy;
@@ -16,11 +13,11 @@ use rustix::io::Errno;
 
 use crate::crashes::crash;
 use crate::mount_cache::mounted;
+use crate::program::{DEADLINE, Program};
 use crate::second_mount::*;
 
 const NAMES: &str = "user.kos.names";
 const MODES: [&str; 2] = ["committed", "buffered"];
-const DEADLINE: Duration = Duration::from_secs(120);
 
 fn create(dir: &File, name: &str) -> File {
     let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
@@ -36,67 +33,6 @@ fn new_dir(parent: &Path, name: &str) -> File {
 
 fn errno<T>(result: std::io::Result<T>) -> Option<Errno> {
     Errno::from_io_error(&result.err()?)
-}
-
-/// Runs each line of its input in a new directory, and prints the error number or 0.
-const INTERPRETER: &str = "
-import os, sys
-os.mkdir(sys.argv[1])
-os.chdir(sys.argv[1])
-files = [os.open('.', os.O_RDONLY)]
-def create(name):
-    file = os.open(name, os.O_CREAT | os.O_EXCL | os.O_WRONLY)
-    os.write(file, name.encode())
-    return file
-for line in sys.stdin:
-    try:
-        exec(line)
-        print(0, flush=True)
-    except OSError as error:
-        print(error.errno, flush=True)
-";
-
-/// A process that holds the files of a mount that is cut off. If the test process held them, the children of all
-/// other tests would inherit them, and could block while closing them.
-struct Program {
-    child: Child,
-    results: mpsc::Receiver<i32>,
-}
-
-impl Program {
-    fn start(dir: &Path) -> Self {
-        let mut child = Command::new("python3")
-            .args(["-c", INTERPRETER])
-            .arg(dir)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("python3");
-        let (output, (sender, results)) =
-            (BufReader::new(child.stdout.take().expect("stdout")), mpsc::channel());
-        thread::spawn(move || {
-            output.lines().try_for_each(|line| sender.send(line.expect("read").parse().expect("a number")))
-        });
-        Self { child, results }
-    }
-
-    fn begin(&self, line: &str) {
-        writeln!(self.child.stdin.as_ref().expect("stdin"), "{line}").expect("write");
-    }
-
-    fn result_within(&self, time: Duration) -> Option<i32> {
-        self.results.recv_timeout(time).ok()
-    }
-
-    fn run(&self, line: &str) -> i32 {
-        self.begin(line);
-        self.result_within(DEADLINE).expect(line)
-    }
-
-    fn finish(mut self) {
-        self.begin("sys.exit()");
-        assert!(self.child.wait().expect("wait").success());
-    }
 }
 
 /// A network mount that the test can cut off.

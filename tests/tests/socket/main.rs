@@ -27,6 +27,7 @@ mod names;
 mod network;
 mod one_kernel;
 mod passthrough;
+mod program;
 mod random;
 mod ranges;
 mod recall;
