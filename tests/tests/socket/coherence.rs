@@ -259,3 +259,28 @@ fn append_is_not_cached_at_stale_offset() {
     second.umount(false);
     daemon.stop();
 }
+
+#[test]
+fn cached_read_ends_where_another_mount_has_truncated_the_file() {
+    const LEN: usize = 8 << 20;
+    let mut daemon = Daemon::with_ram(256 << 20);
+    use_memory_class(&daemon);
+    fs::write(daemon.mem().join("file"), b"").expect("create");
+    // A descriptor that is opened before the second mount exists uses the page cache.
+    let reader = File::open(daemon.mem().join("file")).expect("open");
+    let second = SecondMount::mount(&daemon);
+    let writer = OpenOptions::new().write(true).open(second.mem().join("file")).expect("open");
+    let (data, mut found) = (Rng::new(1).bytes(10_000), vec![0; LEN / 2]);
+    for off in (0..100).map(|round| round * 30_011) {
+        writer.set_len(LEN as u64).expect("extend");
+        writer.write_all_at(&data, off).expect("write");
+        assert_eq!(reader.metadata().expect("stat").len(), LEN as u64);
+        writer.set_len(off + data.len() as u64).expect("truncate");
+        // The kernel still has the old size, so it splits this read into several concurrent requests.
+        assert_eq!(reader.read_at(&mut found, off).expect("read"), data.len(), "at {off}");
+        assert!(found[..data.len()] == data, "at {off}");
+    }
+    drop((reader, writer));
+    second.umount(false);
+    daemon.stop();
+}

@@ -230,6 +230,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             reply.fill(len as usize, |out| {
                 let wanted = out.len();
                 let read = map_errno(leased.and_then(|()| fs.read(node, handle, off, out)))?;
+                if pages && fs.is_stale_read_ahead(handle, wanted, read.len()) {
+                    return Err(libc::ESTALE);
+                }
                 if read.len() < wanted {
                     // Record the file size that the kernel will infer from this reply. The kernel treats a
                     // short read as the end of the file.
