@@ -227,7 +227,7 @@ test-fuzz:
 	@$(STEP) --aside fuzz tests/fuzz/run.sh 3
 
 # The long suites take many hours in all. Each part also runs alone, as in `make soak-seeds` (docs/TESTING.md).
-SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale topology leaders-1 leaders-2 failover chaos overload versions parent tools upstream rdma boot one-mount two-mounts nodes nodes-fsx nodes-fio nodes-two-mounts nodes-lose)
+SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale files topology leaders-1 leaders-2 leaders-3 failover chaos overload versions parent tools upstream rdma boot one-mount fsx fio two-mounts nodes nodes-fsx nodes-fsx-aligned nodes-fio nodes-two-mounts nodes-lose)
 .PHONY: soak-setup $(SOAK_PARTS)
 
 soak:
@@ -264,6 +264,8 @@ soak-scale:
 	@$(STEP) remote env KOS_REMOTE=1 $(TEST) --test socket -- $(addprefix --skip ,$(LOCAL_TESTS))
 	@$(STEP) datasets $(TEST) --test socket -- --ignored datasets::
 	@$(STEP) changes env KOS_STEPS=20000 $(TEST) --test socket random
+
+soak-files:
 	@$(STEP) million env KOS_ENTRIES=1000000 $(TEST) --test node limits::
 	@$(STEP) ten-million env KOS_FILES=10000000 $(TEST) --test cli -- --ignored --nocapture machines::scale::
 
@@ -271,9 +273,9 @@ soak-topology:
 	@$(STEP) topology env KOS_TOPOLOGY=cluster $(TEST) --test node --test jobs -- --test-threads 3 $(call cluster_tests,soak)
 	@$(STEP) uring-socket env KOS_SESSION=uring $(TEST) --test socket
 
-# Each of the two parts has 100 failovers.
-soak-leaders-1 soak-leaders-2:
-	@$(STEP) $(@:soak-%=%) env KOS_FIRSTS=100 $(TEST) --test cli each_machine
+# Each of the three parts has 70 failovers.
+soak-leaders-1 soak-leaders-2 soak-leaders-3:
+	@$(STEP) $(@:soak-%=%) env KOS_FIRSTS=70 $(TEST) --test cli each_machine
 
 soak-failover:
 	@$(STEP) machines $(TEST) --test cli -- --ignored --test-threads 1 soak
@@ -320,20 +322,28 @@ soak-boot:
 	@$(STEP) package tools/package.sh
 	@$(STEP) boot tests/boot/run.sh kosfs_*.deb
 
+# These suites take longest, so they have parts of their own.
+FSX_SUITES := fsx fsx-aligned
+FIO_SUITES := fio fio-mmap fio-direct
+OTHER_SUITES := $(addprefix --skip ,$(FSX_SUITES) $(FIO_SUITES)) one-mount
+
 soak-one-mount:
-	@$(STEP) one-mount tests/suites/run.sh --long one-mount
+	@$(STEP) one-mount tests/suites/run.sh --long $(OTHER_SUITES)
+
+soak-fsx:
+	@$(STEP) fsx tests/suites/run.sh --long $(FSX_SUITES)
+
+soak-fio:
+	@$(STEP) fio tests/suites/run.sh --long $(FIO_SUITES)
 
 soak-two-mounts:
 	@$(STEP) two-mounts tests/suites/run.sh --long two-mounts
 
-FSX_SUITES := fsx fsx-aligned
-FIO_SUITES := fio fio-mmap fio-direct
-
 soak-nodes:
-	@$(STEP) nodes tests/suites/run.sh --long --nodes 6 $(addprefix --skip ,$(FSX_SUITES) $(FIO_SUITES)) one-mount
+	@$(STEP) nodes tests/suites/run.sh --long --nodes 6 $(OTHER_SUITES)
 
-soak-nodes-fsx:
-	@$(STEP) nodes-fsx tests/suites/run.sh --long --nodes 6 $(FSX_SUITES)
+soak-nodes-fsx soak-nodes-fsx-aligned: soak-nodes-%:
+	@$(STEP) nodes-$* tests/suites/run.sh --long --nodes 6 $*
 
 soak-nodes-fio:
 	@$(STEP) nodes-fio tests/suites/run.sh --long --nodes 6 $(FIO_SUITES)
