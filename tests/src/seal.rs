@@ -49,11 +49,11 @@ pub fn write_sealed(daemon: &Daemon, path: PathBuf, data: &[u8]) -> PathBuf {
     path
 }
 
-/// Maps a sealed file read-only.
+/// Maps a file read-only. The file must be sealed, or otherwise stay unchanged while it is mapped.
 #[must_use]
 pub fn map(file: &File) -> Mmap {
-    #[expect(unsafe_code, reason = "mapping a file is unsafe in Rust; nobody changes a sealed one")]
-    // SAFETY: the file is sealed, so its contents cannot change while it is mapped.
+    #[expect(unsafe_code, reason = "mapping a file is unsafe in Rust; nobody changes this one")]
+    // SAFETY: the tests do not change the file while it is mapped.
     unsafe { Mmap::map(file) }.expect("map")
 }
 

@@ -36,6 +36,7 @@ mod relaxed;
 mod round_trips;
 mod seal;
 mod signals;
+mod stale_size;
 mod tmpfile;
 mod watchdog;
 

@@ -299,9 +299,10 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             } else {
                 self.fs.write(node, at, data, kill_suidgid)
             };
-            return reply(
-                map_errno(written.and_then(|_| self.fs.write_through(node, handle, flags))).map(|()| len),
-            );
+            let landed = *written.as_ref().unwrap_or(&off);
+            reply(map_errno(written.and_then(|_| self.fs.write_through(node, handle, flags))).map(|()| len));
+            // A mount that has since left may have changed the file's size.
+            return self.fs.invalidate_misplaced_append(node, (off, len.into()), landed);
         }
         if mapped {
             // Write-back need not request a lease. The mount held an exclusive lease when the pages were
