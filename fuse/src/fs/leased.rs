@@ -240,14 +240,13 @@ impl<F: Fabric> Fs<F> {
         Ok(is_inside || want.span.end == u64::MAX && want.span.start <= size)
     }
 
-    /// Drops appended data from the page cache if the kernel cached it at the wrong offset. `off` is the
-    /// offset that the kernel assumed, and `at` is where the mount really wrote the data.
+    /// Drops appended data that the kernel has cached at the wrong offset. `range` is where the kernel cached it.
     ///
     /// The invalidation is only queued here, because the kernel keeps the pages locked until the mount
     /// replies to the write.
-    pub(crate) fn invalidate_misplaced_append(&self, ino: Ino, (off, len): OffsetLen, at: u64) {
-        if at != off && self.files.is_cached(ino) {
-            self.leases.pages.invalidate_later(ino, (off, len));
+    pub(crate) fn invalidate_misplaced_append(&self, ino: Ino, range: OffsetLen) {
+        if self.files.is_cached(ino) {
+            self.leases.pages.invalidate_later(ino, range);
         }
     }
 

@@ -7,6 +7,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::thread;
 
 use kos_tests::{Daemon, Rng, seal, wait_for};
 
@@ -147,5 +148,31 @@ fn cached_read_ends_at_a_truncation_after_the_other_mount_has_left() {
     for (off, reader) in readers {
         assert_ends_with(&reader, off, &data);
     }
+    daemon.stop();
+}
+
+/// The kernel's size is also out of date while the mount handles a truncation. The mount then fails read-ahead, and
+/// programs must not see that error.
+#[test]
+fn cached_read_succeeds_during_a_truncation_on_the_same_mount() {
+    let mut daemon = standalone_node();
+    let path = daemon.mem().join("file");
+    let data = Rng::new(2).bytes(10_000);
+    fs::write(&path, &data).expect("create");
+    let file = OpenOptions::new().read(true).write(true).open(&path).expect("open");
+    thread::scope(|scope| {
+        let truncating = scope.spawn(|| {
+            for len in [LONG, data.len() as u64].repeat(500) {
+                file.set_len(len).expect("truncate");
+            }
+        });
+        let mut found = vec![0; LONG as usize / 2];
+        while !truncating.is_finished() {
+            let len = file.read_at(&mut found, 0).expect("read");
+            assert!(found[..len].starts_with(&data), "{len} bytes");
+        }
+    });
+    assert_ends_with(&file, 0, &data);
+    drop(file);
     daemon.stop();
 }

@@ -38,7 +38,7 @@ pub(crate) use self::replies::{
 use self::replies::{errno, map_errno};
 use self::retrying::{leases, retrying, unless_fenced};
 use self::timeouts::{RequestTimeouts, TimeoutGuard};
-use self::writing::{LeasedWrite, fsync};
+use self::writing::{LeasedWrite, WriteCompletion, fsync};
 use crate::arena::exactly_once;
 use crate::control;
 use crate::file::ReadData;
@@ -292,17 +292,16 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         // The cast cannot overflow, because a request holds at most a megabyte.
         let len = data.len() as u32;
         let once = at.is_none().then(|| self.exactly_once(context));
+        let completion = WriteCompletion { node, handle, off, len, flags, timeout };
         if let Some(_sole_mount) = self.fs.sole_mount() {
-            let _current = once.as_ref().map(exactly_once::TrackedRequest::enter);
+            let current = once.as_ref().map(exactly_once::TrackedRequest::enter);
             let written = if mapped {
                 self.fs.write_mapped(node, off, data, kill_suidgid)
             } else {
                 self.fs.write(node, at, data, kill_suidgid)
             };
-            let landed = *written.as_ref().unwrap_or(&off);
-            reply(map_errno(written.and_then(|_| self.fs.write_through(node, handle, flags))).map(|()| len));
-            // A mount that has since left may have changed the file's size.
-            return self.fs.invalidate_misplaced_append(node, (off, len.into()), landed);
+            // A sole mount cannot be fenced, so one attempt is enough.
+            return completion.finish(&self.fs, written, current, 1, reply);
         }
         if mapped {
             // Write-back need not request a lease. The mount held an exclusive lease when the pages were
@@ -313,8 +312,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             return reply(map_errno(written).map(|_| len));
         }
         let (data, thread) = (data.to_vec(), context.caller.pid);
-        let write =
-            LeasedWrite { node, handle, off, at, data, flags, kill_suidgid, thread, once, _timeout: timeout };
+        let write = LeasedWrite { at, data, kill_suidgid, thread, once, completion };
         write.run(&self.fs, ATTEMPTS_MAX, reply);
     }
 

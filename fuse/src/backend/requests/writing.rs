@@ -37,30 +37,66 @@ pub(super) fn write_now<F: Fabric>(
     (!should_retry(&written, ATTEMPTS_MAX)).then_some((written, held))
 }
 
-/// A write request with its own copy of the data, so that the request can be queued until its lease is
-/// granted.
-pub(super) struct LeasedWrite {
+/// The parts of a write request that are still needed after its data has been buffered.
+pub(super) struct WriteCompletion {
     pub(super) node: Ino,
     pub(super) handle: u64,
     /// The offset in the kernel's request. An append may be written at a different offset.
     pub(super) off: u64,
+    pub(super) len: u32,
+    pub(super) flags: i32,
+    pub(super) timeout: TimeoutGuard,
+}
+
+impl WriteCompletion {
+    /// Syncs the file if the descriptor requires it, replies, and corrects the page cache. `written` is the offset at
+    /// which the data was buffered.
+    pub(super) fn finish<F: Fabric + 'static>(
+        self,
+        fs: &Arc<Fs<F>>,
+        written: kos_types::Result<u64>,
+        current: Option<exactly_once::CurrentRequestGuard>,
+        attempts: u32,
+        reply: impl ReplyFn<u32>,
+    ) {
+        let Self { node, handle, off, len, flags, timeout } = self;
+        // An append lands elsewhere if another mount has changed the file's size, even one that has since left. Writes
+        // to a job's output are left to `after_direct_append`, which invalidates the whole file.
+        let is_misplaced = written.as_ref().is_ok_and(|at| *at != off) && !fs.outputs.has(handle);
+        let synced = written.and_then(|_| fs.write_through(node, handle, flags));
+        if should_retry(&synced, attempts) {
+            // Retry only the sync. The data is already buffered and must not be written twice.
+            drop(current);
+            let reply = move |synced: Result<(), i32>| reply(synced.map(|()| len));
+            fsync(fs, (node, handle), timeout, ATTEMPTS_MAX, reply);
+        } else {
+            reply(map_errno(synced).map(|()| len));
+        }
+        if is_misplaced {
+            fs.invalidate_misplaced_append(node, (off, len.into()));
+        }
+    }
+}
+
+/// A write request with its own copy of the data, so that the request can be queued until its lease is
+/// granted.
+pub(super) struct LeasedWrite {
     /// The offset to write at, or `None` for an append.
     pub(super) at: Option<u64>,
     pub(super) data: Vec<u8>,
-    pub(super) flags: i32,
     /// Whether to clear the setuid and setgid bits.
     pub(super) kill_suidgid: bool,
     pub(super) thread: u32,
     pub(super) once: Option<exactly_once::TrackedRequest>,
-    pub(super) _timeout: TimeoutGuard,
+    pub(super) completion: WriteCompletion,
 }
 
 impl LeasedWrite {
     pub(super) fn run<F: Fabric + 'static>(self, fs: &Arc<Fs<F>>, attempts: u32, reply: impl ReplyFn<u32>) {
-        let (node, range) = (self.node, (self.off, self.data.len() as u64));
-        fs.with_lease_for_write(node, (self.at, range.1), range, move |fs, leased| {
+        let WriteCompletion { node, handle, off, len, .. } = self.completion;
+        fs.with_lease_for_write(node, (self.at, len.into()), (off, len.into()), move |fs, leased| {
             let current = self.once.as_ref().map(exactly_once::TrackedRequest::enter);
-            let allowed = leased.and_then(|()| fs.locks.check(self.handle));
+            let allowed = leased.and_then(|()| fs.locks.check(handle));
             let allowed = allowed.and_then(|()| fs.locks.check_process(self.thread));
             let written = allowed.and_then(|()| fs.write(node, self.at, &self.data, self.kill_suidgid));
             if should_retry(&written, attempts) {
@@ -68,19 +104,7 @@ impl LeasedWrite {
                 return self.run(fs, attempts - 1, reply);
             }
             fs.files.note_writer(node, self.thread);
-            let landed = *written.as_ref().unwrap_or(&self.off);
-            // The cast cannot overflow, because a request holds at most a megabyte.
-            let len = self.data.len() as u32;
-            let synced = written.and_then(|_| fs.write_through(node, self.handle, self.flags));
-            if should_retry(&synced, attempts) {
-                // Retry only the sync. The data is already buffered and must not be written twice.
-                drop(current);
-                let reply = move |synced: Result<(), i32>| reply(synced.map(|()| len));
-                fsync(fs, (node, self.handle), self._timeout, ATTEMPTS_MAX, reply);
-            } else {
-                reply(map_errno(synced).map(|()| len));
-            }
-            fs.invalidate_misplaced_append(node, range, landed);
+            self.completion.finish(fs, written, current, attempts, reply);
         });
     }
 }
