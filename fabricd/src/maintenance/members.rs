@@ -67,8 +67,10 @@ impl NodeWorkers {
             if self.running.iter().any(|(known, _)| Arc::ptr_eq(node, known)) {
                 continue;
             }
-            let mut workers =
-                vec![node_monitor::start(Arc::clone(&self.state), Arc::clone(node), self.port)?];
+            let mut workers = vec![
+                node_monitor::start(Arc::clone(&self.state), Arc::clone(node), self.port)?,
+                node_monitor::start_stall_detector(Arc::clone(&self.state), Arc::clone(node))?,
+            ];
             if self.state.sealed_caches.uses_remote_caches {
                 workers.push(sealed_cache::start_poller(Arc::clone(&self.state), Arc::clone(node))?);
             }

@@ -15,7 +15,7 @@ use crate::storage::nodes::{NodeHealthEvent, RemoteNode};
 use crate::storage::shards;
 use crate::sync::thread::{Stop, Worker};
 
-/// Interval between status requests to a node.
+/// Interval between status requests to a node, and between checks for a stall.
 const PERIOD: Duration = Duration::from_millis(500);
 /// How long a new leader may need after startup to load the list of drained nodes. Until the list is loaded,
 /// a drained node wrongly appears to be in normal use.
@@ -48,6 +48,44 @@ pub(super) fn start(state: Arc<NodeState>, node: Arc<RemoteNode>, port: Option<u
     })
 }
 
+/// Starts the thread that takes a stalled node or disk out of service. Writes wait for that decision, so it cannot be
+/// left to the monitor, which may be scanning the metadata or waiting for a slow request.
+pub(super) fn start_stall_detector(state: Arc<NodeState>, node: Arc<RemoteNode>) -> Result<Worker> {
+    Worker::start("node-stall", move |stop| {
+        let mut was_disk_stalled = false;
+        while stop.sleep(PERIOD) {
+            publish_health(&state, &node, node.check_for_stall());
+            let is_disk_stalled = node.is_disk_stalled();
+            if !std::mem::replace(&mut was_disk_stalled, is_disk_stalled) && is_disk_stalled {
+                log_event(&state, &node, "receives no new shards: its disk does not answer");
+            }
+        }
+    })
+}
+
+/// Logs a change in a node's health, and updates the default erasure code, which depends on how many nodes accept new
+/// shards.
+fn publish_health(state: &NodeState, node: &RemoteNode, event: NodeHealthEvent) {
+    state.policies.set_default_geometry(state.stripes.tiers().geometry_now());
+    let what = match event {
+        NodeHealthEvent::None => return,
+        // Ignore the loss of a fully drained node, because it is expected to be switched off.
+        NodeHealthEvent::Unreachable | NodeHealthEvent::Out if node.is_removable() => return,
+        NodeHealthEvent::Returned => "is reachable",
+        NodeHealthEvent::Unreachable => "does not answer",
+        NodeHealthEvent::Out => "is still unreachable: rebuilding its shards on other nodes where possible",
+    };
+    log_event(state, node, what);
+}
+
+fn name_of(node: &RemoteNode) -> String {
+    format!("node {} at {}", node.client.node().0, node.client.addr())
+}
+
+fn log_event(state: &NodeState, node: &RemoteNode, what: &str) {
+    state.events.add("node", &format!("{} {what}", name_of(node)));
+}
+
 /// The leader's monitor of one remote node, with the work that is pending for that node.
 struct NodeMonitor<'a> {
     state: &'a NodeState,
@@ -55,8 +93,8 @@ struct NodeMonitor<'a> {
     name: String,
     /// Whether the node was drained at the previous poll.
     was_drained: bool,
-    /// An event has already reported that the node's disk is stalled.
-    stall_reported: bool,
+    /// Whether the node was reachable after the previous poll.
+    was_reachable: bool,
     /// The node has received the leader's address.
     knows_leader: bool,
     /// The node's list of shards must be reconciled with the metadata.
@@ -82,9 +120,9 @@ impl<'a> NodeMonitor<'a> {
         Self {
             state,
             node,
-            name: format!("node {} at {}", node.client.node().0, node.client.addr()),
+            name: name_of(node),
             was_drained: false,
-            stall_reported: false,
+            was_reachable: node.is_reachable(),
             knows_leader: false,
             // Start by comparing the node's shards with the metadata. The node may have freed or lost shards
             // before this leader started.
@@ -100,7 +138,7 @@ impl<'a> NodeMonitor<'a> {
     }
 
     fn log_event(&self, what: &str) {
-        self.state.events.add("node", &format!("{} {what}", self.name));
+        log_event(self.state, self.node, what);
     }
 
     /// Polls the node's health, logs any change, and schedules the work that the change requires.
@@ -109,28 +147,18 @@ impl<'a> NodeMonitor<'a> {
             self.node.take_reconcile_request() || self.reconciled_at.elapsed() > RECONCILE_INTERVAL;
         let is_drained = self.node.is_drained();
         self.must_reassess |= std::mem::replace(&mut self.was_drained, is_drained) != is_drained;
-        let was_reachable = self.node.is_reachable();
-        match self.node.poll() {
-            NodeHealthEvent::None => {}
-            // Ignore the loss of a fully drained node, because it is expected to be switched off.
-            NodeHealthEvent::Unreachable | NodeHealthEvent::Out if self.node.is_removable() => {}
+        let event = self.node.poll();
+        publish_health(self.state, self.node, event);
+        match event {
+            NodeHealthEvent::None | NodeHealthEvent::Unreachable => {}
             NodeHealthEvent::Returned => {
-                self.log_event("is reachable");
                 (self.must_reconcile, self.must_reassess, self.knows_leader) = (true, true, false);
             }
-            NodeHealthEvent::Unreachable => self.log_event("does not answer"),
-            NodeHealthEvent::Out => {
-                self.log_event("is still unreachable: rebuilding its shards on other nodes where possible");
-                self.must_reassess = true;
-            }
+            NodeHealthEvent::Out => self.must_reassess |= !self.node.is_removable(),
         }
-        self.became_unreachable |= was_reachable && !self.node.is_reachable();
-        // Update the default erasure code, which depends on how many nodes currently accept new shards.
-        self.state.policies.set_default_geometry(self.state.stripes.tiers().geometry_now());
-        let is_stalled = self.node.is_disk_stalled();
-        if !std::mem::replace(&mut self.stall_reported, is_stalled) && is_stalled {
-            self.log_event("receives no new shards: its disk does not answer");
-        }
+        // The stall detector may have found the outage instead of this poll.
+        let is_reachable = self.node.is_reachable();
+        self.became_unreachable |= std::mem::replace(&mut self.was_reachable, is_reachable) && !is_reachable;
     }
 
     fn report_spilling(&mut self) {

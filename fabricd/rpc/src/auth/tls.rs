@@ -1,7 +1,7 @@
 //! Mutual authentication between machines, using TLS 1.3 and certificates from the cluster's own CA.
 
 use std::io;
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
@@ -14,6 +14,7 @@ use crate::auth::allowlist::Allowlist;
 use crate::auth::certificate::name_of;
 use crate::auth::identity::Identity;
 use crate::statedir::tls_files::{CERTIFICATE, DIR};
+use crate::transport::dialer::Dialer;
 use crate::transport::tls_stream::TlsStream;
 
 /// A server's TLS configuration, and the allowlist of peers that may connect.
@@ -79,6 +80,7 @@ pub(crate) struct TlsConnector {
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
     allowlist: Arc<Allowlist>,
+    pub(crate) dialer: Dialer,
 }
 
 impl TlsConnector {
@@ -87,6 +89,7 @@ impl TlsConnector {
             config: own.client_config(protocol)?,
             name: name_of(node)?,
             allowlist: Allowlist::load(own.state())?,
+            dialer: Dialer::default(),
         })
     }
 
@@ -98,7 +101,7 @@ impl TlsConnector {
         connect_timeout: Duration,
         io_timeout: Duration,
     ) -> io::Result<TlsStream> {
-        let socket = TcpStream::connect_timeout(&addr, connect_timeout)?;
+        let socket = self.dialer.connect(addr, connect_timeout)?;
         let stream = TlsStream::connect(socket, &self.config, self.name.clone(), io_timeout)?;
         if stream.is_allowed(&self.allowlist, false) {
             return Ok(stream);

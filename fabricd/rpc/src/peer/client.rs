@@ -495,8 +495,10 @@ impl ShardClient {
         self.send_request(&ShardRequest::Backup(chunk), &[bytes], timeout)?.done()
     }
 
-    /// Closes all idle connections, which may be stale after the node was down.
+    /// Closes all connections. Requests in progress fail immediately with `TimedOut`, even if they are still
+    /// connecting or sending. Later requests open new connections.
     pub fn close_connections(&self) {
+        self.connector.dialer.abort_all();
         lock(&self.endpoint.idle).clear();
     }
 }

@@ -1,9 +1,10 @@
 //! Tests of the shard protocol over loopback TLS, against an in-memory storage node.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_code::compress::Layout;
@@ -269,6 +270,50 @@ fn requests_to_stalled_node_time_out_together() {
     }
     assert!(began.elapsed() < 4 * LIMIT);
     drop(stall);
+}
+
+/// Runs a request that blocks, and checks that closing the client's connections ends it rather than a timeout.
+fn assert_closing_aborts(client: &ShardClient, request: impl FnOnce() -> Result<()> + Send) {
+    let error = thread::scope(|scope| {
+        let request = scope.spawn(request);
+        while !request.is_finished() {
+            thread::sleep(Duration::from_millis(50));
+            client.close_connections();
+        }
+        request.join().expect("no panic").expect_err("the request fails")
+    });
+    assert_eq!(error.kind(), Kind::TimedOut);
+    let causes = ["Connection reset", "Broken pipe", "end of file"];
+    assert!(causes.iter().any(|cause| error.step().contains(cause)), "{error}");
+}
+
+#[test]
+fn closing_connections_aborts_a_tls_handshake_and_a_tcp_connect() {
+    let cluster = TestCa::new();
+    // The kernel completes TCP connections for a stopped process, but nothing answers the TLS handshake.
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let addr = listener.local_addr().expect("an address");
+    let client = ShardClient::new(NodeId(2), addr, &cluster.node(1)).expect("a client");
+    let sync = || client.sync(Vec::new(), TIMEOUT).map(drop);
+    assert_closing_aborts(&client, sync);
+    // With a full accept queue, the listener ignores further connections, as a machine without power does.
+    let _queued = TcpStream::connect(addr).expect("connects");
+    rustix::net::listen(&listener, 0).expect("shortens the queue");
+    assert_closing_aborts(&client, sync);
+}
+
+#[test]
+fn closing_connections_aborts_an_unanswered_request_and_leaves_the_client_usable() {
+    let (cluster, map) = (TestCa::new(), Arc::new(FakeShardStore::default()));
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let server = serve_shards(listener, &cluster.node(2), Arc::clone(&map), Arc::default()).expect("serves");
+    let client = client(&cluster.node(1), 2, &server);
+    let put = |index| client.put((StripeId(1), index), STORAGE, &[b"x"], TIMEOUT).expect("sent");
+    let stall = lock(&map.0);
+    let unanswered = put(0);
+    assert_closing_aborts(&client, || unanswered.done());
+    drop(stall);
+    assert_eq!(put(1).done(), Ok(()));
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Moves framed messages between processes.
 //!
 //! - `stream` hides whether a connection is a Unix socket or TLS.
+//! - `dialer` opens TCP connections that another thread can abort.
 //! - `preamble` checks that both ends use the same protocol.
 //! - `frame` delimits messages and bounds their size.
 //! - `duplex` supports connections on which either end can send at any time.
@@ -9,6 +10,7 @@
 pub(crate) mod buffers;
 mod cipher;
 pub(crate) mod connect_error;
+pub(crate) mod dialer;
 pub(crate) mod duplex;
 pub(crate) mod frame;
 pub(crate) mod preamble;

@@ -35,8 +35,7 @@ const USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A TLS connection whose handshake is complete.
 pub(crate) struct TlsStream {
-    /// The TCP socket. The `Allowlist` also has a reference to it, in order to shut it down if the peer's
-    /// access is revoked.
+    /// The TCP socket. The `Allowlist` and the `Dialer` also have references to it, in order to shut it down.
     socket: Arc<TcpStream>,
     peer: Option<Vec<CertificateDer<'static>>>,
     protocol: Vec<u8>,
@@ -69,7 +68,7 @@ impl TlsStream {
     /// Performs the client side of the handshake. `timeout` is the timeout for the handshake, and for each
     /// later read and write.
     pub(crate) fn connect(
-        socket: TcpStream,
+        socket: impl Into<Arc<TcpStream>>,
         config: &Arc<ClientConfig>,
         name: ServerName<'static>,
         timeout: Duration,
@@ -77,7 +76,7 @@ impl TlsStream {
         let mut config = ClientConfig::clone(config);
         config.enable_secret_extraction = true;
         let own = UnbufferedClientConnection::new(config.into(), name).map_err(tls_io_error)?;
-        Self::open(socket, own, timeout)
+        Self::open(socket.into(), own, timeout)
     }
 
     /// Performs the server side of the handshake. A peer that the allowlist refuses gets a revocation alert
@@ -88,7 +87,7 @@ impl TlsStream {
         timeout: Duration,
     ) -> io::Result<Self> {
         let own = UnbufferedServerConnection::new(config.current()).map_err(tls_io_error)?;
-        let stream = Self::open(socket, own, timeout)?;
+        let stream = Self::open(socket.into(), own, timeout)?;
         if stream.peer.is_none() || stream.is_allowed(&config.allowlist, true) {
             return Ok(stream);
         }
@@ -106,7 +105,7 @@ impl TlsStream {
         allowlist.authorize(self.peer.as_deref().unwrap_or_default(), &self.socket, is_inbound)
     }
 
-    fn open(socket: TcpStream, own: impl Handshaker, timeout: Duration) -> io::Result<Self> {
+    fn open(socket: Arc<TcpStream>, own: impl Handshaker, timeout: Duration) -> io::Result<Self> {
         socket.set_read_timeout(Some(timeout))?;
         socket.set_write_timeout(Some(timeout))?;
         socket.set_nodelay(true)?;
@@ -119,7 +118,7 @@ impl TlsStream {
             handshake(&socket, own, Instant::now() + timeout)?;
         let incoming = Mutex::new(RecordDecryptor::new(secrets.rx)?);
         let outgoing = Mutex::new(RecordEncryptor::new(secrets.tx)?);
-        let (socket, keys, owes_update) = (Arc::new(socket), Mutex::new(keys), AtomicBool::new(false));
+        let (keys, owes_update) = (Mutex::new(keys), AtomicBool::new(false));
         Ok(Self { socket, peer, protocol, keys, incoming, outgoing, key_update_requested: owes_update })
     }
 

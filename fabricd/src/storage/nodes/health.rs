@@ -11,7 +11,7 @@ use kos_rpc::{
     ClusterTerm, Identity, MachinePart, MemberEntry, PeerAnnouncement, PendingShardResponse, ShardClient,
     ShardStatus, is_valid_rack,
 };
-use kos_types::{Error, Kind, NodeId, Result, lock};
+use kos_types::{Error, Kind, NodeId, Result, detection_time, lock};
 
 use super::state::{Liveness, NodeHealth, NodeHealthEvent};
 use crate::status::NodeOutage;
@@ -34,6 +34,8 @@ const TRAFFIC_TIMEOUT: Duration = Duration::from_millis(500);
 const STRAGGLER_PERIOD: Duration = Duration::from_secs(10);
 /// Timeout for small requests, such as status polls.
 pub(super) const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A failed stall check marks a node as unreachable only if the node has answered no other poll for this long.
+const SILENCE_MIN: Duration = Duration::from_secs(1);
 /// How often to check that a node is still reachable while waiting for its response.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for reading from a node, as a multiple of that node's average read latency. The result is
@@ -62,7 +64,7 @@ pub(crate) struct RemoteNode {
     pub(super) straggled_at: Mutex<Option<Instant>>,
     /// Whether the node's metadata replica is lagging behind the leader.
     is_lagging: AtomicBool,
-    /// When the node last responded to a status poll. Until its first response, this is the time at which the
+    /// When the node last responded to a poll. Until its first response, this is the time at which the
     /// leader started.
     pub(super) last_response: Mutex<Instant>,
     /// The node's shards are rebuilt elsewhere after it has been unreachable for this long.
@@ -254,30 +256,54 @@ impl RemoteNode {
         lock(&self.rack).clone()
     }
 
-    /// Polls the node's status and disk, and returns how its health has changed.
+    /// Polls the node's status, and returns how its health has changed. Only this call returns a node or its disk to
+    /// service.
     pub(crate) fn poll(&self) -> NodeHealthEvent {
         match self.poll_status(SHORT_TIMEOUT) {
-            NodeHealthEvent::None if self.is_reachable() => self.poll_disk(),
+            NodeHealthEvent::None if self.has_disk_recovered() => lock(&self.health).on_disk_recovery(),
             event => event,
         }
     }
 
-    fn poll_disk(&self) -> NodeHealthEvent {
-        let hung = self.is_disk_stalled();
-        let limit = if hung { STALL_CLEAR_THRESHOLD } else { STALL_THRESHOLD };
-        // Mark the disk as stalled if the node's oldest pending write has been running for too long.
-        //
-        // Older releases do not support this query. If it fails, treat the disk as healthy, so that the node
-        // gets shards again.
-        if self.client.oldest_write_age(SHORT_TIMEOUT).is_ok_and(|oldest_write| oldest_write >= limit) {
-            self.mark_write_stuck();
-        } else if hung {
-            return lock(&self.health).on_disk_recovery();
+    fn has_disk_recovered(&self) -> bool {
+        let is_short = |age| age < STALL_CLEAR_THRESHOLD;
+        self.is_reachable() && self.is_disk_stalled() && self.oldest_write_age().is_ok_and(is_short)
+    }
+
+    /// Takes a reachable node out of service if the node or its disk has stalled. This may run concurrently with
+    /// [`Self::poll`].
+    pub(crate) fn check_for_stall(&self) -> NodeHealthEvent {
+        let is_silent = || lock(&self.last_response).elapsed() >= detection_time(SILENCE_MIN);
+        match self.is_reachable().then(|| self.oldest_write_age()) {
+            Some(Ok(age)) if age >= STALL_THRESHOLD => self.mark_write_stuck(),
+            Some(Err(e)) if self.is_reachable() && is_silent() => return self.mark_unreachable(&e, false),
+            _ => {}
         }
         NodeHealthEvent::None
     }
 
+    /// Returns how long the node's oldest shard write has been running. Fails only if the node does not answer.
+    fn oldest_write_age(&self) -> Result<Duration> {
+        let age = match self.client.oldest_write_age(SHORT_TIMEOUT) {
+            // Older releases reject this query. Their disks count as healthy, so that they get shards.
+            Err(e) if e.kind() != Kind::TimedOut => Duration::ZERO,
+            age => age?,
+        };
+        *lock(&self.last_response) = Instant::now();
+        Ok(age)
+    }
+
+    /// Records a failed poll, and aborts the requests that are waiting for the node. `is_overdue` says that the
+    /// rebuild delay has passed.
+    fn mark_unreachable(&self, cause: &Error, is_overdue: bool) -> NodeHealthEvent {
+        self.record_outage(cause);
+        let event = lock(&self.health).on_silence(is_overdue);
+        self.client.close_connections();
+        event
+    }
+
     pub(super) fn poll_status(&self, limit: Duration) -> NodeHealthEvent {
+        let was_reachable = self.is_reachable();
         let sent = self.sent.load(Ordering::Relaxed);
         match self.client.status(limit).and_then(|status| self.refuse_rival(status)) {
             Ok(status) => {
@@ -305,12 +331,11 @@ impl RemoteNode {
                 *lock(&self.version) = version;
                 lock(&self.health).on_return()
             }
+            // Another thread has aborted this poll, so the error does not name the cause of the outage.
+            Err(_) if was_reachable && !self.is_reachable() => NodeHealthEvent::None,
             Err(e) => {
-                self.record_outage(&e);
                 let is_overdue = lock(&self.last_response).elapsed() >= self.rebuild_delay;
-                let event = lock(&self.health).on_silence(is_overdue);
-                self.client.close_connections();
-                event
+                self.mark_unreachable(&e, is_overdue)
             }
         }
     }
@@ -387,5 +412,35 @@ impl RemoteNode {
     pub(super) fn read_timeout(&self) -> Duration {
         (Duration::from_micros(self.read_latency_micros.load(Ordering::Relaxed)) * SLOW_TIMES)
             .clamp(SLOW_MIN, SLOW_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+    use std::thread;
+
+    use kos_rpc::CertificateAuthority;
+
+    use super::*;
+
+    #[test]
+    fn stall_check_ends_the_requests_to_a_silent_node_without_a_status_poll() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let authority = CertificateAuthority::open_or_create(dir.path()).expect("an authority");
+        authority.issue_credentials(NodeId::FIRST, dir.path()).expect("credentials");
+        let identity = Identity::load(dir.path()).expect("an identity");
+        let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let member = MemberEntry { id: 2, addr: silent.local_addr().expect("an address"), state: None };
+        let node = RemoteNode::new(&member, &identity, None, &[]).expect("a node");
+        lock(&node.health).on_return();
+        thread::scope(|scope| {
+            let listing = scope.spawn(|| node.client.list(None, 1, Duration::from_mins(1)));
+            let _connection = silent.accept().expect("the listing connects");
+            assert_eq!(node.check_for_stall(), NodeHealthEvent::Unreachable);
+            let error = listing.join().expect("no panic").expect_err("the listing fails");
+            assert!(error.step().contains("end of file"), "the listing was not aborted: {error}");
+        });
+        assert!(!node.accepts_shards() && node.outage().is_some());
     }
 }

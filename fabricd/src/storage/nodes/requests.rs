@@ -63,7 +63,8 @@ impl RemoteNodes {
         let node = self.find_reachable(node)?;
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
         node.sent.fetch_add(bytes as u64, Ordering::Relaxed);
-        // Opening a connection to a stalled node, or sending to it, blocks until the timeout too.
+        // Opening a connection to a stalled node, or sending to it, blocks until the timeout too, or until
+        // the node is marked as unreachable.
         let request = node.client.put(name, (policy.class, policy.pin), parts, put_timeout(&node))?;
         Ok(PendingShardWrite { node, request, name, sent: Instant::now() })
     }
