@@ -5,7 +5,9 @@
 mod backups;
 mod batches;
 mod clocks;
+mod direct_writes;
 mod redundancy;
+mod remote_client;
 mod remote_repair;
 mod rescue;
 mod returning_disk;

@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// A leader that stores no shards itself, and four storage nodes with the IDs 2 to 5.
 pub(crate) struct Cluster {
     pub(crate) leader: MetadataServer,
-    clients: Vec<ShardClient>,
+    pub(crate) clients: Vec<ShardClient>,
     stores: Vec<ShardNode>,
     pub(crate) dir: TempDir,
 }

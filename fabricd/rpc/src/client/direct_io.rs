@@ -6,10 +6,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use kos_code::hash::HashKind;
 use kos_types::fabric::Stripes as _;
-use kos_types::{Error, Kind, Policy, Result, StripeId};
+use kos_types::{Error, Kind, Policy, Result, StripeId, detection_time};
 
 use super::shard_transfer::DirectIo;
 use super::{Client, answer, unexpected};
@@ -19,6 +20,8 @@ use crate::protocol::message::{MountRequest, MountResponse, StripeLocations};
 /// The minimum stripe size for writing directly to the storage nodes. Smaller stripes are sent to the leader,
 /// which is faster than first asking it where to put the shards.
 const WRITE_MIN: usize = 256 << 10;
+/// The leader's choice of nodes for a stripe counts as outdated if it takes longer than this to arrive.
+const ASSIGNMENT_AGE_MAX: Duration = Duration::from_millis(750);
 
 impl Client {
     fn locator(&self) -> Result<&LeaderLocator> {
@@ -47,6 +50,20 @@ impl Client {
         answer!(StripeLocations, self.call_once(request))
     }
 
+    /// Asks the leader for a stripe ID and a node for each shard, and asks once more if the response is late.
+    ///
+    /// The leader holds back its responses while a metadata replica is stalled. A late response may name that replica's
+    /// node, and the write would then wait for the same node a second time.
+    fn assign_stripe(&self, policy: Policy) -> Result<StripeLocations> {
+        let (request, began) = (MountRequest::AssignStripe(policy), Instant::now());
+        let assigned = self.request_locations(&request)?;
+        if began.elapsed() <= detection_time(ASSIGNMENT_AGE_MAX) {
+            return Ok(assigned);
+        }
+        // The unused stripe has no shards, and expires by itself. Dropping it would wait for each of its nodes.
+        self.request_locations(&request)
+    }
+
     /// Erasure-codes a stripe and sends each shard directly to its node. After an error, the caller should
     /// write through the leader.
     pub(super) fn write_direct(&self, policy: Policy, data: &[u8]) -> Result<StripeId> {
@@ -54,10 +71,12 @@ impl Client {
         if data.len() < WRITE_MIN || !self.nodes.write_backoff.has_elapsed() {
             return Err(Error::new(Kind::Unsupported, "this request must go through the leader"));
         }
-        let assigned = self.request_locations(&MountRequest::AssignStripe(policy));
-        let assigned = assigned.inspect_err(|_| self.nodes.write_backoff.record_failure())?;
+        // This may wait for the leader, so it must precede the choice of nodes.
+        let hash_kind = self.hash_kind(policy);
+        let assigned =
+            self.assign_stripe(policy).inspect_err(|_| self.nodes.write_backoff.record_failure())?;
         let (stripe, len) = (assigned.stripe, data.len() as u64);
-        let sent = self.nodes.send(locator, &assigned, (policy, self.hash_kind(policy)), data);
+        let sent = self.nodes.send(locator, &assigned, (policy, hash_kind), data);
         match sent.and_then(|()| self.call_once(&MountRequest::ConfirmStripe { stripe, len })) {
             Ok(_) => {
                 self.nodes.write_backoff.reset();
