@@ -209,9 +209,11 @@ test-suites:
 	@$(STEP) waiting $(TEST) --tests -- $(WAITING_TESTS) --skip machines::
 	@$(STEP) suites tests/suites/run.sh --skip stress
 
+# The backend tests follow the chaos suite, whose clusters would leave them too little CPU time for their request timeouts.
 test-faults:
 	@$(STEP) stress tests/suites/run.sh stress
-	@$(MAKE) --no-print-directory -j test-chaos-1 test-chaos-2 test-backends
+	@$(MAKE) --no-print-directory -j test-chaos-1 test-chaos-2
+	@$(MAKE) --no-print-directory test-backends
 
 test-backends:
 	@$(STEP) fuser env KOS_SESSION=fuser $(TEST) --lib -- $(BACKEND_TESTS)
