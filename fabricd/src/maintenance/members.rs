@@ -67,10 +67,8 @@ impl NodeWorkers {
             if self.running.iter().any(|(known, _)| Arc::ptr_eq(node, known)) {
                 continue;
             }
-            let mut workers = vec![
-                node_monitor::start(Arc::clone(&self.state), Arc::clone(node), self.port)?,
-                node_monitor::start_stall_detector(Arc::clone(&self.state), Arc::clone(node))?,
-            ];
+            let mut workers =
+                Vec::from(node_monitor::start(Arc::clone(&self.state), Arc::clone(node), self.port)?);
             if self.state.sealed_caches.uses_remote_caches {
                 workers.push(sealed_cache::start_poller(Arc::clone(&self.state), Arc::clone(node))?);
             }

@@ -6,7 +6,7 @@
 //! the metadata change that made it unnecessary is durable.
 //!
 //! - Space: `garbage`, `compaction`, `destage`, `spill`, `balance` and `cache_dirs`.
-//! - Redundancy: `rebuild`, `scrub`, `hung_disks`, `disks`, `members` and `node_monitor`.
+//! - Redundancy: `rebuild`, `scrub`, `hung_disks`, `disks`, `members`, `failure_detector` and `node_monitor`.
 //! - Recovery: `snapshots`, `backups` and `set_aside`.
 //! - Caching of sealed files: `sealed_cache` assigns them, and `sealed_copier` fills a standalone node's cache.
 
@@ -17,6 +17,7 @@ pub(crate) mod compaction;
 mod compaction_scope;
 pub(crate) mod destage;
 pub(crate) mod disks;
+mod failure_detector;
 pub(crate) mod fetchers;
 pub(crate) mod garbage;
 pub(crate) mod hung_disks;

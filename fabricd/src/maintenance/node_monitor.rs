@@ -1,22 +1,23 @@
-//! The leader's health monitoring of the nodes that store shards. When a node returns, its shards are
+//! Acts on the changes in a node's health that `failure_detector` finds. When a node returns, its shards are
 //! reconciled with the metadata. When a node stays unreachable, its shards are queued for rebuilding on other
 //! nodes.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use kos_core::record;
 use kos_rpc::ShardName;
 use kos_types::Result;
 
+use super::failure_detector;
 use crate::committer::NodeState;
-use crate::storage::nodes::{NodeHealthEvent, RemoteNode};
+use crate::storage::nodes::{NodeHealth, RemoteNode};
 use crate::storage::shards;
 use crate::sync::thread::{Stop, Worker};
 
-/// Interval between status requests to a node, and between checks for a stall.
-const PERIOD: Duration = Duration::from_millis(500);
+/// The timeout for sending the leader's address to a node.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a new leader may need after startup to load the list of drained nodes. Until the list is loaded,
 /// a drained node wrongly appears to be in normal use.
 const DRAIN_LIST_LOAD_TIME: Duration = Duration::from_secs(3);
@@ -29,14 +30,17 @@ const RECONCILE_INTERVAL: Duration = Duration::from_hours(24);
 /// the cost, the leader pauses after each scan. The pause lasts this many times as long as the scan took.
 const SEARCH_PAUSE_TIMES: u32 = 10;
 
-/// Starts the monitor of a remote node. `port` is where the leader accepts connections from other machines.
-pub(super) fn start(state: Arc<NodeState>, node: Arc<RemoteNode>, port: Option<u16>) -> Result<Worker> {
-    Worker::start("node-watch", move |stop| {
-        let mut watch = NodeMonitor::new(&state, &node);
-        // Run the first round without a delay, so that the node learns about the new leader immediately.
-        let mut pause = Duration::ZERO;
-        while stop.sleep(std::mem::replace(&mut pause, PERIOD)) {
-            watch.poll();
+/// Starts the failure detector and the monitor of a remote node. `port` is where the leader accepts connections from
+/// other machines. Drop the workers in the returned order, so that the monitor does not wait for another poll.
+pub(super) fn start(state: Arc<NodeState>, node: Arc<RemoteNode>, port: Option<u16>) -> Result<[Worker; 2]> {
+    let (polled, polls) = mpsc::sync_channel(1);
+    // Copy the health before the first poll, so that the monitor misses no change.
+    let health = node.health();
+    let detector = failure_detector::start(Arc::clone(&state), Arc::clone(&node), polled)?;
+    let monitor = Worker::start("node-watch", move |stop| {
+        let mut watch = NodeMonitor::new(&state, &node, health);
+        while polls.recv().is_ok() && !stop.is_set() {
+            watch.schedule_work();
             if let Some(port) = port {
                 watch.announce_leader(port);
             }
@@ -45,56 +49,16 @@ pub(super) fn start(state: Arc<NodeState>, node: Arc<RemoteNode>, port: Option<u
             watch.track_drain();
             watch.report_spilling();
         }
-    })
-}
-
-/// Starts the thread that takes a stalled node or disk out of service. Writes wait for that decision, so it cannot be
-/// left to the monitor, which may be scanning the metadata or waiting for a slow request.
-pub(super) fn start_stall_detector(state: Arc<NodeState>, node: Arc<RemoteNode>) -> Result<Worker> {
-    Worker::start("node-stall", move |stop| {
-        let mut was_disk_stalled = false;
-        while stop.sleep(PERIOD) {
-            publish_health(&state, &node, node.check_for_stall());
-            let is_disk_stalled = node.is_disk_stalled();
-            if !std::mem::replace(&mut was_disk_stalled, is_disk_stalled) && is_disk_stalled {
-                log_event(&state, &node, "receives no new shards: its disk does not answer");
-            }
-        }
-    })
-}
-
-/// Logs a change in a node's health, and updates the default erasure code, which depends on how many nodes accept new
-/// shards.
-fn publish_health(state: &NodeState, node: &RemoteNode, event: NodeHealthEvent) {
-    state.policies.set_default_geometry(state.stripes.tiers().geometry_now());
-    let what = match event {
-        NodeHealthEvent::None => return,
-        // Ignore the loss of a fully drained node, because it is expected to be switched off.
-        NodeHealthEvent::Unreachable | NodeHealthEvent::Out if node.is_removable() => return,
-        NodeHealthEvent::Returned => "is reachable",
-        NodeHealthEvent::Unreachable => "does not answer",
-        NodeHealthEvent::Out => "is still unreachable: rebuilding its shards on other nodes where possible",
-    };
-    log_event(state, node, what);
-}
-
-fn name_of(node: &RemoteNode) -> String {
-    format!("node {} at {}", node.client.node().0, node.client.addr())
-}
-
-fn log_event(state: &NodeState, node: &RemoteNode, what: &str) {
-    state.events.add("node", &format!("{} {what}", name_of(node)));
+    })?;
+    Ok([detector, monitor])
 }
 
 /// The leader's monitor of one remote node, with the work that is pending for that node.
 struct NodeMonitor<'a> {
     state: &'a NodeState,
     node: &'a RemoteNode,
-    name: String,
-    /// Whether the node was drained at the previous poll.
-    was_drained: bool,
-    /// Whether the node was reachable after the previous poll.
-    was_reachable: bool,
+    /// The node's health at the start of the current round.
+    health: NodeHealth,
     /// The node has received the leader's address.
     knows_leader: bool,
     /// The node's list of shards must be reconciled with the metadata.
@@ -116,13 +80,11 @@ struct NodeMonitor<'a> {
 }
 
 impl<'a> NodeMonitor<'a> {
-    fn new(state: &'a NodeState, node: &'a RemoteNode) -> Self {
+    fn new(state: &'a NodeState, node: &'a RemoteNode, health: NodeHealth) -> Self {
         Self {
             state,
             node,
-            name: name_of(node),
-            was_drained: false,
-            was_reachable: node.is_reachable(),
+            health,
             knows_leader: false,
             // Start by comparing the node's shards with the metadata. The node may have freed or lost shards
             // before this leader started.
@@ -130,7 +92,7 @@ impl<'a> NodeMonitor<'a> {
             reconciled_at: Instant::now(),
             started: Instant::now(),
             undecided: Vec::new(),
-            must_reassess: false,
+            must_reassess: health.is_drained(),
             became_unreachable: false,
             search_at: Instant::now(),
             spill_event: None,
@@ -138,27 +100,19 @@ impl<'a> NodeMonitor<'a> {
     }
 
     fn log_event(&self, what: &str) {
-        log_event(self.state, self.node, what);
+        self.state.events.add("node", &format!("{} {what}", self.node));
     }
 
-    /// Polls the node's health, logs any change, and schedules the work that the change requires.
-    fn poll(&mut self) {
-        self.must_reconcile |=
-            self.node.take_reconcile_request() || self.reconciled_at.elapsed() > RECONCILE_INTERVAL;
-        let is_drained = self.node.is_drained();
-        self.must_reassess |= std::mem::replace(&mut self.was_drained, is_drained) != is_drained;
-        let event = self.node.poll();
-        publish_health(self.state, self.node, event);
-        match event {
-            NodeHealthEvent::None | NodeHealthEvent::Unreachable => {}
-            NodeHealthEvent::Returned => {
-                (self.must_reconcile, self.must_reassess, self.knows_leader) = (true, true, false);
-            }
-            NodeHealthEvent::Out => self.must_reassess |= !self.node.is_removable(),
-        }
-        // The stall detector may have found the outage instead of this poll.
-        let is_reachable = self.node.is_reachable();
-        self.became_unreachable |= std::mem::replace(&mut self.was_reachable, is_reachable) && !is_reachable;
+    /// Schedules the work that the changes since the previous round require.
+    fn schedule_work(&mut self) {
+        let before = std::mem::replace(&mut self.health, self.node.health());
+        let has_returned = self.health.has_returned_since(before);
+        self.knows_leader &= !has_returned;
+        self.must_reconcile |= self.node.take_reconcile_request()
+            || has_returned
+            || self.reconciled_at.elapsed() > RECONCILE_INTERVAL;
+        self.must_reassess |= self.health.affects_all_stripes_since(before);
+        self.became_unreachable |= self.health.has_become_unreachable_since(before);
     }
 
     fn report_spilling(&mut self) {
@@ -173,7 +127,7 @@ impl<'a> NodeMonitor<'a> {
             self.spill_event = Some((Instant::now(), spilled));
             self.state
                 .events
-                .add("spilling", &format!("{} has moved its least recently used data to disk", self.name));
+                .add("spilling", &format!("{} has moved its least recently used data to disk", self.node));
         }
     }
 
@@ -188,7 +142,7 @@ impl<'a> NodeMonitor<'a> {
     /// knows.
     fn announce_leader(&mut self, port: u16) {
         if !self.knows_leader && self.may_command() {
-            self.knows_leader = self.node.client.announce_leader(port, PERIOD * 4).is_ok();
+            self.knows_leader = self.node.client.announce_leader(port, ANNOUNCE_TIMEOUT).is_ok();
         }
     }
 
@@ -215,7 +169,7 @@ impl<'a> NodeMonitor<'a> {
                 }
                 self.undecided = outcome.undecided;
             }
-            Err(e) => kos_types::log!("fabricd: {}: cannot check its shards: {e}; retrying", self.name),
+            Err(e) => kos_types::log!("fabricd: {}: cannot check its shards: {e}; retrying", self.node),
         }
     }
 
@@ -232,13 +186,13 @@ impl<'a> NodeMonitor<'a> {
             match self.state.stripes.reassess_where(is_affected, || !stop.is_set()) {
                 Ok(()) => {
                     (self.must_reassess, self.became_unreachable) = (false, false);
-                    self.node.mark_reassessed();
+                    self.node.mark_reassessed(self.health);
                 }
                 Err(e) => kos_types::log!("fabricd: cannot check the redundancy of stripes: {e}; retrying"),
             }
         }
         if !self.must_reconcile && !self.must_reassess {
-            self.node.mark_reconciled();
+            self.node.mark_reconciled(self.health);
         }
     }
 
@@ -252,7 +206,7 @@ impl<'a> NodeMonitor<'a> {
         {
             lead.set_drained(self.node.client.node(), self.node.is_removable());
         }
-        if self.was_drained && !self.must_reassess {
+        if self.health.is_drained() && !self.must_reassess {
             match self.check_drain() {
                 Ok(true) if self.state.db.is_elected() => {
                     self.log_event("is empty; `kos status` shows when it can be removed")
@@ -261,7 +215,7 @@ impl<'a> NodeMonitor<'a> {
                 Ok(false) => {}
                 Err(e) => kos_types::log!(
                     "fabricd: {}: cannot check whether it is drained: {e}; retrying",
-                    self.name
+                    self.node
                 ),
             }
         }
@@ -271,7 +225,7 @@ impl<'a> NodeMonitor<'a> {
     fn check_drain(&mut self) -> Result<bool> {
         let was_complete = self.node.is_removable();
         if self.node.is_reachable() {
-            self.node.check_empty()?;
+            self.node.check_empty(self.health)?;
         }
         let began = Instant::now();
         if self.node.seems_empty() && !self.node.is_removable() && began >= self.search_at {
@@ -279,7 +233,7 @@ impl<'a> NodeMonitor<'a> {
                 shards::unreferenced_nodes(&self.state.db, BTreeSet::from([self.node.client.node()]))?;
             self.search_at = Instant::now() + began.elapsed() * SEARCH_PAUSE_TIMES;
             if !unreferenced.is_empty() {
-                self.node.set_unreferenced();
+                self.node.set_unreferenced(self.health);
             }
         }
         Ok(!was_complete && self.node.is_removable())

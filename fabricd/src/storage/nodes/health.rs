@@ -1,17 +1,17 @@
 //! The leader's connection to one node that stores shards, and its view of that node's health.
 
-use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::{fmt, fs};
 
 use kos_rpc::TierTraffic;
 use kos_rpc::{
     ClusterTerm, Identity, MachinePart, MemberEntry, PeerAnnouncement, PendingShardResponse, ShardClient,
     ShardStatus, is_valid_rack,
 };
-use kos_types::{Error, Kind, NodeId, Result, detection_time, lock};
+use kos_types::{Error, Kind, NodeId, Result, lock};
 
 use super::state::{Liveness, NodeHealth, NodeHealthEvent};
 use crate::status::NodeOutage;
@@ -34,8 +34,6 @@ const TRAFFIC_TIMEOUT: Duration = Duration::from_millis(500);
 const STRAGGLER_PERIOD: Duration = Duration::from_secs(10);
 /// Timeout for small requests, such as status polls.
 pub(super) const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A failed stall check marks a node as unreachable only if the node has answered no other poll for this long.
-const SILENCE_MIN: Duration = Duration::from_secs(1);
 /// How often to check that a node is still reachable while waiting for its response.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for reading from a node, as a multiple of that node's average read latency. The result is
@@ -64,7 +62,7 @@ pub(crate) struct RemoteNode {
     pub(super) straggled_at: Mutex<Option<Instant>>,
     /// Whether the node's metadata replica is lagging behind the leader.
     is_lagging: AtomicBool,
-    /// When the node last responded to a poll. Until its first response, this is the time at which the
+    /// When the node last responded to a status poll. Until its first response, this is the time at which the
     /// leader started.
     pub(super) last_response: Mutex<Instant>,
     /// The node's shards are rebuilt elsewhere after it has been unreachable for this long.
@@ -87,6 +85,12 @@ pub(crate) struct RemoteNode {
 
 /// The name of a node's rack, if one is configured.
 pub(super) type Rack = Option<Arc<str>>;
+
+impl fmt::Display for RemoteNode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "node {} at {}", self.client.node().0, self.client.addr())
+    }
+}
 
 impl RemoteNode {
     pub(super) fn new(
@@ -116,6 +120,11 @@ impl RemoteNode {
             rack: Mutex::default(),
             sent: AtomicU64::new(0),
         })
+    }
+
+    /// Returns a copy of the node's current health.
+    pub(crate) fn health(&self) -> NodeHealth {
+        *lock(&self.health)
     }
 
     pub(crate) fn is_reachable(&self) -> bool {
@@ -182,14 +191,14 @@ impl RemoteNode {
     }
 
     /// Records that the metadata no longer references any shard on this node.
-    pub(crate) fn set_unreferenced(&self) {
-        lock(&self.health).on_unreferenced();
+    pub(crate) fn set_unreferenced(&self, before: NodeHealth) {
+        lock(&self.health).on_unreferenced(before);
     }
 
     /// Asks a node that is being drained whether it still has shards, and records the answer.
-    pub(crate) fn check_empty(&self) -> Result<()> {
+    pub(crate) fn check_empty(&self, before: NodeHealth) -> Result<()> {
         let is_empty = self.client.list(None, 1, SHORT_TIMEOUT)?.is_empty();
-        lock(&self.health).on_listing(is_empty);
+        lock(&self.health).on_listing(before, is_empty);
         Ok(())
     }
 
@@ -256,54 +265,40 @@ impl RemoteNode {
         lock(&self.rack).clone()
     }
 
-    /// Polls the node's status, and returns how its health has changed. Only this call returns a node or its disk to
-    /// service.
+    /// Polls the node's status and disk, and returns how its health has changed. Calls must not overlap.
     pub(crate) fn poll(&self) -> NodeHealthEvent {
         match self.poll_status(SHORT_TIMEOUT) {
-            NodeHealthEvent::None if self.has_disk_recovered() => lock(&self.health).on_disk_recovery(),
+            NodeHealthEvent::None if self.is_reachable() => self.poll_disk(),
             event => event,
         }
     }
 
-    fn has_disk_recovered(&self) -> bool {
-        let is_short = |age| age < STALL_CLEAR_THRESHOLD;
-        self.is_reachable() && self.is_disk_stalled() && self.oldest_write_age().is_ok_and(is_short)
-    }
-
-    /// Takes a reachable node out of service if the node or its disk has stalled. This may run concurrently with
-    /// [`Self::poll`].
-    pub(crate) fn check_for_stall(&self) -> NodeHealthEvent {
-        let is_silent = || lock(&self.last_response).elapsed() >= detection_time(SILENCE_MIN);
-        match self.is_reachable().then(|| self.oldest_write_age()) {
-            Some(Ok(age)) if age >= STALL_THRESHOLD => self.mark_write_stuck(),
-            Some(Err(e)) if self.is_reachable() && is_silent() => return self.mark_unreachable(&e, false),
-            _ => {}
+    fn poll_disk(&self) -> NodeHealthEvent {
+        let was_stalled = self.is_disk_stalled();
+        let oldest_write_age = match self.client.oldest_write_age(SHORT_TIMEOUT) {
+            Ok(age) => age,
+            Err(e) if e.kind() == Kind::TimedOut => return self.mark_unreachable(&e),
+            // Older releases reject this query. Their disks count as healthy, so that they get shards.
+            Err(_) => Duration::ZERO,
+        };
+        if oldest_write_age >= STALL_THRESHOLD {
+            self.mark_write_stuck();
+        } else if was_stalled && oldest_write_age < STALL_CLEAR_THRESHOLD {
+            return lock(&self.health).on_disk_recovery();
         }
         NodeHealthEvent::None
     }
 
-    /// Returns how long the node's oldest shard write has been running. Fails only if the node does not answer.
-    fn oldest_write_age(&self) -> Result<Duration> {
-        let age = match self.client.oldest_write_age(SHORT_TIMEOUT) {
-            // Older releases reject this query. Their disks count as healthy, so that they get shards.
-            Err(e) if e.kind() != Kind::TimedOut => Duration::ZERO,
-            age => age?,
-        };
-        *lock(&self.last_response) = Instant::now();
-        Ok(age)
-    }
-
-    /// Records a failed poll, and aborts the requests that are waiting for the node. `is_overdue` says that the
-    /// rebuild delay has passed.
-    fn mark_unreachable(&self, cause: &Error, is_overdue: bool) -> NodeHealthEvent {
+    /// Records a failed poll, and aborts the requests that are waiting for the node.
+    fn mark_unreachable(&self, cause: &Error) -> NodeHealthEvent {
         self.record_outage(cause);
+        let is_overdue = lock(&self.last_response).elapsed() >= self.rebuild_delay;
         let event = lock(&self.health).on_silence(is_overdue);
         self.client.close_connections();
         event
     }
 
     pub(super) fn poll_status(&self, limit: Duration) -> NodeHealthEvent {
-        let was_reachable = self.is_reachable();
         let sent = self.sent.load(Ordering::Relaxed);
         match self.client.status(limit).and_then(|status| self.refuse_rival(status)) {
             Ok(status) => {
@@ -331,12 +326,7 @@ impl RemoteNode {
                 *lock(&self.version) = version;
                 lock(&self.health).on_return()
             }
-            // Another thread has aborted this poll, so the error does not name the cause of the outage.
-            Err(_) if was_reachable && !self.is_reachable() => NodeHealthEvent::None,
-            Err(e) => {
-                let is_overdue = lock(&self.last_response).elapsed() >= self.rebuild_delay;
-                self.mark_unreachable(&e, is_overdue)
-            }
+            Err(e) => self.mark_unreachable(&e),
         }
     }
 
@@ -373,8 +363,8 @@ impl RemoteNode {
 
     /// Records that the leader has finished comparing the node's shards with the metadata. This comparison is
     /// needed each time the node comes back from an outage.
-    pub(crate) fn mark_reconciled(&self) {
-        lock(&self.health).on_reconciled();
+    pub(crate) fn mark_reconciled(&self, before: NodeHealth) {
+        lock(&self.health).on_reconciled(before);
     }
 
     /// Gives up on this node if it has been unreachable for too long (see `Liveness::Out`). Nothing waits
@@ -382,12 +372,13 @@ impl RemoteNode {
     ///
     /// When the node's health changes, the leader first rechecks the redundancy of all stripes, and then
     /// calls this.
-    pub(crate) fn mark_reassessed(&self) {
-        lock(&self.health).on_reassessed();
+    pub(crate) fn mark_reassessed(&self, before: NodeHealth) {
+        lock(&self.health).on_reassessed(before);
     }
 
     /// Waits until the node's response starts to arrive. The `limit` callback returns the current timeout.
-    /// Fails with `TimedOut` if that timeout expires or the node becomes unreachable.
+    /// Fails with `TimedOut` if that timeout expires or the node becomes unreachable. The second check covers a request
+    /// that connected just after `mark_unreachable` had aborted the others.
     pub(super) fn await_response(
         &self,
         request: &PendingShardResponse,
@@ -425,7 +416,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stall_check_ends_the_requests_to_a_silent_node_without_a_status_poll() {
+    fn unanswered_disk_query_ends_the_requests_to_the_node() {
         let dir = tempfile::tempdir().expect("a directory");
         let authority = CertificateAuthority::open_or_create(dir.path()).expect("an authority");
         authority.issue_credentials(NodeId::FIRST, dir.path()).expect("credentials");
@@ -437,7 +428,7 @@ mod tests {
         thread::scope(|scope| {
             let listing = scope.spawn(|| node.client.list(None, 1, Duration::from_mins(1)));
             let _connection = silent.accept().expect("the listing connects");
-            assert_eq!(node.check_for_stall(), NodeHealthEvent::Unreachable);
+            assert_eq!(node.poll_disk(), NodeHealthEvent::Unreachable);
             let error = listing.join().expect("no panic").expect_err("the listing fails");
             assert!(error.step().contains("end of file"), "the listing was not aborted: {error}");
         });

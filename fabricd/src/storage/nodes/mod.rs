@@ -28,7 +28,7 @@ use crate::storage::machines::Machines;
 
 pub(crate) use self::health::RemoteNode;
 pub(crate) use self::requests::PendingShardWrite;
-pub(crate) use self::state::NodeHealthEvent;
+pub(crate) use self::state::{NodeHealth, NodeHealthEvent};
 
 /// Timeout for the first status poll of each node. It is short because the leader's startup waits for it.
 const FIRST_POLL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -95,7 +95,7 @@ impl RemoteNodes {
             .map(|member| RemoteNode::new(member, identity, leadership, cluster_ids).map(Arc::new))
             .collect::<Result<Vec<_>>>()?;
         // Poll in parallel, so that the timeouts of nodes that are down do not add up. A node that misses
-        // this short timeout is soon polled again by its monitor thread.
+        // this short timeout is soon polled again by its failure detector.
         thread::scope(|scope| {
             for node in &nodes {
                 scope.spawn(|| {
@@ -107,7 +107,7 @@ impl RemoteNodes {
                     // Cancel the shard check that the poll has just requested. A first successful poll looks
                     // like the end of an outage, so it requests a check of the node's shards. That is
                     // unnecessary here, because startup checks all stripes anyway.
-                    node.mark_reconciled();
+                    node.mark_reconciled(node.health());
                 });
             }
         });

@@ -40,8 +40,13 @@ pub(crate) enum NodeHealthEvent {
 }
 
 /// The health of one node. It is kept under one lock, so no thread sees half of a transition.
+///
+/// The health can change while the leader scans the node's shards or the metadata. The methods that record the result
+/// of a scan therefore take `before`, a copy from before the scan, and discard a result that is out of date.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct NodeHealth {
+pub(crate) struct NodeHealth {
+    /// How often the node or its disk has returned to service.
+    returns: u64,
     liveness: Liveness,
     drain: Drain,
     /// A shard write on the node has timed out, and may still be blocked on its disk.
@@ -57,6 +62,22 @@ impl NodeHealth {
         self.liveness
     }
 
+    pub(crate) const fn has_returned_since(self, before: Self) -> bool {
+        self.returns != before.returns
+    }
+
+    pub(crate) fn has_become_unreachable_since(self, before: Self) -> bool {
+        before.liveness == Liveness::Up && self.liveness != Liveness::Up
+    }
+
+    /// Whether the change since `before` can affect any stripe, including those without a shard on this node.
+    pub(crate) fn affects_all_stripes_since(self, before: Self) -> bool {
+        let has_become_out = before.liveness != Liveness::Out && self.liveness == Liveness::Out;
+        self.has_returned_since(before)
+            || self.is_drained() != before.is_drained()
+            || has_become_out && !self.is_removable()
+    }
+
     pub(super) const fn is_disk_stalled(self) -> bool {
         self.is_disk_stalled
     }
@@ -65,7 +86,7 @@ impl NodeHealth {
         self.is_unreconciled
     }
 
-    pub(super) fn is_drained(self) -> bool {
+    pub(crate) fn is_drained(self) -> bool {
         self.drain != Drain::NotRequested
     }
 
@@ -85,6 +106,7 @@ impl NodeHealth {
     /// shards that the leader puts into use again.
     pub(super) const fn on_return(&mut self) -> NodeHealthEvent {
         (self.liveness, self.is_unreconciled, self.is_unreferenced) = (Liveness::Up, true, false);
+        self.returns += 1;
         NodeHealthEvent::Returned
     }
 
@@ -106,16 +128,17 @@ impl NodeHealth {
 
     pub(super) const fn on_disk_recovery(&mut self) -> NodeHealthEvent {
         (self.is_disk_stalled, self.is_unreconciled) = (false, true);
+        self.returns += 1;
         NodeHealthEvent::Returned
     }
 
-    pub(super) const fn on_reconciled(&mut self) {
-        self.is_unreconciled = false;
+    pub(super) const fn on_reconciled(&mut self, before: Self) {
+        self.is_unreconciled &= self.has_returned_since(before);
     }
 
     /// Records that the redundancy of all stripes has been rechecked.
-    pub(super) fn on_reassessed(&mut self) {
-        if self.liveness == Liveness::Out {
+    pub(super) fn on_reassessed(&mut self, before: Self) {
+        if before.liveness == Liveness::Out && !self.has_returned_since(before) {
             self.liveness = Liveness::WrittenOff;
         }
     }
@@ -134,15 +157,16 @@ impl NodeHealth {
     }
 
     /// Records whether a draining node still lists shards. If it does, the leader may put them back into use.
-    pub(super) fn on_listing(&mut self, is_empty: bool) {
+    pub(super) fn on_listing(&mut self, before: Self, is_empty: bool) {
+        let is_empty = is_empty && !self.has_returned_since(before);
         if self.is_drained() {
             self.drain = if is_empty { Drain::Empty } else { Drain::Moving };
         }
         self.is_unreferenced &= is_empty;
     }
 
-    pub(super) const fn on_unreferenced(&mut self) {
-        self.is_unreferenced = true;
+    pub(super) const fn on_unreferenced(&mut self, before: Self) {
+        self.is_unreferenced |= !self.has_returned_since(before);
     }
 }
 
@@ -164,7 +188,7 @@ mod tests {
             (true, NodeHealthEvent::None, Liveness::WrittenOff),
         ] {
             assert_eq!(node.on_silence(is_overdue), event);
-            node.on_reassessed();
+            node.on_reassessed(node);
             assert_eq!(node.liveness(), reassessed);
         }
         node.on_return();
@@ -177,7 +201,7 @@ mod tests {
         node.on_stuck_write();
         node.on_silence(false);
         node.on_return();
-        node.on_reconciled();
+        node.on_reconciled(node);
         assert!(!node.accepts_shards());
         node.on_disk_recovery();
         assert!(node.accepts_shards() && node.is_unreconciled());
@@ -187,16 +211,16 @@ mod tests {
     fn node_is_removable_only_while_it_is_empty_and_unreferenced() {
         let mut drained = up();
         drained.drain(true);
-        drained.on_listing(true);
+        drained.on_listing(drained, true);
         assert!(!drained.is_removable());
-        drained.on_unreferenced();
+        drained.on_unreferenced(drained);
         assert!(drained.is_removable());
         let changes: [fn(&mut NodeHealth); 3] =
-            [|node| node.on_listing(false), |node| node.drain(false), |node| _ = node.on_return()];
+            [|node| node.on_listing(*node, false), |node| node.drain(false), |node| _ = node.on_return()];
         for change in changes {
             let mut node = drained;
             change(&mut node);
-            node.on_listing(true);
+            node.on_listing(node, true);
             assert!(!node.is_removable(), "{node:?}");
         }
     }
@@ -204,8 +228,40 @@ mod tests {
     #[test]
     fn late_results_do_not_take_a_node_out_of_service() {
         let mut node = up();
-        node.on_listing(true);
+        node.on_listing(node, true);
         node.write_off();
         assert!(node.accepts_shards());
+    }
+
+    #[test]
+    fn return_during_a_scan_discards_its_results_and_requires_another_scan() {
+        for on_return in [NodeHealth::on_return, NodeHealth::on_disk_recovery] {
+            let mut node = up();
+            node.drain(true);
+            let before = node;
+            on_return(&mut node);
+            node.on_reconciled(before);
+            node.on_listing(before, true);
+            node.on_unreferenced(before);
+            assert!(node.is_unreconciled() && !node.seems_empty() && !node.is_unreferenced, "{node:?}");
+            assert!(node.affects_all_stripes_since(before) && !node.affects_all_stripes_since(node));
+        }
+    }
+
+    #[test]
+    fn node_is_written_off_only_if_it_was_out_during_the_whole_scan() {
+        let mut node = up();
+        node.on_silence(false);
+        let down = node;
+        assert!(down.has_become_unreachable_since(up()) && !down.affects_all_stripes_since(up()));
+        node.on_silence(true);
+        node.on_reassessed(down);
+        assert!(node.liveness() == Liveness::Out && node.affects_all_stripes_since(down));
+
+        let first_outage = node;
+        node.on_return();
+        node.on_silence(true);
+        node.on_reassessed(first_outage);
+        assert!(node.liveness() == Liveness::Out && node.affects_all_stripes_since(first_outage));
     }
 }
