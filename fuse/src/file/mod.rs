@@ -125,6 +125,11 @@ impl<F: Fabric> FileTable<F> {
         self.timeout
     }
 
+    #[cfg(test)]
+    pub(crate) const fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = timeout;
+    }
+
     /// Returns the deadline for a request that starts now.
     pub(crate) fn deadline(&self) -> Deadline {
         Deadline::after(self.timeout)

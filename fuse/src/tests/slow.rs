@@ -18,13 +18,19 @@ fn with_timeout(millis: u64) -> (Arc<ModelFabric>, Fs<ModelFabric>) {
     (Arc::clone(&model), Fs::with_timeout(model, Vec::new(), super::arena(), Duration::from_millis(millis)))
 }
 
+/// Removes the injected delay and restores the normal timeout, so that a busy host cannot fail the later requests.
+fn end_slowness(model: &ModelFabric, fs: &mut Fs<ModelFabric>) {
+    model.delay_millis.store(0, Ordering::Relaxed);
+    Arc::get_mut(&mut fs.files).expect("no thread uses the files").set_timeout(crate::file::REQUEST_TIMEOUT);
+}
+
 fn kind<T: std::fmt::Debug>(result: Result<T>) -> Kind {
     result.expect_err("refused").kind()
 }
 
 #[test]
 fn slow_flush_times_out_and_succeeds_on_retry() {
-    let (model, fs) = with_timeout(2000);
+    let (model, mut fs) = with_timeout(2000);
     let file = create(&fs, "a");
     // Use more stripes than a flush writes in parallel.
     let bytes =
@@ -36,7 +42,7 @@ fn slow_flush_times_out_and_succeeds_on_retry() {
     assert_eq!(kind(fs.fsync(file, handle)), Kind::TimedOut);
     fs.close_descriptor(file, handle, (0, 0)).expect("fsync reported the error");
     assert!(read(&fs, file, 0, bytes.len()).expect("read") == bytes);
-    model.delay_millis.store(0, Ordering::Relaxed);
+    end_slowness(&model, &mut fs);
     fs.fsync(file, handle).expect("fsync");
     assert!(read(&fs, file, 0, bytes.len()).expect("read") == bytes);
     assert_eq!(model.reserved.load(Ordering::Relaxed), 0);
@@ -74,7 +80,7 @@ fn waiting_for_concurrent_flush_times_out() {
 
 #[test]
 fn read_of_many_slow_stripes_times_out() {
-    let (model, fs) = with_timeout(1000);
+    let (model, mut fs) = with_timeout(1000);
     let file = create(&fs, "a");
     pin_in_ram(&fs, file);
     for at in 0..20 {
@@ -83,7 +89,7 @@ fn read_of_many_slow_stripes_times_out() {
     }
     model.delay_millis.store(80, Ordering::Relaxed);
     assert_eq!(kind(read(&fs, file, 0, 100_000)), Kind::TimedOut);
-    model.delay_millis.store(0, Ordering::Relaxed);
+    end_slowness(&model, &mut fs);
     assert_eq!(read(&fs, file, 0, 100_000).expect("read").len(), 99_000);
 }
 
@@ -117,8 +123,7 @@ fn slow_read_is_not_starved_by_flushes() {
 /// A program that keeps retrying a failed write must not exhaust the mount's memory.
 #[test]
 fn a_write_that_fails_has_buffered_nothing() {
-    // The timeout of 2000 ms is long enough to flush everything once the test removes its injected delay.
-    let (model, fs) = with_timeout(2000);
+    let (model, mut fs) = with_timeout(2000);
     let file = create(&fs, "a");
     let part = Rng::seeded(2).bytes(1 << 20);
     let (mut written, mut failed) = (0, 0);
@@ -134,7 +139,7 @@ fn a_write_that_fails_has_buffered_nothing() {
         assert!(written < 100 << 20, "writers are held back");
     }
     assert_eq!(model.reserved.load(Ordering::Relaxed), written.cast_signed());
-    model.delay_millis.store(0, Ordering::Relaxed);
+    end_slowness(&model, &mut fs);
     fs.flush_all(None).expect("flush");
     assert_eq!(fs.attr(file).expect("attributes").size, written);
     assert!(read(&fs, file, written - part.len() as u64, part.len()).expect("read") == part);
