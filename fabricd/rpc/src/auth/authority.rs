@@ -14,6 +14,7 @@ use rustls::pki_types::pem::PemObject;
 
 use crate::auth::certificate;
 use crate::auth::certificate::{PeerRole, names_of, public_key_of};
+use crate::auth::keys;
 use crate::statedir::tls_files::{CERTIFICATE, DIR, KEY, ROOT};
 
 /// The file with the CA's private key.
@@ -69,7 +70,7 @@ impl CertificateAuthority {
     pub fn open_or_create(state: &Path) -> io::Result<Self> {
         let dir = state.join(DIR);
         let (known, root) = (read(&dir.join(ROOT_KEY))?, read(&dir.join(ROOT))?);
-        let key = known.as_deref().map_or_else(KeyPair::generate, KeyPair::from_pem).map_err(failed)?;
+        let key = known.as_deref().map_or_else(keys::generate, KeyPair::from_pem).map_err(failed)?;
         let pem = match root {
             // Put the current key's certificate first. The order in the file is not reliable, because a power
             // failure may have interrupted a key rotation.
@@ -117,7 +118,7 @@ impl CertificateAuthority {
     }
 
     fn replace_key(&self, state: &Path) -> io::Result<()> {
-        let (dir, key) = (state.join(DIR), KeyPair::generate().map_err(failed)?);
+        let (dir, key) = (state.join(DIR), keys::generate().map_err(failed)?);
         let own = params()?.self_signed(&key).map_err(failed)?.pem();
         let by_this = params()?.signed_by(&key, &self.issuer).map_err(failed)?.pem();
         // Trust both CA keys before switching to the new key.
@@ -153,7 +154,7 @@ impl CertificateAuthority {
         if dir.join(CERTIFICATE).exists() {
             return Ok(());
         }
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = keys::generate().map_err(failed)?;
         save_credentials(&dir, &self.pem, &key, &self.sign(PeerRole::Node(node), &key)?)
     }
 

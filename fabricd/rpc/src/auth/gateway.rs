@@ -9,6 +9,7 @@ use rustls::client::Resumption;
 use rustls::pki_types::{PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, Connection, ServerConfig, ServerConnection};
 
+use crate::auth::keys;
 use crate::auth::pinning::{self, Pin};
 
 /// An agent's TLS configurations, which all of its connections share.
@@ -26,7 +27,7 @@ impl GatewayIdentity {
     /// # Errors
     /// Fails if the cryptographic library does.
     pub fn generate() -> Result<Self, Box<dyn std::error::Error>> {
-        let key = rcgen::KeyPair::generate()?;
+        let key = keys::generate()?;
         let certificate = rcgen::CertificateParams::default().self_signed(&key)?;
         let mut client = pinning::client_config(Pin::ServerName)?;
         client.resumption = Resumption::disabled();

@@ -4,7 +4,6 @@
 use std::net::SocketAddr;
 
 use kos_types::Kind;
-use rcgen::{PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm};
 use serde::{Deserialize, Serialize};
 
 use crate::auth::allowlist::RevocationTarget;
@@ -46,20 +45,3 @@ pub(crate) enum JoinResponse {
 }
 
 pub(super) type JoinOutcome = Result<JoinResponse, (Kind, String)>;
-
-/// The signature algorithm for the keys of joining machines.
-pub(super) const KEY_ALGORITHM: &SignatureAlgorithm = &PKCS_ECDSA_P256_SHA256;
-pub(super) const KEY_BYTES: usize = 65;
-
-/// A public key of another machine.
-pub(crate) struct PeerPublicKey(pub(crate) Vec<u8>);
-
-impl PublicKeyData for PeerPublicKey {
-    fn der_bytes(&self) -> &[u8] {
-        &self.0
-    }
-
-    fn algorithm(&self) -> &'static SignatureAlgorithm {
-        KEY_ALGORITHM
-    }
-}

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_types::{Error, Kind, NodeId, Result, lock};
-use rcgen::{KeyPair, PublicKeyData};
+use rcgen::PublicKeyData;
 use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -20,9 +20,8 @@ use crate::auth::authority::{CertificateAuthority, save_credentials};
 use crate::auth::certificate::{ANY_NODE_ID, PeerRole, has_name, is_node, name_of};
 use crate::auth::identity::Identity;
 use crate::auth::join_client::round_trip;
-use crate::auth::join_messages::{
-    JoinOutcome, JoinRequest, JoinResponse, KEY_ALGORITHM, KEY_BYTES, PROTOCOL, PeerPublicKey,
-};
+use crate::auth::join_messages::{JoinOutcome, JoinRequest, JoinResponse, PROTOCOL};
+use crate::auth::keys::{self, PeerPublicKey};
 use crate::auth::pinning::{self, Pin};
 use crate::auth::renewal;
 use crate::auth::revocation;
@@ -84,9 +83,7 @@ fn handle_request(tls: &TlsStream, state: &Path, request: JoinRequest) -> Result
     let mut cluster = MemberList::load(state)?;
     match request {
         JoinRequest::Certificate { secret, key, is_node } => {
-            if key.len() != KEY_BYTES {
-                return Err(Error::new(Kind::Invalid, "join: the request has no valid public key"));
-            }
+            let key = PeerPublicKey::parse(key)?;
             if is_node && cluster.members.len() + 1 >= NODES_MAX {
                 return Err(Error::new(
                     Kind::Busy,
@@ -103,7 +100,7 @@ fn handle_request(tls: &TlsStream, state: &Path, request: JoinRequest) -> Result
                 None if guest.is_some() => PeerRole::Guest,
                 None => PeerRole::Mount,
             };
-            let certificate = authority.sign(role, &PeerPublicKey(key)).map_err(failed)?;
+            let certificate = authority.sign(role, &key).map_err(failed)?;
             let own = CertificateDer::from_pem_slice(certificate.as_bytes());
             let own = own.map_err(|e| failed(io::Error::other(e)))?;
             if let Some(rights) = guest {
@@ -135,10 +132,7 @@ fn handle_request(tls: &TlsStream, state: &Path, request: JoinRequest) -> Result
         }
         JoinRequest::Allowlist => revocation::serve_allowlist(tls, state),
         JoinRequest::Revoke(target) => revocation::serve_revocation(tls, state, cluster, target),
-        JoinRequest::Renew { key } if key.len() == KEY_BYTES => renewal::serve_renewal(tls, state, key),
-        JoinRequest::Renew { .. } => {
-            Err(Error::new(Kind::Invalid, "join: the request has no valid public key"))
-        }
+        JoinRequest::Renew { key } => renewal::serve_renewal(tls, state, &PeerPublicKey::parse(key)?),
         JoinRequest::Token { joins, guest } if is_node(tls.peer().as_deref()) => {
             let guest = guest.as_deref().map(GuestRights::parse).transpose()?;
             JoinToken::issue(state, joins, guest).map(|token| JoinResponse::Token(token.to_string()))
@@ -166,7 +160,7 @@ pub fn join(
     let invalid = |e: &dyn fmt::Display| Error::new(Kind::Invalid, format!("TLS: {e}"));
     let mut config = pinning::client_config(Pin::Authority(token.root)).map_err(|e| invalid(&e))?;
     config.alpn_protocols = vec![PROTOCOL.to_vec()];
-    let key = KeyPair::generate_for(KEY_ALGORITHM).map_err(|e| invalid(&e))?;
+    let key = keys::generate().map_err(|e| invalid(&e))?;
     let request = JoinRequest::Certificate { secret: token.secret, key: key.der_bytes().to_vec(), is_node };
     let tls = connect_to_leader(hosts, &Arc::new(config))?;
     let own = tls.socket().local_addr().map_err(|e| Error::io(hosts, &e))?;

@@ -6,6 +6,7 @@
 //! - `certificate` inspects certificates, and `identity` loads the machine's own.
 //! - `tls` presents the machine's certificate on every later connection.
 //! - `revocation` removes machines, and `allowlist` keeps removed machines out.
+//! - `keys` chooses the algorithm of each key.
 //! - `renewal` reissues certificates after the CA key has changed.
 //! - `gateway` encrypts the traffic of services. Like `joining`, it checks certificates with `pinning`.
 //! - `rights` confines guests to one directory.
@@ -18,6 +19,7 @@ pub(crate) mod identity;
 mod join_client;
 pub(crate) mod join_messages;
 pub(crate) mod joining;
+mod keys;
 mod node_ids;
 mod pinning;
 pub(crate) mod renewal;

@@ -17,7 +17,8 @@ use rustls::pki_types::pem::PemObject as _;
 use crate::auth::authority::CertificateAuthority;
 use crate::auth::certificate::{PeerRole, certificates, has_role, public_key_of};
 use crate::auth::join_client::call_leader_at;
-use crate::auth::join_messages::{JoinRequest, JoinResponse, PeerPublicKey};
+use crate::auth::join_messages::{JoinRequest, JoinResponse};
+use crate::auth::keys::PeerPublicKey;
 use crate::statedir::tls_files::{CERTIFICATE, DIR, KEY, ROOT};
 use crate::transport::tls_stream::TlsStream;
 
@@ -74,7 +75,7 @@ fn renew(state: &Path, leader: SocketAddr) -> Result<()> {
 
 /// Handles a peer's request to renew its certificate. The public key in the request must match the key with
 /// which the peer authenticated this connection.
-pub(crate) fn serve_renewal(tls: &TlsStream, state: &Path, key: Vec<u8>) -> Result<JoinResponse> {
+pub(crate) fn serve_renewal(tls: &TlsStream, state: &Path, key: &PeerPublicKey) -> Result<JoinResponse> {
     let failed = |e: io::Error| Error::io("renew", &e);
     let chain = tls.peer().unwrap_or_default();
     let (Some(own), role) = (chain.first(), PeerRole::from_chain(&chain)) else {
@@ -87,10 +88,55 @@ pub(crate) fn serve_renewal(tls: &TlsStream, state: &Path, key: Vec<u8>) -> Resu
         ));
     }
     let authority = CertificateAuthority::open_or_create(state).map_err(failed)?;
-    let certificate = authority.sign(role, &PeerPublicKey(key)).map_err(failed)?;
+    let certificate = authority.sign(role, key).map_err(failed)?;
     let signed = CertificateDer::from_pem_slice(certificate.as_bytes());
     if signed.ok().and_then(|signed| public_key_of(&signed)) != public_key_of(own) {
         return Err(Error::new(Kind::NotPermitted, "the public key belongs to another machine"));
     }
     Ok(JoinResponse::Certificate { root: authority.certificate().to_owned(), certificate, node: None })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+    use std::time::Duration;
+
+    use kos_types::NodeId;
+
+    use super::*;
+    use crate::auth::authority::save_credentials;
+    use crate::auth::identity::Identity;
+    use crate::auth::{join_messages, joining, keys};
+
+    #[test]
+    fn certificate_is_renewed_with_new_keys_and_with_the_keys_of_release_0_1_0() {
+        for generate in [keys::generate, || KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384)] {
+            let (key, dir) = (generate().expect("a key"), tempfile::tempdir().expect("a directory"));
+            let [leader, follower] = ["leader", "follower"].map(|name| dir.path().join(name));
+            write(&leader.join(DIR), "ca.key", generate().expect("a key").serialize_pem()).expect("a CA key");
+            let authority = CertificateAuthority::open_or_create(&leader).expect("an authority");
+            authority.issue_credentials(NodeId(2), &leader).expect("credentials");
+            let old = authority.sign(PeerRole::Node(NodeId::FIRST), &key).expect("a certificate");
+            save_credentials(&follower.join(DIR), authority.certificate(), &key, &old).expect("credentials");
+            authority.rotate_key(&leader).expect("a new CA key");
+
+            let config =
+                Identity::load(&leader).and_then(|own| own.server_config(&[join_messages::PROTOCOL]));
+            let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+            let (addr, state) = (listener.local_addr().expect("an address"), leader.clone());
+            let server = thread::spawn(move || {
+                let config = config.expect("a configuration");
+                let tls = TlsStream::accept(listener.accept()?.0, &config, Duration::from_mins(1))?;
+                joining::serve(&tls, &state, || Ok(()), || {})
+            });
+            assert_eq!(renew(&follower, addr), Ok(()), "{key:?}");
+            server.join().expect("no panic").expect("the leader responds");
+
+            let [leader, follower] =
+                [leader, follower].map(|state| Identity::load(&state).expect("an identity"));
+            assert_eq!(follower.root_fingerprint(), leader.root_fingerprint());
+            assert_eq!(follower.node(), Some(NodeId::FIRST));
+            assert_eq!(public_key_of(&follower.chain()[0]), Some(key.subject_public_key_info()));
+        }
+    }
 }

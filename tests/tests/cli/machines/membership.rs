@@ -290,3 +290,21 @@ fn membership_survives_failover_to_a_machine_with_outdated_files() {
     node.kos(&["forget", "--accept-loss", "node-1"]);
     wait_for("new certificates", || machines.iter().chain([&node]).all(|machine| roots(machine) != old));
 }
+
+#[test]
+fn node_1_renews_its_certificate_when_another_leader_replaces_the_signing_key() {
+    let (mut machines, _switch) = cluster(4);
+    let (removed, first) = (machines.remove(3), machines.remove(0));
+    first.kos(&["down"]);
+    wait_for("a new leader", || leader(&machines).is_some());
+    first.kos(&["up"]);
+    wait_for("all nodes", || first.status()["nodes_up"] == 4);
+    removed.kos(&["down"]);
+    wait_for("the stopped node", || first.status()["nodes_up"] == 3);
+    assert!(!first.is_leader());
+
+    let certificate = || first.expect(&["cat", "/var/lib/kosfs/tls/cert.pem"]);
+    let old = certificate();
+    first.kos(&["forget", "--accept-loss", "node-4"]);
+    wait_for("a new certificate", || certificate() != old);
+}
