@@ -3,8 +3,8 @@
 //! Writes wait for these decisions, so this thread does nothing else. `node_monitor` does the slow work that follows
 //! from them, such as scanning the metadata.
 
-use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, TrySendError};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kos_types::Result;
@@ -16,8 +16,12 @@ use crate::sync::thread::Worker;
 /// The pause between two polls of a node.
 const PERIOD: Duration = Duration::from_millis(500);
 
-/// Starts polling `node`. After each poll, the thread signals `polled` unless that channel is full.
-pub(super) fn start(state: Arc<NodeState>, node: Arc<RemoteNode>, polled: SyncSender<()>) -> Result<Worker> {
+/// Starts polling `node`. After each poll, the thread signals `polled` unless that channel is full or closed.
+pub(super) fn start(
+    state: Arc<NodeState>,
+    node: Arc<RemoteNode>,
+    polled: Weak<SyncSender<()>>,
+) -> Result<Worker> {
     Worker::start("node-poll", move |stop| {
         let log_event = |what| state.events.add("node", &format!("{node} {what}"));
         let mut was_disk_stalled = false;
@@ -41,6 +45,7 @@ pub(super) fn start(state: Arc<NodeState>, node: Arc<RemoteNode>, polled: SyncSe
             if !std::mem::replace(&mut was_disk_stalled, is_disk_stalled) && is_disk_stalled {
                 log_event("receives no new shards: its disk does not answer");
             }
+            let Some(polled) = polled.upgrade() else { continue };
             // A full channel already holds a signal, and a closed one belongs to a monitor that has ended.
             let (Ok(()) | Err(TrySendError::Full(()) | TrySendError::Disconnected(()))) = polled.try_send(());
         }

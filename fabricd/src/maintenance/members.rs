@@ -40,7 +40,8 @@ pub(crate) fn start(state: &Arc<NodeState>, port: Option<u16>) -> Result<Option<
 struct NodeWorkers {
     state: Arc<NodeState>,
     port: Option<u16>,
-    running: Vec<(Arc<RemoteNode>, Vec<Worker>)>,
+    /// Each node with its monitor and, if it is needed, the poller of its cache of sealed files.
+    running: Vec<(Arc<RemoteNode>, node_monitor::MonitorThreads, Option<Worker>)>,
 }
 
 impl NodeWorkers {
@@ -62,17 +63,15 @@ impl NodeWorkers {
 
     /// Stops the workers of the nodes that are not in `set`, and then starts the missing workers.
     fn adjust_to(&mut self, set: &NodeSet) -> Result<()> {
-        self.running.retain(|(known, _)| set.nodes.iter().any(|node| Arc::ptr_eq(node, known)));
+        self.running.retain(|(known, ..)| set.nodes.iter().any(|node| Arc::ptr_eq(node, known)));
         for node in &*set.nodes {
-            if self.running.iter().any(|(known, _)| Arc::ptr_eq(node, known)) {
+            if self.running.iter().any(|(known, ..)| Arc::ptr_eq(node, known)) {
                 continue;
             }
-            let mut workers =
-                Vec::from(node_monitor::start(Arc::clone(&self.state), Arc::clone(node), self.port)?);
-            if self.state.sealed_caches.uses_remote_caches {
-                workers.push(sealed_cache::start_poller(Arc::clone(&self.state), Arc::clone(node))?);
-            }
-            self.running.push((Arc::clone(node), workers));
+            let monitor = node_monitor::start(Arc::clone(&self.state), Arc::clone(node), self.port)?;
+            let start_poller = || sealed_cache::start_poller(Arc::clone(&self.state), Arc::clone(node));
+            let poller = self.state.sealed_caches.uses_remote_caches.then(start_poller).transpose()?;
+            self.running.push((Arc::clone(node), monitor, poller));
         }
         Ok(())
     }

@@ -30,13 +30,26 @@ const RECONCILE_INTERVAL: Duration = Duration::from_hours(24);
 /// the cost, the leader pauses after each scan. The pause lasts this many times as long as the scan took.
 const SEARCH_PAUSE_TIMES: u32 = 10;
 
+/// Owns the failure detector and the monitor of one node. The fields are dropped in order: closing the channel wakes an
+/// idle monitor, and the detector stops last, so that it can abort the monitor's request to a stalled node.
+pub(super) struct MonitorThreads {
+    _polled: Arc<mpsc::SyncSender<()>>,
+    _monitor: Worker,
+    _detector: Worker,
+}
+
 /// Starts the failure detector and the monitor of a remote node. `port` is where the leader accepts connections from
-/// other machines. Drop the workers in the returned order, so that the monitor does not wait for another poll.
-pub(super) fn start(state: Arc<NodeState>, node: Arc<RemoteNode>, port: Option<u16>) -> Result<[Worker; 2]> {
+/// other machines.
+pub(super) fn start(
+    state: Arc<NodeState>,
+    node: Arc<RemoteNode>,
+    port: Option<u16>,
+) -> Result<MonitorThreads> {
     let (polled, polls) = mpsc::sync_channel(1);
+    let polled = Arc::new(polled);
     // Copy the health before the first poll, so that the monitor misses no change.
     let health = node.health();
-    let detector = failure_detector::start(Arc::clone(&state), Arc::clone(&node), polled)?;
+    let detector = failure_detector::start(Arc::clone(&state), Arc::clone(&node), Arc::downgrade(&polled))?;
     let monitor = Worker::start("node-watch", move |stop| {
         let mut watch = NodeMonitor::new(&state, &node, health);
         while polls.recv().is_ok() && !stop.is_set() {
@@ -50,7 +63,7 @@ pub(super) fn start(state: Arc<NodeState>, node: Arc<RemoteNode>, port: Option<u
             watch.report_spilling();
         }
     })?;
-    Ok([detector, monitor])
+    Ok(MonitorThreads { _polled: polled, _monitor: monitor, _detector: detector })
 }
 
 /// The leader's monitor of one remote node, with the work that is pending for that node.
