@@ -21,12 +21,12 @@ use std::time::Duration;
 
 use kos_types::atomic_file::write;
 use kos_types::{Error, Kind, NodeId, Result, lock};
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, TrustAnchor};
 
 use crate::auth::authority::CertificateAuthority;
 use crate::statedir::members::MemberList;
 
-use crate::auth::certificate::{PeerRole, fingerprint, public_key_of};
+use crate::auth::certificate::{ANY_NODE_ID, PeerRole, fingerprint, public_key_of};
 use crate::auth::identity::Identity;
 use crate::auth::join_client::fetch_allowlist;
 use crate::statedir::hint_files::saved_leader_addr;
@@ -182,6 +182,23 @@ impl Allowlist {
     /// Whether this node was ever on the allowlist, even if it is now revoked.
     pub(crate) fn contains_node(&self, node: NodeId) -> bool {
         lock(&self.inner).list.machine.values().any(|entry| entry.who == node.name())
+    }
+
+    /// Whether the certificate's key belongs to the current member `node`, which may be [`ANY_NODE_ID`]. The names in
+    /// the certificate do not count, because anyone with a replaced CA key can choose them. A list from the time of a
+    /// `replaced` key confirms nobody, because it lacks a later removal.
+    pub(crate) fn confirms(
+        &self,
+        certificate: &CertificateDer<'_>,
+        node: NodeId,
+        replaced: &[TrustAnchor<'_>],
+    ) -> bool {
+        let Some(key) = key_fingerprint(certificate) else { return false };
+        let list = &lock(&self.inner).list;
+        let is_node =
+            |who: &str| if node == ANY_NODE_ID { who.starts_with("node-") } else { who == node.name() };
+        list.signer_anchor().is_some_and(|signer| !replaced.contains(&signer))
+            && list.machine.get(&key).is_some_and(|entry| !entry.forgotten && is_node(&entry.who))
     }
 
     /// Returns the highest node ID on the allowlist, including revoked nodes.

@@ -25,6 +25,9 @@ const PREVIOUS_CERTIFICATE: &str = "previous-cert.pem";
 /// The line that starts a certificate in PEM format. The CA's key file holds a private key followed by
 /// certificates, and this line shows where each certificate begins.
 const PEM_HEADER: &str = "-----BEGIN CERTIFICATE-----";
+/// How many replaced CA keys stay valid. Each adds a certificate to the TLS handshake, in which rustls allows 64 KiB
+/// for a chain and 100 signature checks.
+pub(super) const REPLACED_KEYS_MAX: usize = 64;
 
 /// The certificate authority that issues certificates to the machines of one cluster.
 pub struct CertificateAuthority {
@@ -121,9 +124,10 @@ impl CertificateAuthority {
         let (dir, key) = (state.join(DIR), keys::generate().map_err(failed)?);
         let own = params()?.self_signed(&key).map_err(failed)?.pem();
         let by_this = params()?.signed_by(&key, &self.issuer).map_err(failed)?.pem();
+        let newest = |pem: &str| certificates(pem).take(REPLACED_KEYS_MAX).collect::<String>();
         // Trust both CA keys before switching to the new key.
-        write(&dir, ROOT, format!("{}{own}", self.pem))?;
-        write(&dir, ROOT_KEY, format!("{}{by_this}{}", key.serialize_pem(), self.cross_signed))
+        write(&dir, ROOT, newest(&self.pem) + &own)?;
+        write(&dir, ROOT_KEY, key.serialize_pem() + &newest(&(by_this + &self.cross_signed)))
     }
 
     /// Issues a new key and certificate to the leader. The new certificate has the same node ID as the

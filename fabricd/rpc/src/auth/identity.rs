@@ -18,6 +18,7 @@ use crate::auth::authority::CertificateAuthority;
 use crate::auth::certificate::{
     CertificateClock, PeerRole, certificates, display_path, fingerprint, has_role, invalid,
 };
+use crate::auth::verifier::{MemberCheck, ServerVerifier};
 use crate::statedir::tls_files::{CERTIFICATE, DIR, KEY, ROOT};
 
 /// A machine's TLS credentials: its key, its certificate chain and the CA certificates that it trusts.
@@ -114,24 +115,28 @@ impl Identity {
     }
 
     /// Builds a client configuration for the given ALPN protocol.
-    pub(crate) fn client_config(&self, protocol: &[u8]) -> Result<Arc<ClientConfig>> {
+    pub(crate) fn client_config(&self, protocol: &[u8], is_member: MemberCheck) -> Result<Arc<ClientConfig>> {
         let failed = |e: rustls::Error| invalid("TLS", e);
         let mut roots = Arc::clone(&self.roots);
         if !CertificateAuthority::exists_in(&self.state) {
             // This machine is not the leader, so trust only the newest CA key. A revoked machine may know an
             // older key, and could sign certificates with it.
             //
-            // Only the leader can safely accept older keys. It checks each peer against the authoritative
+            // Only the leader can always accept older keys. It checks each peer against the authoritative
             // list of machines that may connect.
             let mut newest = RootCertStore::empty();
             newest.add(self.root.clone()).map_err(failed)?;
             roots = Arc::new(newest);
         }
+        let algorithms = self.provider.signature_verification_algorithms;
+        let verifier =
+            ServerVerifier { known: Arc::clone(&self.roots), trusted: roots, is_member, algorithms };
         let mut config =
             ClientConfig::builder_with_details(Arc::clone(&self.provider), Arc::new(CertificateClock))
                 .with_protocol_versions(&[&TLS13])
                 .map_err(failed)?
-                .with_root_certificates(roots)
+                .dangerous()
+                .with_custom_certificate_verifier(Arc::new(verifier))
                 .with_client_auth_cert(self.chain.clone(), self.key.clone_key())
                 .map_err(failed)?;
         config.alpn_protocols = vec![protocol.to_vec()];

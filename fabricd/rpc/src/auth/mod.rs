@@ -5,6 +5,7 @@
 //! - `join_messages` defines the requests for that exchange, and `join_client` sends them.
 //! - `certificate` inspects certificates, and `identity` loads the machine's own.
 //! - `tls` presents the machine's certificate on every later connection.
+//! - `verifier` checks a server's certificate, even if an older or newer CA key has signed it.
 //! - `revocation` removes machines, and `allowlist` keeps removed machines out.
 //! - `keys` chooses the algorithm of each key.
 //! - `renewal` reissues certificates after the CA key has changed.
@@ -27,3 +28,4 @@ pub(crate) mod revocation;
 pub(crate) mod rights;
 pub(crate) mod tls;
 pub(crate) mod token;
+mod verifier;

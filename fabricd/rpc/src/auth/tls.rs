@@ -85,10 +85,15 @@ pub(crate) struct TlsConnector {
 
 impl TlsConnector {
     pub(crate) fn new(own: &Identity, protocol: &[u8], node: NodeId) -> Result<Self> {
+        let allowlist = Allowlist::load(own.state())?;
+        let members = Arc::clone(&allowlist);
         Ok(Self {
-            config: own.client_config(protocol)?,
+            config: own.client_config(
+                protocol,
+                Box::new(move |server, replaced| members.confirms(server, node, replaced)),
+            )?,
             name: name_of(node)?,
-            allowlist: Allowlist::load(own.state())?,
+            allowlist,
             dialer: Dialer::default(),
         })
     }
@@ -109,3 +114,6 @@ impl TlsConnector {
         Err(io::Error::new(io::ErrorKind::PermissionDenied, "this machine was removed from the cluster"))
     }
 }
+
+#[cfg(test)]
+mod tests;

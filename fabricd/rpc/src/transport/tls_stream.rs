@@ -340,8 +340,10 @@ pub(crate) mod tests {
                 TlsStream::accept(socket, &config, USER_TIMEOUT).expect("handshake")
             });
             let socket = TcpStream::connect(addr).expect("connects");
-            let (config, name) =
-                (a.client_config(b"test").expect("a config"), name_of(NodeId(2)).expect("a name"));
+            let (config, name) = (
+                a.client_config(b"test", Box::new(|_, _| false)).expect("a config"),
+                name_of(NodeId(2)).expect("a name"),
+            );
             (connect(socket, config, name), accepted.join().expect("a thread"))
         })
     }

@@ -303,8 +303,54 @@ fn node_1_renews_its_certificate_when_another_leader_replaces_the_signing_key() 
     wait_for("the stopped node", || first.status()["nodes_up"] == 3);
     assert!(!first.is_leader());
 
-    let certificate = || first.expect(&["cat", "/var/lib/kosfs/tls/cert.pem"]);
-    let old = certificate();
+    let old = certificate(&first);
     first.kos(&["forget", "--accept-loss", "node-4"]);
-    wait_for("a new certificate", || certificate() != old);
+    wait_for("a new certificate", || certificate(&first) != old);
+}
+
+fn certificate(machine: &Machine) -> String {
+    machine.expect(&["cat", "/var/lib/kosfs/tls/cert.pem"])
+}
+
+/// Each removal replaces the signing key, but running processes keep the key that they loaded at startup.
+#[test]
+fn failover_works_after_eight_machines_were_forgotten() {
+    let (machines, switch) = cluster(3);
+    machines[0].write("file", b"data");
+    let visitor = Machine::boot();
+    connect(&switch, &visitor, 4);
+    for node in 4..12 {
+        let old: Vec<_> = machines.iter().map(certificate).collect();
+        visitor.kos(&[&join_args(&machines[0].kos(&["init"]))[..], &["--tier-ram", "64M"]].concat());
+        visitor.kos(&["down"]);
+        machines[0].kos(&["forget", "--accept-loss", &format!("node-{node}")]);
+        visitor.expect(&["find", "/var/lib/kosfs", "-mindepth", "1", "-delete"]);
+        wait_for("new certificates", || machines.iter().zip(&old).all(|(one, old)| certificate(one) != *old));
+    }
+    machines[0].reboot();
+    wait_for("a new leader", || leader(&machines[1..]).is_some());
+    machines[1].write("later", b"more");
+    assert_eq!([machines[2].read("file"), machines[2].read("later")], [b"data", b"more"]);
+}
+
+#[test]
+fn machine_that_missed_a_new_signing_key_completes_the_quorum() {
+    let (machines, _switch) = cluster(4);
+    let [failing, renewed, absent, removed] = &machines[..] else { panic!("four") };
+    removed.kos(&["down"]);
+    absent.kos(&["down"]);
+    let old = certificate(renewed);
+    failing.kos(&["forget", "--accept-loss", "node-4"]);
+    let has_new_list = || renewed.run(&["grep", "-q", "^signer", "/var/lib/kosfs/tls/keys"]).0 == Some(0);
+    wait_for("a new certificate and allowlist", || certificate(renewed) != old && has_new_list());
+    failing.write("file", b"data");
+    failing.expect(&["sync", "/kos/mem/file"]);
+    failing.reboot();
+    renewed.reboot();
+    std::thread::scope(|scope| {
+        scope.spawn(|| renewed.kos(&["up"]));
+        absent.kos(&["up"]);
+    });
+    wait_for("a new leader", || renewed.is_leader());
+    assert_eq!(absent.read("file"), b"data");
 }

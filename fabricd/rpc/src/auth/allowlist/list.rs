@@ -8,12 +8,13 @@ use std::sync::Arc;
 use kos_types::{Error, Kind, NodeId, Result};
 use rustls::RootCertStore;
 use rustls::crypto::aws_lc_rs::default_provider;
-use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, TrustAnchor};
 use rustls::server::WebPkiClientVerifier;
 use serde::{Deserialize, Serialize};
 
 use crate::auth::certificate::{CertificateClock, PeerRole, has_role};
+use crate::auth::verifier::anchor_of;
 
 /// The allowlist entry of a current or revoked machine.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -82,22 +83,22 @@ impl AllowlistData {
         self.machine.get(key).map_or(!self.closed, |entry| !entry.forgotten)
     }
 
+    pub(super) fn signer_anchor(&self) -> Option<TrustAnchor<'static>> {
+        anchor_of(&CertificateDer::from_pem_slice(self.signer.as_ref()?.as_bytes()).ok()?)
+    }
+
     /// Returns true if the peer's certificate was signed with the current key of the certificate authority
     /// (CA). This check admits a newly joined machine that is not in the local copy of the allowlist yet.
     ///
     /// Always returns false if the peer claims to be node 1. The real node 1 is always listed, so it never
     /// needs this check.
     pub(super) fn is_signed_by_current_ca(&self, peer: &[CertificateDer<'_>]) -> bool {
-        let signer =
-            self.signer.as_ref().and_then(|text| CertificateDer::from_pem_slice(text.as_bytes()).ok());
-        let (Some(signer), Some(own)) = (signer, peer.first()) else { return false };
-        let mut roots = RootCertStore::empty();
-        let verifier = roots.add(signer).ok().and_then(|()| {
-            let provider = Arc::new(default_provider());
-            WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build().ok()
-        });
+        let (Some(signer), Some(own)) = (self.signer_anchor(), peer.first()) else { return false };
+        let roots = Arc::new(RootCertStore { roots: vec![signer] });
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(roots, Arc::new(default_provider())).build();
         let is_signed = verifier
-            .is_some_and(|verifier| verifier.verify_client_cert(own, &[], CertificateClock::now()).is_ok());
+            .is_ok_and(|verifier| verifier.verify_client_cert(own, &[], CertificateClock::now()).is_ok());
         is_signed && !has_role(Some(peer), PeerRole::Node(NodeId::FIRST))
     }
 
