@@ -290,9 +290,15 @@ fn unused_allocations_are_evicted() {
     });
     assert_eq!(allocation_id(&machine.client().take(&a)), kept);
     // Force the service to reload the file. The word `again` in a request tells the service that the GPU has
-    // lost the previous allocation.
-    let (response, memory) = machine.client().request(&format!("take {GPU} again"), &[a.as_fd()]);
-    assert_ne!(allocation_id(&memory.expect(&response)), kept);
+    // lost the previous allocation. The reload has room only after the service has seen the user of `c` disconnect.
+    let mut reloaded = None;
+    wait_for("room for the reload", || {
+        let (response, memory) = machine.client().request(&format!("take {GPU} again"), &[a.as_fd()]);
+        assert!(memory.is_some() || response.contains("only 0 MiB of the GPU memory tier"), "{response}");
+        reloaded = memory;
+        reloaded.is_some()
+    });
+    assert_ne!(allocation_id(&reloaded.expect("an allocation")), kept);
 }
 
 #[test]
