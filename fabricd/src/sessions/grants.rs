@@ -79,7 +79,9 @@ impl Session {
         budget: &mut u64,
     ) -> Result<Option<InodeMetadata>> {
         let node = &self.sessions.node;
-        let attr = node.attr(ino)?;
+        // Fail for a file in a cache directory whose data is unavailable. A mount that cached it could turn an
+        // earlier open into a spare open, and programs would then get read errors instead of a cache miss.
+        let attr = self.sessions.check_cache_hit(node.attr(ino)?, Access::Read)?;
         // Mounts must not cache unlinked inodes or symbolic links. The leader deletes unlinked inodes, and
         // links to jobs, without recalling any lease, so a cached copy could become stale.
         if attr.nlink == 0 || attr.kind == FileKind::Symlink {

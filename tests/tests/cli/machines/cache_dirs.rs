@@ -1,5 +1,8 @@
 //! Tests cache directories in a cluster: sharing ccache's results, and losing a machine.
 
+use std::fs::{self, File};
+use std::io::ErrorKind;
+
 use kos_tests::{Rng, wait_for};
 use kos_view::status::StatusFields;
 
@@ -82,4 +85,32 @@ fn files_of_a_lost_leader_become_misses_and_are_removed() {
     assert!((list().lines().count() as u64) < FILES);
     assert!(hits.iter().all(|&key| lost.read(&format!("cache/{key}")) == data(key)));
     wait_for("a healthy cluster", || reader.status()["health"] == "ok");
+}
+
+#[test]
+fn a_file_that_was_open_when_its_machine_failed_becomes_a_miss() {
+    let (machines, _switch) = cluster(3);
+    let (reader, lost) = (&machines[1], &machines[2]);
+    create_cache(reader, "bytes=32M");
+    let path = |key: u64| reader.root().join(format!("kos/mem/cache/{key}"));
+    let is_miss = |key| File::open(path(key)).is_err_and(|e| e.kind() == ErrorKind::NotFound);
+    let keys = 0..9;
+    keys.clone().for_each(|key| reader.write(&format!("cache/{key}"), &Rng::new(key).bytes(300_000)));
+    let open_files: Vec<_> = keys.clone().map(|key| File::open(path(key)).expect("a cache hit")).collect();
+    lost.kill();
+    let mut missed = None;
+    wait_for("a miss", || {
+        missed = keys.clone().find(|&key| is_miss(key));
+        missed.is_some()
+    });
+    let key = missed.expect("a miss");
+    // Use the file until the mount asks for its read lease again. With that lease, the mount would keep the
+    // file open after the close, and serve the next open without asking the leader.
+    for _ in 0..300 {
+        assert_eq!(open_files[key as usize].metadata().expect("fstat").len(), 300_000);
+    }
+    drop(open_files);
+    // The kernel reports a close asynchronously, so a single miss would prove nothing.
+    wait_for("only misses after the close", || (0..100).all(|_| is_miss(key)));
+    assert!(fs::exists(path(key)).expect("stat"), "opens succeeded until the file was removed");
 }
