@@ -151,6 +151,13 @@ pub fn faulty_daemon() -> PathBuf {
     BUILT.get_or_init(build).clone()
 }
 
+/// Counts the events of one kind in the contents of `sys/events`. Only the second field of each line is
+/// compared, because the name of a kind may also occur in the messages of other events.
+#[must_use]
+pub fn count_events(events: &str, kind: &str) -> usize {
+    events.lines().filter(|line| line.split(' ').nth(1) == Some(kind)).count()
+}
+
 /// Polls until `done` returns true. Panics after `DEADLINE`, naming `what` in the message.
 pub fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
     let start = Instant::now();

@@ -12,7 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kos_tests::power::{PowerCut, PowerFs, SimulatedDisk, StallGuard};
-use kos_tests::{Daemon, Rng, binary, faulty_daemon, mark_data_dir, seed, wait_for};
+use kos_tests::{Daemon, Rng, binary, count_events, faulty_daemon, mark_data_dir, seed, wait_for};
 use rustix::fs::Advice;
 
 const DISK_BYTES: u64 = 2 << 30;
@@ -146,10 +146,10 @@ fn reads_and_writes_bypass_stalled_shard_dir() {
         machine.control("health").starts_with("degraded: 1 data directories do not answer")
     });
     wait_for("kos status", || machine.status() == Some(4));
-    assert_eq!(machine.control("events").matches(" silent ").count(), 1);
+    assert_eq!(count_events(&machine.control("events"), "silent"), 1);
     drop(stall);
     machine.wait_until_healthy();
-    assert_eq!(machine.control("events").matches(" answers ").count(), 1);
+    assert_eq!(count_events(&machine.control("events"), "answers"), 1);
     machine.put("after", 3).expect("write");
     let mut machine = machine;
     for _ in 0..2 {

@@ -7,7 +7,7 @@
 use std::fs;
 use std::thread;
 
-use kos_tests::wait_for;
+use kos_tests::{count_events, wait_for};
 
 use super::{Machine, cluster};
 
@@ -57,7 +57,7 @@ fn across_outage_and(
     before_return: impl FnOnce(),
 ) -> String {
     let port = |state| switch.expect(&["ip", "link", "set", "port2", state]);
-    let fences = || other.expect(&["cat", "/kos/sys/events"]).matches(" fenced ").count();
+    let fences = || count_events(&other.expect(&["cat", "/kos/sys/events"]), "fenced");
     let printed = || fs::read_to_string(writer.root().join("var/lib/printed")).unwrap_or_default();
     let start =
         "rm -f /var/lib/continue; : >/var/lib/printed; python3 -c \"$1\" \"$2\" >/var/lib/printed 2>&1 &";
@@ -106,7 +106,7 @@ fn buffered_writes_of_a_fenced_mount_survive_a_change_of_leader() {
     let (machines, switch) = cluster(3);
     let (other, writer) = (&machines[0], &machines[1]);
     let all = [other, writer, &switch];
-    let leaders = || other.expect(&["cat", "/kos/sys/events"]).matches(" lead ").count();
+    let leaders = || count_events(&other.expect(&["cat", "/kos/sys/events"]), "lead");
     let restart = |machine: &Machine| {
         let before = leaders();
         machine.kos(&["upgrade"]);
@@ -154,7 +154,7 @@ for number in range(4):
 fn changes_in_flight_at_a_fence_are_applied_exactly_once() {
     let (machines, switch) = cluster(3);
     let (other, writer) = (&machines[0], &machines[1]);
-    let fences = || other.expect(&["cat", "/kos/sys/events"]).matches(" fenced ").count();
+    let fences = || count_events(&other.expect(&["cat", "/kos/sys/events"]), "fenced");
     let changed = || other.run(&["stat", "-c", "%y", "/kos/mem/3"]).1;
     thread::scope(|scope| {
         let changes = scope.spawn(|| writer.expect(&["python3", "-c", CHANGES]));

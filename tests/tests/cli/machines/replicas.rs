@@ -4,7 +4,7 @@
 use std::fs;
 use std::thread;
 
-use kos_tests::{Rng, binary, wait_for};
+use kos_tests::{Rng, binary, count_events, wait_for};
 
 use super::{Machine, cluster, connect, join_args, lan};
 use crate::test_env::LEN;
@@ -174,7 +174,7 @@ fn failed_recover_has_no_effect_on_a_later_start() {
     newer.kos(&UP);
     stale.kos(&UP);
     assert_eq!(stale.read("new"), b"only on the leader");
-    assert!(!stale.shell("cat /kos/sys/events").contains(" recovered "));
+    assert_eq!(count_events(&stale.shell("cat /kos/sys/events"), "recovered"), 0);
 }
 
 #[test]
@@ -213,7 +213,7 @@ fn recovery_is_recorded_although_the_first_leader_stops_before_it_serves() {
     survivor.reboot();
     survivor.shell("rmdir /var/lib/kosfs/first/log/events");
     survivor.kos(&UP);
-    assert!(survivor.shell("cat /kos/sys/events").contains(" recovered "));
+    assert!(count_events(&survivor.shell("cat /kos/sys/events"), "recovered") > 0);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::fs;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_tests::{binary, wait_for};
+use kos_tests::{binary, count_events, wait_for};
 
 use super::{Machine, cluster, form_cluster, join_args, lan};
 
@@ -66,7 +66,7 @@ fn a_longer_failure_timeout_rides_out_a_silent_leader() {
     other.write("before", b"before");
     let failovers = || {
         let events = other.expect(&["cat", "/kos/sys/events"]);
-        events.lines().filter(|event| event.contains(" fenced ") || event.contains(" lead ")).count()
+        count_events(&events, "fenced") + count_events(&events, "lead")
     };
     let (before, port) = (failovers(), format!("port{}", first + 1));
     assert!(before > 0, "the first leader's event is counted");

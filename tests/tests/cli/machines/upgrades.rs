@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use kos_tests::second_mount::SuspendedProcess;
 use kos_tests::second_mount::destroy_mount;
-use kos_tests::{binary, wait_for};
+use kos_tests::{binary, count_events, wait_for};
 use rustix::process::Pid;
 
 use super::failover::write_during;
@@ -183,7 +183,7 @@ fn mount_upgrade_preserves_open_files_locks_and_mappings() {
     assert!(is_free(5) && first.run(&["flock", "-n", "/kos/mem/whole", "true"]).0 == Some(0));
     wait_for("a seal", || first.try_kos(&["seal", "/kos/mem/log", "/kos/mem/data/7"]).0 == Some(0));
     wait_for("unlinked inodes to be freed", || inodes() == before);
-    assert!(!first.expect(&["cat", "/kos/sys/events"]).contains("fenced"));
+    assert_eq!(count_events(&first.expect(&["cat", "/kos/sys/events"]), "fenced"), 0);
     second.expect(&["umount", "/data"]);
     for machine in [second, first] {
         machine.kos(&["down"]);
