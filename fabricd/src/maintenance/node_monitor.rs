@@ -25,6 +25,8 @@ const DRAIN_LIST_LOAD_TIME: Duration = Duration::from_secs(3);
 /// Interval between routine comparisons of a node's shards with the metadata. The comparison frees orphaned
 /// shards, such as a shard that a mount delivered after the leader had abandoned the write.
 const RECONCILE_INTERVAL: Duration = Duration::from_hours(24);
+/// The minimum pause between these comparisons while orphaned shards keep a drain from completing.
+const DRAIN_RECONCILE_PAUSE: Duration = Duration::from_secs(5);
 
 /// While a node drains, the leader repeatedly scans for stripes that still have shards on the node. To limit
 /// the cost, the leader pauses after each scan. The pause lasts this many times as long as the scan took.
@@ -241,14 +243,27 @@ impl<'a> NodeMonitor<'a> {
             self.node.check_empty(self.health)?;
         }
         let began = Instant::now();
-        if self.node.seems_empty() && !self.node.is_removable() && began >= self.search_at {
+        let is_due = if self.node.seems_empty() { !self.node.is_removable() } else { self.is_drain_idle() };
+        if is_due && began >= self.search_at {
             let unreferenced =
                 shards::unreferenced_nodes(&self.state.db, BTreeSet::from([self.node.client.node()]))?;
             self.search_at = Instant::now() + began.elapsed() * SEARCH_PAUSE_TIMES;
-            if !unreferenced.is_empty() {
-                self.node.set_unreferenced(self.health);
+            match (unreferenced.contains(&self.node.client.node()), self.node.seems_empty()) {
+                (true, true) => self.node.set_unreferenced(self.health),
+                // Only orphaned shards are left, and only a reconciliation frees them.
+                (true, false) => self.must_reconcile = true,
+                (false, _) => {}
             }
         }
         Ok(!was_complete && self.node.is_removable())
+    }
+
+    /// Whether no queued repair and no recent or pending reconciliation can still remove shards from the node.
+    fn is_drain_idle(&self) -> bool {
+        let (_, queued_repairs) = self.state.stripes.defects.backlog();
+        queued_repairs == 0
+            && !self.must_reconcile
+            && self.undecided.is_empty()
+            && self.reconciled_at.elapsed() >= DRAIN_RECONCILE_PAUSE
     }
 }

@@ -9,6 +9,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fabricd::{MetadataServer, NodeOptions, ShardNode};
+use kos_code::compress::Layout;
+use kos_code::shard;
 use kos_rpc::{CertificateAuthority, Disks, Identity, MemberEntry, MemberList, ShardClient, StripeLocations};
 use kos_types::fabric::{Files as _, Stripes as _};
 use kos_types::{ExtentPut, Fabric, Geometry, Ino, Kind, NodeId, Op, Policy, Source, StripeId};
@@ -237,6 +239,29 @@ fn draining_node_with_unmounted_disk_is_not_removable() {
     wait_for("the drain of node 3", || trio.is_removable(3));
     trio.stop_third();
     files.into_iter().for_each(|file| trio.assert_readable(file));
+}
+
+/// A node that was stalled can complete a write after the leader has given up on it and reconciled the node.
+#[test]
+fn shards_that_arrived_late_do_not_block_a_drain() {
+    let trio = Trio::start();
+    // Place at most one shard on each node. Moving the first of two shards would itself cause a reconciliation.
+    let policy = Policy { geometry: Geometry::new(1, 1).expect("a code"), ..Policy::default() };
+    let file = trio.write("file", policy);
+    let StripeLocations { stripe, nodes, .. } = trio.stripe(file);
+    let placed_elsewhere = (stripe, u8::from(nodes[0].0 == NodeId(3)));
+    let never_committed = (StripeId(stripe.0 + 1), 0);
+    let (third, payload) = (trio.client(NodeId(3)), [7; 4096]);
+    let layout = Layout::plain(policy.geometry.k() * payload.len());
+    for (id, index) in [placed_elsewhere, never_committed] {
+        let (header, table) = shard::frame(id, index, policy.geometry, &layout, &payload).expect("a shard");
+        let put = third.put((id, index), (policy.class, policy.pin), &[&header, &payload, &table], TIMEOUT);
+        put.expect("sends").done().expect("stores");
+    }
+    trio.leader.drain(NodeId(3), true).expect("drains");
+    wait_for("the drain", || trio.is_removable(3));
+    assert_eq!(third.list(None, 1, TIMEOUT), Ok(Vec::new()));
+    trio.assert_readable(file);
 }
 
 #[test]
