@@ -36,14 +36,10 @@ impl MetadataServer {
         self.state.stripes.user_bytes(self.cache_dirs().disk_bytes.load(Ordering::Relaxed))
     }
 
-    /// Fails with `NotFound` if a file in a cache directory cannot be read now. Programs then see a cache
-    /// miss instead of a read that blocks or fails.
-    pub(crate) fn check_available(&self, ino: Ino) -> Result<()> {
+    /// Whether all the data of a file can be read now.
+    pub(crate) fn is_available(&self, ino: Ino) -> Result<bool> {
         let stripes = &self.state.stripes;
-        if stripes.file_availability(ino, &stripes.outages(now()), |_, _| ())? != Availability::Readable {
-            return Err(Error::new(Kind::NotFound, "open: the data of this cached file is unavailable"));
-        }
-        Ok(())
+        Ok(stripes.file_availability(ino, &stripes.outages(now()), |_, _| ())? == Availability::Readable)
     }
 
     /// Tries to recover after a reservation of `bytes` for the file `ino` has failed with `error`. If

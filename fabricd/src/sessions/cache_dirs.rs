@@ -115,17 +115,22 @@ impl Sessions {
         Ok(())
     }
 
-    /// Refuses to open a file in a cache directory for reading while its data is unavailable.
-    pub(super) fn check_cache_hit(&self, attr: Attr, access: Access) -> Result<Attr> {
+    /// Whether a file is in a cache directory and its data is unavailable.
+    pub(super) fn is_cache_miss(&self, attr: &Attr) -> Result<bool> {
         // Skip the check during the grace period after a restart or failover. Mounts then register the files
         // that they already have open, which must not fail.
-        if attr.is_evictable()
+        Ok(attr.is_evictable()
             && !attr.is_upstream()
             && attr.nlink > 0
-            && access == Access::Read
             && !self.in_grace_period()
-        {
-            self.node.check_available(attr.ino)?;
+            && !self.node.is_available(attr.ino)?)
+    }
+
+    /// Refuses to open a file in a cache directory for reading while its data is unavailable. Programs then see a
+    /// cache miss instead of a read that blocks or fails.
+    pub(super) fn check_cache_hit(&self, attr: Attr, access: Access) -> Result<Attr> {
+        if access == Access::Read && self.is_cache_miss(&attr)? {
+            return Err(Error::new(Kind::NotFound, "open: the data of this cached file is unavailable"));
         }
         Ok(attr)
     }

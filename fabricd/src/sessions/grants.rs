@@ -79,9 +79,14 @@ impl Session {
         budget: &mut u64,
     ) -> Result<Option<InodeMetadata>> {
         let node = &self.sessions.node;
-        // Fail for a file in a cache directory whose data is unavailable. A mount that cached it could turn an
-        // earlier open into a spare open, and programs would then get read errors instead of a cache miss.
-        let attr = self.sessions.check_cache_hit(node.attr(ino)?, Access::Read)?;
+        let attr = node.attr(ino)?;
+        let is_read = purpose == LeasePurpose::Read && attr.kind == FileKind::File;
+        let gets_spare_open = is_read && SpareOpen::is_allowed(&attr);
+        // A mount that cached an unavailable file could turn an earlier open into a spare open, and programs would
+        // then get read errors instead of a cache miss. If the file is opened below, that open makes this check.
+        if !gets_spare_open && self.sessions.is_cache_miss(&attr)? {
+            return Ok(None);
+        }
         // Mounts must not cache unlinked inodes or symbolic links. The leader deletes unlinked inodes, and
         // links to jobs, without recalling any lease, so a cached copy could become stale.
         if attr.nlink == 0 || attr.kind == FileKind::Symlink {
@@ -95,14 +100,14 @@ impl Session {
         let needs_settings = has_policies && purpose != LeasePurpose::Stat;
         let inherited = needs_settings.then(|| self.inherited_settings(&attr, purpose)).transpose()?;
         let (mut extents, mut open) = (None, None);
-        if purpose == LeasePurpose::Read && attr.kind == FileKind::File {
+        if is_read {
             if attr.size <= PREFETCH_FILE_BYTES_MAX.min(*budget) {
                 let map = node.extents(ino, 0, attr.size)?;
                 *budget = budget.saturating_sub(attr.size + EXTENT_BYTES * map.extents.len() as u64);
                 extents = Some(map);
             }
             // Open the file last, so that no error can leave it open without the mount's knowledge.
-            if SpareOpen::is_allowed(&attr) {
+            if gets_spare_open {
                 let is_sealed = self.open(ino, Access::Read)?.sealed;
                 open = Some(SpareOpen { seal: is_sealed.then(|| node.seal(ino)).flatten() });
             }

@@ -88,9 +88,19 @@ fn files_of_a_lost_leader_become_misses_and_are_removed() {
 }
 
 #[test]
-fn a_file_that_was_open_when_its_machine_failed_becomes_a_miss() {
+fn a_file_that_was_open_when_a_follower_failed_becomes_a_miss() {
+    open_file_becomes_a_miss(2);
+}
+
+#[test]
+fn a_file_that_was_open_when_the_leader_failed_becomes_a_miss() {
+    open_file_becomes_a_miss(0);
+}
+
+/// Kills the machine with the index `lost` while another machine has cached files open.
+fn open_file_becomes_a_miss(lost: usize) {
     let (machines, _switch) = cluster(3);
-    let (reader, lost) = (&machines[1], &machines[2]);
+    let (reader, lost) = (&machines[1], &machines[lost]);
     create_cache(reader, "bytes=32M");
     let path = |key: u64| reader.root().join(format!("kos/mem/cache/{key}"));
     let is_miss = |key| File::open(path(key)).is_err_and(|e| e.kind() == ErrorKind::NotFound);
