@@ -10,7 +10,7 @@ export PATH := $(HOME)/.cargo/bin:$(PATH)
 export ROCKSDB_LIB_DIR := $(CARGO_TARGET_DIR)/rocksdb
 export ROCKSDB_STATIC := 1
 # Tests wait more than they compute.
-export RUST_TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
+export NEXTEST_TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
 # `kos --version` and `kos status` show this commit. It is empty outside a git checkout.
 export KOS_COMMIT ?= $(shell git rev-parse --short=8 HEAD 2>/dev/null)
 PREFIX ?= /usr/local
@@ -79,7 +79,7 @@ BENCH_DEPS += bindfs# a filesystem behind FUSE that stores nothing: what is slow
 
 STEP := tools/step.sh
 # Tests mount and make namespaces: they run as root, whoever builds them.
-TEST := cargo test --release --locked --workspace --no-fail-fast
+TEST := "$(CARGO_TARGET_DIR)/conda/nextest/bin/cargo-nextest" nextest run --release --locked --workspace
 ifneq ($(SUDO),)
 TEST += --config 'target."cfg(unix)".runner = ["sudo", "-E", "env", "PATH=$(PATH)"]'
 endif
@@ -119,6 +119,7 @@ deps:
 
 test-deps:
 	@tools/deps.sh $(DEPS) $(TEST_DEPS)
+	@tools/conda.sh nextest
 
 toolchain:
 	@command -v cargo >/dev/null || { echo "make: cargo is missing: install Rust 1.95 (rustup toolchain install 1.95)" >&2; exit 1; }
@@ -183,11 +184,12 @@ test: test-deps rocksdb
 	@$(STEP) faults cargo build --release --locked --workspace --features fabricd/faults --bin fabricd-faults
 	@$(STEP) programs env RUSTC_WRAPPER="$(CURDIR)/tools/test-rustc.sh" cargo test --release --locked --workspace --no-run
 	@$(STEP) suites-programs tests/suites/tools.sh
-	@$(STEP) s3-servers tests/upstream/install.sh minio rclone
+	@$(STEP) s3-servers tools/conda.sh minio rclone
 	@$(MAKE) --no-print-directory -j test-own test-others || { $(STEP) end; exit 1; }
 	@$(STEP) latency $(TEST) --test cli -- $(LATENCY_TEST)
 	@$(STEP) sync $(TEST) --lib -- $(SYNC_TEST)
 	@$(MAKE) --no-print-directory -j test-faults test-fuzz || { $(STEP) end; exit 1; }
+	@printf '%s\n' 6.18 "$$(uname -r)" | sort -CV || echo "make: some tests need a newer kernel than $$(uname -r), and were skipped"
 	@$(STEP) end
 
 # Tests mostly wait, so two steps run at a time. The machine tests need the most CPU time; after them, three steps run.
@@ -195,11 +197,11 @@ test-own:
 	@$(STEP) tests $(TEST) -- $(addprefix --skip ,machines:: $(SYNC_TEST) $(WAITING_TESTS))
 
 test-others:
-	@$(STEP) machines $(TEST) --test cli -- --test-threads 3 --skip $(LATENCY_TEST) machines::
+	@$(STEP) machines $(TEST) --test cli --test-threads 3 -- --skip $(LATENCY_TEST) machines::
 	@$(MAKE) --no-print-directory -j test-tools test-suites
 
 test-tools:
-	@$(STEP) topology env KOS_TOPOLOGY=cluster $(TEST) --test node --test jobs -- --test-threads 3 $(call cluster_tests,test)
+	@$(STEP) topology env KOS_TOPOLOGY=cluster $(TEST) --test node --test jobs --test-threads 3 -- $(call cluster_tests,test)
 	@$(STEP) demo $(MACHINES) examples/serve/machines.sh
 	@$(STEP) python $(MACHINES) tests/python/run.sh
 	@$(STEP) upstream $(MACHINES) tests/upstream/run.py
@@ -239,8 +241,8 @@ soak:
 
 $(SOAK_PARTS): soak-setup
 
-soak-setup: build
-	@tools/deps.sh $(TEST_DEPS) $(SOAK_DEPS)
+soak-setup: build test-deps
+	@tools/deps.sh $(SOAK_DEPS)
 	@tests/suites/tools.sh
 	@$(STEP) faults cargo build --release --locked --workspace --features fabricd/faults --bin fabricd-faults
 
@@ -261,7 +263,7 @@ soak-power:
 soak-scale:
 	@$(STEP) tasks env KOS_SCALE=5 $(TEST) --test jobs a_large_array
 	@$(STEP) many-jobs env KOS_JOBS=100000 $(TEST) --test jobs pages_of_many
-	@$(STEP) console $(TEST) --test console -- --ignored --nocapture --test-threads 1
+	@$(STEP) console $(TEST) --test console -- --ignored --nocapture
 	@$(STEP) memory env KOS_SCALE=5 $(TEST) --test node footprint::
 	@$(STEP) remote env KOS_REMOTE=1 $(TEST) --test socket -- $(addprefix --skip ,$(LOCAL_TESTS))
 	@$(STEP) datasets $(TEST) --test socket -- --ignored datasets::
@@ -272,7 +274,7 @@ soak-files:
 	@$(STEP) ten-million env KOS_FILES=10000000 $(TEST) --test cli -- --ignored --nocapture machines::scale::
 
 soak-topology:
-	@$(STEP) topology env KOS_TOPOLOGY=cluster $(TEST) --test node --test jobs -- --test-threads 3 $(call cluster_tests,soak)
+	@$(STEP) topology env KOS_TOPOLOGY=cluster $(TEST) --test node --test jobs --test-threads 3 -- $(call cluster_tests,soak)
 	@$(STEP) uring-socket env KOS_SESSION=uring $(TEST) --test socket
 
 # Each of the three parts has 70 failovers.
@@ -280,7 +282,7 @@ soak-leaders-1 soak-leaders-2 soak-leaders-3:
 	@$(STEP) $(@:soak-%=%) env KOS_FIRSTS=70 $(TEST) --test cli each_machine
 
 soak-failover:
-	@$(STEP) machines $(TEST) --test cli -- --ignored --test-threads 1 soak
+	@$(STEP) machines $(TEST) --test cli --test-threads 1 -- --ignored soak
 	@$(STEP) membership $(MACHINES) tests/chaos/membership.py
 
 soak-chaos:
@@ -317,7 +319,7 @@ soak-tools:
 	@$(STEP) tutorials $(TUTORIALS) docs/tutorials/{serve-a-model,distributed-training}.md docs/guides/{python-environments,huggingface-cache}.md
 
 soak-upstream:
-	@$(STEP) s3-servers tests/upstream/install.sh minio rclone seaweedfs
+	@$(STEP) s3-servers tools/conda.sh minio rclone seaweedfs
 	@$(STEP) upstream $(MACHINES) tests/upstream/run.py --soak
 
 soak-boot:
@@ -366,7 +368,7 @@ bench: test-deps build
 		$(STEP) "$$name" $(MACHINES) benches/cluster/run.py "$$name" --scale "1/$(or $(KOS_BENCH_SCALE),1)"; \
 	done
 	@if [[ upstream = *"$(KOS_BENCH_ONLY)"* ]]; then \
-		tests/upstream/install.sh minio rclone; \
+		tools/conda.sh minio rclone; \
 		$(STEP) upstream $(MACHINES) benches/upstream/run.py --scale "1/$(or $(KOS_BENCH_SCALE),1)"; \
 	fi
 

@@ -13,9 +13,11 @@ build | test)
     export ROCKSDB_LIB_DIR=${ROCKSDB_LIB_DIR:-$CARGO_TARGET_DIR/rocksdb} ROCKSDB_STATIC=1
     RUSTC_WORKSPACE_WRAPPER=$(realpath "$0")
     export RUSTC_WORKSPACE_WRAPPER
+    [ "$1" = test ] || exec cargo build --release --workspace "${@:2}"
     # Tests start the binaries. Selecting one package would change the dependencies' features and recompile them.
-    [ "$1" = build ] || cargo build --release --workspace --quiet
-    exec cargo "$1" --release --workspace "${@:2}"
+    cargo build --release --workspace --quiet
+    "$(dirname "$0")/conda.sh" nextest
+    exec "$CARGO_TARGET_DIR/conda/nextest/bin/cargo-nextest" nextest run --release --workspace "${@:2}"
     ;;
 esac
 

@@ -69,11 +69,6 @@ for _ in {1..20}; do
     kill -0 "$tee" 2>/dev/null || break
     sleep 0.1
 done
-# Cargo reports success if its filter selects no test, as happens after a test is renamed.
-if [ "$status" = 0 ] && grep -q '^test result: ' "$outputs/$name" && ! grep -q '^test result: ok. [1-9]' "$outputs/$name"; then
-    echo "step.sh: this step ran no test" | tee -a "$outputs/$name" >&2
-    status=1
-fi
 if [ "$status" = 0 ]; then
     echo "== $name: $(minutes $((SECONDS - began)))"
 else

@@ -325,9 +325,7 @@ fn invalid_requests_fail_with_spec_status_codes() {
     let open = File::open(target.join("file")).expect("open");
     assert_eq!(driver.unpublish("/mem/data", "a"), Err(Code::FailedPrecondition));
     drop(open);
-    // Retry the unmount. A child process of a concurrent test may have inherited a descriptor of a file in
-    // the volume, which briefly keeps the mount busy.
-    wait_for("the unmount", || driver.unpublish("/mem/data", "a").is_ok());
+    driver.unpublish("/mem/data", "a").expect("unpublishes");
     assert_eq!(driver.delete("/mem/data"), Err(Code::InvalidArgument));
     assert_eq!(fs::read_to_string(daemon.mem().join("data/file")).expect("read"), "kept");
 

@@ -114,13 +114,8 @@ pub fn binary(name: &str) -> PathBuf {
 pub const JOBS_TREE: [&str; 6] = ["by-name", "rejected", "queued", "running", "done", "failed"];
 
 /// Copies a workspace binary to another path, for example so that other users can run it.
-///
-/// This runs `cp`, so that the test process never has the copy open for writing. A child forked by a
-/// concurrent test would inherit that descriptor and keep it until exec. Running the copy during that time
-/// would fail with `ETXTBSY`.
 pub fn copy_binary(name: &str, to: &Path) {
-    let copied = Command::new("cp").arg(binary(name)).arg(to).status().expect("cp");
-    assert!(copied.success(), "cp {name} {}", to.display());
+    fs::copy(binary(name), to).unwrap_or_else(|e| panic!("copy {name} to {}: {e}", to.display()));
 }
 
 /// Builds a daemon binary that supports fault injection, and returns its path. Regular binaries lack this

@@ -22,8 +22,7 @@ pub fn start_if_passthrough(start: impl FnOnce() -> Daemon) -> Option<Daemon> {
 
 /// Seals a file, making its contents immutable.
 ///
-/// Waits for the file's last writer to close it. A child that a concurrent test has forked inherits this process's
-/// descriptors. It keeps them until its exec returns, which can take seconds while that test's daemon restarts.
+/// Waits until the last writer's close has taken effect, because the kernel reports it to the mount asynchronously.
 pub fn seal(path: &Path) {
     wait_for("the last close", || match setxattr(path, SEAL, b"1", XattrFlags::empty()) {
         Err(Errno::BUSY) => false,

@@ -1,4 +1,4 @@
-"""Runs the real S3 servers that install.sh installs. MinIO and SeaweedFS honour `If-Match`; rclone ignores it."""
+"""Runs the real S3 servers that conda.sh installs. MinIO and SeaweedFS honour `If-Match`; rclone ignores it."""
 
 import json
 import os
@@ -21,11 +21,11 @@ PORTS = {"minio": 9000, "rclone": 9100, "seaweedfs": 9200}
 
 
 def install(*names: str) -> None:
-    subprocess.run([HERE / "install.sh", *names], check=True)
+    subprocess.run([HERE / "../../tools/conda.sh", *names], check=True)
 
 
 def installation(name: str) -> Path:
-    return Path(os.environ["CARGO_TARGET_DIR"]).resolve() / "suites/s3" / name
+    return Path(os.environ["CARGO_TARGET_DIR"]).resolve() / "conda" / name
 
 
 class Store:

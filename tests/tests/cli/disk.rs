@@ -75,8 +75,7 @@ fn disk_is_added_and_drained_under_load() {
     wait_for("its end", || disk_state(&env, &new).as_deref() == Some("gone"));
     assert!(env.kos_on(&[&env.data_dirs[0]], &["disk"], 0).contains("can be removed"));
     assert!(entries(&new).is_empty(), "{:?}", entries(&new));
-    // Retry the unmount, because the disk can be busy for a moment. When a concurrent test forks, the child
-    // inherits this process's open files and holds them until it calls exec.
+    // Retry the unmount, because the disk can be busy for a moment.
     let at = new.parent().expect("a mount").to_owned();
     wait_for("nothing that is open there", || unmount(&at, UnmountFlags::empty()).is_ok());
     stop.store(true, Ordering::SeqCst);

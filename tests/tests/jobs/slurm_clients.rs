@@ -113,9 +113,7 @@ fn output_matches(printed: &str, wanted: &str, ignored: &str) -> bool {
 fn commands(daemon: &Daemon) -> PathBuf {
     // Copy `kos` onto the mount, because it may have been built under the host's /tmp, which jobs cannot see.
     let (dir, kos) = (daemon.mem().join("bin"), daemon.mem().join("kos"));
-    // Copy with `cp`, so that this process never opens the copy for writing. A child forked by a concurrent
-    // test could inherit that descriptor, and executing the copy would then fail with `ETXTBSY`.
-    assert!(Command::new("cp").arg(binary("kos")).arg(&kos).status().expect("cp").success());
+    kos_tests::copy_binary("kos", &kos);
     let made = Command::new(kos).arg("slurm").arg(&dir).output().expect("kos");
     assert!(made.status.success() && text(&made.stdout).starts_with("export PATH="), "{made:?}");
     dir

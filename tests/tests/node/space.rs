@@ -64,7 +64,7 @@ fn full_pool_refuses_write_and_keeps_accepted_data() {
     fs::remove_file(mem.join("big")).expect("unlink");
     let mut again = File::create(mem.join("again")).expect("create");
     for _ in 0..taken / 2 {
-        // Retry, because children forked by concurrent tests may hold the deleted file open until they exec.
+        // Retry, because the kernel reports the deleted file's last close asynchronously.
         wait_for("free space", || again.write_all(&block).is_ok());
     }
     again.sync_all().expect("fsync");

@@ -21,17 +21,9 @@ impl Machine {
         let dir = self.root().join(&OTHER_BUILD_DIR[1..]);
         fs::create_dir_all(&dir).expect("mkdir");
         for name in ["kos", "fabricd", "mount-kosfs"] {
+            // Replace the binary by renaming, because an earlier copy may be running.
             fs::copy(binary(name), dir.join("new")).expect("a copy");
-            // Let install(1) write the final binary, so that this process never opens it for writing. A child
-            // forked by a concurrent test could inherit such a descriptor, and executing the binary would
-            // then fail with `ETXTBSY`.
-            self.expect(&[
-                "install",
-                "-m",
-                "755",
-                &format!("{OTHER_BUILD_DIR}/new"),
-                &format!("{OTHER_BUILD_DIR}/{name}"),
-            ]);
+            fs::rename(dir.join("new"), dir.join(name)).expect("renames");
         }
     }
 

@@ -44,8 +44,7 @@ fn a_file_half_written_at_the_crash_is_submitted_once_by_its_close() {
     // that the file still exists.
     //
     // The job itself may already exist without having started, so do not check for that. Any close of the
-    // file creates the job. A child forked by a concurrent test may have inherited the descriptor and closed
-    // it.
+    // file creates the job. In a cluster, the `kos upgrade` process has inherited the descriptor and closed it.
     assert!(jobs.join("half").exists());
     drop(half);
     wait_for("the job to start", || !jobs.join("half").exists());

@@ -30,8 +30,8 @@ fn quotas_are_exact_across_crashes() {
         setxattr(&dir, "trusted.kos.quota", b"bytes=10M inodes=9", XattrFlags::empty()).expect("quota");
         for round in 0..5 {
             let file = File::create(dir.join("file")).expect("create");
-            // Retry, because the previous round's deleted file may still count against the quota. A child
-            // forked by a concurrent test can hold that file open until it calls exec.
+            // Retry, because the previous round's deleted file may still count against the quota. The kernel
+            // reports its last close asynchronously.
             wait_for("free space", || file.write_all_at(&[0; 8 * MIB], 0).is_ok());
             file.set_len(0).expect("set_len");
             for part in 0..8 {

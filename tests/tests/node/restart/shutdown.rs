@@ -101,8 +101,7 @@ fn external_unmount_stops_daemon_and_supervisor() {
         fs::write(daemon.mem().join("file"), b"text").expect("write");
         (0..crashes).for_each(|_| daemon.crash());
         assert_eq!(fs::read(daemon.mem().join("file")).expect("read"), b"text");
-        // Retry, because children forked by concurrent tests hold this process's open files until they exec.
-        wait_for("umount", || umount(&daemon.mount()));
+        assert!(umount(&daemon.mount()));
         let status = daemon.wait();
         assert!(status.success(), "{status}: {}", daemon.log());
         assert!(!daemon.state().join("run.json").exists());

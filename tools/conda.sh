@@ -1,19 +1,20 @@
 #!/usr/bin/env bash
-# Installs S3 servers from conda-forge into $CARGO_TARGET_DIR/suites/s3/NAME, unless they are there:
+# Installs programs from conda-forge into $CARGO_TARGET_DIR/conda/NAME, unless they are there:
 #
-#   install.sh [minio] [rclone] [seaweedfs]
+#   conda.sh [nextest] [minio] [rclone] [seaweedfs]
 #
-# Debian 12 has neither MinIO nor SeaweedFS, and its rclone is too old to serve S3.
+# Debian 12 lacks cargo-nextest, MinIO and SeaweedFS, and its rclone is too old to serve S3.
 # The script uses micromamba if that is installed, and otherwise py-rattler, the conda project's installer on PyPI.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
-root=${CARGO_TARGET_DIR:?make sets it}/suites/s3
+root=${CARGO_TARGET_DIR:?make sets it}/conda
 declare -A packages=(
+    [nextest]=cargo-nextest==0.9.132
     [minio]=minio-server==2025.01.20.14.49.07 [rclone]=rclone==1.73.3 [seaweedfs]=seaweedfs==4.18
 )
 
 install_with_rattler() { # PREFIX PACKAGE
-    "$here/../../tools/deps.sh" python3-venv ca-certificates
+    "$here/deps.sh" python3-venv ca-certificates
     python3 -m venv "$root/rattler"
     "$root/rattler/bin/pip" install --quiet --disable-pip-version-check py-rattler==0.30.0
     RATTLER_CACHE_DIR=$root/downloads "$root/rattler/bin/python" - "$@" <<'PYTHON'
@@ -32,7 +33,7 @@ for name; do
     package=${packages[$name]:?is not one of: ${!packages[*]}}
     prefix=$root/$name
     [ ! -e "$prefix/$package" ] || continue
-    echo "install.sh: installing $package"
+    echo "conda.sh: installing $package"
     rm -rf "$prefix"
     if command -v micromamba >/dev/null; then
         micromamba create --quiet --yes --root-prefix "$root/downloads" --prefix "$prefix" \
