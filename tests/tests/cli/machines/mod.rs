@@ -67,6 +67,7 @@ mount -t tmpfs none "$1" && mkdir "$1/new" "$1/work" "$1/root"
 mount -t overlay overlay -o "lowerdir=/,upperdir=$1/new,workdir=$1/work" "$1/root"
 for dir in proc sys dev; do mount --rbind "/$dir" "$1/root/$dir"; done
 mount -t tmpfs none "$1/root/var/lib" # RocksDB's files are not to be on an overlay
+rm -f "$1/root/tmp/stop" # Tests create this file to end their scripts, so hide any that the host has.
 ip link set lo up
 hostname "box$$"
 exec chroot "$1/root" sh -c 'echo up; exec cat' # until whoever has booted it ends
