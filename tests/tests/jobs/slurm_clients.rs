@@ -190,15 +190,15 @@ fn job_is_signalled_before_time_limit_and_can_requeue() {
     let commands = commands(&daemon);
     let client = client(&daemon, &commands, "own");
     // `--signal` requests a warning signal before the time limit. The signal must go to the process that
-    // `srun` started, and the batch script must continue.
+    // `srun` started, and the batch script must continue. Each job has 15 s to install its signal handler.
     let step = r#"$SIG{USR1} = sub { print "told\n"; exit 3 }; sleep 60"#;
     let script =
-        format!("#!/bin/bash\n#SBATCH --time=0:30 --signal=USR1@28\nsrun perl -e '{step}'\necho then $?\n");
+        format!("#!/bin/bash\n#SBATCH --time=0:43 --signal=USR1@28\nsrun perl -e '{step}'\necho then $?\n");
     let id = batch(&client, &script);
     assert_eq!((jobs.wait("script"), jobs.read("script", "stdout")), ("0\n".into(), "told\nthen 3\n".into()));
     let output = client.dir.join(format!("slurm-{id}.out"));
     assert_eq!(fs::read_to_string(output).expect("beside the script"), "told\nthen 3\n");
-    let script = "#!/bin/bash\n#SBATCH --time=0:30 --signal=B:USR1@28\ntrap 'echo told; exit' USR1\nwhile sleep 0.1; do :; done\n";
+    let script = "#!/bin/bash\n#SBATCH --time=0:43 --signal=B:USR1@28\ntrap 'echo told; exit' USR1\nwhile sleep 0.1; do :; done\n";
     batch(&client, script);
     assert_eq!((jobs.wait("script"), jobs.read("script", "stdout")), ("0\n".into(), "told\n".into()));
 
