@@ -263,7 +263,7 @@ soak-power:
 soak-scale:
 	@$(STEP) tasks env KOS_SCALE=5 $(TEST) --test jobs a_large_array
 	@$(STEP) many-jobs env KOS_JOBS=100000 $(TEST) --test jobs pages_of_many
-	@$(STEP) console $(TEST) --test console -- --ignored --nocapture
+	@$(STEP) console $(TEST) --test console --no-capture -- --ignored
 	@$(STEP) memory env KOS_SCALE=5 $(TEST) --test node footprint::
 	@$(STEP) remote env KOS_REMOTE=1 $(TEST) --test socket -- $(addprefix --skip ,$(LOCAL_TESTS))
 	@$(STEP) datasets $(TEST) --test socket -- --ignored datasets::
@@ -271,7 +271,7 @@ soak-scale:
 
 soak-files:
 	@$(STEP) million env KOS_ENTRIES=1000000 $(TEST) --test node limits::
-	@$(STEP) ten-million env KOS_FILES=10000000 $(TEST) --test cli -- --ignored --nocapture machines::scale::
+	@$(STEP) ten-million env KOS_FILES=10000000 $(TEST) --test cli --no-capture -- --ignored machines::scale::
 
 soak-topology:
 	@$(STEP) topology env KOS_TOPOLOGY=cluster $(TEST) --test node --test jobs --test-threads 3 -- $(call cluster_tests,soak)
