@@ -1,27 +1,32 @@
-//! Pauses requests that modify the filesystem while the mount is handed over to a new process.
+//! Pauses operations that must not be running when the mount is handed over to a new process. There are two kinds:
 //!
-//! The new process executes every unanswered request from the start. If the old process had already executed
-//! part of a request, that part would be applied twice.
+//! - Requests that modify the filesystem. The new process executes every unanswered request from the start. If the
+//!   old process had already executed part of a request, that part would be applied twice.
+//! - Notifications to the kernel, such as cache invalidations. One may wait uninterruptibly for the mount's reply to
+//!   a request. `exec` and `exit` kill the threads that could reply, and then wait forever for the notifying thread.
 
+use std::io;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
-use kos_types::lock;
+use kos_types::{Ino, lock};
 
-/// Counts the running requests that modify the filesystem, and can make new ones wait.
+use crate::kernel_cache::KernelCache;
+
+/// Counts the running operations of one kind, and can make new ones wait.
 #[derive(Debug, Default)]
-pub(crate) struct RequestPause {
+pub(crate) struct Pause {
     is_paused: AtomicBool,
     in_flight: AtomicUsize,
-    /// Requests take this lock only during a pause.
+    /// Operations take this lock only during a pause.
     waiting: Mutex<()>,
     changed: Condvar,
 }
 
-/// A guard that marks one request as in progress. It is dropped after the request has been answered.
+/// A guard that marks one operation as in progress until it is dropped.
 #[derive(Debug)]
-pub(crate) struct InFlightGuard(Arc<RequestPause>);
+pub(crate) struct InFlightGuard(Arc<Pause>);
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
@@ -33,8 +38,8 @@ impl Drop for InFlightGuard {
     }
 }
 
-impl RequestPause {
-    /// Registers a request, after waiting for any pause to end.
+impl Pause {
+    /// Registers an operation, after waiting for any pause to end.
     pub(crate) fn begin(self: &Arc<Self>) -> InFlightGuard {
         loop {
             self.in_flight.fetch_add(1, Ordering::SeqCst);
@@ -47,11 +52,11 @@ impl RequestPause {
         }
     }
 
-    /// Runs the callback `act` while no request is modifying the filesystem. To get there, it blocks new
-    /// requests and waits for the running ones to finish.
+    /// Runs the callback `act` while no operation is in progress. To get there, it blocks new
+    /// operations and waits for the running ones to finish.
     ///
     /// Returns `None` if they do not finish within the time limit. The limit prevents a deadlock, because a
-    /// running request may depend on one of the blocked requests.
+    /// running operation may depend on a blocked one.
     pub(crate) fn while_paused<R>(&self, limit: Duration, act: impl FnOnce() -> R) -> Option<R> {
         self.is_paused.store(true, Ordering::SeqCst);
         let waited = self
@@ -66,6 +71,34 @@ impl RequestPause {
     }
 }
 
+/// Forwards notifications to the kernel, and registers those that can block with a [`Pause`].
+pub(crate) struct PausableCaches {
+    pub(crate) pause: Arc<Pause>,
+    pub(crate) kernel: Box<dyn KernelCache>,
+}
+
+impl KernelCache for PausableCaches {
+    fn invalidate_range(&self, file: Ino, off: u64, len: u64) -> io::Result<()> {
+        let _running = self.pause.begin();
+        self.kernel.invalidate_range(file, off, len)
+    }
+
+    fn invalidate_entry(&self, name: (Ino, &[u8]), expire_only: bool) -> io::Result<()> {
+        let _running = self.pause.begin();
+        self.kernel.invalidate_entry(name, expire_only)
+    }
+
+    /// This notification is not paused. It never blocks, and its callers hold locks that requests need.
+    fn invalidate_attributes(&self, file: Ino) -> io::Result<()> {
+        self.kernel.invalidate_attributes(file)
+    }
+
+    fn extend_size(&self, file: Ino, size: u64) -> io::Result<()> {
+        let _running = self.pause.begin();
+        self.kernel.extend_size(file, size)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::thread;
@@ -74,7 +107,7 @@ mod tests {
 
     #[test]
     fn pause_drains_running_requests_and_blocks_new_ones() {
-        let (pause, moment) = (Arc::<RequestPause>::default(), Duration::from_millis(20));
+        let (pause, moment) = (Arc::<Pause>::default(), Duration::from_millis(20));
         let first = pause.begin();
         assert_eq!(pause.while_paused(moment, || ()), None);
         thread::scope(|scope| {

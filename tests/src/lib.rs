@@ -249,7 +249,8 @@ impl Daemon {
     /// mount.
     pub fn upgrade(&self) {
         if let Some(cluster) = &self.cluster {
-            cluster.kos(FOLLOWER, &["upgrade"]);
+            let output = cluster.kos(FOLLOWER, &["upgrade"]);
+            assert!(!output.contains("was not upgraded"), "{output}");
             return;
         }
         let before = self.serving_pid().expect("a daemon");

@@ -1,6 +1,7 @@
 //! The daemon's link to its supervisor, which keeps the mount alive while the daemon restarts.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kos_fuse::Mounted;
 use kos_fuse::supervisor::{HANDED_OVER, Inherited, SupervisorLink};
@@ -8,6 +9,9 @@ use kos_types::{Error, Result};
 
 use super::control_files::DaemonView;
 use super::progress::ProgressLogger;
+
+/// How long the daemon waits for its running cache invalidations before it exits for a restart.
+const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The daemon's connection to its supervisor, and the state inherited through it. Empty if there is no
 /// supervisor.
@@ -68,7 +72,8 @@ impl Supervised {
 ///
 /// Client mounts are also told to flush and to stop buffering. They might be unable to flush later, because
 /// the next daemon may be a version that refuses their connections.
-pub(crate) fn hand_over(mounted: &Mounted, DaemonView { node, sessions, state, .. }: &DaemonView) -> ! {
+pub(crate) fn hand_over(mounted: &Mounted, view: &DaemonView) -> ! {
+    let DaemonView { node, sessions, .. } = view;
     let ending = ProgressLogger::start("hand-over");
     // Tell the client mounts to flush their buffered writes, unless the metadata store has failed. A failed
     // store would reject the writes, and the mounts would then discard them. Skipping the flush lets the
@@ -83,6 +88,14 @@ pub(crate) fn hand_over(mounted: &Mounted, DaemonView { node, sessions, state, .
     if let Err(e) = mounted.flush_all() {
         node.events().add("hand-over", &format!("some buffered writes could not be flushed: {e}"));
     }
+    ending.waits_for("the kernel to finish cache invalidations");
+    mounted.exit_between_notifications(NOTIFICATION_TIMEOUT, || exit(view));
+    node.events()
+        .add("hand-over", "a cache invalidation is blocked, so the mount may not survive the restart");
+    exit(view)
+}
+
+fn exit(DaemonView { node, state, .. }: &DaemonView) -> ! {
     node.hand_over_sealed_cache(state);
     node.events()
         .add("hand-over", &format!("pid {} hands the mount over to the next daemon", std::process::id()));

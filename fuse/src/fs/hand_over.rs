@@ -17,6 +17,9 @@ use crate::arena::InheritedBuffer;
 /// How long one handover attempt waits for running requests to finish. New requests are paused during that
 /// time.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// How long the attempt then waits for running notifications to the kernel. The wait is short, because a
+/// notification that is blocked by a paused request cannot finish, and other mounts are waiting for it.
+const NOTIFICATION_PAUSE_MAX: Duration = Duration::from_millis(200);
 /// The delay between handover attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
@@ -66,7 +69,7 @@ impl<F: Fabric> Fs<F> {
         // Flush most data before pausing requests, to keep the pause short. If a file's flush fails, its data
         // stays buffered and the error is recorded for the file.
         drop(self.files.flush_all(None));
-        let tried = self.pause.while_paused(PAUSE_MAX, || {
+        let tried = self.request_pause.while_paused(PAUSE_MAX, || {
             drop(self.files.flush_all(None));
             if self.send_deferred(DeferredScope::All).is_err() {
                 return busy("new files have not reached the leader yet");
@@ -77,7 +80,10 @@ impl<F: Fabric> Fs<F> {
             }
             let proceed =
                 || self.handover_state(successor).map_or_else(|| busy("deleted files are being freed"), exec);
-            self.handover_blocker().map_or_else(proceed, busy)
+            // Pause notifications last, because running requests may need them in order to finish.
+            self.notification_pause
+                .while_paused(NOTIFICATION_PAUSE_MAX, || self.handover_blocker().map_or_else(proceed, busy))
+                .unwrap_or_else(|| busy("the kernel is invalidating cached files that other mounts use"))
         });
         tried.unwrap_or_else(|| busy("requests are waiting for the leader or for other mounts"))
     }

@@ -58,7 +58,7 @@ use crate::control::{ControlFile, ControlTree};
 use crate::file::{FileTable, now};
 use crate::jobs::{ConfinedJobs, OutputHandles, PendingSubmissions};
 use crate::leases::LeaseState;
-use crate::pause::RequestPause;
+use crate::pause::Pause;
 use crate::waiting::{FetchWaiters, InterruptTracker, JobWaiters, MountLocks};
 
 const SUID_SGID: u32 = 0o6000;
@@ -116,7 +116,8 @@ pub(crate) struct Fs<F> {
     pub(crate) locks: Arc<MountLocks>,
     pub(crate) interrupts: Arc<InterruptTracker>,
     pub(crate) confined: ConfinedJobs,
-    pub(crate) pause: Arc<RequestPause>,
+    pub(crate) request_pause: Arc<Pause>,
+    pub(crate) notification_pause: Arc<Pause>,
     /// Ensures that every unlinked inode is passed on when a new process takes over the mount.
     ///
     /// A FORGET moves an unlinked inode from `kernel_inodes` to the queue of inodes to free. For a moment,
@@ -187,7 +188,8 @@ impl<F: Fabric> Fs<F> {
             locks: Arc::new(MountLocks::new(Arc::clone(&signals), &arena, buffers)),
             interrupts: signals,
             confined: ConfinedJobs::default(),
-            pause: Arc::default(),
+            request_pause: Arc::default(),
+            notification_pause: Arc::default(),
             forgetting: RwLock::default(),
             direct_writes: AtomicBool::new(false),
             is_client_mount: false,

@@ -37,6 +37,7 @@ use crate::control::ControlFile;
 use crate::file::{Flusher, REQUEST_TIMEOUT};
 use crate::fs::{CacheThreads, Fs, MountCache, TrackedCaches};
 use crate::kernel_cache::KernelCache;
+use crate::pause::PausableCaches;
 use crate::supervisor::{Inherited, SupervisorLink};
 use crate::waiting::{WaiterThread, fetches_changed};
 
@@ -175,7 +176,8 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
         );
     }
 
-    let caches: Arc<dyn KernelCache> = backend.caches().into();
+    let caches: Arc<dyn KernelCache> =
+        Arc::new(PausableCaches { pause: Arc::clone(&fs.notification_pause), kernel: backend.caches() });
     let tracked: Arc<dyn KernelCache> =
         Arc::new(TrackedCaches { fs: Arc::clone(&fs), kernel: Arc::clone(&caches) });
     let cache = MountCache { fs: Arc::clone(&fs), kernel: Arc::clone(&tracked) };
@@ -239,6 +241,7 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
             }
         }),
         hand_over,
+        notification_pause: Arc::clone(&fs.notification_pause),
         add_control: Arc::new({
             let fs = Arc::downgrade(&fs);
             move |files| {

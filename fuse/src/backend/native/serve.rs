@@ -132,7 +132,7 @@ fn handle_request<F: Fabric + 'static>(
 ) -> bool {
     let fs = &dispatch.requests.fs;
     let pauses = fs.is_client_mount && !is_replay_safe(header, request, &dispatch.negotiated);
-    let unanswered = Arc::new(Unanswered::new(pauses.then(|| fs.pause.begin())));
+    let unanswered = Arc::new(Unanswered::new(pauses.then(|| fs.request_pause.begin())));
     let cancellable = is_cancellable(header.opcode);
     if cancellable {
         channel.add_pending(header.unique, header.pid);

@@ -4,9 +4,10 @@
 //!
 //! The tests in this file restart the daemon repeatedly under load. The load comes from the `workloads` and
 //! `extra_workloads` modules, and checks its own results. The other modules each cover one aspect: shutdown,
-//! job submission, space reservations, FUSE passthrough, a second mount, and blocked calls.
+//! job submission, space reservations, FUSE passthrough, a second mount, cache invalidations, and blocked calls.
 
 mod extra_workloads;
+mod invalidations;
 mod jobs;
 mod reservations;
 mod sealed;
