@@ -1,7 +1,8 @@
 //! The leader's queue of lease requests, and the recalls that they trigger.
 //!
 //! A request can ask for several leases. They are granted all at once, so a waiting request never holds only
-//! some of them. Conflicting requests are granted in arrival order, so no request starves.
+//! some of them. Conflicting requests are granted in arrival order, so no request starves. The exception is a
+//! request that waits for a restart (`is_held_back`).
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -82,11 +83,7 @@ impl LeaseTable {
             self.drop_request(arrival);
             return self.send(session, ToClient::Refused { request: id });
         }
-        let is_colocated = self.sessions.get(&session).is_some_and(|state| state.colocated_since.is_some());
-        if (self.retired || self.is_resuming && !is_colocated) && !self.is_in_process(session) {
-            return;
-        }
-        if self.awaits_restart(session, &wants) {
+        if self.is_held_back(session, &wants) {
             return;
         }
         // Wait behind earlier conflicting requests. The exception is a request for `Span::END`, a lease that
@@ -121,12 +118,16 @@ impl LeaseTable {
         let before = inodes.flat_map(|inode| inode.waiting.range(..arrival));
         before
             .filter_map(|before| self.requests.get(before))
-            .filter(|other| other.session != session && !self.awaits_restart(other.session, &other.wants))
+            .filter(|other| other.session != session && !self.is_held_back(other.session, &other.wants))
             .any(|other| other.wants.iter().any(|theirs| theirs.conflicts(want)))
     }
 
-    fn awaits_restart(&self, session: SessionId, wants: &[LeaseSpec]) -> bool {
-        wants.iter().any(|want| self.is_reserved_against(session, want.ino))
+    /// Returns true if a request must wait for a restart of the leader or of another mount. Later requests may
+    /// overtake it, because the restarting mount can need the same leases in order to finish.
+    fn is_held_back(&self, session: SessionId, wants: &[LeaseSpec]) -> bool {
+        let is_colocated = self.sessions.get(&session).is_some_and(|state| state.colocated_since.is_some());
+        let is_paused = (self.retired || self.is_resuming && !is_colocated) && !self.is_in_process(session);
+        is_paused || wants.iter().any(|want| self.is_reserved_against(session, want.ino))
     }
 
     /// Returns the leases of other sessions that conflict with the wanted lease.

@@ -338,7 +338,10 @@ impl LeaseTable {
             }
             LeaseEvent::Closed { session } => self.remove_session(session),
             LeaseEvent::RecallAll { retire } => self.recall_all(now, retire),
-            LeaseEvent::StopGranting => self.retired = true,
+            LeaseEvent::StopGranting => {
+                self.retired = true;
+                self.to_recheck.extend(self.requests.keys());
+            }
             LeaseEvent::Message { session, epoch, message } => self.message(now, session, epoch, message),
             LeaseEvent::Listening => {
                 self.read_leases.is_listening = true;

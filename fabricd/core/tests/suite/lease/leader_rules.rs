@@ -302,6 +302,18 @@ fn leader_stepping_down_recalls_only_exclusive_leases() {
 }
 
 #[test]
+fn held_back_request_does_not_block_the_restarting_mount() {
+    for pause in [LeaseEvent::Resuming(true), LeaseEvent::StopGranting] {
+        let mut leader = Leader::new(1, LIMITS);
+        leader.step(LeaseEvent::OpenedInProcess { session: SessionId(9), epoch: Epoch(1) });
+        leader.step(pause);
+        let want = LeaseSpec::attr(FILE, Mode::Exclusive);
+        assert!(grants(&leader.ask(0, &[want])).is_empty());
+        assert_eq!(grants(&leader.ask(9, &[want])).len(), 1);
+    }
+}
+
+#[test]
 fn grants_wait_until_inherited_writes_are_committed() {
     let mut leader = Leader::new(1, LIMITS);
     leader.step(LeaseEvent::OpenedInProcess { session: SessionId(9), epoch: Epoch(1) });
