@@ -123,13 +123,16 @@ impl<F: Fabric> MountCache<F> {
 }
 
 impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
-    /// Whether the file must be leased as a whole instead of by range. This is true during crash recovery,
-    /// and for files that use the page cache.
+    /// Whether the file must be leased as a whole instead of by range. This is true for files that use the page
+    /// cache.
     ///
     /// A write through the page cache keeps its pages locked until the reply, and may span two lease ranges.
     /// Two mounts that each held one of the ranges could deadlock.
+    ///
+    /// For any other file, widening a recall could deadlock too. The invalidation would wait for a page whose read
+    /// needs a range that the mount does not hold.
     fn needs_whole_file_lease(&self, ino: Ino) -> bool {
-        self.fs.leases.recovery.try_read().is_err() || self.fs.files.is_cached(ino)
+        self.fs.uses_page_cache(ino)
     }
 
     fn flush(&self, ino: Ino, lane: Lane, _span: Span) {

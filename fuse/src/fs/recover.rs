@@ -9,6 +9,7 @@ use kos_types::{Access, Fabric, Ino, Result};
 
 use super::Fs;
 use super::handles::StoredHandle;
+use crate::file::IoMode;
 use crate::kernel_cache::{Backing, KernelCache};
 
 /// How long a restarted mount waits for its recovered writes to be accepted into its new session with the
@@ -82,6 +83,14 @@ impl<F: Fabric> Fs<F> {
         }
         self.leases.opened(ino, flags);
         Ok(())
+    }
+
+    /// Whether any descriptor of the file uses the page cache, including those that are still being restored.
+    pub(crate) fn uses_page_cache(&self, ino: Ino) -> bool {
+        if self.leases.recovery.try_read().is_ok() {
+            return self.files.is_cached(ino);
+        }
+        self.handles.files().iter().any(|(_, opened)| opened.ino == ino && opened.io_mode == IoMode::Cached)
     }
 
     /// Returns the handles that have this file open for writing.

@@ -242,14 +242,7 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
         }),
         hand_over,
         notification_pause: Arc::clone(&fs.notification_pause),
-        add_control: Arc::new({
-            let fs = Arc::downgrade(&fs);
-            move |files| {
-                if let Some(fs) = fs.upgrade() {
-                    fs.control.add(files);
-                }
-            }
-        }),
+        add_control: add_control(&fs),
         drop_pages: Arc::new({
             let (fs, caches) = (Arc::clone(&fs), Arc::clone(&caches));
             move || fs.drain().and_then(|()| write_back(&*caches, &fs.inodes_with_droppable_pages()))
@@ -310,6 +303,15 @@ fn recover<F: Fabric, S: FuseBackend<F>, L>(
     // client's threads may still be waiting for the lock.
     drop(recovery);
     recovered.map(|()| leases)
+}
+
+fn add_control<F: Fabric + 'static>(fs: &Arc<Fs<F>>) -> Arc<AddControl> {
+    let fs = Arc::downgrade(fs);
+    Arc::new(move |files| {
+        if let Some(fs) = fs.upgrade() {
+            fs.control.add(files);
+        }
+    })
 }
 
 fn hand_over<F: Fabric + 'static, S: FuseBackend<F>>(fs: &Arc<Fs<F>>, backend: &S) -> Box<HandOver> {

@@ -6,11 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use kos_types::limits::STRIPE_BYTES_MAX;
-use kos_types::{Ino, Kind, ROOT, SetAttr, SetSize, Time, TimeChange};
+use kos_types::{Consistency, Ino, Kind, ROOT, SetAttr, SetSize, Time, TimeChange};
 
 use super::{ModelFabric, Rng, create, unmounted};
 use crate::arena::{Arena, ArenaBuf, BufferOwner, BufferPool, kill};
 use crate::file::{FileTable, REQUEST_TIMEOUT};
+use crate::fs::Fs;
+use crate::kernel_cache::no_passthrough;
 
 fn files(model: &Arc<ModelFabric>, arena: Arc<Arena>) -> FileTable<ModelFabric> {
     FileTable::new(Arc::clone(model), REQUEST_TIMEOUT, BufferPool::new(arena))
@@ -137,7 +139,23 @@ fn handle_fails_if_its_inherited_lock_cannot_be_restored() {
     let (ino, owner, start, end, pid) = (2, 1, 0, 1, 1);
     arena.locks().insert([ino, owner, start, end, pid, handle]).expect("a free slot");
     // Restoring the saved lock will fail, because `ModelFabric` refuses all lock requests.
-    let fs = crate::fs::Fs::<ModelFabric>::new(Arc::default(), Vec::new(), arena);
+    let fs = Fs::<ModelFabric>::new(Arc::default(), Vec::new(), arena);
     fs.locks.recover(&*fs.fabric);
     assert!(fs.locks.check(handle).is_err() && fs.locks.check(handle + 1).is_ok());
+}
+
+#[test]
+fn successor_knows_which_files_use_the_page_cache_before_it_reopens_them() {
+    let (model, fs) = unmounted();
+    fs.direct_writes.store(true, Ordering::Relaxed);
+    let files @ [cached, direct, _closed] = ["cached", "direct", "closed"].map(|name| create(&fs, name));
+    for (ino, flags) in [(cached, libc::O_RDWR), (direct, libc::O_WRONLY)] {
+        fs.open(ino, (flags, Consistency::Strong), &no_passthrough).expect("open");
+    }
+    assert_eq!(files.map(|ino| fs.uses_page_cache(ino)), [true, false, false]);
+
+    let memory = fs.arena.memory().try_clone_to_owned().expect("dup");
+    let successor = Fs::new(model, Vec::new(), Arena::adopt(memory).expect("adopt"));
+    let _recovering = successor.leases.recovery.write().expect("lock");
+    assert_eq!(files.map(|ino| successor.uses_page_cache(ino)), [true, false, false]);
 }
