@@ -50,8 +50,9 @@ fn is_stuck(process: u32) -> bool {
     let stat = |dir: PathBuf| fs::read_to_string(dir.join("stat")).unwrap_or_default();
     let dir = PathBuf::from(format!("/proc/{process}"));
     let main = stat(dir.clone());
+    let is_killed = kos_types::caller::is_killed(process);
     let waits = |thread: fs::DirEntry| {
-        holds_connection(&main, &stat(thread.path()), || is_notifying_kernel(&thread.path()))
+        holds_connection(&main, &stat(thread.path()), is_killed, || is_notifying_kernel(&thread.path()))
     };
     fs::read_dir(dir.join("task")).is_ok_and(|all| all.flatten().any(waits))
 }
@@ -65,10 +66,17 @@ fn is_stuck(process: u32) -> bool {
 /// - In `mount.kosfs`, every blocked thread counts. That process never waits for a data disk.
 /// - In a daemon, a blocked thread counts only if it invalidates the kernel's caches. Other threads may just be
 ///   waiting for a disk. Aborting would then destroy a connection that the next daemon needs.
-fn holds_connection(main: &str, thread: &str, is_notifying: impl FnOnce() -> bool) -> bool {
-    main.contains(") Z ")
-        && thread.contains(") D ")
-        && (main.contains("(mount.kosfs) ") || thread.contains(&format!("({SWEEPER}) ")) || is_notifying())
+/// - The main thread itself invalidates caches during a takeover, and then cannot exit. While it has a fatal signal
+///   pending (`is_killed`), only invalidations count.
+fn holds_connection(main: &str, thread: &str, is_killed: bool, is_notifying: impl FnOnce() -> bool) -> bool {
+    if !thread.contains(") D ") {
+        return false;
+    }
+    if main.contains(") Z ") {
+        main.contains("(mount.kosfs) ") || thread.contains(&format!("({SWEEPER}) ")) || is_notifying()
+    } else {
+        is_killed && is_notifying()
+    }
 }
 
 /// Whether the thread with this directory in /proc is writing to the FUSE device. Only an invalidation blocks there.
@@ -259,9 +267,18 @@ mod tests {
     #[test]
     fn a_killed_mount_process_is_stuck_if_any_thread_waits_in_the_kernel() {
         let (recall, sweep) = ("8 (lease-return) D 1", format!("8 ({SWEEPER}) D 1"));
-        let holds = |main, thread| holds_connection(main, thread, || false);
+        let holds = |main, thread| holds_connection(main, thread, false, || false);
         assert!(holds("7 (mount.kosfs) Z 1", recall) && holds("7 (fabricd) Z 1", &sweep));
         assert!(!holds("7 (mount.kosfs) S 1", recall) && !holds("7 (fabricd) Z 1", recall));
+    }
+
+    #[test]
+    fn a_blocked_main_thread_is_stuck_only_if_killed_during_an_invalidation() {
+        for main in ["7 (fabricd) D 1", "7 (mount.kosfs) D 1"] {
+            assert!(holds_connection(main, main, true, || true));
+            assert!(!holds_connection(main, main, false, || true));
+            assert!(!holds_connection(main, main, true, || false));
+        }
     }
 
     #[test]
@@ -274,7 +291,7 @@ mod tests {
         let holds = |main, number, descriptor| {
             fs::write(thread.path().join("syscall"), format!("{number} {descriptor} 0x7f00 0x28\n"))
                 .expect("write");
-            holds_connection(main, "8 (pages) D 1", || is_notifying_kernel(thread.path()))
+            holds_connection(main, "8 (pages) D 1", false, || is_notifying_kernel(thread.path()))
         };
         assert!(holds("7 (fabricd) Z 1", libc::SYS_write, "0x1a"));
         assert!(!holds("7 (fabricd) S 1", libc::SYS_write, "0x1a"));
