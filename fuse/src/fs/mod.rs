@@ -37,9 +37,10 @@ mod sync;
 mod upstream;
 mod xattrs;
 
+use std::collections::HashSet;
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::SyncSender;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use kos_types::xattr::USAGE;
@@ -110,6 +111,8 @@ pub(crate) struct Fs<F> {
     /// Set once a file in an upstream directory has been opened. Until then, reads need not check for such files.
     has_upstream_files: AtomicBool,
     handles: Handles,
+    /// The files that the previous mount process had opened with the page cache. Used only during recovery.
+    inherited_cached_files: OnceLock<HashSet<Ino>>,
     recent_dirs: removed_dirs::RecentDirs,
     pub(crate) kernel_inodes: KernelInodes,
     pub(crate) leases: LeaseState,
@@ -181,6 +184,7 @@ impl<F: Fabric> Fs<F> {
             fetch_waiters: Arc::new(FetchWaiters::new()),
             has_upstream_files: AtomicBool::new(false),
             handles: Handles::new(&arena),
+            inherited_cached_files: OnceLock::new(),
             recent_dirs: removed_dirs::RecentDirs::default(),
             requests: Arc::new(exactly_once::RequestTracker::new(&arena)),
             kernel_inodes: KernelInodes::new(&arena),

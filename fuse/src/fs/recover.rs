@@ -90,7 +90,11 @@ impl<F: Fabric> Fs<F> {
         if self.leases.recovery.try_read().is_ok() {
             return self.files.is_cached(ino);
         }
-        self.handles.files().iter().any(|(_, opened)| opened.ino == ino && opened.io_mode == IoMode::Cached)
+        let cached_files = self.inherited_cached_files.get_or_init(|| {
+            let handles = self.handles.files().into_iter().map(|(_, opened)| opened);
+            handles.filter(|opened| opened.io_mode == IoMode::Cached).map(|opened| opened.ino).collect()
+        });
+        cached_files.contains(&ino)
     }
 
     /// Returns the handles that have this file open for writing.
