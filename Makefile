@@ -57,6 +57,7 @@ TEST_DEPS += pocl-opencl-icd ocl-icd-libopencl1# an OpenCL device that needs no 
 TEST_DEPS += googletest# an example: a real C++ project to compile
 TEST_DEPS += ccache# shares a cache directory between two machines
 TEST_DEPS += python3-botocore# fills the buckets of the upstream tests
+TEST_DEPS += strace# stalls one thread of the daemon
 # For the long suites only: it is large, and brings a server of its own
 SOAK_DEPS += postgresql# initdb, pgbench, recovery and checksums
 SOAK_DEPS += systemd-container mmdebstrap# a Debian of its own that boots with the package

@@ -226,7 +226,8 @@ impl Leadership {
         node.metadata_health().serving();
         let started = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         let pid = std::process::id();
-        publish(&dir.join(RUN), &RunFile { pid, supervisor: None, outlives: false, mount, started })?;
+        let run = RunFile { pid, supervisor: None, outlives: false, mount, started, cancelled_restarts: 0 };
+        publish(&dir.join(RUN), &run)?;
         let leadership = Self {
             term: term_start.term,
             dir,

@@ -144,13 +144,10 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         Ok(_) if was_gone => Ok(StopReason::Unmounted),
         Ok(_) => {
             view.workers.await_expected(if resumes { AGENT_RECONNECT_TIMEOUT } else { AGENT_START_TIMEOUT });
-            serve(&view, args, &stop_receiver, &mut supervised)
+            serve(&view, args, &mounted, &stop_receiver, &mut supervised)
         }
         Err(e) => Err(e.clone()),
     };
-    if let Ok(StopReason::Restart) = served {
-        supervised::hand_over(&mounted, &view);
-    }
     let ending = ProgressLogger::start("end");
     // Stop the jobs before unmounting, because they use the mount.
     ending.waits_for("jobs to stop");

@@ -17,6 +17,8 @@ pub(super) struct RunFile<'a> {
     pub(super) outlives: bool,
     pub(super) mount: &'a Path,
     pub(super) started: u64,
+    /// How often this process was asked to restart but could not. `kos upgrade` watches this counter.
+    pub(super) cancelled_restarts: u64,
 }
 
 /// Writes `value` as JSON and renames it into place, so that readers never see a partial file.

@@ -6,7 +6,9 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use kos_fuse::Mounted;
 use kos_store::disk_queue::DiskQueues;
+use kos_types::state_files::NEW_CLUSTER;
 use kos_types::{Error, Result};
 
 use super::Args;
@@ -14,16 +16,19 @@ use super::allocator::AllocatorTrim;
 use super::control_files::DaemonView;
 use super::process::StopReason;
 use super::published::{RUN, RunFile, publish};
-use super::supervised::Supervised;
+use super::supervised::{Supervised, hand_over};
 
 /// The interval between updates of `status.json`.
 const STATUS_PERIOD: Duration = Duration::from_secs(1);
 /// The timeout for writing `status.json`. The main loop handles no signals during that write.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Announces the mount in `run.json`, then runs the main loop. Returns the reason for stopping.
+
+/// Announces the mount in `run.json`, then runs the main loop. Returns the reason for stopping. For a restart, the
+/// process exits instead.
 pub(super) fn serve(
     view: &DaemonView,
     args: &Args,
+    mounted: &Mounted,
     stop_receiver: &Receiver<StopReason>,
     supervised: &mut Supervised,
 ) -> Result<StopReason> {
@@ -34,12 +39,10 @@ pub(super) fn serve(
     // and may look for the event immediately.
     events.add("mount", &format!("{} is mounted", mount.display()));
     let started = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    let (pid, outlives) = (std::process::id(), supervised.may_hand_over());
-    let publish_run_file = |supervisor: Option<u32>| {
-        let outlives = outlives && supervisor.is_some();
-        publish(&state.join(RUN), &RunFile { pid, supervisor, outlives, mount, started })
-    };
-    publish_run_file(supervised.supervisor_pid())?;
+    let (pid, supervisor, outlives) =
+        (std::process::id(), supervised.supervisor_pid(), supervised.may_hand_over());
+    let mut run = RunFile { pid, supervisor, outlives, mount, started, cancelled_restarts: 0 };
+    publish(&state.join(RUN), &run)?;
     supervised.notify_serving();
     fabricd::migrate::remove_old_copies(state);
     view.node.metadata_health().serving();
@@ -58,11 +61,19 @@ pub(super) fn serve(
                     "fabricd: ignoring SIGHUP: no supervisor can keep the mount alive during a restart"
                 );
             }
+            Ok(StopReason::Restart) => restart(view, mounted, supervised, &mut run),
             Ok(end) => return Ok(end),
             Err(RecvTimeoutError::Timeout) => {
                 if view.node.metadata_health().wants_restart() && supervised.may_hand_over() {
                     events.add("restart", "restarting the daemon to reopen the metadata");
-                    return Ok(StopReason::Restart);
+                    restart(view, mounted, supervised, &mut run);
+                }
+                // Retry the restart that turns this node into a cluster member, because nobody will request it again.
+                if run.cancelled_restarts > 0
+                    && supervised.may_hand_over()
+                    && state.join(NEW_CLUSTER).exists()
+                {
+                    restart(view, mounted, supervised, &mut run);
                 }
                 if supervised.detect_supervisor_exit() {
                     events.add(
@@ -70,9 +81,8 @@ pub(super) fn serve(
                         "the supervisor has exited, so the mount will not survive a crash of the \
                          daemon; run `kos down` and `kos up` to restore it",
                     );
-                    if let Err(e) = publish_run_file(None) {
-                        kos_types::log!("fabricd: {RUN}: {e}");
-                    }
+                    (run.supervisor, run.outlives) = (None, false);
+                    update_run_file(state, &run);
                 }
                 let counters = view.node.counters();
                 let moved =
@@ -94,6 +104,20 @@ pub(super) fn serve(
             }
             Err(RecvTimeoutError::Disconnected) => return Ok(StopReason::Signal),
         }
+    }
+}
+
+/// Exits for a restart. If that is impossible, informs the supervisor and `kos upgrade`, and returns.
+fn restart(view: &DaemonView, mounted: &Mounted, supervised: &Supervised, run: &mut RunFile<'_>) {
+    hand_over(mounted, view);
+    supervised.notify_serving();
+    run.cancelled_restarts += 1;
+    update_run_file(&view.state, run);
+}
+
+fn update_run_file(state: &Path, run: &RunFile<'_>) {
+    if let Err(e) = publish(&state.join(RUN), run) {
+        kos_types::log!("fabricd: {RUN}: {e}");
     }
 }
 

@@ -44,7 +44,7 @@ impl Supervised {
         self.link.as_ref().map(|link| link.supervisor())
     }
 
-    /// Notifies the supervisor that startup has succeeded, so that it restarts the daemon after a crash.
+    /// Notifies the supervisor that startup has succeeded or that a handover was cancelled.
     pub(crate) fn notify_serving(&self) {
         if let Some(Err(e)) = self.link.as_ref().map(|link| link.notify_ready()) {
             kos_types::log!("fabricd: supervisor: {e}");
@@ -72,7 +72,9 @@ impl Supervised {
 ///
 /// Client mounts are also told to flush and to stop buffering. They might be unable to flush later, because
 /// the next daemon may be a version that refuses their connections.
-pub(crate) fn hand_over(mounted: &Mounted, view: &DaemonView) -> ! {
+///
+/// Returns only if a blocked cache invalidation keeps the process from exiting. The daemon must then keep serving.
+pub(crate) fn hand_over(mounted: &Mounted, view: &DaemonView) {
     let DaemonView { node, sessions, .. } = view;
     let ending = ProgressLogger::start("hand-over");
     // Tell the client mounts to flush their buffered writes, unless the metadata store has failed. A failed
@@ -90,9 +92,15 @@ pub(crate) fn hand_over(mounted: &Mounted, view: &DaemonView) -> ! {
     }
     ending.waits_for("the kernel to finish cache invalidations");
     mounted.exit_between_notifications(NOTIFICATION_TIMEOUT, || exit(view));
-    node.events()
-        .add("hand-over", "a cache invalidation is blocked, so the mount may not survive the restart");
-    exit(view)
+    // A daemon whose metadata store has failed cannot keep serving, and the invalidation may be waiting for that
+    // store.
+    if node.metadata_health().wants_restart() {
+        node.events()
+            .add("hand-over", "a cache invalidation is blocked, so the mount may not survive the restart");
+        exit(view);
+    }
+    sessions.cancel_quiesce();
+    node.events().add("hand-over", "the restart was cancelled, because a cache invalidation is blocked");
 }
 
 fn exit(DaemonView { node, state, .. }: &DaemonView) -> ! {

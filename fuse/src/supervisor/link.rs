@@ -190,7 +190,8 @@ impl SupervisorLink {
         self.send(LinkMessageKind::Program, Some(File::open("/proc/self/exe")?.as_fd()))
     }
 
-    /// Reports that the daemon has finished starting. From now on a crash leads to an immediate restart.
+    /// Reports that the daemon has finished starting, or has cancelled a handover. From now on a crash leads to an
+    /// immediate restart.
     ///
     /// # Errors
     /// `BrokenPipe` if the supervisor has exited.

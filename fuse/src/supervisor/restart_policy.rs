@@ -52,7 +52,7 @@ impl fmt::Display for DaemonExit {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SupervisorEvent {
-    /// The daemon reported that it has finished starting.
+    /// The daemon reported that it has finished starting, or has cancelled a handover.
     Ready,
     Exited(DaemonExit),
     /// The supervisor received SIGTERM or SIGINT, which asks it to stop the daemon.
@@ -175,6 +175,10 @@ impl RestartPolicy {
     }
 
     fn on_ready(&mut self, now: Instant, holds_mount: bool) -> Vec<SupervisorAction> {
+        if matches!(self.phase, DaemonPhase::HandingOver { .. }) {
+            self.phase = DaemonPhase::Serving;
+            return vec![log_line("cancelled the handover and is serving")];
+        }
         let mut actions = Vec::new();
         if !matches!(self.phase, DaemonPhase::Starting { .. }) {
             return actions;
@@ -505,6 +509,15 @@ mod tests {
         assert_eq!(run.later(), (HAND_OVER_MAX, vec![SupervisorAction::SignalDaemon(SignalDaemon::Kill)]));
         assert_eq!(run.plan.deadline(), None);
         assert_eq!(run.on(CRASH), [SupervisorAction::Start(BinaryChoice::New)]);
+    }
+
+    #[test]
+    fn cancelled_handover_keeps_the_daemon_and_its_binary() {
+        let mut run = Run::serving();
+        run.on(SupervisorEvent::Upgrade);
+        assert_eq!(run.on(SupervisorEvent::Ready), []);
+        assert_eq!(run.plan.deadline(), None);
+        assert_eq!(run.on(CRASH), [SupervisorAction::Start(BinaryChoice::Same)]);
     }
 
     #[test]

@@ -45,6 +45,9 @@ pub(crate) struct RunFile {
     #[serde(default)]
     pub(crate) outlives: Option<bool>,
     pub(crate) mount: PathBuf,
+    /// How often the daemon was asked to restart but could not.
+    #[serde(default)]
+    pub(crate) cancelled_restarts: u64,
 }
 
 impl RunFile {
@@ -302,9 +305,11 @@ mod tests {
     #[test]
     fn run_json_is_read_and_its_damage_is_an_error() {
         let run = RunFile::parse(br#"{"pid":7,"mount":"/kos","started":1,"more":[]}"#).ok();
-        assert_eq!(run, Some(RunFile { pid: 7, supervisor: None, outlives: None, mount: "/kos".into() }));
+        let expected =
+            RunFile { pid: 7, supervisor: None, outlives: None, mount: "/kos".into(), cancelled_restarts: 0 };
+        assert_eq!(run.as_ref(), Some(&expected));
         let run = RunFile::parse(br#"{"pid":7,"supervisor":6,"mount":"/kos","started":1}"#).ok();
-        assert_eq!(run, Some(RunFile { pid: 7, supervisor: Some(6), outlives: None, mount: "/kos".into() }));
+        assert_eq!(run, Some(RunFile { supervisor: Some(6), ..expected }));
         for damaged in
             [&b""[..], b"{", b"{\"pid\":7}", b"[]", b"{\"pid\":\"7\",\"mount\":\"/kos\"}", b"\0\0\0\0"]
         {

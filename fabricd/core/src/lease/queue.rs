@@ -162,9 +162,15 @@ impl LeaseTable {
         self.recall(now, ino, range, if whole { range.span } else { range.span.intersection(span) });
     }
 
+    /// Stops or resumes granting leases to client mounts. Either change can unblock queued requests.
+    pub(super) fn set_retired(&mut self, retired: bool) {
+        self.retired = retired;
+        self.to_recheck.extend(self.requests.keys());
+    }
+
     pub(super) fn recall_all(&mut self, now: u64, retire: bool) {
-        self.retired |= retire;
         if retire {
+            self.set_retired(true);
             self.recall_read_leases(now);
             self.expand_all();
         }

@@ -76,6 +76,8 @@ pub enum LeaseEvent {
     /// After this event, a `RecallAll` event no longer affects the mount that runs inside the leader's
     /// process.
     StopGranting,
+    /// Undoes [`Self::StopGranting`], because the handover was cancelled.
+    ResumeGranting,
     /// The leader has started accepting connections. Mounts that were connected to the previous leader can
     /// now reconnect.
     Listening,
@@ -338,10 +340,8 @@ impl LeaseTable {
             }
             LeaseEvent::Closed { session } => self.remove_session(session),
             LeaseEvent::RecallAll { retire } => self.recall_all(now, retire),
-            LeaseEvent::StopGranting => {
-                self.retired = true;
-                self.to_recheck.extend(self.requests.keys());
-            }
+            LeaseEvent::StopGranting => self.set_retired(true),
+            LeaseEvent::ResumeGranting => self.set_retired(false),
             LeaseEvent::Message { session, epoch, message } => self.message(now, session, epoch, message),
             LeaseEvent::Listening => {
                 self.read_leases.is_listening = true;

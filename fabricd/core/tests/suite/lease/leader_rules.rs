@@ -314,6 +314,27 @@ fn held_back_request_does_not_block_the_restarting_mount() {
 }
 
 #[test]
+fn queued_request_overtakes_one_that_becomes_held_back() {
+    for pause in [LeaseEvent::RecallAll { retire: true }, LeaseEvent::StopGranting] {
+        let mut leader = Leader::new(2, LIMITS);
+        leader.step(LeaseEvent::OpenedInProcess { session: SessionId(9), epoch: Epoch(1) });
+        let [busy, free] = [FILE, Ino(FILE.0 + 1)].map(|ino| LeaseSpec::attr(ino, Mode::Exclusive));
+        assert_eq!(grants(&leader.ask(0, &[busy])).len(), 1);
+        assert!(grants(&leader.ask(1, &[busy, free])).is_empty());
+        assert!(grants(&leader.ask(9, &[free])).is_empty());
+        assert_eq!(grants(&leader.step(pause)).len(), 1);
+    }
+}
+
+#[test]
+fn cancelled_handover_grants_the_waiting_requests() {
+    let mut leader = Leader::new(1, LIMITS);
+    leader.step(LeaseEvent::StopGranting);
+    assert!(grants(&leader.ask(0, &[LeaseSpec::attr(FILE, Mode::Exclusive)])).is_empty());
+    assert_eq!(grants(&leader.step(LeaseEvent::ResumeGranting)).len(), 1);
+}
+
+#[test]
 fn grants_wait_until_inherited_writes_are_committed() {
     let mut leader = Leader::new(1, LIMITS);
     leader.step(LeaseEvent::OpenedInProcess { session: SessionId(9), epoch: Epoch(1) });
