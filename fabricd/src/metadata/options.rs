@@ -1,6 +1,6 @@
 //! The RocksDB options for the metadata store, its mirrors and its replicas.
 
-use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, Options};
+use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, Options};
 use rustix::process::{Resource, getrlimit};
 
 /// The block cache may grow to the machine's memory divided by this number, within the bounds below. A
@@ -64,6 +64,9 @@ pub(super) fn replica_options() -> Options {
 fn options_with(cache_bytes: usize) -> Options {
     let mut options = Options::default();
     options.create_if_missing(true);
+    // RocksDB's default depends on the libraries that it was built with. Release 0.2.0 and builds from source have
+    // no compression library, and could not open compressed files.
+    options.set_compression_type(DBCompressionType::None);
     options.set_write_buffer_size(WRITE_BUFFER_BYTES);
     // Most commands look up names and attributes that do not exist. A Bloom filter answers those lookups
     // without searching the memtable.
@@ -93,6 +96,34 @@ fn options_with(cache_bytes: usize) -> Options {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn table_files_are_not_compressed() {
+        let value = [b'x'; 2000];
+        for options in [options(), mirror_options(), replica_options()] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let db = rocksdb::DB::open(&options, dir.path()).expect("opens");
+            let assert_plain = || {
+                let files = db.live_files().expect("lists");
+                assert!(!files.is_empty());
+                for file in files {
+                    let bytes =
+                        std::fs::read(dir.path().join(file.name.trim_start_matches('/'))).expect("reads");
+                    assert!(
+                        bytes.windows(value.len()).any(|window| window == value),
+                        "{file:?} is compressed"
+                    );
+                }
+            };
+            // Two files with the same key make the compaction write a new file.
+            for _ in 0..2 {
+                db.put(b"key", value).and_then(|()| db.flush()).expect("writes");
+            }
+            assert_plain();
+            db.compact_range::<&[u8], &[u8]>(None, None);
+            assert_plain();
+        }
+    }
 
     #[test]
     fn block_cache_follows_the_usable_memory() {
