@@ -1,15 +1,16 @@
 #!/usr/bin/env bash
-# Installs programs from conda-forge into $CARGO_TARGET_DIR/conda/NAME, unless they are there:
+# Installs packages from conda-forge into $CARGO_TARGET_DIR/conda/NAME, unless they are there:
 #
-#   conda.sh [nextest] [minio] [rclone] [seaweedfs]
+#   conda.sh [rocksdb] [libstdcxx] [nextest] [actionlint] [minio] [rclone] [seaweedfs]
 #
-# Debian 12 lacks cargo-nextest, MinIO and SeaweedFS, and its rclone is too old to serve S3.
+# Debian 12 lacks these packages, or has versions that are too old.
 # The script uses micromamba if that is installed, and otherwise py-rattler, the conda project's installer on PyPI.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=${CARGO_TARGET_DIR:?make sets it}/conda
 declare -A packages=(
-    [nextest]=cargo-nextest==0.9.132
+    [rocksdb]=rocksdb=11.8.1=h5280e37_1_default [libstdcxx]=libstdcxx-devel_linux-64=14.4.0=ha5b54cb_107
+    [nextest]=cargo-nextest==0.9.132 [actionlint]=actionlint==1.7.12
     [minio]=minio-server==2025.01.20.14.49.07 [rclone]=rclone==1.73.3 [seaweedfs]=seaweedfs==4.18
 )
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Runs ruff and mypy on Python files and shellcheck on shell files, except the files listed in lint-exempt.txt.
+# It also runs actionlint on the GitHub workflows.
 # It needs no git history, so it also works in a shallow clone or an unpacked archive.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -9,7 +10,7 @@ venv=${CARGO_TARGET_DIR:?make sets it}/suites/linters
 
 # Prints every file that is not exempt. The files in tests/specs are job specifications that tests use as input.
 candidates() {
-    find . \( -path ./target -o -path ./tests/specs -o -name __pycache__ -o -name '.?*' ! -name .ci \) -prune \
+    find . \( -path ./target -o -path ./dist -o -path ./tests/specs -o -name __pycache__ -o -name '.?*' ! -name .ci \) -prune \
         -o -type f -printf '%P\n' | grep -vxFf tools/lint-exempt.txt | sort
 }
 
@@ -59,5 +60,7 @@ for directory in "${!typed[@]}"; do
     mapfile -t files <<<"${typed[$directory]%$'\n'}"
     "$venv/bin/mypy" --config-file tools/mypy.ini --cache-dir "$venv/cache" --no-error-summary "${files[@]}" || status=1
 done
+tools/conda.sh actionlint
+"$CARGO_TARGET_DIR/conda/actionlint/bin/actionlint" .github/workflows/*.yml || status=1
 echo "lint-scripts: checked ${#python[@]} Python and ${#shell[@]} shell files"
 exit "$status"

@@ -4,7 +4,9 @@
 set -euo pipefail
 
 if [ $# = 0 ]; then
-    RUSTC_WORKSPACE_WRAPPER=$(realpath "$0")
+    # Cargo keeps separate results for each path of a wrapper, so all checkouts use the same path.
+    RUSTC_WORKSPACE_WRAPPER=${CARGO_TARGET_DIR:?make sets it}/lint-$(cksum <"$0" | cut -d' ' -f1)
+    install -C -D "$0" "$RUSTC_WORKSPACE_WRAPPER"
     export RUSTC_WORKSPACE_WRAPPER CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings
     exec cargo build --release --locked --workspace --all-targets --keep-going
 fi

@@ -1,90 +1,74 @@
 #!/usr/bin/env bash
-# Builds librocksdb.a in DIR from the sources of the pinned crate: rocksdb.sh DIR [HUNDREDTHS]
-# One compilation takes up to a dozen files, which share their headers: a third of the CPU that one by one takes. clang takes
-# two thirds of the CPU that gcc does. Each minute it says how far it is, or how far the build is of which it is so many hundredths.
+# Provides the static RocksDB library that kosfs links: rocksdb.sh DIR [auto|download|source]
+#
+#   download   uses conda-forge's build, which takes seconds and needs no shared C++ library at run time
+#   source     compiles the sources of the librocksdb-sys crate, which takes minutes
+#   auto       keeps the library in DIR if it is current; otherwise tries the download, and then the sources
 set -euo pipefail
+cd "$(dirname "$0")/.."
+directory=${1:?usage: rocksdb.sh DIR [auto|download|source]}
+method=${2:-auto}
+target=${CARGO_TARGET_DIR:?make sets it}
+# The crate's version ends with RocksDB's version, as in 0.19.0+11.8.1.
+version=$(sed -n '/^name = "librocksdb-sys"$/{n;s/.*+\(.*\)"/\1/p}' Cargo.lock)
 
-# Compiles the named files as one; where they cannot stand together, each half by itself. What clang does not take, gcc may.
-compile() {
-    local name=$1 compiler=clang++ error half
-    [ $# -gt 2 ] || compiler=c++
-    shift
-    printf '#include "%s"\n' "$@" >"$name.cc"
-    if error=$("$compiler" "${flags[@]}" -c "$name.cc" -o "$name.o" 2>&1); then
-        return
-    fi
-    if [ $# = 1 ]; then
-        printf 'rocksdb: %s does not compile:\n%s\n' "$1" "$error" >&2
-        return 1
-    fi
-    half=$(($# / 2))
-    compile "$name-1" "${@:1:half}"
-    compile "$name-2" "${@:half+1}"
+fail() {
+    echo "rocksdb: $*" >&2
+    exit 1
 }
 
-library=$1/librocksdb.a
-hundredths=${2:-100}
-# The crate's version is in the path of its sources.
-crate=$(cargo metadata --locked --format-version 1 | grep -o '"[^"]*/librocksdb-sys-[^/"]*/Cargo.toml"' | head -n 1 | tr -d '"')
-crate=${crate%/Cargo.toml}
-# As the crate compiles them on Linux.
-flags=(-O3 -fPIC -std=c++20 -ffunction-sections -fdata-sections -w -include cstdint
-    -DNDEBUG -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX
-    -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT
-    "-I$crate/rocksdb" "-I$crate/rocksdb/include" "-I$crate")
-made_of="$(clang++ --version | head -n 1) $crate ${flags[*]}"
-if [ -f "$library" ] && [ "$(cat "$1/made-of" 2>/dev/null)" = "$made_of" ]; then
-    exit 0
+download() { # DIR
+    local name
+    [ "$(uname -m)" = x86_64 ] || fail "the prebuilt library is only for x86-64"
+    tools/deps.sh libsnappy-dev liblz4-dev libzstd-dev zlib1g-dev
+    tools/conda.sh rocksdb libstdcxx
+    [ -e "$target/conda/rocksdb/lib/librocksdb.so.$version" ] || fail "tools/conda.sh must pin RocksDB $version"
+    cd "$1"
+    # The linker searches DIR first, so it takes this static C++ library instead of the system's shared one.
+    strip --strip-debug -o libstdc++.a "$target"/conda/libstdcxx/lib/gcc/*/*/libstdc++.a
+    # The crate links only one archive, so that archive must contain the compression libraries too.
+    cp "$target/conda/rocksdb/lib/librocksdb.a" .
+    for name in snappy lz4 zstd z; do
+        cp "$(cc -print-file-name="lib$name.a")" .
+    done
+    printf '%s\n' 'open librocksdb.a' 'addlib lib'{snappy,lz4,zstd,z}.a save end | ar -M
+    # Find out now, not at the end of the build, whether the library works with this system's toolchain.
+    echo 'void *rocksdb_options_create(void); int main(void) { return !rocksdb_options_create(); }' >probe.c
+    cc -o probe probe.c -L. -lrocksdb -lstdc++ -lm -pthread -ldl
+    ./probe
+}
+
+case $method in
+auto | download | source) ;;
+*) fail "the method must be auto, download or source, not '$method'" ;;
+esac
+if [ -f "$directory/origin" ]; then
+    read -r old_version old_method <"$directory/origin"
+    if [[ $old_version = "$version" && ($method = auto || $method = "$old_method") ]]; then
+        exit 0
+    fi
+fi
+if [ "$method" = auto ]; then
+    tools/rocksdb.sh "$directory" download && exit
+    echo "rocksdb: the prebuilt library is not usable, so RocksDB is compiled from source" >&2
+    method=source
 fi
 
-mkdir -p "$1"
-work=$(mktemp -d "$1/build.XXXXXX")
+mkdir -p "$directory"
+work=$(mktemp -d "$directory/new.XXXXXX")
 trap 'rm -rf "$work"' EXIT
-cd "$work"
+if [ "$method" = download ]; then
+    (download "$work")
+else
+    tools/rocksdb-source.sh "$target/rocksdb-source"
+    cp "$target/rocksdb-source/librocksdb.a" "$work"
+fi
 
-# Files of one directory stand together best.
-groups=()
-while read -r file; do
-    [ "$file" != util/build_version.cc ] || continue # the crate's own stands in its place
-    directory=${file%%/*}
-    if [ "$directory" != "${last:-}" ] || [ "$count" = 12 ]; then
-        groups+=("")
-        last=$directory
-        count=0
-    fi
-    groups[-1]+=" $crate/rocksdb/$file"
-    count=$((count + 1))
-done < <(sort -t/ "$crate/rocksdb_lib_sources.txt")
-groups+=("$crate/build_version.cc")
-
-# Of each group that is done.
-told=0
-one_less() {
-    local minutes total
-    wait -n
-    running=$((running - 1))
-    finished=$((finished + 1))
-    minutes=$(((SECONDS + 30) / 60))
-    if [ "$minutes" -gt "$told" ]; then
-        total=$((SECONDS * ${#groups[@]} * 100 / finished / hundredths / 60 + 1))
-        echo "rocksdb: $minutes of about $total minutes"
-        told=$minutes
-    fi
-}
-
-echo "rocksdb: compiling ${#groups[@]} groups of files"
-running=0
-finished=0
-for number in "${!groups[@]}"; do
-    [ "$running" -lt "$(nproc)" ] || one_less
-    # shellcheck disable=SC2086 # a list of paths
-    compile "$number" ${groups[number]} &
-    running=$((running + 1))
+# Cargo copies the archive into the compiled crate, and does not notice when the archive changes.
+for profile in release dist; do
+    [ ! -d "$target/$profile" ] || cargo clean --quiet --locked --profile "$profile" --package librocksdb-sys
 done
-while [ "$running" -gt 0 ]; do
-    one_less
-done
-
-ar crs librocksdb.a ./*.o
-mv librocksdb.a "$library"
-printf '%s\n' "$made_of" >"$1/made-of"
+rm -f "$directory"/{origin,libstdc++.a}
+mv "$work/librocksdb.a" "$directory"
+[ "$method" = source ] || mv "$work/libstdc++.a" "$directory"
+echo "$version $method" >"$directory/origin"

@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
-# Runs one step of `make test` and prints its minutes: step.sh [--aside] NAME COMMAND…
-# With --aside it gets what other steps leave of the processors, and its output is shown in one piece when it is over.
+# Runs one step of `make test` and prints its minutes: step.sh NAME COMMAND…
 # `begin` and `end` enclose the steps: the sum is printed at the end, and what failed, with the last that it said.
 set -euo pipefail
 
@@ -11,23 +10,7 @@ minutes() { # seconds
     printf '%d.%d min' $(($1 / 60)) $(($1 % 60 / 6))
 }
 
-# For the kernel the session counts first, and then its processes.
-# shellcheck disable=SC2317 # `how` names it
-aside() {
-    local output status=0
-    output=$(mktemp)
-    # shellcheck disable=SC2016 # the other shell's words
-    setsid bash -c '{ echo 19 >/proc/self/autogroup; } 2>/dev/null; exec chrt --idle 0 "$@"' bash "$@" >"$output" 2>&1 &
-    # shellcheck disable=SC2064 # what was just started
-    trap "kill -- -$! 2>/dev/null; rm -f '$output'; exit 130" INT TERM HUP
-    wait $! || status=$?
-    trap - INT TERM HUP
-    cat "$output"
-    rm "$output"
-    return "$status"
-}
-
-case ${1:?usage: step.sh [--aside] NAME COMMAND…} in
+case ${1:?usage: step.sh NAME COMMAND…} in
 begin)
     rm -rf "$outputs"
     mkdir -p "$outputs"
@@ -42,12 +25,9 @@ end)
         tail -n 12 "$outputs/$name"
     done
     echo "== all steps: $(minutes $(($(date +%s) - $(head -n 1 "$clock"))))${failed:+, FAILED: $failed}"
+    "$(dirname "$0")/summary.py" "$outputs" "${CARGO_TARGET_DIR:-/tmp}/retried-tests"
     [ -z "$failed" ]
     exit
-    ;;
---aside)
-    how=aside
-    shift
     ;;
 esac
 
@@ -55,20 +35,21 @@ name=$1
 shift
 # Of the make that runs the steps: a step has the processors to itself, or what is left of them.
 unset MAKEFLAGS MFLAGS MAKELEVEL
-echo "== $name${how:+, beside others}: $*"
+echo "== $name: $*"
 began=$SECONDS
 status=0
 mkdir -p "$outputs"
 exec {output}> >(exec tee "$outputs/$name")
 tee=$!
 # A step that hangs fails with 124 or 137 and leaves its output, instead of blocking the whole run.
-${how:-} timeout --foreground --kill-after=30 "${KOS_STEP_MINUTES:-0}m" "$@" >&"$output" 2>&1 {output}>&- || status=$?
+timeout --foreground --kill-after=30 "${KOS_STEP_MINUTES:-0}m" "$@" >&"$output" 2>&1 {output}>&- || status=$?
 exec {output}>&-
 # What it left running may keep its output open.
 for _ in {1..20}; do
     kill -0 "$tee" 2>/dev/null || break
     sleep 0.1
 done
+echo "$status" >"$outputs/$name.status"
 if [ "$status" = 0 ]; then
     echo "== $name: $(minutes $((SECONDS - began)))"
 else

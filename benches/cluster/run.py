@@ -2,7 +2,8 @@
 """Benchmarks a Raft cluster of three machines, which are Linux namespaces on this host.
 
 Machine 1 leads, machine 2 writes and machine 3 reads. The result is a Markdown table of medians.
-Run this as root on an idle host. It uses the binaries in $CARGO_TARGET_DIR/release.
+Run this as root on an idle host. It uses the binaries in $CARGO_TARGET_DIR/release, or those of the
+Cargo profile that KOS_PROFILE names.
 """
 
 import argparse
@@ -52,7 +53,8 @@ def check_requirements(programs: list[str]) -> None:
     if os.geteuid() != 0:
         raise BenchmarkError("only root can create the machines")
     target = Path(os.environ.setdefault("CARGO_TARGET_DIR", str(Path.home() / ".cache/kosfs/target")))
-    binaries = [str(target / "release" / name) for name in ("kos", "fabricd", "mount-kosfs")]
+    built = target / os.environ.get("KOS_PROFILE", "release")
+    binaries = [str(built / name) for name in ("kos", "fabricd", "mount-kosfs")]
     if missing := [program for program in binaries + programs if not shutil.which(program)]:
         raise BenchmarkError(f"missing programs: {', '.join(missing)}")
 

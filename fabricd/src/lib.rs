@@ -12,6 +12,7 @@
 //! - `sessions`: tracks each mount's open files, locks and leases.
 //! - `maintenance`: runs the background threads.
 //! - `jobs`: runs jobs.
+//! - `daemon`: implements the modes of the `fabricd` executable. No other module imports it.
 //! - `metrics`: collects metrics.
 //! - `rescue` and `restore`: recover data offline.
 //!
@@ -25,6 +26,7 @@
 
 mod committer;
 mod counters;
+mod daemon;
 mod events;
 pub mod gpus;
 mod jobs;
@@ -43,6 +45,7 @@ mod storage;
 mod sync;
 
 pub use counters::Counters;
+pub use daemon::entry::main;
 pub use events::EventLog;
 pub use jobs::slurm_scripts::{SLURM_COMMANDS, slurm_script};
 pub use jobs::workers::{AGENTS_MAX, WorkerStatus, Workers};

@@ -1,15 +1,20 @@
 //! Fault injection for tests. A *failpoint* is a named place in the commit path at which a test can cause a
 //! failure.
 //!
-//! Failpoints work only with the Cargo feature `faults`. Installed binaries lack that feature, so their
-//! failpoints do nothing.
-//!
-//! The environment variable `KOS_FAULTS` selects the faults. It is a comma-separated list:
+//! Failpoints do nothing until [`arm`] is called. Only the test program `fabricd-faults` calls it, with the
+//! value of the environment variable `KOS_FAULTS`. That value is a comma-separated list:
 //! - `POINT=ACTION@N` injects a fault the Nth time that the failpoint is reached.
 //! - `POINT=ACTION@NxM` injects it M times in a row, starting with the Nth time.
 //! - `no-fsync` skips the fsync calls in kosfs's own code.
 //!
 //! The actions `io` and `nospace` return disk errors, and `abort` kills the process.
+
+use std::io;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use kos_types::{Error, Kind, Result};
+use rustix::io::Errno;
 
 /// All points at which tests can inject a fault, in the order in which written data passes them.
 pub const POINTS: [&str; 15] = [
@@ -65,121 +70,93 @@ pub const DISK_EMPTY: &str = "disk-empty";
 /// disks.
 pub const DISK_CLEARED: &str = "disk-cleared";
 
-/// Marks a failpoint in the calling code. Does nothing, because this build lacks the feature `faults`.
+static PLAN: OnceLock<Plan> = OnceLock::new();
+
+#[derive(Debug, Default)]
+struct Plan {
+    no_fsync: bool,
+    faults: Vec<Fault>,
+}
+
+#[derive(Debug)]
+struct Fault {
+    point: String,
+    /// The error to inject, or `None` to abort the process.
+    error: Option<Errno>,
+    /// When to start injecting the fault. For example, 3 means the third time that the failpoint is
+    /// reached. The next field says how many times in a row the fault is injected.
+    first: u64,
+    count: u64,
+    passes: AtomicU64,
+}
+
+impl Plan {
+    fn parse(text: &str) -> Option<Self> {
+        let mut plan = Self::default();
+        for item in text.split(',').filter(|item| !item.is_empty()) {
+            if item == "no-fsync" {
+                plan.no_fsync = true;
+            } else {
+                plan.faults.push(Fault::parse(item)?);
+            }
+        }
+        Some(plan)
+    }
+}
+
+impl Fault {
+    fn parse(item: &str) -> Option<Self> {
+        let (point, rest) = item.split_once('=')?;
+        let (action, passes) = rest.split_once('@')?;
+        let (first, count) = passes.split_once('x').unwrap_or((passes, "1"));
+        let error = match action {
+            "io" => Some(Errno::IO),
+            "nospace" => Some(Errno::NOSPC),
+            "abort" => None,
+            _ => return None,
+        };
+        let (first, count) = (first.parse().ok()?, count.parse().ok()?);
+        let known = POINTS.contains(&point);
+        known.then(|| Self { point: point.to_owned(), error, first, count, passes: AtomicU64::new(0) })
+    }
+}
+
+/// Arms this process's failpoints with a list of faults.
 ///
 /// # Errors
-/// Never fails in this build.
-#[cfg(not(feature = "faults"))]
-#[inline(always)]
-pub const fn at(_point: &'static str) -> std::io::Result<()> {
+/// The list is malformed, or the failpoints are already armed.
+pub fn arm(faults: &str) -> Result<()> {
+    let plan = Plan::parse(faults)
+        .ok_or_else(|| Error::new(Kind::Invalid, format!("invalid list of faults: {faults:?}")))?;
+    PLAN.set(plan).map_err(|_| Error::new(Kind::Invalid, "the failpoints are already armed"))
+}
+
+/// Marks a failpoint in the calling code. Counts how often it is reached, and injects a fault when
+/// `KOS_FAULTS` asks for one.
+///
+/// # Errors
+/// The injected error.
+pub fn at(point: &'static str) -> io::Result<()> {
+    let Some(plan) = PLAN.get() else { return Ok(()) };
+    for fault in plan.faults.iter().filter(|fault| fault.point == point) {
+        let pass = fault.passes.fetch_add(1, Ordering::SeqCst) + 1;
+        if pass < fault.first || pass - fault.first >= fault.count {
+            continue;
+        }
+        kos_types::log!("fault: {point}, pass {pass}: {:?}", fault.error);
+        match fault.error {
+            Some(errno) => return Err(errno.into()),
+            None => {
+                kos_types::flush_log();
+                std::process::abort()
+            }
+        }
+    }
     Ok(())
 }
 
-/// Whether fsync calls should be skipped, which is never the case without the feature `faults`.
-#[cfg(not(feature = "faults"))]
+/// Whether `KOS_FAULTS` asks to skip fsync calls.
 #[must_use]
-#[inline(always)]
-pub const fn fsync_is_out() -> bool {
-    false
-}
-
-#[cfg(feature = "faults")]
-pub use on::{at, fsync_is_out};
-
-#[cfg(feature = "faults")]
-mod on {
-    use std::io;
-    use std::sync::OnceLock;
-    use std::sync::atomic::{AtomicU64, Ordering};
-
-    use rustix::io::Errno;
-
-    use super::POINTS;
-
-    static PLAN: OnceLock<Plan> = OnceLock::new();
-
-    #[derive(Debug, Default)]
-    struct Plan {
-        no_fsync: bool,
-        faults: Vec<Fault>,
-    }
-
-    #[derive(Debug)]
-    struct Fault {
-        point: String,
-        /// The error to inject, or `None` to abort the process.
-        error: Option<Errno>,
-        /// When to start injecting the fault. For example, 3 means the third time that the failpoint is
-        /// reached. The next field says how many times in a row the fault is injected.
-        first: u64,
-        count: u64,
-        passes: AtomicU64,
-    }
-
-    impl Plan {
-        fn get() -> &'static Self {
-            PLAN.get_or_init(|| {
-                let text = std::env::var("KOS_FAULTS").unwrap_or_default();
-                Self::parse(&text).unwrap_or_else(|| panic!("KOS_FAULTS: cannot read {text:?}"))
-            })
-        }
-
-        fn parse(text: &str) -> Option<Self> {
-            let mut plan = Self::default();
-            for item in text.split(',').filter(|item| !item.is_empty()) {
-                if item == "no-fsync" {
-                    plan.no_fsync = true;
-                } else {
-                    plan.faults.push(Fault::parse(item)?);
-                }
-            }
-            Some(plan)
-        }
-    }
-
-    impl Fault {
-        fn parse(item: &str) -> Option<Self> {
-            let (point, rest) = item.split_once('=')?;
-            let (action, passes) = rest.split_once('@')?;
-            let (first, count) = passes.split_once('x').unwrap_or((passes, "1"));
-            let error = match action {
-                "io" => Some(Errno::IO),
-                "nospace" => Some(Errno::NOSPC),
-                "abort" => None,
-                _ => return None,
-            };
-            let (first, count) = (first.parse().ok()?, count.parse().ok()?);
-            let known = POINTS.contains(&point);
-            known.then(|| Self { point: point.to_owned(), error, first, count, passes: AtomicU64::new(0) })
-        }
-    }
-
-    /// Marks a failpoint in the calling code. Counts how often it is reached, and injects a fault when
-    /// `KOS_FAULTS` asks for one.
-    ///
-    /// # Errors
-    /// The injected error.
-    pub fn at(point: &'static str) -> io::Result<()> {
-        for fault in Plan::get().faults.iter().filter(|fault| fault.point == point) {
-            let pass = fault.passes.fetch_add(1, Ordering::SeqCst) + 1;
-            if pass < fault.first || pass - fault.first >= fault.count {
-                continue;
-            }
-            kos_types::log!("fault: {point}, pass {pass}: {:?}", fault.error);
-            match fault.error {
-                Some(errno) => return Err(errno.into()),
-                None => {
-                    kos_types::flush_log();
-                    std::process::abort()
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Whether `KOS_FAULTS` asks to skip fsync calls.
-    #[must_use]
-    pub fn fsync_is_out() -> bool {
-        Plan::get().no_fsync
-    }
+pub fn fsync_is_out() -> bool {
+    PLAN.get().is_some_and(|plan| plan.no_fsync)
 }

@@ -1,24 +1,24 @@
 #!/usr/bin/env bash
-# Boots Debian 12 on machines of its own, which install, use and remove the package: run.sh PACKAGE.deb
-# First one alone (alone.sh), then two with a network that no other machine is in (first.sh, second.sh).
+# Boots Debian 12 on machines of its own, which install, use and remove the packages of `make dist`: run.sh DIR
+# First single machines (alone.sh, tarball.sh, rpm.sh), then two with a network that no other machine is in (first.sh, second.sh).
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
-package=$(realpath "${1:?usage: run.sh PACKAGE.deb}")
-base=${CARGO_TARGET_DIR:?make sets it}/debian-12.tar
+dist=$(realpath "${1:?usage: run.sh DIR}")
+base=${CARGO_TARGET_DIR:?make sets it}/debian-12-with-rpm.tar
 # Seconds for a boot and what is tried after it, which takes ten; a busy machine needs more.
 limit=600
 
 if [ "$(id -u)" != 0 ]; then
-    exec sudo env CARGO_TARGET_DIR="$CARGO_TARGET_DIR" "$0" "$package"
+    exec sudo env CARGO_TARGET_DIR="$CARGO_TARGET_DIR" "$0" "$dist"
 fi
 if [ ! -s "$base" ]; then
     echo "boot: fetching a Debian 12"
-    mmdebstrap --quiet --variant=minbase --include=systemd-sysv,dbus,fuse3,attr,acl,curl,libstdc++6 \
+    mmdebstrap --quiet --variant=minbase --include=systemd-sysv,dbus,fuse3,attr,acl,curl,rpm \
         bookworm "$base.new.tar"
     mv "$base.new.tar" "$base"
 fi
 if [ -z "${BOOT_NETWORK:-}" ]; then
-    exec unshare --net env BOOT_NETWORK=1 "$0" "$package"
+    exec unshare --net env BOOT_NETWORK=1 "$0" "$dist"
 fi
 ip link set lo up
 ip link add lan type bridge
@@ -33,10 +33,10 @@ mkdir "$dir/shared"
 
 # machine NAME NUMBER: it boots until it says that all passed, or something is wrong
 machine() {
-    local name=$1 number=$2 root=$dir/$1 options status
+    local name=$1 number=$2 root=$dir/$1 options status format
     mkdir "$root"
     tar --extract --numeric-owner --xattrs --file "$base" --directory "$root"
-    cp "$package" "$root/root/kosfs.deb"
+    for format in deb rpm tar.gz; do cp "$dist"/kosfs*."$format" "$root/root/kosfs.$format"; done
     install -m 0755 "$here/lib.sh" "$here/$name.sh" "$root/root/"
     cat >"$root/etc/systemd/system/trial.service" <<UNIT
 [Service]
@@ -76,7 +76,10 @@ UNIT
     return 1
 }
 
+(cd "$dist" && sha256sum --quiet --check SHA256SUMS)
 machine alone 9
+machine tarball 8
+machine rpm 7
 machine first 1 &
 first=$!
 machine second 2 || { wait "$first" || true; exit 1; }

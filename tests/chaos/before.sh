@@ -7,5 +7,8 @@ target=$1
 sources=$(mktemp -d)
 trap 'rm -rf "$sources"' EXIT
 # With the time of now: cargo is to see that they are other ones.
-git archive "${2:-be8417ba}" | tar -x --touch -C "$sources"
+git archive "${2:-4a0ff05c}" | tar -x --touch -C "$sources"
+# Release 0.2.0 has no compression libraries. With the prebuilt RocksDB, it would open files that the real release cannot.
+export ROCKSDB_LIB_DIR=${CARGO_TARGET_DIR:?make sets it}/rocksdb-source ROCKSDB_STATIC=1
+tools/rocksdb-source.sh "$ROCKSDB_LIB_DIR"
 cargo build --release --locked --workspace --manifest-path "$sources/Cargo.toml" --target-dir "$target"

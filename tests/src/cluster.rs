@@ -307,7 +307,7 @@ mod tests {
         let dir = crate::repository().join("tests");
         let list = fs::read_to_string(dir.join("cluster-tests.txt")).expect("the list");
         for line in list.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
-            let test = line.strip_prefix("test ").or_else(|| line.strip_prefix("soak ")).expect(line);
+            let test = line.strip_prefix("test-full ").or_else(|| line.strip_prefix("soak ")).expect(line);
             let (module, name) = test.rsplit_once("::").expect(line);
             let modules = ["node", "jobs", "socket"]
                 .map(|program| dir.join("tests").join(program).join(module.replace("::", "/")));

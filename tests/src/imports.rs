@@ -49,7 +49,7 @@ fn modules(root: &Path, at: &Module, found: &mut BTreeMap<Module, PathBuf>) {
         let path = entry.expect("an entry").path();
         let name = path.file_stem().expect("a name").to_string_lossy().into_owned();
         // Skip binaries. Each is a separate crate, in which `crate::` does not refer to the library.
-        if name == "main" || path.join("main.rs").exists() {
+        if name == "main" || name == "bin" {
             continue;
         }
         let module = match name.as_str() {
@@ -181,6 +181,14 @@ fn layers_import_only_lower_layers() {
                 assert!(is_allowed, "{root}/{file}.rs imports {other}.rs");
             }
         }
+    }
+}
+
+#[test]
+fn no_module_of_fabricd_imports_the_daemon() {
+    for (file, imported) in graph(&crate::repository().join("fabricd/src")) {
+        let found = imported.iter().find(|other| other.starts_with("daemon/"));
+        assert!(file.starts_with("daemon/") || found.is_none(), "{file}.rs imports {found:?}");
     }
 }
 

@@ -36,7 +36,6 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
@@ -118,32 +117,10 @@ pub fn copy_binary(name: &str, to: &Path) {
     fs::copy(binary(name), to).unwrap_or_else(|e| panic!("copy {name} to {}: {e}", to.display()));
 }
 
-/// Builds a daemon binary that supports fault injection, and returns its path. Regular binaries lack this
-/// support. The environment variable `KOS_FAULTS` selects the faults at run time. Only the workspace's crates
-/// are recompiled.
+/// Returns the path of the daemon that injects the faults listed in the environment variable `KOS_FAULTS`.
 #[must_use]
 pub fn faulty_daemon() -> PathBuf {
-    static BUILT: OnceLock<PathBuf> = OnceLock::new();
-    let build = || {
-        let own = std::env::current_exe().expect("own path");
-        // The test executable is in TARGET/release/deps.
-        let target = own.ancestors().nth(3).expect("a target directory");
-        // Cargo describes the test's package in these variables, and the build script of `ring` watches them. If
-        // they were passed on, both this build and the next would recompile everything that depends on `ring`.
-        let is_inherited =
-            |name: &str| !name.starts_with("CARGO_PKG_") && !name.starts_with("CARGO_MANIFEST_");
-        let status = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
-            .env_clear()
-            .envs(std::env::vars_os().filter(|(name, _)| is_inherited(&name.to_string_lossy())))
-            .args(["build", "--quiet", "--release", "--locked", "--workspace"])
-            .args(["--features", "fabricd/faults", "--bin", "fabricd-faults", "--target-dir"])
-            .arg(target)
-            .current_dir(repository())
-            .status();
-        assert!(status.expect("cargo").success(), "fabricd-faults does not build");
-        target.join("release/fabricd-faults")
-    };
-    BUILT.get_or_init(build).clone()
+    binary("fabricd-faults")
 }
 
 /// Counts the events of one kind in the contents of `sys/events`. Only the second field of each line is

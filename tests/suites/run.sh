@@ -22,7 +22,7 @@ while [[ "${1:-}" = --* ]]; do
 done
 wanted=" $* "
 
-"$here/tools.sh"
+if [ "$*" = pjdfstest ]; then "$here/tools.sh" pjdfstest; else "$here/tools.sh"; fi
 
 # Mounting needs root.
 [ "$(id -u)" = 0 ] || exec sudo -E env PATH="$PATH" "$0" "${options[@]}"

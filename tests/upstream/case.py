@@ -138,7 +138,7 @@ def test(*tags: str) -> Callable[[Body], None]:
     each-server   also runs against the other servers
     standalone    runs on the standalone node
     alone         disturbs other tests, or is disturbed by them
-    soak          is too slow for `make test`
+    soak          is too slow for `make test-full`
     """
     assert set(tags) <= {"each-server", "standalone", "alone", "soak"}, tags
     return lambda body: TESTS.append(Test(body, tags))

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
-use fabricd::{MetadataServer, Workers, gpus};
 use kos_rpc::local_hostname as host;
 use kos_types::{Error, Kind, NodeId, Result};
+
+use crate::{MetadataServer, Workers, gpus};
 
 const HELP: &str = "\
 sync     make all earlier writes durable; returns when that is done

@@ -36,10 +36,10 @@ impl DaemonView {
         let agents = self.workers.expected().iter().filter(|name| **name != host());
         files.extend(agents.flat_map(|name| self.agent_files(name, name)));
         let script = |name| {
-            let read = Box::new(move || fabricd::slurm_script(name).into_bytes());
+            let read = Box::new(move || crate::slurm_script(name).into_bytes());
             ControlFile { path: format!("bin/{name}"), read, live: false, write: None, query: None }
         };
-        files.extend(fabricd::SLURM_COMMANDS.map(script));
+        files.extend(crate::SLURM_COMMANDS.map(script));
         // List the files of release 0.1.0 first, so that their inode numbers do not change. A file's position
         // determines its inode number, and open descriptors keep using that number across an upgrade.
         files.sort_by_key(|file| !is_in_first_release(&file.path));

@@ -11,11 +11,11 @@ use std::thread;
 use std::time::Duration;
 
 use clap::Parser;
-use fabricd::gpus;
 use kos_kernels::gpu_memory::{listen, socket};
 use kos_types::{Error, Kind, Result};
 
 use super::process::{raise_open_file_limit, watch_signals};
+use crate::gpus;
 
 /// The command-line argument that selects this mode of `fabricd`.
 pub(crate) const MODE: &str = "gpu-memory";

@@ -13,9 +13,6 @@ use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use fabricd::{
-    MetadataServer, NodeOptions, Runner, RunnerOptions, Sessions, ShardNode, TermStart, sync_membership,
-};
 use kos_replication::Replica;
 use kos_rpc::{
     CertificateAuthority, Identity, MemberEntry, MemberList, NetworkListener, Server, ShardIo,
@@ -31,6 +28,9 @@ use super::predecessor::{self, Predecessor};
 use super::process::raise_open_file_limit;
 use super::published::{RUN, RunFile, publish};
 use super::socket::SocketHost;
+use crate::{
+    MetadataServer, NodeOptions, Runner, RunnerOptions, Sessions, ShardNode, TermStart, sync_membership,
+};
 
 /// The files that hold a node's own TLS certificate and key.
 const IDENTITY_FILES: [&str; 2] = ["cert.pem", "key.pem"];

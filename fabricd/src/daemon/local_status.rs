@@ -7,11 +7,11 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
-use fabricd::{DiskStatus, ShardNode};
 use kos_replication::Replica;
 use serde::Serialize;
 
 use super::published::publish;
+use crate::{DiskStatus, ShardNode};
 
 /// The interval between checks for a change of status.
 const PERIOD: Duration = Duration::from_millis(500);

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use fabricd::{MetadataServer, Workers};
 use kos_core::job::{JobListFilter, why_kind};
 use kos_fuse::{ControlFile, FIND, QueryControl, search_table};
+
+use crate::{MetadataServer, Workers};
 
 pub(super) fn all(node: &Arc<MetadataServer>, workers: &Arc<Workers>) -> [ControlFile; 10] {
     let file = |path: &str, make: fn(&MetadataServer, &Workers) -> String| {

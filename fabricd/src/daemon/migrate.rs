@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
-use fabricd::migrate::{self, Proof};
-use fabricd::{MetadataServer, NodeOptions};
 use kos_rpc::MemberList;
+
+use crate::migrate::{self, Proof};
+use crate::{MetadataServer, NodeOptions};
 
 pub(crate) const MODE: &str = "--migrate";
 
@@ -44,11 +45,11 @@ pub(crate) fn run(args: Args) -> ExitCode {
     // result from the exit status.
     let report = |line: &str| _ = writeln!(io::stdout(), "{line}");
     let mut dirs = vec![args.state];
-    let prepared = super::super::resolve_data_dirs(&mut dirs).and_then(|()| {
+    let prepared = super::args::resolve_data_dirs(&mut dirs).and_then(|()| {
         if args.create {
             create(dirs)
         } else if args.salvage {
-            fabricd::salvage_replica(&dirs[0], &report)
+            crate::salvage_replica(&dirs[0], &report)
         } else {
             migrate::prepare(&dirs, proof, &report)
         }

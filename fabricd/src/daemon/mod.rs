@@ -10,8 +10,10 @@
 
 pub(crate) mod agent;
 mod allocator;
+mod args;
 mod commands;
 pub(crate) mod control_files;
+pub(crate) mod entry;
 pub(crate) mod gpu_memory;
 mod leadership;
 mod local_status;
@@ -36,7 +38,6 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, Sender};
 use std::time::{Duration, Instant};
 
-use fabricd::{EmbeddedMountHooks, EventLog, MetadataServer, NodeOptions, RunnerOptions, Sessions};
 use kos_fuse::{MountFlags, MountOptions, Mounted};
 use kos_kernels::gpu_memory::spawn_preloader;
 use kos_rpc::limits::CONNECTIONS_MAX;
@@ -44,13 +45,14 @@ use kos_rpc::{MemberList, NetworkListener, Remote, Server, ShardIo};
 use kos_types::state_files::NEW_CLUSTER;
 use kos_types::{Error, Kind, Result, atomic_file};
 
+use self::args::Args;
 use self::control_files::DaemonView;
 use self::process::{FILES_MIN, StopReason, raise_open_file_limit, watch_signals};
 use self::progress::ProgressLogger;
 use self::serve::{remove_run_file, serve};
 use self::socket::SocketHost;
 use self::supervised::Supervised;
-use super::{Args, agents};
+use crate::{EmbeddedMountHooks, EventLog, MetadataServer, NodeOptions, RunnerOptions, Sessions};
 
 /// The marker file that `kos up --accept-loss` creates. It permits the daemon to start even though damage to
 /// the metadata has destroyed some changes.
@@ -73,7 +75,7 @@ const THREADS_MAX: usize = 8;
 ///
 /// # Errors
 /// If startup fails, or if data could not be saved at shutdown.
-pub(crate) fn run(args: &Args) -> Result<()> {
+fn run(args: &Args) -> Result<()> {
     let began = Instant::now();
     allocator::bound_arenas();
     let mut supervised = Supervised::take(args.supervised)?;
@@ -345,5 +347,15 @@ fn embedded_mount_hooks(mounted: &Mounted) -> EmbeddedMountHooks {
     EmbeddedMountHooks {
         write_back: Box::new(move || recall.flush_and_expire()),
         flush: Box::new(move || flush.flush()),
+    }
+}
+
+/// Returns the names of the agents that this daemon starts on its machine. An agent that has the whole
+/// machine is named after the host.
+fn agents(args: &Args) -> Vec<String> {
+    let host = control_files::host();
+    match args.agents {
+        0 => vec![host],
+        count => (1..=count).map(|number| format!("{host}-{number}")).collect(),
     }
 }

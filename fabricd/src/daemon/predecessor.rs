@@ -13,9 +13,10 @@ use std::path::Path;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use fabricd::{ShardNode, TermStart};
 use kos_rpc::cluster_files;
 use kos_types::{NodeId, SessionId, detection_time};
+
+use crate::{ShardNode, TermStart};
 
 /// How long a probe waits for the previous leader's machine to accept or refuse a connection.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(250);

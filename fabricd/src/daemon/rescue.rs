@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
-use fabricd::{RescueCounts, RescueOptions};
 use kos_types::Kind;
+
+use crate::{RescueCounts, RescueOptions};
 
 /// The command-line argument that selects this mode of `fabricd`.
 pub(crate) const MODE: &str = "--rescue";
@@ -41,7 +42,7 @@ fn print_line(line: &str) {
 
 pub(crate) fn run(args: &Args) -> ExitCode {
     let wanted = RescueOptions { snapshot: args.snapshot.as_deref(), from_backup: args.from_backup };
-    match fabricd::rescue(&args.states, &args.to, wanted, &print_line) {
+    match crate::rescue(&args.states, &args.to, wanted, &print_line) {
         Ok(RescueCounts { whole, damaged, lost, .. }) => {
             let list = args.to.join("rescue.txt");
             print_line(&format!(

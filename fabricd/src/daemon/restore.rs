@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Parser;
-use fabricd::RestoreTarget;
+
+use crate::RestoreTarget;
 
 /// The command-line argument that selects this mode of `fabricd`.
 pub(crate) const MODE: &str = "--from-backup";
@@ -43,7 +44,7 @@ pub(crate) fn run(args: &Args) -> ExitCode {
         Ok(())
     };
     let done = if args.survey {
-        fabricd::survey_replicas(&args.state).map(|replicas| print_line(&replicas.to_string()))
+        crate::survey_replicas(&args.state).map(|replicas| print_line(&replicas.to_string()))
     } else {
         RestoreTarget::inspect(&args.state).and_then(restore)
     };

@@ -11,8 +11,8 @@ use kos_store::disk_queue::DiskQueues;
 use kos_types::state_files::NEW_CLUSTER;
 use kos_types::{Error, Result};
 
-use super::Args;
 use super::allocator::AllocatorTrim;
+use super::args::Args;
 use super::control_files::DaemonView;
 use super::process::StopReason;
 use super::published::{RUN, RunFile, publish};
@@ -44,7 +44,7 @@ pub(super) fn serve(
     let mut run = RunFile { pid, supervisor, outlives, mount, started, cancelled_restarts: 0 };
     publish(&state.join(RUN), &run)?;
     supervised.notify_serving();
-    fabricd::migrate::remove_old_copies(state);
+    crate::migrate::remove_old_copies(state);
     view.node.metadata_health().serving();
     let mut health = "ok\n".to_owned();
     let mut heap = AllocatorTrim::default();

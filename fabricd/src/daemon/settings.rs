@@ -3,9 +3,10 @@
 
 use std::sync::{Arc, Mutex};
 
-use fabricd::MetadataServer;
 use kos_fuse::{SettingsEdit, WriteControl};
 use kos_types::{Error, Kind, Result, lock, utf8_text};
+
+use crate::MetadataServer;
 
 /// The functions that read, validate and store one settings file, such as `sched/policy`.
 pub(super) struct Setting {

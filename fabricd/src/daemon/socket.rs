@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use fabricd::{MountDescription, Session, agent_connection};
 use kos_fuse::{ControlFile, SettingsEdit, WriteControl};
 use kos_rpc::{AgentConnection, ControlInfo, MountPeer, RpcBackend, SessionClaim};
 use kos_types::lease::ClientClock;
@@ -11,6 +10,7 @@ use kos_types::{Error, Fabric, Kind, Result, calls};
 
 use super::control_files::DaemonView;
 use super::membership::MembershipCommits;
+use crate::{MountDescription, Session, agent_connection};
 
 /// The directory of the nodes' control files.
 const NODES: &str = "nodes/";

@@ -12,7 +12,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use fabricd::{NodeOptions, ShardNode, TermStart, bootstrap_cluster, migrate, prepare_to_join, uses_raft};
 use kos_replication::ReplicaRole;
 use kos_rpc::{Identity, JoinSettings, MemberList};
 use kos_types::{Error, FailureTimeout, Kind, NodeId, Result};
@@ -21,6 +20,7 @@ use super::leadership::{self, Leadership, LocalNode};
 use super::predecessor::Predecessor;
 use super::process::{StopReason, raise_open_file_limit, watch_signals};
 use super::{allocator, local_status};
+use crate::{NodeOptions, ShardNode, TermStart, bootstrap_cluster, migrate, prepare_to_join, uses_raft};
 
 /// The interval at which the daemon checks for a cluster to join, and retries a failed start.
 const PERIOD: Duration = Duration::from_millis(500);

@@ -6,13 +6,27 @@ use std::os::fd::IntoRawFd;
 
 use kos_tests::{Daemon, faulty_daemon, wait_for};
 
+const FIRST_COMMIT_FAILS: &str = "settled=io@1";
+
 /// Starts a daemon with an injected fault: its first attempt to commit written data fails with an I/O error.
 fn faulty() -> Daemon {
     let mut daemon = Daemon::unstarted(0);
     daemon.program = faulty_daemon();
-    daemon.env = vec![("KOS_FAULTS".into(), "settled=io@1".into())];
+    daemon.env = vec![("KOS_FAULTS".into(), FIRST_COMMIT_FAILS.into())];
     daemon.spawn();
     daemon
+}
+
+#[test]
+fn installed_daemon_ignores_failpoints() {
+    let mut daemon = Daemon::unstarted(0);
+    daemon.env = vec![("KOS_FAULTS".into(), FIRST_COMMIT_FAILS.into())];
+    daemon.spawn();
+    let mut file = File::create(daemon.mem().join("file")).expect("create");
+    file.write_all(b"kept").expect("write");
+    file.sync_all().expect("the first commit succeeds");
+    close(file).expect("close");
+    daemon.stop();
 }
 
 #[test]

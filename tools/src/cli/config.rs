@@ -17,7 +17,7 @@ use toml::de::{DeTable, DeValue};
 
 const FILE: &str = "/etc/kosfs.toml";
 /// The packaged configuration file, which has a commented-out example of each key.
-const INSTALLED: &str = include_str!("../../debian/kosfs.toml");
+const INSTALLED: &str = include_str!("../../package/kosfs.toml");
 /// The two options that select a node, `--state` and `--mount`.
 ///
 /// Commands that start a node read both options from the configuration file. Any other command reads one of

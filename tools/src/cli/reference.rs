@@ -8,7 +8,7 @@ use std::path::Path;
 
 const PAGE: &str = "docs/reference/commands.md";
 const UPDATE_VARIABLE: &str = "KOS_UPDATE_REFERENCE";
-const MOUNT_HELP: &str = include_str!("../mount/help.txt");
+const MOUNT_HELP: &str = include_str!("../../mount/src/help.txt");
 
 fn regenerate_command() -> String {
     format!("{UPDATE_VARIABLE}=1 cargo test -p kos-tools --lib cli::reference")

@@ -6,12 +6,13 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::Duration;
 
-use fabricd::agent_protocol::{DeviceStatus, GPU_LOST, GpuOutage, RdmaPort};
-use fabricd::gpus::{self, GpuFaults, GpuHealth};
-use fabricd::machine;
 use kos_kernels::{Attempt, Ended, Gpu, HardwareSettings, Task, network_devices};
 use kos_types::{Error, Kind, Result};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use crate::agent_protocol::{DeviceStatus, GPU_LOST, GpuOutage, RdmaPort};
+use crate::gpus::{self, GpuFaults, GpuHealth};
+use crate::machine;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 

@@ -5,11 +5,12 @@ use std::fs;
 use std::path::Path;
 use std::str::FromStr;
 
-use fabricd::agent_protocol::WorkerResources;
-use fabricd::{gpus, machine};
 use kos_kernels::{Gpu, HardwareSettings};
 use kos_types::{Error, Result};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+
+use crate::agent_protocol::WorkerResources;
+use crate::{gpus, machine};
 
 /// One agent's part of a shared machine. The cores, memory and GPUs are divided into equal parts. The `total`
 /// field is the count of parts, and the `number` field is this part's index, starting at 0.

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use fabricd::agent_protocol::{AgentMessage, Json, LEASE_MARGIN, LeaderMessage, LeaderMessageResult};
 use kos_kernels::Executor as _;
 use kos_kernels::launch::now;
 use kos_rpc::{AgentConnection, ConnectError};
 use kos_types::{Error, Kind, Result, detection_time};
 
 use super::{Agent, AgentEvent, AssignedAttempt, DaemonLocation, LeaderLink, MOUNT_PROBE_TIMEOUT, remote};
+use crate::agent_protocol::{AgentMessage, Json, LEASE_MARGIN, LeaderMessage, LeaderMessageResult};
 
 /// The initial delay between attempts to connect to a local daemon.
 const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(20);

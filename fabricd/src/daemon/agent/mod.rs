@@ -35,10 +35,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use fabricd::agent_lock;
-use fabricd::agent_protocol::{
-    AgentInfo, AgentMessage, Json, LeaderMessage, LeaderMessageResult, RENEWAL_INTERVAL, Serving,
-};
 use kos_kernels::launch::now;
 use kos_kernels::{
     Attempt, AttemptCommand, Ended, ExecutorEvent, HardwareSettings, KERNEL, LiveUsage, NativeExecutor,
@@ -56,6 +52,11 @@ use devices::{DeviceCheck, DeviceMonitor};
 use discover::MachineSlice;
 use mount_probe::MountMonitor;
 use services::ServiceProxy;
+
+use crate::agent_lock;
+use crate::agent_protocol::{
+    AgentInfo, AgentMessage, Json, LeaderMessage, LeaderMessageResult, RENEWAL_INTERVAL, Serving,
+};
 
 /// How long the agent waits for the mount to answer a probe, before and after a job.
 const MOUNT_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -326,7 +327,7 @@ fn work(args: Args) -> Result<()> {
         has_images,
         has_ranks,
         has_services,
-        features: fabricd::agent_protocol::FEATURES.map(str::to_owned).into(),
+        features: crate::agent_protocol::FEATURES.map(str::to_owned).into(),
         measures: true,
         devices: None,
         shared_gpus: Vec::new(),

@@ -3,11 +3,12 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use fabricd::agent_protocol::{EXIT_LOST, OUTPUT_LOST};
 use kos_fuse::probe::{self, ProbeOutcome};
 use kos_kernels::Ended;
 use kos_types::{Losses, xattr};
 use rustix::io::Errno;
+
+use crate::agent_protocol::{EXIT_LOST, OUTPUT_LOST};
 
 /// How long the agent waits for the mount to commit its buffered writes. This is longer than any request from
 /// the mount can take, provided that the leader is reachable.

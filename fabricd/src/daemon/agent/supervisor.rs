@@ -10,9 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use fabricd::agent_lock;
 use kos_rpc::AgentCommand;
 use kos_types::{Error, Result};
+
+use crate::agent_lock;
 
 /// An agent's exit counts as quick if the agent ran for less than this time. After two quick exits in a row,
 /// the supervisor waits this long before it restarts the agent. This slows down a restart loop.

@@ -4,7 +4,6 @@ use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use fabricd::{NodeOutage, gpus, machine};
 use kos_fuse::{ControlFile, WriteControl};
 use kos_replication::LeaderHandle;
 use kos_rpc::{MachinePart, is_host_local, local_hostname as host};
@@ -13,6 +12,7 @@ use kos_types::{NodeId, Result};
 use super::super::commands;
 use super::health::health;
 use super::view::{DaemonView, replica_state};
+use crate::{NodeOutage, gpus, machine};
 
 fn removable_line(is_removable: bool) -> String {
     format!("may_go {}\n", if is_removable { "yes" } else { "no" })

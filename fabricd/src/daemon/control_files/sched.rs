@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use fabricd::MetadataServer;
 use kos_core::settings::check_policy;
 use kos_fuse::{ControlFile, jobs_table};
 
 use super::super::settings::Setting;
 use super::view::DaemonView;
+use crate::MetadataServer;
 
 impl DaemonView {
     /// Returns the scheduler's control files, under `/kos/sched`.

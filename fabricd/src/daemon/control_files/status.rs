@@ -1,13 +1,13 @@
 //! Builds the status report, which `sys/status` and `kos status` show.
 
-use fabricd::{
-    ClusterStatus, MountDescription, MountStatus, NodeStatus, PoolSpace, Redundancy, StorageNodeInfo,
-};
 use kos_rpc::{JoinToken, local_hostname as host, rack};
 use kos_types::{Fabric, NodeId, Result, SpaceUsage};
 
 use super::health::{format_node_ids, health};
 use super::view::{DaemonView, replica_state};
+use crate::{
+    ClusterStatus, MountDescription, MountStatus, NodeStatus, PoolSpace, Redundancy, StorageNodeInfo,
+};
 
 /// Returns a warning if the loss of a single data directory would destroy some stripes. The warning is
 /// omitted while any stripe needs repair.

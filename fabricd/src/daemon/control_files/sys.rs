@@ -3,7 +3,6 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use fabricd::{MetadataServer, gpus, metric_header};
 use kos_core::settings::check_snapshots;
 use kos_fuse::ControlFile;
 use kos_kernels::gpu_memory;
@@ -11,6 +10,7 @@ use kos_types::{Fabric, Result};
 
 use super::super::settings::Setting;
 use super::view::DaemonView;
+use crate::{MetadataServer, gpus, metric_header};
 
 impl DaemonView {
     pub(super) fn sys_files(self: &Arc<Self>) -> Vec<ControlFile> {

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use fabricd::UpgradeStatus;
 use kos_fuse::WriteControl;
 use kos_types::{Error, Kind, NodeId, Result};
 
 use super::view::DaemonView;
+use crate::UpgradeStatus;
 
 impl DaemonView {
     /// Returns the state of an unfinished upgrade.

@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use fabricd::{MetadataServer, Sessions, StorageNodeInfo, Workers};
 use kos_core::cluster::ClusterState;
 use kos_fuse::ControlFile;
 use kos_replication::LeaderHandle;
 use kos_types::NodeId;
+
+use crate::{MetadataServer, Sessions, StorageNodeInfo, Workers};
 
 /// The parts of the daemon from which the status report and the control files are generated.
 pub(crate) struct DaemonView {

@@ -4,9 +4,10 @@ use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use fabricd::agent_protocol::InstanceHealth;
 use kos_core::job::spec::Service;
 use kos_kernels::ServiceEndpoint;
+
+use crate::agent_protocol::InstanceHealth;
 
 /// The interval between health checks. The shorter `PERIOD_STARTING` applies until the first check passes.
 const PERIOD: Duration = Duration::from_secs(1);

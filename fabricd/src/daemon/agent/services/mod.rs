@@ -25,7 +25,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::thread;
 
-use fabricd::agent_protocol::{PublicAddresses, Routes, Serving};
 use kos_kernels::{Attempt, ServiceEndpoint};
 use kos_rpc::GatewayIdentity;
 use kos_types::{Error, Kind, Result};
@@ -33,6 +32,8 @@ use rustix::rand::{GetRandomFlags, getrandom};
 
 use listener::ServiceListener;
 use table::RoutingTable;
+
+use crate::agent_protocol::{PublicAddresses, Routes, Serving};
 
 /// The agent's service proxy: its routing table and its listening ports.
 pub(super) struct ServiceProxy {

@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use fabricd::agent_protocol::{InstanceHealth, InstanceRoute, RouteState, Routes};
 use kos_kernels::{Attempt, ServiceEndpoint};
 use kos_types::lock;
+
+use crate::agent_protocol::{InstanceHealth, InstanceRoute, RouteState, Routes};
 
 /// After a failed connection to a service instance, the proxy prefers other instances for this long. This
 /// gives the leader time to send updated routes.

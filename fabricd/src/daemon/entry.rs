@@ -1,0 +1,156 @@
+//! The entry point of the `fabricd` executable. It parses the arguments and selects a mode.
+//!
+//! By default the process is a standalone node, with the metadata server and the mount in one process. The
+//! other modes are:
+//!
+//! - `--supervise`: the supervisor that restarts a standalone node.
+//! - `--store`: a cluster node.
+//! - `--agent`: the agent that runs jobs.
+//! - `launch`: the helper that starts an agent's tasks.
+//! - `gpu-memory`: the process that holds files in GPU memory.
+//! - `--rescue` and `--from-backup`: offline recovery tools.
+
+use std::ffi::OsString;
+use std::io::{self, Write as _};
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::process::{Command, ExitCode};
+
+use clap::Parser;
+use kos_fuse::probe;
+use kos_fuse::supervisor::holds_mount;
+use kos_kernels::launch::SandboxConfig;
+use kos_rpc::{MemberList, cluster_files};
+use kos_types::{Error, Kind, Result};
+
+use super::args::{Args, resolve_data_dirs};
+use super::{agent, gpu_memory, migrate, rescue, restore, run, store};
+
+/// The name of a file in the data directory. The file tells the supervisor which binary to use when it next
+/// starts the daemon.
+const UPGRADE: &str = "upgrade";
+
+/// Runs the daemon in the mode that the command line selects.
+pub fn main() -> ExitCode {
+    let args: Vec<OsString> = std::env::args_os().collect();
+    if let [_, mode, mount, hidden @ ..] = &args[..]
+        && mode == "launch"
+    {
+        return launch(mount.into(), hidden);
+    }
+    if let [_, mode, options @ .., dir] = &args[..]
+        && mode == probe::MODE
+    {
+        let written = writeln!(
+            io::stdout(),
+            "{}",
+            probe::outcome(dir.as_ref(), options.iter().any(|word| word == "--fsync"))
+        );
+        return exit_with(written.map_err(|e| Error::io("probe", &e)));
+    }
+    if args.get(1).is_some_and(|mode| mode == "--agent") {
+        return exit_with(agent::run(agent::Args::parse()));
+    }
+    if args.get(1).is_some_and(|mode| mode == "--store") {
+        let args = store::Args::parse();
+        detach();
+        kos_types::start_overload_monitor();
+        return exit_with(store::run(args));
+    }
+    if args.get(1).is_some_and(|mode| mode == rescue::MODE) {
+        return rescue::run(&rescue::Args::parse());
+    }
+    if args.get(1).is_some_and(|mode| mode == migrate::MODE) {
+        return migrate::run(migrate::Args::parse());
+    }
+    if args.get(1).is_some_and(|mode| mode == restore::MODE) {
+        return restore::run(&restore::Args::parse());
+    }
+    if args.get(1).is_some_and(|mode| mode == gpu_memory::MODE) {
+        detach();
+        return exit_with(gpu_memory::run(&gpu_memory::Args::parse_from(&args[1..])));
+    }
+    let argv = args;
+    let mut args = Args::parse();
+    detach();
+    if let Err(e) = resolve_data_dirs(&mut args.state) {
+        return exit_with(Err(e));
+    }
+    if let Err(e) = exec_cluster_mount(&args) {
+        return exit_with(Err(e));
+    }
+    if args.supervise {
+        let code = supervise(&args, argv);
+        kos_types::flush_log();
+        return code;
+    }
+    exit_with(run(&args))
+}
+
+fn detach() {
+    // Detach from the terminal with `setsid`. The call fails only if this process is a process group leader.
+    // That is harmless: the process is then either detached already, or was started by hand from a shell.
+    if let Err(e) = rustix::process::setsid()
+        && rustix::process::getsid(None) != Ok(rustix::process::getpid())
+    {
+        kos_types::log!("fabricd: cannot detach from the parent's session: {e}");
+    }
+    kos_types::start_log_thread();
+}
+
+fn exit_with(how: Result<()>) -> ExitCode {
+    let how = how.inspect_err(|e| kos_types::log_error!("fabricd: {e}"));
+    kos_types::flush_log();
+    // Exit without running exit handlers. They would free the TLS library's random number generator, and the
+    // process would abort if another thread were still using the generator.
+    signal_hook::low_level::exit(how.is_err().into())
+}
+
+/// Switches to cluster mode if this node was started as standalone but now belongs to a cluster. Returns `Ok`
+/// if the node is still standalone.
+///
+/// The switch replaces this process with `kos go-on`. The supervisor has kept the mount alive. The new
+/// command takes the mount over and connects it to the cluster's leader.
+fn exec_cluster_mount(args: &Args) -> Result<()> {
+    let Some(state) = args.state.first() else { return Ok(()) };
+    if !state.join(cluster_files::JOINED).exists() && !MemberList::load(state)?.spans_machines() {
+        return Ok(());
+    }
+    if !args.supervised || !holds_mount() {
+        return Err(Error::new(Kind::Invalid, "this machine belongs to a cluster; start it with `kos up`"));
+    }
+    let own = std::env::current_exe().map_err(|e| Error::io("cannot find the path of this program", &e))?;
+    let mut command = Command::new(own.with_file_name("kos"));
+    command.arg("go-on").arg(state).arg(&args.mount).arg(args.tier_ram.to_string());
+    command.arg("--agents").arg(args.agents.to_string());
+    Err(Error::io("kos go-on", &command.exec()))
+}
+
+/// Runs this process as the supervisor. The supervisor starts the same executable again as the daemon, and
+/// passes on the other command-line arguments.
+fn supervise(args: &Args, argv: Vec<OsString>) -> ExitCode {
+    let program = match std::env::current_exe() {
+        Ok(program) => program,
+        Err(e) => {
+            kos_types::log_error!("fabricd: supervisor: cannot find the path of this program: {e}");
+            return ExitCode::FAILURE;
+        }
+    };
+    let argv: Vec<OsString> = argv.into_iter().skip(1).filter(|word| word != "--supervise").collect();
+    let upgrade = args.state.first().map_or_else(PathBuf::new, |state| state.join(UPGRADE));
+    kos_fuse::supervisor::supervise(&program, &argv, &upgrade)
+}
+
+/// Runs as an agent's launcher, the process that forks and sandboxes tasks.
+fn launch(mount: PathBuf, hidden: &[OsString]) -> ExitCode {
+    // Resolve symbolic links, because the sandbox needs the paths as the kernel sees them.
+    let mount = std::fs::canonicalize(&mount).unwrap_or(mount);
+    let hidden = hidden.iter().map(std::fs::canonicalize).collect::<io::Result<_>>();
+    match hidden.and_then(|hidden| kos_kernels::launch::run(SandboxConfig::new(mount, hidden))) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(e) => {
+            kos_types::log_error!("fabricd: launcher: {e}");
+            ExitCode::FAILURE
+        }
+    }
+}

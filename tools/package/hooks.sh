@@ -1,0 +1,23 @@
+# shellcheck shell=sh
+# The steps that the Debian package, the RPM and the tarball's installer share. build.sh includes this file in each.
+
+has_systemd() { [ -d /run/systemd/system ]; }
+
+reload_units() { ! has_systemd || systemctl daemon-reload; }
+
+# Replaces a running service without unmounting. A service that is not running is not started.
+after_install() { # BIN_DIRECTORY
+    reload_units
+    if has_systemd && systemctl --quiet is-active kosfs.service; then
+        "$1/kos" upgrade || echo "kosfs: the previous version is still running; to switch, run: systemctl restart kosfs" >&2
+    fi
+}
+
+# Stops the service, or a node that was started by hand. The data is kept.
+before_removal() { # BIN_DIRECTORY
+    ! has_systemd || systemctl stop kosfs.service
+    # The exit status 3 means that nothing was running.
+    message=$("$1/kos" down 2>&1) || [ $? = 3 ] || echo "kosfs: a node may still be running: $message" >&2
+}
+
+disable_service() { rm -f /etc/systemd/system/multi-user.target.wants/kosfs.service; }
