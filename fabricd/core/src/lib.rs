@@ -21,6 +21,7 @@ mod acl;
 mod apply;
 mod attributes;
 pub mod auto_snapshots;
+mod bounded_toml;
 pub mod cache_dir;
 pub mod cache_eviction;
 pub mod cluster;

@@ -3,10 +3,9 @@
 use alloc::format;
 
 use kos_types::Result;
-use toml::de::DeTable;
 
 use crate::job::sched::{NEEDS_END, NEEDS_RESOURCES, Quotas, SchedulingPolicy};
-use crate::{MetadataRead, auto_snapshots, keys};
+use crate::{MetadataRead, auto_snapshots, bounded_toml, keys};
 
 /// The parse errors to ignore while a file is only partly written. Each error is recognised by a substring of
 /// its message. These errors report that something is missing, and a later line could still supply it.
@@ -53,7 +52,7 @@ fn split_last_line(text: &str) -> (&str, &str) {
 }
 
 fn check_toml(start: &str, parse: impl Fn(&str) -> Result<()>) -> Result<()> {
-    let is_toml = |text: &str| DeTable::parse(text).is_ok();
+    let is_toml = |text: &str| bounded_toml::parse(text).is_ok();
     let text = if is_toml(start) { start } else { split_last_line(start).0 };
     // The text may end inside a multi-line array, so also try it with the array closed.
     let closed = format!("{text}]");

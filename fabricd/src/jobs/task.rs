@@ -1,6 +1,7 @@
 //! Turns a job's specification into the task that a worker runs: its command line, environment, paths and
 //! resource limits.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -8,7 +9,8 @@ use std::path::{Path, PathBuf};
 use kos_core::job::Variables;
 use kos_core::job::spec::{self, Array, Spec, expand};
 use kos_kernels::{Attempt, FETCHER, Image, KERNEL, ServiceEndpoint, Task};
-use kos_types::{Job, Time};
+use kos_rpc::limits::MESSAGE_BYTES_MAX;
+use kos_types::{Error, Job, Kind, Result, Time};
 
 use super::ranks::Ranks;
 use super::slurm::{SlurmAttempt, output_wrapper};
@@ -27,18 +29,20 @@ exec "$@" < <(exec tail -s 0.05 -f -n "+$(($(wc -l < ../stdout) + 1))" ../inbox 
 /// The default limit on a task's processes and threads: enough for normal programs, but too few to exhaust
 /// the machine.
 const DEFAULT_PIDS_MAX: u32 = 4096;
+/// The largest encoded task. It leaves room for the other fields of its message.
+const TASK_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 4096;
 
 /// Builds the task for one attempt on `worker`. `submitter_env` holds the variables inherited from the submitter,
-/// and `ranks` describes the other ranks of a distributed job.
+/// and `ranks` describes the other ranks of a distributed job. Fails if the task is too large.
 pub(super) fn build_task(
     job: &Job,
     attempt: Attempt,
-    spec: Spec,
+    mut spec: Spec,
     (worker, now): (&AgentInfo, Time),
     submitter_env: Variables,
     ranks: Option<&Ranks>,
     has_native_srun: bool,
-) -> Task {
+) -> Result<Task> {
     let mount = &worker.mount;
     let dir = mount.join("jobs").join(job.id.0.to_string());
     let is_restricted = !(spec.reads.is_empty() && spec.writes.is_empty());
@@ -69,7 +73,8 @@ pub(super) fn build_task(
     submitter_env.extend(has_native_srun.then(|| ("KOS_SRUN".to_owned(), "native".to_owned())));
     let hosts = ranks.map(|ranks| ranks.hosts(job, &spec)).unwrap_or_default();
     submitter_env.extend(spec.kubernetes.iter().flat_map(|_| pod_variables(job, attempt, worker, &hosts)));
-    let env = environment(&spec, (job, attempt, slurm), (&dir, mount), submitter_env, ranks);
+    let system = system_variables(&spec, (job, attempt, slurm), (&dir, mount), &submitter_env, ranks);
+    let env = environment(&mut spec, submitter_env, system)?;
     let local_ranks = ranks.map(|ranks| local_ranks(&spec, ranks, attempt.task)).unwrap_or_default();
     let wrapper = output_wrapper(&spec, attempt, job, (&dir, &worker.name, &user.name));
     let working_dir = spec.kubernetes.as_ref().and_then(|options| options.working_dir.as_deref());
@@ -77,7 +82,6 @@ pub(super) fn build_task(
         .join(spec.slurm.as_ref().and_then(|slurm| slurm.chdir.as_deref()).or(working_dir).unwrap_or(""));
     let empty_dirs = spec.kubernetes.iter().flat_map(|options| &options.empty_dirs);
     let is_program = spec.kernel.is_none() && !spec.is_wasm;
-    let is_kubernetes = spec.kubernetes.is_some();
     let image = spec.image.as_ref().map(|path| Image {
         path: path.into(),
         home: user.home(mount).0,
@@ -98,14 +102,13 @@ pub(super) fn build_task(
         let actor = ["/bin/bash", "-c", ACTOR_WRAPPER, "actor"].into_iter().filter(|_| spec.actor.is_some());
         let runtime = if spec.is_wasm { wasm(&spec.reads, &spec.writes) } else { Vec::new() };
         let own = program.into_iter().chain(spec.args);
-        let own = own.map(|word| if is_kubernetes { expand(&word, |name| value(&env, name)) } else { word });
         wrapper.into_iter().chain(actor.map(str::to_owned)).chain(runtime).chain(own).collect()
     });
     let kernels = spec.kernel.iter().filter(|_| is_restricted).map(|_| mount.join("kernels"));
     let programs = spec.slurm.iter().filter(|_| is_restricted).map(|_| mount.join("bin"));
     let writes =
         spec.writes.into_iter().chain(spec.actor.filter(|_| is_restricted)).map(PathBuf::from).collect();
-    Task {
+    check_size(Task {
         attempt,
         argv,
         env,
@@ -138,7 +141,7 @@ pub(super) fn build_task(
             health_timeout_secs: Some(options.health_timeout_secs),
             door: String::new(),
         }),
-    }
+    })
 }
 
 /// Returns the home directory for a job that may access the whole mount, and whether the launcher must create
@@ -224,16 +227,26 @@ fn with_home(submitter_env: Variables, user: &JobUser, home: &Path) -> Variables
     submitter_env.into_iter().chain(own).collect()
 }
 
-fn environment(
+/// Returns a task's environment. For a Kubernetes Job, it first expands the references in `spec`.
+fn environment(spec: &mut Spec, inherited: Variables, system: Variables) -> Result<Variables> {
+    if spec.kubernetes.is_some() {
+        expand_references(spec, &inherited, &system)?;
+    }
+    // The variables that kosfs sets come last, so that they override the job's own.
+    Ok(inherited.into_iter().chain(spec.env.iter().cloned()).chain(system).collect())
+}
+
+/// Returns the variables that kosfs sets for a task.
+fn system_variables(
     spec: &Spec,
     (job, attempt, slurm): (&Job, Attempt, Option<SlurmAttempt<'_>>),
     (dir, mount): (&Path, &Path),
-    submitter_env: Variables,
+    submitter_env: &Variables,
     ranks: Option<&Ranks>,
 ) -> Variables {
     let mut env = Vec::new();
     let mut set = |name: &str, value: String| env.push((name.to_owned(), value));
-    set("PATH", if slurm.is_some() { path(&submitter_env, mount) } else { PATH.to_owned() });
+    set("PATH", if slurm.is_some() { path(submitter_env, mount) } else { PATH.to_owned() });
     set("KOS_MOUNT", text(mount));
     set("KOS_JOB_ID", attempt.job.to_string());
     set("KOS_ATTEMPT", attempt.number.to_string());
@@ -289,13 +302,36 @@ fn environment(
             None => ranks.variables(job, attempt.task, set),
         }
     }
-    let mut own = submitter_env;
-    for (name, text) in &spec.env {
-        let known = |name: &str| value(&env, name).or_else(|| value(&own, name));
-        let text = if spec.kubernetes.is_some() { expand(text, known) } else { text.clone() };
-        own.push((name.clone(), text));
+    env
+}
+
+/// Expands the `$(NAME)` references of a Kubernetes Job. A variable can refer to those before it, and the command
+/// line to all variables.
+fn expand_references(spec: &mut Spec, inherited: &Variables, system: &Variables) -> Result<()> {
+    let mut bytes_left = TASK_BYTES_MAX;
+    let mut known: BTreeMap<&str, &str> = inherited.iter().map(|(name, text)| (&**name, &**text)).collect();
+    let mut expanded = |text: &str, known: &BTreeMap<&str, &str>| {
+        let lookup = |name: &str| value(system, name).or_else(|| known.get(name).copied());
+        expand(text, &mut bytes_left, lookup).ok_or_else(too_large)
+    };
+    for (name, text) in &mut spec.env {
+        *text = expanded(text, &known)?;
+        known.insert(name, text);
     }
-    // The variables that kosfs sets come last, so that they override the job's own.
-    own.extend(env);
-    own
+    for word in spec.command.iter_mut().flatten().chain(&mut spec.args) {
+        *word = expanded(word, &known)?;
+    }
+    Ok(())
+}
+
+/// Fails if the task does not fit in a message. Sending it would break the agent's connection.
+fn check_size(task: Task) -> Result<Task> {
+    let encoded = serde_json::to_vec(&task)
+        .map_err(|e| Error::new(Kind::Invalid, format!("cannot encode the task: {e}")))?;
+    if encoded.len() > TASK_BYTES_MAX { Err(too_large()) } else { Ok(task) }
+}
+
+fn too_large() -> Error {
+    let mib = MESSAGE_BYTES_MAX >> 20;
+    Error::new(Kind::Invalid, format!("the task's arguments and environment exceed the limit of {mib} MiB"))
 }

@@ -15,6 +15,7 @@ mod kernels;
 mod lifecycle;
 mod locality;
 mod metrics;
+mod oversized;
 mod queue;
 mod ranks;
 mod refusals;

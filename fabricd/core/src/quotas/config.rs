@@ -10,6 +10,7 @@ use kos_types::{Class, Pin, Result, limits};
 use toml::de::{DeTable, DeValue};
 
 use super::value::{ParseResult, error_at, number, string};
+use crate::bounded_toml;
 use crate::{MetadataRead, attributes, keys, units};
 
 /// The default contents of `sched/quotas`.
@@ -79,8 +80,7 @@ impl Quotas {
     /// # Errors
     /// `Invalid`, with the line number and the problem.
     pub fn parse(text: &str) -> Result<Self> {
-        let table = DeTable::parse(text)
-            .map_err(|e| error_at(text, e.span().map_or(0, |span| span.start), e.message()))?;
+        let table = bounded_toml::parse(text).map_err(|e| error_at(text, e.at, &e.why))?;
         let mut quotas = Self::default();
         // Parse the `[shares]` table first, because the `[memory.TYPE]` tables refer to its entries.
         if let Some(value) = table.get_ref().get("shares") {
@@ -332,7 +332,7 @@ fn member(name: &str) -> ParseResult<Option<u32>> {
 pub fn with_numeric_ids(text: &str, number: impl Fn(&str, &str) -> Option<u32>) -> String {
     let mut text = text.to_string();
     let mut found = Vec::new();
-    if let Ok(table) = DeTable::parse(&text) {
+    if let Ok(table) = bounded_toml::parse(&text) {
         for (part, value) in table.get_ref() {
             for (name, _) in value.get_ref().as_table().into_iter().flatten() {
                 let id = if member(name.get_ref()).is_err() {

@@ -22,6 +22,7 @@ mod inline;
 mod inputs;
 mod invariants;
 mod job;
+mod large_inputs;
 mod lease;
 mod limits;
 mod listing;

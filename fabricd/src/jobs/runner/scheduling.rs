@@ -7,7 +7,7 @@ use kos_core::job;
 use kos_core::job::plan::ActiveAttempt;
 use kos_core::job::sched::{CachedInput, QueueOrder, SchedAction, SchedRequest, SchedState};
 use kos_core::job::spec::SLURM_STEPS;
-use kos_kernels::{Attempt, AttemptCommand, Ended, ExecutorEvent, GpuShare};
+use kos_kernels::{Attempt, AttemptCommand, Ended, ExecutorEvent, GpuShare, Task};
 use kos_types::{Job, JobId, JobOp, JobState, Result, Usage};
 
 use super::{AttemptOutcome, RunnerState, RunningAttempt, TaskKey, attempt, id, run, stop};
@@ -279,17 +279,24 @@ impl RunnerState {
     }
 
     fn dispatch(&self, job: &Job, attempt: Attempt, worker: &Worker, is_upgraded: bool) {
+        match self.task(job, attempt, worker, is_upgraded) {
+            // A send error is ignored, because the loss of a worker is reported as a separate event.
+            Ok(task) => drop(worker.executor.start(&task)),
+            Err(e) => {
+                let (reason, usage) = (e.to_string(), Usage::default());
+                let ended = Ended { attempt, exit: EXIT_CANNOT_RUN, reason, usage };
+                self.workers().report(worker.id, ExecutorEvent::Ended(ended));
+            }
+        }
+    }
+
+    fn task(&self, job: &Job, attempt: Attempt, worker: &Worker, is_upgraded: bool) -> Result<Task> {
         // The lookup cannot fail, because the job's start was recorded earlier in this round.
         let entry = &self.active.jobs[&job.id];
-        let submitter_env = job::environment(&*self.node.db, job.id, &entry.spec);
-        if let Some(e) = entry.spec_error.as_ref().or_else(|| submitter_env.as_ref().err()) {
-            let (reason, usage) = (e.to_string(), Usage::default());
-            let ended = Ended { attempt, exit: EXIT_CANNOT_RUN, reason, usage };
-            return self.workers().report(worker.id, ExecutorEvent::Ended(ended));
+        if let Some(e) = &entry.spec_error {
+            return Err(e.clone());
         }
-        // Build the task and send it to the worker. A send error is ignored, because the loss of a worker is
-        // reported as a separate event.
-        let submitter_env = submitter_env.ok().flatten().unwrap_or_default();
+        let submitter_env = job::environment(&*self.node.db, job.id, &entry.spec)?.unwrap_or_default();
         let target = (&*worker.info, crate::committer::now());
         let ranks = entry.spec.ranks.as_ref().map(|_| {
             let parts = || self.runs.range((job.id, 0)..=(job.id, u32::MAX)).map(|(_, part)| part);
@@ -305,9 +312,9 @@ impl RunnerState {
             submitter_env,
             ranks.as_ref(),
             has_native_srun,
-        );
+        )?;
         let shared_gpu = self.runs.get(&id(attempt)).and_then(|assigned| assigned.shared_gpu);
         task.gpu_share = shared_gpu.map(|id| GpuShare { id, milli: entry.request.need.gpu_milli });
-        drop(worker.executor.start(&task));
+        Ok(task)
     }
 }

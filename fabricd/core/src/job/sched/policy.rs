@@ -9,13 +9,14 @@ use alloc::vec::Vec;
 use core::fmt;
 
 use kos_types::{Result, quoted};
-use toml::de::{DeTable, DeValue};
+use toml::de::DeValue;
 
 use super::fair::FairShare;
 use super::mlfq::Mlfq;
 use super::placement::PlacementStrategy;
 use super::priority::PriorityConfig;
 use super::reserve::CpuReservation;
+use crate::bounded_toml;
 use crate::quotas::Quotas;
 use crate::quotas::value::{Millis, ParseResult, boolean, error_at, millis, number, string};
 
@@ -106,8 +107,7 @@ impl SchedulingPolicy {
     /// `Invalid`, with the line number and the problem.
     pub fn parse(text: &str) -> Result<Self> {
         let refused = |at: usize, why: &str| error_at(text, at, why);
-        let table =
-            DeTable::parse(text).map_err(|e| refused(e.span().map_or(0, |span| span.start), e.message()))?;
+        let table = bounded_toml::parse(text).map_err(|e| refused(e.at, &e.why))?;
         let mut policy = Self::default();
         // Parse `policy` first, because it determines which other keys are valid.
         if let Some(value) = table.get_ref().get("policy") {

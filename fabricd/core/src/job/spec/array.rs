@@ -93,24 +93,22 @@ pub(super) fn parse(value: &str) -> Result<Array, String> {
 /// numbered 5, not five tasks.
 pub(super) fn parse_list(value: &str) -> Result<Array, String> {
     let (ranges, at_once) = value.split_once('%').map_or((value, None), |(ranges, n)| (ranges, Some(n)));
-    let range = |one: &str| {
+    let range = |one: &str, at_once: Option<&str>| {
         let one = if digits(one).is_some() { format!("{one}-{one}") } else { String::from(one) };
         parse(&at_once.map_or_else(|| one.clone(), |at_once| format!("{one}%{at_once}")))
             .map_err(|why| format!("{value}: {why}"))
     };
-    if !ranges.contains(',') {
-        return range(ranges);
-    }
-    let (mut numbers, mut count, mut at_once) = (BTreeSet::new(), 0_u32, 1);
+    let Some((first, _)) = ranges.split_once(',') else { return range(ranges, at_once) };
+    let at_once = range(first, at_once)?.at_once;
+    let (mut numbers, mut count) = (BTreeSet::new(), 0_u32);
     for one in ranges.split(',') {
-        let array = range(one)?;
+        let array = range(one, None)?;
         // Count duplicates against the limit too, so that repeating a large range cannot make parsing slow.
         count += array.count;
         if count > limits::JOB_TASKS_MAX {
             return Err(format!("{value}: an array can have at most {} tasks", limits::JOB_TASKS_MAX));
         }
         numbers.extend((0..array.count).map(|index| array.number(index)));
-        at_once = array.at_once;
     }
     let listed: Arc<[u32]> = numbers.into_iter().collect();
     // The cast is safe because the length is at most `JOB_TASKS_MAX`.

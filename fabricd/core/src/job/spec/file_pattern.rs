@@ -5,6 +5,8 @@ use alloc::string::{String, ToString};
 
 /// The maximum width to which a number is zero-padded, as in Slurm.
 const WIDTH_MAX: usize = 10;
+/// The longest pattern, which is Linux's limit for a path. It also bounds the expanded name.
+const PATTERN_BYTES_MAX: usize = 4096;
 const PATTERNS: &str = "%j %A %a %x %u %N %n %t %s %J %b, or %% for a percent sign";
 
 /// The values that are substituted into a task's output file name.
@@ -39,8 +41,11 @@ pub struct StepValues {
 /// Checks that `file` is a valid file name and uses only known `%` patterns.
 ///
 /// # Errors
-/// Returns a message that quotes the name and says what is wrong with it.
+/// Returns a message that says what is wrong with the name.
 pub fn check(file: &str) -> Result<(), String> {
+    if file.len() > PATTERN_BYTES_MAX {
+        return Err(format!("the file name is longer than {PATTERN_BYTES_MAX} bytes"));
+    }
     if file.is_empty() || file.contains('\0') {
         return Err(format!("{file:?}: expected a file name"));
     }

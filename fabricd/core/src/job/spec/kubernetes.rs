@@ -345,7 +345,7 @@ mod tests {
             ("$(date $(A))", "$(date $(A))"),
             ("", ""),
         ] {
-            assert_eq!(expand(text, value), expanded, "{text}");
+            assert_eq!(expand(text, &mut 10, value).as_deref(), Some(expanded), "{text}");
         }
     }
 }

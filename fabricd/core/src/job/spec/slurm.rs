@@ -34,6 +34,8 @@ pub const SLURM_STEPS: &str = "slurm-steps";
 
 /// The maximum number of node names to which the ranges in `--exclude` may expand.
 const EXCLUDED_MAX: usize = 1024;
+/// How often a script may set `--array`. Each value can expand to 100,000 numbers.
+const ARRAY_OPTIONS_MAX: u32 = 16;
 
 const SINGLETON: &str = "singleton";
 
@@ -125,6 +127,10 @@ impl Slurm {
             "gpus-per-node" => spec.gpus = self.gpus_of(value, line)?,
             "gpus-per-task" => self.gpus_per_task = self.gpus_of(value, line)?,
             "array" | "a" => {
+                self.array_options += 1;
+                if self.array_options > ARRAY_OPTIONS_MAX {
+                    return no(&format!("a script can set this option at most {ARRAY_OPTIONS_MAX} times"));
+                }
                 let array = array::parse_list(value).map_err(error)?;
                 spec.array = array::Array { batch: spec.array.batch, ..array };
             }

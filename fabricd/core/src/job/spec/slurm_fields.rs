@@ -37,6 +37,8 @@ pub struct Slurm {
     pub is_singleton: bool,
     /// The line number of the last option that set a task count or core count, for error messages.
     pub(super) cores_line: Option<usize>,
+    /// The number of `--array` options so far.
+    pub(super) array_options: u32,
     /// The options that were accepted but ignored, so that they can be reported to the user.
     pub ignored: Vec<String>,
     /// The value of `--partition`. It labels the job, and does not affect scheduling.
@@ -88,6 +90,7 @@ impl Default for Slurm {
             is_held: false,
             is_singleton: false,
             cores_line: None,
+            array_options: 0,
             ignored: Vec::new(),
             partition: None,
             account: None,

@@ -93,13 +93,14 @@ impl<'a> Events<'a> {
 
     fn table(&mut self, depth: usize) -> Result<SpecValue, SpecError> {
         let mut table: Vec<(String, SpecItem)> = Vec::new();
+        let mut keys = BTreeSet::new();
         loop {
             let (key, line) = match self.next()? {
                 (Event::MappingEnd, _) => return merge(table).map(SpecValue::Table),
                 (Event::Scalar(key, ..), span) => (key.into_owned(), span.start.line()),
                 (_, span) => return Err(spec_error(span.start.line(), "a key must be a string")),
             };
-            if table.iter().any(|(other, _)| *other == key) {
+            if !keys.insert(key.clone()) {
                 return Err(spec_error(line, alloc::format!("duplicate key {key:?}")));
             }
             let value = self.next()?;
