@@ -9,7 +9,7 @@ set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=${CARGO_TARGET_DIR:?make sets it}/conda
 declare -A packages=(
-    [rocksdb]=rocksdb=11.8.1=h5280e37_1_default [libstdcxx]=libstdcxx-devel_linux-64=14.4.0=ha5b54cb_107
+    [rocksdb]='rocksdb ==11.8.1 h5280e37_1_default' [libstdcxx]='libstdcxx-devel_linux-64 ==14.4.0 ha5b54cb_107'
     [nextest]=cargo-nextest==0.9.132 [actionlint]=actionlint==1.7.12
     [minio]=minio-server==2025.01.20.14.49.07 [rclone]=rclone==1.73.3 [seaweedfs]=seaweedfs==4.18
 )
