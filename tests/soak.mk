@@ -12,7 +12,7 @@ SOAK_DEPS += slirp4netns# lets the machines of a test reach the Hugging Face Hub
 # These tests need a mount on the Unix socket. The leader keeps the unnamed files of a remote mount for an hour.
 LOCAL_TESTS := passthrough:: fstab killed_mounts_unnamed_files
 
-SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale files topology leaders-1 leaders-2 leaders-3 failover chaos overload versions parent tools upstream rdma boot one-mount fsx fio two-mounts nodes nodes-fsx nodes-fsx-aligned nodes-fio nodes-two-mounts nodes-lose)
+SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale files topology leaders-1 leaders-2 leaders-3 failover chaos administration overload versions parent tools upstream rdma boot one-mount fsx fio two-mounts nodes nodes-fsx nodes-fsx-aligned nodes-fio nodes-two-mounts nodes-lose)
 .PHONY: soak-setup $(SOAK_PARTS)
 
 soak:
@@ -64,6 +64,10 @@ soak-failover:
 	@$(STEP) machines $(TEST) --test cli --test-threads 1 -- --ignored soak
 	@$(STEP) membership $(MACHINES) tests/chaos/membership.py
 
+soak-administration:
+	@$(STEP) administration-1 $(ADMINISTRATION) --s3 --minutes 30
+	@$(STEP) administration-2 $(ADMINISTRATION) --minutes 30
+
 soak-chaos:
 	@$(STEP) chaos $(CHAOS) --minutes 30
 	@$(STEP) chaos-five $(CHAOS) --machines 5 --minutes 15 --rebuild-delay 10
@@ -75,6 +79,7 @@ soak-overload:
 
 soak-versions:
 	@$(STEP) before tests/chaos/before.sh "$(CARGO_TARGET_DIR)/before"
+	@$(STEP) old-stripes $(ADMINISTRATION) --before "$(CARGO_TARGET_DIR)/before/release" --cases upgrade_repairs_old_stripes
 	@$(STEP) versions $(CHAOS) --before "$(CARGO_TARGET_DIR)/before/release" --faults upgrade --minutes 4
 	@$(STEP) slurm-upgrade $(MACHINES) tests/slurm/upgrade.sh "$(CARGO_TARGET_DIR)/before/release"
 

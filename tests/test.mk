@@ -15,12 +15,12 @@ TEST_DEPS += procps# pgrep and ps
 TEST_DEPS += shellcheck# lints shell scripts
 TEST_DEPS += python3-venv# installs ruff and mypy, and the Python tools of the long suites
 TEST_DEPS += strace# stalls one thread of the daemon
+TEST_DEPS += e2fsprogs# the disks of simulated machines
 FULL_DEPS += fio# verified random overwrites
 FULL_DEPS += stress-ng# filesystem stressors
 FULL_DEPS += nftables# a cable that loses some of what goes over it
 FULL_DEPS += python3-numpy# examples: arrays mapped from regions
 FULL_DEPS += chromium fonts-dejavu-core tmux# the console in a browser and in a terminal
-FULL_DEPS += e2fsprogs# the disks of the chaos suite's machines
 FULL_DEPS += python3-pip python3-hatchling# build and install the Python package without a network
 FULL_DEPS += sudo# the tutorials run as an ordinary user
 FULL_DEPS += pocl-opencl-icd ocl-icd-libopencl1# an OpenCL device that needs no GPU
@@ -38,6 +38,7 @@ TEST += --config 'target."cfg(unix)".runner = ["sudo", "-E", "env", "PATH=$(PATH
 endif
 TUTORIALS := $(MACHINES) tests/tutorials/run.py
 CHAOS := $(MACHINES) tests/chaos/run.py
+ADMINISTRATION := $(MACHINES) tests/chaos/administration.py
 # Expands to the arguments that select the tests of a tier in cluster-tests.txt.
 cluster_tests = --exact $(shell sed -n 's/^$(1) //p' tests/cluster-tests.txt)
 # Selects the top-level `tests` module of each library. No other unit tests depend on the FUSE backend.
@@ -57,7 +58,8 @@ CHECKS := format format-fuzz licences features script-lints links chaos-oracle b
 step.lints = tools/lint.sh
 step.rust-fast = $(TEST) --profile fast
 step.pjdfstest = tests/suites/run.sh pjdfstest
-FAST_STEPS := rust-fast pjdfstest
+step.administration = $(ADMINISTRATION) --seed 1 --rounds 8
+FAST_STEPS := rust-fast pjdfstest administration
 
 step.rust = $(TEST)
 step.topology = env KOS_TOPOLOGY=cluster $(TEST) --test node --test jobs --test-threads 2 -- $(call cluster_tests,test-full)
@@ -70,7 +72,8 @@ SERIAL_STEPS := rust topology fuser uring stress fuzz
 
 step.chaos-1 = $(CHAOS) --pause 2 --rebuild-delay 10 --faults kill-daemon,kill-mount,stop-6,cut-5,one-way-out,lossy,slow-disk,hung-disk-8
 step.chaos-2 = $(CHAOS) --pause 2 --rebuild-delay 10 --faults full,flicker,down,drain,upgrade,clone,flip-bits
-CHAOS_STEPS := chaos-1 chaos-2
+step.administration-cases = $(ADMINISTRATION) --cases
+CHAOS_STEPS := chaos-1 chaos-2 administration-cases administration
 
 step.suites = tests/suites/run.sh --skip stress
 step.upstream = $(MACHINES) tests/upstream/run.py
@@ -82,7 +85,7 @@ step.suites-uring = env KOS_SESSION=uring tests/suites/run.sh pjdfstest fsx
 SCRIPT_STEPS := suites upstream tutorials python demo suites-fuser suites-uring
 
 FULL_STEPS := $(SERIAL_STEPS) $(CHAOS_STEPS) $(SCRIPT_STEPS)
-STEP_TARGETS := $(addprefix test-,$(CHECKS) lints $(FAST_STEPS) $(FULL_STEPS))
+STEP_TARGETS := $(addprefix test-,$(sort $(CHECKS) lints $(FAST_STEPS) $(FULL_STEPS)))
 .PHONY: test test-full test-begin test-deps test-full-deps test-programs $(STEP_TARGETS)
 
 # $(call steps,JOBS,NAMES) runs steps whose prerequisites are ready. A failure sets `status`, and stops no other step.
@@ -106,8 +109,8 @@ test-begin: test-deps rocksdb
 $(STEP_TARGETS): test-%: test-deps
 	@$(STEP) $* $(step.$*)
 
-$(addprefix test-,lints $(FAST_STEPS) $(FULL_STEPS)): test-programs
-$(addprefix test-,$(FULL_STEPS)): test-full-deps
+$(addprefix test-,$(sort lints $(FAST_STEPS) $(FULL_STEPS))): test-programs
+$(addprefix test-,$(filter-out $(FAST_STEPS),$(FULL_STEPS))): test-full-deps
 
 test-programs: test-deps rocksdb
 	@tools/source_times.py restore

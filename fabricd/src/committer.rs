@@ -14,11 +14,12 @@ use kos_store::fault;
 use kos_types::limits::{INLINE_BYTES_MAX, INLINE_COMMIT_MAX};
 use kos_types::upstream::UpstreamOp;
 use kos_types::{
-    Command, Error, ExtentPut, Ino, JobChange, Kind, NodeId, Op, Origin, Pin, Placement, Policy, Reply,
-    Result, SessionId, Share, StripeId, Time, lock,
+    Command, Error, ExtentPut, Ino, JobChange, Kind, NodeId, Op, Origin, Pin, Placement, Policy, Recode,
+    Reply, Result, SessionId, Share, StripeId, Time, lock,
 };
 
 use crate::counters::Counters;
+use crate::crashes;
 use crate::events::EventLog;
 use crate::jobs::changes::ChangedJobs;
 use crate::jobs::schedule::Schedule;
@@ -32,6 +33,7 @@ use crate::storage::cache_coordinator::CacheCoordinator;
 use crate::storage::cache_dirs::CacheDirState;
 use crate::storage::eviction::ManagedMemory;
 use crate::storage::memory_pressure;
+use crate::storage::policy_changes::PolicyGuard;
 use crate::storage::reservations::{Reservations, coded};
 use crate::storage::snapshots::AutoSnapshotState;
 use crate::storage::stripes::{StripeIdAllocator, Stripes};
@@ -165,12 +167,15 @@ impl NodeState {
             // Read the clock while holding the commit lock. Timestamps then follow the commit order, unless
             // the clock is set back.
             let command = Command { now: now(), origin, op, placements: placed };
-            let reply = kos_core::apply(&tables, &command).map(|applied| {
+            let guard = crashes::guard_command(&tables, &command.op, &self.events);
+            let applied = guard.and_then(|_guard| kos_core::apply(&tables, &command));
+            let reply = applied.and_then(|applied| {
+                self.policy_guard().admit(&tables, &command.op, &applied.changes)?;
                 // A retried command that was already applied returns its stored reply and has no changes.
                 let changed = !applied.changes.is_empty();
                 tables.merge(applied.changes);
                 index.extend(own);
-                (applied.reply, changed)
+                Ok((applied.reply, changed))
             });
             (command.op, reply)
         };
@@ -203,6 +208,10 @@ impl NodeState {
         ran.into_iter().map(end).collect()
     }
 
+    const fn policy_guard(&self) -> PolicyGuard<'_> {
+        PolicyGuard { stripes: &self.stripes, policies: &self.policies }
+    }
+
     /// Returns a share of the memory tier, or the whole local tier for `Share::NONE`.
     pub(crate) fn memory(&self, share: Share) -> ManagedMemory<'_> {
         ManagedMemory { stripes: &self.stripes, cache: self.sealed_caches.local.as_ref(), log: self, share }
@@ -222,6 +231,7 @@ impl NodeState {
     fn after_commit(&self, op: &Op, reply: &Reply) {
         let touches = op.effects();
         self.policies.applied(touches.policies, reply);
+        self.policy_guard().applied(op, reply);
         self.reservations.applied(op, reply);
         self.staged.applied(op, reply);
         self.cache_dirs.applied(op, reply);
@@ -260,6 +270,7 @@ impl NodeState {
     pub(crate) fn after_late_commit(&self) {
         self.cache_dirs.request_reload();
         self.upstreams.request_reload();
+        self.stripes.recoding.add_all();
         self.changed_files.mark_all();
         self.policies.invalidate_all();
         self.update_memory_shares();
@@ -432,7 +443,12 @@ impl NodeState {
         }
         let durable = match op {
             Op::Commit { stripes, .. } => self.stripes.make_durable(stripes)?,
-            Op::Compact { stripe, .. } | Op::Destage { stripe, .. } => {
+            Op::Recode(Recode { new, is_written: true, must_tolerate_loss: false, .. }) => {
+                self.stripes.make_durable(&[*new])?
+            }
+            Op::Compact { stripe, .. }
+            | Op::Destage { stripe, .. }
+            | Op::Recode(Recode { new: stripe, is_written: true, .. }) => {
                 self.stripes.make_replacement_durable(*stripe)?
             }
             _ => return Ok(DurableStripes::default()),

@@ -11,6 +11,7 @@
 //! - `storage`: stores file data as erasure-coded stripes.
 //! - `sessions`: tracks each mount's open files, locks and leases.
 //! - `maintenance`: runs the background threads.
+//! - `check`: verifies the stored data for `kos check`.
 //! - `jobs`: runs jobs.
 //! - `daemon`: implements the modes of the `fabricd` executable. No other module imports it.
 //! - `metrics`: collects metrics.
@@ -24,8 +25,10 @@
 //!   the stripe freed.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
+mod check;
 mod committer;
 mod counters;
+mod crashes;
 mod daemon;
 mod events;
 pub mod gpus;

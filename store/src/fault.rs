@@ -5,6 +5,7 @@
 //! value of the environment variable `KOS_FAULTS`. That value is a comma-separated list:
 //! - `POINT=ACTION@N` injects a fault the Nth time that the failpoint is reached.
 //! - `POINT=ACTION@NxM` injects it M times in a row, starting with the Nth time.
+//! - `poison` overflows the stack whenever the daemon handles one of the names `CRASH_IN_…`.
 //! - `no-fsync` skips the fsync calls in kosfs's own code.
 //!
 //! The actions `io` and `nospace` return disk errors, and `abort` kills the process.
@@ -75,6 +76,7 @@ static PLAN: OnceLock<Plan> = OnceLock::new();
 #[derive(Debug, Default)]
 struct Plan {
     no_fsync: bool,
+    poison: bool,
     faults: Vec<Fault>,
 }
 
@@ -96,6 +98,8 @@ impl Plan {
         for item in text.split(',').filter(|item| !item.is_empty()) {
             if item == "no-fsync" {
                 plan.no_fsync = true;
+            } else if item == "poison" {
+                plan.poison = true;
             } else {
                 plan.faults.push(Fault::parse(item)?);
             }
@@ -148,6 +152,8 @@ pub fn at(point: &'static str) -> io::Result<()> {
             Some(errno) => return Err(errno.into()),
             None => {
                 kos_types::flush_log();
+                // This stands for a kill or a power cut, which no request has caused.
+                kos_types::crash_guard::blame_nobody();
                 std::process::abort()
             }
         }
@@ -159,4 +165,22 @@ pub fn at(point: &'static str) -> io::Result<()> {
 #[must_use]
 pub fn fsync_is_out() -> bool {
     PLAN.get().is_some_and(|plan| plan.no_fsync)
+}
+
+/// The name of a new file or job file that crashes the daemon while it applies the command.
+pub const CRASH_IN_COMMAND: &str = "crash-in-command";
+/// The name whose lookup crashes the daemon.
+pub const CRASH_IN_LOOKUP: &str = "crash-in-lookup";
+/// The name of a job file that crashes the daemon whenever the scheduler loads the stored job.
+pub const CRASH_IN_JOB: &str = "crash-in-job";
+
+/// Imitates a bug that a user's input triggers, if `poison` is armed and `name` equals `trigger`.
+pub fn overflow_stack_for(trigger: &str, name: &[u8]) {
+    fn descend(depth: u64) -> u64 {
+        let frame = std::hint::black_box([depth; 64]);
+        if frame[0] == u64::MAX { 0 } else { descend(depth + 1) + std::hint::black_box(frame)[1] }
+    }
+    if PLAN.get().is_some_and(|plan| plan.poison) && name == trigger.as_bytes() {
+        std::hint::black_box(descend(0));
+    }
 }

@@ -39,6 +39,7 @@ use std::sync::{Mutex, MutexGuard};
 pub use buffer_pool::BufferPool;
 pub use latency::DiskLatency;
 pub use location::Location;
+pub use segment::path as segment_path;
 pub use segment_log::SegmentUsage;
 pub use shard_dir::Medium;
 pub use store::{Disk, ShardDirStatus, Store, Usage};

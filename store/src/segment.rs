@@ -13,7 +13,8 @@ const PREFIX: &str = "seg-";
 const SUFFIX: &str = ".kos";
 
 /// Returns the path of the segment file with the given number.
-pub(crate) fn path(dir: &Path, number: u64) -> PathBuf {
+#[must_use]
+pub fn path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{PREFIX}{number:016x}{SUFFIX}"))
 }
 

@@ -84,6 +84,11 @@ impl OpeningShardDir {
         Self { dir: dir.to_path_buf(), queues, claim }
     }
 
+    /// Returns a directory that fails to open for the given reason.
+    pub(crate) fn refuse(dir: &Path, why: Error) -> Self {
+        Self { dir: dir.to_path_buf(), queues: None, claim: DirLockAttempt::Done(Err(why)) }
+    }
+
     /// Waits until the directory is locked. Also returns `Ok` if the directory is broken or does not respond by
     /// the deadline.
     ///

@@ -104,7 +104,7 @@ impl Store {
         segment_bytes: u64,
     ) -> Result<Self> {
         let dirs: Vec<_> = dirs.iter().cloned().enumerate().collect();
-        Self::open_all(&dirs, live, &[], medium, segment_bytes)
+        Self::open_all(&dirs, live, &[], &BTreeMap::new(), medium, segment_bytes)
     }
 
     /// Opens a store. The caller gives each shard directory a number. A directory must keep its number for as
@@ -115,6 +115,8 @@ impl Store {
     ///
     /// Nothing is deleted in the directories whose numbers are in `retaining`. Their unlisted data counts as
     /// live until the caller frees it; see [`Self::retained`].
+    ///
+    /// The directories in `refused` are not accessed, and count as failed for the given reasons.
     ///
     /// A directory can become unusable in two ways:
     /// - It is *failed* if it is broken or does not respond within 30 s during this call. It then serves no
@@ -131,15 +133,17 @@ impl Store {
         dirs: &[(usize, PathBuf)],
         live: impl IntoIterator<Item = (usize, Location)>,
         retaining: &[usize],
+        refused: &BTreeMap<usize, Error>,
         medium: Medium,
     ) -> Result<Self> {
-        Self::open_all(dirs, live, retaining, medium, SEGMENT_BYTES)
+        Self::open_all(dirs, live, retaining, refused, medium, SEGMENT_BYTES)
     }
 
     fn open_all(
         dirs: &[(usize, PathBuf)],
         live: impl IntoIterator<Item = (usize, Location)>,
         retaining: &[usize],
+        refused: &BTreeMap<usize, Error>,
         medium: Medium,
         segment_bytes: u64,
     ) -> Result<Self> {
@@ -169,6 +173,9 @@ impl Store {
         // up.
         let until = Instant::now() + scaled_timeout(OPEN_TIMEOUT);
         let begin = |(number, dir): &(usize, PathBuf)| {
+            if let Some(why) = refused.get(number) {
+                return OpeningShardDir::refuse(dir, why.clone());
+            }
             let is_claimed = claims.get(number).is_some_and(|live| !live.is_empty());
             OpeningShardDir::begin(dir, *number, is_claimed, medium)
         };

@@ -43,8 +43,7 @@ up() { kos up --state "$state" --mount "$mount" --tier-ram 256M --nodes "$nodes"
 # lose_two: what becomes of the nodes 3 and 5 when their machines do
 lose_two() {
     sleep 3
-    { kos status --state "$tmp/state" || true; } |
-        awk '$1 == "node" && ($2 == 3 || $2 == 5) { print $NF + 0 }' | xargs kill -9
+    pgrep -f "fabricd --store .*--state $tmp/state/nodes/[35] " | xargs kill -9
     while kos status --state "$tmp/state"; do sleep 0.2; done # what it says may be a second old
 }
 minutes() { printf '%d.%02d min' $(($1 / 60)) $(($1 % 60 * 100 / 60)); }

@@ -53,6 +53,7 @@ fn run(args: Args) -> Outcome {
         Command::Status(args) => node::status::run(&args),
         Command::Disk(args) => node::disk::run(&args),
         Command::Sync(args) => node::sync::run(&args),
+        Command::Check(args) => files::check::run(&args),
         Command::Upgrade(args) => node::upgrade::run(&args),
         Command::Seal(args) => files::seal::run(&args, true),
         Command::Unseal(args) => files::seal::run(&args, false),

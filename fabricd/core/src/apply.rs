@@ -56,7 +56,10 @@ pub fn apply<T: MetadataRead>(tables: &T, command: &Command) -> Result<Applied> 
     fences::record_change(&mut txn, &command.op);
     quota::charge_changes(&mut txn)?;
     session::store_reply(&mut txn, &command.origin, &reply)?;
-    history::preserve_old_records(&mut txn)?;
+    // Recoding changes the records of snapshots on purpose, so that the old stripe can be freed.
+    if !matches!(command.op, Op::Recode(_)) {
+        history::preserve_old_records(&mut txn)?;
+    }
     let state = txn.state.encode();
     txn.tables.put(keys::STATE.to_vec(), state);
     Ok(Applied { reply, changes: txn.tables.into_changes(), effects: txn.effects })
@@ -108,6 +111,7 @@ fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
             extents::compact(txn, *ino, *stripe, extents).map(|()| Reply::Done)
         }
         Op::Destage { stripe, extents } => extents::destage(txn, *stripe, extents).map(|()| Reply::Done),
+        Op::Recode(recode) => extents::recode(txn, recode).map(|()| Reply::Done),
         Op::Punch { ino, off, len } => extents::punch(txn, *ino, *off, *len).map(Reply::Attr),
         Op::Clone { from, from_off, to, to_off, len } => {
             extents::clone(txn, (*from, *from_off), (*to, *to_off), *len).map(Reply::Attr)

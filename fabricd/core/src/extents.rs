@@ -6,8 +6,8 @@ use alloc::vec::Vec;
 
 use kos_types::limits::{FILE_BYTES_MAX, INLINE_BYTES_MAX, INLINE_COMMIT_MAX, STRIPE_BYTES_MAX};
 use kos_types::{
-    Attr, Error, ExtentPut, FileKind, Ino, Kind, NodeId, Placement, Policy, Result, StagedExtent, StripeId,
-    Time,
+    Attr, Error, ExtentPut, FileKind, Ino, Kind, NodeId, Placement, Policy, Recode, Result, Seq,
+    StagedExtent, StripeId, Time,
 };
 
 use crate::record::{ExtentLocation, ExtentRecord, Inode, Stripe};
@@ -302,6 +302,40 @@ pub(crate) fn destage<T: MetadataRead>(
         txn.tables.put(keys::extent(ino, off), record.encode());
     }
     Ok(())
+}
+
+/// Points the live and preserved extents in a range at another stripe with the same data. Each record keeps its
+/// birth, so it stays in the same snapshots.
+pub(crate) fn recode<T: MetadataRead>(txn: &mut Txn<'_, T>, recode: &Recode) -> Result<()> {
+    let &Recode { ino, off, len, old, new, is_written, .. } = recode;
+    if is_written {
+        register_stripe(txn, new)?;
+    }
+    // The caller has seen one extent in this range, but writes may have split it or moved it to the history.
+    let (first, end) = (keys::extent(ino, off), keys::extent(ino, end_of(off, len)?));
+    let mut records = txn.tables.scan(&first, &end, usize::MAX)?;
+    records.extend(txn.tables.scan(
+        &keys::history(&first, Seq(0)),
+        &keys::history(&end, Seq(0)),
+        usize::MAX,
+    )?);
+    let mut outcome = Err(Error::new(Kind::NotFound, "recode: the extent no longer exists"));
+    for (key, value) in records {
+        let before = ExtentRecord::decode(&value)?;
+        let ExtentLocation::Stripe(id, at) = before.location else { continue };
+        if id != old {
+            continue;
+        }
+        if stripe(txn, old)?.len != stripe(txn, new.0)?.len {
+            return Err(Error::new(Kind::Invalid, "recode: the stripes differ in length"));
+        }
+        let after = ExtentRecord { location: ExtentLocation::Stripe(new.0, at), ..before };
+        add_ref(txn, &after)?;
+        drop_ref(txn, &before)?;
+        txn.tables.put(key, after.encode());
+        outcome = Ok(());
+    }
+    outcome
 }
 
 pub(crate) fn punch<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, off: u64, len: u64) -> Result<Attr> {

@@ -91,6 +91,12 @@ pub fn extent(ino: Ino, off: u64) -> Vec<u8> {
     key(b'E', &[ino.0, off], &[])
 }
 
+/// `E|ino`: the key prefix of all extents of a file.
+#[must_use]
+pub fn extents(ino: Ino) -> Vec<u8> {
+    key(b'E', &[ino.0], &[])
+}
+
 /// Extracts the inode number from the key of an inode record or an extent record. Returns `None` for all
 /// other keys.
 #[must_use]

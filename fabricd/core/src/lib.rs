@@ -6,6 +6,7 @@
 //! code runs in the daemon and in simulations.
 //!
 //! - `keys` and `record` define the stored format, and `read` implements queries.
+//! - `consistency` verifies the invariants of the stored records.
 //! - `namespace`, `extents`, `quota`, `history` and `session` implement the commands.
 //! - `attributes` validates the `user.kos.*` attributes, and `policy` resolves their inheritance.
 //! - `cache_dir` defines cache directories, and `cache_eviction` decides what they evict.
@@ -25,6 +26,7 @@ mod bounded_toml;
 pub mod cache_dir;
 pub mod cache_eviction;
 pub mod cluster;
+pub mod consistency;
 mod extents;
 pub mod fences;
 mod history;
@@ -35,6 +37,7 @@ pub mod lease;
 mod metadata_store;
 mod namespace;
 pub mod policy;
+pub mod promises;
 pub mod quota;
 mod quotas;
 pub mod read;

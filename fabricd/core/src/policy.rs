@@ -42,6 +42,8 @@ pub(crate) fn preset<T: MetadataRead>(tables: &T, name: &[u8]) -> Result<MemoryP
 pub struct PolicySettings {
     class: Option<Class>,
     geometry: Option<Geometry>,
+    /// Whether the code must also be as safe as the default code, because another name of the file inherits none.
+    covers_default: bool,
     compress: Option<Compress>,
     pin: Option<Pin>,
     share: Option<Share>,
@@ -63,6 +65,7 @@ impl PolicySettings {
         let own = Self {
             class: setting(DURABILITY)?.map(|v| class(&v)).transpose()?.or(preset.class),
             geometry: setting(EC)?.map(|v| geometry(&v)).transpose()?,
+            covers_default: false,
             compress: setting(COMPRESS)?.map(|v| compress(&v)).transpose()?,
             pin: setting(PIN)?.map(|v| pin(&v)).transpose()?.or(preset.pin),
             share: preset.share.map(|name| quotas::share_number(tables, &name)).transpose()?,
@@ -91,6 +94,7 @@ impl PolicySettings {
         Self {
             class: self.class.or(above.class),
             geometry: self.geometry.or(above.geometry),
+            covers_default: self.covers_default,
             compress: self.compress.or(above.compress),
             pin: self.pin.or(above.pin),
             share: self.share.or(above.share),
@@ -98,6 +102,22 @@ impl PolicySettings {
             on_gpu: self.on_gpu.or(above.on_gpu),
             consistency: self.consistency.or(above.consistency),
         }
+    }
+
+    /// Combines the settings that a file has under two of its names. The result keeps the promises of both.
+    #[must_use]
+    pub fn safest(self, other: Self) -> Self {
+        let class = |settings: Self| settings.class.unwrap_or_default();
+        let (safer, weaker) =
+            if class(other).is_safer_than(class(self)) { (other, self) } else { (self, other) };
+        let (geometry, covers_default) = match (safer.geometry, weaker.geometry) {
+            _ if class(weaker) == Class::Scratch => (safer.geometry, safer.covers_default),
+            (Some(one), Some(other)) => {
+                (Some(one.safest(other)), safer.covers_default || weaker.covers_default)
+            }
+            (one, other) => (one.or(other), true),
+        };
+        Self { class: safer.class, geometry, covers_default, pin: safer.pin, share: safer.share, ..self }
     }
 
     /// Returns true if every field is set, so that nothing is left to inherit.
@@ -120,6 +140,7 @@ impl PolicySettings {
     pub fn policy(self, default: Geometry) -> Result<Policy> {
         let class = self.class.unwrap_or_default();
         let geometry = self.geometry.unwrap_or(default);
+        let geometry = if self.covers_default { default.safest(geometry) } else { geometry };
         let geometry = match class {
             Class::Scratch => Geometry::new(u8::try_from(geometry.k()).unwrap_or(1), 0)?,
             Class::Disk | Class::Memory => geometry,
@@ -151,12 +172,22 @@ impl PolicySettings {
 }
 
 /// Returns the effective settings of `ino`. Each comes from the inode itself or from the nearest ancestor
-/// that sets it.
+/// that sets it. A file with several names gets the safest of their storage policies.
 ///
 /// # Errors
 /// `Io` if the metadata cannot be read.
 pub fn effective_settings<T: MetadataRead>(tables: &T, ino: Ino) -> Result<PolicySettings> {
-    let (mut setting, mut at) = (PolicySettings::of(tables, ino)?, ino);
+    let own = PolicySettings::of(tables, ino)?;
+    let mut parents = read::parents(tables, ino)?;
+    if parents.is_empty() {
+        parents.extend(read::tmpfile_dir(tables, ino)?);
+    }
+    let by_name = parents.into_iter().map(|dir| Ok(own.or(dir_settings(tables, dir)?)));
+    Ok(by_name.collect::<Result<Vec<_>>>()?.into_iter().reduce(PolicySettings::safest).unwrap_or(own))
+}
+
+fn dir_settings<T: MetadataRead>(tables: &T, dir: Ino) -> Result<PolicySettings> {
+    let (mut setting, mut at) = (PolicySettings::of(tables, dir)?, dir);
     for _ in 0..DEPTH_MAX {
         if at == ROOT || setting.is_complete() {
             break;

@@ -11,13 +11,32 @@ use kos_types::{
 use kos_types::{HOMES, JOBS, KERNELS};
 
 use crate::record::{Dentry, ExtentLocation, ExtentRecord, Inode, SessionRecord, StateRecord, Stripe, birth};
-use crate::{MetadataRead, keys};
+use crate::{MetadataRead, Pair, keys};
 
 /// The number of records fetched per scan when a query reads a whole table.
 const SCAN_BATCH: usize = 1024;
 /// The maximum number of parent directories to follow from an inode towards the root. The limit prevents an
 /// endless loop if the directories form a cycle.
 const PATH_NAMES_MAX: usize = 4096;
+
+/// Iterates over the records whose keys start with `prefix`. It reads them in pages, and ends after an error.
+pub fn records<'a, T: MetadataRead>(
+    tables: &'a T,
+    prefix: &[u8],
+) -> impl Iterator<Item = Result<Pair>> + use<'a, T> {
+    let (mut next, end, mut page) = (Some(prefix.to_vec()), keys::prefix_end(prefix), Vec::new().into_iter());
+    core::iter::from_fn(move || {
+        if page.len() == 0 {
+            let records = match tables.scan(&next.take()?, &end, SCAN_BATCH) {
+                Ok(records) => records,
+                Err(e) => return Some(Err(e)),
+            };
+            next = records.get(SCAN_BATCH - 1).map(|(last, _)| [last.as_slice(), &[0]].concat());
+            page = records.into_iter();
+        }
+        page.next().map(Ok)
+    })
+}
 
 /// Returns the state machine's global counters.
 ///
@@ -86,6 +105,25 @@ pub fn any_parent<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Option<Ino>> 
     let prefix = keys::back_links(ino);
     let found = tables.scan(&prefix, &keys::prefix_end(&prefix), 1)?;
     Ok(found.first().map(|(key, _)| Ino(keys::field(key, prefix.len()))))
+}
+
+/// Returns each directory that links to `ino`, once.
+///
+/// # Errors
+/// `Io` if the metadata cannot be read.
+pub fn parents<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Vec<Ino>> {
+    let mut from = keys::back_links(ino);
+    let (end, mut parents) = (keys::prefix_end(&from), Vec::new());
+    loop {
+        let links = tables.scan(&from, &end, 2)?;
+        let Some((key, _)) = links.first() else { return Ok(parents) };
+        let parent = Ino(keys::field(key, 9));
+        parents.push(parent);
+        if links.len() == 1 {
+            return Ok(parents);
+        }
+        from = keys::prefix_end(&keys::back_link(ino, parent, b""));
+    }
 }
 
 /// Returns the directory in which an unnamed (`O_TMPFILE`) file was created. Returns `None` for any inode
@@ -227,7 +265,7 @@ pub fn readlink<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Vec<u8>> {
 
 /// Returns a record's value without its eight-byte header. The header holds the sequence number of the
 /// command that wrote the record.
-fn payload(value: &[u8]) -> Result<&[u8]> {
+pub(crate) fn payload(value: &[u8]) -> Result<&[u8]> {
     value.get(8..).ok_or_else(|| Error::new(Kind::Io, "a metadata record has no creation version"))
 }
 
@@ -411,15 +449,7 @@ pub fn extents<T: MetadataRead>(tables: &T, ino: Ino, off: u64, len: u64) -> Res
 /// # Errors
 /// `Io` if the metadata cannot be read.
 pub fn orphans<T: MetadataRead>(tables: &T) -> Result<Vec<Ino>> {
-    let mut out = Vec::new();
-    let mut from = keys::orphan(Ino(0));
-    loop {
-        let found = tables.scan(&from, &keys::prefix_end(b"O"), SCAN_BATCH)?;
-        let Some((last, _)) = found.last() else { return Ok(out) };
-        from = last.clone();
-        from.push(0);
-        out.extend(found.iter().map(|(key, _)| Ino(keys::field(key, 1))));
-    }
+    records(tables, b"O").map(|record| Ok(Ino(keys::field(&record?.0, 1)))).collect()
 }
 
 /// Returns all stored sessions as `(ID, epoch, has ended)`.

@@ -6,6 +6,9 @@
 //!
 //! There is one exception: readers ignore the draft if `raft.json` has no checksum. In that case `raft.json`
 //! was written by release 0.1.0, which does not know about drafts. Any draft is then outdated.
+//!
+//! A draft needs free space, but a machine with a full disk must still vote. The writer then overwrites a *spare*
+//! file, whose space is allocated in advance, and exchanges it with `raft.json`. That takes two syncs in a row.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -15,10 +18,23 @@ use std::thread;
 
 use kos_types::ignore_not_found;
 use kos_types::state_files::RAFT_STATE_FILE;
+use rustix::fs::{FallocateFlags, RenameFlags, fallocate, renameat_with};
+use rustix::io::Errno;
 
 use crate::checksum::{self, Checksum};
 
 pub(crate) const DRAFT: &str = "raft.json.next";
+const SPARE: &str = "raft.json.spare";
+/// The state can grow by this many bytes while the disk is full.
+const GROWTH_BYTES: usize = 256 << 10;
+
+/// Allocates space for a state that has grown from `len` bytes, without changing the file's length.
+fn allocate(file: &File, len: usize) -> io::Result<()> {
+    match fallocate(file, FallocateFlags::KEEP_SIZE, 0, (len + GROWTH_BYTES) as u64) {
+        Err(Errno::OPNOTSUPP) => Ok(()),
+        allocated => Ok(allocated?),
+    }
+}
 
 fn read_if_exists(path: &Path) -> io::Result<Option<Vec<u8>>> {
     match fs::read(path) {
@@ -73,9 +89,41 @@ impl StateFileWriter {
     /// Writes a JSON object to `raft.json`. Once this function returns, the new contents survive a power cut.
     pub(crate) fn write(&mut self, object: Vec<u8>) -> io::Result<()> {
         let dir = File::open(&self.dir)?;
-        let is_draft_read = std::mem::take(&mut self.is_clean) || self.resolve_draft(&dir)?;
+        match self.write_draft(&dir, object.clone()) {
+            Err(e) if matches!(e.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+                self.write_spare(&dir, object)
+            }
+            written => written,
+        }
+    }
+
+    fn open_spare(&self) -> io::Result<File> {
+        File::options().create(true).truncate(false).write(true).mode(0o600).open(self.dir.join(SPARE))
+    }
+
+    fn write_spare(&self, dir: &File, mut object: Vec<u8>) -> io::Result<()> {
+        // Readers would prefer a leftover draft. The sync also completes an exchange that a crash has interrupted.
+        self.resolve_draft(dir)?;
+        dir.sync_all()?;
+        let mut spare = self.open_spare()?;
+        // Truncating the file would free its space, so fill it with whitespace before the closing brace.
+        let padding =
+            (spare.metadata()?.len() as usize).saturating_sub(checksum::append(object.clone()).len());
+        let end = object.len() - 1;
+        object.splice(end..end, std::iter::repeat_n(b' ', padding));
+        spare.write_all(&checksum::append(object))?;
+        spare.sync_all()?;
+        renameat_with(dir, SPARE, dir, RAFT_STATE_FILE, RenameFlags::EXCHANGE)?;
+        dir.sync_all()
+    }
+
+    fn write_draft(&mut self, dir: &File, object: Vec<u8>) -> io::Result<()> {
+        allocate(&self.open_spare()?, object.len())?;
+        let is_draft_read = std::mem::take(&mut self.is_clean) || self.resolve_draft(dir)?;
         let path = self.dir.join(DRAFT);
         let mut draft = File::options().create_new(true).write(true).mode(0o600).open(&path)?;
+        // An exchange makes this file the spare.
+        allocate(&draft, object.len())?;
         draft.write_all(&checksum::append(object))?;
         thread::scope(|scope| {
             let name =

@@ -86,6 +86,7 @@ impl ReplicaInner {
     /// records the clean shutdown.
     pub(crate) fn close(&self) -> Result<()> {
         let _write_guard = lock(&self.write_lock);
+        *lock(&self.digest) = None;
         self.replica_db()?.flush()?;
         let is_up_to_date = lock(&self.state).replica.progress().is_up_to_date;
         if is_up_to_date { write(&self.dir, BOOT_ID_FILE, CLEAN_SHUTDOWN) } else { Ok(()) }
@@ -174,6 +175,8 @@ impl ReplicaInner {
                 write(&self.dir, CLUSTER_FILES, data)?;
                 ReplicationResponse::Done
             }
+            ReplicationMessage::StartDigest(sequence) => self.start_digest(sequence)?,
+            ReplicationMessage::PollDigest(sequence) => self.poll_digest(sequence)?,
             ReplicationMessage::Version => ReplicationResponse::Version(kos_core::cluster::VERSION),
             ReplicationMessage::ProbePeers(nodes) => ReplicationResponse::Reached(self.probe_peers(&nodes)),
         };
@@ -287,6 +290,7 @@ impl ReplicaInner {
         let (_, lineage) = ReplicaDb::last_change_in(&resync::download_dir(&self.dir), &self.options)?;
         let own = self.replica_db()?.lineage();
         let reason = own.map_or(true, |own| was_abandoned((last, own), (new, lineage))).then_some(ABANDONED);
+        *lock(&self.digest) = None;
         let old = self.replica_db.write().unwrap_or_else(PoisonError::into_inner).take();
         let until = Instant::now() + RELEASE_TIMEOUT;
         let mut old = old.ok_or_else(|| Error::new(Kind::Busy, "metadata: the replica is being resynced"))?;

@@ -58,6 +58,28 @@ impl LeaderHandle {
         })
     }
 
+    /// Says why the loss of one machine would cost more than the number of machines implies. With two machines,
+    /// both must have the metadata. With more, the others must also be able to elect a leader.
+    #[must_use]
+    pub fn redundancy_problem(&self) -> Option<String> {
+        let state = self.cluster_state()?;
+        let wanted = placement::replicas(&state, &BTreeSet::new(), &self.0.shards_only);
+        let is_ready = |node: &&NodeId| **node == self.0.node_id || self.0.queues.has_cluster_files(**node);
+        let ready = state.in_sync.iter().filter(is_ready).count();
+        let consequence = match wanted.len() {
+            2 if ready < 2 => "the loss of the leader would lose metadata",
+            3.. if !self.can_fail_over() || ready < 3 => {
+                "the other machines could not replace a failed leader"
+            }
+            _ => return None,
+        };
+        Some(format!(
+            "{consequence}: {ready} of {} metadata replicas are ready, and {} vote",
+            wanted.len(),
+            self.0.raft().voters().len()
+        ))
+    }
+
     /// Proposes a new role for a machine through Raft. If `is_drained` is true, the machine is drained: it
     /// gives up its metadata replica and its Raft vote. Otherwise the machine becomes a regular member again.
     ///

@@ -15,6 +15,7 @@
 
 mod connectivity;
 mod damage;
+mod digest;
 mod direct_send;
 mod follower;
 mod leader;
@@ -36,6 +37,7 @@ use kos_types::{NodeId, Result};
 
 pub use damage::DAMAGE_MARKER;
 pub use damage::scrub;
+pub use digest::{Digest, PendingDigest};
 pub use kos_raft::{RaftPosition, has_raft_state, read_cluster_state, reset_raft_state};
 pub use leader::LeaderHandle;
 pub use lineage::{Divergence, Lineage};

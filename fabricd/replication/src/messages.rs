@@ -53,6 +53,10 @@ pub(crate) enum ReplicationMessage {
     /// Asks the receiver to delete the checkpoint that it made for the sender. Release 0.1.0 rejects this
     /// message.
     DeleteCheckpoint,
+    /// Asks the receiver to hash its replica as of this sequence number. Release 0.2.0 rejects this message.
+    StartDigest(u64),
+    /// Requests that hash. The response is `Done` until the hash is complete.
+    PollDigest(u64),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

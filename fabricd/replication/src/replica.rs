@@ -125,6 +125,8 @@ pub(crate) struct ReplicaInner {
     pub(crate) found_no_better: AtomicBool,
     pub(crate) versions: Mutex<crate::upgrade::PeerVersions>,
     roles: Mutex<Sender<ReplicaRole>>,
+    /// The digest that the leader requested last, with its sequence number.
+    pub(crate) digest: Mutex<Option<(u64, crate::PendingDigest)>>,
 }
 
 /// This machine's metadata replica. It takes part in replication and elections until it is dropped.
@@ -197,6 +199,7 @@ impl Replica {
             is_searching: AtomicBool::new(false),
             found_no_better: AtomicBool::new(false),
             versions: Mutex::default(),
+            digest: Mutex::default(),
             roles: Mutex::new(roles),
             dir,
         });
@@ -294,7 +297,9 @@ impl Replica {
 
     /// Sends the cluster's keys and member list to the machines that hold replicas. Waits until all machines
     /// with in-sync replicas have received them, but no longer than `limit`.
-    pub fn send_cluster_files_and_wait(&self, bytes: &[u8], limit: Duration) {
+    /// Returns the replicas that still lack the files.
+    #[must_use]
+    pub fn send_cluster_files_and_wait(&self, bytes: &[u8], limit: Duration) -> Vec<NodeId> {
         let until = Instant::now() + limit;
         let mut others =
             self.cluster_state().map(|cluster_state| cluster_state.in_sync.clone()).unwrap_or_default();
@@ -303,6 +308,12 @@ impl Replica {
             self.send_cluster_files(bytes);
             thread::sleep(POLL_INTERVAL);
         }
+        let lacks = |node: &NodeId| {
+            *node != self.0.node_id && !self.0.queues.all_have_cluster_files(bytes, &[*node].into())
+        };
+        self.cluster_state()
+            .map(|state| state.copies.iter().copied().filter(lacks).collect())
+            .unwrap_or_default()
     }
 
     /// Returns true if this machine has delivered the cluster's keys and member list to `node`. A machine

@@ -6,6 +6,7 @@
 
 mod health;
 mod nodes;
+mod safety;
 mod sched;
 mod status;
 mod sys;
@@ -40,6 +41,8 @@ impl DaemonView {
             ControlFile { path: format!("bin/{name}"), read, live: false, write: None, query: None }
         };
         files.extend(crate::SLURM_COMMANDS.map(script));
+        // New files go last, for the reason below.
+        files.extend(self.safety_files());
         // List the files of release 0.1.0 first, so that their inode numbers do not change. A file's position
         // determines its inode number, and open descriptors keep using that number across an upgrade.
         files.sort_by_key(|file| !is_in_first_release(&file.path));

@@ -24,7 +24,7 @@ use kos_rpc::{MemberList, cluster_files};
 use kos_types::{Error, Kind, Result};
 
 use super::args::{Args, resolve_data_dirs};
-use super::{agent, gpu_memory, migrate, rescue, restore, run, store};
+use super::{agent, gpu_memory, migrate, rescue, restore, run, store, store_supervisor};
 
 /// The name of a file in the data directory. The file tells the supervisor which binary to use when it next
 /// starts the daemon.
@@ -54,6 +54,11 @@ pub fn main() -> ExitCode {
     if args.get(1).is_some_and(|mode| mode == "--store") {
         let args = store::Args::parse();
         detach();
+        if args.restart {
+            let code = store_supervisor::run();
+            kos_types::flush_log();
+            return code.unwrap_or_else(|e| exit_with(Err(Error::io("supervisor", &e))));
+        }
         kos_types::start_overload_monitor();
         return exit_with(store::run(args));
     }
@@ -138,14 +143,19 @@ fn supervise(args: &Args, argv: Vec<OsString>) -> ExitCode {
     };
     let argv: Vec<OsString> = argv.into_iter().skip(1).filter(|word| word != "--supervise").collect();
     let upgrade = args.state.first().map_or_else(PathBuf::new, |state| state.join(UPGRADE));
-    kos_fuse::supervisor::supervise(&program, &argv, &upgrade)
+    kos_fuse::supervisor::supervise(&program, &argv, &upgrade, &args.mount)
 }
 
 /// Runs as an agent's launcher, the process that forks and sandboxes tasks.
 fn launch(mount: PathBuf, hidden: &[OsString]) -> ExitCode {
     // Resolve symbolic links, because the sandbox needs the paths as the kernel sees them.
     let mount = std::fs::canonicalize(&mount).unwrap_or(mount);
-    let hidden = hidden.iter().map(std::fs::canonicalize).collect::<io::Result<_>>();
+    // The directory of a missing disk has nothing to hide.
+    let hidden = hidden
+        .iter()
+        .filter(|dir| !matches!(std::fs::exists(dir), Ok(false)))
+        .map(std::fs::canonicalize)
+        .collect::<io::Result<_>>();
     match hidden.and_then(|hidden| kos_kernels::launch::run(SandboxConfig::new(mount, hidden))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {

@@ -299,12 +299,11 @@ impl Leadership {
             applied == Ok(true) && cluster_state.is_some_and(|state| !state.has_live_membership());
         let committed = applied.and_then(|_| self.commit_membership(replica));
         let published = self.view.sessions.expire(Instant::now()).and_then(|()| self.publish_state(replica));
-        if !waiters.is_empty() && committed.is_ok() {
-            // Send the cluster files (TLS keys and member list) to the replicas before reporting success. The
-            // Raft commit is not enough: only those files carry a new CA key, and `kos recover` reads only
-            // those files.
-            self.deliver_cluster_files(replica);
-        }
+        // Send the cluster files (TLS keys and member list) to the replicas before reporting success. The Raft
+        // commit is not enough: only those files carry a new CA key, and `kos recover` reads only those files.
+        let committed = committed.and_then(|()| {
+            if waiters.is_empty() { Ok(Vec::new()) } else { self.deliver_cluster_files(replica) }
+        });
         // A send fails only if the request has timed out.
         waiters.iter().for_each(|waiter| drop(waiter.send(committed.clone())));
         if let Err(e) = committed.and(published)
@@ -396,15 +395,18 @@ impl Leadership {
     /// - Sends the latest cluster files (keys and member list) to the replicas.
     pub(super) fn prepare_step_down(&self, replica: &Replica) {
         self.view.sessions.await_leaving(STEP_DOWN_TIMEOUT);
-        self.deliver_cluster_files(replica);
+        if let Err(e) = self.deliver_cluster_files(replica) {
+            kos_types::log!("fabricd: {e}");
+        }
     }
 
     /// Sends the cluster files to the replicas, and waits briefly until the in-sync replicas have them.
-    fn deliver_cluster_files(&self, replica: &Replica) {
-        match self.pack_cluster_files() {
-            Ok(bytes) => replica.send_cluster_files_and_wait(&bytes, STEP_DOWN_TIMEOUT),
-            Err(e) => kos_types::log!("fabricd: {}", failed(&e)),
-        }
+    /// Returns the reachable replicas that still lack the files.
+    fn deliver_cluster_files(&self, replica: &Replica) -> Result<Vec<NodeId>> {
+        let bytes = self.pack_cluster_files().map_err(|e| failed(&e))?;
+        let lacking = replica.send_cluster_files_and_wait(&bytes, STEP_DOWN_TIMEOUT);
+        let nodes = self.view.node.storage_nodes().into_iter();
+        Ok(nodes.filter(|node| node.is_reachable && lacking.contains(&node.id)).map(|node| node.id).collect())
     }
 
     /// Whether this machine is certain that it is still the leader.

@@ -5,7 +5,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_types::{Error, Kind, Result};
+use kos_types::{Error, Kind, NodeId, Result};
 
 /// The maximum number of queued requests. Further requests wait for room.
 pub(super) const WAITERS_MAX: usize = 256;
@@ -15,7 +15,8 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The channel on which a waiting request receives the outcome of a commit.
-pub(super) type CommitWaiter = SyncSender<Result<()>>;
+/// The outcome lists the reachable replicas that lack the changed files.
+pub(super) type CommitWaiter = SyncSender<Result<Vec<NodeId>>>;
 
 /// The queue through which requests ask the main loop for a commit.
 pub(super) struct MembershipCommits(SyncSender<CommitWaiter>);
@@ -29,7 +30,8 @@ impl MembershipCommits {
 
     /// Asks the leader's main loop to commit all membership changes made before this call, and waits for the
     /// result.
-    pub(super) fn commit(&self) -> Result<()> {
+    /// If `has_new_key`, every reachable replica must also have received the cluster's new signing key.
+    pub(super) fn commit(&self, has_new_key: bool) -> Result<()> {
         let until = Instant::now() + TIMEOUT;
         let failed = |why: &str| {
             Error::new(
@@ -41,8 +43,21 @@ impl MembershipCommits {
             let (waiter, outcome) = sync_channel(1);
             self.0.send(waiter).map_err(|_| failed("the leader is stopping"))?;
             match outcome.recv_timeout(until.saturating_duration_since(Instant::now())) {
+                Ok(Ok(lacking)) if has_new_key && !lacking.is_empty() => {
+                    if Instant::now() + TIMEOUT / 4 > until {
+                        let names: Vec<_> = lacking.into_iter().map(NodeId::name).collect();
+                        return Err(Error::new(
+                            Kind::Io,
+                            format!(
+                                "the machine was removed, but the new signing key has not reached {}; the leader keeps sending it, so check the disks and logs there",
+                                names.join(", ")
+                            ),
+                        ));
+                    }
+                    thread::sleep(RETRY_DELAY);
+                }
                 Ok(Err(_)) if Instant::now() + RETRY_DELAY < until => thread::sleep(RETRY_DELAY),
-                Ok(done) => return done.map_err(|e| failed(e.step())),
+                Ok(done) => return done.map(drop).map_err(|e| failed(e.step())),
                 Err(_) => return Err(failed("the leader is stopping or has no quorum")),
             }
         }

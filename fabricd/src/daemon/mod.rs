@@ -30,6 +30,7 @@ pub(crate) mod serve;
 mod settings;
 mod socket;
 pub(crate) mod store;
+mod store_supervisor;
 mod supervised;
 
 use std::net::{SocketAddr, TcpListener};
@@ -89,6 +90,7 @@ fn run(args: &Args) -> Result<()> {
     let resumes = !supervised.inherited.devices.is_empty();
     let cluster = MemberList::load(state)?;
     let remote = cluster.listen;
+    process::record_crashes(state);
     let node = Arc::new(open(args, state, cluster, resumes)?);
     node.events().add("start", &format!("fabricd {}, pid {}", env!("CARGO_PKG_VERSION"), std::process::id()));
     let agents = agents(args);

@@ -1,5 +1,6 @@
 //! Process setup shared by the modes of `fabricd`: the open-file limit and signal handling.
 
+use std::path::Path;
 use std::sync::mpsc::Sender;
 
 use kos_types::{Error, Kind, Result};
@@ -54,4 +55,14 @@ pub(super) fn watch_signals(stop_sender: Sender<StopReason>) -> Result<()> {
         .spawn(watch)
         .map(drop)
         .map_err(|e| Error::io("thread", &e))
+}
+
+/// Makes the daemon record which request or job crashes it, and refuse those that crashed earlier daemons.
+pub(super) fn record_crashes(data_dir: &Path) {
+    let logs = data_dir.join("log");
+    if let Err(e) =
+        std::fs::create_dir_all(&logs).and_then(|()| kos_types::crash_guard::install(&logs.join("crashes")))
+    {
+        kos_types::log!("fabricd: cannot record the causes of crashes in {}: {e}", logs.display());
+    }
 }

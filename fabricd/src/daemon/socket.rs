@@ -40,6 +40,10 @@ impl RpcBackend for SocketHost {
         self.view.node.is_elected()
     }
 
+    fn cluster_ids(&self) -> Vec<u64> {
+        self.view.cluster_state().map(|state| state.cluster_ids()).unwrap_or_default()
+    }
+
     fn was_leader_at(&self, clock: ClientClock) -> bool {
         self.view.node.was_leader_at(clock)
     }
@@ -48,8 +52,8 @@ impl RpcBackend for SocketHost {
         self.view.node.may_show(clock)
     }
 
-    fn commit_membership(&self) -> Result<()> {
-        self.membership.as_ref().map_or(Ok(()), MembershipCommits::commit)
+    fn commit_membership(&self, has_new_key: bool) -> Result<()> {
+        self.membership.as_ref().map_or(Ok(()), |commits| commits.commit(has_new_key))
     }
 
     fn control_files(&self) -> Vec<ControlInfo> {
@@ -95,7 +99,7 @@ impl RpcBackend for SocketHost {
                 let drains = String::from_utf8_lossy(bytes)
                     .lines()
                     .any(|line| matches!(line.trim(), "drain" | "undrain"));
-                if drains { self.commit_membership() } else { Ok(()) }
+                if drains { self.commit_membership(false) } else { Ok(()) }
             }
             (WriteControl::Commands(_), Some(_)) => Err(refused()),
             (WriteControl::Settings(write), Some(edit)) => write(edit, bytes),

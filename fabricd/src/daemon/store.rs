@@ -41,6 +41,9 @@ pub(crate) struct Args {
     /// The size of the memory tier in bytes.
     #[arg(long, default_value_t = 0)]
     tier_ram: u64,
+    /// Run the node as a child process, and restart it after a crash.
+    #[arg(long)]
+    pub(super) restart: bool,
 }
 
 /// Runs the node until a signal arrives.
@@ -125,6 +128,7 @@ fn run_cluster_node(args: Args, data_dir: &Path) -> Result<()> {
     let (stop_sender, stop_receiver) = mpsc::channel();
     watch_signals(stop_sender)?;
     leadership::remove_leader_marker(data_dir)?;
+    super::process::record_crashes(data_dir);
     let options = NodeOptions {
         data_dirs: args.state,
         ram_bytes: args.tier_ram,

@@ -15,6 +15,8 @@ use kos_core::job::{
     tasks,
 };
 use kos_kernels::KERNEL;
+use kos_store::fault;
+use kos_types::crash_guard::{self, Suspect};
 use kos_types::{Error, Job, JobId, JobState, JobTask, Kind, Result, Time, limits};
 
 use super::agent_protocol::EMPTY_DIRS;
@@ -152,6 +154,8 @@ impl ActiveJobs {
         if job.state == JobState::New {
             return Ok(());
         }
+        let _guard = crash_guard::enter(Suspect::job(job.id));
+        fault::overflow_stack_for(fault::CRASH_IN_JOB, &job.file_name);
         let update = stored_update(tables, &job)?;
         if let Some(entry) = self.jobs.get_mut(&job.id).filter(|entry| entry.update == update) {
             entry.job = job;

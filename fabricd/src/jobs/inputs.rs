@@ -11,6 +11,7 @@ use kos_core::job::sched::CachedInput;
 use kos_core::job::spec::Spec;
 use kos_core::job::{InputFinder, NAMES_MAX};
 use kos_core::sealed_cache::CacheReason;
+use kos_types::crash_guard::{self, Suspect};
 use kos_types::{Ino, Job, JobId, NodeId, Result, Submitter};
 
 use crate::committer::NodeState;
@@ -107,6 +108,8 @@ impl InputLocator {
 
     /// Resolves the input paths in a job's specification to sealed files.
     pub(super) fn resolve(&self, job: &Job, spec: &Spec) -> JobInputs {
+        let _guard = crash_guard::enter(Suspect::job(job.id));
+
         let finder = InputFinder { tables: &*self.node.db, mount: &self.mount, user: &job.submitter };
         let (mut inputs, mut names) = (Vec::new(), 0);
         // On an error, assume no inputs, so that the job can start on any machine.
@@ -129,6 +132,8 @@ impl InputLocator {
     /// Returns the inodes of the job's declared inputs (`reads`) whose data is downloaded from external
     /// storage.
     pub(super) fn upstream(&self, job: &Job, spec: &Spec) -> Result<BTreeSet<Ino>> {
+        let _guard = crash_guard::enter(Suspect::job(job.id));
+
         let finder = InputFinder { tables: &*self.node.db, mount: &self.mount, user: &job.submitter };
         spec.reads.iter().take(NAMES_MAX).filter_map(|path| finder.upstream(path).transpose()).collect()
     }

@@ -32,6 +32,7 @@ mod user;
 pub(crate) mod workers;
 
 use std::fmt;
+use std::panic::{self, AssertUnwindSafe};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -120,6 +121,13 @@ impl Runner {
                 seen = work.wait(seen, left);
             }
             work.shut_down();
+        };
+        // Without this thread no job would ever start again, so let the supervisor restart the daemon.
+        let run = || {
+            if panic::catch_unwind(AssertUnwindSafe(run)).is_err() {
+                kos_types::flush_log();
+                std::process::abort();
+            }
         };
         let thread = thread::Builder::new().name("jobs".into()).spawn(run);
         Ok(Self {

@@ -97,12 +97,11 @@ fn next_pass(
 
 fn current_conditions(node: &NodeState) -> Result<RewriteConditions> {
     let tiers = node.stripes.tiers();
-    let live = tiers.placement_view();
     Ok(RewriteConditions {
         snapshot: auto_snapshots::newest_manual(&*node.db)?,
         last_shared: node.stripes.last_shared_batch()?,
         codes: [tiers.geometry(), tiers.geometry_now()],
-        domains: if live.members > 1 { live.members } else { live.layout.dirs() },
+        domains: node.stripes.failure_domains().total(),
     })
 }
 

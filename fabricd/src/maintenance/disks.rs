@@ -3,6 +3,7 @@
 //! A new disk receives its share of the shards and a metadata mirror. A draining disk is released once all
 //! its shards have moved to other disks.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -21,6 +22,7 @@ use crate::committer::NodeState;
 use crate::events::EventLog;
 use crate::metadata::db::MetadataStore;
 use crate::status::DiskStatus;
+use crate::storage::identity;
 use crate::storage::shards;
 use crate::storage::tiers::{ShardDirUsage, Tiers};
 use crate::sync::thread::{Stop, Worker};
@@ -159,7 +161,7 @@ impl<O: DiskOwner> DiskListWatcher<O> {
 
     /// Applies a new disk list: opens the added disks, starts the requested drains and logs the changes.
     fn apply(&mut self, list: Disks) -> Result<()> {
-        let (tiers, _, events) = self.node.parts();
+        let (tiers, db, events) = self.node.parts();
         for refused in tiers.apply_disk_list(&list) {
             events.add("failed", &refused.to_string());
         }
@@ -179,8 +181,13 @@ impl<O: DiskOwner> DiskListWatcher<O> {
                 self.pending_mirrors.push(disk.dir.clone());
             }
         }
+        let numbers = |disks: &Disks| {
+            disks.all().iter().flat_map(|disk| disk.shard_dirs.clone()).collect::<BTreeSet<_>>()
+        };
+        let added = &numbers(&list) - &numbers(&self.disks);
         self.disks = list;
         self.distribute_list();
+        identity::assign(db, tiers, &added)?;
         fault::at(fault::DISK_LIST_APPLIED).map_err(|e| Error::io("disks: taken", &e))
     }
 
@@ -232,6 +239,7 @@ impl<O: DiskOwner> DiskListWatcher<O> {
         if !tiers.close_dirs(&disk.shard_dirs) {
             return Ok(());
         }
+        db.write(disk.shard_dirs.iter().map(|&number| (identity::key(number), None)))?;
         // Sync first, so that a power failure cannot bring back index entries that point to this disk.
         node.sync_index()?;
         fault::at(fault::DISK_EMPTY).map_err(io)?;

@@ -25,6 +25,7 @@ pub(crate) mod members;
 mod node_monitor;
 mod pace;
 pub(crate) mod rebuild;
+pub(crate) mod recode;
 pub(crate) mod remote_memory;
 pub(crate) mod scrub;
 pub(crate) mod sealed_cache;

@@ -3,6 +3,7 @@
 //! nodes.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -208,6 +209,7 @@ impl<'a> NodeMonitor<'a> {
         }
         if !self.must_reconcile && !self.must_reassess {
             self.node.mark_reconciled(self.health);
+            self.node.was_listed.store(true, Ordering::Relaxed);
         }
     }
 

@@ -8,7 +8,10 @@
 //! that timed out may still take effect later. Reads that can be served from memory run on the caller's
 //! thread (see `read`).
 
+mod digests;
 mod read;
+
+pub(crate) use digests::DigestPoll;
 
 use std::fs::File;
 use std::io::Write as _;

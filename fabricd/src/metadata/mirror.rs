@@ -4,7 +4,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -14,11 +14,13 @@ use rocksdb::{DB, WriteBatch, WriteOptions};
 
 use super::db;
 use super::options;
-use kos_replication::SyncMarker;
+use kos_replication::{PendingDigest, SyncMarker};
 
 /// The maximum total size of the changes that wait in a mirror's queue. The queue grows if the mirror's disk
 /// is slower than the primary database's disk.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
+/// How long `kos check` may hold up writes while a mirror applies its queue.
+const DIGEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The handle of a mirror and its writer thread. Dropping it does not wait for the thread, because the disk
 /// may hang.
@@ -28,6 +30,8 @@ pub(crate) struct Mirror {
     /// waits for this mirror.
     is_in_sync: AtomicBool,
     shared: Arc<MirrorShared>,
+    /// The database, which the writer thread owns.
+    db: Weak<DB>,
 }
 
 #[derive(Debug, Default)]
@@ -69,7 +73,7 @@ impl fmt::Debug for Mirror {
 
 /// The RocksDB database of a local mirror.
 pub(crate) struct MirrorDb {
-    pub(super) db: DB,
+    pub(super) db: Arc<DB>,
     sync_marker: SyncMarker,
 }
 
@@ -79,7 +83,7 @@ impl MirrorDb {
         let target =
             DB::open(&options::mirror_options(), dir).map_err(db::io("metadata: cannot open the mirror"))?;
         let note = SyncMarker::create(dir, target.latest_sequence_number())?;
-        Ok(Self { db: target, sync_marker: note })
+        Ok(Self { db: Arc::new(target), sync_marker: note })
     }
 
     /// Returns the database's last sequence number.
@@ -113,7 +117,7 @@ impl Mirror {
     /// in sync.
     pub(crate) fn open(dir: &Path, is_in_sync: bool) -> Result<Self> {
         let mut target = MirrorDb::open(dir)?;
-        let last = target.last_sequence();
+        let (last, db) = (target.last_sequence(), Arc::downgrade(&target.db));
         let shared = Arc::new(MirrorShared {
             state: Mutex::new(MirrorQueue { last_sequence: last, ..MirrorQueue::default() }),
             ..MirrorShared::default()
@@ -130,7 +134,7 @@ impl Mirror {
         };
         let begun = thread::Builder::new().name("metadata-copy".into()).spawn(run);
         begun.map_err(|e| Error::io("metadata: cannot start the mirror's thread", &e))?;
-        Ok(Self { dir: dir.to_owned(), is_in_sync: AtomicBool::new(is_in_sync), shared })
+        Ok(Self { dir: dir.to_owned(), is_in_sync: AtomicBool::new(is_in_sync), shared, db })
     }
 
     pub(crate) fn is_in_sync(&self) -> bool {
@@ -191,6 +195,13 @@ impl Mirror {
     pub(crate) fn drain(&self, limit: Duration) -> Result<u64> {
         self.wait(limit, |state| state.applied >= state.enqueued)?;
         Ok(lock(&self.shared.state).last_sequence)
+    }
+
+    /// Applies the queue, and starts to hash the mirror's records.
+    pub(crate) fn start_digest(&self) -> Result<PendingDigest> {
+        self.drain(DIGEST_TIMEOUT)?;
+        let db = self.db.upgrade().ok_or_else(|| Error::new(Kind::Io, "the mirror is closed"))?;
+        PendingDigest::start(db, |db| db)
     }
 
     /// Applies the remaining batches, then flushes and closes the mirror.

@@ -118,7 +118,11 @@ impl MirrorSet {
 
     /// Returns the directories of the mirrors that are in sync.
     pub(crate) fn dirs(&self) -> Vec<PathBuf> {
-        self.all().iter().filter(|(mirror, _)| mirror.is_in_sync()).map(|(one, _)| one.dir.clone()).collect()
+        self.in_sync().iter().map(|mirror| mirror.dir.clone()).collect()
+    }
+
+    pub(crate) fn in_sync(&self) -> Vec<Arc<Mirror>> {
+        self.all().iter().map(|(mirror, _)| mirror).filter(|mirror| mirror.is_in_sync()).cloned().collect()
     }
 
     /// Forwards a batch that was written to the primary to all mirrors.

@@ -74,7 +74,8 @@ impl PolicyCache {
         Ok(self.effective(tables, ino)?.sharing())
     }
 
-    fn effective<T: MetadataRead>(&self, tables: &T, ino: Ino) -> Result<PolicySettings> {
+    /// Returns the effective settings of `ino`. This is a cached [`policy::effective_settings`].
+    pub(crate) fn effective<T: MetadataRead>(&self, tables: &T, ino: Ino) -> Result<PolicySettings> {
         // Walk up the directory tree until an inode is found in the cache. Collect the policy attributes of
         // each inode on the way.
         //
@@ -96,9 +97,18 @@ impl PolicyCache {
             if at == ROOT || own.is_complete() {
                 break;
             }
-            match read::any_parent(tables, at)? {
-                Some(up) => at = up,
-                None => {
+            match read::parents(tables, at)?[..] {
+                [up] => at = up,
+                [first, ref others @ ..] => {
+                    let by_name = |dir| self.effective(tables, dir).map(|inherited| own.or(inherited));
+                    let safest = others.iter().try_fold(by_name(first)?, |safest, &dir| {
+                        by_name(dir).map(|other| safest.safest(other))
+                    })?;
+                    path.pop();
+                    path.push((at, seen, safest));
+                    break;
+                }
+                [] => {
                     let Some(dir) = read::tmpfile_dir(tables, at)? else { break };
                     // An unnamed (`O_TMPFILE`) file inherits its policy from the directory in which it was
                     // created. Do not cache the file's policy, because removing that directory would not
@@ -121,7 +131,7 @@ impl PolicyCache {
                 part.effective.insert(ino, above);
             }
         }
-        Ok(uncached.or(above))
+        Ok(if uncached == PolicySettings::default() { above } else { uncached.or(above) })
     }
 
     /// Updates the cache after a metadata command has been committed. Each affected entry is either updated

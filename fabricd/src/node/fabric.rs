@@ -4,15 +4,18 @@ use std::fs::File;
 use std::time::Duration;
 
 use kos_core::{SnapshotView, job, policy, quota, read};
+use kos_store::fault;
+use kos_types::crash_guard::{self, Suspect};
 use kos_types::fabric;
 use kos_types::limits::GROUP_MAX;
-use kos_types::xattr::{COPIES, USAGE};
+use kos_types::xattr::{COPIES, STORED_AS, USAGE};
 use kos_types::{
-    Attr, Dirent, Error, ExtentMap, Fabric, Ino, Job, JobId, JobTask, Kind, Op, Origin, Pin, Policy, ROOT,
-    Reply, Result, Seal, SessionId, Share, Sharing, Snapshot, SpaceUsage, StripeId,
+    Attr, Class, Dirent, Error, ExtentMap, Fabric, FileKind, Ino, Job, JobId, JobTask, Kind, Op, Origin, Pin,
+    Policy, ROOT, Reply, Result, Seal, SessionId, Share, Sharing, Snapshot, SpaceUsage, StripeId,
 };
 
 use super::MetadataServer;
+use crate::maintenance::recode;
 use crate::metadata::db::MetadataStore;
 use crate::storage::reservations::coded;
 
@@ -85,6 +88,17 @@ impl Fabric for MetadataServer {
         self.state.sync()
     }
 
+    fn sync_inode(&self, ino: Ino) -> Result<()> {
+        let converted = recode::complete_policy_change(&self.state, ino);
+        // A file of class `memory` only has to survive the loss of a machine, so it does not wait for a disk.
+        let db = &*self.state.db;
+        let is_file = read::inode(db, ino).is_ok_and(|inode| inode.attr.kind == FileKind::File);
+        if !is_file || self.state.policies.of(db, ino)?.class == Class::Disk {
+            self.state.sync()?;
+        }
+        converted
+    }
+
     fn report(&self, kind: &'static str, text: &str) {
         self.state.events.add(kind, text);
     }
@@ -107,6 +121,7 @@ impl Fabric for MetadataServer {
 
 impl fabric::Files for MetadataServer {
     fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Attr> {
+        fault::overflow_stack_for(fault::CRASH_IN_LOOKUP, name);
         let (tables, dir) = self.resolve_view(parent)?;
         let attr = read::lookup(&tables, dir, name)?;
         Ok(Attr { ino: attr.ino.in_view(parent.view()), ..attr })
@@ -146,6 +161,12 @@ impl fabric::Files for MetadataServer {
     }
 
     fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
+        if name == STORED_AS
+            && ino.view() == 0
+            && let Some(weak) = recode::weak_stripe_policy(&self.state, ino)?
+        {
+            return Ok(format!("{} {}", weak.class, weak.geometry).into_bytes());
+        }
         if name == COPIES && ino.view() == 0 {
             return self.cache_xattr(ino);
         }
@@ -272,6 +293,7 @@ impl fabric::Jobs for MetadataServer {
 
     fn job_why(&self, id: JobId) -> Result<String> {
         let job = job::job(&*self.state.db, id)?;
+        let _guard = crash_guard::enter(Suspect::job(job.id));
         let text = job::text(&*self.state.db, id)?;
         let why = job::why(&job).unwrap_or_else(|| self.state.schedule().why(&job, &text));
         let service = self.state.schedule().service_status(&job);

@@ -36,11 +36,13 @@ use std::time::Duration;
 use kos_core::read;
 use kos_rpc::disks::Disk;
 use kos_rpc::{Disks, MachinePart, MemberList, ShardStatus};
+use kos_types::check::{CheckRequest, CheckStatus};
 use kos_types::lease::ClientClock;
 use kos_types::{Error, Ino, Kind, NodeId, Op, Origin, Reply, Result, SessionId};
 
 pub use self::accounts::AccountUsage;
 pub use self::open::TermStart;
+use crate::check::CheckService;
 use crate::committer::NodeState;
 use crate::counters::Counters;
 use crate::events::EventLog;
@@ -133,6 +135,7 @@ pub struct MetadataServer {
     state: Arc<NodeState>,
     metrics: Arc<ServerMetrics>,
     workers: Vec<Worker>,
+    checks: CheckService,
     /// The unlinked files that existed when the server started. They were kept because client mounts may
     /// still have them open.
     pub(crate) unnamed: Vec<Ino>,
@@ -254,6 +257,38 @@ impl MetadataServer {
         self.state.stripes.defects.counts()
     }
 
+    /// Says why some files are, or may be, less safe than their policies promise.
+    #[must_use]
+    pub fn protection_problem(&self) -> Option<String> {
+        let stripes = &self.state.stripes;
+        stripes.recoding.problem(&stripes.failure_domains(), std::time::Instant::now())
+    }
+
+    /// Returns how far the conversion of data to safer policies is.
+    #[must_use]
+    pub fn recoding_progress(&self) -> kos_types::RecodingProgress {
+        self.state.stripes.recoding.progress()
+    }
+
+    /// Whether a stripe that depends on one machine or disk can only be due to a code that a user has chosen.
+    #[must_use]
+    pub fn exposes_only_chosen_codes(&self) -> bool {
+        self.state.stripes.failure_domains().total() > 1 && self.protection_problem().is_none()
+    }
+
+    /// Starts, continues or ends a run of the checker.
+    ///
+    /// # Errors
+    /// `Busy` if another check is running.
+    pub fn control_check(&self, request: &CheckRequest) -> Result<()> {
+        self.checks.execute(&self.state, request)
+    }
+
+    #[must_use]
+    pub fn check_status(&self) -> CheckStatus {
+        self.checks.status()
+    }
+
     /// Returns the status of the storage nodes that this server reaches over the network.
     #[must_use]
     pub fn storage_nodes(&self) -> Vec<StorageNodeInfo> {
@@ -300,7 +335,9 @@ impl MetadataServer {
     /// Whether a node has come back and has not been checked for missing shards yet.
     #[must_use]
     pub fn has_unchecked_node(&self) -> bool {
-        self.state.stripes.tiers().nodes.has_unreconciled()
+        let nodes = self.nodes();
+        nodes.has_unreconciled()
+            || nodes.all().iter().any(|node| node.is_reachable() && !node.was_listed.load(Ordering::Relaxed))
     }
 
     /// Returns this machine's node ID if it is the elected leader of a cluster.
@@ -360,7 +397,10 @@ impl MetadataServer {
     /// now. Returns `None` if some data may already be unreadable.
     fn failure_margin(&self) -> Option<usize> {
         let (stripes, tiers) = (&self.state.stripes, self.state.stripes.tiers());
-        if tiers.nodes.has_unreconciled() || stripes.defects.counts().exposed > 0 {
+        if tiers.nodes.has_unreconciled()
+            || stripes.defects.counts().exposed > 0
+            || self.protection_problem().is_some()
+        {
             return None;
         }
         let (live, geometry, (all, unavailable)) =
@@ -414,7 +454,7 @@ impl MetadataServer {
     /// `Busy` if another thread still uses the server. After `Io` or `NoSpace`, the memory tier is left in
     /// place for the next start.
     pub fn close(self) -> Result<()> {
-        drop(self.workers);
+        drop((self.checks, self.workers));
         let mut state =
             Arc::into_inner(self.state).ok_or_else(|| Error::new(Kind::Busy, "close: the node is in use"))?;
         state.forget_replies()?;

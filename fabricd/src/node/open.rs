@@ -12,9 +12,10 @@ use kos_core::{MetadataRead, keys, read};
 use kos_replication::Replica;
 use kos_rpc::{Disks, Identity};
 use kos_types::limits::GROUP_MAX;
-use kos_types::{Cred, Error, JobOp, Kind, NodeId, Op, Result};
+use kos_types::{Cred, Error, JobOp, Kind, NodeId, Op, Reply, Result, crash_guard};
 
 use super::{MetadataServer, NodeOptions};
+use crate::check::CheckService;
 use crate::committer::{NodeState, now};
 use crate::counters::Counters;
 use crate::events::EventLog;
@@ -39,7 +40,7 @@ use crate::storage::snapshots::AutoSnapshotState;
 use crate::storage::stripes::{StripeIdAllocator, Stripes};
 use crate::storage::tiers::{Tiers, VolatileStorage};
 use crate::storage::upstreams::Upstreams;
-use crate::storage::{shards, strays};
+use crate::storage::{identity, shards, strays};
 use crate::sync::group_commit::GroupCommit;
 use crate::sync::thread::Worker;
 use crate::sync::timed_lock::TimedLock;
@@ -151,12 +152,20 @@ impl MetadataServer {
         }
         let index = Self::resume(&db, options, events, index, elected)?;
         let volatile = VolatileStorage::attach(data_dir, options.ram_bytes)?;
-        let index = shards::without_lost(&db, index, &volatile, events)?;
+        let mut index = shards::without_lost(&db, index, &volatile, events)?;
+        // An elected leader stores no shards itself.
+        let unexpected = if elected.is_some() {
+            Default::default()
+        } else {
+            identity::check(&db, &disks, &mut index, events)?
+        };
         let live: Vec<_> = index.iter().map(|&(_, _, location)| location).collect();
         let counters = Arc::new(Counters::default());
         let nodes = Self::connect_nodes(options, data_dir, &db, elected)?;
         let is_deferred = reconcile::begin_startup_check(&db, &nodes, &index)?;
-        let mut tiers = Tiers::open(&disks, volatile, &live, &strays::marked_dirs(&db)?, nodes)?;
+        let mut tiers =
+            Tiers::open(&disks, volatile, &live, &strays::marked_dirs(&db)?, &unexpected.refused, nodes)?;
+        identity::assign(&db, &tiers, &unexpected.unnamed)?;
         if elected.is_some() {
             tiers.disable_disk_writes();
         }
@@ -211,6 +220,7 @@ impl MetadataServer {
                 }
             }
         }
+        Self::fail_crashing_jobs(&state)?;
         // Tell the job system whether any mounts have survived this restart or failover. A user on such a
         // mount may be in the middle of submitting a job. If `resumes` is true, the job system keeps those
         // unfinished submissions valid.
@@ -230,7 +240,26 @@ impl MetadataServer {
         workers.extend(crate::maintenance::set_aside::start_expiry(&state, data_dir)?);
         workers.push(crate::maintenance::strays::start(&state, data_dir)?);
         workers.extend([disks::start(&state, disks, mirror_dirs)?, backups::start(&state, data_dir)?]);
-        Ok(Self { state, metrics, workers, unnamed, node_id: elected.map(|elected| elected.node_id) })
+        let node_id = elected.map(|elected| elected.node_id);
+        Ok(Self { state, metrics, workers, checks: CheckService::default(), unnamed, node_id })
+    }
+
+    /// Fails the jobs that have crashed a daemon, before anything parses their job files again.
+    fn fail_crashing_jobs(state: &NodeState) -> Result<()> {
+        for id in crash_guard::recent().into_iter().filter_map(|(suspect, _)| suspect.as_job()) {
+            match state.propose(Op::Job(JobOp::Quarantine(id))).and_then(Reply::into_job) {
+                Ok(job) => state.events.add(
+                    "crash",
+                    &format!(
+                        "job {} of user {} has crashed a daemon, and has therefore failed",
+                        id.0, job.submitter.uid
+                    ),
+                ),
+                Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Exists) => {}
+                Err(e) => return Err(e),
+            }
+        }
+        Ok(())
     }
 
     /// Connects to the other nodes that store shards.
@@ -267,6 +296,7 @@ impl MetadataServer {
             sealed_cache::start_planner,
             sealed_copier::start,
             rebuild::start,
+            crate::maintenance::recode::start,
             balance::start,
             scrub::start,
             hung_disks::start,

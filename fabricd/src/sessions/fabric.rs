@@ -59,6 +59,10 @@ impl Fabric for Session {
         self.sessions.node.sync()
     }
 
+    fn sync_inode(&self, ino: Ino) -> Result<()> {
+        if self.check_visible(ino).is_ok() { self.sessions.node.sync_inode(ino) } else { self.sync() }
+    }
+
     fn flush_mounts(&self) -> Result<()> {
         self.refuse_guest()?;
         self.sessions.flush_all()

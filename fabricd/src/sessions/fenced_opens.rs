@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
 
 use kos_rpc::limits::MOUNTS_MAX;
-use kos_types::{Ino, SessionId};
+use kos_types::{Ino, NodeId, SessionId};
 
 use super::mount_description::MountDescription;
 use super::retention::SESSION_RETENTION;
@@ -76,6 +76,15 @@ impl FencedOpens {
             let is_replaced =
                 fenced.mount.as_ref().is_some_and(|old| old.dir == mount.dir && is_same_machine(old));
             if claimed == Some(session) || is_replaced {
+                fenced.returned.get_or_insert(now);
+            }
+        }
+    }
+
+    /// Stops waiting for the mounts of machines that were removed from the cluster.
+    pub(super) fn give_up_removed(&mut self, is_member: impl Fn(NodeId) -> bool, now: Instant) {
+        for fenced in self.sessions.values_mut() {
+            if fenced.mount.as_ref().and_then(|mount| mount.node).is_some_and(|node| !is_member(node)) {
                 fenced.returned.get_or_insert(now);
             }
         }
@@ -167,6 +176,24 @@ mod tests {
         assert_eq!(left_after(SESSION_RETENTION), [true, false, false]);
         sessions[0].close(returns, Access::Write);
         assert_eq!(left_after(SESSION_RETENTION), [false; 3]);
+    }
+
+    #[test]
+    fn files_of_a_removed_machine_are_freed() {
+        let (mut opens, now, file) = (FencedOpens::default(), Instant::now(), Ino(9));
+        let mount = MountDescription {
+            pid: 0,
+            addr: None,
+            node: Some(NodeId(3)),
+            dir: "/kos".into(),
+            source: String::new(),
+        };
+        opens.add(SessionId(1), Some(mount), [file].into(), now);
+        assert!(opens.defer_deletion(file));
+        for is_member in [true, false] {
+            opens.give_up_removed(|_| is_member, now);
+            assert_eq!(opens.expire(now + REOPEN_TIMEOUT, false).is_empty(), is_member);
+        }
     }
 
     #[test]

@@ -160,6 +160,7 @@ impl GuestScope {
             | Op::Move { .. }
             | Op::Compact { .. }
             | Op::Destage { .. }
+            | Op::Recode(_)
             | Op::Prune { .. }
             | Op::Evict { .. }
             | Op::SetAccessTimes { .. }

@@ -43,6 +43,15 @@ impl LeaseLog {
         table.unreachable_mounts.add(mount);
         description
     }
+
+    /// A machine that reboots quickly mounts again before the leader fences its old mount, which has this `number`.
+    fn note_successors(&self, number: u64) {
+        let table = &mut *lock(&self.table);
+        for (_, mount) in table.client_mounts.iter().filter(|&(&other, _)| other > number) {
+            table.unreachable_mounts.returned(mount);
+            table.fenced_opens.joined(mount, None, Instant::now());
+        }
+    }
 }
 
 impl SessionStore for LeaseLog {
@@ -78,6 +87,7 @@ impl SessionStore for LeaseLog {
                 if let Some(fenced) = fenced {
                     description = self.record_fenced(fenced.number);
                     fenced.end_fenced();
+                    self.note_successors(fenced.number);
                 } else {
                     // This leader does not know which files the mount has open. To be safe, assume that the
                     // mount is using every unlinked file that existed when this leader started.

@@ -60,10 +60,13 @@ impl Sessions {
     /// After the leader starts or revokes a session, it keeps unlinked inodes for a while so that mounts can
     /// reopen them. This call does nothing until that period is over.
     pub(super) fn reap_deferred(&self, now: Instant) -> Result<()> {
-        let is_any_machine_down =
-            self.node.storage_nodes().iter().any(|other| !other.is_reachable && !other.is_drained);
+        let nodes = self.node.storage_nodes();
+        let is_any_machine_down = nodes.iter().any(|other| !other.is_reachable && !other.is_drained);
         {
             let table = &mut *lock(&self.table);
+            if self.node.is_elected() {
+                table.fenced_opens.give_up_removed(|id| nodes.iter().any(|node| node.id == id), now);
+            }
             table.deferred_orphans.extend(table.fenced_opens.expire(now, is_any_machine_down));
         }
         loop {

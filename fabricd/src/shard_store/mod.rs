@@ -51,6 +51,7 @@ use crate::metadata::cluster;
 use crate::metadata::group_sync::GroupSync;
 use crate::node::NodeOptions;
 use crate::status::DiskStatus;
+use crate::storage::identity;
 use crate::storage::location::TierId;
 use crate::storage::lru::Lru;
 use crate::storage::nodes::RemoteNodes;
@@ -94,11 +95,20 @@ impl ShardNode {
         let (db, index) = index::open(options, first, &events)?;
         let db = Arc::new(db);
         let volatile = VolatileStorage::attach(first, options.ram_bytes)?;
-        let index = shards::without_lost(&db, index, &volatile, &events)?;
+        let mut index = shards::without_lost(&db, index, &volatile, &events)?;
+        let disks = index::disk_list(options)?;
+        let unexpected = identity::check(&db, &disks, &mut index, &events)?;
         let live: Vec<_> = index.iter().map(|&(_, _, location)| location).collect();
 
-        let disks = index::disk_list(options)?;
-        let tiers = Tiers::open(&disks, volatile, &live, &marked_dirs(&db)?, RemoteNodes::default())?;
+        let tiers = Tiers::open(
+            &disks,
+            volatile,
+            &live,
+            &marked_dirs(&db)?,
+            &unexpected.refused,
+            RemoteNodes::default(),
+        )?;
+        identity::assign(&db, &tiers, &unexpected.unnamed)?;
         let mut old = HashMap::new();
         for location in live.iter().chain(&tiers.retained()).filter(|location| location.tier == TierId::Disk)
         {

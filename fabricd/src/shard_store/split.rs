@@ -14,6 +14,7 @@ use kos_types::{Error, Pin, Result, ignore_not_found};
 use crate::metadata;
 use crate::metadata::record_cache::Change;
 use crate::node::NodeOptions;
+use crate::storage::identity;
 use crate::storage::location::TierId;
 use crate::storage::shards;
 use crate::storage::strays::marked_dirs;
@@ -71,6 +72,9 @@ pub(super) fn run(options: &NodeOptions, mark: Change) -> Result<()> {
         };
         to.write(batch.iter().map(record).collect::<Result<Vec<_>>>()?)?;
     }
+    to.write(
+        identity::recorded(&from)?.into_iter().map(|(dir, recorded)| (identity::key(dir), Some(recorded))),
+    )?;
     to.write(marked_dirs(&from)?.into_iter().map(shards::mark_absent).chain([mark]))?;
     to.sync_now()?;
     to.close();

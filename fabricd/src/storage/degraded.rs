@@ -8,7 +8,7 @@
 //! The writer is not told that the erasure code has changed, so its commit request still specifies 4+2. The
 //! leader changes the request to 2+2 before applying it.
 
-use kos_types::{Error, Geometry, Kind, Op, Policy, Result, StripeId};
+use kos_types::{Error, Geometry, Kind, Op, Policy, Recode, Result, StripeId};
 
 use super::safety;
 use super::stripes::Stripes;
@@ -86,7 +86,9 @@ impl Stripes {
     pub(crate) fn correct_codes(&self, op: &mut Op) {
         let stripes = match op {
             Op::Commit { stripes, .. } => stripes.as_mut_slice(),
-            Op::Compact { stripe, .. } | Op::Destage { stripe, .. } => std::slice::from_mut(stripe),
+            Op::Compact { stripe, .. }
+            | Op::Destage { stripe, .. }
+            | Op::Recode(Recode { new: stripe, .. }) => std::slice::from_mut(stripe),
             _ => return,
         };
         for (id, policy, _) in stripes {

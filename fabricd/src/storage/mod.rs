@@ -14,6 +14,7 @@
 //! - Reading and freeing: `stripes` and `shards`.
 //! - Placement: `tiers`, `nodes`, `layout` and `location`.
 //! - Redundancy: `redundancy` and `safety` decide; `repair`, `reconcile`, `surplus` and `strays` act.
+//! - Policies: `protection` compares a stripe with a policy; `policy_changes` and `recode_queue` apply that.
 //! - Memory: `memory_tier`, `memory_shares`, `memory_pressure`, `lru`, `eviction`, `mover` and `remote_memory`.
 //! - Caching of sealed files: `cache_coordinator` decides, and `sealed_cache` holds the copies.
 
@@ -27,6 +28,7 @@ pub(crate) mod cache_coordinator;
 pub(crate) mod cache_dirs;
 mod degraded;
 pub(crate) mod eviction;
+pub(crate) mod identity;
 pub(crate) mod layout;
 pub(crate) mod location;
 pub(crate) mod lru;
@@ -38,7 +40,10 @@ pub(crate) mod memory_tier;
 pub(crate) mod mover;
 pub(crate) mod nodes;
 mod pinned_memory;
+pub(crate) mod policy_changes;
+pub(crate) mod protection;
 mod rebuild_delay;
+pub(crate) mod recode_queue;
 pub(crate) mod reconcile;
 pub(crate) mod redundancy;
 mod remote_memory;

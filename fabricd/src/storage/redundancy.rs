@@ -44,9 +44,13 @@ impl Defect {
     }
 
     /// The sort key of the repair queue. Stripes that are closest to being lost come first, and stripes that
-    /// are already lost come last.
+    /// are already lost come last. An exposed stripe is one failure away from being lost.
     fn urgency(&self) -> (bool, bool, i8) {
-        (self.spare < 0, self.missing == 0, self.spare)
+        (
+            self.spare < 0,
+            self.missing == 0 && !self.exposed,
+            if self.exposed { self.spare.min(0) } else { self.spare },
+        )
     }
 }
 

@@ -37,7 +37,7 @@ impl Stripes {
     }
 
     /// Verifies a shard's checksums and hash, and returns its stored size.
-    pub(super) fn verify_shard(&self, id: StripeId, index: u8) -> Result<u64> {
+    pub(crate) fn verify_shard(&self, id: StripeId, index: u8) -> Result<u64> {
         let location = self.shards.locate(id, index)?;
         if let Some((node, name)) = location.and_then(|location| location.as_remote())
             && !self.db.may_have_old_members()

@@ -13,6 +13,8 @@ use kos_types::{Class, Error, Geometry, Kind, NodeId, Pin, Policy, Result, Strip
 
 use super::location::{Destination, ShardLocation, TierId};
 use super::mover::ShardMove;
+use super::nodes::RemoteNodes;
+use super::protection::FailureDomains;
 use super::redundancy::{self, can_place, excess};
 use super::shards::{self, ShardIndexEntry, Stray};
 use super::stripes::Stripes;
@@ -656,8 +658,23 @@ impl Stripes {
         let Some(old) = good.get(usize::from(index)).copied().flatten() else { return Ok(()) };
         let record = self.load_record(id)?;
         let siblings: Vec<ShardLocation> = good.iter().flatten().copied().collect();
+        let (live, mut others) = (self.tiers().placement_view(), good.to_vec());
+        others[usize::from(index)] = None;
+        let domains = FailureDomains::of(&live);
+        let is_recoding_done = self.recoding.is_done_for(&domains);
+        let allowed = |to| {
+            allowed(to) && domains.may_move(record.policy.geometry, &others, (&live, to), is_recoding_done)
+        };
+        let remote = self.tiers().nodes.all();
+        let remote = remote
+            .iter()
+            .filter(|node| node.accepts_shards())
+            .map(|node| RemoteNodes::destination(node.client.node()));
+        if !self.tiers().local_destinations(record.policy.into()).chain(remote).any(allowed) {
+            return Ok(());
+        }
         if self.tiers().nodes.source(&old).is_some()
-            && let Some(new) = self.rebuild_on_node((id, index), record.policy, &siblings, &allowed, bytes)
+            && let Some(new) = self.rebuild_on_node((id, index), record.policy, &siblings, allowed, bytes)
         {
             moves.push(ShardMove { id, index, old: Some(old), new, is_repair: false });
             return Ok(());

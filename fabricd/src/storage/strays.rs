@@ -170,8 +170,15 @@ mod tests {
         let dirs = [dir.path().to_owned()];
         let db = Arc::new(crate::metadata::open(&dirs, false, |_| ()).expect("opens"));
         let volatile = VolatileStorage::attach(&dirs[0], 0).expect("no memory tier");
-        let tiers = Tiers::open(&kos_rpc::Disks::initial(&dirs), volatile, &[], &[], RemoteNodes::default())
-            .expect("opens");
+        let tiers = Tiers::open(
+            &kos_rpc::Disks::initial(&dirs),
+            volatile,
+            &[],
+            &[],
+            &Default::default(),
+            RemoteNodes::default(),
+        )
+        .expect("opens");
         let events = Arc::new(EventLog::open(&dirs[0].join("log/events")).expect("opens"));
         let stripes = Stripes::new(tiers, Arc::clone(&db), Arc::default(), events);
         let (id, copy) = (StripeId(1), || {

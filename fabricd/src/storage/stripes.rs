@@ -12,12 +12,14 @@ use kos_code::stripe;
 use kos_core::{read, record};
 use kos_store::{BufferPool, fault};
 use kos_types::limits::BLOCK_BYTES;
-use kos_types::{Cache, Class, Error, Geometry, Kind, NodeId, Pin, Policy, Result, StripeId, lock};
+use kos_types::{Cache, Class, Error, Geometry, Ino, Kind, NodeId, Pin, Policy, Result, StripeId, lock};
 
 use super::IndexChanges;
 use super::location::ShardLocation;
 use super::lru::Lru;
 use super::mover::ShardMove;
+use super::protection::FailureDomains;
+use super::recode_queue::RecodeQueue;
 use super::redundancy::Defects;
 use super::shards::{self, Shards, Stray};
 use super::tiers::Tiers;
@@ -56,6 +58,11 @@ pub(crate) struct Stripes {
     /// stops a repair from adding an index entry for a stripe that is being freed.
     repairing: Mutex<HashSet<StripeId>>,
     pub(crate) defects: Defects,
+    pub(crate) recoding: RecodeQueue,
+    /// The safer copies of recently recoded stripes, for the other extents that share those stripes.
+    pub(crate) replacements: Cache<StripeId, StripeId>,
+    /// Files that were found to meet their policies, with the number of recoding requests at that time.
+    pub(crate) verified_files: Cache<Ino, u64>,
     /// The local shards that the index does not list and that are not freed yet, with one entry per shard.
     pub(crate) strays: Mutex<VecDeque<Stray>>,
     /// Shard moves whose commit failed or hung, and so may or may not have taken effect. Until their outcome
@@ -82,6 +89,9 @@ impl Stripes {
             uncommitted: UncommittedStripes::default(),
             repairing: Mutex::default(),
             defects: Defects::default(),
+            recoding: RecodeQueue::new(),
+            replacements: Cache::new(CACHED),
+            verified_files: Cache::new(CACHED),
             strays: Mutex::default(),
             unsettled_moves: Mutex::default(),
             lru: Lru::default(),
@@ -92,6 +102,10 @@ impl Stripes {
 
     pub(crate) const fn tiers(&self) -> &Tiers {
         &self.shards.tiers
+    }
+
+    pub(crate) fn failure_domains(&self) -> FailureDomains {
+        FailureDomains::of(&self.tiers().placement_view())
     }
 
     /// Returns the pool's total and free space. Both are given in bytes of user data, assuming the default

@@ -79,7 +79,8 @@ pub(crate) struct Tiers {
 
 impl Tiers {
     /// Opens the disk and memory stores. `live` lists the locations of all shards in the shard index. Other
-    /// data is deleted, except in the shard directories on disk that `retaining` lists.
+    /// data is deleted, except in the shard directories on disk that `retaining` lists. The directories in
+    /// `refused` count as failed.
     ///
     /// A disk is skipped if it is being drained and has no shards left, because it may already have been
     /// removed.
@@ -88,6 +89,7 @@ impl Tiers {
         volatile: VolatileStorage,
         live: &[ShardLocation],
         retaining: &[usize],
+        refused: &BTreeMap<usize, Error>,
         nodes: RemoteNodes,
     ) -> Result<Self> {
         let has_any = |shard_dir| live.iter().any(|shard| shard.destination() == (TierId::Disk, shard_dir));
@@ -106,7 +108,7 @@ impl Tiers {
             None => None,
         };
         let pinned_reservation = AtomicU64::new(0);
-        let disk = Store::open_numbered(&shard_dirs, of(TierId::Disk), retaining, Medium::Disk)?;
+        let disk = Store::open_numbered(&shard_dirs, of(TierId::Disk), retaining, refused, Medium::Disk)?;
         let (layout, (shares, bytes_read)) =
             (RwLock::new(Arc::new(DiskTopology::of(disks))), Default::default());
         Ok(Self {
@@ -123,7 +125,7 @@ impl Tiers {
         })
     }
 
-    fn layout(&self) -> Arc<DiskTopology> {
+    pub(crate) fn layout(&self) -> Arc<DiskTopology> {
         Arc::clone(&self.layout.read().unwrap_or_else(PoisonError::into_inner))
     }
 

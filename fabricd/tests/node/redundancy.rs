@@ -13,7 +13,9 @@ use kos_code::compress::Layout;
 use kos_code::shard;
 use kos_rpc::{CertificateAuthority, Disks, Identity, MemberEntry, MemberList, ShardClient, StripeLocations};
 use kos_types::fabric::{Files as _, Stripes as _};
-use kos_types::{ExtentPut, Fabric, Geometry, Ino, Kind, NodeId, Op, Policy, Source, StripeId};
+use kos_types::{
+    ExtentPut, Fabric, Geometry, Ino, Kind, NodeId, Op, Policy, Source, StripeId, XattrMode, xattr,
+};
 use tempfile::TempDir;
 
 use crate::batches::{create, ino};
@@ -124,6 +126,18 @@ impl Trio {
 /// Writes a file of one stripe, as a mount does.
 pub(crate) fn write(server: &MetadataServer, name: &str, policy: Policy) -> Ino {
     let ino = ino(server.propose(create(name)));
+    // The server would recode a stripe that is weaker than its file's policy.
+    let code = format!("{}+{}", policy.geometry.k(), policy.geometry.m());
+    let settings = [
+        (policy.geometry != Geometry::DEFAULT).then_some((xattr::EC, code)),
+        (policy.class != Policy::default().class)
+            .then(|| (xattr::DURABILITY, format!("{:?}", policy.class).to_lowercase())),
+    ];
+    for (name, value) in settings.into_iter().flatten() {
+        server
+            .propose(Op::SetXattr { ino, name: name.into(), value: value.into(), mode: XattrMode::Any })
+            .expect("sets");
+    }
     let stripe = server.write_stripe(policy, &data()).expect("writes");
     server.propose(commit(ino, stripe, policy, 0)).expect("commits");
     ino
@@ -310,14 +324,17 @@ fn mismatched_commit_leaves_the_stripe_pending() {
 #[test]
 fn scrub_and_drain_count_the_bytes_of_remote_shards() {
     let trio = Trio::start();
-    trio.write("file", Policy::default());
+    // With the default code, the drain would recode the stripe instead of moving its shards.
+    trio.write("file", Policy { geometry: Geometry::new(3, 3).expect("a code"), ..Policy::default() });
     let counters = trio.leader.counters();
     trio.leader.scrub();
     wait_for("the scrub", || counters.scrub_passes.load(Ordering::Relaxed) == 1);
     let shards = counters.scrub_shards.load(Ordering::Relaxed);
-    assert!(counters.scrub_bytes.load(Ordering::Relaxed) > shards * LEN / 4);
+    assert!(counters.scrub_bytes.load(Ordering::Relaxed) > shards * LEN / 3);
     trio.leader.drain(NodeId(3), true).expect("drains");
-    wait_for("two shards to be read and written", || counters.rebuild_bytes.load(Ordering::Relaxed) > LEN);
+    wait_for("two shards to be read and written", || {
+        counters.rebuild_bytes.load(Ordering::Relaxed) > 4 * LEN / 3
+    });
 }
 
 #[test]

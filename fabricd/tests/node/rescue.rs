@@ -97,6 +97,9 @@ fn compaction_skips_stripes_from_before_a_recovery() {
     RestoreTarget::inspect(state).and_then(|target| target.restore(&|_| ())).expect("restores");
     run(state, |server| {
         let files = [old, write(server, "new", policy)];
+        for ino in files {
+            server.propose(Op::RemoveXattr { ino, name: xattr::EC.into() }).expect("removes");
+        }
         let before = files.map(|file| stripe_id(server, file));
         server.compact();
         wait_for("the compaction", || server.counters().compact_passes.load(Ordering::Relaxed) == 1);

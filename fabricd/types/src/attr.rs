@@ -3,7 +3,7 @@
 use crate::{Access, Cred, Error, Ino, Kind, Result};
 
 /// A point in time since the Unix epoch, to the nanosecond; `nanos` is below 10^9.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Time {
     /// Seconds, negative before 1970.
@@ -25,7 +25,7 @@ impl Time {
 }
 
 /// The type of an inode.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum FileKind {
     File,

@@ -18,7 +18,7 @@ pub use effects::{JobChange, OpEffects, PolicyChange};
 pub use reply::Reply;
 
 /// The user and group ID of the caller.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Cred {
     pub uid: u32,
@@ -72,7 +72,7 @@ pub struct Command {
 }
 
 /// The new value of a timestamp in a setattr call.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum TimeChange {
     /// Use the time at which the command is applied.
@@ -81,7 +81,7 @@ pub enum TimeChange {
 }
 
 /// A truncation or extension.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SetSize {
     /// The new size in bytes.
@@ -89,7 +89,7 @@ pub struct SetSize {
 }
 
 /// The attributes that a setattr call changes. A field that is `None` stays unchanged.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SetAttr {
     /// Permission bits (07777).
@@ -105,7 +105,7 @@ pub struct SetAttr {
 }
 
 /// rename(2)'s flags.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum RenameMode {
     /// Replace the target.
@@ -120,7 +120,7 @@ pub enum RenameMode {
 }
 
 /// setxattr(2)'s flags.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum XattrMode {
     /// Create or replace.
@@ -132,7 +132,7 @@ pub enum XattrMode {
 }
 
 /// Maps a byte range of a file to a range of a stripe.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ExtentPut {
     /// The offset of the range in the file.
@@ -145,7 +145,7 @@ pub struct ExtentPut {
 }
 
 /// A change of metadata.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Op {
     /// Create an inode and its first name. Replies `Attr`; `Exists` when the name is taken.
@@ -325,10 +325,29 @@ pub enum Op {
     ReserveInodes,
     /// Creates a regular file that a mount has already handed to a program.
     CreateDeferred(DeferredCreate),
+    /// Replaces a stripe with a safer copy in one range of a file, in the live file and in all snapshots. Replies
+    /// `Done`; fails with `NotFound` if no extent in the range refers to the old stripe.
+    Recode(Recode),
+}
+
+/// The arguments of [`Op::Recode`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct Recode {
+    pub ino: Ino,
+    pub off: u64,
+    pub len: u64,
+    pub old: StripeId,
+    /// A stripe with the same data, as (ID, storage policy, length of user data).
+    pub new: (StripeId, Policy, u64),
+    /// True if the new stripe was just written, and false if an earlier command has committed it.
+    pub is_written: bool,
+    /// Whether to refuse a new stripe that the loss of one machine or disk would destroy.
+    pub must_tolerate_loss: bool,
 }
 
 /// A directory entry to remove from a cache directory.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct EvictedName {
     pub parent: Ino,
@@ -338,7 +357,7 @@ pub struct EvictedName {
 }
 
 /// Describes an inline extent (data stored in the metadata) that has been copied into a stripe.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct StagedExtent {
     pub ino: Ino,
@@ -353,7 +372,7 @@ pub struct StagedExtent {
 }
 
 /// A regular file or a directory that a mount has created without waiting for the leader.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct DeferredCreate {
     pub parent: Ino,

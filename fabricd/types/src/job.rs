@@ -45,7 +45,7 @@ pub struct JobId(pub u64);
 
 /// The credentials and environment of the process that created the job file. The job runs with these
 /// credentials.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Submitter {
     pub uid: u32,
@@ -135,7 +135,7 @@ pub struct TaskCounts {
 }
 
 /// How strongly a job is isolated from the rest of the machine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Sandbox {
     /// Restricts file access and system calls, but shares the machine's process list and /tmp. Intended for
@@ -147,7 +147,7 @@ pub enum Sandbox {
 }
 
 /// The resources consumed by one or more task attempts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Usage {
     /// CPU time in milliseconds.
@@ -256,7 +256,7 @@ pub struct JobTask {
 }
 
 /// Why a task attempt ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum EndCause {
     /// The program ended on its own. A failed attempt may be retried.
@@ -271,7 +271,7 @@ pub enum EndCause {
 
 /// A change to a job or to the scheduler's settings. Most variants are answered with `Reply::Job`. The
 /// variants `Open`, `Policy` and `Quotas` are answered with `Reply::Done`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum JobOp {
     /// Creates the job directories if they are missing. Also recovers the submissions that were in progress
@@ -339,4 +339,7 @@ pub enum JobOp {
     CancelTask(JobId, u32),
     /// Requests a restart of one running task, or of all running tasks if no index is given.
     Requeue(JobId, Option<u32>),
+    /// Fails a job that has crashed a daemon, and disables its job file without parsing it. Fails with `Exists` if
+    /// that was already done.
+    Quarantine(JobId),
 }

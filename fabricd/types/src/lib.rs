@@ -16,7 +16,10 @@ mod cache;
 mod calendar;
 pub mod caller;
 pub mod calls;
+#[cfg(feature = "serde")]
+pub mod check;
 mod command;
+pub mod crash_guard;
 mod dir;
 mod error;
 pub mod fabric;
@@ -54,7 +57,7 @@ pub use cache::{Cache, GenerationalCache};
 pub use calendar::{utc, utc_secs};
 pub use command::{
     Command, Cred, DeferredCreate, EvictedName, ExtentPut, IdempotencyKey, JobChange, Op, OpEffects, Origin,
-    PolicyChange, RenameMode, Reply, SetAttr, SetSize, StagedExtent, TimeChange, XattrMode,
+    PolicyChange, Recode, RenameMode, Reply, SetAttr, SetSize, StagedExtent, TimeChange, XattrMode,
 };
 pub use dir::make_dir;
 pub use error::{Error, Kind, Result};
@@ -78,7 +81,7 @@ pub use overload::{overload_factor, start_overload_monitor};
 pub use parallel::map_unordered;
 pub use partitioned::{PARTITIONS, Partitioned};
 pub use placement::{NodeId, Placement};
-pub use policy::{Class, Compress, Consistency, Geometry, Pin, Policy, Share, Sharing};
+pub use policy::{Class, Compress, Consistency, Geometry, Pin, Policy, RecodingProgress, Share, Sharing};
 pub use priority::raise_thread_priority;
 pub use text::{plain_text, quoted, utf8_text};
 pub use timeout_scale::{scaled_timeout, set_timeout_divisor};

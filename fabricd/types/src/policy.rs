@@ -7,7 +7,7 @@ use crate::{Error, Kind, Result};
 
 /// The durability class, which determines the failures that an acknowledged write survives. See
 /// docs/SEMANTICS.md.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Class {
     /// All shards are on stable storage before the write is committed.
@@ -17,6 +17,14 @@ pub enum Class {
     Memory,
     /// Like `Memory`, but without parity shards.
     Scratch,
+}
+
+impl Class {
+    /// Whether this class survives failures that `other` does not.
+    #[must_use]
+    pub const fn is_safer_than(self, other: Self) -> bool {
+        matches!((self, other), (Self::Disk, Self::Memory | Self::Scratch) | (Self::Memory, Self::Scratch))
+    }
 }
 
 impl fmt::Display for Class {
@@ -30,7 +38,7 @@ impl fmt::Display for Class {
 }
 
 /// `k` data shards and `m` parity shards.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(try_from = "(u8, u8)", into = "(u8, u8)"))]
 pub struct Geometry {
@@ -66,6 +74,19 @@ impl Geometry {
         self.m as usize
     }
 
+    /// Returns a code that survives all failures that either code survives, on any number of machines.
+    #[must_use]
+    pub fn safest(self, other: Self) -> Self {
+        // A code that dominates the other is used as it is. Otherwise combine the strengths of both.
+        let covers = |one: Self, other: Self| {
+            let failures = |code: Self, machines| code.m() / code.n().div_ceil(machines);
+            (1..=one.n().max(other.n())).all(|machines| failures(one, machines) >= failures(other, machines))
+        };
+        let combined = Self { k: self.k.min(other.k), m: self.m.max(other.m) };
+        let is_enough = |code: &Self| covers(*code, self) && covers(*code, other);
+        [self, other, combined].into_iter().find(is_enough).unwrap_or(Self { k: 1, ..combined })
+    }
+
     /// The total number of shards, `k + m`.
     #[must_use]
     pub const fn n(self) -> usize {
@@ -94,7 +115,7 @@ impl fmt::Display for Geometry {
 }
 
 /// Whether user data is compressed before erasure coding.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Compress {
     /// Compress with LZ4 if a sample of the data looks compressible.
@@ -116,7 +137,7 @@ impl fmt::Display for Compress {
 }
 
 /// Whether data in the memory tier may spill to disk.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Pin {
     /// The data may spill to disk when memory is low.
@@ -137,7 +158,7 @@ impl fmt::Display for Pin {
 
 /// The ID of a share, which is a named part of the memory tier's capacity. A given name always keeps the same
 /// ID.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Share(pub u8);
 
@@ -183,7 +204,7 @@ pub struct Sharing {
 }
 
 /// The storage settings with which a file's new stripes are written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Policy {
     /// Durability class.
@@ -198,6 +219,15 @@ pub struct Policy {
     pub share: Share,
 }
 
+impl Policy {
+    /// Returns a policy that keeps the promises of both policies.
+    #[must_use]
+    pub fn safest(self, other: Self) -> Self {
+        let base = if other.class.is_safer_than(self.class) { other } else { self };
+        Self { geometry: self.geometry.safest(other.geometry), ..base }
+    }
+}
+
 impl Default for Policy {
     fn default() -> Self {
         Self {
@@ -208,4 +238,26 @@ impl Default for Policy {
             share: Share::NONE,
         }
     }
+}
+
+/// How far the leader is with converting existing data to safer policies. The counters start at zero with
+/// each leader.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct RecodingProgress {
+    /// The number of changes that may have required a conversion.
+    pub requested: u64,
+    /// All changes up to this number are complete and durable.
+    pub completed: u64,
+    /// The bytes of file data that were converted.
+    pub bytes: u64,
+    /// The number of attempts that left a change incomplete.
+    pub failed_passes: u64,
+    /// The error of the latest attempt.
+    pub error: Option<String>,
+}
+
+impl RecodingProgress {
+    /// The control file that shows this value as JSON.
+    pub const FILE: &str = "sys/recoding";
 }

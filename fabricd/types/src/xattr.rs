@@ -48,6 +48,9 @@ pub const FLAGS: &[u8] = b"trusted.kos.flags";
 /// Reports the usage of the directory quotas that apply to a file, as `bytes=USED/MAX inodes=USED/-`. Hidden
 /// from listxattr(2).
 pub const USAGE: &[u8] = b"user.kos.usage";
+/// Read-only. It exists while part of a file's data is less safe than the file's policy, and holds the class
+/// and the erasure code of that part.
+pub const STORED_AS: &[u8] = b"user.kos.stored-as";
 
 /// Reports how much of a sealed file each node has cached, as a list of entries like `node-2=BYTES/SIZE`.
 /// Hidden from listxattr(2).

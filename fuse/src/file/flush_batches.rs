@@ -54,7 +54,10 @@ impl<F: Fabric> FileTable<F> {
     /// the outcome of the sync, or `None` if there was nothing to commit and therefore no sync.
     pub(crate) fn flush_and_sync(&self, ino: Ino) -> Result<Option<Result<()>>> {
         let (file, synced) = (self.find(ino), std::cell::Cell::new(None));
-        let send = |ops| {
+        let send = |ops: Vec<_>| {
+            if ops.is_empty() {
+                return Vec::new();
+            }
             let (replies, outcome) = self.fabric.propose_all_and_sync(ops);
             synced.set(Some(synced.take().unwrap_or(Ok(())).and(outcome)));
             replies

@@ -120,7 +120,8 @@ impl<F: Fabric> Fs<F> {
     /// Buffers dirty pages that the kernel writes back from a memory mapping.
     pub(crate) fn write_mapped(&self, ino: Ino, off: u64, data: &[u8], kill_suidgid: bool) -> Result<u64> {
         InodeDomain::of(ino).check_stored()?;
-        let stored = self.change_bytes(ino, kill_suidgid, || self.files.write_mapped(ino, off, data));
+        let write = || self.files.write_mapped(ino, off, data);
+        let stored = self.check_write_back(ino).and_then(|()| self.change_bytes(ino, kill_suidgid, write));
         // The kernel drops the pages even if the write fails, so a failure means lost data.
         stored.inspect_err(|e| {
             self.files

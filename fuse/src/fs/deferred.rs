@@ -40,12 +40,17 @@ impl<F: Fabric> Fs<F> {
     }
 
     /// Tries to create a file or directory without a request. The caller must hold the directory's `private_leases`.
-    pub(super) fn try_defer(&self, (dir, name): Name<'_>, create: &Op) -> Result<Option<DirOpReply>> {
+    pub(super) fn try_defer(
+        &self,
+        (dir, name): Name<'_>,
+        create: &Op,
+        is_exclusive: bool,
+    ) -> Result<Option<DirOpReply>> {
         let names = &self.leases.names;
         if !names.is_private(dir) || names.target(dir, name) != Some(None) {
             return Ok(None);
         }
-        self.fabric.defer_create(create, &self.cached_or_fetched_attr(dir)?)
+        self.fabric.defer_create(create, &self.cached_or_fetched_attr(dir)?, is_exclusive)
     }
 
     /// Sends deferred creates to the leader, and reports those that it has refused.
@@ -67,6 +72,7 @@ impl<F: Fabric> Fs<F> {
             for (handle, opened) in self.handles.files() {
                 if opened.ino == create.ino && opened.flags & libc::O_EXCL != 0 {
                     self.locks.mark_handle(handle, create.ino);
+                    self.revoke_mappings();
                 }
             }
             [create.parent, create.ino].into_iter().for_each(|dir| self.leases.names.forget(dir));

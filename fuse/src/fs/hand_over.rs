@@ -131,6 +131,12 @@ impl<F: Fabric> Fs<F> {
                 handle.parse().ok().map(|handle| self.outputs.add(&self.files.buffers, handle))
             }
             ("lost", ino) => ino.parse().ok().map(|ino| self.files.inherit_loss(Ino(ino))),
+            ("lost-mapping", handle) => handle.parse().ok().map(|handle| {
+                self.handles
+                    .file(handle)
+                    .into_iter()
+                    .for_each(|opened| self.locks.revoke_mapping(handle, opened.ino));
+            }),
             ("lost-lock", handle) => handle.parse().ok().map(|handle| {
                 self.handles
                     .file(handle)

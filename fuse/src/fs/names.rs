@@ -53,20 +53,21 @@ impl<F: Fabric> Fs<F> {
         caller: Caller,
         target: &[u8],
     ) -> Result<Attr> {
-        self.create_and_open(name, (kind, target), bits, caller, (None, false)).map(|(attr, _)| attr)
+        self.create_and_open(name, (kind, target), bits, caller, (None, false, true)).map(|(attr, _)| attr)
     }
 
     /// Creates an inode, and returns its attributes.
     ///
     /// If `opens` is set, the node is asked to open the new file in the same call. The returned flag is true if the node
     /// did so. `may_defer` says that the caller uses [`Fs::with_private_leases`], and that a file is opened for writing.
+    /// `is_exclusive` says that the program relies on the create failing if the name exists.
     pub(crate) fn create_and_open(
         &self,
         (parent, name): Name<'_>,
         (kind, target): (FileKind, &[u8]),
         (mode, umask, rdev): (u32, u32, u32),
         caller: Caller,
-        (opens, may_defer): (Option<Access>, bool),
+        (opens, may_defer, is_exclusive): (Option<Access>, bool, bool),
     ) -> Result<(Attr, bool)> {
         match InodeDomain::of(parent) {
             InodeDomain::SnapshotDir if kind == FileKind::Dir => {
@@ -77,7 +78,7 @@ impl<F: Fabric> Fs<F> {
         let mode = self.check_job_create((parent, name), kind, mode)?;
         let (cred, target, own) = (caller.cred, target.to_vec(), name.to_vec());
         let op = Op::Create { parent, name: own, kind, mode, umask, cred, rdev, target };
-        let deferred = if may_defer { self.try_defer((parent, name), &op)? } else { None };
+        let deferred = if may_defer { self.try_defer((parent, name), &op, is_exclusive)? } else { None };
         let is_deferred = deferred.is_some();
         let created = match deferred {
             Some(created) => self.name_changed((parent, name), Ok(created)),

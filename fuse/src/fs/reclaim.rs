@@ -65,6 +65,7 @@ impl<F: Fabric> Fs<F> {
             // the remaining writes.
             self.files.discard_all(&Error::new(Kind::Io, "the mount lost a lock while it was fenced"));
             self.locks.mark_lost(lost);
+            self.revoke_mappings();
         })?;
         self.report_refused_creates();
         // Allow files with `release` or `eventual` consistency to be flushed without checking for other

@@ -39,6 +39,7 @@ impl<F: Fabric> Fs<F> {
         drop(backings);
         self.fabric.reopened();
         self.locks.recover(&*self.fabric);
+        self.revoke_mappings();
         // Restore the records of which files each job may change. Client mounts skip this step. The records
         // identify a job by the ID of its Linux mount namespace, and that ID is valid only on the daemon's
         // machine.

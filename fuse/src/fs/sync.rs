@@ -15,6 +15,24 @@ pub(crate) enum SyncCall {
     SyncFs,
 }
 
+/// The result of a sync that has not failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SyncOutcome {
+    Done,
+    /// The leader is still converting older data to a safer policy. The caller must release its leases and call
+    /// [`Fs::await_conversion`].
+    Converting,
+}
+
+impl SyncOutcome {
+    fn of(synced: Result<()>) -> Result<Self> {
+        match synced {
+            Err(e) if e.kind() == Kind::Busy => Ok(Self::Converting),
+            synced => synced.map(|()| Self::Done),
+        }
+    }
+}
+
 impl<F: Fabric> Fs<F> {
     /// Handles close(2) of one descriptor.
     ///
@@ -61,16 +79,15 @@ impl<F: Fabric> Fs<F> {
         reported
     }
 
-    pub(crate) fn fsync(&self, ino: Ino, handle: u64) -> Result<()> {
+    pub(crate) fn fsync(&self, ino: Ino, handle: u64) -> Result<SyncOutcome> {
         if !InodeDomain::of(ino).is_stored() {
-            return Ok(());
+            return Ok(SyncOutcome::Done);
         }
-        // Sync the disks only for the durability class `disk`. Data in the classes `memory` and `scratch` only has
-        // to survive a process crash.
-        let needs_sync = self.fabric.policy(ino).map(|policy| policy.class == Class::Disk);
+        // Data of class `scratch` only has to survive a process crash, so it needs no sync.
+        let class = self.fabric.policy(ino).map(|policy| policy.class);
         // On a client mount, combine the flush and the sync to save a round trip to the leader. A mount in
         // the leader's own process has no round trip to save, and would only hold the flush lock for longer.
-        let flushed = if self.is_client_mount && needs_sync == Ok(true) {
+        let flushed = if self.is_client_mount && class.as_ref().is_ok_and(|class| *class != Class::Scratch) {
             self.files.flush_and_sync(ino)
         } else {
             self.files.flush(ino).map(|()| None)
@@ -78,7 +95,7 @@ impl<F: Fabric> Fs<F> {
         let flushed = self.send_deferred(DeferredScope::Inode(ino)).and(flushed);
         if flushed.as_ref().is_err_and(|e| e.kind() == Kind::Fenced) {
             // Return before marking any error as reported, because the caller will retry the fsync.
-            return flushed.map(drop);
+            return flushed.map(|_| SyncOutcome::Done);
         }
         // Collect the file's unreported losses and flush errors, and mark them as reported. They include any
         // error of the flush above.
@@ -86,21 +103,38 @@ impl<F: Fabric> Fs<F> {
         let reported = self.take_flush_error(handle).and(lost);
         let synced = flushed?;
         reported.and_then(|()| self.locks.check(handle))?;
-        if needs_sync? { synced.unwrap_or_else(|| self.fabric.sync()) } else { Ok(()) }
+        if class? == Class::Scratch {
+            return Ok(SyncOutcome::Done);
+        }
+        SyncOutcome::of(synced.unwrap_or_else(|| self.fabric.sync_inode(ino)))
+    }
+
+    /// Completes a sync whose outcome was [`SyncOutcome::Converting`]. The time grows with the amount of data.
+    pub(crate) fn await_conversion(&self, ino: Ino) -> Result<()> {
+        while SyncOutcome::of(self.retry_while_fenced(|| self.fabric.sync_inode(ino)))?
+            == SyncOutcome::Converting
+        {
+            std::thread::sleep(super::reclaim::FENCE_RETRY_DELAY);
+        }
+        Ok(())
     }
 
     /// Syncs the file after a write through a descriptor with O_DSYNC. This is done only if the descriptor
     /// bypasses the page cache. For writes through the page cache, the kernel sends an fsync itself.
-    pub(crate) fn write_through(&self, ino: Ino, handle: u64, flags: i32) -> Result<()> {
+    pub(crate) fn write_through(&self, ino: Ino, handle: u64, flags: i32) -> Result<SyncOutcome> {
         let is_direct = || self.handles.file(handle).is_some_and(|opened| opened.io_mode != IoMode::Cached);
-        if flags & libc::O_DSYNC != 0 && is_direct() { self.fsync(ino, handle) } else { Ok(()) }
+        if flags & libc::O_DSYNC != 0 && is_direct() {
+            self.fsync(ino, handle)
+        } else {
+            Ok(SyncOutcome::Done)
+        }
     }
 
     /// Handles fsync(2) of a directory, or syncfs(2) of the mount's root.
     ///
     /// An fsync of the mount's root flushes the whole mount. On a standalone node's own mount, it also flushes the other
     /// mounts. Do not make that call on a thread that serves FUSE requests, because their flushes may depend on this mount.
-    pub(crate) fn fsync_dir(&self, ino: Ino, call: SyncCall) -> Result<()> {
+    pub(crate) fn fsync_dir(&self, ino: Ino, call: SyncCall) -> Result<SyncOutcome> {
         let flushed = if InodeDomain::of(ino).is_stored() {
             self.sync_entries(ino)
         } else if self.is_client_mount {
@@ -110,7 +144,9 @@ impl<F: Fabric> Fs<F> {
         };
         self.await_submissions();
         // Sync even if a flush failed, so that the other files become durable.
-        let synced = self.fabric.sync().and(flushed);
+        let synced =
+            if InodeDomain::of(ino).is_stored() { self.fabric.sync_inode(ino) } else { self.fabric.sync() };
+        let synced = SyncOutcome::of(synced).and_then(|outcome| flushed.map(|()| outcome));
         match call {
             _ if ino != MOUNT_ROOT => synced,
             SyncCall::Fsync => lock(&self.files.losses).check_mount().and(synced),

@@ -174,6 +174,10 @@ impl RestartPolicy {
         }
     }
 
+    pub(super) const fn is_stopping(&self) -> bool {
+        self.stop
+    }
+
     fn on_ready(&mut self, now: Instant, holds_mount: bool) -> Vec<SupervisorAction> {
         if matches!(self.phase, DaemonPhase::HandingOver { .. }) {
             self.phase = DaemonPhase::Serving;

@@ -119,7 +119,8 @@ fn supervise() {
             if program.is_relative() { command } else { Command::new(program) }
         })
     };
-    let code = event_loop::run("first".as_ref(), command, Some(&dir.join("upgrade"))).expect("supervises");
+    let code =
+        event_loop::run("first".as_ref(), command, Some(&dir.join("upgrade")), &dir).expect("supervises");
     std::process::exit(code.into());
 }
 

@@ -49,6 +49,8 @@ pub(crate) struct MountLocks {
     release_ended: Condvar,
     /// The file handles whose locks were lost, with their inodes.
     lost: Mutex<HashMap<u64, (Ino, Note)>>,
+    /// The file handles whose mappings are revoked because of a lost lock, with their inodes.
+    revoked: Mutex<HashMap<u64, (Ino, Note)>>,
     buffers: Arc<BufferPool>,
     has_lost: AtomicBool,
     waiting: WaitList<PendingLock, LockOutcome>,
@@ -64,6 +66,7 @@ impl MountLocks {
             releasing: Mutex::default(),
             release_ended: Condvar::new(),
             lost: Mutex::default(),
+            revoked: Mutex::default(),
             has_lost: AtomicBool::new(false),
             waiting: WaitList::new(),
         }
@@ -95,7 +98,7 @@ impl MountLocks {
         let gone = |own: &HandleLockOwner| lost.contains(&(own.0, own.1, own.3));
         let mut broken = lock(&self.lost);
         broken.extend(lock(&self.owners).extract_if(gone).map(|own| self.lost_entry(own.2, own.0)));
-        self.has_lost.store(!broken.is_empty(), Ordering::Relaxed);
+        self.has_lost.fetch_or(!broken.is_empty(), Ordering::Relaxed);
         drop(broken);
         lost.iter().for_each(|&holder| self.records.remove_lost(holder));
     }
@@ -108,6 +111,24 @@ impl MountLocks {
     pub(crate) fn mark_handle(&self, handle: u64, ino: Ino) {
         lock(&self.lost).extend([self.lost_entry(handle, ino)]);
         self.has_lost.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the files that the processes with a lost lock have open or mapped, or `None` if that is unknown.
+    pub(crate) fn files_of_former_holders(&self) -> Option<HashSet<Ino>> {
+        let locked = lock(&self.lost).values().map(|(ino, _)| *ino).collect();
+        super::lock_holders::files_of_holders(locked)
+    }
+
+    pub(crate) fn revoke_mapping(&self, handle: u64, ino: Ino) {
+        lock(&self.revoked)
+            .insert(handle, (ino, Note::new(&self.buffers, &format!("lost-mapping {handle}\n"))));
+        self.has_lost.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether `matches` accepts the handle and the inode of any revoked mapping.
+    pub(crate) fn is_mapping_revoked(&self, matches: impl Fn(u64, Ino) -> bool) -> bool {
+        self.has_lost.load(Ordering::Relaxed)
+            && lock(&self.revoked).iter().any(|(&handle, (ino, _))| matches(handle, *ino))
     }
 
     /// Fails if a lock that was taken through `handle` has been lost.
@@ -147,7 +168,7 @@ impl MountLocks {
 
     /// Whether any open file has lost a lock.
     pub(crate) fn any_lost(&self) -> bool {
-        !lock(&self.lost).is_empty()
+        !lock(&self.lost).is_empty() || self.is_mapping_revoked(|_, _| true)
     }
 
     /// Unlocks a byte range of a file. The argument `what` describes the range. Its `kind` must be `None`,
@@ -266,6 +287,7 @@ impl MountLocks {
         before_unlock(locked);
         if self.has_lost.load(Ordering::Relaxed) {
             lock(&self.lost).remove(&handle);
+            lock(&self.revoked).remove(&handle);
         }
         if locked.is_none() {
             return Ok(());

@@ -206,7 +206,9 @@ fn shard_dir_is_added_and_removed_online() {
     assert_contents(&store, 0, kept, 1);
     drop(store);
     let numbered = [(0, dirs.dir(0).to_path_buf()), (31, dirs.dir(0).with_file_name("last"))];
-    let store = Store::open_numbered(&numbered, [(0, kept)], &[], Medium::Disk).expect("opens");
+    let store =
+        Store::open_numbered(&numbered, [(0, kept)], &[], &std::collections::BTreeMap::new(), Medium::Disk)
+            .expect("opens");
     assert_contents(&store, 0, kept, 1);
     assert_eq!(store.numbered_statuses().iter().map(|(number, _)| *number).collect::<Vec<_>>(), [0, 31]);
 }

@@ -36,12 +36,17 @@ impl LocalCluster {
 
     /// Returns the PID of a storage node, if it is running.
     pub(crate) fn pid_of(&self, node: u64) -> Option<u32> {
+        self.process_of(node, false)
+    }
+
+    fn process_of(&self, node: u64, is_supervisor: bool) -> Option<u32> {
         let names = fs::read_dir("/proc").expect("/proc").map(|entry| entry.expect("/proc").file_name());
         let mut pids = names.filter_map(|name| name.to_str()?.parse().ok());
         let state = self.data_dir_of(node).into_os_string().into_encoded_bytes();
         pids.find(|&pid| {
             let words = Pid::from_raw(pid).map_or_else(Vec::new, cmdline);
-            words.iter().any(|word| word == b"--store") && words.contains(&state)
+            let has = |flag: &[u8]| words.iter().any(|word| word == flag);
+            has(b"--store") && has(&state) && has(b"--restart") == is_supervisor
         })
         .map(i32::cast_unsigned)
     }
@@ -50,7 +55,9 @@ impl LocalCluster {
         send_signal(self.pid_of(node).expect("it runs"), signal);
     }
 
+    /// Kills a node and its supervisor, so that the node stays down.
     fn kill(&self, node: u64) {
+        self.process_of(node, true).into_iter().for_each(|pid| send_signal(pid, Signal::KILL));
         self.signal(node, Signal::KILL);
         wait_for("its end", || self.pid_of(node).is_none());
     }
@@ -164,7 +171,9 @@ impl Drop for LocalCluster {
                     fs::read_to_string(self.data_dir_of(node).join("log/fabricd.log")).unwrap_or_default();
                 eprintln!("the log of node {node}:\n{log}");
             }
-            if let Some(pid) = self.pid_of(node) {
+            for pid in
+                [true, false].into_iter().filter_map(|is_supervisor| self.process_of(node, is_supervisor))
+            {
                 send_signal(pid, Signal::KILL);
             }
         }

@@ -81,3 +81,16 @@ fn config_error_names_line_and_only_fails_commands_that_need_it() {
     let output = expect(kos(&test_env, &["up"]), 1);
     assert!(mentions_path(&output, &file), "{output}");
 }
+
+#[test]
+fn up_refuses_a_configured_data_dir_that_has_become_empty() {
+    let test_env = TestEnv::new();
+    write(&test_env, "tier-ram = \"64M\"\n");
+    expect(kos(&test_env, &["up"]), 0);
+    expect(kos(&test_env, &["down"]), 0);
+    fs::rename(test_env.state(), test_env.root.path().join("unmounted")).expect("rename");
+    let output = expect(kos(&test_env, &["up"]), 1);
+    assert!(output.contains("kos down --wipe") && !test_env.state().exists(), "{output}");
+    expect(kos(&test_env, &["down", "--wipe"]), 0);
+    expect(kos(&test_env, &["up"]), 0);
+}

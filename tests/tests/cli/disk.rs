@@ -131,10 +131,14 @@ fn failed_disk_can_be_replaced() {
     fs::remove_dir_all(&env.data_dirs[1]).expect("remove");
     env.kos_on(&[&env.data_dirs[0]], &["up"], 0);
     assert_eq!(disk_state(&env, &env.data_dirs[1]).as_deref(), Some("failed"));
+    // Jobs must run although a data directory is missing.
+    fs::write(env.mount().join("jobs/job"), "#!/bin/sh\ntrue\n").expect("a job");
+    env.kos_verbatim(&["wait", "--mount", &env.mount().to_string_lossy(), "1"], 0);
     let four = env.root.path().join("four");
     kos_disk(&env, &["add"], &four, 0);
     kos_disk(&env, &["drain"], &env.data_dirs[1], 0);
-    wait_for("its end", || disk_state(&env, &env.data_dirs[1]).as_deref() == Some("gone"));
+    // A drained directory is listed only while it exists.
+    wait_for("its end", || disk_state(&env, &env.data_dirs[1]).is_none());
     wait_for("health", || env.health() == Some(0));
     env.kos(&["down"], 0);
     // With redundancy restored, the data must survive the loss of another of the three disks.

@@ -8,6 +8,7 @@
 
 mod backups;
 mod bench;
+mod check;
 mod cluster;
 mod commands;
 mod config;

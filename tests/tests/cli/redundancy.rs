@@ -71,8 +71,9 @@ fn lost_data_dir_is_rebuilt_in_background_and_rebalanced_on_return() {
     assert!(metric(&env, "kos_shards_repaired_total") >= 6, "two shards of each of three stripes");
     env.kos(&["down"], 0);
 
-    // The metadata no longer refers to shards in the lost directory, so the node recreates it empty.
     env.kos(&["up"], 0);
+    assert!(!env.data_dirs[1].exists(), "only an administrator's command may create the directory again");
+    env.kos(&["disk", "replace", &env.data_dirs[1].to_string_lossy()], 0);
     wait_for("an even spread", || env.health() == Some(0));
     assert!(metric(&env, "kos_shards_moved_total") >= 6);
     assert_eq!(metric(&env, "kos_shards_bad_total"), 0, "what moves is not damaged");
@@ -172,6 +173,7 @@ fn two_directories_survive_the_loss_of_either_one() {
         assert!(env.read("large") == large, "{lost} is lost");
         assert!((0..50).all(|number| env.read(&format!("small{number}")) == small), "{lost} is lost");
         // Once redundancy is restored, the node must survive losing the other directory.
+        env.kos(&["disk", "replace", &env.data_dirs[lost].to_string_lossy()], 0);
         wait_for("a copy", || events_have(&env, "now has an up-to-date metadata"));
         wait_for_rebuild(&env);
         env.write_synced("later", &small);

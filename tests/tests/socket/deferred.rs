@@ -20,7 +20,7 @@ const NAMES: &str = "user.kos.names";
 const MODES: [&str; 2] = ["committed", "buffered"];
 
 fn create(dir: &File, name: &str) -> File {
-    let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
+    let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::CLOEXEC;
     let mut file = File::from(openat(dir, name, flags, Mode::RUSR | Mode::WUSR).expect("create"));
     file.write_all(name.as_bytes()).expect("write");
     file
@@ -63,6 +63,10 @@ impl Outage {
         } else {
             "files = [create(name) for name in 'ab']"
         };
+        self.strand(write)
+    }
+
+    fn strand(&self, write: &str) -> (PathBuf, Program) {
         let (mut attempt, mut stranded) = (0, None);
         // On a slow machine, a create can become overdue, or the permission to defer can expire.
         wait_for("creates that need no leader", || {
@@ -151,13 +155,18 @@ fn unsent_files_reach_the_next_leader() {
 
 #[test]
 fn file_whose_name_was_taken_during_an_outage_is_reported_as_lost() {
-    for mode in MODES {
+    // Only a buffered directory defers an exclusive create.
+    for (mode, is_exclusive) in [("committed", false), ("buffered", false), ("buffered", true)] {
         let outage = Outage::new(mode);
-        let (dir, program) = outage.strand_files();
+        let (dir, program) = if is_exclusive {
+            outage.strand("files = [create(name, os.O_EXCL) for name in 'ab']")
+        } else {
+            outage.strand_files()
+        };
         File::create_new(dir.join("a")).and_then(|mut file| file.write_all(b"rival")).expect("write");
         outage.proxy.set_down(false);
         assert_ne!(program.run("os.fsync(files[0])"), 0);
-        let expected = if mode == "committed" { libc::EIO } else { 0 };
+        let expected = if is_exclusive { libc::EIO } else { 0 };
         assert_eq!(program.run("create('next')"), expected, "an open O_EXCL file counts as a lock");
         program.finish();
         assert_eq!(["a", "b"].map(|name| fs::read_to_string(dir.join(name)).expect("read")), ["rival", "b"]);

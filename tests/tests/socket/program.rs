@@ -18,8 +18,8 @@ import os, sys
 os.mkdir(sys.argv[1])
 os.chdir(sys.argv[1])
 files = [os.open('.', os.O_RDONLY)]
-def create(name):
-    file = os.open(name, os.O_CREAT | os.O_EXCL | os.O_WRONLY)
+def create(name, flags=0):
+    file = os.open(name, os.O_CREAT | os.O_WRONLY | flags)
     os.write(file, name.encode())
     return file
 for line in sys.stdin:

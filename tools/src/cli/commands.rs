@@ -10,7 +10,7 @@ use super::{
     Restore, Sched, Seal, Serve, Status, Sync, Units, Up, Upgrade,
 };
 use crate::cluster::drain;
-use crate::files::{du, info, policy, quota, snap, upstream, warm};
+use crate::files::{check, du, info, policy, quota, snap, upstream, warm};
 use crate::node::doctor;
 use crate::{bench, jobs, slurm};
 
@@ -83,6 +83,12 @@ pub(crate) enum Command {
     /// Files that you have set to `durability=memory` or `durability=scratch` with `kos set` are an exception: they
     /// stay in RAM and do not survive a power failure.
     Sync(Sync),
+    /// Verify that every file is as safe as its policy promises
+    ///
+    /// The leader asks each node which shards it has, and lists the files, also in snapshots, that would not survive
+    /// the failures that their policies cover. It also verifies the metadata and compares its copies. The filesystem
+    /// stays in use, and nothing changes without --repair. The exit code is 1 if there is a problem.
+    Check(check::Check),
     /// Switch this machine to the installed version without unmounting
     ///
     /// Install the new binaries first. The command replaces the running daemon with the `fabricd` binary that is
@@ -133,8 +139,9 @@ pub(crate) enum Command {
     /// Set the storage policies of a file or directory
     ///
     /// A policy is one of the KEY=VALUE settings below. Files and subdirectories inherit each policy from their
-    /// directory unless they set it themselves. A change affects new writes at once, and existing data when background
-    /// compaction next runs. If you give several policies and one cannot be set, the command undoes the others.
+    /// directory unless they set it themselves. A change affects new writes at once. kosfs converts existing data in the
+    /// background, and `kos sync` waits for a conversion to a safer policy.
+    /// If you give several policies and one cannot be set, the command undoes the others.
     ///
     /// `durability=disk|memory|scratch` chooses where data is stored. `memory` and `scratch` use RAM and do not survive
     /// a power failure; `scratch` also has no parity.

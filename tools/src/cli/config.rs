@@ -1,8 +1,8 @@
 //! Reads `/etc/kosfs.toml`, which provides defaults for the options of `kos up`. The command line takes
 //! precedence over the environment, which takes precedence over the file.
 
-use crate::cli::commands::Args;
-use crate::cli::locations::CONFIG_VARIABLE;
+use crate::cli::commands::{self, Args};
+use crate::cli::locations::{config_file, named_config_file};
 use crate::cli::{Failure, Outcome, Up, hardware, help};
 use crate::slurm;
 use clap::builder::ValueHint;
@@ -12,10 +12,9 @@ use clap::{Arg, ArgAction, ArgMatches, Args as _, Command, CommandFactory, FromA
 use kos_types::utf8_text;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::{Path, PathBuf};
+
 use toml::de::{DeTable, DeValue};
 
-const FILE: &str = "/etc/kosfs.toml";
 /// The packaged configuration file, which has a commented-out example of each key.
 const INSTALLED: &str = include_str!("../../package/kosfs.toml");
 /// The two options that select a node, `--state` and `--mount`.
@@ -52,6 +51,7 @@ pub(crate) fn parse() -> Outcome<Args> {
         Args::command().error(ErrorKind::ArgumentConflict, why).exit();
     }
     let settings = if unset.is_empty() { Settings::new() } else { read()? };
+    let selects_data_dir = settings.iter().any(|(key, _)| key == "state" && unset.contains(key));
     let mut command = Args::command();
     for (key, values) in settings {
         let Some((name, _)) = typed.subcommand().filter(|_| unset.contains(&key)) else { continue };
@@ -63,7 +63,15 @@ pub(crate) fn parse() -> Outcome<Args> {
             )
         });
     }
-    Args::from_arg_matches(&command.get_matches_from(words)).map_err(|error| Failure::new(error.to_string()))
+    let mut args = Args::from_arg_matches(&command.get_matches_from(words))
+        .map_err(|error| Failure::new(error.to_string()))?;
+    match &mut args.command {
+        commands::Command::Up(up) => up.place.is_configured = selects_data_dir,
+        commands::Command::Init(init) => init.up.place.is_configured = selects_data_dir,
+        commands::Command::Join(join) => join.place.is_configured = selects_data_dir,
+        _ => {}
+    }
+    Ok(args)
 }
 
 /// Rewrites the arguments before clap parses them, in two cases:
@@ -124,8 +132,7 @@ fn has_long_name(arg: &Arg, key: &str) -> bool {
 }
 
 fn read() -> Outcome<Settings> {
-    let named = std::env::var_os(CONFIG_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from);
-    let path = named.as_deref().unwrap_or_else(|| Path::new(FILE));
+    let (named, path) = (named_config_file(), &config_file());
     match std::fs::read(path) {
         Ok(bytes) => settings(&bytes)
             .map_err(|(line, why)| Failure::new(format!("{}, line {line}: {why}", path.display()))),

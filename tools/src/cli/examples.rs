@@ -6,7 +6,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Manage a cluster", &["init", "join", "drain", "undrain", "forget", "disk", "upgrade"]),
     ("Manage files", &["info", "set", "seal", "unseal", "warm", "near", "du", "quota"]),
     ("Use buckets and model hubs", &["upstream", "fetch", "release", "export"]),
-    ("Back up and recover", &["snap", "history", "restore", "recover", "rescue"]),
+    ("Back up and recover", &["check", "snap", "history", "restore", "recover", "rescue"]),
     (
         "Run jobs",
         &[
@@ -48,6 +48,8 @@ pub(super) const EXAMPLES: &[(&str, &str, &str)] = &[
     ("bench", "Save a report to send with a question about speed", "sudo kos bench --json > bench.json"),
     ("top", "Watch nodes and jobs", "kos top"),
     ("sync", "Make all completed writes durable", "kos sync"),
+    ("check", "Check the whole filesystem", "sudo kos check"),
+    ("check", "Read all data of a directory, and repair any damage", "sudo kos check --deep --repair /kos/mem/models"),
     ("init", "Start a cluster that two more machines can join", "sudo kos init --joins 2"),
     ("init", "Let a guest machine mount one directory", "sudo kos init --share /kos/mem/team"),
     ("join", "Join as a storage node, with the token that `kos init` printed", "sudo kos join 10.0.0.1:7660 TOKEN"),

@@ -186,6 +186,8 @@ pub(crate) enum DiskChange {
     Add,
     /// Move all data to the other disks, so that you can remove the disk
     Drain,
+    /// Use an empty disk in place of a lost one at the same path, and rebuild its data. This restarts the daemon, but keeps the mount
+    Replace,
 }
 
 #[derive(Debug, clap::Args)]
@@ -254,7 +256,9 @@ impl NodeSelector {
                 dir.display()
             )
         };
-        state.map(|state| DataDirArgs { states: vec![state] }).ok_or_else(|| Failure::not_running(none()))
+        state
+            .map(|state| DataDirArgs { states: vec![state], is_configured: false })
+            .ok_or_else(|| Failure::not_running(none()))
     }
 
     /// Returns the mount point to use when the user has no access to the data directory.

@@ -36,6 +36,7 @@ use crate::node::data_dir::{DataDir, DataDirCondition};
 use crate::node::fstab;
 use crate::node::gpu_memory;
 use crate::node::hardware;
+use crate::node::known_dirs;
 use crate::node::memory_tier;
 use crate::node::mount_point;
 use crate::node::nodes;
@@ -63,6 +64,7 @@ const POLL: Duration = Duration::from_millis(50);
 pub(crate) fn run(args: &cli::Join) -> Outcome {
     let done = join_cluster(args)?;
     let node = DataDir::primary(&args.place)?;
+    known_dirs::remember(&node, &args.place)?;
     gpu_memory::start(&node, args.tier_gpu)?;
     console::start(&node, args.web.as_deref());
     Ok(done)

@@ -37,6 +37,8 @@ pub(crate) fn run(args: &Info) -> Outcome {
     }
     let is_sealed = metadata.is_file() && policies["seal"]["value"] == "1";
     let copies = is_sealed.then(|| CacheLocations::read(path)).transpose()?;
+    let stored_as = attribute(path, "user.kos.stored-as")?;
+    let stored_as = stored_as.as_ref().and_then(|value| value.split_once(' '));
     if args.json {
         let cached: Map<String, Value> = copies
             .iter()
@@ -44,7 +46,8 @@ pub(crate) fn run(args: &Info) -> Outcome {
             .map(|(node, bytes)| (node.clone(), json!(bytes)))
             .collect();
         let info = json!({ "path": path.to_string_lossy(), "directory": metadata.is_dir(), "size": metadata.len(),
-            "sealed": is_sealed, "policies": policies, "cached_bytes": cached });
+            "sealed": is_sealed, "policies": policies, "cached_bytes": cached,
+            "stored_as": stored_as.map(|(class, code)| json!({ "durability": class, "ec": code })) });
         print_line(format_args!("{info:#}"));
         return Ok(Exit::Done);
     }
@@ -53,6 +56,12 @@ pub(crate) fn run(args: &Info) -> Outcome {
     facts.extend(metadata.is_file().then(|| ("size", size(metadata.len()))));
     facts.push(("placement", placement(value("durability"), value("pin")).to_owned()));
     facts.push(("redundancy", redundancy(value("durability"), value("ec"))));
+    if let Some((class, code)) = stored_as {
+        facts.push((
+            "protection",
+            format!("below the policy: some data still has class {class} and code {code}"),
+        ));
+    }
     if metadata.is_file() {
         facts.push(("cached on", copies.map_or_else(|| "- (not sealed)".to_owned(), |copies| copies.text())));
     }

@@ -4,6 +4,7 @@
 //! Most submodules implement one command. This module has their shared helpers, which find a path's mount,
 //! read extended attributes and walk directories.
 
+pub(crate) mod check;
 pub(crate) mod du;
 pub(crate) mod history;
 pub(crate) mod info;

@@ -191,7 +191,7 @@ impl MountSelector {
     pub(crate) fn dir(&self) -> Outcome<PathBuf> {
         let Some(state) = &self.state else { return Ok(self.mount.clone()) };
         let failed = |error| Failure::io("read", state, &error);
-        let node = DataDir::primary(&cli::DataDirArgs { states: vec![state.clone()] })?;
+        let node = DataDir::primary(&cli::DataDirArgs { states: vec![state.clone()], is_configured: false })?;
         let run = node.run_file().map_err(failed)?.map(|run| run.mount);
         let joined = LocalMembership::load(&node)?.map(|joined| joined.mount().to_owned());
         run.or(joined).ok_or_else(|| {

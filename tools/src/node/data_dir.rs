@@ -134,6 +134,14 @@ impl DataDir {
         created.map_err(|error| Failure::io("create the data directory", &self.path, &error))
     }
 
+    /// Whether the directory is not initialized, but has a shard directory that holds nothing but its lock file.
+    pub(crate) fn has_only_lock_file(&self) -> bool {
+        let shards = self.path.join("shards/0");
+        !self.file(MARKER).exists()
+            && shards.join("lock").exists()
+            && shards.read_dir().is_ok_and(|entries| entries.count() == 1)
+    }
+
     /// Writes a small file atomically and durably.
     pub(crate) fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         // The temporary name includes the PID, so that one process cannot rename a file that another is still

@@ -9,7 +9,7 @@ use crate::cluster::membership::LocalMembership;
 use crate::jobs::table;
 use crate::node::data_dir::{DataDir, DataDirCondition};
 use crate::node::mount_point::refuse_overlaps;
-use crate::node::{fstab, status_file};
+use crate::node::{fstab, replace_disk, status_file};
 use crate::process::daemon::DaemonProcess;
 use crate::process::mounts;
 use kos_rpc::Disks;
@@ -140,6 +140,10 @@ pub(crate) fn run(args: &cli::Disk) -> Outcome {
         list(&node, &disks, daemon.is_some(), args.json);
         return Ok(if daemon.is_some() { Exit::Done } else { Exit::NotRunning });
     };
+    let dir = DataDir::resolve(dir).map_err(|error| Failure::io("find", dir, &error))?;
+    if change == DiskChange::Replace {
+        return replace_disk::run(&node, &disks, dir);
+    }
     let mount = |daemon: DaemonProcess| {
         joined.map(|joined| joined.mount().to_owned()).or_else(|| Some(daemon.run?.mount))
     };
@@ -153,14 +157,11 @@ pub(crate) fn run(args: &cli::Disk) -> Outcome {
             "the running daemon is too old to add or drain disks; first run: kos upgrade",
         ));
     }
-    let dir = DataDir::resolve(dir).map_err(|error| Failure::io("find", dir, &error))?;
+
     let _lock = node.lock()?;
     // Read the list again, because it may have changed before the lock was taken.
     let disks = node.disks()?.unwrap_or(disks).with_primary(&node.path);
-    match change {
-        DiskChange::Add => add(&node, disks, dir, &mount),
-        DiskChange::Drain => drain(&node, disks, &dir.path),
-    }
+    if change == DiskChange::Add { add(&node, disks, dir, &mount) } else { drain(&node, disks, &dir.path) }
 }
 
 fn add(node: &DataDir, mut disks: Disks, mut dir: DataDir, mount: &Path) -> Outcome {

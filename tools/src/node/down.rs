@@ -12,6 +12,7 @@ use crate::node::console;
 use crate::node::data_dir::{DataDir, DataDirCondition, LOST_FOUND, MARKER};
 use crate::node::flush;
 use crate::node::gpu_memory;
+use crate::node::known_dirs;
 use crate::node::leftovers::clean_leftovers;
 use crate::node::memory_tier::unmount_memory_tier;
 use crate::node::mount_point;
@@ -52,6 +53,7 @@ pub(crate) fn run(args: &cli::Down) -> Outcome {
     let had_gpu_memory = gpu_memory::stop(&node)?;
     console::stop(&node);
     let membership = LocalMembership::load(&node)?;
+    let mut is_flushed = true;
     let did_something = if let Some(joined) = &membership
         && joined.is_local_cluster(&node)?
     {
@@ -62,15 +64,21 @@ pub(crate) fn run(args: &cli::Down) -> Outcome {
         if let Some(cluster) = status::try_read_cluster(joined.mount()) {
             risks::warnings(&cluster, &kos_rpc::local_hostname()).into_iter().for_each(cli::print_error);
         }
-        joined.down(&node)?
+        let stopped = joined.down(&node)?;
+        is_flushed = stopped.is_flushed;
+        stopped.was_running
     } else {
         stop_node(&node, daemon.as_ref(), args.wipe)?
     };
     mount_point::restore(&node).map_err(|error| Failure::io("clean up in", &node.path, &error))?;
     if args.wipe {
         wipe_all(&node, &DataDir::all(&place)?)?;
+        known_dirs::forget(&node)?;
     }
     drop(lock);
+    if !is_flushed && !args.wipe {
+        return Err(unflushed(&node));
+    }
     if did_something || had_gpu_memory || args.wipe {
         return Ok(Exit::Done);
     }
@@ -92,16 +100,20 @@ fn stop_local_cluster(node: &DataDir, joined: &LocalMembership, wipes: bool) -> 
     }
     let flushed = responds.map(|_| probe::fsync(joined.mount(), STOP_TIMEOUT, |_waited| ())).transpose();
     let flushed = flushed.map_err(|error| Failure::io("flush", joined.mount(), &error))?;
-    let was_running = joined.down(node)?;
+    let was_running = joined.down(node)?.was_running;
     report_other_mounts(node, wipes);
     match flushed {
         // `ENOTCONN` means that the mount's process had died before this command.
         None | Some(ProbeOutcome::Fuse | ProbeOutcome::Error(Errno::NOTCONN)) => Ok(was_running),
-        Some(_) => Err(Failure::new(format!(
-            "kosfs has stopped without confirming that all data was flushed; data written before an fsync is safe; see {}",
-            node.path.join("log/mount.log").display()
-        ))),
+        Some(_) => Err(unflushed(node)),
     }
+}
+
+fn unflushed(node: &DataDir) -> Failure {
+    Failure::new(format!(
+        "kosfs has stopped without confirming that all data was flushed; data written before an fsync is safe; see {}",
+        node.path.join("log/mount.log").display()
+    ))
 }
 
 /// Stops the main daemon, its mount, and any additional storage nodes on this machine. Returns whether there
@@ -162,6 +174,7 @@ fn not_a_data_dir(node: &DataDir, wipe: bool) -> Outcome {
         node.path.display()
     );
     if wipe {
+        known_dirs::forget(node)?;
         print_line(line);
         return Ok(Exit::Done);
     }

@@ -131,8 +131,12 @@ pub(crate) fn start(nodes: Vec<(MemberEntry, DataDir)>, tier_ram: u64) -> Outcom
         }
         let (log, log_end) =
             data_dir.open_log().map_err(|error| Failure::io("open", &data_dir.log_file(), &error))?;
-        let mut args: Vec<OsString> =
-            vec![daemon::STORE.into(), "--state".into(), data_dir.path.clone().into()];
+        let mut args: Vec<OsString> = vec![
+            daemon::STORE.into(),
+            daemon::RESTART.into(),
+            "--state".into(),
+            data_dir.path.clone().into(),
+        ];
         args.extend(["--listen".into(), member.addr.to_string().into()]);
         args.extend(["--tier-ram".into(), tier_ram.to_string().into()]);
         let child = netns::run_inside(member.addr, || spawn(&args, std::slice::from_ref(&data_dir), log))?;
@@ -158,7 +162,8 @@ fn await_start(
 ) -> Outcome<()> {
     // A successful connection is no proof, because another program may have taken the node's port.
     while TcpStream::connect_timeout(&member.addr, CONNECT_TIMEOUT).is_err()
-        || !ports::is_listener(child.id(), member.addr.port())
+        || !DaemonProcess::find_store(data_dir)?
+            .is_some_and(|node| ports::is_listener(node.pid.cast_unsigned(), member.addr.port()))
     {
         let ended = !matches!(child.try_wait(), Ok(None));
         if ended || start_time.elapsed() > START_TIMEOUT {
@@ -231,7 +236,8 @@ pub(crate) fn stopped(nodes: &[(MemberEntry, DataDir)]) -> Outcome<Vec<u16>> {
 /// Signals the nodes and waits for them to exit.
 fn signal_and_wait(nodes: &[(u16, DataDir, DaemonProcess)], how: Signal) -> Outcome<()> {
     for (_, data_dir, daemon) in nodes {
-        daemon::signal(daemon.pid, data_dir, how)
+        // A supervisor forwards the signal, and then does not restart the node.
+        daemon::signal(daemon.supervisor.unwrap_or(daemon.pid), data_dir, how)
             .map_err(|error| Failure::io("stop the node of", &data_dir.path, &error))?;
     }
     let start_time = Instant::now();

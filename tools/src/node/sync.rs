@@ -1,12 +1,13 @@
 //! `kos sync`: calls fsync on the mount's root directory, which returns once all earlier writes are durable.
 
+use crate::cli::progress::{Progress, Unit};
 use crate::cli::{self, Exit, Failure, Outcome, print_line};
 use crate::cluster::membership::LocalMembership;
 use crate::node::data_dir::{DataDir, DataDirCondition};
 use crate::process::daemon::DaemonProcess;
 use crate::process::mounts;
 use kos_fuse::probe::{self, ProbeOutcome};
-use kos_types::Losses;
+use kos_types::{Losses, RecodingProgress};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,6 +15,9 @@ use std::time::Duration;
 /// The sync timeout. It is long because a machine with much RAM can have much data to write to a slow disk.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
 const PROGRESS: Duration = Duration::from_secs(5);
+const POLL: Duration = Duration::from_millis(50);
+/// A conversion can fail once because of a concurrent change.
+const RECODING_ATTEMPTS: u64 = 2;
 
 pub(crate) fn run(args: &cli::Sync) -> Outcome {
     match mount_of(args) {
@@ -81,6 +85,7 @@ fn sync(mount: &Path, node: Option<&DataDir>) -> Outcome {
     });
     match answer.map_err(failed)? {
         ProbeOutcome::Fuse => {
+            await_recoding(&dir)?;
             print_line(format_args!("all data written to {shown} is flushed and synced"));
             Ok(Exit::Done)
         }
@@ -99,4 +104,38 @@ fn sync(mount: &Path, node: Option<&DataDir>) -> Outcome {
             )))
         }
     }
+}
+
+/// Waits until the leader has converted the files that earlier renames, links or settings gave a safer policy.
+fn await_recoding(mount: &Path) -> Outcome<()> {
+    let path = mount.join(RecodingProgress::FILE);
+    let read = || match std::fs::read(&path) {
+        // Guests have no control files, and release 0.2.0 lacks this one.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(RecodingProgress::default()),
+        Ok(text) if text.starts_with(b"error control file") => Ok(RecodingProgress::default()),
+        Err(error) => Err(Failure::io("read", &path, &error)),
+        Ok(text) => serde_json::from_slice(&text).map_err(|_| {
+            Failure::new(format!("{}: {}", path.display(), String::from_utf8_lossy(&text).trim_end()))
+        }),
+    };
+    let mut before = read()?;
+    let (mut now, mut progress) =
+        (before.clone(), Progress::new("converting data to its new policy", Unit::Bytes));
+    while now.completed < before.requested {
+        if let Some(error) =
+            now.error.filter(|_| now.failed_passes >= before.failed_passes + RECODING_ATTEMPTS)
+        {
+            return Err(Failure::new(format!(
+                "some files cannot be converted to their new policy: {error}; to list them, run: sudo kos check"
+            )));
+        }
+        progress.update(now.bytes.saturating_sub(before.bytes), 0);
+        std::thread::sleep(POLL);
+        now = read()?;
+        // A new leader counts from zero.
+        if now.requested < before.requested || now.failed_passes < before.failed_passes {
+            before = now.clone();
+        }
+    }
+    Ok(())
 }

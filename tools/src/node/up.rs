@@ -20,7 +20,7 @@ use crate::node::memory_tier;
 use crate::node::mount_point;
 use crate::node::mount_probe::responsive_mount;
 use crate::node::nodes;
-use crate::node::{backup, status_file};
+use crate::node::{backup, known_dirs, status_file};
 use crate::process::daemon::{self, DaemonProcess, RunFile};
 use crate::process::launch::spawn;
 use crate::process::mounts;
@@ -50,6 +50,7 @@ pub(crate) fn run(args: &cli::Up) -> Outcome {
         failure
     })?;
     let node = DataDir::primary(&args.place)?;
+    known_dirs::remember(&node, &args.place)?;
     gpu_memory::start(&node, args.tier_gpu)?;
     console::start(&node, args.web.as_deref());
     if notify::socket().is_some()
@@ -94,6 +95,7 @@ fn up(args: &cli::Up) -> Outcome {
     let mount =
         mounts::resolve(&wanted).map_err(|error| Failure::io("find the mount directory", &wanted, &error))?;
     mount_point::refuse_overlaps(&data_dirs, &mount)?;
+    known_dirs::refuse_vanished(&data_dirs)?;
 
     let _lock = init_and_lock(&mut data_dirs, &mount)?;
     let node = &data_dirs[0];
@@ -226,6 +228,10 @@ fn init_and_lock(data_dirs: &mut Vec<DataDir>, mount: &Path) -> Outcome<File> {
         let known = given[0].disks()?;
         let disks = disk::resolve_list(&given, known.clone())?;
         *data_dirs = disk::active_dirs(&disks, &given)?;
+        // Release 0.2.0 told administrators to accept an empty disk by creating its lock file.
+        for dir in data_dirs.iter_mut().skip(1).filter(|dir| known.is_some() && dir.has_only_lock_file()) {
+            dir.create()?;
+        }
         let conditions: Vec<DataDirCondition> =
             data_dirs.iter().map(DataDir::condition).collect::<Outcome<_>>()?;
         if conditions[0] != DataDirCondition::Initialized {
@@ -240,9 +246,12 @@ fn init_and_lock(data_dirs: &mut Vec<DataDir>, mount: &Path) -> Outcome<File> {
             lacking.map(|(_, data_dir)| data_dir),
             !conditions.contains(&DataDirCondition::Initialized),
         )?;
+        // Only a first start creates the other directories, because their disks may merely be unmounted.
+        let creatable = if known.is_none() && disks.version() == 0 { data_dirs.len() } else { 1 };
         for (data_dir, _) in data_dirs
             .iter_mut()
             .zip(conditions)
+            .take(creatable)
             .filter(|(_, condition)| *condition != DataDirCondition::Initialized)
         {
             data_dir.create()?;

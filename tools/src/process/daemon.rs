@@ -20,6 +20,8 @@ pub(crate) const SUPERVISE: &str = "--supervise";
 const AGENT: &str = "--agent";
 /// The flag that runs `fabricd` as a storage node of a cluster.
 pub(crate) const STORE: &str = "--store";
+/// The flag that follows `STORE` for the process that restarts a storage node after a crash.
+pub(crate) const RESTART: &str = "--restart";
 /// The flag that runs `fabricd` as the tool that copies files out of data directories.
 pub(crate) const RESCUE: &str = "--rescue";
 /// The time allowed for agents to exit. An agent normally needs about a second to stop its tasks.
@@ -91,7 +93,10 @@ impl DaemonProcess {
             match role {
                 ProcessRole::DaemonProcess => daemon = daemon.or(Some(pid)),
                 ProcessRole::Supervisor => supervisor = supervisor.or(Some(pid)),
-                ProcessRole::Agent | ProcessRole::Store | ProcessRole::GpuMemory => {}
+                ProcessRole::Agent
+                | ProcessRole::Store
+                | ProcessRole::StoreSupervisor
+                | ProcessRole::GpuMemory => {}
             }
         }
         Ok(daemon.or(supervisor).map(|pid| Self { pid, run: None, supervisor }))
@@ -100,8 +105,9 @@ impl DaemonProcess {
     /// Finds the cluster storage node (`fabricd --store`) that uses the given data directory.
     pub(crate) fn find_store(data_dir: &DataDir) -> Outcome<Option<Self>> {
         let all = scan_processes(data_dir).map_err(|error| search_failure(data_dir, &error))?;
-        let found = all.into_iter().find(|(_, role)| *role == ProcessRole::Store);
-        Ok(found.map(|(pid, _)| Self { pid, run: None, supervisor: None }))
+        let find = |wanted| all.iter().find(|(_, role)| *role == wanted).map(|&(pid, _)| pid);
+        let supervisor = find(ProcessRole::StoreSupervisor);
+        Ok(find(ProcessRole::Store).or(supervisor).map(|pid| Self { pid, run: None, supervisor }))
     }
 
     /// Returns whether the daemon or its supervisor is still running.
@@ -196,7 +202,10 @@ pub(crate) fn signal(pid: i32, data_dir: &DataDir, signal: Signal) -> io::Result
         other => other?,
     };
     if role(pid, data_dir, PidSource::Recorded).is_some() {
-        pidfd_send_signal(handle, signal)?;
+        match pidfd_send_signal(handle, signal) {
+            Err(Errno::SRCH) => {}
+            sent => sent?,
+        }
     }
     Ok(())
 }
@@ -222,6 +231,8 @@ enum ProcessRole {
     /// A storage node of a cluster. If the node used to be standalone, its old supervisor may still be
     /// running with the same data directory.
     Store,
+    /// Restarts a storage node after a crash.
+    StoreSupervisor,
     /// Holds GPU memory across restarts of the daemon.
     GpuMemory,
 }
@@ -268,6 +279,8 @@ fn parse_cmdline(cmdline: &[u8]) -> Option<(ProcessRole, Vec<&Path>)> {
             role = ProcessRole::Agent;
         } else if word == STORE {
             role = ProcessRole::Store;
+        } else if word == RESTART {
+            role = ProcessRole::StoreSupervisor;
         } else if word == GPU_MEMORY {
             role = ProcessRole::GpuMemory;
         } else if word == "--socket" {

@@ -433,3 +433,26 @@ pub(super) fn recover<T: MetadataRead>(txn: &mut Txn<'_, T>, mut job: Job, resum
         None => ready(txn, job.id).map(drop),
     }
 }
+
+/// Fails a job whose file must never be parsed again. The file's text stays readable as a comment. Running tasks
+/// are cancelled.
+pub(super) fn quarantine<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId) -> Result<Job> {
+    const HEADER: &[u8] = b"#!/bin/sh\nexit 126 # The following job file crashed the kosfs daemon.\n";
+    const WHY: &str = "the job crashed the kosfs daemon";
+    let (mut job, text) = (read::job(&txn.tables, id)?, read::text(&txn.tables, id)?);
+    if text.starts_with(HEADER) {
+        return Err(Error::new(Kind::Exists, "the job is already disabled"));
+    }
+    let comment = text.split_inclusive(|&byte| byte == b'\n').flat_map(|line| [b"#| ", line].concat());
+    txn.tables.put(keys::job_text(id), HEADER.iter().copied().chain(comment).collect());
+    txn.tables.delete(keys::xattr(job.dir, spec::UPDATE_ATTRIBUTE));
+    if job.state.is_ended() {
+        return Ok(job);
+    }
+    job.cancel = true;
+    if job.tasks.running == 0 {
+        mark_ended(&mut job, JobState::Cancelled, EXIT_CANCELLED, WHY, txn.now);
+    }
+    fail(&mut job, WHY);
+    store_and_propagate(txn, job)
+}

@@ -93,6 +93,7 @@ pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &JobOp) -> Result<R
         JobOp::Cancel(id) => lifecycle::cancel(txn, *id)?,
         JobOp::CancelTask(id, task) => lifecycle::cancel_task(txn, *id, *task)?,
         JobOp::Requeue(id, task) => lifecycle::requeue(txn, *id, *task)?,
+        JobOp::Quarantine(id) => lifecycle::quarantine(txn, *id)?,
         JobOp::Policy(text) => {
             sched::SchedulingPolicy::parse(text)?;
             txn.tables.put(keys::POLICY.to_vec(), text.clone().into_bytes());

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kos_core::consistency::{self, ConsistencyObserver};
 use kos_core::quota::Account;
 use kos_core::record::{
     Dentry, ExtentLocation, ExtentRecord, Inode, QuotaUsage, SnapshotRecord, StateRecord, Stripe,
 };
 use kos_core::{InMemoryMetadata, keys};
 use kos_types::limits::INLINE_BYTES_MAX;
-use kos_types::{FileKind, HOMES, Ino, JOBS, KERNELS, ROOT, Seq, StripeId};
+use kos_types::{FileKind, HOMES, Ino, JOBS, KERNELS, ROOT, Result, Seq, StripeId};
 
 /// All metadata records, decoded and grouped by table.
 #[derive(Default)]
@@ -237,6 +238,26 @@ pub(crate) fn check_pruned(tables: &InMemoryMetadata) {
     }
 }
 
+struct Collected(Vec<String>);
+
+impl ConsistencyObserver for Collected {
+    fn violation(&mut self, _: Option<Ino>, what: String) -> Result<()> {
+        self.0.push(what);
+        Ok(())
+    }
+
+    fn progress(&mut self, _: u64) -> Result<()> {
+        Ok(())
+    }
+}
+
+/// Returns what `kos check` would report.
+pub(crate) fn violations(tables: &InMemoryMetadata) -> Vec<String> {
+    let mut found = Collected(Vec::new());
+    consistency::check(tables, &mut found).expect("the check completes");
+    found.0
+}
+
 /// Panics if the metadata violates any invariant.
 pub(crate) fn check(tables: &InMemoryMetadata) {
     let all = DecodedMetadata::of(tables);
@@ -244,4 +265,5 @@ pub(crate) fn check(tables: &InMemoryMetadata) {
     all.accounts();
     all.names();
     all.extents();
+    assert_eq!(violations(tables), [""; 0], "the checker reports a problem in valid metadata");
 }

@@ -11,6 +11,8 @@ use kos_types::limits::JOB_SPEC_BYTES_MAX;
 
 /// Half of a daemon thread's stack.
 const STACK_BYTES: usize = 1 << 20;
+/// The limit applies to the whole process, which runs only one test.
+const MEMORY_KIB_MAX: u64 = 256 << 10;
 const DEADLINE: Duration = Duration::from_secs(60);
 
 fn bounded<T: Send + 'static>(text: String, parse: fn(&str) -> T) -> T {
@@ -18,7 +20,15 @@ fn bounded<T: Send + 'static>(text: String, parse: fn(&str) -> T) -> T {
     let (sender, receiver) = mpsc::channel();
     let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
     thread.spawn(move || sender.send(parse(&text))).expect("a thread");
-    receiver.recv_timeout(DEADLINE).unwrap_or_else(|e| panic!("{start:?}: {e}"))
+    let parsed = receiver.recv_timeout(DEADLINE).unwrap_or_else(|e| panic!("{start:?}: {e}"));
+    let status = std::fs::read_to_string("/proc/self/status").expect("the process's status");
+    let peak = status
+        .split_whitespace()
+        .skip_while(|word| *word != "VmHWM:")
+        .nth(1)
+        .and_then(|kib| kib.parse::<u64>().ok());
+    assert!(peak.is_some_and(|kib| kib < MEMORY_KIB_MAX), "{start:?} takes {peak:?} KiB");
+    parsed
 }
 
 fn refusal(text: String) -> String {

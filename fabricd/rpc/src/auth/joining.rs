@@ -16,6 +16,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 use crate::auth::allowlist::Allowlist;
+use crate::auth::allowlist::RevocationTarget;
 use crate::auth::authority::{CertificateAuthority, save_credentials};
 use crate::auth::certificate::{ANY_NODE_ID, PeerRole, has_name, is_node, name_of};
 use crate::auth::identity::Identity;
@@ -49,16 +50,18 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) fn serve(
     tls: &TlsStream,
     state: &Path,
-    commit: impl FnOnce() -> Result<()>,
+    commit: impl FnOnce(bool) -> Result<()>,
     on_new_node: impl FnOnce(),
 ) -> io::Result<()> {
     let mut message = Vec::new();
     let Some(_) = frame::receive(tls, &mut message)? else { return Ok(()) };
     let request = decode(&message);
     let is_change = !matches!(request, Ok(JoinRequest::Allowlist | JoinRequest::Renew { .. }));
+    let has_new_key = matches!(request, Ok(JoinRequest::Revoke(RevocationTarget::Node(_))));
     let answer = request.and_then(|request| handle_request(tls, state, request));
     let has_joined = answer == Ok(JoinResponse::NodeUpdated);
-    let answer = answer.and_then(|answer| if is_change { commit().map(|()| answer) } else { Ok(answer) });
+    let answer =
+        answer.and_then(|answer| if is_change { commit(has_new_key).map(|()| answer) } else { Ok(answer) });
     let answer: JoinOutcome = answer.map_err(|e| (e.kind(), e.to_string()));
     let sent = frame::send(tls, &encode(&answer).map_err(io::Error::other)?, b"");
     if has_joined {

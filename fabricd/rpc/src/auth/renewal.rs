@@ -127,7 +127,7 @@ mod tests {
             let server = thread::spawn(move || {
                 let config = config.expect("a configuration");
                 let tls = TlsStream::accept(listener.accept()?.0, &config, Duration::from_mins(1))?;
-                joining::serve(&tls, &state, || Ok(()), || {})
+                joining::serve(&tls, &state, |_| Ok(()), || {})
             });
             assert_eq!(renew(&follower, addr), Ok(()), "{key:?}");
             server.join().expect("no panic").expect("the leader responds");

@@ -79,7 +79,7 @@ impl Client {
         self.journal.get()?.save_deferred(&encode(record).ok()?)
     }
 
-    pub(super) fn queue_create(&self, op: &Op, dir: &Attr) -> Result<Option<DirOpReply>> {
+    pub(super) fn queue_create(&self, op: &Op, dir: &Attr, is_exclusive: bool) -> Result<Option<DirOpReply>> {
         let &Op::Create {
             parent,
             ref name,
@@ -99,7 +99,8 @@ impl Client {
         };
         let (is_dir, is_buffered) =
             (kind == FileKind::Dir, settings.deferral.is_some_and(|deferral| deferral.is_buffered));
-        if is_dir && !is_buffered {
+        // Programs use exclusive creates as locks, and a deferred create can succeed on two mounts.
+        if is_exclusive && !is_buffered {
             return Ok(None);
         }
         if !self.deferred().has_room_for(FILE_OPS_MAX) {

@@ -45,6 +45,14 @@ impl Fabric for Client {
         self.call(&MountRequest::Sync).map(drop)
     }
 
+    fn sync_inode(&self, ino: Ino) -> Result<()> {
+        match self.call(&MountRequest::SyncInode(ino)) {
+            // The leader runs release 0.2.0.
+            Err(e) if e.kind() == Kind::Invalid => self.sync(),
+            synced => synced.map(drop),
+        }
+    }
+
     fn flush_mounts(&self) -> Result<()> {
         self.call(&MountRequest::FlushMounts).map(drop)
     }
@@ -94,8 +102,8 @@ impl Fabric for Client {
         self.metadata_cache.with_read_lease(attr, act);
     }
 
-    fn defer_create(&self, create: &Op, dir: &Attr) -> Result<Option<DirOpReply>> {
-        self.queue_create(create, dir)
+    fn defer_create(&self, create: &Op, dir: &Attr, is_exclusive: bool) -> Result<Option<DirOpReply>> {
+        self.queue_create(create, dir, is_exclusive)
     }
 
     fn send_deferred(&self, scope: fabric::DeferredScope) -> Result<()> {

@@ -33,6 +33,7 @@ mod direct_node;
 mod fabric;
 mod handoff;
 pub(crate) mod lease_link;
+mod lineage;
 pub(crate) mod lock_set;
 pub(crate) mod metadata_cache;
 mod opens;
@@ -106,6 +107,7 @@ pub struct Client {
     /// The root directory's creation time, as reported on the first connection. If a later connection reports
     /// another time, the server is serving a different filesystem.
     root_btime: OnceLock<Time>,
+    lineage: Mutex<session_state::KnownCluster>,
     /// The current session. The server replaces it if the client was disconnected for too long.
     session: Mutex<Option<GrantedSession>>,
     /// The session in which the mount acquired its leases and locks. Requests that depend on them are not
@@ -217,6 +219,7 @@ impl Client {
             options,
             id: Mutex::new(number),
             root_btime: OnceLock::new(),
+            lineage: Mutex::default(),
             session: Mutex::default(),
             leased_session: Mutex::default(),
             forfeited_session: Mutex::default(),

@@ -8,7 +8,7 @@ use kos_types::fabric::{DirOpContext, DirOpReply};
 use kos_types::{Fabric as _, Ino, Kind, Op, Reply, Result, lock};
 
 use super::{Client, answer, unexpected};
-use crate::protocol::message::{MountRequest, MountResponse, from_wire};
+use crate::protocol::message::{MountRequest, MountResponse, from_wire, synced_file};
 use crate::protocol::trailer::LeasePurpose;
 
 /// The number of replies that the leader must keep even though the client has already received them. A mount
@@ -121,7 +121,8 @@ impl Client {
             return outcome;
         }
         let count = ops.len();
-        let sync_separately = || if sync { self.sync() } else { Ok(()) };
+        let file = synced_file(&ops);
+        let sync_separately = || if sync { self.sync_inode(file) } else { Ok(()) };
         if count == 0 {
             return (Vec::new(), sync_separately());
         }

@@ -135,6 +135,7 @@ impl Client {
             let why = "the server now serves a different filesystem; unmount and mount again";
             return Err(ConnectError::Permanent(Error::new(Kind::Io, why)));
         }
+        self.check_lineage(&stream, welcome.term)?;
         {
             // Fail if the client ID has changed during the handshake. A new ID means that another thread has
             // abandoned the session, so this connection must not use it.

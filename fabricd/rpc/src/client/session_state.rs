@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::io::Read;
+use std::net::SocketAddr;
 
 use kos_types::{Error, Result, Seal};
 use serde::{Deserialize, Serialize};
@@ -56,4 +57,13 @@ pub(super) struct Proposals {
     pub(super) last: u64,
     /// The first sequence number of each request that is still waiting for a response.
     pub(super) in_flight: BTreeSet<u64>,
+}
+
+/// The cluster that a client has connected to.
+#[derive(Default)]
+pub(super) struct KnownCluster {
+    /// The cluster's current ID, followed by its IDs before each recovery.
+    pub(super) ids: Vec<u64>,
+    /// The address and the term of the leader that reported them.
+    pub(super) leader: Option<(SocketAddr, u64)>,
 }

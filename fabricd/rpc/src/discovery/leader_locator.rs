@@ -141,6 +141,12 @@ impl LeaderLocator {
         *lock(&self.last_leader)
     }
 
+    /// Makes the next searches pass over a leader that the client must not use.
+    pub(crate) fn avoid(&self, leader: SocketAddr) {
+        lock(&self.search).backoffs.push((leader, Instant::now() + SEARCH_TIMEOUT));
+        lock(&self.last_leader).take_if(|last| *last == leader);
+    }
+
     /// Updates and saves the list of nodes that can be asked for the leader's address.
     pub(crate) fn set_nodes(&self, mut nodes: Vec<(NodeId, SocketAddr)>) {
         let is_remote = self.last_leader_addr().is_some_and(|leader| !is_host_local(leader.ip()));

@@ -250,6 +250,8 @@ pub enum MachinePart {
     Rack,
     /// The kosfs version and commit that the node runs. Release 0.1.0 rejects this part.
     Version,
+    /// The requests and jobs that have recently crashed a daemon, as JSON. Release 0.2.0 rejects this part.
+    Crashes,
 }
 
 /// A storage node's response to a successful request.

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use kos_types::crash_guard::Suspect;
 use kos_types::fabric::DirOpReply;
 use kos_types::lease::{Epoch, LeaseOffer, ToClient, ToLeader};
 use kos_types::upstream::{UpstreamRequest, UpstreamResponse};
@@ -297,6 +298,10 @@ pub(crate) enum MountRequest {
     EndRestart(SessionId),
     /// Makes all mounts commit their buffered writes.
     FlushMounts,
+    /// Like `Sync`, but first converts the inode's data to its policy. Release 0.2.0 rejects this request.
+    SyncInode(Ino),
+    /// Asks for the cluster's current ID and its earlier IDs. Release 0.2.0 rejects this request.
+    ClusterIds,
 }
 
 impl MountRequest {
@@ -372,6 +377,29 @@ impl MountRequest {
                 | Self::CancelLock(_)
                 | Self::Leave
         )
+    }
+
+    /// Identifies a request that carries a user's input. The leader identifies changes one by one instead. Other
+    /// requests are never blamed for a crash, because refusing them would stop every mount.
+    pub(crate) fn suspect(&self) -> Option<Suspect> {
+        let kind = std::mem::discriminant(self);
+        Some(match self {
+            Self::Lookup(ino, name) | Self::Xattr(ino, name) => Suspect::request(&(kind, ino, name)),
+            Self::List { dir, after, .. } | Self::ListSealed { dir, after, .. } => {
+                Suspect::request(&(kind, dir, after))
+            }
+            Self::Readlink(ino) | Self::Xattrs(ino) | Self::Extents { ino, .. } => {
+                Suspect::request(&(kind, ino))
+            }
+            Self::ReadStripe { stripe, .. } => Suspect::request(&(kind, stripe)),
+            Self::TestLock(ino, lock) | Self::SetLock(ino, lock, _) => {
+                Suspect::request(&(kind, ino, lock.owner, lock.start, lock.end))
+            }
+            Self::Control(path) => Suspect::request(&(kind, path)),
+            Self::WriteControl(path, bytes) => Suspect::request(&(kind, path, bytes)),
+            Self::Upstream(request) => Suspect::request(&encode(request).ok()?),
+            _ => return None,
+        })
     }
 
     /// Returns the expected length of the response's payload.
@@ -488,6 +516,10 @@ fn reencode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<Vec<u8>> {
     decode::<T>(bytes).and_then(|message| encode(&message))
 }
 
+/// Returns the file whose fsync(2) has produced these changes. Its own changes come last.
+pub(crate) fn synced_file(ops: &[Op]) -> Ino {
+    ops.last().and_then(|op| op.effects().inodes[0]).unwrap_or(Ino(0))
+}
 #[cfg(test)]
 mod tests {
     use kos_types::{ExtentPut, SetAttr, SetSize};

@@ -210,6 +210,11 @@ pub trait RpcBackend: Send + Sync + 'static {
         false
     }
 
+    /// Returns the cluster's current ID, followed by its earlier IDs. A standalone node has none.
+    fn cluster_ids(&self) -> Vec<u64> {
+        Vec::new()
+    }
+
     /// Whether this server was still the leader when a client sent a message. The check uses the client's
     /// timestamp. The server cannot trust its own clock, which may stop while its virtual machine is paused.
     fn was_leader_at(&self, _clock: ClientClock) -> bool {
@@ -230,7 +235,7 @@ pub trait RpcBackend: Send + Sync + 'static {
     ///
     /// # Errors
     /// If the changes cannot be replicated. They may still take effect.
-    fn commit_membership(&self) -> Result<()> {
+    fn commit_membership(&self, _has_new_key: bool) -> Result<()> {
         Ok(())
     }
 

@@ -9,8 +9,8 @@ use kos_types::limits::LIST_ENTRIES_MAX;
 use kos_types::{Access, Error, Fabric as _, Ino, Kind, Op, Reply, Result, StripeId};
 
 use crate::limits::{DATA_BYTES_MAX, FRAME_DEADLINE};
-use crate::protocol::message::to_wire;
 use crate::protocol::message::{DeferredBatch, MountRequest, MountResponse, RepeatedCreate};
+use crate::protocol::message::{encode, synced_file, to_wire};
 use crate::server::backend::{ClientSession, RpcBackend};
 
 /// Executes one request. `data` holds the request's payload and receives the response's payload. `cached_file`
@@ -61,6 +61,8 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
         MountRequest::EndRestart(crashed) => session.end_restart(crashed).map(done)?,
         MountRequest::FlushMounts => session.flush_mounts().map(done)?,
         MountRequest::Sync => session.sync().map(done)?,
+        MountRequest::SyncInode(ino) => session.sync_inode(ino).map(done)?,
+        MountRequest::ClusterIds => MountResponse::Bytes(encode(&host.cluster_ids())?),
         MountRequest::ClusterVersion => MountResponse::Count(session.cluster_version().into()),
         MountRequest::Upstream(request) => MountResponse::Upstream(session.upstream(request)?),
         MountRequest::Usage => MountResponse::Usage(session.usage()?),
@@ -130,8 +132,9 @@ fn batch(
     ops: Vec<Op>,
     sync: bool,
 ) -> Result<MountResponse> {
+    let file = synced_file(&ops);
     let replies = session.propose_all_numbered(answered, (seq..=u64::MAX).zip(ops).collect())?;
-    let synced = if sync { session.sync() } else { Ok(()) };
+    let synced = if sync { session.sync_inode(file) } else { Ok(()) };
     Ok(MountResponse::Replies(replies.into_iter().map(to_wire).collect(), to_wire(synced)))
 }
 
@@ -147,9 +150,10 @@ fn deferred_batch(session: &impl ClientSession, batch: DeferredBatch) -> Result<
     if batch.session != session.claim().session {
         return Err(Error::new(Kind::Fenced, "the files were created in an earlier session"));
     }
+    let file = synced_file(&ops);
     let replies = session.propose_all_numbered(answered, seqs.into_iter().zip(ops).collect())?;
     opens.retain(|&(ino, access)| session.open(ino, access).is_ok());
-    let synced = to_wire(if sync { session.sync() } else { Ok(()) });
+    let synced = to_wire(if sync { session.sync_inode(file) } else { Ok(()) });
     Ok(MountResponse::Deferred { replies: replies.into_iter().map(to_wire).collect(), synced, opened: opens })
 }
 

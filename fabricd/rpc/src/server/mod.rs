@@ -412,9 +412,12 @@ fn route_connection<H: RpcBackend>(
     caller: ConnectionOrigin,
 ) -> io::Result<()> {
     match (stream, &shared.remote) {
-        (Stream::Remote(tls), Some(remote)) if tls.protocol() == join_messages::PROTOCOL => {
-            joining::serve(tls, &remote.state, || shared.backend.commit_membership(), &remote.on_new_node)
-        }
+        (Stream::Remote(tls), Some(remote)) if tls.protocol() == join_messages::PROTOCOL => joining::serve(
+            tls,
+            &remote.state,
+            |has_new_key| shared.backend.commit_membership(has_new_key),
+            &remote.on_new_node,
+        ),
         (Stream::Remote(tls), _) if tls.peer().is_none() => {
             let why = Error::new(
                 Kind::NotPermitted,

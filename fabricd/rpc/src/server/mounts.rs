@@ -11,9 +11,10 @@ use std::sync::{Arc, Mutex, TryLockError, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use kos_types::crash_guard::{self, CrashGuard};
 use kos_types::fabric::Files as _;
 use kos_types::lease::ClientClock;
-use kos_types::{Access, Cache, Ino};
+use kos_types::{Access, Cache, Fabric, Ino};
 use kos_types::{Error, Kind, NodeId, ROOT, Result, lock};
 
 use crate::auth::rights::Guest;
@@ -371,6 +372,7 @@ fn serve_mount<H: RpcBackend>(
         }
         let answer = request.and_then(|request| {
             let _prepared = prepared?;
+            let _guard = guard_query(&*session, caller, &request)?;
             let has_side_effects = request.has_side_effects();
             let run = || dispatch_request(&shared.backend, &*session, request, data, &mut cached_file);
             if !has_side_effects {
@@ -400,4 +402,17 @@ fn serve_mount<H: RpcBackend>(
             .map_err(io::Error::other)?;
         stream.send_file(&message, data, cached_file.as_ref().map(File::as_fd))?;
     }
+}
+
+/// Blames a crash on `request` until the guard is dropped. Fails if the request has crashed a daemon before.
+fn guard_query(
+    session: &impl Fabric,
+    caller: ConnectionOrigin,
+    request: &MountRequest,
+) -> Result<Option<CrashGuard>> {
+    let Some(suspect) = request.suspect() else { return Ok(None) };
+    suspect
+        .check()
+        .inspect_err(|e| session.report("crash", &format!("a request from the mount of {caller}: {e}")))?;
+    Ok(Some(crash_guard::enter(suspect)))
 }

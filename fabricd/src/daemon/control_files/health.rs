@@ -9,6 +9,8 @@ const OK: &str = "ok\n";
 /// The pool is reported as full below this many free bytes, because a maximum-size stripe may no longer fit.
 const FULL_BYTES: u64 = limits::STRIPE_BYTES_MAX as u64;
 
+const DISK_ADVICE: &str = "mount the disk and restart the node, or run `kos disk replace DIR` for a new disk";
+
 /// Summarizes a list of problems as `ok` or `degraded`.
 pub(super) const fn health(problems: &[String]) -> &'static str {
     if problems.is_empty() { "ok" } else { "degraded" }
@@ -55,6 +57,18 @@ impl DaemonView {
         ))
     }
 
+    /// Returns a message that names the nodes with a missing or failed disk, if there are any.
+    fn failed_disks_remark(&self) -> Option<String> {
+        let nodes = self.node.storage_nodes().into_iter();
+        let failed = nodes.filter(|one| {
+            one.is_reachable && !one.is_stalled && !one.is_removable && one.status.failed_dirs > 0
+        });
+        let failed = format_node_ids(failed.map(|one| one.id))?;
+        Some(format!(
+            "a disk of node {failed} is missing or has failed (run `kos disk` there); {DISK_ADVICE}"
+        ))
+    }
+
     pub(crate) fn health_text(&self) -> String {
         let why = self.problems();
         if why.is_empty() { OK.to_owned() } else { format!("degraded: {}\n", why.join("; ")) }
@@ -81,7 +95,7 @@ impl DaemonView {
             let dirs = self.node.shard_dirs().into_iter().filter(|place| place.failed.is_some());
             let dirs: Vec<_> = dirs.map(|place| place.dir.display().to_string()).collect();
             why.push(format!(
-                "{failed} data directories accept no writes: {} (see the daemon's log)",
+                "{failed} data directories accept no writes: {} (see the daemon's log); {DISK_ADVICE}",
                 dirs.join(", ")
             ));
         }
@@ -91,6 +105,9 @@ impl DaemonView {
         why.extend(self.rival_nodes_remark());
         why.extend(self.unreachable_nodes_remark());
         why.extend(self.stalled_disks_remark());
+        why.extend(self.failed_disks_remark());
+        why.extend(self.leader_handle.as_ref().and_then(|leader| leader.redundancy_problem()));
+        why.extend(self.node.protection_problem());
         why.extend(self.workers.gpu_remarks(|out| out.fault.is_some()));
         if self.node.awaits_first_assessment() {
             why.push("the new leader is still checking the redundancy of the data".to_owned());

@@ -151,7 +151,7 @@ impl DaemonView {
             .into_iter()
             .flatten()
             .chain(self.sessions.unreachable_mounts().iter().map(unresponsive_mount_remark))
-            .chain(exposure_warning(redundancy))
+            .chain(exposure_warning(redundancy).filter(|_| self.node.exposes_only_chosen_codes()))
             .collect(),
         }
     }

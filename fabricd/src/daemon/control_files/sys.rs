@@ -9,7 +9,7 @@ use kos_kernels::gpu_memory;
 use kos_types::{Fabric, Result};
 
 use super::super::settings::Setting;
-use super::view::DaemonView;
+use super::view::{DaemonView, json_line};
 use crate::{MetadataServer, gpus, metric_header};
 
 impl DaemonView {
@@ -25,9 +25,7 @@ impl DaemonView {
         };
         vec![
             file("sys/health".into(), Self::health_text),
-            file("sys/status".into(), |view| {
-                serde_json::to_string(&view.status()).unwrap_or_else(|e| format!("error {e}")) + "\n"
-            }),
+            file("sys/status".into(), |view| json_line(&view.status())),
             file("sys/version".into(), |_| format!("kosfs {}\n", env!("CARGO_PKG_VERSION"))),
             file("sys/config".into(), Self::config),
             file(gpu_memory::FILE.into(), Self::gpu_memory),

@@ -32,6 +32,10 @@ pub(super) fn replica_state(cluster_state: &ClusterState, node: NodeId) -> Optio
     cluster_state.in_sync.contains(&node).then_some("in sync").or(is_behind)
 }
 
+pub(super) fn json_line(value: &impl serde::Serialize) -> String {
+    serde_json::to_string(value).unwrap_or_else(|e| format!("error {e}")) + "\n"
+}
+
 impl DaemonView {
     /// Creates a read-only control file whose text is rendered each time it is read.
     pub(super) fn file(
@@ -44,7 +48,7 @@ impl DaemonView {
         ControlFile { path, read, live: false, write: None, query: None }
     }
 
-    pub(super) fn cluster_state(&self) -> Option<Arc<ClusterState>> {
+    pub(crate) fn cluster_state(&self) -> Option<Arc<ClusterState>> {
         self.leader_handle.as_ref()?.cluster_state()
     }
 

@@ -8,6 +8,7 @@ use kos_core::job::plan::ActiveAttempt;
 use kos_core::job::sched::{CachedInput, QueueOrder, SchedAction, SchedRequest, SchedState};
 use kos_core::job::spec::SLURM_STEPS;
 use kos_kernels::{Attempt, AttemptCommand, Ended, ExecutorEvent, GpuShare, Task};
+use kos_types::crash_guard::{self, Suspect};
 use kos_types::{Job, JobId, JobOp, JobState, Result, Usage};
 
 use super::{AttemptOutcome, RunnerState, RunningAttempt, TaskKey, attempt, id, run, stop};
@@ -292,6 +293,7 @@ impl RunnerState {
 
     fn task(&self, job: &Job, attempt: Attempt, worker: &Worker, is_upgraded: bool) -> Result<Task> {
         // The lookup cannot fail, because the job's start was recorded earlier in this round.
+        let _guard = crash_guard::enter(Suspect::job(job.id));
         let entry = &self.active.jobs[&job.id];
         if let Some(e) = &entry.spec_error {
             return Err(e.clone());

@@ -86,6 +86,10 @@ impl MetadataStore {
         found.map_err(|e| inner.read_error(step, &e))
     }
 
+    pub(crate) fn frozen(&self) -> FrozenMetadata<'_> {
+        FrozenMetadata { store: self, snapshot: self.inner.db.snapshot() }
+    }
+
     /// Calls `f` for every record whose key starts with `prefix`, in key order.
     pub(crate) fn each(&self, prefix: &[u8], f: impl FnMut(&[u8], &[u8]) -> Result<()>) -> Result<()> {
         let mut options = ReadOptions::default();
@@ -147,6 +151,34 @@ impl MetadataRead for MetadataStore {
     fn last(&self, from: &[u8], last: &[u8]) -> Result<Option<Pair>> {
         let in_cache = |extents: &ExtentRecords| extents.last(from, last);
         self.search("metadata: last", (from, last), in_cache, last_in(from, last))
+    }
+}
+
+/// The metadata as it was at one moment. Reads bypass the store's caches and timeouts.
+pub(crate) struct FrozenMetadata<'a> {
+    store: &'a MetadataStore,
+    snapshot: rocksdb::Snapshot<'a>,
+}
+
+impl FrozenMetadata<'_> {
+    fn read<T>(&self, query: impl FnOnce(&DB, ReadOptions) -> RocksResult<T>) -> Result<T> {
+        let mut options = ReadOptions::default();
+        options.set_snapshot(&self.snapshot);
+        query(&self.store.inner.db, options).map_err(|e| self.store.inner.read_error("metadata: read", &e))
+    }
+}
+
+impl MetadataRead for FrozenMetadata<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        self.read(|db, options| db.get_opt(key, &options))
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], max: usize) -> Result<Vec<Pair>> {
+        if from >= to { Ok(Vec::new()) } else { self.read(scan_in(from, to, max)) }
+    }
+
+    fn last(&self, from: &[u8], last: &[u8]) -> Result<Option<Pair>> {
+        self.read(last_in(from, last))
     }
 }
 

@@ -11,7 +11,7 @@ use kos_rpc::{
     ClusterTerm, Identity, MachinePart, MemberEntry, PeerAnnouncement, PendingShardResponse, ShardClient,
     ShardStatus, is_valid_rack,
 };
-use kos_types::{Error, Kind, NodeId, Result, lock};
+use kos_types::{Error, Kind, NodeId, Result, crash_guard, lock};
 
 use super::state::{Liveness, NodeHealth, NodeHealthEvent};
 use crate::status::NodeOutage;
@@ -54,6 +54,9 @@ pub(crate) struct RemoteNode {
     cluster_ids: Vec<u64>,
     /// True if the node was last seen in a cluster that was recovered separately from this one.
     pub(crate) is_rival: AtomicBool,
+    /// True once this leader has compared the node's shards with the metadata. The node may have lost shards
+    /// before the leader started.
+    pub(crate) was_listed: AtomicBool,
     health: Mutex<NodeHealth>,
     /// True if the leader should compare this node's shards with the metadata. It is set when the node may be
     /// storing shards that should have been freed.
@@ -105,6 +108,7 @@ impl RemoteNode {
             is_local: member.state.is_some(),
             cluster_ids: cluster_ids.to_vec(),
             is_rival: AtomicBool::new(false),
+            was_listed: AtomicBool::new(false),
             health: Mutex::default(),
             reconcile_requested: AtomicBool::new(false),
             straggled_at: Mutex::default(),
@@ -316,6 +320,10 @@ impl RemoteNode {
                 }
                 if let Ok(rack) = self.client.describe(MachinePart::Rack, SHORT_TIMEOUT) {
                     *lock(&self.rack) = Some(rack).filter(|rack| is_valid_rack(rack)).map(Arc::from);
+                }
+                // If this node crashed as the leader, its clients are about to send the same request here.
+                if let Ok(crashes) = self.client.describe(MachinePart::Crashes, SHORT_TIMEOUT) {
+                    crash_guard::learn(serde_json::from_str::<Vec<_>>(&crashes).unwrap_or_default());
                 }
                 let version = match self.client.describe(MachinePart::Version, SHORT_TIMEOUT) {
                     // A node that rejects the version request must run release 0.1.0, because all later

@@ -101,6 +101,7 @@ impl OpEffects {
             | JobOp::SetTaskCount(..)
             | JobOp::Start { .. }
             | JobOp::End { .. }
+            | JobOp::Quarantine(_)
             | JobOp::Policy(_) => (JobChange::Records, true),
             JobOp::Quotas(_) => (JobChange::Quotas, true),
         };
@@ -164,6 +165,7 @@ impl Op {
             | Self::Fence { .. }
             | Self::Prune { .. }
             | Self::Destage { .. }
+            | Self::Recode(_)
             | Self::Evict { .. }
             | Self::SetAccessTimes { .. }
             | Self::ReserveInodes

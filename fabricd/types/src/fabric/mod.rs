@@ -213,6 +213,14 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
     /// `Io`. After a failed sync, the backend refuses all further changes.
     fn sync(&self) -> Result<()>;
 
+    /// Makes an inode as durable as its class promises. This includes converting older data to a safer policy.
+    ///
+    /// # Errors
+    /// As for [`Self::sync`]. `Busy` if the conversion takes longer, and the caller should call again.
+    fn sync_inode(&self, _ino: Ino) -> Result<()> {
+        self.sync()
+    }
+
     /// Makes every mount known to the backend commit its buffered writes.
     ///
     /// # Errors
@@ -298,7 +306,7 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
     ///
     /// # Errors
     /// Fails if the queue is full and [`Self::send_deferred`] fails.
-    fn defer_create(&self, _create: &Op, _dir: &Attr) -> Result<Option<DirOpReply>> {
+    fn defer_create(&self, _create: &Op, _dir: &Attr, _is_exclusive: bool) -> Result<Option<DirOpReply>> {
         Ok(None)
     }
 

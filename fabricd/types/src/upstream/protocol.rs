@@ -19,7 +19,7 @@ use crate::{Ino, Time};
 pub const CALL_XATTR: &str = "user.kos.fetcher";
 
 /// Whether a directory downloads its files from remote storage or uploads them there.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum LinkDirection {
     /// The directory downloads remote files. It has the attribute `user.kos.upstream`.
@@ -45,7 +45,7 @@ impl LinkDirection {
 }
 
 /// The user and the groups with which a directory's download or upload job runs.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct LinkOwner {
     pub uid: u32,
@@ -54,7 +54,7 @@ pub struct LinkOwner {
 }
 
 /// One version of a remote object.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct RemoteObject {
     /// The path below the upstream directory.
@@ -69,7 +69,7 @@ pub struct RemoteObject {
 }
 
 /// A range of a remote file that has been downloaded into a temporary file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct FilledPiece {
     pub ino: Ino,
@@ -112,7 +112,7 @@ impl FetchFailure {
 
 /// The totals of a completed sync. A sync lists the remote objects of an upstream directory, or uploads the
 /// changed files of an export directory.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SyncSummary {
     pub files: u64,
@@ -286,7 +286,7 @@ pub enum UpstreamResponse {
 
 /// A metadata change in an upstream or export directory. The variants correspond to those of
 /// [`FetcherCommand`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum UpstreamOp {
     Link {

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
+use kos_types::crash_guard::{self, Suspect};
 use kos_types::{Fabric, FileKind, Ino, SetAttr, SetSize};
 use rustix::ioctl::opcode;
 
@@ -82,6 +83,13 @@ impl<F: Fabric + 'static> FuseDispatcher<F> {
 
     /// Handles a request. The reply may be sent later by another thread.
     pub(super) fn handle(&self, header: &InHeader, args: &[u8], payload: &[u8], reply: NativeReply) {
+        // The kernel's request is replayed after a crash.
+        let suspect = Suspect::request(&(header.unique, header.opcode, header.node, header.pid));
+        if let Err(e) = suspect.check() {
+            self.requests.fs.fabric.report("crash", &format!("a request of user {}: {e}", header.uid));
+            return reply.error(libc::EIO);
+        }
+        let _guard = crash_guard::enter(suspect);
         match decode(header, args, payload, &self.negotiated) {
             Ok(operation) => self.route(header, operation, reply.timed(latency::begin(header, payload))),
             Err(e) => {

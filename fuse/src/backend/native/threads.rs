@@ -284,6 +284,10 @@ mod tests {
     #[test]
     fn thread_survives_panicking_request() {
         let ended = ThreadPool::run("test", 1, |worker| {
+            // A slow backtrace makes the pool add a temporary thread, which may stop serving at any time.
+            if worker.number() > 0 {
+                return Ok(());
+            }
             assert!(worker.serve(|| panic!("a request")));
             assert!(worker.serve(|| {}));
             Ok(())

@@ -229,7 +229,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let answer = move |fs: &Fs<F>, leased: Result<(), Error>| {
             reply.fill(len as usize, |out| {
                 let wanted = out.len();
-                let read = map_errno(leased.and_then(|()| fs.read(node, handle, off, out)))?;
+                let allowed = leased.and_then(|()| if pages { fs.check_page_fault(handle) } else { Ok(()) });
+                let read = map_errno(allowed.and_then(|()| fs.read(node, handle, off, out)))?;
                 if pages && fs.is_stale_read_ahead(handle, wanted, read.len()) {
                     return Err(libc::ESTALE);
                 }
@@ -368,12 +369,12 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             // dropped, which sends EIO.
             let flush = move || {
                 let _timeout = timeout;
-                reply(map_errno(fs.fsync_dir(node, call)));
+                writing::finish_sync(&fs, node, fs.fsync_dir(node, call), reply);
             };
             drop(thread::Builder::new().name("sync".into()).spawn(flush));
             return;
         }
-        reply(map_errno(self.fs.fsync_dir(node, call)));
+        writing::finish_sync(&self.fs, node, self.fs.fsync_dir(node, call), reply);
     }
 
     pub(crate) fn statfs(&self, node: Ino) -> FuseResult<StatfsReply> {

@@ -104,7 +104,13 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         retrying_create(&self.fs, dir, lease, reply, move |fs, leased, reply| {
             let (_timeout, _current) = (&timeout, once.enter());
             let create = |()| {
-                fs.create_and_open((dir, &name), (kind, &target), bits, context.caller, (None, may_defer))
+                fs.create_and_open(
+                    (dir, &name),
+                    (kind, &target),
+                    bits,
+                    context.caller,
+                    (None, may_defer, true),
+                )
             };
             let made = leased.and_then(create).map(|(attr, _)| attr);
             unless_fenced(made, reply, |reply, made| reply(entry(fs, dir, made)))
@@ -214,7 +220,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
                     (FileKind::File, b""),
                     bits,
                     context.caller,
-                    (Some(access(flags)), may_defer),
+                    (Some(access(flags)), may_defer, flags & libc::O_EXCL != 0),
                 )
             };
             let file = leased.and_then(|()| made.take().map_or_else(make, |attr| Ok((attr, false))));

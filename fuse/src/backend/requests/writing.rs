@@ -10,7 +10,7 @@ use super::WriteArgs;
 use super::replies::{ReplyFn, map_errno};
 use super::timeouts::TimeoutGuard;
 use crate::arena::exactly_once;
-use crate::fs::{ATTEMPTS_MAX, Fs, should_retry};
+use crate::fs::{ATTEMPTS_MAX, Fs, SyncOutcome, should_retry};
 use crate::leases::whole_file;
 
 /// A write of at least this size is buffered directly from the kernel's request if possible.
@@ -70,7 +70,7 @@ impl WriteCompletion {
             let reply = move |synced: Result<(), i32>| reply(synced.map(|()| len));
             fsync(fs, (node, handle), timeout, ATTEMPTS_MAX, reply);
         } else {
-            reply(map_errno(synced).map(|()| len));
+            finish_sync(fs, node, synced, move |synced: Result<(), i32>| reply(synced.map(|()| len)));
         }
         if is_misplaced {
             fs.invalidate_misplaced_append(node, (off, len.into()));
@@ -125,8 +125,27 @@ pub(super) fn fsync<F: Fabric + 'static>(
             if should_retry(&synced, attempts) {
                 return fsync(fs, (node, handle), timeout, attempts - 1, reply);
             }
-            reply(map_errno(synced));
+            finish_sync(fs, node, synced, reply);
             drop(timeout);
         },
+    );
+}
+
+/// Replies to a sync. If data is still being converted, a separate thread waits for that without a lease.
+pub(super) fn finish_sync<F: Fabric + 'static>(
+    fs: &Arc<Fs<F>>,
+    node: Ino,
+    synced: kos_types::Result<SyncOutcome>,
+    reply: impl ReplyFn<()>,
+) {
+    if synced != Ok(SyncOutcome::Converting) {
+        return reply(map_errno(synced).map(drop));
+    }
+    let fs = Arc::clone(fs);
+    // If the thread cannot be started, `reply` is dropped, which sends EIO.
+    drop(
+        std::thread::Builder::new()
+            .name("sync".into())
+            .spawn(move || reply(map_errno(fs.await_conversion(node)))),
     );
 }

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use kos_tests::{Rng, binary, repository, wait_for};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::{Machine, cluster, connect, join_args, set_address};
@@ -60,16 +60,11 @@ fn leader_crash_fails_over_without_errors() {
     for machine in [second, third, &mount_only] {
         assert!(machine.read("file") == data && machine.read("other") == data[7..]);
     }
-    // Kill only the node process on the new leader.
+    // Kill only the node and its supervisor on the new leader.
     let leading = if second.is_leader() { second } else { third };
-    let is_node = |pid: &Pid| {
-        let words = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).unwrap_or_default();
-        words.split(|byte| *byte == 0).any(|word| word == b"--store")
-    };
-    let node = leading.processes().into_iter().find(is_node).expect("its node");
-    kill_process(node, Signal::KILL).expect("kills");
+    leading.kill_by_argument("--store");
     // Wait for the killed process to exit. Otherwise `kos up` would think that the node is still running.
-    wait_for("its end", || !leading.processes().contains(&node));
+    wait_for("its end", || leading.processes_with_option(&["--store"]).is_empty());
     leading.kos(&["up"]);
     third.write("new", &data[11..]);
     assert!(second.read("new") == data[11..]);

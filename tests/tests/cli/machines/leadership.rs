@@ -5,7 +5,6 @@ use std::thread;
 use std::time::Duration;
 
 use kos_tests::{Rng, wait_for};
-use rustix::process::{Signal, kill_process};
 
 use super::failover::write_during;
 use super::{Machine, cluster};
@@ -95,13 +94,8 @@ fn leader_can_crash_or_stop_and_rejoin() {
     wait_for("three replicas", || machines[leader(&machines)].replicas_in_sync() == 3);
     // Kill only the leader's node process, leaving its mount running through the failover.
     let old_leader = leader(&machines);
-    let is_node = |pid: &rustix::process::Pid| {
-        let words = fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).unwrap_or_default();
-        words.split(|byte| *byte == 0).any(|word| word == b"--store")
-    };
     write_during(&machines, || {
-        let node = machines[old_leader].processes().into_iter().find(is_node).expect("its node");
-        kill_process(node, Signal::KILL).expect("kills");
+        machines[old_leader].kill_by_argument("--store");
         thread::sleep(Duration::from_secs(1));
         machines[old_leader].kos(&["up", "--tier-ram", "64M"]);
     });

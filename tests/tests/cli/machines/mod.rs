@@ -10,8 +10,11 @@
 mod administration;
 mod bench;
 mod cache_dirs;
+mod check;
+mod crashes;
 mod disks;
 mod doctor;
+mod exclusion;
 mod failover;
 mod first_join;
 mod jobs;

@@ -74,7 +74,7 @@ fn documented_standalone_recovery_works() {
     machine.expect(&["sh", "-ec", "KOS_STATE=/disk1/kosfs kos down && rm -r /disk2/kosfs"]);
     machine.kos(&["up", "--state", first, "--tier-ram", "64M"]);
     machine.run_documented(&lines[..2], first);
-    let is_gone = || machine.kos(&["disk", "--state", first]).contains("can be removed");
+    let is_gone = || !machine.kos(&["disk", "--state", first]).contains("/disk2/kosfs");
     wait_for("the drain", is_gone);
     wait_for("good health", is_healthy);
     machine.expect(&["sh", "-ec", "KOS_STATE=/disk1/kosfs kos down && rm -r /disk1/kosfs"]);

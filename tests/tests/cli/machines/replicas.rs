@@ -12,7 +12,7 @@ use crate::test_env::LEN;
 const UP: [&str; 3] = ["up", "--tier-ram", "64M"];
 
 impl Machine {
-    fn shell(&self, script: &str) -> String {
+    pub(super) fn shell(&self, script: &str) -> String {
         self.expect(&["sh", "-ec", script])
     }
 
@@ -373,4 +373,55 @@ fn separately_recovered_clusters_refuse_each_other_when_a_partition_heals() {
     assert!(
         machines.iter().all(|machine| machine.read("file") == machine.name().repeat(100_000).into_bytes())
     );
+}
+
+#[test]
+fn mount_does_not_move_to_a_separately_recovered_cluster() {
+    let (machines, switch) = cluster(2);
+    let client = Machine::boot();
+    connect(&switch, &client, 3);
+    client.kos(&[&join_args(&machines[0].kos(&["init"]))[..], &["--only-mount"]].concat());
+    client.kos(&["down"]);
+    machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
+    for machine in &machines {
+        machine.shell("ip link set eth0 down");
+        machine.kos(&["recover"]);
+        machine.kos(&UP);
+        machine.write("file", machine.name().as_bytes());
+    }
+    machines[0].shell("ip link set eth0 up");
+    client.kos(&["up"]);
+    machines[0].shell("ip link set eth0 down");
+    machines[1].shell("ip link set eth0 up");
+    client.shell("cat /kos/sys/health >/dev/null 2>&1 &");
+    wait_for("the refusal", || {
+        client.shell("cat /var/lib/kosfs/log/mount.log").contains("was recovered separately")
+    });
+    machines[0].shell("ip link set eth0 up");
+    assert_eq!(client.read("file"), machines[0].name().as_bytes());
+}
+
+#[test]
+fn forget_names_a_replica_that_cannot_store_the_new_key() {
+    let (machines, _switch) = cluster(3);
+    wait_for("health", || machines[0].status()["health"] == "ok");
+    machines[0].kos(&["drain", "node-3"]);
+    machines[2].kos(&["down"]);
+    wait_for("the node's end", || machines[0].status()["nodes"][2]["state"] != "draining");
+    machines[1].shell(&format!(
+        "cd /var/lib/kosfs/first; mount --bind {0} {0}",
+        kos_types::state_files::CLUSTER_FILES
+    ));
+    let (code, output) = machines[0].try_kos(&["forget", "node-3"]);
+    assert!(code == Some(1) && output.contains("has not reached node-2"), "{output}");
+}
+
+#[test]
+fn down_fails_if_a_member_cannot_flush() {
+    let (machines, switch) = cluster(2);
+    machines[1].shell("python3 -c \"import time; f = open('/kos/mem/file', 'wb', 0); f.write(b'x'); open('/var/lib/ready', 'w'); time.sleep(300)\" >/dev/null 2>&1 &");
+    wait_for("the write", || machines[1].root().join("var/lib/ready").exists());
+    switch.shell("ip link set port2 down");
+    let (code, output) = machines[1].try_kos(&["down"]);
+    assert!(code == Some(1) && output.contains("stopped the node"), "{output}");
 }

@@ -40,6 +40,9 @@ fn service_restarts_member_processes_until_stopped() {
     service();
     let reads = || second.run(&["cat", "/kos/mem/file"]).1 == "words";
     assert!(reads());
+    // Without its own supervisor, the node depends on the service.
+    second.kill_by_argument("--restart");
+    wait_for("the supervisor's end", || process(&second, "--restart").is_none());
     // The service must restart the node, the agent and the mount process when each is killed.
     for word in ["--store", "--agent", "--serve"] {
         let pid = process(&second, word).unwrap_or_else(|| panic!("{word} runs"));

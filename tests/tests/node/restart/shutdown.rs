@@ -204,11 +204,9 @@ fn soak_crash_during_an_invalidation_aborts_the_mount_and_saves_the_writes() {
         kill(serving, Signal::KILL);
         assert!(is_stuck, "no invalidation waited for a write");
     });
-    assert_eq!(daemon.wait().code(), Some(1), "{}", daemon.log());
+    wait_for("the new mount", || daemon.log().contains("supervisor: mounting") && File::open(&path).is_ok());
     assert!(daemon.log().contains("the mount was aborted"), "{}", daemon.log());
     drop(file);
-    daemon.kill();
-    daemon.spawn();
     let saved = u64::from_le_bytes(fs::read(&path).expect("read").try_into().expect("8 bytes"));
     let acknowledged = acknowledged.into_inner();
     assert!((acknowledged..=acknowledged + 1).contains(&saved), "saved {saved}, acknowledged {acknowledged}");

@@ -9,25 +9,32 @@ use crate::node::upgrade::not_running;
 use kos_rpc::cluster_files::NO_JOBS;
 use std::io;
 
+/// The result of stopping a cluster member.
+pub(crate) struct Stopped {
+    /// Whether the mount or the node was running.
+    pub(crate) was_running: bool,
+    /// False if the mount may have lost buffered writes.
+    pub(crate) is_flushed: bool,
+}
+
 impl LocalMembership {
-    /// Implements `kos down`: stops this machine's agent, mount and node. Returns whether the mount or the
-    /// node was running.
-    pub(crate) fn down(&self, data_dir: &DataDir) -> Outcome<bool> {
+    /// Implements `kos down`: stops this machine's agent, mount and node.
+    pub(crate) fn down(&self, data_dir: &DataDir) -> Outcome<Stopped> {
         // Stop the agents first, because their jobs keep the mount busy. The leader restarts those jobs on
         // other machines.
         self.stop_agents(data_dir)?;
         // Consult the kernel's mount table instead of accessing the mount. If the leader is down, an access
         // would block and prevent the unmount.
         let was_mounted = self.is_mounted()?;
+        let is_flushed = !was_mounted || self.detach(data_dir)?;
         if was_mounted {
-            self.detach(data_dir)?;
             print_line(format_args!("unmounted {}", self.mount.display()));
         }
         let stopped = nodes::stop(self.nodes(data_dir)?)? > 0;
         if stopped {
             print_line(format_args!("stopped the node; the data stays in {}", data_dir.path.display()));
         }
-        Ok(was_mounted || stopped)
+        Ok(Stopped { was_running: was_mounted || stopped, is_flushed })
     }
 
     /// Implements `kos upgrade` on a cluster member. The leader may no longer accept this machine's running

@@ -81,12 +81,15 @@ impl LocalMembership {
         cut.map_err(|errno| Failure::io("unmount", &self.mount, &errno.into()))
     }
 
-    /// Flushes buffered writes and unmounts. Programs that still use the mount lose access to it.
-    pub(super) fn detach(&self, data_dir: &DataDir) -> Outcome<()> {
+    /// Flushes buffered writes and unmounts. Programs that still use the mount lose access to it. Returns false if
+    /// writes may have been lost.
+    pub(super) fn detach(&self, data_dir: &DataDir) -> Outcome<bool> {
         let failed = |error| Failure::io("stop the mount at", &self.mount, &error);
         let mut servers = MountServer::all(data_dir).map_err(failed)?;
         servers.retain(|server| server.dir == self.mount);
-        self.flush_and_unmount(data_dir, &servers)?;
+        let flushed = probe::fsync(&self.mount, FLUSH_TIMEOUT, |_waited| ());
+        let flushed = flushed.map_err(|error| Failure::io("flush", &self.mount, &error))?;
+        self.unmount(data_dir, &servers, flushed)?;
         // Wait for the mount process to close its session with the leader. This must happen before the local
         // node stops, because that node may be the leader. If the session stayed open, the next leader would
         // wait for this mount to reconnect. All other mounts would stall during that wait.
@@ -105,13 +108,13 @@ impl LocalMembership {
                 ));
             }
         }
-        Ok(())
+        // `ENOTCONN` means that the mount's process had died before this command.
+        Ok(matches!(flushed, ProbeOutcome::Fuse | ProbeOutcome::Other | ProbeOutcome::Error(Errno::NOTCONN)))
     }
 
-    fn flush_and_unmount(&self, data_dir: &DataDir, servers: &[MountServer]) -> Outcome<()> {
+    fn unmount(&self, data_dir: &DataDir, servers: &[MountServer], flushed: ProbeOutcome) -> Outcome<()> {
         let (dir, log) = (self.mount.display(), data_dir.path.join("log/mount.log"));
-        let flushed = probe::fsync(&self.mount, FLUSH_TIMEOUT, |_waited| ());
-        let serves = match flushed.map_err(|error| Failure::io("flush", &self.mount, &error))? {
+        let serves = match flushed {
             ProbeOutcome::Fuse | ProbeOutcome::Other => true,
             ProbeOutcome::Error(errno) => {
                 let log = log.display();

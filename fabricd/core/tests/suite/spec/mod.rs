@@ -163,6 +163,7 @@ impl ReferenceFs {
                 self.garbage.retain(|dead| !stripes.contains(dead));
                 Ok(Reply::Done)
             }
+            Op::Recode(_) => panic!("the model does not recode; the tests are in recode.rs"),
             Op::Job(_) => panic!("the model knows no jobs; their tests are in job.rs"),
         }
     }

@@ -1,0 +1,152 @@
+//! Asks the nodes and the local disks which shards of a stripe they have.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use kos_core::read;
+use kos_core::record::Stripe;
+use kos_rpc::ShardName;
+use kos_types::check::CheckOptions;
+use kos_types::{Error, Kind, NodeId, Result, StripeId, map_unordered};
+
+use super::verdict::{Holder, StripeCondition, Topology};
+use crate::committer::NodeState;
+use crate::storage::location::{ShardLocation, TierId};
+
+/// The number of shards that one request lists.
+const PAGE: usize = 8192;
+/// A page that is larger than any stripe.
+const ONE_STRIPE: usize = 32;
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Part of a node's sorted list of shards.
+struct ShardPage {
+    shards: Vec<ShardName>,
+    is_last: bool,
+}
+
+impl ShardPage {
+    fn covers(&self, name: ShardName) -> bool {
+        self.is_last || self.shards.last().is_some_and(|&last| name <= last)
+    }
+
+    fn contains(&self, name: ShardName) -> bool {
+        self.shards.binary_search(&name).is_ok()
+    }
+}
+
+pub(super) struct Inventory<'a> {
+    node: &'a NodeState,
+    options: CheckOptions,
+    pub(super) topology: Topology,
+    pages: BTreeMap<NodeId, ShardPage>,
+    /// The nodes that failed to list their shards. They are not asked again.
+    pub(super) silent: BTreeMap<NodeId, Error>,
+    pub(super) bytes_verified: u64,
+}
+
+impl<'a> Inventory<'a> {
+    pub(super) fn new(node: &'a NodeState, options: CheckOptions) -> Self {
+        let tiers = node.stripes.tiers();
+        let topology = match tiers.nodes.members() {
+            0 | 1 => Topology { count: tiers.layout().dirs().max(1), has_machines: false },
+            count => Topology { count, has_machines: true },
+        };
+        Self { node, options, topology, pages: BTreeMap::new(), silent: BTreeMap::new(), bytes_verified: 0 }
+    }
+
+    /// Returns the condition of a stripe, or `None` if the stripe has been deleted. Stripes must be examined in
+    /// ascending order.
+    pub(super) fn examine(&mut self, id: StripeId, stripe: &Stripe) -> Result<Option<StripeCondition>> {
+        let mut found = self.find(id, stripe, false)?;
+        if found.present.len() < stripe.policy.geometry.n() {
+            // Shards may have moved since the record and the lists were read.
+            let Some(current) = read::stripe(&*self.node.db, id)? else { return Ok(None) };
+            found = self.find(id, &current, true)?;
+            if read::stripe(&*self.node.db, id)?.is_none() {
+                return Ok(None);
+            }
+        }
+        self.bytes_verified += found.bytes_verified;
+        if self.options.repair {
+            self.node
+                .stripes
+                .reassess(id, |known| found.bad.iter().fold(known, |mask, index| mask | 1 << index))?;
+        }
+        Ok(Some(StripeCondition::new(stripe.policy, found.present.values().map(|shard| self.holder(shard)))))
+    }
+
+    fn holder(&self, shard: &ShardLocation) -> Holder {
+        let tiers = self.node.stripes.tiers();
+        match shard.as_remote() {
+            Some((node, _)) => Some(tiers.nodes.machines().of(node).0.into()),
+            None if self.topology.has_machines => Some(NodeId::FIRST.0.into()),
+            None => (shard.tier == TierId::Disk).then(|| tiers.layout().failure_domain(shard.shard_dir)),
+        }
+    }
+
+    fn find(&mut self, id: StripeId, stripe: &Stripe, asks_again: bool) -> Result<FoundShards> {
+        let (stripes, mut found) = (&self.node.stripes, FoundShards::default());
+        for index in (0..).take(stripe.policy.geometry.n()) {
+            let Some(location) = stripes.shards.locate_with(id, index, || Ok(Some(*stripe)))? else {
+                continue;
+            };
+            let is_present = match location.as_remote() {
+                Some((node, name)) => self.is_listed(node, name, asks_again),
+                None => Some(stripes.tiers().holds(&location)),
+            };
+            found.present.extend((is_present == Some(true)).then_some((index, location)));
+            found.bad.extend((is_present == Some(false)).then_some(index));
+        }
+        if self.options.deep && !found.present.is_empty() {
+            let indexes: Vec<u8> = found.present.keys().copied().collect();
+            for (index, verified) in
+                map_unordered(&indexes, indexes.len(), |&index| (index, stripes.verify_shard(id, index)))
+            {
+                match verified {
+                    Ok(bytes) => found.bytes_verified += bytes,
+                    Err(e) => {
+                        found.present.remove(&index);
+                        found.bad.extend((e.kind() != Kind::TimedOut).then_some(index));
+                    }
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Whether a node lists a shard. Returns `None` if the node does not answer.
+    fn is_listed(&mut self, node: NodeId, name: ShardName, asks_again: bool) -> Option<bool> {
+        if !self.pages.get(&node).is_some_and(|page| page.covers(name)) {
+            let page = self.list(node, name.0, PAGE)?;
+            self.pages.insert(node, page);
+        }
+        Some(
+            self.pages[&node].contains(name)
+                || asks_again && self.list(node, name.0, ONE_STRIPE)?.contains(name),
+        )
+    }
+
+    fn list(&mut self, node: NodeId, from: StripeId, max: usize) -> Option<ShardPage> {
+        if self.silent.contains_key(&node) {
+            return None;
+        }
+        let after = from.0.checked_sub(1).map(|id| (StripeId(id), u8::MAX));
+        let peer = self.node.stripes.tiers().nodes.find(node);
+        match peer.and_then(|peer| peer.client.list(after, max, LIST_TIMEOUT)) {
+            Ok(shards) => Some(ShardPage { is_last: shards.len() < max, shards }),
+            Err(e) => {
+                self.silent.insert(node, e);
+                None
+            }
+        }
+    }
+}
+
+#[derive(Default)]
+struct FoundShards {
+    present: BTreeMap<u8, ShardLocation>,
+    /// The shards that are missing or damaged, and not merely unreachable.
+    bad: BTreeSet<u8>,
+    bytes_verified: u64,
+}

@@ -1,0 +1,124 @@
+//! The leader's part of `kos check`. It compares the shards that the nodes list with what each file's policy
+//! promises, verifies the metadata's invariants, and compares the copies of the metadata.
+//!
+//! The checker is a second opinion. It must not use `storage::protection`, `storage::redundancy` or the
+//! leader's counters to reach a verdict.
+
+mod files;
+mod inventory;
+mod reporter;
+mod verdict;
+
+use std::sync::{Arc, Mutex};
+
+use kos_core::consistency::{self, ConsistencyObserver};
+use kos_core::{MetadataRead, read};
+use kos_replication::Digest;
+use kos_types::check::{CheckOptions, CheckRequest, CheckStatus, CheckSummary, Finding, FindingKind};
+use kos_types::{Error, Ino, Kind, Result, lock};
+
+use self::reporter::{Mailbox, Reporter};
+use crate::committer::NodeState;
+use crate::metadata::db::DigestPoll;
+use crate::sync::thread::Worker;
+
+/// Runs one check at a time.
+#[derive(Default)]
+pub(crate) struct CheckService(Mutex<Option<(Arc<Mailbox>, Worker)>>);
+
+impl CheckService {
+    pub(crate) fn execute(&self, node: &Arc<NodeState>, request: &CheckRequest) -> Result<()> {
+        let mut running = lock(&self.0);
+        let mailbox = running.as_ref().map(|(mailbox, _)| Arc::clone(mailbox));
+        match (request, mailbox) {
+            (&CheckRequest::Start { id, .. }, Some(mailbox)) if mailbox.id == id => {}
+            (CheckRequest::Start { .. }, Some(mailbox)) if mailbox.is_attended() => {
+                return Err(Error::new(Kind::Busy, "another check is running"));
+            }
+            (&CheckRequest::Start { id, options }, _) => {
+                *running = None;
+                let mailbox = Arc::new(Mailbox::new(id));
+                let (node, own) = (Arc::clone(node), Arc::clone(&mailbox));
+                let worker = Worker::start("checker", move |stop| {
+                    let reporter = Reporter::new(&own, stop);
+                    reporter.finish(run(&node, options, &reporter));
+                })?;
+                *running = Some((mailbox, worker));
+            }
+            (&CheckRequest::Continue { id, findings }, Some(mailbox)) if mailbox.id == id => {
+                mailbox.confirm(findings)
+            }
+            (&CheckRequest::End { id }, Some(mailbox)) if mailbox.id == id => *running = None,
+            // The status shows this client that its check is gone.
+            (CheckRequest::Continue { .. } | CheckRequest::End { .. }, _) => {}
+        }
+        Ok(())
+    }
+
+    pub(crate) fn status(&self) -> CheckStatus {
+        lock(&self.0).as_ref().map(|(mailbox, _)| mailbox.status()).unwrap_or_default()
+    }
+}
+
+fn run(node: &NodeState, options: CheckOptions, reporter: &Reporter<'_>) -> Result<CheckSummary> {
+    let mut summary = CheckSummary::default();
+    if options.below.is_none() {
+        compare_copies(node, reporter, &mut summary)?;
+        let tables = node.db.frozen();
+        summary.inodes = read::state(&tables)?.inodes;
+        reporter.begin("checking the metadata", summary.inodes);
+        consistency::check(&tables, &mut MetadataFindings { tables: &tables, reporter })?;
+    }
+    files::check(node, options, reporter, &mut summary)?;
+    node.db.confirm_leadership()?;
+    Ok(summary)
+}
+
+struct MetadataFindings<'a, T> {
+    tables: &'a T,
+    reporter: &'a Reporter<'a>,
+}
+
+impl<T: MetadataRead> ConsistencyObserver for MetadataFindings<'_, T> {
+    fn violation(&mut self, ino: Option<Ino>, detail: String) -> Result<()> {
+        let path = ino.and_then(|ino| read::path_below_mount(self.tables, ino));
+        self.reporter.report(Finding {
+            kind: FindingKind::Metadata,
+            path,
+            inode: ino.map(|ino| ino.0),
+            detail,
+        })
+    }
+
+    fn progress(&mut self, inodes: u64) -> Result<()> {
+        self.reporter.progress(inodes)
+    }
+}
+
+fn compare_copies(node: &NodeState, reporter: &Reporter<'_>, summary: &mut CheckSummary) -> Result<()> {
+    let wait = |poll: DigestPoll<'_>| -> Result<Digest> {
+        loop {
+            match poll()? {
+                Some(digest) => return Ok(digest),
+                None => reporter.pause()?,
+            }
+        }
+    };
+    let (copies, mut first) = (node.db.start_digests()?, None);
+    reporter.begin("comparing the copies of the metadata", copies.len() as u64);
+    for (name, poll) in copies {
+        let report =
+            |detail| reporter.report(Finding { kind: FindingKind::Replica, path: None, inode: None, detail });
+        match poll.and_then(wait) {
+            Ok(digest) => match first.get_or_insert_with(|| (digest, name.clone())) {
+                (expected, _) if *expected == digest => summary.metadata_copies += 1,
+                (_, other) => report(format!("{name} differs from {other}"))?,
+            },
+            Err(e) if e.kind() == Kind::Invalid => {
+                summary.skipped.push(format!("{name}, which runs an older release"))
+            }
+            Err(e) => report(format!("{name} cannot be compared: {e}"))?,
+        }
+    }
+    Ok(())
+}

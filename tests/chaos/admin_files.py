@@ -1,0 +1,151 @@
+"""The file operations of the random test of administration. Each updates the model once its data is synced."""
+
+import itertools
+import random
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from admin_model import CACHE, POLICIES, File, Model, Policy, directory_of
+from admin_site import Site
+
+# An inline file, part of a stripe, and more than one stripe.
+SIZES = (100, 5_000, 70_000, 300_000, 300_000, 1_000_000, 4_300_000)
+FILES_MAX, SNAPSHOTS_MAX = 24, 2
+# The directories whose policy changes.
+VARIABLE = ("variable-1", "variable-2")
+
+
+@dataclass
+class Step:
+    name: str
+    run: Callable[[], object]
+    # Restores a known state after a fault has made `run` fail. The default is to run the step again.
+    recover: Callable[[], object] | None = None
+
+
+def set_command(directory: str, policy: Policy) -> str:
+    return f"kos set {directory} durability={policy.durability} ec={policy.code}"
+
+
+class FileSteps:
+    def __init__(self, site: Site, model: Model, rng: random.Random) -> None:
+        self.site, self.model, self.rng = site, model, rng
+        self.live, self.files = model.live, model.live.files
+        self.numbers = itertools.count(1)
+        # The machine that runs the next steps.
+        self.machine = site.all[0]
+
+    def shell(self, script: str) -> None:
+        self.site.expect(self.machine, f"cd /kos/mem; {script}")
+
+    def create_directories(self) -> None:
+        self.live.directories = POLICIES | dict.fromkeys(("buffered", *VARIABLE), Policy())
+        # An fsync of the directory `log` syncs the metadata, and converts no file to a new policy.
+        self.shell(f"mkdir log {CACHE} {' '.join(self.live.directories)}; kos set buffered names=buffered")
+        self.shell("; ".join(set_command(name, policy) for name, policy in POLICIES.items() if policy != Policy()))
+        self.shell(f"""python3 -Sc 'import os; os.setxattr("{CACHE}", "user.kos.cache", b"bytes=1G")'; kos sync""")
+
+    def delete(self, paths: list[str]) -> None:
+        self.shell(f"rm -f {' '.join(paths)}; sync log {' '.join(map(directory_of, paths))}")
+        for path in paths:
+            self.files.pop(path, None)
+
+    def delete_snapshot(self, name: str) -> None:
+        self.shell(f"[ ! -e /kos/snap/{name} ] || kos snap rm {name}; sync log")
+        self.model.snapshots.pop(name, None)
+
+    def change(self, script: str, path: str, file: File, removed: str = "", data: bytes = b"") -> Step:
+        """Returns a step after which all names of `path` refer to `file`. The script reads `data` from /tmp/in."""
+        names = self.live.names(self.files[path]) if path in self.files else [path]
+
+        def run() -> None:
+            (self.site.tree(self.machine) / "tmp/in").write_bytes(data)
+            self.shell(f"{script}; sync {path} buffered log")
+            self.files.pop(removed, None)
+            self.files.update(dict.fromkeys(names, file))
+
+        return Step(script, run, lambda: self.delete([*names, *(self.live.names(file) if removed else [])]))
+
+    def write(self, path: str, size: int, offset: int = 0) -> Step:
+        data, old = self.rng.randbytes(size), self.files.get(path, File(b"")).data
+        new = old[:offset].ljust(offset, b"\0") + data + old[offset + size :]
+        script = f"dd if=/tmp/in of={path} bs={size} seek={offset} oflag=seek_bytes conv=notrunc status=none"
+        return self.change(script, path, File(new), data=data)
+
+    def truncate(self, path: str, size: int) -> Step:
+        return self.change(f"truncate -s {size} {path}", path, File(self.files[path].data[:size].ljust(size, b"\0")))
+
+    def copy(self, source: str, target: str) -> Step:
+        return self.change(f"cp {source} {target}", target, File(self.files[source].data))
+
+    def move(self, source: str, target: str) -> Step:
+        return self.change(f"mv {source} {target}", target, self.files[source], removed=source)
+
+    def link(self, source: str, target: str) -> Step:
+        return self.change(f"ln {source} {target}", target, self.files[source])
+
+    def seal(self, path: str) -> Step:
+        return self.change(f"kos seal {path}", path, File(self.files[path].data, is_sealed=True))
+
+    def restore(self, snapshot: str, source: str, target: str) -> Step:
+        old = self.model.snapshots[snapshot].files[source]
+        script = f"kos restore /kos/mem/{source} --from {snapshot} --to /kos/mem/{target}"
+        return self.change(script, target, File(old.data, old.is_sealed))
+
+    def set_policy(self, directory: str, policy: Policy) -> Step:
+        def run(sync: str = "kos sync") -> None:
+            self.shell(f"{set_command(directory, policy)}; {sync}")
+            self.live.directories[directory] = policy
+
+        def recover() -> None:
+            self.delete([path for path in self.files if directory_of(path) == directory])
+            run("sync log")
+
+        return Step(set_command(directory, policy), run, recover)
+
+    def snapshot(self) -> Step:
+        name = f"s{next(self.numbers)}"
+
+        def run() -> None:
+            self.shell(f"kos snap create {name}")
+            self.model.snapshots[name] = self.live.snapshot()
+
+        return Step(f"take snapshot {name}", run, lambda: self.delete_snapshot(name))
+
+    def control(self, command: str) -> Step:
+        return Step(command, lambda: self.shell(f"echo {command} >/kos/nodes/machine{self.machine}/ctl"))
+
+    def draw(self) -> Step:
+        rng, snapshots, stored = self.rng, self.model.snapshots, self.live.stored()
+        name, size = f"f{next(self.numbers)}", rng.choice(SIZES)
+        target = f"{rng.choice([*self.live.directories, 'scratch', 'disk'])}/{name}"
+        any_target = f"{CACHE}/{name}" if rng.random() < 0.1 else target
+        if len(stored) < 3:
+            return self.write(target, size)
+        path = rng.choice(stored)
+        unwanted = rng.choice(stored + [path for path in self.files if directory_of(path) == CACHE])
+        steps: list[Callable[[], Step]] = [
+            lambda: Step(f"rm {unwanted}", lambda: self.delete([unwanted])),
+            lambda: self.set_policy(rng.choice(VARIABLE), rng.choice(list(POLICIES.values()))),
+            lambda: self.control(rng.choice(("compact", "compact", "backup", "scrub"))),
+            *[lambda: self.move(path, target)] * 2,
+        ]
+        if not self.files[path].is_sealed:
+            offset = rng.randrange(len(self.files[path].data) + 1000) % max(SIZES)
+            steps += [lambda: self.write(path, size, offset), lambda: self.truncate(path, offset)]
+            steps += [lambda: self.seal(path)] * (rng.random() < 0.5)
+        if len(self.files) < FILES_MAX:
+            steps += [
+                lambda: self.write(any_target, size),
+                lambda: self.copy(rng.choice(list(self.files)), any_target),
+            ] * 2
+            steps.append(lambda: self.link(path, target))
+        if len(snapshots) < SNAPSHOTS_MAX:
+            steps.append(self.snapshot)
+        if snapshots:
+            old = rng.choice(list(snapshots))
+            if rng.random() < 0.5 or len(self.files) >= FILES_MAX:
+                steps.append(lambda: Step(f"delete snapshot {old}", lambda: self.delete_snapshot(old)))
+            else:
+                steps.append(lambda: self.restore(old, rng.choice(list(snapshots[old].files)), target))
+        return rng.choice(steps)()

@@ -1,0 +1,164 @@
+"""Draws file operations, administrative changes and faults, and combines them."""
+
+import contextlib
+import os
+import subprocess
+import time
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from pathlib import Path
+
+import admin_faults as faults
+from admin_files import SIZES, FileSteps, Step
+from admin_model import UPSTREAM, File, Policy
+from admin_oracle import Oracle
+from admin_site import REBUILD_DELAY_SECONDS, Failure, wait_until
+
+MACHINES_MAX, EXTRA_DISKS_MAX = 5, 2
+SWITCH = "10.77.0.254"
+
+
+@contextlib.contextmanager
+def bucket_directories(files: FileSteps) -> Iterator[None]:
+    """Runs an S3 server on the machines' switch, and adds an upstream directory and an export directory."""
+    site, root = files.site, files.site.directory / "s3"
+    subprocess.run([Path(__file__).parents[2] / "tools/conda.sh", "rclone"], check=True)
+    (root / "bucket/in").mkdir(parents=True)
+    for size in SIZES[-3:]:
+        file = files.files[f"{UPSTREAM}/{size}"] = File(files.rng.randbytes(size))
+        (root / f"bucket/in/{size}").write_bytes(file.data)
+    on_switch = ["nsenter", "-n", "-t", (site.directory / "switch/pid").read_text().strip()]
+    setup = f"link set lan address 02:00:00:00:00:fe\naddress add {SWITCH}/24 dev lan\n"
+    subprocess.run([*on_switch, "ip", "-batch", "-"], input=setup, text=True, check=True)
+    rclone = Path(os.environ["CARGO_TARGET_DIR"], "conda/rclone/bin/rclone")
+    options = f"serve s3 --quiet --config /dev/null --addr {SWITCH}:9100 --auth-key test,test {root}"
+    with subprocess.Popen([*on_switch, rclone, *options.split()], env={"PATH": "/usr/bin"}) as server:
+        try:
+            probe = f"bash -c ': </dev/tcp/{SWITCH}/9100'"
+            wait_until(lambda: not site.on(files.machine, probe).returncode, lambda: "the S3 server does not start")
+            for command in (f"upstream {UPSTREAM} s3://bucket/in", "export export s3://bucket/out"):
+                keys = "AWS_ACCESS_KEY_ID=test AWS_SECRET_ACCESS_KEY=test"
+                files.shell(f"{keys} kos {command} --endpoint http://{SWITCH}:9100; kos sync")
+            files.live.directories["export"] = Policy()
+            yield
+        finally:
+            server.kill()
+
+
+class RandomRun:
+    def __init__(self, files: FileSteps) -> None:
+        self.files, self.site, self.rng = files, files.site, files.rng
+        self.began = time.monotonic()
+        # Some runs stay on a standalone node, and some grow quickly.
+        self.preferred_size = self.rng.choice((1, 2, 3, 3, 4, MACHINES_MAX))
+
+    def log(self, text: str) -> None:
+        print(f"{time.monotonic() - self.began:6.1f}  {text}", flush=True)
+
+    def round(self) -> None:
+        """Runs some file operations and one change or fault, and verifies the result."""
+        for _ in range(self.rng.randint(2, 8)):
+            self.draw_file_step().run()
+        kind = self.rng.choice(("change", "change", "interrupted change", "fault", "fault"))
+        if kind == "change":
+            self.draw_change(may_reboot=True).run()
+        else:
+            self.run_with_fault(is_change=kind != "fault")
+        Oracle(self.files).verify()
+
+    def draw_file_step(self) -> Step:
+        self.files.machine = self.rng.choice(self.site.all)
+        step = self.files.draw()
+        self.log(f"machine {self.files.machine}: {step.name}")
+        return step
+
+    def draw_change(self, may_reboot: bool) -> Step:
+        site, machine = self.site, self.rng.choice(self.site.all)
+        disks, size = site.disks[machine], len(site.active())
+        kinds = ["upgrade", *["reboot"] * may_reboot, *["remove a disk"] * bool(disks)]
+        kinds += ["add a disk"] * 2 * (len(disks) < EXTRA_DISKS_MAX)
+        if len(site.all) < MACHINES_MAX and self.preferred_size > 1:
+            kinds += ["join"] * (12 if size < self.preferred_size else 1)
+        kinds += ["drain"] * 2 * (size > 1) if machine in site.active() else ["undrain", "forget"] * 4
+        kind = self.rng.choice(kinds)
+        disk = disks[0] if kind == "remove a disk" else f"/disk{next(self.files.numbers)}"
+        if kind == "join":
+            machine = site.new_machine()
+        elif kind == "add a disk":
+            site.install_disk(machine, disk)
+        elif kind == "forget":
+            site.scrap(machine)
+        self.log(f"machine {machine}: {kind}")
+        commands = {
+            "upgrade": lambda: site.upgrade(machine),
+            "reboot": lambda: site.reboot(machine),
+            "add a disk": lambda: site.add_disk(machine, disk),
+            "remove a disk": lambda: site.remove_disk(machine, disk),
+            "join": lambda: site.admit(machine),
+            "drain": lambda: site.set_drained(machine, True),
+            "undrain": lambda: site.set_drained(machine, False),
+            "forget": lambda: site.forget(machine),
+        }
+        return Step(kind, commands[kind])
+
+    def run_with_fault(self, is_change: bool) -> None:
+        site, rng = self.site, self.rng
+        machines, domains = len(site.active()), len(site.domains())
+        step = self.draw_change(may_reboot=False) if is_change else self.draw_file_step()
+        machine = rng.choice(site.all)
+        choices = [faults.power_cut, faults.power_cut, *[faults.network_cut] * site.is_cluster]
+        if not is_change:
+            choices.append(faults.full_disk)
+            choices += [faults.dead_machine] * (machines >= 3)
+            choices += [faults.unmounted_disk, faults.dead_disk] * (bool(site.disks[machine]) and domains >= 2)
+        fault, duration = rng.choice(choices), rng.choice((0.2, 2, REBUILD_DELAY_SECONDS + 5))
+        head_start = rng.uniform(0, 1 if is_change else 0.05)
+        # `kos down` refuses to stop a mount that is in use.
+        reboots = fault in (faults.unmounted_disk, faults.dead_disk)
+        is_off = machine == self.files.machine and fault in (faults.power_cut, faults.dead_machine)
+        starts_first = not reboots and (is_change or is_off or rng.random() < 0.5)
+        timing = "interrupted by" if starts_first else "during"
+        self.log(f"    {timing} {fault.__name__} of machine {machine} for {duration} s")
+        with ThreadPoolExecutor() as pool:
+            if starts_first:
+                outcome = pool.submit(step.run)
+                time.sleep(head_start)
+            with fault(site, machine):
+                if not starts_first:
+                    outcome = pool.submit(step.run)
+                time.sleep(duration)
+                if reboots:
+                    outcome.exception()
+            completion = pool.submit(self.complete, step, outcome)
+            if not is_change:
+                completion.result()
+            self.files.machine = site.active()[0]
+            if fault is faults.power_cut:
+                self.files.model.allow_losses(machines - (step.name == "drain"), disk_is_lost=False)
+            elif fault in (faults.dead_disk, faults.dead_machine):
+                self.files.model.allow_losses(domains, disk_is_lost=True)
+            # A drain does not end while a lost file has shards on the machine.
+            while wait([completion], timeout=5).not_done:
+                Oracle(self.files).delete_permitted_losses()
+            completion.result()
+
+    def complete(self, step: Step, outcome: Future[object]) -> None:
+        """Waits for a step. If it has failed, repeats its recovery until the effects of the fault have passed."""
+        try:
+            outcome.result()
+        except (Failure, FileNotFoundError, RuntimeError) as error:
+            self.log(f"    the fault made the step fail: {str(error).strip()}")
+        else:
+            return
+        self.files.machine = self.site.active()[0]
+        errors = []
+
+        def succeeds() -> bool:
+            try:
+                (step.recover or step.run)()
+            except Failure as error:
+                errors.append(error)
+                return False
+            return True
+
+        wait_until(succeeds, lambda: f"the step still fails after the fault: {errors[-1]}")
