@@ -39,7 +39,8 @@ class Oracle:
                 self.delete_permitted_losses()
             return False
         findings = self.findings()
-        if self.site.health() != "ok":
+        # A drained leader hands over at any time, which ends a check.
+        if self.site.health() != "ok" or any("the leader has changed" in finding["detail"] for finding in findings):
             return False
         if findings:
             raise Failure(f"the health is ok, but kos check finds: {findings}")

@@ -22,6 +22,9 @@ use crate::committer::NodeState;
 use crate::metadata::db::DigestPoll;
 use crate::sync::thread::Worker;
 
+/// With this many replicas in sync, any one machine can fail, so a further replica may lag.
+const REPLICAS_FOR_FAILOVER: usize = 3;
+
 /// Runs one check at a time.
 #[derive(Default)]
 pub(crate) struct CheckService(Mutex<Option<(Arc<Mailbox>, Worker)>>);
@@ -106,6 +109,7 @@ fn compare_copies(node: &NodeState, reporter: &Reporter<'_>, summary: &mut Check
     };
     let (copies, mut first) = (node.db.start_digests()?, None);
     reporter.begin("comparing the copies of the metadata", copies.len() as u64);
+    let available = copies.iter().filter(|(_, poll)| poll.is_ok()).count();
     for (name, poll) in copies {
         let report =
             |detail| reporter.report(Finding { kind: FindingKind::Replica, path: None, inode: None, detail });
@@ -116,6 +120,9 @@ fn compare_copies(node: &NodeState, reporter: &Reporter<'_>, summary: &mut Check
             },
             Err(e) if e.kind() == Kind::Invalid => {
                 summary.skipped.push(format!("{name}, which runs an older release"))
+            }
+            Err(e) if e.kind() == Kind::Busy && available >= REPLICAS_FOR_FAILOVER => {
+                summary.skipped.push(format!("{name}, which is not in sync"));
             }
             Err(e) => report(format!("{name} cannot be compared: {e}"))?,
         }
