@@ -39,11 +39,15 @@ def last_build(target: Path) -> int:
     return max((path.stat().st_mtime_ns for pattern in patterns for path in target.glob(pattern)), default=0)
 
 
+def store(target: Path, contents: dict[str, object]) -> None:
+    new = target / f"{RECORD}.new"
+    new.write_text(json.dumps(contents))
+    new.replace(target / RECORD)
+
+
 def record(root: Path, target: Path) -> None:
     files = {str(path.relative_to(root)): (digest(path), path.stat().st_mtime_ns) for path in sources(root, target)}
-    new = target / f"{RECORD}.new"
-    new.write_text(json.dumps({"root": str(root), "built": last_build(target), "files": files}))
-    new.replace(target / RECORD)
+    store(target, {"root": str(root), "built": last_build(target), "files": files})
 
 
 def restore(root: Path, target: Path) -> None:
@@ -63,6 +67,8 @@ def restore(root: Path, target: Path) -> None:
                 os.utime(path)
         elif time != old_time:
             os.utime(path, ns=(old_time, old_time))
+    # The times in this checkout are now right, so an interrupted build can resume.
+    store(target, recorded | {"root": str(root)})
 
 
 if __name__ == "__main__":

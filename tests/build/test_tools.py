@@ -52,6 +52,13 @@ class SourceTimes(WithCrate):
         self.build(self.checkout("b", printing("two")))
         self.assertEqual(self.build(older), ("one", True))
 
+    def test_unrecorded_build_in_a_second_checkout_is_resumed(self) -> None:
+        self.build(self.checkout("a", printing("one")))
+        second = self.checkout("b", printing("two"))
+        self.call(second, TOOLS / "source_times.py", "restore")
+        self.call(second, "cargo", "build")
+        self.assertEqual(self.build(second), ("two", False))
+
     def test_unrecorded_build_of_a_reverted_edit_is_not_reused(self) -> None:
         checkout = self.checkout("a", printing("one"))
         self.build(checkout)
