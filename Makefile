@@ -14,7 +14,9 @@ ROCKSDB := auto
 # The Cargo profile: release or dist.
 PROFILE := release
 # `kos --version` and `kos status` show this commit. It is empty outside a git checkout.
-export KOS_COMMIT ?= $(shell git rev-parse --short=8 HEAD 2>/dev/null)
+KOS_COMMIT ?= $(shell git rev-parse --short=8 HEAD 2>/dev/null)
+# Expand it once, so that a commit during a long run does not give the programs different versions.
+export KOS_COMMIT := $(KOS_COMMIT)
 PREFIX ?= /usr/local
 # mount(8) looks for helpers nowhere else.
 SBIN ?= /sbin

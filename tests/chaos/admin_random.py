@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import random
 import subprocess
 import time
 from collections.abc import Iterator
@@ -47,7 +48,9 @@ def bucket_directories(files: FileSteps) -> Iterator[None]:
 
 class RandomRun:
     def __init__(self, files: FileSteps) -> None:
-        self.files, self.site, self.rng = files, files.site, files.rng
+        self.files, self.site = files, files.site
+        # With a generator of their own, the changes and faults do not depend on which files a fault has destroyed.
+        self.rng = random.Random(files.rng.random())
         self.began = time.monotonic()
         # Some runs stay on a standalone node, and some grow quickly.
         self.preferred_size = self.rng.choice((1, 2, 3, 3, 4, MACHINES_MAX))

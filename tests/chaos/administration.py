@@ -2,7 +2,7 @@
 """The random test of administration. It combines file operations, policies, changes of machines and disks, and faults.
 
 Whenever the health is `ok`, `kos check` must find nothing, and the disks of any N-1 machines must return every file
-whose policy promises that. A seed determines the steps until the timing of a fault changes a step's outcome.
+whose policy promises that. A seed determines the changes and faults. The file operations also depend on timing.
 """
 
 import argparse

@@ -119,7 +119,8 @@ fn pages_fit_all_screens_and_report_failures() {
     browser.screen(1280, "dark");
     browser.open(ADDRESS);
     let status: Value = serde_json::from_str(&node.kos("root", &["status", "--json"])).expect("json");
-    send_signal(status["nodes"][2]["pid"].as_u64().expect("a pid") as u32, Signal::KILL);
+    // The supervisor would restart a killed node at once.
+    send_signal(status["nodes"][2]["pid"].as_u64().expect("a pid") as u32, Signal::TERM);
     browser.wait_for_text("node-3 is unreachable. No data loss has been detected.");
     browser.check_layout("node-lost");
 

@@ -79,7 +79,9 @@ pub(crate) fn refuse_vanished(dirs: &[DataDir]) -> Outcome<()> {
 
 /// Records a node's first data directory, if the configuration file or the service has selected it.
 pub(crate) fn remember(node: &DataDir, selected_by: &DataDirArgs) -> Outcome<()> {
-    if !selected_by.is_configured && notify::socket().is_none() {
+    // With `KOS_CONFIG=/dev/null`, the record has no place.
+    let has_no_place = fs::metadata(locations::config_file()).is_ok_and(|config| !config.is_file());
+    if has_no_place || !selected_by.is_configured && notify::socket().is_none() {
         return Ok(());
     }
     let mut known = read()?;

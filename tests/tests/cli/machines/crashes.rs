@@ -3,6 +3,7 @@
 use std::fs;
 
 use kos_tests::{copy_binary, faulty_daemon, wait_for};
+use serde_json::Value;
 
 use super::{Machine, cluster};
 
@@ -44,7 +45,7 @@ fn mount_of_a_machine_that_reboots_before_its_fence_is_not_awaited() {
     machines[2].shell("ip link set eth0 up");
     machines[2].kos(&["up", "--tier-ram", "64M"]);
     wait_for("the old mount's end", || {
-        let status = machines[0].status();
+        let status: Value = serde_json::from_str(&machines[0].shell("cat /kos/sys/status")).expect("JSON");
         status["mounts"].as_array().map(Vec::len) == Some(3) && status["silent_mounts"].is_null()
     });
 }

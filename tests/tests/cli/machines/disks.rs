@@ -81,6 +81,6 @@ fn disks_can_be_added_and_drained_on_any_machine() {
     third.kos(&["down"]);
     assert!(first.read("old") == data && first.read("new") == data[3..]);
     for machine in [second, first] {
-        machine.kos(&["down"]);
+        machine.shut_down();
     }
 }

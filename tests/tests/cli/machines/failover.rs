@@ -38,7 +38,7 @@ pub(super) fn write_during(machines: &[Machine], action: impl FnOnce()) {
 /// Stops all machines. The leader stops last, because the other machines flush their mounts to it.
 fn stop_all(machines: &[Machine]) {
     let (leader, others): (Vec<_>, Vec<_>) = machines.iter().partition(|machine| machine.is_leader());
-    others.into_iter().chain(leader).for_each(|machine| drop(machine.kos(&["down"])));
+    others.into_iter().chain(leader).for_each(Machine::shut_down);
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn leader_crash_fails_over_without_errors() {
     };
     wait_for("only node 1 to be reported down", is_healthy);
     for machine in [&mount_only, third, second] {
-        machine.kos(&["down"]);
+        machine.shut_down();
     }
 }
 
@@ -120,7 +120,7 @@ fn six_machines_survive_losing_leader_and_follower_together() {
         assert!(machine.read("file") == data && machine.read("other") == data[3..]);
     }
     for machine in machines.iter().rev() {
-        machine.kos(&["down"]);
+        machine.shut_down();
     }
 }
 

@@ -116,7 +116,7 @@ fn machine_failure_reschedules_only_its_jobs_within_seconds() {
         assert!(output.lines().map(str::parse).eq((1..=output.lines().count()).map(Ok)), "{output}");
     }
     assert_eq!(second.job_file("two", "wait"), "0\n");
-    machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
+    machines.iter().rev().for_each(Machine::shut_down);
 }
 
 /// Length of the leader's outage in seconds. It is longer than both of these timeouts:
@@ -155,7 +155,7 @@ fn jobs_survive_leader_outage_longer_than_their_lease() {
         let output = first.expect(&["cat", &format!("/kos/mem/{name}")]);
         assert!(output.lines().map(str::parse).eq((1..=output.lines().count()).map(Ok)), "{output}");
     }
-    machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
+    machines.iter().rev().for_each(Machine::shut_down);
 }
 
 /// A job command that only consumes CPU time.
@@ -227,5 +227,5 @@ fn partitioned_job_pauses_before_rescheduling_and_suspension_persists() {
     kill_process(agent, Signal::STOP).expect("a signal");
     wait_for("its end", || second.spinner().is_none());
     kill_process(agent, Signal::CONT).expect("a signal");
-    machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
+    machines.iter().rev().for_each(Machine::shut_down);
 }

@@ -99,7 +99,7 @@ fn leader_can_crash_or_stop_and_rejoin() {
         thread::sleep(Duration::from_secs(1));
         machines[old_leader].kos(&["up", "--tier-ram", "64M"]);
     });
-    machines.iter().for_each(|machine| drop(machine.kos(&["down"])));
+    machines.iter().for_each(Machine::shut_down);
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn consoles_agree_and_share_tokens_across_failover() {
         curl(other, &["-H", &token], &format!("/api/jobs/{id}/stdout")).1 == "from afar\n"
     });
     for machine in [one, other] {
-        machine.kos(&["down"]);
+        machine.shut_down();
     }
 }
 

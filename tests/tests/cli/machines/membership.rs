@@ -209,8 +209,9 @@ fn membership_changes_reach_running_machines() {
     third.kos(&["down"]);
     first.kos(&["upgrade"]);
     wait_for("two nodes to be up", || first.status()["nodes_up"] == 2);
-    let output = first.expect(&["cat", "/kos/sys/health"]);
-    assert_eq!(output, "ok\n");
+    let health = || first.expect(&["cat", "/kos/sys/health"]);
+    wait_for("the second replica", || !health().contains("metadata replicas are ready"));
+    assert_eq!(health(), "ok\n");
 }
 
 /// Returns the number of times that a leader has started, and the current leader's term and node ID.

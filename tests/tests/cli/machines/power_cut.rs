@@ -51,6 +51,6 @@ fn metadata_lost_in_leader_power_cut_is_recovered_from_replicas() {
         assert_eq!(machine.expect(&["sh", "-c", count]), "30\n30\n");
     }
     for machine in machines.iter().rev() {
-        machine.kos(&["down"]);
+        machine.shut_down();
     }
 }

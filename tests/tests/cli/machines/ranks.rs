@@ -6,7 +6,7 @@ use std::thread::available_parallelism;
 
 use kos_tests::wait_for;
 
-use super::{STAGING_FILE, cluster};
+use super::{Machine, STAGING_FILE, cluster};
 
 /// A job in which rank 1 connects to rank 0 by host name and records the greeting that it receives. Both
 /// ranks then sleep.
@@ -52,5 +52,5 @@ fn ranks_communicate_and_restart_after_machine_failure() {
     drop(machines.remove(lost));
     wait_for("the second attempt", || read(&machines[0], "/kos/mem/heard-2") == "hello");
     machines[0].kos(&["cancel", "ranks"]);
-    machines.iter().rev().for_each(|machine| drop(machine.kos(&["down"])));
+    machines.iter().rev().for_each(Machine::shut_down);
 }

@@ -62,7 +62,7 @@ fn a_cut_off_leader_frees_nothing_on_a_recovered_machine() {
     let [old, recovered] = &machines[..] else { panic!("two machines") };
     wait_for("two replicas", || recovered.replicas_in_sync() == 2 && recovered.status()["health"] == "ok");
     switch.expect(&["ip", "link", "set", "port1", "down"]);
-    recovered.kos(&["down"]);
+    recovered.shut_down();
     recovered.kos(&["recover"]);
     recovered.kos(&["up", "--tier-ram", "64M"]);
     let data = Rng::new(22).bytes(LEN);

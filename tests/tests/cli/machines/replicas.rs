@@ -234,6 +234,8 @@ fn file_whose_shards_moved_after_the_backup_can_be_rescued_after_restoring_it() 
     let (machines, _switch) = cluster(3);
     let (first, data) = (&machines[0], Rng::new(56).bytes(LEN));
     await_health(&machines, 3);
+    // With the default code, the drain would recode the file instead of moving its shards.
+    first.kos(&["set", "/kos/mem", "ec=2+2"]);
     first.write("untouched", &data);
     first.back_up();
     first.shell("for node in 2 3; do echo drain > /kos/nodes/node-$node/ctl; done");

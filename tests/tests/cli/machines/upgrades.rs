@@ -178,7 +178,7 @@ fn mount_upgrade_preserves_open_files_locks_and_mappings() {
     assert_eq!(count_events(&first.expect(&["cat", "/kos/sys/events"]), "fenced"), 0);
     second.expect(&["umount", "/data"]);
     for machine in [second, first] {
-        machine.kos(&["down"]);
+        machine.shut_down();
     }
 }
 
@@ -256,7 +256,7 @@ fn a_machine_whose_mount_was_killed_runs_no_jobs_until_it_has_another() {
     second.kos(&["up"]);
     assert_eq!(second.expect(&["cat", "/kos/mem/more"]), "words\n");
     for machine in [second, first] {
-        machine.kos(&["down"]);
+        machine.shut_down();
     }
 }
 
@@ -275,7 +275,7 @@ fn job_that_lost_nothing_in_a_fence_of_its_mount_runs_once() {
     drop(stopped);
     assert_eq!(first.expect(&["cat", &file("wait"), "/kos/mem/result"]), "0\n1\n");
     for machine in [second, first] {
-        machine.kos(&["down"]);
+        machine.shut_down();
     }
 }
 
@@ -294,7 +294,7 @@ fn job_is_retried_after_its_mount_is_killed() {
     assert_eq!(first.expect(&["cat", "/kos/jobs/by-name/writes/wait"]), "0\n");
     assert!(first.expect(&["cat", "/kos/mem/result"]).trim().parse::<u32>().expect("its attempt") > 1);
     for machine in [second, first] {
-        machine.kos(&["down"]);
+        machine.shut_down();
     }
 }
 
@@ -315,7 +315,7 @@ fn lost_lock_is_not_reacquired_by_upgraded_mount() {
     assert!(second.other_kos(&["upgrade"]).contains("upgraded /kos\n"));
     assert!(is_free());
     for machine in [second, first] {
-        machine.kos(&["down"]);
+        machine.shut_down();
     }
 }
 
