@@ -87,6 +87,14 @@ def second_disk_is_added(files: FileSteps) -> None:
 
 
 @case
+def disk_returns_to_a_standalone_node(files: FileSteps) -> None:
+    second_disk_is_added(files)
+    Oracle(files).verify()
+    with faults.unmounted_disk(files.site, 1):
+        files.write("disk/inline", 100).run()
+
+
+@case
 def boot_without_second_disk(files: FileSteps) -> None:
     site = files.site
     grow(files, 3)

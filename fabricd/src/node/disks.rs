@@ -19,4 +19,12 @@ impl MetadataServer {
     pub fn disks(&self) -> Vec<DiskStatus> {
         disks::status(self.state.stripes.tiers(), &self.state.db)
     }
+
+    /// Whether a working disk of a standalone node has no complete copy of the metadata yet.
+    #[must_use]
+    pub fn lacks_mirror(&self) -> bool {
+        let db = &self.state.db;
+        !db.is_elected()
+            && db.in_sync_copies().len() + 1 < self.disks().iter().filter(|disk| disk.state == "up").count()
+    }
 }

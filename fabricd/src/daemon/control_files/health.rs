@@ -85,7 +85,12 @@ impl DaemonView {
                     .to_owned(),
             );
         }
-        why.extend(self.node.metadata_health().problem());
+        let is_copying = || {
+            self.node
+                .lacks_mirror()
+                .then(|| "kosfs is copying the metadata to a new or returned disk".to_owned())
+        };
+        why.extend(self.node.metadata_health().problem().or_else(is_copying));
         if self.node.is_metadata_disk_stalled() {
             let what =
                 "the metadata disk does not answer, so changes and fsync fail until it does (check dmesg)";
