@@ -29,7 +29,7 @@ time.sleep(600)'"#;
 #[test]
 fn ranks_communicate_and_restart_after_machine_failure() {
     let (mut machines, _switch) = cluster(3);
-    let read = |on: &super::Machine, file: &str| on.run(&["cat", file]).1;
+    let read = |on: &Machine, file: &str| on.run(&["cat", file]).1;
     let script = "#!/bin/bash\n#SBATCH --nodes=3\nsrun -l uname -n | sort > /kos/mem/names\n";
     fs::write(machines[0].root().join(&STAGING_FILE[1..]), script).expect("a copy");
     machines[0].expect(&["cp", STAGING_FILE, "/kos/jobs/nodes"]);
