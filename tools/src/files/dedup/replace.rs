@@ -20,6 +20,7 @@ use std::time::UNIX_EPOCH;
 
 const READ_BYTES: usize = 1 << 20;
 const CLONE_BYTES: usize = 1 << 30;
+const UNDO_ATTEMPTS: usize = 16;
 
 pub(super) struct SealedFile {
     dir: File,
@@ -72,14 +73,20 @@ impl SealedFile {
             return Ok(0);
         }
         let nanos = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
-        let draft = self.path.with_file_name(format!(".kos-dedup-{}-{nanos}", self.opened.ino()));
+        let name = format!(".kos-dedup-{}-{nanos}", self.opened.ino());
+        let draft = self.path.with_file_name(&name);
         let writer = File::options().write(true).create_new(true).mode(0o600).open(&draft)?;
-        let clone_ino = writer.metadata()?.ino();
-        let swapped = self.fill(writer, original).and_then(|()| self.swap(&draft));
+        let mut spare = writer.metadata()?.ino();
+        let swapped = self.fill(writer, original).and_then(|()| self.swap(&draft, &mut spare));
         // After a failure, the temporary name may hold the user's file, which must stay.
-        if swapped.is_ok() || fs::symlink_metadata(&draft)?.ino() == clone_ino {
-            fs::remove_file(&draft)?;
+        if let Err(e) = &swapped
+            && fs::symlink_metadata(&draft)?.ino() != spare
+        {
+            return Err(io::Error::other(format!(
+                "{e}; a version of the file is left in the same directory as {name}"
+            )));
         }
+        fs::remove_file(&draft)?;
         swapped.map(|()| if own.complete { own.used_bytes } else { self.opened.blocks() * 512 })
     }
 
@@ -117,7 +124,8 @@ impl SealedFile {
     }
 
     /// Exchanges this file with `draft`, unless the file has changed since it was opened.
-    fn swap(&self, draft: &Path) -> io::Result<()> {
+    /// `spare` is the inode that may be removed, which is the draft's at first.
+    fn swap(&self, draft: &Path, spare: &mut u64) -> io::Result<()> {
         let stamp = |of: &Metadata| {
             (of.ino(), of.nlink(), of.len(), of.mtime(), of.mtime_nsec(), of.mode(), of.uid(), of.gid())
         };
@@ -130,11 +138,30 @@ impl SealedFile {
         exchange()?;
         // Check again, because another program may have acted just before the exchange.
         if !self.is_sealed()? || stamp(&fs::symlink_metadata(draft)?) != stamp(&self.opened) {
-            exchange()?;
+            undo_exchange(draft, spare, || Ok(exchange()?))?;
             return Err(changed());
         }
+        *spare = self.opened.ino();
         self.dir.sync_all()
     }
+}
+
+/// Gives the file at `draft` its name back, which the inode `spare` has taken. If a program replaces the file
+/// meanwhile, the exchange displaces that newer version, so the exchange is repeated.
+fn undo_exchange(
+    draft: &Path,
+    spare: &mut u64,
+    mut exchange: impl FnMut() -> io::Result<()>,
+) -> io::Result<()> {
+    for _ in 0..UNDO_ATTEMPTS {
+        let restored = fs::symlink_metadata(draft)?.ino();
+        exchange()?;
+        if fs::symlink_metadata(draft)?.ino() == *spare {
+            return Ok(());
+        }
+        *spare = restored;
+    }
+    Err(io::Error::other("another program keeps replacing the file"))
 }
 
 fn changed() -> io::Error {
@@ -162,4 +189,30 @@ fn names(file: &File) -> io::Result<Vec<Vec<u8>>> {
         list[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty()).map(<[u8]>::to_vec).collect();
     names.sort_unstable_by(|one, other| other.cmp(one));
     Ok(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn newest_version_keeps_the_name_when_an_exchange_is_undone() {
+        for replacements in [0, 1, 3] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let [draft, name] = ["0", "name"].map(|name| dir.path().join(name));
+            for name in ["name", "0", "1", "2", "3"] {
+                fs::write(dir.path().join(name), name).expect("writes");
+            }
+            let (mut spare, mut versions) = (fs::metadata(&name).expect("stat").ino(), 1..=replacements);
+            undo_exchange(&draft, &mut spare, || {
+                if let Some(version) = versions.next() {
+                    fs::rename(dir.path().join(version.to_string()), &name)?;
+                }
+                Ok(renameat_with(CWD, &draft, CWD, &name, RenameFlags::EXCHANGE)?)
+            })
+            .expect("undoes");
+            assert_eq!(fs::read_to_string(&name).expect("reads"), replacements.to_string());
+            assert_eq!(fs::metadata(&draft).expect("stat").ino(), spare);
+        }
+    }
 }
