@@ -26,9 +26,11 @@ def start_counter(s: Scenario) -> tuple[str, str]:
     return job, s.read(job, "stdout").split()[-1]
 
 
-def check_counter_moved(s: Scenario, job: str, old_host: str) -> None:
+def check_counter_moved(s: Scenario, job: str, old_host: str, *, leader_changes: bool = False) -> None:
     s.await_text(job, r"(?s)starting.*starting")
     output = s.read(job, "stdout")
+    if leader_changes:  # The new leader repeats the signal.
+        output = re.sub(r"saved \d+\n(?=saved)", "", output, count=1)
     found = re.fullmatch(rf"starting at 0 on {old_host}\nsaved ([1-9]\d*)\nstarting at \1 on (\w+)", output)
     assert found and found[2] != old_host, output
 
@@ -105,4 +107,4 @@ def drain_moves_the_jobs_of_a_storage_node(s: Scenario) -> None:
     job, host = start_counter(s)
     s.cleanup.callback(s.run, f"kos undrain {host}", ROOT)
     s.run(f"kos drain {host} --within 30s", ROOT)
-    check_counter_moved(s, job, host)
+    check_counter_moved(s, job, host, leader_changes=True)

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kos_core::MetadataRead;
-use kos_core::job::requests::{is_entered, move_grace_secs};
+use kos_core::job::requests::{is_entered, move_deadline};
 use kos_core::job::sched::{
     DEFAULT_JOB_TYPE, NodeView, PlacementConstraints, Quotas, Resources, SchedRequest, SchedulerMemory,
     min_node_count,
@@ -44,7 +44,7 @@ pub(super) struct ActiveJob {
     retries: BTreeMap<u32, u64>,
     /// Running tasks that were cancelled individually, rather than with the whole job.
     /// A task that is being moved has the seconds that it gets for its checkpoint.
-    pub(super) cancelled: BTreeMap<u32, Option<u32>>,
+    pub(super) cancelled: BTreeMap<u32, Option<i64>>,
     /// The tasks that must still be told to serve steps.
     pub(super) entered: BTreeSet<u32>,
 }
@@ -245,8 +245,8 @@ fn pending_retry(task: &JobTask) -> Option<(u32, u64)> {
     (task.state == JobState::Ready).then(|| (task.index, millis(task.not_before)))
 }
 
-fn cancelled(task: &JobTask) -> Option<(u32, Option<u32>)> {
-    (task.state == JobState::Running && task.cancel).then(|| (task.index, move_grace_secs(task)))
+fn cancelled(task: &JobTask) -> Option<(u32, Option<i64>)> {
+    (task.state == JobState::Running && task.cancel).then(|| (task.index, move_deadline(task)))
 }
 
 /// Returns the setting's default value if this version cannot parse the stored value. This keeps jobs

@@ -12,18 +12,18 @@ use crate::txn::Txn;
 
 /// The task is stopped like a cancelled task, but then runs again.
 const REQUEUED: &str = "it is to begin again";
-/// Like `REQUEUED`. A number of seconds follows.
-const MOVING: &str = "it moves within ";
+/// Like `REQUEUED`. The deadline follows, in seconds since 1970, so that a new leader keeps it.
+const MOVING: &str = "it moves by Unix time ";
 const ENTERED: &str = "it serves steps";
 
 pub(super) fn is_requeued(task: &JobTask) -> bool {
-    task.cancel && task.reason == REQUEUED || move_grace_secs(task).is_some()
+    task.cancel && task.reason == REQUEUED || move_deadline(task).is_some()
 }
 
-/// If the task is being moved, returns the time that it gets for its checkpoint.
+/// If the task is being moved, returns the deadline of its checkpoint, in seconds since 1970.
 #[must_use]
-pub fn move_grace_secs(task: &JobTask) -> Option<u32> {
-    task.reason.strip_prefix(MOVING).filter(|_| task.cancel)?.strip_suffix(" s")?.parse().ok()
+pub fn move_deadline(task: &JobTask) -> Option<i64> {
+    task.reason.strip_prefix(MOVING).filter(|_| task.cancel)?.parse().ok()
 }
 
 #[must_use]
@@ -47,7 +47,8 @@ pub(super) fn move_tasks<T: MetadataRead>(
     if !spec.restart {
         return Err(Error::new(Kind::Invalid, "cannot move a job that must not be restarted"));
     }
-    record(txn, id, index.filter(|_| spec.ranks.is_none()), &format!("{MOVING}{grace_secs} s"))
+    let deadline = txn.now.secs + i64::from(grace_secs) + i64::from(grace_secs > 0 && txn.now.nanos > 0);
+    record(txn, id, index.filter(|_| spec.ranks.is_none()), &format!("{MOVING}{deadline}"))
 }
 
 pub(super) fn enter<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, index: u32) -> Result<Job> {
@@ -77,7 +78,7 @@ fn record<T: MetadataRead>(
     };
     for task in tasks
         .into_iter()
-        .filter(|task| task.state == JobState::Running && (!task.cancel || move_grace_secs(task).is_some()))
+        .filter(|task| task.state == JobState::Running && (!task.cancel || move_deadline(task).is_some()))
     {
         put_task(txn, id, &JobTask { cancel: request != ENTERED, reason: request.to_owned(), ..task });
     }

@@ -62,7 +62,7 @@ impl RunnerState {
             if entry.entered.remove(task) {
                 send(AttemptCommand::ENTER);
             }
-            let Some(&Some(grace_secs)) = entry.cancelled.get(task) else {
+            let Some(&Some(deadline)) = entry.cancelled.get(task) else {
                 self.moves.0.remove(&attempt);
                 continue;
             };
@@ -71,7 +71,9 @@ impl RunnerState {
                 .checkpoint
                 .map(|checkpoint| checkpoint.signal)
                 .or_else(|| Some(entry.spec.slurm.as_ref()?.signal?.signal));
-            let deadline_ms = now_ms + signal.map_or(0, |_| u64::from(grace_secs) * 1000);
+            let clock = crate::committer::now();
+            let left_ms = (deadline - clock.secs) * 1000 - i64::from(clock.nanos / 1_000_000);
+            let deadline_ms = now_ms + signal.map_or(0, |_| left_ms.try_into().unwrap_or(0));
             let one = self.moves.0.entry(attempt).or_insert_with(|| {
                 signal.map(AttemptCommand::Tell).into_iter().for_each(send);
                 let node = worker().and_then(|worker| {
