@@ -49,6 +49,9 @@ sums mpirun <<'JOB'
 mpirun /kos/mem/sum
 JOB
 
+# Open MPI must start as a single process, without looking for Slurm's process manager.
+on 1 sh -c 'kos slurm /tmp/slurm >/dev/null; cd /kos/mem; timeout 300 /tmp/slurm/srun --ntasks=1 ./sum' | grep 'has the sum 1$'
+
 put sum.py <<'PYTHON'
 import os
 import torch

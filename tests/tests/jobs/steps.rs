@@ -143,7 +143,8 @@ fn options_size_and_label_a_job_or_cause_a_warning() {
 #[test]
 fn step_with_one_task_has_a_step_id() {
     let mut daemon = Daemon::start();
-    let script = "#!/bin/sh\n#SBATCH -n1\nsrun printenv SLURM_STEP_ID\nsrun printenv SLURM_STEP_ID\n";
+    let script = "#!/bin/sh\n#SBATCH -n1\nsrun=$(command -v srun)\n\
+        step() { PATH=$PWD $srun /usr/bin/printenv SLURM_STEP_ID; }\nstep\nstep\ntouch orted\n! step 2>/dev/null\n";
     assert_eq!(batch(&JobsDir::of(&daemon), script), "0\n1\n");
     daemon.stop();
 }

@@ -101,11 +101,12 @@ pub(crate) fn node_variables(
     if plan.request.gpus.is_some() {
         set("SLURM_GPUS_ON_NODE", &share.gpus.len());
     }
-    set("SLURM_STEP_ID", &step.id);
-    // Open MPI aborts in a step, because it expects `srun` to connect its processes. That is better than several
-    // unconnected copies, but a single process must be able to start.
-    if plan.tasks == 1 && env::var_os("OMPI_MCA_schizo").is_none() {
-        set("OMPI_MCA_schizo", &"^slurm");
+    // This variable makes Open MPI 4 abort, because it then expects `srun` to connect its processes. That is better
+    // than several unconnected copies, but a single process must be able to start. No setting of Open MPI allows both.
+    let has_open_mpi =
+        env::split_paths(&env::var_os("PATH").unwrap_or_default()).any(|dir| dir.join("orted").exists());
+    if plan.tasks > 1 || !has_open_mpi {
+        set("SLURM_STEP_ID", &step.id);
     }
     variables
 }
