@@ -1,6 +1,7 @@
 //! The control tree. It consists of the mount's root directory and virtual files such as `sys/metrics`. These
 //! *control files* are not stored. Their contents are generated when they are opened.
 
+use std::collections::HashSet;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -155,9 +156,11 @@ impl SizeCache {
 }
 
 /// The mount's root directory and the virtual files below it. Entry 0 of `nodes` is the root. Entries can be
-/// added while mounted, but are never removed.
+/// added while mounted, but are never removed, because their positions are their inode numbers.
 pub(crate) struct ControlTree {
     nodes: RwLock<Vec<(Ino, ControlNode)>>,
+    /// The names of the directories whose machines have left.
+    hidden: Mutex<HashSet<String>>,
     queries: QueryFiles,
     operators: OperatorGroup,
     pub(crate) drafts: Drafts,
@@ -180,6 +183,7 @@ impl ControlTree {
         insert(&mut nodes, 0, "snap", ControlNode::Dir(Vec::new()));
         let tree = Self {
             nodes: RwLock::new(nodes),
+            hidden: Mutex::default(),
             queries: QueryFiles::default(),
             operators: OperatorGroup::default(),
             drafts: Drafts::default(),
@@ -205,6 +209,15 @@ impl ControlTree {
                 insert(&mut nodes, dir, name, ControlNode::File(Arc::new(file), Arc::default()));
             }
         }
+    }
+
+    /// Sets the names that lookups and listings leave out.
+    pub(crate) fn hide(&self, names: HashSet<String>) {
+        *lock(&self.hidden) = names;
+    }
+
+    fn is_shown(&self, name: &str) -> bool {
+        !lock(&self.hidden).contains(name)
     }
 
     fn node(&self, ino: Ino) -> Result<(Ino, ControlNode)> {
@@ -237,7 +250,10 @@ impl ControlTree {
 
     /// Resolves a name in a control directory to its inode.
     pub(crate) fn lookup(&self, dir: Ino, name: &[u8]) -> Result<Ino> {
-        let found = self.entries(dir)?.into_iter().find(|(entry, _)| entry.as_bytes() == name);
+        let found = self
+            .entries(dir)?
+            .into_iter()
+            .find(|(entry, _)| entry.as_bytes() == name && self.is_shown(entry));
         let asked = || {
             let dir = index(dir)?;
             query_handler(&self.nodes.read().unwrap_or_else(PoisonError::into_inner), dir)?;
@@ -255,7 +271,9 @@ impl ControlTree {
     /// the cookie of the last entry already listed.
     pub(crate) fn list(&self, dir: Ino, after: u64) -> Result<impl Iterator<Item = (u64, String, Ino)>> {
         let entries = (COOKIE_BASE..).zip(self.entries(dir)?);
-        Ok(entries.filter(move |(at, _)| *at > after).map(|(at, (name, ino))| (at, name, ino)))
+        Ok(entries
+            .filter(move |(at, (name, _))| *at > after && self.is_shown(name))
+            .map(|(at, (name, ino))| (at, name, ino)))
     }
 
     pub(crate) fn file(&self, ino: Ino) -> Result<Arc<ControlFile>> {

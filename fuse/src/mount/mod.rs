@@ -318,9 +318,10 @@ fn recover<F: Fabric, S: FuseBackend<F>, L>(
 
 fn add_control<F: Fabric + 'static>(fs: &Arc<Fs<F>>) -> Arc<AddControl> {
     let fs = Arc::downgrade(fs);
-    Arc::new(move |files| {
+    Arc::new(move |files, hidden| {
         if let Some(fs) = fs.upgrade() {
             fs.control.add(files);
+            fs.control.hide(hidden);
         }
     })
 }

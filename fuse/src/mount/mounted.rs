@@ -28,7 +28,8 @@ pub(super) type Flush = dyn Fn(Option<u32>) -> Result<()> + Send + Sync;
 /// replaces this process. Both functions return only if they fail. See [`Mounted::hand_over`].
 pub(super) type HandOver = dyn Fn(Duration, &dyn Fn(Inherited) -> Error) -> Error + Send + Sync;
 /// A function that adds virtual control files to the mount. It skips paths that already exist.
-pub type AddControl = dyn Fn(Vec<ControlFile>) + Send + Sync;
+/// Its second argument has the names of all directories to hide.
+pub type AddControl = dyn Fn(Vec<ControlFile>, std::collections::HashSet<String>) + Send + Sync;
 
 /// A safety margin that is used when a second mount joins the filesystem. This mount then waits for the
 /// kernel's cached names and attributes to expire, and adds the margin to that wait.

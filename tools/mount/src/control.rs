@@ -1,5 +1,6 @@
 //! Exposes the leader's control files on this mount. Opening a file fetches its contents from the leader.
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -51,6 +52,12 @@ pub(crate) fn files(client: &Arc<Client>, data_dir: &Path, files: &[ControlInfo]
     files.iter().cloned().map(file).collect()
 }
 
+/// Returns the directory names of the machines that only run jobs.
+fn job_machines(files: &[ControlInfo]) -> HashSet<String> {
+    let names = files.iter().filter_map(|info| info.path.strip_prefix("nodes/")?.strip_suffix("/status"));
+    names.filter(|name| name.starts_with(kos_rpc::WORKER_PREFIX)).map(str::to_owned).collect()
+}
+
 fn edit_settings(client: &Client, path: &str, edit: SettingsEdit, bytes: &[u8]) -> Result<()> {
     client.write_control(&edit.path(path), bytes)
 }
@@ -78,8 +85,9 @@ pub(crate) fn watch_for_new_files(
                 && let Ok(mut new) = client.poll_control_files(reconnects)
             {
                 let mut shown = lock(&shown);
+                let departed = &job_machines(&shown) - &job_machines(&new);
                 new.retain(|info| shown.iter().all(|old| old.path != info.path));
-                add(files(&client, &data_dir, &new));
+                add(files(&client, &data_dir, &new), departed);
                 has_grown = !new.is_empty();
                 if reconnects {
                     refreshed = Instant::now();

@@ -116,9 +116,10 @@ impl Node {
         let cluster = cluster_status(mount)?;
         let workers =
             cluster["workers"].as_array().into_iter().flatten().filter_map(|worker| worker["name"].as_str());
-        let members = cluster["nodes"].as_array().map_or(0, Vec::len)
-            + workers.filter(|name| name.starts_with(WORKER_PREFIX)).count();
-        while nodes.len() < members
+        let ids = cluster["nodes"].as_array().into_iter().flatten().map(|node| node["id"].to_string());
+        let members: Vec<_> =
+            ids.chain(workers.filter(|name| name.starts_with(WORKER_PREFIX)).map(str::to_owned)).collect();
+        while members.iter().any(|id| nodes.iter().all(|node| node.id != *id))
             && start.elapsed() < NEW_NODE_DELAY
             && nodes.iter().all(|node| node.name() != name)
         {
@@ -208,7 +209,11 @@ impl Node {
 
 fn read_status(dir: &Path) -> Outcome<String> {
     let path = dir.join("status");
-    fs::read_to_string(&path).map_err(|error| Failure::io("read", &path, &error))
+    match fs::read_to_string(&path) {
+        // The directory of a job-only machine disappears when the machine leaves.
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
+        text => text.map_err(|error| Failure::io("read", &path, &error)),
+    }
 }
 
 /// Returns the value of a `key value` line.
