@@ -97,6 +97,9 @@ pub(crate) struct NodeState {
     pub(crate) metadata: Arc<MetadataHealth>,
 }
 
+/// How often a pinned write makes room for itself. Concurrent writers can take the room that it has just made.
+const EVICTIONS_MAX: u32 = 16;
+
 /// An operation that is waiting to be committed to the metadata store.
 pub(crate) struct Proposal {
     origin: Origin,
@@ -319,12 +322,16 @@ impl NodeState {
         // stripe behind.
         self.db.check_writable()?;
         let id = self.ids.next(|| self.open_batch())?;
-        match self.stripes.write(id, policy, data) {
-            Err(e) if e.kind() == Kind::NoSpace && policy.pin == Pin::Ram => {
-                self.evict_from_memory(Share::NONE, coded(policy, data.len() as u64))?;
-                self.stripes.write(id, policy, data)?;
+        for evictions in 0.. {
+            match self.stripes.write(id, policy, data) {
+                Err(e)
+                    if e.kind() == Kind::NoSpace && policy.pin == Pin::Ram && evictions < EVICTIONS_MAX =>
+                {
+                    self.evict_from_memory(Share::NONE, coded(policy, data.len() as u64))?;
+                }
+                Err(e) => return Err(e),
+                Ok(()) => break,
             }
-            result => result?,
         }
         Ok(self.stripes.protect(id, data, || self.ids.next(|| self.open_batch())))
     }
