@@ -66,7 +66,10 @@ pub(super) fn router(app: AppState, guarded: Arc<RequestGuard>) -> Router {
         )
     };
     let all = FILES.into_iter().fold(pages, with_file).merge(api_routes::router());
-    all.fallback(not_found).layer(from_fn_with_state(guarded, guard)).with_state(app)
+    all.fallback(not_found)
+        .method_not_allowed_fallback(wrong_method)
+        .layer(from_fn_with_state(guarded, guard))
+        .with_state(app)
 }
 
 fn page(page: PageRequest) -> MethodRouter<AppState> {
@@ -127,6 +130,11 @@ async fn login(caller: HttpCaller, Query(LoginParams { key }): Query<LoginParams
         return caller.respond(pages::error_page(&how));
     };
     caller.with_login(key).handle(ConsoleRequest::Login).await
+}
+
+async fn wrong_method(caller: HttpCaller) -> Response {
+    let text = "This route does not accept this method. /api/openapi.json lists all routes.";
+    caller.respond(HttpError::new(axum::http::StatusCode::METHOD_NOT_ALLOWED, text).json())
 }
 
 async fn not_found(caller: HttpCaller, uri: Uri) -> Response {

@@ -64,6 +64,7 @@ fn jobs_are_submitted_followed_and_removed() {
     }
     send_command("cancel").assert_status(409).assert_contains("has ended");
     send_command("dance").assert_status(404);
+    assert!(curl(&["-X", "PUT"], "/api/jobs").assert_status(405).json()["error"].is_string());
     curl_as(&token, &["-X", "DELETE"], "/api/jobs/2").assert_status(200);
     for path in ["/api/jobs/2", "/api/jobs/x", "/api/jobs/1/wait", "/api/none"] {
         assert!(curl(&[], path).assert_status(404).json()["error"].is_string());
