@@ -13,6 +13,8 @@ export ROCKSDB_STATIC := 1
 ROCKSDB := auto
 # The Cargo profile: release or dist.
 PROFILE := release
+# The architecture of `make dist`: amd64 or arm64. Both are built on x86-64.
+ARCH := amd64
 # `kos --version` and `kos status` show this commit. It is empty outside a git checkout.
 KOS_COMMIT ?= $(shell git rev-parse --short=8 HEAD 2>/dev/null)
 # Expand it once, so that a commit during a long run does not give the programs different versions.
@@ -49,6 +51,7 @@ BENCH_DEPS += slurm-wlm python3-distributed# what clusters start programs with; 
 BENCH_DEPS += libopenblas0-pthread# numpy multiplies by it
 BENCH_DEPS += glusterfs-server iproute2# a distributed filesystem, for comparison
 BENCH_DEPS += moosefs-master moosefs-chunkserver moosefs-client# another distributed filesystem, for comparison
+BENCH_DEPS += nfs-ganesha nfs-ganesha-vfs libnfs-utils rpcbind# an NFS server and client, for comparison
 BENCH_DEPS += s3fs# mounts a bucket, for comparison with upstream directories
 BENCH_DEPS += time# measures the memory of commands
 BENCH_DEPS += bindfs# a filesystem behind FUSE that stores nothing: what is slow for it, too, is the kernel's way to it
@@ -71,7 +74,7 @@ help:
 	@echo "make test       run the lints and the fast tests"
 	@echo "make test-full  also run the slow tests"
 	@echo "make soak       run the long suites, which take many hours"
-	@echo "make dist       build the Debian package, the RPM, the tarball and the wheel in dist/"
+	@echo "make dist       build the Debian package, the RPM, the tarball and the wheel in dist/ (ARCH=arm64 for ARM64)"
 	@echo "make docs       build the manual as a website in target/site"
 	@echo "make build | install | bench | gpu-test | gpu-bench | clean"
 
@@ -98,10 +101,14 @@ install install-core: rocksdb
 dist:
 	@$(MAKE) --no-print-directory dist-files PROFILE=dist ROCKSDB=download
 
+BIN.amd64 := $(BIN)
+BIN.arm64 := $(CARGO_TARGET_DIR)/arm64/aarch64-unknown-linux-gnu/$(PROFILE)
+CROSS.arm64 := tools/cross-arm64.sh
 dist-files: rocksdb
+	$(if $(BIN.$(ARCH)),,$(error ARCH must be amd64 or arm64))
 	@tools/deps.sh $(DIST_DEPS)
-	$(BUILD) $(addprefix --bin ,$(PROGRAMS) mount-kosfs) --example kos-pages
-	@tools/package/build.sh "$(BIN)"
+	$(CROSS.$(ARCH)) $(BUILD) $(addprefix --bin ,$(PROGRAMS) mount-kosfs) --example kos-pages
+	@$(CROSS.$(ARCH)) tools/package/build.sh "$(BIN.$(ARCH))" $(ARCH)
 
 docs:
 	@tools/site.sh
@@ -141,7 +148,7 @@ bench: test-full-deps build
 	@tools/deps.sh $(BENCH_DEPS) || echo "make: the benchmark goes on without"
 	@$(STEP) bench $(AS_ROOT) CARGO_MANIFEST_DIR="$(CURDIR)/tests" $(foreach name,KOS_BENCH_ONLY KOS_BENCH_SCALE,$(if $($(name)),$(name)="$($(name))")) "$(BIN)/kos-bench"
 	@$(STEP) opencl $(SUDO) benches/opencl/compare.py "$(BIN)"
-	@for name in small-files large-files cache-dirs; do \
+	@for name in small-files large-files nfs cache-dirs; do \
 		[[ $$name = *"$(KOS_BENCH_ONLY)"* ]] || continue; \
 		$(STEP) "$$name" $(MACHINES) benches/cluster/run.py "$$name" --scale "1/$(or $(KOS_BENCH_SCALE),1)"; \
 	done

@@ -15,7 +15,7 @@ LOCAL_TESTS := passthrough:: fstab killed_mounts_unnamed_files
 
 GUEST := tests/platforms/guest.sh
 
-SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale page-cache files topology leaders-1 leaders-2 leaders-3 failover chaos administration overload versions old-releases parent tools clients team upstream daily rdma smartd debian-kernel boot one-mount fsx fio two-mounts nodes nodes-fsx nodes-fsx-aligned nodes-fio nodes-two-mounts nodes-lose)
+SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale page-cache files topology leaders-1 leaders-2 leaders-3 failover chaos administration overload versions old-releases parent tools clients team upstream daily rdma smartd debian-kernel vms arm64 kubelet boot one-mount fsx fio two-mounts nodes nodes-fsx nodes-fsx-aligned nodes-fio nodes-two-mounts nodes-lose)
 .PHONY: soak-setup $(SOAK_PARTS)
 
 soak:
@@ -103,6 +103,21 @@ soak-parent:
 soak-rdma:
 	@tools/deps.sh ibverbs-utils ibverbs-providers
 	@$(STEP) rdma $(MACHINES) $(GUEST) bash tests/gpu/rdma-guest.sh
+	@$(STEP) rdma-shards $(MACHINES) $(GUEST) tests/platforms/rdma-shards.sh
+
+soak-vms: dist-files
+	@$(STEP) vms $(MACHINES) KOS_VMS=1 tests/tutorials/run.py docs/tutorials/three-machines.md
+
+soak-arm64:
+	@tools/deps.sh qemu-system-arm ipxe-qemu
+	@$(MAKE) --no-print-directory dist-files ARCH=arm64
+	@tools/cross-arm64.sh tests/suites/tools.sh pjdfstest
+	@$(STEP) arm64 $(MACHINES) tests/platforms/arm64.sh
+
+soak-kubelet:
+	@tools/conda.sh kubernetes
+	@tools/debian-unpack.sh amd64 "$(CARGO_TARGET_DIR)/guest/containers" all etcd-server containerd runc
+	@$(STEP) kubelet $(MACHINES) $(GUEST) tests/platforms/kubelet.sh
 
 # The package is unpacked instead of installed, which would start smartd on this machine.
 soak-smartd:

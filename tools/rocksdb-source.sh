@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Builds librocksdb.a in DIR from the sources of the pinned crate: rocksdb-source.sh DIR
+# Builds librocksdb.a in DIR from the sources of the pinned crate: rocksdb-source.sh DIR [CLANG-OPTION…]
 # One compilation takes up to a dozen files, which share their headers: a third of the CPU that one by one takes. clang takes
 # two thirds of the CPU that gcc does. Each minute it says how far it is.
 set -euo pipefail
 
 # Compiles the named files as one; where they cannot stand together, each half by itself. What clang does not take, gcc may.
 compile() {
-    local name=$1 compiler=clang++ error half
-    [ $# -gt 2 ] || compiler=c++
+    local name=$1 compiler=("${clang[@]}") error half
+    [ $# -gt 2 ] || compiler=("${CXX:-c++}")
     shift
     printf '#include "%s"\n' "$@" >"$name.cc"
-    if error=$("$compiler" "${flags[@]}" -c "$name.cc" -o "$name.o" 2>&1); then
+    if error=$("${compiler[@]}" "${flags[@]}" -c "$name.cc" -o "$name.o" 2>&1); then
         return
     fi
     if [ $# = 1 ]; then
@@ -23,6 +23,7 @@ compile() {
 }
 
 library=$1/librocksdb.a
+clang=(clang++ "${@:2}")
 # The crate's version is in the path of its sources.
 crate=$(cargo metadata --locked --format-version 1 | grep -o '"[^"]*/librocksdb-sys-[^/"]*/Cargo.toml"' | head -n 1 | tr -d '"')
 crate=${crate%/Cargo.toml}

@@ -1,45 +1,73 @@
 #!/usr/bin/env bash
 # Runs a command as root on Debian's kernel, in an emulated machine: guest.sh COMMAND [ARGUMENT…]
 # The guest sees this machine's files under a writable overlay, and has the built programs in /usr/local/bin. It has an
-# empty disk at /tmp, and no network adapter. QEMU_OPTIONS adds options such as `-cpu Nehalem`.
+# empty disk at /tmp, and no network adapter. These variables change the guest:
+#   QEMU_OPTIONS   adds options, such as `-cpu Nehalem`
+#   GUEST_KERNEL   names a kernel's metapackage. An arm64 kernel gets a small Debian system instead of this machine's.
+#   GUEST_NETWORK  is the file of a network namespace for the emulator
+#   GUEST_DIR      keeps the disk, with all changed files, for the next boot
 set -euo pipefail
 target=${CARGO_TARGET_DIR:?make sets it}
+repository=$(cd "$(dirname "$0")/../.." && pwd)
 command="cd ${PWD@Q} && CARGO_TARGET_DIR=${target@Q} ${*@Q}"
 read -ra options <<<"${QEMU_OPTIONS:-}"
 work=$(mktemp -d /var/tmp/kosfs-guest.XXXXXX)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
+unpack=$repository/tools/debian-unpack.sh package=${GUEST_KERNEL:-linux-image-amd64} disk=${GUEST_DIR:-.}/disk
+arch=amd64 root='' console=ttyS0 qemu=(qemu-system-x86_64 -cpu max)
+mkdir -p "$target/guest"
+# Several guests may start at once.
+exec {lock}>"$target/guest/lock"
+flock "$lock"
 
-# Unpack the kernel instead of installing it, so that this machine's boot configuration stays unchanged.
-package=$(apt-cache depends linux-image-amd64 | sed -n 's/.*Depends: \(linux-image-.*\)/\1/p')
-version=${package#linux-image-}
-cache=$target/guest/$version
-if [ ! -d "$cache" ]; then
-    apt-get -qq -o APT::Sandbox::User="$(id -un)" download "$package"
-    dpkg-deb -x ./*.deb linux
-    [ -d linux/lib ] || ln -s usr/lib linux/lib
-    /sbin/depmod -b linux "$version"
-    mkdir -p kernel/modules "$(dirname "$cache")"
-    cp "linux/boot/vmlinuz-$version" kernel/vmlinuz
-    # Number the modules in the order in which they must be loaded.
-    /sbin/modprobe -d linux -S "$version" --show-depends -a virtio_pci virtio_blk 9pnet_virtio 9p overlay crc32c_generic \
-        ext4 fuse nvme dummy crc32_generic rdma_rxe |
-        awk '$1 == "insmod" && !seen[$2]++ { print 100 + NR, $2 }' |
-        while read -r number module; do cp "$module" "kernel/modules/$number-${module##*/}"; done
-    mv kernel "$cache"
+if [[ $package = *arm64* ]]; then
+    arch=arm64 root=$target/guest/arm64-root console=ttyAMA0 qemu=(qemu-system-aarch64 -machine virt -cpu neoverse-n1)
+    if [ ! -d "$root" ]; then
+        "$unpack" arm64 "$work/root" all '?essential' busybox-static mawk mount iproute2 procps fuse3 attr acl sqlite3 python3
+        for name in passwd group; do cp "root/usr/share/base-passwd/$name.master" "root/etc/$name"; done
+        ln -s mawk root/usr/bin/awk
+        mkdir -p root/{srv,usr/local/bin}
+        mv root "$root"
+    fi
 fi
 
-mkdir -p initrd/{host,upper,root}
-cp -r "$cache/modules" /bin/busybox initrd
+modules=(virtio_pci virtio_blk virtio_net 9pnet_virtio 9p overlay crc32c_generic ext4 fuse nvme dummy crc32_generic rdma_rxe sch_netem)
+cache=$target/guest/$package-$(cksum <<<"${modules[*]}" | cut -d' ' -f1)
+if [ ! -d "$cache" ]; then
+    "$unpack" "$arch" "$work/linux" kernel "$package"
+    version=$(basename linux/lib/modules/*)
+    /sbin/depmod -b linux "$version"
+    mkdir -p kernel/modules
+    cp "linux/boot/vmlinuz-$version" kernel/vmlinuz
+    # Number the modules in the order in which they must be loaded.
+    /sbin/modprobe -d linux -S "$version" --show-depends -a "${modules[@]}" |
+        awk '$1 == "insmod" && !seen[$2]++ { print 100 + NR, $2 }' |
+        while read -r number module; do xzcat --force "$module" >"kernel/modules/$number-$(basename "$module" .xz)"; done
+    mv kernel "$cache"
+fi
+exec {lock}>&-
+
+mkdir -p initrd/{dev,host,upper,root}
+cp -r "$cache/modules" "$root/bin/busybox" initrd
+echo "root=${root@Q} repository=${repository@Q} target=${target@Q}" >initrd/paths
 cat >initrd/init <<'INIT'
 #!/busybox sh
 set -e
 # A module refuses to load if it needs instructions that the processor lacks.
 for module in /modules/*; do /busybox insmod "$module" || echo "guest: continuing without $module"; done
 /busybox mount -t 9p -o ro,trans=virtio,version=9p2000.L,cache=loose,msize=512000 host /host
-/busybox mount -t tmpfs none /upper
-/busybox mkdir /upper/files /upper/work
-/busybox mount -t overlay -o lowerdir=/host,upperdir=/upper/files,workdir=/upper/work none /root
+. /paths
+/busybox mount -t devtmpfs none /dev
+/busybox mount -t ext4 /dev/vda /upper
+/busybox mkdir -p /upper/files /upper/work /upper/tmp
+/busybox mount -t overlay -o "lowerdir=/host$root,upperdir=/upper/files,workdir=/upper/work" none /root
+/busybox mount --bind /upper/tmp /root/tmp
+/busybox mount -t tmpfs none /root/srv
+for dir in "$repository" "$target"; do
+    /busybox mkdir -p "/root$dir"
+    /busybox mount --bind "/host$dir" "/root$dir"
+done
 /busybox cp /start /root
 exec /busybox switch_root /root /bin/bash -e /start
 INIT
@@ -53,9 +81,8 @@ mount -t devtmpfs none /dev
 mkdir /dev/shm /dev/pts
 mount -t devpts none /dev/pts
 ln -s /proc/self/fd /dev/fd
-for dir in /dev/shm /run /srv; do mount -t tmpfs none \$dir; done
+for dir in /dev/shm /run; do mount -t tmpfs none \$dir; done
 mount --bind ${target@Q}/release /usr/local/bin
-mount /dev/vda /tmp
 chmod 1777 /tmp
 hostname guest
 ip link set lo up
@@ -63,12 +90,13 @@ ip link set lo up
 START
 chmod +x initrd/init
 (cd initrd && find . | /bin/busybox cpio -o -H newc) >initrd.cpio
-/sbin/mkfs.ext4 -q disk 8G
+[ -e "$disk" ] || /sbin/mkfs.ext4 -q "$disk" 8G
 truncate -s 2G spare-disk
 
-timeout 30m qemu-system-x86_64 -accel tcg -cpu max -smp 2 -m 3072 -nodefaults -nic none -display none -no-reboot \
-    -serial stdio -kernel "$cache/vmlinuz" -initrd initrd.cpio -append 'console=ttyS0 quiet panic=-1 mitigations=off' \
-    -drive file=disk,format=raw,if=virtio,cache=unsafe -drive file=spare-disk,format=raw,if=none,id=spare,cache=unsafe \
+[ -z "${GUEST_NETWORK:-}" ] || qemu=(nsenter "--net=$GUEST_NETWORK" "${qemu[@]}")
+timeout 60m "${qemu[@]}" -accel tcg -smp 2 -m 3072 -nodefaults -nic none -display none -no-reboot \
+    -serial stdio -kernel "$cache/vmlinuz" -initrd initrd.cpio -append "console=$console quiet panic=-1 mitigations=off" \
+    -drive "file=$disk,format=raw,if=virtio,cache=unsafe" -drive file=spare-disk,format=raw,if=none,id=spare,cache=unsafe \
     -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap "${options[@]}" </dev/null |
     tee console
 grep -q '^guest: ok' console

@@ -33,7 +33,9 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-MACHINES = Path(__file__).resolve().parent.parent / "chaos/machines.sh"
+# With this variable, the machines are virtual machines, which cannot use `online` or `internet`.
+USES_VMS = "KOS_VMS" in os.environ
+MACHINES = Path(__file__).resolve().parent.parent / ("platforms/vms.sh" if USES_VMS else "chaos/machines.sh")
 BLOCK_SECONDS_MAX = 900
 RETRY_SECONDS_MAX = 180
 PIECE = re.compile(
@@ -166,11 +168,14 @@ class Machines:
 
     def run(self, machine: int, commands: str, internet: bool = False) -> tuple[int, str]:
         """Runs commands as ann, and returns their exit status and their merged stdout and stderr."""
-        pid = (self.directory / str(machine) / "pid").read_text().strip()
         variables = ["HOME=/home/ann", "USER=ann", "LANG=C.UTF-8", "PATH=/usr/local/bin:/usr/bin:/bin"]
         if internet:
             variables += [f"{name}={value}" for name, value in os.environ.items() if DOWNLOAD_VARIABLE.fullmatch(name)]
-        enter = ["nsenter", "-t", pid, "-m", "-u", "-i", "-p", "-r", "--wdns=/", *([] if internet else ["-n"])]
+        if USES_VMS:
+            enter = ["env", f"CLUSTER={self.directory}", str(MACHINES), "on", str(machine)]
+        else:
+            pid = (self.directory / str(machine) / "pid").read_text().strip()
+            enter = ["nsenter", "-t", pid, "-m", "-u", "-i", "-p", "-r", "--wdns=/", *([] if internet else ["-n"])]
         user = ["setpriv", "--reuid=ann", "--regid=ann", "--init-groups", "env", "-i", *variables]
         shell = ["timeout", "--verbose", "--kill-after=10", str(BLOCK_SECONDS_MAX), "bash", "-c"]
         # A daemon that the commands start would keep a pipe open.

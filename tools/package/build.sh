@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
-# Packs the programs in BIN as a Debian package, an RPM and a tarball, and builds the Python wheel: build.sh BIN
+# Packs the programs in BIN as a Debian package, an RPM and a tarball, and builds the Python wheel: build.sh BIN [amd64|arm64]
 # The files and their checksums replace the contents of dist/.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 here=$PWD/tools/package
-bin=${1:?usage: build.sh BIN}
+bin=${1:?usage: build.sh BIN [amd64|arm64]}
+arch=${2:-amd64} machine=x86_64 emulator=()
+[ "$arch" = amd64 ] || machine=aarch64 emulator=(qemu-aarch64 -L /usr/aarch64-linux-gnu)
 version=$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml)
 # RHEL 9 has this version, and Ubuntu 22.04 and Debian 12 have newer ones.
 glibc=2.34
@@ -39,13 +41,13 @@ stage() {
     install -D "$bin/mount-kosfs" "$tree/usr/sbin/mount.kosfs"
     for program in "$tree"/usr/{bin,sbin}/*; do
         # The symbols stay, so that backtraces and profiles name functions.
-        strip --strip-debug "$program"
+        "$machine-linux-gnu-strip" --strip-debug "$program"
         check_portable "$program"
     done
     install -D "$here/generator" "$tree/usr/lib/systemd/system-generators/kosfs"
     install -D -m 644 -t "$tree/usr/lib/systemd/system" "$here/kosfs.service"
     install -D -m 644 -t "$tree/etc" "$here/kosfs.toml"
-    "$bin/examples/kos-pages" "$pages"
+    "${emulator[@]}" "$bin/examples/kos-pages" "$pages"
     gzip -9n "$pages"/*.1
     install -D -m 644 -t "$share/man/man1" "$pages"/*.1.gz
     install -D -m 644 "$pages/kos.bash" "$share/bash-completion/completions/kos"
@@ -71,7 +73,7 @@ build_deb() {
     cat >"$root/DEBIAN/control" <<END
 Package: kosfs
 Version: $version-1
-Architecture: $(dpkg --print-architecture)
+Architecture: $arch
 Maintainer: The kosfs authors <kosfs@localhost>
 Section: admin
 Priority: optional
@@ -100,7 +102,7 @@ END
 }
 
 build_rpm() {
-    rpmbuild --quiet -bb --define "_topdir $work/rpm" --define "_dbpath $work/rpm/db" --define "_sourcedir $here" \
+    rpmbuild --quiet -bb --target "$machine" --define "_topdir $work/rpm" --define "_dbpath $work/rpm/db" --define "_sourcedir $here" \
         --define "_buildhost localhost" --define "_binary_payload w10.zstdio" \
         --define "kos_version $version" --define "kos_tree $tree" "$here/kosfs.spec"
     mv "$work"/rpm/RPMS/*/*.rpm "$out"
@@ -108,7 +110,7 @@ build_rpm() {
 
 build_tarball() {
     local name
-    name=kosfs-$version-linux-$(uname -m)
+    name=kosfs-$version-linux-$machine
     install -D -t "$work/$name" "$here/install.sh"
     install -m 644 -t "$work/$name" "$here"/{hooks.sh,kosfs.toml}
     cp -a "$tree/usr" "$work/$name/files"
