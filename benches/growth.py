@@ -275,6 +275,8 @@ def main() -> None:
         parser.error(f"{args.kos} and GNU time must be installed")
     # A stricter umask would make the jobs private, and most listings would omit them.
     os.umask(0o022)
+    # Waking another core can cost more than a request itself, and the scheduler's choice of cores varies between runs.
+    os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
     usual, large = (measure_size(os.path.abspath(kos), args.scale * factor) for factor in (1, GROWTH))
     if failed := print_table(usual, large):
         sys.exit(f"a ratio is above {RATIO_MAX} for: {', '.join(failed)}")

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import cache_dirs
 import large_files
+import nfs
 import peers
 import small_files
 from testbed import BenchmarkError, Options, three_machines
@@ -25,6 +26,7 @@ from testbed import BenchmarkError, Options, three_machines
 BENCHMARKS = {
     "small-files": (small_files.run, ["ip", "bindfs", "git", "nft", "setfattr"]),
     "large-files": (large_files.run, ["ip", "cc", "setfattr"]),
+    "nfs": (nfs.run, ["ip", "ganesha.nfsd", "rpcbind", "nfs-ls"]),
     "cache-dirs": (cache_dirs.run, ["ip", "setfattr"]),
 }
 # The options that only some of the benchmarks have.
