@@ -1,5 +1,7 @@
 //! The status report that the daemon publishes as JSON, in `sys/status` and `status.json`.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
 
 use crate::jobs::workers::WorkerStatus;
@@ -149,4 +151,7 @@ pub struct NodeStatus {
     /// Since when and why the node is down. Absent while it is up.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub away: Option<NodeOutage>,
+    /// The transport that each machine last used to reach the node, by address. Absent unless the node has RDMA enabled.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub transports: Option<BTreeMap<String, String>>,
 }

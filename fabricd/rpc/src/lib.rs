@@ -44,6 +44,7 @@ pub use peer::message::{
     TierMove, TierTraffic,
 };
 pub use peer::server::{ShardIo, ShardServer, ShardStore, serve_shards};
+pub use peer::transport_requests::peer_transports;
 pub use protocol::agent_connection::{AgentConnection, AgentResponse, AgentSendQueue};
 pub use protocol::leases::{LeaseHandler, LeaseOutbox};
 pub use protocol::message::{ControlInfo, DECODERS, Decoder, RepeatedCreate, SessionClaim, StripeLocations};
@@ -66,4 +67,5 @@ pub use statedir::local_nodes;
 pub use statedir::members::{MemberEntry, MemberList};
 pub use statedir::rack::{is_valid_rack, rack, set_rack};
 pub use statedir::sealed_cache_paths;
+pub use statedir::transport_setting::TransportSetting;
 pub use transport::connect_error::ConnectError;

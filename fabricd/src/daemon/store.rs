@@ -121,7 +121,9 @@ const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Runs a node of a Raft cluster: the shard store, the metadata replica and, when elected, the leader's
 /// services. `data_dir` is the primary data directory.
 fn run_cluster_node(args: Args, data_dir: &Path) -> Result<()> {
-    FailureTimeout::load(data_dir)?;
+    let machine_dir = kos_rpc::local_nodes::machine_dir(data_dir);
+    FailureTimeout::load(machine_dir)?;
+    kos_rpc::TransportSetting::load(machine_dir)?;
     let identity = Identity::load(data_dir)?;
     let own = leadership::local_member(identity.node(), args.listen, data_dir)?;
     raise_open_file_limit()?;

@@ -27,6 +27,7 @@ mod shard_io;
 mod snapshots;
 mod upstreams;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -78,6 +79,8 @@ pub struct StorageNodeInfo {
     pub is_rival: bool,
     /// When and why the node went down, or `None` if it is up.
     pub outage: Option<NodeOutage>,
+    /// As [`crate::NodeStatus::transports`].
+    pub transports: Option<BTreeMap<String, String>>,
     /// Whether the node responds, but its disk is stalled.
     pub is_stalled: bool,
     /// Whether the node is set to drain, so that its data moves to other nodes.
@@ -275,6 +278,7 @@ impl MetadataServer {
             is_reachable: node.is_reachable(),
             is_rival: node.is_rival.load(Ordering::Relaxed),
             outage: node.outage(),
+            transports: node.transports(),
             is_stalled: node.is_reachable() && node.is_disk_stalled(),
             is_drained: node.is_drained(),
             is_removable: self.is_removable(node),

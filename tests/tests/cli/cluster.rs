@@ -262,6 +262,25 @@ fn two_node_failures_during_io_cause_no_errors() {
 }
 
 #[test]
+fn mount_without_its_rdma_adapter_uses_tcp_and_reports_why() {
+    let cluster = LocalCluster::start(&["3", "--shard-transport", "rdma:absent"]);
+    cluster.wait_until_healthy(1);
+    let (env, data) = (&cluster.0, Rng::new(1).bytes(LEN));
+    env.write_synced("file", &data);
+    assert!(
+        cluster.metric("kos_bytes_written_by_mounts_total") > LEN as u64 / 2,
+        "the mount sends the shards itself"
+    );
+    assert!(cluster.local_mount("second").read("file") == data);
+    let reason = "tcp: no RDMA adapter named absent has an active port";
+    wait_for("the reports of all nodes", || env.kos(&["status"], 0).matches(reason).count() == 3);
+    let mut doctor = env.command();
+    doctor.args(["doctor", "--mount"]).arg(env.mount());
+    let (code, output) = run(doctor);
+    assert!(code == Some(4) && output.contains(reason), "{output}");
+}
+
+#[test]
 fn corruption_disk_loss_and_stalled_node_lose_no_data() {
     let cluster = LocalCluster::start(&["6"]);
     let env = &cluster.0;

@@ -89,6 +89,7 @@ pub(crate) fn run(args: &MountArgs, origin: MountOrigin) -> Outcome {
     }
     kos_types::start_overload_monitor();
     FailureTimeout::load(args.local_data_dir()).map_err(|e| e.to_string())?;
+    kos_rpc::TransportSetting::load(args.local_data_dir()).map_err(|e| e.to_string())?;
     let (client, startup) =
         if origin == MountOrigin::Upgraded { resume(args)? } else { connect(args, origin)? };
     let outcome = serve(args, &client, startup);

@@ -10,6 +10,7 @@ mod report;
 mod run;
 mod survey;
 mod tcp;
+mod transports;
 pub(crate) mod worker;
 mod workloads;
 
@@ -123,8 +124,9 @@ fn measure(run: &mut Run, survey: &Survey, plan: Plan, time: Duration) -> Outcom
         }
         sections.push(Section::new(scope, &samples, disk_speed, &survey.space));
     }
+    let transports = transports::compare(&survey.rdma_nodes, &survey.local_dirs, time, &mut notes);
     let (version, erasure_code) = (kos_rpc::version::text().to_owned(), survey.erasure_code.clone());
-    Ok(Report { version, erasure_code, machines, plan, disk_speed, sections, notes })
+    Ok(Report { version, erasure_code, machines, plan, disk_speed, sections, transports, notes })
 }
 
 /// Assigns a workload to the machines of a scope. Each machine's data is read by the next machine, which has

@@ -24,6 +24,7 @@ pub(super) struct Report {
     /// The bytes per second that this machine's disks write without kosfs.
     pub(super) disk_speed: Option<f64>,
     pub(super) sections: Vec<Section>,
+    pub(super) transports: Vec<super::transports::TransportSpeed>,
     pub(super) notes: Vec<String>,
 }
 
@@ -145,6 +146,18 @@ impl Report {
             .extend(self.disk_speed.map(|speed| format!("This machine's disks write {}.", megabytes(speed))));
         let mut parts = vec![header.join("\n")];
         parts.extend(self.sections.iter().map(Section::text));
+        if !self.transports.is_empty() {
+            let mut rows = vec![["NODE", "TRANSPORT", "READS OF 1 MiB", "READS OF 4 KiB"].map(str::to_owned)];
+            rows.extend(self.transports.iter().map(|speed| {
+                [
+                    speed.node.to_string(),
+                    speed.transport.clone(),
+                    megabytes(speed.bytes_per_second),
+                    format!("{:.0}/s", speed.round_trips_per_second),
+                ]
+            }));
+            parts.push(format!("One connection from this machine\n{}", table::render(&rows, None)));
+        }
         if !self.notes.is_empty() {
             parts.push(self.notes.join("\n"));
         }

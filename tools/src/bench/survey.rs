@@ -29,6 +29,10 @@ pub(super) struct Survey {
     pub(super) erasure_code: String,
     /// A directory on each of the disks that kosfs uses on this machine.
     pub(super) local_disks: Vec<PathBuf>,
+    /// All directories in which this machine stores shards.
+    pub(super) local_dirs: Vec<PathBuf>,
+    /// The nodes that have RDMA enabled.
+    pub(super) rdma_nodes: Vec<(kos_types::NodeId, SocketAddr)>,
     pub(super) notes: Vec<String>,
 }
 
@@ -39,7 +43,7 @@ impl Survey {
         nodes.sort_by_key(|node| node["id"] == status["leader"]);
         let local_host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let (mut hosts, mut spaces, mut notes) = (Vec::<Host>::new(), Vec::new(), Vec::new());
-        let mut local_disks = BTreeMap::new();
+        let (mut local_disks, mut local_dirs, mut rdma_nodes) = (BTreeMap::new(), Vec::new(), Vec::new());
         if status["health"] != "ok" {
             notes.push("kosfs was degraded, which can slow it down; see `kos status`.".to_owned());
         }
@@ -58,7 +62,13 @@ impl Survey {
                 tier_used: bytes(&memory, "tier_bytes_used"),
                 disk_free: disks.clone().map(|disk| bytes(disk, "bytes_free")).min().unwrap_or(0),
             });
+            if node["transports"].is_object() {
+                rdma_nodes.extend(
+                    node["id"].as_u64().map(|id| kos_types::NodeId(id as u16)).zip(addr.parse().ok()),
+                );
+            }
             if name == local_host {
+                local_dirs.extend(disks.clone().filter_map(|disk| field(disk, "dir")).map(PathBuf::from));
                 let by_device = |disk| Some((field(disk, "device")?.to_owned(), field(disk, "dir")?.into()));
                 local_disks.extend(disks.filter_map(by_device));
             }
@@ -78,6 +88,8 @@ impl Survey {
             hosts,
             erasure_code: format!("{data}+{parity}"),
             local_disks: local_disks.into_values().collect(),
+            local_dirs,
+            rdma_nodes,
             notes,
         })
     }

@@ -109,7 +109,10 @@ fn unset_options(name: &str, matches: &ArgMatches) -> Vec<String> {
         "up" | "init" => arg.get_action().takes_values(),
         "join" => {
             finds(arg)
-                || ["web", "failure-timeout"].iter().chain(&hardware::KEYS).any(|key| has_long_name(arg, key))
+                || ["web", "failure-timeout", "shard-transport"]
+                    .iter()
+                    .chain(&hardware::KEYS)
+                    .any(|key| has_long_name(arg, key))
         }
         "units" => finds(arg),
         _ => finds(arg) && !arg.get_default_values().is_empty(),

@@ -25,8 +25,8 @@ pub(crate) use files::{History, NearArgs, Restore, Seal};
 pub(crate) use kos_types::units::size as parse_size;
 pub(crate) use locations::DataDirArgs;
 pub(crate) use node::{
-    Disk, DiskChange, Down, Forget, GoOn, Init, Join, Probe, Recover, Rescue, Status, Sync, Units, Up,
-    Upgrade,
+    Disk, DiskChange, Down, Forget, GoOn, Init, Join, NetworkArgs, Probe, Recover, Rescue, Status, Sync,
+    Units, Up, Upgrade,
 };
 pub(crate) use output::{
     Exit, Failure, Outcome, confirms, print_error, print_line, print_verbatim, shell_quote, sudo_command,

@@ -46,10 +46,8 @@ pub(crate) struct Up {
     /// loss of one rack. Pass '' to remove the setting
     #[arg(long, value_name = "NAME", value_parser = rack::parse)]
     pub(crate) rack: Option<String>,
-    /// Treat another machine as failed after it has been silent for this many seconds, from 3 to 30. On a slow network,
-    /// raise the value on all machines. A higher value slows failover [default: the value that you last set, or 3]
-    #[arg(long, value_name = "SECONDS")]
-    pub(crate) failure_timeout: Option<FailureTimeout>,
+    #[command(flatten)]
+    pub(crate) network: NetworkArgs,
     /// Address of the web console, or `off`. Addresses other than loopback use TLS [default: 127.0.0.1:7670, or another port if 7670 is in use]
     #[arg(long, value_name = "ADDRESS[:PORT]")]
     pub(crate) web: Option<String>,
@@ -114,10 +112,8 @@ pub(crate) struct Join {
     /// loss of one rack. Pass '' to remove the setting
     #[arg(long, value_name = "NAME", value_parser = rack::parse)]
     pub(crate) rack: Option<String>,
-    /// Treat another machine as failed after it has been silent for this many seconds, from 3 to 30. On a slow network,
-    /// raise the value on all machines. A higher value slows failover [default: the value that you last set, or 3]
-    #[arg(long, value_name = "SECONDS")]
-    pub(crate) failure_timeout: Option<FailureTimeout>,
+    #[command(flatten)]
+    pub(crate) network: NetworkArgs,
     /// Address of the web console, or `off`. Addresses other than loopback use TLS [default: 127.0.0.1:7670, or another port if 7670 is in use]
     #[arg(long, value_name = "ADDRESS[:PORT]")]
     pub(crate) web: Option<String>,
@@ -126,6 +122,18 @@ pub(crate) struct Join {
     pub(crate) tier_gpu: u64,
     #[command(flatten)]
     pub(crate) hardware: HardwareArgs,
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct NetworkArgs {
+    /// Treat another machine as failed after it has been silent for this many seconds, from 3 to 30. On a slow network,
+    /// raise the value on all machines. A higher value slows failover [default: the value that you last set, or 3]
+    #[arg(long, value_name = "SECONDS")]
+    pub(crate) failure_timeout: Option<FailureTimeout>,
+    /// Transport for file data between machines: tcp, rdma or rdma:ADAPTER. Two machines use RDMA only if both have
+    /// this setting, and fall back to TCP after an error [default: the value that you last set, or tcp]
+    #[arg(long, value_name = "NAME")]
+    pub(crate) shard_transport: Option<kos_rpc::TransportSetting>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -139,7 +147,7 @@ pub(crate) struct Recover {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Forget {
-    /// Node name or host name from `kos status`, or the IP address of a machine that only mounts
+    /// Node name or host name from `kos status`, or the IP address of a machine that stores no data
     #[arg(value_name = "NODE")]
     pub(crate) machine: String,
     /// Remove the machine even if it may hold data that no other machine has

@@ -6,7 +6,6 @@ use crate::cli::{self, Failure, Outcome, shell_quote};
 use crate::node::console;
 use crate::node::data_dir::{DataDir, DataDirCondition};
 use crate::node::encryption;
-use crate::node::failure_timeout;
 use crate::node::fstab;
 use crate::node::gpu_memory;
 use crate::node::hardware;
@@ -16,6 +15,7 @@ use crate::node::member::membership::LocalMembership;
 use crate::node::member::rejoin::{self};
 use crate::node::member::start::{mount_dir, resolve};
 use crate::node::memory_tier;
+use crate::node::network;
 use crate::node::nodes;
 use crate::node::rack;
 use crate::process::daemon::DaemonProcess;
@@ -49,7 +49,7 @@ fn join_cluster(args: &cli::Join) -> Outcome {
         let _lock = data_dir.lock()?;
         hardware::store(&data_dir, &args.hardware)?;
         rack::store(&data_dir, args.rack.as_deref())?;
-        failure_timeout::store(&data_dir, args.failure_timeout)?;
+        network::store(&data_dir, &args.network)?;
         return joined.set_cluster_address(&data_dir, host)?.up(&data_dir, args.tier_ram);
     }
     let has_node = data_dir.condition()? == DataDirCondition::Initialized && data_dir.has_node();
@@ -79,7 +79,7 @@ fn join_cluster(args: &cli::Join) -> Outcome {
     let _lock = data_dir.lock()?;
     hardware::store(&data_dir, &args.hardware)?;
     rack::store(&data_dir, args.rack.as_deref())?;
-    failure_timeout::store(&data_dir, args.failure_timeout)?;
+    network::store(&data_dir, &args.network)?;
     let tier_ram = memory_tier::size(&data_dir, &[], args.tier_ram)?;
     let joined = join(&host, token, &data_dir.path, !args.only_mount && !args.only_jobs);
     let (node, seen_as) = joined.map_err(|error| Failure::new(format!("cannot join {host}: {error}")))?;

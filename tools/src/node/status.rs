@@ -8,6 +8,7 @@
 //! command.
 
 pub(crate) mod reading;
+pub(crate) mod transports;
 
 use self::reading::read_within;
 use crate::cli::{self, Exit, Failure, Outcome, print_line};
@@ -333,6 +334,7 @@ fn as_text(body: &Value, remarks: &[String]) -> String {
         lines.push(format!("node     {id}  {state}  ({at}pid {pid}){}", downtime.unwrap_or_default()));
     }
     lines.extend(version_line(body));
+    lines.extend(transports::groups(body).iter().map(|group| format!("shards   {}", group.text)));
     lines.extend(disk_lines(body));
     if let Some(count) = body["nodes_may_fail"].as_u64() {
         let which = if body["leader_may_fail"] == true {

@@ -6,7 +6,6 @@ use crate::node::console;
 use crate::node::data_dir::{DataDir, DataDirCondition};
 use crate::node::disk;
 use crate::node::encryption;
-use crate::node::failure_timeout;
 use crate::node::fstab;
 use crate::node::gpu_memory;
 use crate::node::hardware;
@@ -18,6 +17,7 @@ use crate::node::member::rejoin;
 use crate::node::member::{self, Conversion};
 use crate::node::memory_tier;
 use crate::node::mount_point;
+use crate::node::network;
 use crate::node::nodes;
 use crate::node::rack;
 use crate::node::standalone::start::already_running;
@@ -70,7 +70,7 @@ fn up(args: &cli::Up) -> Outcome {
         }
         hardware::store(&data_dirs[0], &args.hardware)?;
         rack::store(&data_dirs[0], args.rack.as_deref())?;
-        failure_timeout::store(&data_dirs[0], args.failure_timeout)?;
+        network::store(&data_dirs[0], &args.network)?;
         return LocalMembership::resume(&data_dirs[0], args)
             .map_err(|failure| backup::add_restore_advice(&data_dirs[0], failure));
     }
@@ -84,7 +84,7 @@ fn up(args: &cli::Up) -> Outcome {
     let node = &data_dirs[0];
     hardware::store(node, &args.hardware)?;
     rack::store(node, args.rack.as_deref())?;
-    failure_timeout::store(node, args.failure_timeout)?;
+    network::store(node, &args.network)?;
     // A member has no metadata mirrors, so a node with several disks stays standalone until another machine joins.
     let keeps_mirrors = data_dirs.len() > 1 && !nodes::cluster(node)?.spans_machines();
     if keeps_mirrors && args.nodes > 1 {

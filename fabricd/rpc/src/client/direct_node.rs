@@ -1,57 +1,21 @@
 //! A storage node as a mount sees it: a transport, and a backoff that avoids the node after it was unreachable.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kos_types::sizing::Sizing;
-use kos_types::{Kind, Result, lock};
+use kos_types::{Kind, Result};
 
 use super::read_batcher::ReadBatcher;
 use crate::peer::message::ShardName;
 use crate::peer::server::CHECKSUMS_BYTES;
 use crate::peer::shard_transport::{ShardRead, ShardTransport};
+use crate::transport::backoff::Backoff;
 
 /// How long a node may stay silent during a read before it counts as unreachable.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// The initial backoff after a failure of direct I/O. It doubles with each further failure.
-const BACKOFF_MIN: Duration = Duration::from_secs(1);
-const BACKOFF_DOUBLINGS_MAX: u32 = 8;
-
-/// An exponential backoff.
-#[derive(Default)]
-pub(super) struct Backoff {
-    /// False if the last attempt succeeded. This lets the usual case skip the lock.
-    has_failed: AtomicBool,
-    /// The earliest time of the next attempt, and the number of times that the delay has doubled.
-    delay: Mutex<(Option<Instant>, u32)>,
-}
-
-impl Backoff {
-    pub(super) fn has_elapsed(&self) -> bool {
-        !self.has_failed.load(Ordering::Relaxed)
-            || lock(&self.delay).0.is_none_or(|until| Instant::now() >= until)
-    }
-
-    /// Starts the next delay. Requests that were in flight together count as one failure.
-    pub(super) fn record_failure(&self) {
-        let (until, doubled) = &mut *lock(&self.delay);
-        if until.is_none_or(|until| Instant::now() >= until) {
-            *until = Some(Instant::now() + BACKOFF_MIN * 2_u32.pow(*doubled));
-            *doubled = (*doubled + 1).min(BACKOFF_DOUBLINGS_MAX);
-        }
-        self.has_failed.store(true, Ordering::Relaxed);
-    }
-
-    pub(super) fn reset(&self) {
-        if self.has_failed.load(Ordering::Relaxed) {
-            let mut delay = lock(&self.delay);
-            *delay = (None, 0);
-            self.has_failed.store(false, Ordering::Relaxed);
-        }
-    }
-}
 
 pub(super) struct DirectIoNode {
     pub(super) transport: Box<dyn ShardTransport>,
@@ -76,7 +40,7 @@ impl DirectIoNode {
     /// Whether reads should use this node. After a failure, a background thread tries to read the given shard
     /// whenever the backoff ends. Until that succeeds, reads decode the node's data instead of risking a timeout.
     pub(super) fn is_readable(self: &Arc<Self>, shard: ShardName) -> bool {
-        if !self.backoff.has_failed.load(Ordering::Relaxed) {
+        if !self.backoff.has_failed() {
             return true;
         }
         if self.backoff.has_elapsed() && !self.is_probing.swap(true, Ordering::Acquire) {

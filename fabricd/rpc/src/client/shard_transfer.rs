@@ -13,13 +13,15 @@ use kos_types::{
     Error, GenerationalCache, Kind, NodeId, PARTITIONS, Partitioned, Policy, Result, StripeId, lock,
 };
 
-use super::direct_node::{Backoff, DirectIoNode};
+use super::direct_node::DirectIoNode;
 use super::stripe_reader::LocatedStripe;
 use crate::discovery::address::is_host_local;
 use crate::discovery::leader_locator::LeaderLocator;
 use crate::limits::FRAME_DEADLINE;
 use crate::peer::client::ShardClient;
 use crate::protocol::message::StripeLocations;
+use crate::statedir::transport_setting::TransportSetting;
+use crate::transport::backoff::Backoff;
 use crate::transport::buffers::PayloadBufferPool;
 
 /// The timeout for writing a shard to a node. It matches the timeout that the leader uses.
@@ -74,7 +76,8 @@ impl DirectIo {
                 Err(unreachable("a recent request to it failed"))
             };
         }
-        let client = ShardClient::for_mount(id, addr, locator.identity())?;
+        let client =
+            ShardClient::for_mount(id, addr, locator.identity())?.with_transport(TransportSetting::current());
         let node = Arc::new(DirectIoNode::new(client));
         known.insert(id, (addr, Arc::clone(&node)));
         Ok(node)

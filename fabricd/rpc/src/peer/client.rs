@@ -1,6 +1,7 @@
 //! The client of the shard protocol. Each connection serves one caller at a time. Sending and receiving are
 //! separate steps, so that one thread can query many nodes in parallel.
 
+mod connecting;
 mod responses;
 mod transfers;
 
@@ -29,8 +30,6 @@ use crate::statedir::backups::BackupChunk;
 use crate::transport::frame;
 use crate::transport::tls_stream::TlsStream;
 
-/// The TCP connect timeout. It allows for one lost packet.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum duration of the TLS handshake, even if the request's own timeout is longer.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -48,6 +47,7 @@ struct ShardEndpoint {
     node: NodeId,
     /// The open connections on which no request is in progress.
     idle: Mutex<Vec<IdleShardConnection>>,
+    transport: connecting::TransportChoice,
 }
 
 /// An idle connection in the pool.
@@ -116,7 +116,7 @@ impl ShardClient {
 
     fn with_protocol(protocol: &[u8], node: NodeId, addr: SocketAddr, identity: &Identity) -> Result<Self> {
         Ok(Self {
-            endpoint: Arc::new(ShardEndpoint { node, idle: Mutex::default() }),
+            endpoint: Arc::new(ShardEndpoint { node, idle: Mutex::default(), transport: Default::default() }),
             addr,
             connector: TlsConnector::new(identity, protocol, node)?,
             epochs: RemovalEpochs::new(None),
@@ -147,9 +147,7 @@ impl ShardClient {
             Some(idle) => idle,
             None => {
                 let limit = timeout.min(detection_time(HANDSHAKE_TIMEOUT));
-                let called =
-                    self.connector.connect(self.addr, limit.min(detection_time(CONNECT_TIMEOUT)), limit);
-                (called.map_err(|e| self.endpoint.transport_error("connect", &e))?, limit)
+                (self.connect(limit)?, limit)
             }
         };
         self.with_timeout(connection, timeout)
@@ -160,7 +158,9 @@ impl ShardClient {
         loop {
             let IdleShardConnection { stream, timeout, .. } = lock(&self.endpoint.idle).pop()?;
             let peeked = recv(stream.socket(), &mut [0_u8; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT);
-            if peeked.is_err_and(|e| e == rustix::io::Errno::AGAIN) {
+            if peeked.is_err_and(|e| e == rustix::io::Errno::AGAIN)
+                && stream.uses_rdma() == self.endpoint.transport.wants_rdma()
+            {
                 return Some((stream, timeout));
             }
         }

@@ -7,6 +7,7 @@ use kos_types::{Class, Kind, NodeId, Pin, Seal, StripeId};
 use serde::{Deserialize, Serialize};
 
 use crate::statedir::backups::BackupChunk;
+use crate::transport::rdma::QueuePairAddress;
 
 /// The ALPN name of the protocol between nodes, including its version.
 pub(crate) const PROTOCOL: &[u8] = b"kosfs-shards/1";
@@ -79,6 +80,10 @@ pub(crate) enum ShardRequest {
     Repair(RepairTask),
     /// Asks for the node's counters of reads and spills.
     Traffic,
+    /// As a mount's first request, offers a queue pair for the rest of the connection, or says why the mount stays with TCP.
+    UseRdma(Result<QueuePairAddress, String>),
+    /// Reads this many zeros, to test or measure the connection.
+    Zeros(u32),
 }
 
 /// Work on one shard that a node does for the leader, so that the data does not pass through the leader.
@@ -249,6 +254,8 @@ pub enum MachinePart {
     Version,
     /// The requests and jobs that have recently crashed a daemon, as JSON. Release 0.2.0 rejects this part.
     Crashes,
+    /// The transport that each machine last used to reach the node, as JSON. Release 0.2.0 rejects this part.
+    Transports,
 }
 
 /// A storage node's response to a successful request.
@@ -274,6 +281,8 @@ pub(crate) enum ShardResponse {
     TierBytes(Vec<TierBytes>),
     Repaired(RepairReport),
     Traffic(TierTraffic),
+    /// The node's queue pair, which carries all later messages.
+    Rdma(QueuePairAddress),
 }
 
 /// The capacity and health of a storage node.

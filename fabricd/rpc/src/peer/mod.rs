@@ -14,3 +14,4 @@ pub(crate) mod server;
 pub(crate) mod shard_transport;
 #[cfg(test)]
 mod tests;
+pub(crate) mod transport_requests;

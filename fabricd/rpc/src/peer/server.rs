@@ -20,6 +20,7 @@ use super::message::{
     Removal, RemovalEpoch, RepairReport, RepairTask, SealedCacheAssignment, SealedCacheStatus, ShardName,
     ShardOutcome, ShardRequest, ShardResponse, ShardStatus, TierBytes, TierMove,
 };
+use super::transport_requests;
 use crate::auth::certificate::{PeerRole, has_role, is_node};
 use crate::auth::identity::Identity;
 use crate::auth::tls::ServerConfig;
@@ -389,7 +390,7 @@ fn serve_established<H: ShardStore>(shared: &ShardServerShared<H>, stream: &TlsS
             "the caller's certificate is not a node certificate",
         ));
     }
-    serve_requests(stream, |request, data, len| {
+    serve_requests(stream, false, |request, data, len| {
         handle_node_request(&*shared.store, &shared.fence, request, data, len)
     })
 }
@@ -397,7 +398,7 @@ fn serve_established<H: ShardStore>(shared: &ShardServerShared<H>, stream: &TlsS
 /// Serves a mount's direct shard requests until the connection closes.
 pub(crate) fn serve_mount<S: ShardIo + ?Sized>(stream: &TlsStream, shard_io: &S) -> io::Result<()> {
     let is_guest = has_role(stream.peer().as_deref(), PeerRole::Guest);
-    serve_requests(stream, |request, data, len| {
+    serve_requests(stream, !is_guest, |request, data, len| {
         if is_guest && request != ShardRequest::LeaderAddr {
             return Err(Error::new(Kind::NotPermitted, "guests cannot access shards directly"));
         }
@@ -416,6 +417,7 @@ pub(crate) fn serve_mount<S: ShardIo + ?Sized>(stream: &TlsStream, shard_io: &S)
 /// Serves requests one at a time, until the peer disconnects or sends a malformed frame.
 fn serve_requests(
     stream: &TlsStream,
+    mut may_use_rdma: bool,
     answer: impl Fn(ShardRequest, &mut AlignedShardBuffer, usize) -> Result<(ShardResponse, usize)>,
 ) -> io::Result<()> {
     let (mut message, mut data, mut responses) = (Vec::new(), AlignedShardBuffer::default(), Vec::new());
@@ -431,6 +433,9 @@ fn serve_requests(
             Err(e) => return Err(e),
         };
         frame::read_exact_until(stream, data.head(header.data), Instant::now() + FRAME_DEADLINE)?;
+        if std::mem::take(&mut may_use_rdma) && transport_requests::negotiate(stream, &message)? {
+            continue;
+        }
         let answer = decode(&message).and_then(|request| answer(request, &mut data, header.data));
         let len = if let Ok((_, len)) = answer { len } else { 0 };
         let outcome: ShardOutcome =
@@ -486,6 +491,13 @@ fn handle_mount_request<S: ShardIo + ?Sized>(
             }
             shard_io.read(shard, at, data.head(len))?;
             Ok((ShardResponse::Data, len))
+        }
+        ShardRequest::Zeros(len) if len as usize > DATA_BYTES_MAX => {
+            Err(Error::new(Kind::Invalid, "read: longer than a shard"))
+        }
+        ShardRequest::Zeros(len) => {
+            data.head(len as usize).fill(0);
+            Ok((ShardResponse::Data, len as usize))
         }
         ShardRequest::Checksums(name) => {
             let (header, checksums) = data.head(CHECKSUMS_BYTES).split_at_mut(HEADER_BYTES);

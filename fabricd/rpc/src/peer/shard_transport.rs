@@ -1,7 +1,7 @@
 //! The interface through which a mount moves shard data to and from one storage node.
 //!
-//! `ShardClient` implements it with TLS over TCP. Erasure coding, checksums, batching and failover are all above
-//! this interface, so another transport, such as RDMA, only has to move bytes.
+//! `ShardClient` implements it with TLS over TCP or RDMA. Erasure coding, checksums, batching and failover are
+//! all above this interface.
 
 use std::time::Duration;
 

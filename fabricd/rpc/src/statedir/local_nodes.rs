@@ -26,14 +26,20 @@ pub fn list(state: &Path) -> io::Result<BTreeMap<NodeId, PathBuf>> {
     Ok(entries.iter().filter_map(numbered).collect())
 }
 
+/// Returns the machine's data directory, given the data directory of any of its nodes.
+#[must_use]
+pub fn machine_dir(state: &Path) -> &Path {
+    let above = state.parent().filter(|parent| parent.ends_with(DIR)).and_then(Path::parent);
+    above.filter(|main| main.join(JOINED).exists()).unwrap_or(state)
+}
+
 /// Returns the device of each node's data directory, if the machine runs several nodes. `state` is the data directory
 /// of any of them.
 ///
 /// # Errors
 /// If the machine's data directory cannot be read.
 pub fn devices(state: &Path) -> io::Result<BTreeMap<NodeId, u64>> {
-    let above = state.parent().filter(|parent| parent.ends_with(DIR)).and_then(Path::parent);
-    let main = above.filter(|main| main.join(JOINED).exists()).unwrap_or(state);
+    let main = machine_dir(state);
     let mut nodes = list(main)?;
     if !nodes.is_empty() {
         nodes.insert(NodeId::FIRST, main.to_owned());

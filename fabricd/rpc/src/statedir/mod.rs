@@ -20,3 +20,4 @@ pub(crate) mod members;
 pub(crate) mod rack;
 pub mod sealed_cache_paths;
 pub(crate) mod tls_files;
+pub(crate) mod transport_setting;

@@ -6,7 +6,9 @@
 //! - `frame` delimits messages and bounds their size.
 //! - `duplex` supports connections on which either end can send at any time.
 //! - The `tls_*` modules perform the handshake and encrypt records.
+//! - `rdma` can carry a connection's TLS records in place of TCP.
 
+pub(crate) mod backoff;
 pub(crate) mod buffers;
 mod cipher;
 pub(crate) mod connect_error;
@@ -14,6 +16,7 @@ pub(crate) mod dialer;
 pub(crate) mod duplex;
 pub(crate) mod frame;
 pub(crate) mod preamble;
+pub(crate) mod rdma;
 pub(crate) mod socket;
 pub(crate) mod stream;
 pub(crate) mod tls_handshake;

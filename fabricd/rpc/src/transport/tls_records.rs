@@ -2,8 +2,7 @@
 //! works directly on the caller's buffers. The record layer of rustls would make two extra copies of each
 //! byte on the sender, and two more on the receiver.
 
-use std::io::{self, ErrorKind, IoSlice, Read};
-use std::net::TcpStream;
+use std::io::{self, ErrorKind, IoSlice};
 use std::ops::Range;
 
 use kos_types::limits::BLOCK_BYTES;
@@ -301,13 +300,16 @@ impl RecordDecryptor {
         Ok((filled, control))
     }
 
-    /// Reads more ciphertext from the socket, and returns the number of bytes read. All complete records must
+    /// Reads more ciphertext with `read`, and returns the number of bytes read. All complete records must
     /// already have been decrypted.
-    pub(crate) fn read_from(&mut self, mut socket: &TcpStream) -> io::Result<usize> {
+    pub(crate) fn read_from(
+        &mut self,
+        read: impl FnOnce(&mut [u8]) -> io::Result<usize>,
+    ) -> io::Result<usize> {
         let begun = self.page - self.ciphertext.len();
         self.bytes.copy_within(self.ciphertext.clone(), begun);
         self.ciphertext = begun..self.page;
-        let count = socket.read(&mut self.bytes[self.page..])?;
+        let count = read(&mut self.bytes[self.page..])?;
         self.ciphertext.end += count;
         Ok(count)
     }

@@ -5,10 +5,11 @@ use std::fmt;
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use kos_types::lock;
+use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::net::sockopt::{
     set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl, set_tcp_user_timeout,
@@ -21,6 +22,7 @@ use rustls::server::UnbufferedServerConnection;
 
 use crate::auth::allowlist::Allowlist;
 use crate::auth::tls::ServerConfig;
+use crate::transport::rdma::RdmaStream;
 use crate::transport::tls_handshake::{HandshakeResult, Handshaker, KeySchedule, handshake};
 use crate::transport::tls_records::{
     DecryptedRecord, PLAIN_BYTES_MAX, RecordDecryptor, RecordEncryptor, tls_io_error,
@@ -37,6 +39,8 @@ const USER_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct TlsStream {
     /// The TCP socket. The `Allowlist` and the `Dialer` also have references to it, in order to shut it down.
     socket: Arc<TcpStream>,
+    /// Carries the records in place of the socket, once both ends have switched to it.
+    rdma: OnceLock<Box<Mutex<RdmaStream>>>,
     peer: Option<Vec<CertificateDer<'static>>>,
     protocol: Vec<u8>,
     keys: Mutex<KeySchedule>,
@@ -119,11 +123,52 @@ impl TlsStream {
         let incoming = Mutex::new(RecordDecryptor::new(secrets.rx)?);
         let outgoing = Mutex::new(RecordEncryptor::new(secrets.tx)?);
         let (keys, owes_update) = (Mutex::new(keys), AtomicBool::new(false));
-        Ok(Self { socket, peer, protocol, keys, incoming, outgoing, key_update_requested: owes_update })
+        Ok(Self {
+            socket,
+            rdma: OnceLock::new(),
+            peer,
+            protocol,
+            keys,
+            incoming,
+            outgoing,
+            key_update_requested: owes_update,
+        })
     }
 
     pub(crate) fn socket(&self) -> &TcpStream {
         &self.socket
+    }
+
+    /// Moves all later records over RDMA. No record may be in transit. From now on, a blocked read holds up writes.
+    pub(crate) fn switch_to(&self, rdma: RdmaStream) -> io::Result<()> {
+        self.rdma.set(Box::new(Mutex::new(rdma))).map_err(|_| ErrorKind::AlreadyExists.into())
+    }
+
+    pub(crate) fn uses_rdma(&self) -> bool {
+        self.rdma.get().is_some()
+    }
+
+    /// Returns true if more records arrive, or the connection ends, within the given time. A signal can end the wait early.
+    pub(crate) fn await_records(&self, time: Duration) -> bool {
+        let Some(rdma) = self.rdma.get() else {
+            return poll(&mut [PollFd::new(&self.socket, PollFlags::IN)], time.try_into().ok().as_ref())
+                .is_ok_and(|ready| ready > 0);
+        };
+        match lock(rdma).await_data(&self.socket, Some(time)) {
+            Err(e) if e.kind() == ErrorKind::WouldBlock => false,
+            // After an error, the following read fails on the closed connection.
+            result => {
+                drop(self.close_on_error(result));
+                true
+            }
+        }
+    }
+
+    fn read_records(&self, out: &mut [u8]) -> io::Result<usize> {
+        match self.rdma.get() {
+            Some(rdma) => lock(rdma).read(&self.socket, out),
+            None => (&*self.socket).read(out),
+        }
     }
 
     /// Returns the peer's certificate chain, if it presented one.
@@ -161,9 +206,9 @@ impl TlsStream {
     /// the end of the stream.
     fn receive(&self, incoming: &mut RecordDecryptor, out: &mut [u8]) -> io::Result<Option<usize>> {
         let Some(space) = incoming.space_in(out) else {
-            return Ok((incoming.read_from(&self.socket)? > 0).then_some(0));
+            return Ok((incoming.read_from(|space| self.read_records(space))? > 0).then_some(0));
         };
-        let received = (&*self.socket).read(space)?;
+        let received = self.read_records(space)?;
         let (count, control) = self.close_on_error(incoming.decrypt_in_place(out, received))?;
         control.map(|record| self.handle_record(incoming, record)).transpose()?;
         Ok((received > 0).then_some(count))
@@ -248,6 +293,9 @@ impl TlsStream {
     /// Writes all of `parts`, and applies the socket's write timeout to the whole operation. The standard
     /// `write_all` could take much longer, because each partial write restarts the timeout.
     fn send(&self, mut parts: &mut [IoSlice<'_>]) -> io::Result<()> {
+        if let Some(rdma) = self.rdma.get() {
+            return lock(rdma).write_all(&self.socket, parts);
+        }
         let began = Instant::now();
         loop {
             match sendmsg(&self.socket, parts, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL) {

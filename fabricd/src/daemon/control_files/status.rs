@@ -101,6 +101,7 @@ impl DaemonView {
             spare: is_spare(other),
             copy: cluster_state.as_ref().and_then(|cluster_state| replica_state(cluster_state, other.id)),
             away: other.outage.clone(),
+            transports: other.transports.clone(),
         };
         let (drained_nodes, unresponsive) = (self.node.drained(), self.sessions.unreachable_mounts());
         let own = NodeStatus {
@@ -114,6 +115,7 @@ impl DaemonView {
             spare: false,
             copy: None,
             away: None,
+            transports: None,
         };
         // In a cluster, omit the separate entry for this node, because the list of storage nodes already
         // includes it.

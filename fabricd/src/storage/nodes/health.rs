@@ -1,5 +1,6 @@
 //! The leader's connection to one node that stores shards, and its view of that node's health.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -71,6 +72,7 @@ pub(crate) struct RemoteNode {
     /// The node's shards are rebuilt elsewhere after it has been unreachable for this long.
     rebuild_delay: Duration,
     outage: Mutex<Option<NodeOutage>>,
+    transports: Mutex<Option<BTreeMap<String, String>>>,
     /// The moving average of the node's read latency, in microseconds.
     pub(super) read_latency_micros: AtomicU64,
     status: Mutex<ShardStatus>,
@@ -116,6 +118,7 @@ impl RemoteNode {
             last_response: Mutex::new(Instant::now()),
             rebuild_delay: rebuild_delay::configured()?,
             outage: Mutex::default(),
+            transports: Mutex::default(),
             read_latency_micros: AtomicU64::new(0),
             status: Mutex::default(),
             traffic: Mutex::default(),
@@ -328,7 +331,11 @@ impl RemoteNode {
                 self.sent.fetch_sub(sent, Ordering::Relaxed);
                 self.note_restart(status);
                 let before = std::mem::replace(&mut *lock(&self.status), status);
-                if self.is_reachable() && before.incarnation == status.incarnation {
+                let is_known = self.is_reachable() && before.incarnation == status.incarnation;
+                if !is_known || lock(&self.transports).is_some() {
+                    self.poll_transports();
+                }
+                if is_known {
                     return NodeHealthEvent::None;
                 }
                 // After an error, the previous host name and rack stay in use.
@@ -345,6 +352,15 @@ impl RemoteNode {
                 lock(&self.health).on_return()
             }
             Err(e) => self.mark_unreachable(&e),
+        }
+    }
+
+    fn poll_transports(&self) {
+        match self.client.describe(MachinePart::Transports, SHORT_TIMEOUT) {
+            // Keep the last report, and ask again at the next poll.
+            Err(e) if e.kind() == Kind::TimedOut => _ = lock(&self.transports).get_or_insert_default(),
+            // Older releases reject this query, and use only TCP.
+            text => *lock(&self.transports) = text.ok().and_then(|text| serde_json::from_str(&text).ok()?),
         }
     }
 
@@ -382,6 +398,10 @@ impl RemoteNode {
     /// Returns since when and why the node is down, or `None` if it is reachable.
     pub(crate) fn outage(&self) -> Option<NodeOutage> {
         lock(&self.outage).clone()
+    }
+
+    pub(crate) fn transports(&self) -> Option<BTreeMap<String, String>> {
+        lock(&self.transports).clone()
     }
 
     /// Records that the leader has finished comparing the node's shards with the metadata. This comparison is

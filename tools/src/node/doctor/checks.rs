@@ -258,6 +258,17 @@ pub(super) fn health(status: &Value) -> Finding {
     Finding::new(Level::Problem, "health", CLUSTER, message)
 }
 
+pub(super) fn transports(status: &Value) -> impl Iterator<Item = Finding> {
+    crate::node::status::transports::groups(status).into_iter().map(|group| {
+        Finding::new(
+            if group.is_fallback { Level::Problem } else { Level::Ok },
+            "transport",
+            CLUSTER,
+            group.text,
+        )
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::Level::{Ok, Problem, Warning};

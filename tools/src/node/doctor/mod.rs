@@ -58,6 +58,7 @@ pub(crate) fn run(args: &Doctor) -> Outcome {
     match &cluster {
         Some((mount, Ok(status))) => {
             findings.push(checks::health(status));
+            findings.extend(checks::transports(status));
             probes.extend(probe_workers(mount, status, &arguments, &host, &mut findings));
             findings.extend(nodes.iter().flat_map(|node| check_disks(mount, node)));
             findings.extend(checks::accounts(&probes));

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use kos_types::sizing::Sizing;
 use kos_types::{Error, Kind, Result, lock};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{IdleShardConnection, PendingShardResponse, ShardEndpoint, unexpected};
 use crate::peer::message::{
@@ -18,8 +17,18 @@ use crate::transport::tls_stream::TlsStream;
 impl ShardEndpoint {
     /// Converts any transport error to `TimedOut`. That kind tells callers that the node is only unreachable,
     /// and that its shards may still be intact.
-    pub(super) fn transport_error(&self, step: &str, e: &io::Error) -> Error {
+    pub(super) fn unreachable(&self, step: &str, e: &io::Error) -> Error {
         Error::new(Kind::TimedOut, format!("node {}: {step}: {e}", self.node.0))
+    }
+
+    /// Handles the failure of an open connection. If the client uses RDMA, it falls back to TCP.
+    pub(super) fn transport_error(&self, step: &str, e: &io::Error) -> Error {
+        self.transport.note_failure(&if is_timeout(e) {
+            "a request timed out".to_owned()
+        } else {
+            e.to_string()
+        });
+        self.unreachable(step, e)
     }
 
     /// Converts an error response from the node, adding the node's ID to the message.
@@ -66,10 +75,7 @@ impl PendingShardResponse {
     /// arrive or the connection has closed.
     #[must_use]
     pub fn wait(&self, time: Duration) -> bool {
-        let socket = self.stream.socket();
-        let time = Timespec { tv_sec: time.as_secs().cast_signed(), tv_nsec: time.subsec_nanos().into() };
-        // Treat an interrupted poll like an early timeout.
-        poll(&mut [PollFd::new(socket, PollFlags::IN)], Some(&time)).is_ok_and(|ready| ready > 0)
+        self.stream.await_records(time)
     }
 
     /// Reads the response, and stores its payload in `out`. The connection returns to the pool unless reading

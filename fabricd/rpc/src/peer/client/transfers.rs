@@ -1,4 +1,4 @@
-//! The shard transport over TCP. Reads are pipelined: they are sent in one write, and answered in order.
+//! The shard transport. Reads are pipelined: they are sent in one write, and answered in order.
 
 use std::io::Write;
 use std::time::{Duration, Instant};
