@@ -69,7 +69,7 @@ impl LeaderHandle {
         let consequence = match wanted.len() {
             2 if ready < 2 => "the loss of the leader would lose metadata",
             3.. if !self.can_fail_over() || ready < 3 => {
-                "the other machines could not replace a failed leader"
+                "if the leader failed now, no other machine could replace it"
             }
             _ => return None,
         };

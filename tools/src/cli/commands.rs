@@ -186,8 +186,8 @@ pub(crate) enum Command {
     ///
     /// The command shows the path's storage policies (the settings that you change with `kos set`), its redundancy and
     /// its cached copies. The placement and redundancy in the output are calculated from the current policies. Data
-    /// that was written before a policy changed can differ: it keeps its old layout until background compaction
-    /// rewrites it.
+    /// that was written before a policy changed can differ: background work recodes it, at once for a safer
+    /// policy and otherwise during compaction.
     Info(info::Info),
     /// Show how much space directories use
     ///
@@ -220,7 +220,7 @@ pub(crate) enum Command {
     /// Restore a file or directory from a snapshot
     ///
     /// If PATH still exists, the command first renames it to PATH.before-restore. The restored files share their data
-    /// with the snapshot, so they need no extra space.
+    /// with the snapshot, so they need extra space only if their policy is safer than the stored data.
     Restore(Restore),
     /// Create, list, delete, send and receive snapshots
     Snap(snap::Snap),

@@ -4,6 +4,7 @@ use super::commands::Args;
 use super::examples::{self, GROUPS};
 use super::help::EXIT_CODES;
 use clap::{Arg, Command, CommandFactory};
+use std::collections::BTreeMap;
 use std::path::Path;
 
 const PAGE: &str = "docs/reference/commands.md";
@@ -28,16 +29,20 @@ fn page() -> String {
         let links: Vec<String> = names.iter().map(|name| format!("[{name}](#kos-{name})")).collect();
         page += &format!("| {heading} | {} |\n", links.join(", "));
     }
+    let mut described = DescribedOptions::new();
     for (heading, names) in GROUPS {
         page += &format!("\n## {heading}\n");
         for name in *names {
-            page += &section(name, root.find_subcommand(name).expect("a command in a group"));
+            page += &section(name, root.find_subcommand(name).expect("a command in a group"), &mut described);
         }
     }
     page + &format!("\n## mount.kosfs\n\n```text\n{MOUNT_HELP}```\n")
 }
 
-fn section(name: &str, command: &Command) -> String {
+/// For each table row, the first command that has it.
+type DescribedOptions = BTreeMap<String, String>;
+
+fn section(name: &str, command: &Command, described: &mut DescribedOptions) -> String {
     let level = if name.contains(' ') { "####" } else { "###" };
     let about = command.get_long_about().or_else(|| command.get_about()).expect("a description").to_string();
     // The first line of the help text is a summary without a full stop. Add the full stop.
@@ -48,18 +53,33 @@ fn section(name: &str, command: &Command) -> String {
     let mut text =
         format!("\n{level} kos {name}\n\n{about}\n\n```text\n{}\n```\n", usage.trim_start_matches("Usage: "));
     if command.has_subcommands() {
-        let subsection =
-            |subcommand: &Command| section(&format!("{name} {}", subcommand.get_name()), subcommand);
+        let subsection = |subcommand: &Command| {
+            section(&format!("{name} {}", subcommand.get_name()), subcommand, described)
+        };
         let visible = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
         return text + &visible.map(subsection).collect::<String>();
     }
     let mut args: Vec<&Arg> =
         command.get_arguments().filter(|arg| !arg.is_hide_set() && arg.get_id() != "help").collect();
     args.sort_by_key(|arg| !arg.is_positional());
+    let mut repeated = BTreeMap::<String, Vec<String>>::new();
+    args.retain(|arg| {
+        let first = described.entry(row(arg)).or_insert_with(|| name.to_owned());
+        let Some(long) = arg.get_long().filter(|_| first != name) else { return true };
+        repeated.entry(first.clone()).or_default().push(format!("`--{long}`"));
+        false
+    });
     for group in args.chunk_by(|one, other| one.get_help_heading() == other.get_help_heading()) {
         text += &group[0].get_help_heading().map(|heading| format!("\n**{heading}**\n")).unwrap_or_default();
         text += "\n| Argument | Description |\n|---|---|\n";
         text.extend(group.iter().map(|arg| row(arg)));
+    }
+    for (first, options) in repeated {
+        text += &format!(
+            "\nOptions shared with [kos {first}](#kos-{}): {}.\n",
+            first.replace(' ', "-"),
+            options.join(", ")
+        );
     }
     let examples: Vec<String> =
         examples::of(name).map(|example| format!("# {}\n{}\n", example.comment, example.line)).collect();

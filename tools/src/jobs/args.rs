@@ -56,7 +56,7 @@ pub(crate) enum Command {
     /// Restart jobs from a checkpoint, on other machines if they have room
     ///
     /// Each running task receives the signal of the job's `checkpoint` key. When the task has exited, or the grace period
-    /// is over, the task is queued again. A job without that key restarts at once.
+    /// is over, the task is queued again. A Slurm script receives its `--signal`, and any other job restarts at once.
     Move(Move),
     /// Delete finished jobs, including their output and results
     Rm(Rm),
@@ -64,7 +64,7 @@ pub(crate) enum Command {
     Usage(Usage),
     /// List the compute kernels that jobs can run, with their versions
     ///
-    /// A compute kernel is a function in CUDA C, C or WebAssembly that kosfs runs directly on files.
+    /// A compute kernel is a function in CUDA C, OpenCL C, C or WebAssembly that kosfs runs directly on files.
     Kernels(MountSelector),
 }
 

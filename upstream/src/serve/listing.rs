@@ -45,7 +45,7 @@ fn import(dir: &LinkedDir, is_first: bool) -> Result<ListedPaths> {
                 )));
             }
             match import_folders(dir, &page.folders) {
-                // A leader of release 0.2.0 knows no folders. Those that contain files appear anyway.
+                // A leader of release 0.2.0 knows no folders. Folders that contain files appear anyway.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
                     dir.warn(&Error::from(error).context("empty folders are left out"))
                 }
