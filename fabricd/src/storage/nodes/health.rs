@@ -73,6 +73,8 @@ pub(crate) struct RemoteNode {
     rebuild_delay: Duration,
     outage: Mutex<Option<NodeOutage>>,
     transports: Mutex<Option<BTreeMap<String, String>>>,
+    /// Set once the node has answered that it uses only TCP, which cannot change until it restarts.
+    uses_only_tcp: AtomicBool,
     /// The moving average of the node's read latency, in microseconds.
     pub(super) read_latency_micros: AtomicU64,
     status: Mutex<ShardStatus>,
@@ -119,6 +121,7 @@ impl RemoteNode {
             rebuild_delay: rebuild_delay::configured()?,
             outage: Mutex::default(),
             transports: Mutex::default(),
+            uses_only_tcp: AtomicBool::new(false),
             read_latency_micros: AtomicU64::new(0),
             status: Mutex::default(),
             traffic: Mutex::default(),
@@ -332,7 +335,7 @@ impl RemoteNode {
                 self.note_restart(status);
                 let before = std::mem::replace(&mut *lock(&self.status), status);
                 let is_known = self.is_reachable() && before.incarnation == status.incarnation;
-                if !is_known || lock(&self.transports).is_some() {
+                if !is_known || !self.uses_only_tcp.load(Ordering::Relaxed) {
                     self.poll_transports();
                 }
                 if is_known {
@@ -356,12 +359,15 @@ impl RemoteNode {
     }
 
     fn poll_transports(&self) {
-        match self.client.describe(MachinePart::Transports, SHORT_TIMEOUT) {
+        let answer = self.client.describe(MachinePart::Transports, SHORT_TIMEOUT);
+        if answer.as_ref().is_err_and(|e| e.kind() == Kind::TimedOut) {
             // Keep the last report, and ask again at the next poll.
-            Err(e) if e.kind() == Kind::TimedOut => _ = lock(&self.transports).get_or_insert_default(),
-            // Older releases reject this query, and use only TCP.
-            text => *lock(&self.transports) = text.ok().and_then(|text| serde_json::from_str(&text).ok()?),
+            return self.uses_only_tcp.store(false, Ordering::Relaxed);
         }
+        // Older releases reject this query, and use only TCP.
+        let transports = answer.ok().and_then(|text| serde_json::from_str(&text).ok()?);
+        self.uses_only_tcp.store(transports.is_none(), Ordering::Relaxed);
+        *lock(&self.transports) = transports;
     }
 
     /// Fails if a node that has just returned is too old, or belongs to a separately recovered cluster. Both

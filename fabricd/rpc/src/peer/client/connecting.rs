@@ -18,6 +18,9 @@ use crate::transport::tls_stream::TlsStream;
 
 /// The TCP connect timeout. It allows for one lost packet.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the first round trip over RDMA may take. If the network drops RDMA packets, a write then has enough time
+/// left to finish over TCP.
+const RDMA_TEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Decides whether the connections to one node use RDMA.
 #[derive(Debug, Default)]
@@ -98,7 +101,11 @@ impl ShardClient {
             other => return Err(unexpected(&other)),
         }
         // Queue pairs connect without sending a packet, so only a round trip shows that the network carries RDMA.
-        call(ShardRequest::Zeros(0)).map(drop)
+        let (socket, limit) = (stream.socket(), detection_time(RDMA_TEST_TIMEOUT));
+        let timeout = socket.read_timeout().map_err(failed)?;
+        socket.set_read_timeout(Some(limit)).map_err(failed)?;
+        call(ShardRequest::Zeros(0))?;
+        socket.set_read_timeout(timeout).map_err(failed)
     }
 
     fn exchange(&self, stream: &TlsStream, request: &ShardRequest) -> Result<ShardOutcome> {

@@ -44,7 +44,13 @@ impl ShardTransport for ShardClient {
     }
 
     fn close_idle(&self, age: Duration) {
-        lock(&self.endpoint.idle).retain(|idle| idle.since.elapsed() < age);
+        let expired: Vec<_> =
+            lock(&self.endpoint.idle).extract_if(.., |idle| idle.since.elapsed() >= age).collect();
+        // An adapter can take milliseconds to destroy each queue pair, and the caller also serves leases. If no thread
+        // can start, `spawn` drops the connections here.
+        if expired.iter().any(|idle| idle.stream.uses_rdma()) {
+            drop(std::thread::Builder::new().name("rdma-close".into()).spawn(move || drop(expired)));
+        }
     }
 }
 

@@ -212,7 +212,8 @@ impl QueuePair {
             sgid_index: self.port.gid_index,
             hop_limit: HOP_LIMIT,
             dlid: peer.lid,
-            is_global: self.port.is_ethernet.into(),
+            // RoCE and some virtual InfiniBand ports require a global route header, and all other ports accept one.
+            is_global: 1,
             port_num: self.port.number,
             ..Route::default()
         };
