@@ -201,6 +201,7 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     }
     let was_gone = resumes && backend.devices().iter().any(|device| is_disconnected(device));
     let hand_over = hand_over(&fs, &backend);
+    let device = Arc::downgrade(&backend.primary_device());
     let backend_ended = serve(backend, ended)?;
     let connection = match fs.arena.server() {
         // The mount was unmounted or aborted, and its number may belong to another mount by now.
@@ -220,6 +221,7 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     Ok(Mounted {
         dir: options.dir.clone(),
         connection,
+        device,
         abort: connection.and_then(|connection| attach::AbortHandle::open(connection).ok()),
         write_back: Arc::new({
             let (fs, caches) = (Arc::clone(&fs), Arc::clone(&caches));

@@ -1,12 +1,14 @@
 //! The handle of a running mount. The daemon uses it to flush, to unmount, and to empty the caches when a
 //! second mount joins the filesystem.
 
+use std::collections::HashSet;
 use std::fmt;
 use std::fs::File;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::Duration;
 
@@ -29,7 +31,7 @@ pub(super) type Flush = dyn Fn(Option<u32>) -> Result<()> + Send + Sync;
 pub(super) type HandOver = dyn Fn(Duration, &dyn Fn(Inherited) -> Error) -> Error + Send + Sync;
 /// A function that adds virtual control files to the mount. It skips paths that already exist.
 /// Its second argument has the names of all directories to hide.
-pub type AddControl = dyn Fn(Vec<ControlFile>, std::collections::HashSet<String>) + Send + Sync;
+pub type AddControl = dyn Fn(Vec<ControlFile>, HashSet<String>) + Send + Sync;
 
 /// A safety margin that is used when a second mount joins the filesystem. This mount then waits for the
 /// kernel's cached names and attributes to expire, and adds the margin to that wait.
@@ -50,6 +52,7 @@ pub struct Mounted {
     /// The FUSE connection number, as listed in fusectl. `None` if the connection had already ended when this
     /// process took over.
     pub(super) connection: Option<u32>,
+    pub(super) device: Weak<OwnedFd>,
     /// The handle for aborting the FUSE connection. `None` if fusectl was not available when the mount
     /// started.
     pub(super) abort: Option<AbortHandle>,
@@ -210,6 +213,12 @@ impl Mounted {
         };
         gone?;
         self.finish()
+    }
+
+    /// Whether the kernel has ended the connection. Requests may still be running.
+    #[must_use]
+    pub fn is_disconnected(&self) -> bool {
+        self.device.upgrade().is_none_or(|device| super::is_disconnected(&device))
     }
 
     /// Returns false if the directory is known not to show this mount. Sends no FUSE request.

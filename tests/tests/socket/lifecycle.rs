@@ -36,6 +36,25 @@ fn a_second_mount_shows_the_same_tree() {
 }
 
 #[test]
+fn detached_mount_exits_although_a_release_waits_for_the_leader() {
+    let mut daemon = Daemon::start();
+    let second = SecondMount::mount(&daemon);
+    let pid = mount_pid(&daemon).as_raw_nonzero();
+    let root = File::open(second.dir()).expect("opens");
+    let file = File::create(second.mem().join("file")).expect("creates");
+    file.sync_all().expect("syncs");
+    second.umount(true);
+    daemon.stop();
+    drop(file);
+    // The kernel sends RELEASE in the background, and `root` keeps the connection open meanwhile.
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    drop(root);
+    kos_tests::wait_for("the exit", || {
+        fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default().is_empty()
+    });
+}
+
+#[test]
 fn unmount_removes_session_records() {
     let mut daemon = Daemon::start();
     let records = |daemon: &Daemon| {

@@ -31,6 +31,8 @@ use crate::{control, history, report};
 
 /// How long a mount waits to connect to the local daemon, which may still be starting.
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
+/// How often the main loop checks whether the kernel has ended the FUSE connection.
+const CONNECTION_CHECK_PERIOD: Duration = Duration::from_secs(1);
 
 type Outcome<T = ()> = Result<T, String>;
 
@@ -236,7 +238,14 @@ fn serve(args: &MountArgs, client: &Arc<Client>, startup: MountStartup) -> Outco
     let _reports = report::start(Arc::clone(client));
     let _history = history::start(Arc::clone(client));
     let stopped = loop {
-        let event = event.recv();
+        let event = event.recv_timeout(CONNECTION_CHECK_PERIOD);
+        if matches!(event, Err(mpsc::RecvTimeoutError::Timeout)) {
+            // A request that waits for the leader delays `Unmounted`, so that wait must be limited now.
+            if mounted.is_disconnected() {
+                client.begin_stopping();
+            }
+            continue;
+        }
         if !matches!(event, Ok(MountEvent::Upgrade)) {
             client.begin_stopping();
         }
