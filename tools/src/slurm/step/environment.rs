@@ -51,6 +51,14 @@ pub(super) fn localize(launch: &mut Launch, own: Environment) {
     }
 }
 
+/// Whether `SLURM_STEP_ID` would keep a single Open MPI 4 process from starting on this machine. With that variable,
+/// Open MPI expects `srun` to connect its processes, and aborts.
+pub(super) fn must_hide_step_id(environment: &Environment) -> bool {
+    let value = |name| environment.get(OsStr::new(name));
+    value("SLURM_STEP_NUM_TASKS").is_some_and(|tasks| tasks == "1")
+        && value("PATH").is_some_and(|path| env::split_paths(path).any(|dir| dir.join("orted").exists()))
+}
+
 /// Formats counts as Slurm does, such as `2(x3),1` for 2, 2, 2 and 1.
 fn run_lengths(counts: &[usize]) -> String {
     let run = |run: &[usize]| {
@@ -77,7 +85,7 @@ pub(crate) fn node_variables(
     set("SLURM_JOB_ID SLURM_JOBID", &job.slurm_id());
     set("SLURM_NODELIST SLURM_JOB_NODELIST", &job.hosts.join(","));
     set("SLURM_JOB_NUM_NODES", &job.hosts.len());
-    set("SLURM_STEPID", &step.id);
+    set("SLURM_STEP_ID SLURM_STEPID", &step.id);
     set("SLURM_STEP_NODELIST", &hosts.join(","));
     set("SLURM_STEP_NUM_NODES", &hosts.len());
     set("SLURM_STEP_NUM_TASKS", &plan.tasks);
@@ -100,13 +108,6 @@ pub(crate) fn node_variables(
     }
     if plan.request.gpus.is_some() {
         set("SLURM_GPUS_ON_NODE", &share.gpus.len());
-    }
-    // This variable makes Open MPI 4 abort, because it then expects `srun` to connect its processes. That is better
-    // than several unconnected copies, but a single process must be able to start. No setting of Open MPI allows both.
-    let has_open_mpi =
-        env::split_paths(&env::var_os("PATH").unwrap_or_default()).any(|dir| dir.join("orted").exists());
-    if plan.tasks > 1 || !has_open_mpi {
-        set("SLURM_STEP_ID", &step.id);
     }
     variables
 }

@@ -115,6 +115,9 @@ fn command(launch: &Launch, task: &TaskLaunch) -> Command {
     let mut command = Command::new(&launch.command[0]);
     command.args(&launch.command[1..]).current_dir(&launch.directory);
     command.env_clear().envs(&launch.environment).envs(task.variables.iter().cloned());
+    if super::environment::must_hide_step_id(&launch.environment) {
+        command.env_remove("SLURM_STEP_ID");
+    }
     for name in GPU_LISTS {
         if let Some((own, all)) = task.gpus.as_ref().zip(launch.environment.get(OsStr::new(name))) {
             let all = all.to_string_lossy();
