@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kos_core::upstream::LinkRecord;
 use kos_core::{MetadataRead, Overlay, keys, read};
@@ -99,6 +99,8 @@ pub(crate) struct NodeState {
 
 /// How often a pinned write makes room for itself. Concurrent writers can take the room that it has just made.
 const EVICTIONS_MAX: u32 = 16;
+/// No further eviction starts after this time, so that the write ends before the mount stops waiting for it.
+const EVICTIONS_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// An operation that is waiting to be committed to the metadata store.
 pub(crate) struct Proposal {
@@ -322,16 +324,15 @@ impl NodeState {
         // stripe behind.
         self.db.check_writable()?;
         let id = self.ids.next(|| self.open_batch())?;
-        for evictions in 0.. {
-            match self.stripes.write(id, policy, data) {
-                Err(e)
-                    if e.kind() == Kind::NoSpace && policy.pin == Pin::Ram && evictions < EVICTIONS_MAX =>
-                {
-                    self.evict_from_memory(Share::NONE, coded(policy, data.len() as u64))?;
-                }
-                Err(e) => return Err(e),
-                Ok(()) => break,
+        let (began, mut evictions) = (Instant::now(), 0);
+        while let Err(e) = self.stripes.write(id, policy, data) {
+            let may_evict =
+                evictions == 0 || evictions < EVICTIONS_MAX && began.elapsed() < EVICTIONS_TIME_MAX;
+            if !(e.kind() == Kind::NoSpace && policy.pin == Pin::Ram && may_evict) {
+                return Err(e);
             }
+            self.evict_from_memory(Share::NONE, coded(policy, data.len() as u64))?;
+            evictions += 1;
         }
         Ok(self.stripes.protect(id, data, || self.ids.next(|| self.open_batch())))
     }

@@ -132,9 +132,12 @@ async fn login(caller: HttpCaller, Query(LoginParams { key }): Query<LoginParams
     caller.with_login(key).handle(ConsoleRequest::Login).await
 }
 
-async fn wrong_method(caller: HttpCaller) -> Response {
-    let text = "This route does not accept this method. /api/openapi.json lists all routes.";
-    caller.respond(HttpError::new(axum::http::StatusCode::METHOD_NOT_ALLOWED, text).json())
+async fn wrong_method(caller: HttpCaller, uri: Uri) -> Response {
+    let error = HttpError::new(
+        axum::http::StatusCode::METHOD_NOT_ALLOWED,
+        "This address does not accept this method.",
+    );
+    caller.respond(if uri.path().starts_with("/api/") { error.json() } else { pages::error_page(&error) })
 }
 
 async fn not_found(caller: HttpCaller, uri: Uri) -> Response {

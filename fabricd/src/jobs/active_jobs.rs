@@ -43,7 +43,7 @@ pub(super) struct ActiveJob {
     /// The tasks that await a retry, each with its earliest start time in milliseconds since 1970.
     retries: BTreeMap<u32, u64>,
     /// Running tasks that were cancelled individually, rather than with the whole job.
-    /// A task that is being moved has the seconds that it gets for its checkpoint.
+    /// A task that is being moved has the deadline of its checkpoint, in seconds since 1970.
     pub(super) cancelled: BTreeMap<u32, Option<i64>>,
     /// The tasks that must still be told to serve steps.
     pub(super) entered: BTreeSet<u32>,

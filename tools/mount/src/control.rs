@@ -76,6 +76,7 @@ pub(crate) fn watch_for_new_files(
 ) {
     thread::spawn(move || {
         let (mut known, mut refreshed, mut has_grown) = (None, Instant::now(), false);
+        let mut hidden = HashSet::new();
         loop {
             let term = client.session().map(|(_, term)| term).ok();
             let is_due = has_grown || refreshed.elapsed() >= REFRESH_PERIOD;
@@ -86,8 +87,10 @@ pub(crate) fn watch_for_new_files(
             {
                 let mut shown = lock(&shown);
                 let departed = &job_machines(&shown) - &job_machines(&new);
+                // A new leader does not list a machine until that machine has reconnected.
+                hidden = if term == known { departed } else { &departed & &hidden };
                 new.retain(|info| shown.iter().all(|old| old.path != info.path));
-                add(files(&client, &data_dir, &new), departed);
+                add(files(&client, &data_dir, &new), hidden.clone());
                 has_grown = !new.is_empty();
                 if reconnects {
                     refreshed = Instant::now();

@@ -40,11 +40,12 @@ pub(crate) enum Command {
     /// address and the token. Root on a joined machine has root access to all files, unless the token was created with
     /// `kos init --share`.
     Join(Join),
-    /// Make this machine the leader after a permanent loss of quorum
+    /// Restart the cluster after a permanent loss of quorum
     ///
     /// A cluster elects a new leader automatically as long as it has a quorum, a majority of its metadata replicas. Use
     /// this command when so many machines are lost that no quorum is left, and only if you know that those machines are
-    /// not running. Data that was stored only on those machines is missing afterwards.
+    /// not running. The cluster continues from the newest reachable replica. Data that was stored only on the lost
+    /// machines is missing afterwards, and is set aside if they return.
     Recover(Recover),
     /// Permanently remove a machine from the cluster
     ///

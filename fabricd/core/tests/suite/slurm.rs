@@ -148,6 +148,17 @@ fn requeued_task_restarts() {
     assert_eq!((over.state, over.tasks.requeued), (JobState::Failed, 0));
 }
 
+/// A new leader knows only the task's record, so the record must not restart the grace period.
+#[test]
+fn moved_task_records_the_end_of_its_grace_period() {
+    let mut fs = start();
+    let id = closed(&mut fs, "x", PLAIN);
+    begin_task(&mut fs, id, 0).expect("begins");
+    run(&mut fs, JobOp::Move { id, task: None, grace_secs: 60 }).expect("runs");
+    let record = task(&fs.tables, id, 0).expect("reads").expect("runs");
+    assert_eq!(kos_core::job::requests::move_deadline(&record), Some(fs.clock + 60));
+}
+
 #[test]
 fn finished_attempts_are_accounted_by_month() {
     let mut fs = start();
