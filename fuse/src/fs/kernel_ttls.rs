@@ -1,6 +1,6 @@
 //! Chooses how long the kernel may cache names and attributes (their TTL) while other mounts exist. A reply
 //! gets a nonzero TTL only while the mount holds the inode's *read lease*. That lease is the leader's
-//! permission to cache the inode's metadata.
+//! permission to cache the inode's metadata. `private_ttls` has the one exception.
 //!
 //! A cached name can become stale before its TTL ends. The mount then keeps the kernel from using the name,
 //! as follows. Before the kernel resolves a name, it needs the directory's attributes for a permission check
@@ -40,9 +40,15 @@ impl<F: Fabric> Fs<F> {
         &self,
         (attr, counts): (&Attr, bool),
         thread: u32,
-        mut grants: impl FnMut(&mut TtlTracker, Instant) -> bool,
+        mut grants: impl FnMut(&mut TtlTracker, Instant, &Attr) -> bool,
     ) -> Duration {
         let sweeps = &self.leases.sweeps;
+        if attr.kind == FileKind::Dir
+            && sweeps.with_ttls(|ttls, now| ttls.is_busy(now, attr.ino))
+            && self.controls_dir(attr.ino)
+        {
+            return self.private_dir_ttl(attr, thread, grants);
+        }
         let is_busy = sweeps.with_ttls(|ttls, now| {
             ttls.note_reply(now, thread, attr, counts);
             ttls.is_busy(now, attr.ino)
@@ -52,7 +58,7 @@ impl<F: Fabric> Fs<F> {
         // the leader would recall that lease immediately.
         if !is_busy && !self.leases.is_writable(attr.ino) && !self.has_volatile_attrs(attr) {
             self.fabric.with_read_lease(attr, &mut |remaining| {
-                if sweeps.with_ttls(&mut grants) {
+                if sweeps.with_ttls(|ttls, now| grants(ttls, now, attr)) {
                     ttl = remaining.min(TTL_MAX);
                 }
             });
@@ -74,7 +80,7 @@ impl<F: Fabric> Fs<F> {
         // A request for a sealed file may run without a lease on the contents, and the file may be unsealed meanwhile.
         let needs_lease = self.is_client_mount && attr.kind == FileKind::File && !attr.sealed;
         let may = may && (!needs_lease || self.holds_lease(&whole_file(attr.ino, Mode::Shared)));
-        let grants = |ttls: &mut TtlTracker, _| may && ttls.grant_attr_ttl(attr);
+        let grants = |ttls: &mut TtlTracker, _, attr: &Attr| may && ttls.grant_attr_ttl(attr);
         self.uses_leased_ttls(attr.ino).then(|| self.grant_ttl((attr, size_accepted), thread, grants))
     }
 
@@ -88,8 +94,7 @@ impl<F: Fabric> Fs<F> {
         size_accepted: bool,
     ) -> Duration {
         if InodeDomain::of(dir) == InodeDomain::Control {
-            // Allow the longest caching time, because the entries of control directories, such as the mount's
-            // root, never change.
+            // Allow the longest caching time, because a name in a control directory always keeps its inode.
             return TTL_MAX;
         }
         self.note_entry_reply((dir, name), attr);
@@ -97,7 +102,7 @@ impl<F: Fabric> Fs<F> {
         // `size_accepted` is false. The reply must then wait until another thread has told the kernel that
         // the file has grown.
         let may = size_accepted && self.expires_names.load(Ordering::Relaxed);
-        self.grant_ttl((attr, size_accepted), thread, |ttls, now| {
+        self.grant_ttl((attr, size_accepted), thread, |ttls, now, _| {
             // Check the name cache again, because the directory's lease may have been recalled since the
             // lookup.
             may && self.is_name_cached((dir, name), attr.ino)

@@ -346,7 +346,10 @@ impl CacheThreads {
         let (fabric, sweeps) = (Arc::clone(&fs.fabric), Arc::clone(&fs.leases.sweeps));
         let revoke_ttls = Box::new(move || {
             fabric.on_read_lease_end(None);
-            sweeps.revoke(|ttls, now| ttls.read_lease_ended(now, TREE));
+            sweeps.revoke(|ttls, now| {
+                ttls.is_handing_over = true;
+                ttls.read_lease_ended(now, TREE)
+            });
             sweeps.set_kernel(None);
         });
         let mut threads = Self {
@@ -356,8 +359,13 @@ impl CacheThreads {
             revoke_ttls,
         };
         if fs.is_client_mount {
-            let [runner, listener] = [(); 2].map(|()| Arc::clone(&fs.leases.sweeps));
+            let [runner, listener, revoker] = [(); 3].map(|()| Arc::clone(&fs.leases.sweeps));
             runner.set_kernel(Some(Arc::clone(&kernel)));
+            fs.leases.names.listener.get_or_init(|| {
+                Box::new(move |ino, outdated| {
+                    revoker.revoke(|ttls, now| ttls.end_private(now, ino, outdated))
+                })
+            });
             threads.spawn("sweeps", move || runner.run())?;
             let own = Arc::clone(fs);
             let on_lease_end = move |ino| {

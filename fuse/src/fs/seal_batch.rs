@@ -91,7 +91,10 @@ impl<F: Fabric + 'static> Fs<F> {
             ops.push(Op::SetXattr { ino, name: SEAL.to_vec(), value: SEALED.to_vec(), mode: XattrMode::Any });
             checked.push(attr);
         }
-        for (reply, attr) in self.fabric.propose_all(ops).into_iter().zip(checked) {
+        let replies = self.fabric.propose_all(ops);
+        // The kernel sees only a change of the directory, but may have cached the attributes of a new file.
+        checked.iter().for_each(|attr| self.leases.names.forget_attr(attr.ino));
+        for (reply, attr) in replies.into_iter().zip(checked) {
             reply?;
             self.prefetch_to_gpu(attr.ino);
             if attr.size >= SEALED_CACHE_FILE_BYTES_MIN {

@@ -11,14 +11,15 @@ use kos_types::{Attr, Ino, lock};
 
 /// The creating thread and initial attributes of each new file. Entries last only while the file is open.
 #[derive(Default)]
-pub(crate) struct JustCreated(Mutex<HashMap<Ino, (u32, Attr)>>);
+pub(crate) struct JustCreated(Mutex<HashMap<Ino, (u32, (Attr, bool))>>);
 
 impl JustCreated {
-    pub(crate) fn add(&self, thread: u32, attr: &Attr) {
+    /// `is_private` says that no other mount can know the file yet. `take` returns it with the attributes.
+    pub(crate) fn add(&self, thread: u32, attr: &Attr, is_private: bool) {
         // Skip thread ID 0, which does not identify a thread. The kernel reports it for all threads outside
         // the mount's PID namespace.
         if thread != 0 {
-            lock(&self.0).insert(attr.ino, (thread, attr.clone()));
+            lock(&self.0).insert(attr.ino, (thread, (attr.clone(), is_private)));
         }
     }
 
@@ -26,8 +27,8 @@ impl JustCreated {
     ///
     /// The saved attributes are always removed, even if a different thread asks. That thread may be about to
     /// modify the file, which would make them stale.
-    pub(crate) fn take(&self, ino: Ino, thread: u32) -> Option<Attr> {
-        lock(&self.0).remove(&ino).filter(|(maker, _)| *maker == thread).map(|(_, attr)| attr)
+    pub(crate) fn take(&self, ino: Ino, thread: u32) -> Option<(Attr, bool)> {
+        lock(&self.0).remove(&ino).filter(|(maker, _)| *maker == thread).map(|(_, file)| file)
     }
 
     pub(crate) fn forget(&self, ino: Ino) {

@@ -28,12 +28,18 @@ fn mounted(backend: &str) -> (Daemon, SecondMount, Pid) {
 /// Stats the paths repeatedly until the kernel has cached them. To check, it pauses the mount process: a stat
 /// can then finish only from the kernel's cache.
 fn until_cached(process: Pid, paths: &[PathBuf]) {
+    until_cached_after(process, paths, || {});
+}
+
+/// Like `until_cached`, but calls `prepare` before each attempt.
+fn until_cached_after(process: Pid, paths: &[PathBuf], mut prepare: impl FnMut()) {
     let poll = || paths.iter().for_each(|path| _ = fs::metadata(path).expect("stat"));
     let is_stopped = |task: fs::DirEntry| {
         fs::read_to_string(task.path().join("status")).map_or(true, |text| text.contains("State:\tT"))
     };
     let tasks = format!("/proc/{}/task", process.as_raw_nonzero());
     wait_for("an answer of the kernel", || {
+        prepare();
         (0..300).for_each(|_| poll());
         let stopped = SuspendedProcess::new(process);
         wait_for("the process to pause", || fs::read_dir(&tasks).expect("threads").flatten().all(is_stopped));
@@ -111,6 +117,58 @@ fn kernel_cache_hits_need_no_mount_and_are_never_stale() {
         }
         shut_down(all);
     }
+}
+
+#[test]
+fn private_directory_is_cached_while_it_is_filled_and_is_never_stale() {
+    let all = mounted("dev");
+    let more: [Change; 3] = [
+        ("create", |dir| fs::write(dir.join("a/sub/new"), b"").expect("write")),
+        ("setxattr", |dir| {
+            rustix::fs::setxattr(dir.join("a/sub"), "user.a", b"1", XattrFlags::empty()).expect("setxattr")
+        }),
+        ("remove the tree", |dir| fs::remove_dir_all(dir.join("a/sub")).expect("removes")),
+    ];
+    for (by, (what, change)) in CHANGES.into_iter().chain(more).flat_map(|change| [(0, change), (1, change)])
+    {
+        let what = format!("{what} by {by}");
+        let (dirs, mut numbers) = (create_cached_tree(&all, &what), 0..);
+        let sub = dirs[1].join("a/sub");
+        until_cached_after(all.2, std::slice::from_ref(&sub), || {
+            numbers
+                .by_ref()
+                .take(40)
+                .for_each(|number| fs::write(sub.join(number.to_string()), b"").expect("write"));
+        });
+        change(&dirs[by]);
+        // Look before the other mount does, because its recall would hide a missing invalidation.
+        assert_eq!(stat_fields(&sub), stat_fields(&dirs[0].join("a/sub")), "{what}");
+        assert_same(&dirs, &what);
+    }
+    shut_down(all);
+}
+
+#[test]
+fn cached_attributes_of_a_new_file_follow_every_change() {
+    let all = mounted("dev");
+    let changes: [fn(&Path) -> std::io::Result<()>; 4] = [
+        |path| fs::write(path, b"data"),
+        |path| fs::set_permissions(path, Permissions::from_mode(0o400)),
+        |path| fs::hard_link(path, path.with_extension("link")),
+        |path| fs::remove_file(path),
+    ];
+    for (number, (by, change)) in
+        changes.into_iter().flat_map(|change| [(0, change), (1, change)]).enumerate()
+    {
+        let dirs = [all.0.mem(), all.1.mem()].map(|mem| mem.join(number.to_string()));
+        fs::create_dir(&dirs[1]).expect("mkdir");
+        let file = File::create(dirs[1].join("file")).expect("create");
+        let fields = || file.metadata().map(|it| (it.len(), it.mode(), it.nlink())).expect("fstat");
+        let before = fields();
+        change(&dirs[by].join("file")).expect("changes");
+        assert_ne!(fields(), before, "change {number}");
+    }
+    shut_down(all);
 }
 
 #[test]

@@ -25,6 +25,7 @@ mod ring;
 mod ring_router;
 mod serve;
 mod slow;
+mod standby;
 mod threads;
 mod unanswered;
 

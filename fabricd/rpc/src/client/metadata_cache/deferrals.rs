@@ -29,9 +29,14 @@ impl Deferrals {
 impl MetadataCache {
     /// Returns the settings of a file that `uid` creates in `dir`, or `None` if the create must not be deferred.
     pub(crate) fn settings_for_create(&self, now: u64, dir: Ino, uid: u32) -> Option<InheritedSettings> {
+        self.deferral(now, dir).and_then(|(owner, settings)| (owner == uid).then_some(settings))
+    }
+
+    /// Returns the user who may defer creates in `dir`, and the settings of the new files.
+    pub(crate) fn deferral(&self, now: u64, dir: Ino) -> Option<(u32, InheritedSettings)> {
         let &(owner, settings, age) = self.deferrals.0.get(&dir)?;
         let is_current = age.generation == self.settings_generation && now < age.time + UNLEASED_LIFETIME;
-        (is_current && owner == uid && self.is_live(now)).then_some(settings)
+        (is_current && self.is_live(now)).then_some((owner, settings))
     }
 
     /// Extends a directory's permission to a subdirectory whose own creation is deferred.
