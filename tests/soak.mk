@@ -125,7 +125,8 @@ soak-smartd:
 		dpkg-deb -x smartmontools_*.deb smartmontools && rm smartmontools_*.deb
 	@$(STEP) smartd $(MACHINES) QEMU_OPTIONS='-device nvme,drive=spare,serial=1,smart_critical_warning=4' $(GUEST) tests/platforms/smartd.sh
 
-soak-debian-kernel:
+soak-debian-kernel: test-programs
+	@$(STEP) debian-page-cache $(MACHINES) $(GUEST) "$$(ls -t $$(find "$(BIN)/deps" -name 'socket-*' -executable -size +0) | head -n 1)" --test-threads 1 page_cache::
 	@$(STEP) debian-kernel $(MACHINES) $(GUEST) tests/platforms/kernel.sh pjdfstest fsx
 	@$(STEP) no-avx2 $(MACHINES) QEMU_OPTIONS='-cpu Nehalem' $(GUEST) tests/platforms/kernel.sh
 
