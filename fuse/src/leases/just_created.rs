@@ -9,9 +9,15 @@ use std::sync::Mutex;
 
 use kos_types::{Attr, Ino, lock};
 
-/// The creating thread and initial attributes of each new file. Entries last only while the file is open.
+struct NewFile {
+    creating_thread: u32,
+    attr: Attr,
+    is_private: bool,
+}
+
+/// The initial attributes of each new file. Entries last only while the file is open.
 #[derive(Default)]
-pub(crate) struct JustCreated(Mutex<HashMap<Ino, (u32, (Attr, bool))>>);
+pub(crate) struct JustCreated(Mutex<HashMap<Ino, NewFile>>);
 
 impl JustCreated {
     /// `is_private` says that no other mount can know the file yet. `take` returns it with the attributes.
@@ -19,7 +25,8 @@ impl JustCreated {
         // Skip thread ID 0, which does not identify a thread. The kernel reports it for all threads outside
         // the mount's PID namespace.
         if thread != 0 {
-            lock(&self.0).insert(attr.ino, (thread, (attr.clone(), is_private)));
+            lock(&self.0)
+                .insert(attr.ino, NewFile { creating_thread: thread, attr: attr.clone(), is_private });
         }
     }
 
@@ -28,7 +35,8 @@ impl JustCreated {
     /// The saved attributes are always removed, even if a different thread asks. That thread may be about to
     /// modify the file, which would make them stale.
     pub(crate) fn take(&self, ino: Ino, thread: u32) -> Option<(Attr, bool)> {
-        lock(&self.0).remove(&ino).filter(|(maker, _)| *maker == thread).map(|(_, file)| file)
+        let file = lock(&self.0).remove(&ino).filter(|file| file.creating_thread == thread)?;
+        Some((file.attr, file.is_private))
     }
 
     pub(crate) fn forget(&self, ino: Ino) {
