@@ -1,4 +1,4 @@
-"""Fixed sequences of steps, in each of which release 0.2.0 lost data or stopped serving it."""
+"""Fixed sequences of steps, in each of which release 0.2.0 lost data, stopped serving it, or reported a wrong health."""
 
 import time
 from collections.abc import Callable
@@ -142,6 +142,21 @@ def leader_fails_while_a_follower_is_full(files: FileSteps) -> None:
     leader = files.site.leading()
     with faults.full_disk(files.site, leader % 3 + 1):
         read_without(files, leader)
+
+
+@case
+def machine_dies_with_deleted_files_open(files: FileSteps) -> None:
+    """The files have no parity, and nobody can delete them again, so their loss must not degrade the health."""
+    grow(files, 3)
+    paths = [f"bare/file-{number}" for number in range(6)]
+    for path in paths:
+        files.write(path, SIZE).run()
+    opens = " ".join(f"{10 + number}</kos/mem/{path}" for number, path in enumerate(paths))
+    files.site.expect(3, f"setsid -f sleep 1000 {opens} >/dev/null 2>&1")
+    files.delete(paths)
+    files.snapshot().run()
+    with faults.dead_machine(files.site, 3):
+        pass
 
 
 @case

@@ -9,6 +9,7 @@ use kos_types::{Result, lock};
 
 use super::pace::{Pace, Rates};
 use crate::committer::NodeState;
+use crate::storage::deleted_data;
 use crate::storage::redundancy::Redundancy;
 use crate::sync::thread::{Stop, Worker};
 
@@ -30,7 +31,7 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
                 node.stripes.defects.unpark();
                 if let Err(e) = recount_lost(&node) {
                     kos_types::log!(
-                        "fabricd: cannot list the stripes of snapshots: {e}; retrying in {RETRY:?}"
+                        "fabricd: cannot list the stripes of deleted data: {e}; retrying in {RETRY:?}"
                     );
                 }
                 tried = Instant::now();
@@ -41,12 +42,13 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     })
 }
 
-/// Updates the reported number of lost stripes. The count leaves out stripes that are referenced only by
-/// automatic snapshots. Such stripes hold deleted or overwritten data, so their loss affects no current file.
+/// Updates the reported number of lost stripes. The count leaves out the stripes that hold only deleted data.
 fn recount_lost(node: &NodeState) -> Result<()> {
-    if node.stripes.defects.has_lost() {
-        let held = kos_core::auto_snapshots::reclaimable_space(&*node.db)?;
-        node.stripes.defects.set_uncounted(held.stripes.into_iter().map(|(_, id, _)| id));
+    let defects = &node.stripes.defects;
+    if defects.has_lost() {
+        defects.set_uncounted(
+            deleted_data::lost_stripes(&node.db.frozen(), |id| defects.is_lost(id))?.into_iter(),
+        );
     }
     Ok(())
 }

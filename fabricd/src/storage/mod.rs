@@ -29,6 +29,7 @@ pub(crate) mod balance;
 pub(crate) mod cache_coordinator;
 pub(crate) mod cache_dirs;
 mod degraded;
+pub(crate) mod deleted_data;
 pub(crate) mod eviction;
 mod machines;
 pub(crate) mod memory_shares;

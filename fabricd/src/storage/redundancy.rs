@@ -186,7 +186,7 @@ struct DefectTable {
     counts: Redundancy,
     /// Element `n` counts the under-replicated stripes that can lose exactly `n` more shards.
     by_spare: Vec<u64>,
-    /// Lost stripes that only automatic snapshots still reference. No current file needs them, so they are
+    /// Lost stripes that hold only deleted data (see `deleted_data`). No current file needs them, so they are
     /// left out of the statistics in the `counts` field.
     uncounted: BTreeSet<StripeId>,
     /// Stripes whose loss does not affect the cluster's health, because only files in cache directories use
