@@ -244,6 +244,9 @@ static void prepare(enum setup setup) {
     if (setup == NO_SETUP) return;
     int fd = open_file(target, O_RDONLY);
     CHECK((errno = posix_fadvise(fd, 0, 0, POSIX_FADV_DONTNEED)) == 0);
+    // A hypervisor may provide memory only at its first use, which would slow whichever filesystem reads first.
+    void *spare = mmap(NULL, total_bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_POPULATE, -1, 0);
+    CHECK(spare != MAP_FAILED && munmap(spare, total_bytes) == 0);
     if (setup >= MAP) CHECK((mapping = mmap(NULL, total_bytes, PROT_READ, MAP_SHARED, fd, 0)) != MAP_FAILED);
     if (setup == MAP_WITHOUT_READ_AHEAD) CHECK(madvise(mapping, total_bytes, MADV_RANDOM) == 0);
     close(fd);
