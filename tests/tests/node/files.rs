@@ -473,6 +473,8 @@ fn clone_uses_no_space_and_inode_numbers_are_not_reused() {
     let [path, copy] = ["one", "copy"].map(|name| daemon.mem().join(name));
     fs::write(&path, &data).expect("write");
     File::open(&path).and_then(|file| file.sync_all()).expect("fsync");
+    // A cluster's leader learns the usage only when it polls the nodes.
+    wait_for("the usage of all shards", || used() >= LEN as u64 * 3 / 2);
     let before = used();
     let [from, to] = [File::open(&path).expect("open"), File::create(&copy).expect("create")];
     let (mut at, mut put) = (0, 0);
