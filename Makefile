@@ -145,7 +145,7 @@ stop: toolchain
 include tests/test.mk tests/soak.mk
 
 bench: test-full-deps build
-	@tools/deps.sh $(BENCH_DEPS) || echo "make: the benchmark goes on without"
+	@tools/deps.sh $(BENCH_DEPS) || echo "make: the benchmark continues without the missing packages"
 	@$(STEP) bench $(AS_ROOT) CARGO_MANIFEST_DIR="$(CURDIR)/tests" $(foreach name,KOS_BENCH_ONLY KOS_BENCH_SCALE,$(if $($(name)),$(name)="$($(name))")) "$(BIN)/kos-bench"
 	@$(STEP) opencl $(SUDO) benches/opencl/compare.py "$(BIN)"
 	@for name in small-files large-files nfs cache-dirs; do \
