@@ -1,4 +1,4 @@
-"""Fixed sequences of steps, in each of which release 0.2.0 lost data, stopped serving it, or reported a wrong health."""
+"""Fixed sequences of steps, in each of which release 0.2.0 lost data, stopped serving it, or misreported its health."""
 
 import time
 from collections.abc import Callable
