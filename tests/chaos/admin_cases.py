@@ -160,6 +160,14 @@ def machine_dies_with_deleted_files_open(files: FileSteps) -> None:
 
 
 @case
+def power_fails_after_a_snapshot(files: FileSteps) -> None:
+    files.write("disk/file", SIZE).run()
+    files.snapshot().run()
+    with faults.power_cut(files.site, 1):
+        pass
+
+
+@case
 def upgrade_repairs_old_stripes(files: FileSteps) -> None:
     """With `--before`, the old release leaves mislabelled files and exposed stripes behind."""
     leave_scratch(files)

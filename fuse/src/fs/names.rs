@@ -260,6 +260,8 @@ impl<F: Fabric> Fs<F> {
         self.files.reap();
         let take = Op::TakeSnapshot { name: name.to_vec() };
         let taken = self.fabric.propose_once(take, exactly_once::request_id())?.into_snapshot()?;
+        // Callers rely on a snapshot at once, and do not sync it as they would a directory.
+        self.fabric.sync()?;
         self.fabric.attr(ROOT.in_view(taken.view))
     }
 }
