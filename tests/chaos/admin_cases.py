@@ -144,19 +144,37 @@ def leader_fails_while_a_follower_is_full(files: FileSteps) -> None:
         read_without(files, leader)
 
 
+def delete_open_files(files: FileSteps, directory: str, machine: int) -> None:
+    """Leaves deleted files that a program on `machine` and a snapshot retain."""
+    paths = [f"{directory}/file-{number}" for number in range(6)]
+    for path in paths:
+        files.write(path, SIZE).run()
+    opens = " ".join(f"{10 + number}</kos/mem/{path}" for number, path in enumerate(paths))
+    files.site.expect(machine, f"setsid -f sleep 1000 {opens} >/dev/null 2>&1")
+    files.delete(paths)
+    files.snapshot().run()
+
+
 @case
 def machine_dies_with_deleted_files_open(files: FileSteps) -> None:
     """The files have no parity, and nobody can delete them again, so their loss must not degrade the health."""
     grow(files, 3)
-    paths = [f"bare/file-{number}" for number in range(6)]
-    for path in paths:
-        files.write(path, SIZE).run()
-    opens = " ".join(f"{10 + number}</kos/mem/{path}" for number, path in enumerate(paths))
-    files.site.expect(3, f"setsid -f sleep 1000 {opens} >/dev/null 2>&1")
-    files.delete(paths)
-    files.snapshot().run()
+    delete_open_files(files, "bare", 3)
     with faults.dead_machine(files.site, 3):
         pass
+
+
+@case
+def drain_after_deleted_files_are_lost(files: FileSteps) -> None:
+    """Machine 2 has lost its shards of the files, and machine 3 still has its own."""
+    grow(files, 3)
+    delete_open_files(files, "scratch", 1)
+    with faults.power_cut(files.site, 2):
+        pass
+    for machine in (2, 3):
+        wait_until(files.site.are_well, files.site.health)
+        files.site.set_drained(machine, True)
+        files.site.set_drained(machine, False)
 
 
 @case

@@ -142,7 +142,7 @@ class RandomRun:
                 self.files.model.allow_losses(machines - (step.name == "drain"), disk_is_lost=False)
             elif fault in (faults.dead_disk, faults.dead_machine):
                 self.files.model.allow_losses(domains, disk_is_lost=True)
-            # A drain does not end while a lost file has shards on the machine.
+            # A drain does not end while the missing shards of a lost file belong on the machine.
             while wait([completion], timeout=5).not_done:
                 Oracle(self.files).delete_permitted_losses()
             completion.result()

@@ -250,6 +250,7 @@ impl<'a> NodeMonitor<'a> {
             let unreferenced = crate::storage::remote_shards::unreferenced_nodes(
                 &self.state.db,
                 BTreeSet::from([self.node.client.node()]),
+                |id| self.state.stripes.defects.is_harmless_loss(id),
             )?;
             self.search_at = Instant::now() + began.elapsed() * SEARCH_PAUSE_TIMES;
             match (unreferenced.contains(&self.node.client.node()), self.node.seems_empty()) {

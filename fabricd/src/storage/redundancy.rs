@@ -210,8 +210,13 @@ impl DefectTable {
         }
     }
 
+    /// Whether the defect is left out of the cluster's health.
+    fn is_harmless(&self, id: StripeId, defect: &Defect) -> bool {
+        defect.spare < 0 && self.uncounted.contains(&id) || self.expendable.contains(&id)
+    }
+
     fn count(&mut self, id: StripeId, defect: &Defect, change: impl Fn(&mut u64, u64)) {
-        if defect.spare < 0 && self.uncounted.contains(&id) || self.expendable.contains(&id) {
+        if self.is_harmless(id, defect) {
             return;
         }
         let absent = defect.missing + defect.unreachable;
@@ -314,6 +319,12 @@ impl Defects {
     /// Whether the stripe has too few shards left to be read.
     pub(crate) fn is_lost(&self, id: StripeId) -> bool {
         self.state().defects.get(&id).is_some_and(|defect| defect.spare < 0)
+    }
+
+    /// Whether the stripe is lost, and holds only deleted data or data of cache directories.
+    pub(crate) fn is_harmless_loss(&self, id: StripeId) -> bool {
+        let state = self.state();
+        state.defects.get(&id).is_some_and(|defect| defect.spare < 0 && state.is_harmless(id, defect))
     }
 
     /// Whether any shard of the stripe is missing, damaged or unreachable.
@@ -464,7 +475,9 @@ mod tests {
         }
         defects.set_uncounted([StripeId(1), StripeId(2)].into_iter());
         assert_eq!((defects.counts().under_replicated, defects.counts().lost), (1, 0));
+        assert!(defects.is_harmless_loss(StripeId(1)) && !defects.is_harmless_loss(StripeId(2)));
         defects.set_uncounted(std::iter::empty());
+        assert!(!defects.is_harmless_loss(StripeId(1)));
         assert_eq!((defects.counts().under_replicated, defects.counts().lost), (2, 1));
     }
 

@@ -23,19 +23,24 @@ use crate::metadata::db::MetadataStore;
 const SCAN_PAGE: usize = 256;
 
 /// Finds out which of the given nodes hold no shards, and returns them. The answer comes from the stripes'
-/// metadata, not from the nodes.
+/// metadata, not from the nodes. The stripes that `is_ignored` selects do not count.
 pub(crate) fn unreferenced_nodes(
     db: &MetadataStore,
     mut nodes: BTreeSet<NodeId>,
+    is_ignored: impl Fn(StripeId) -> bool,
 ) -> Result<BTreeSet<NodeId>> {
     let (mut next, end) = (keys::STRIPES.to_vec(), keys::prefix_end(keys::STRIPES));
     while !nodes.is_empty() {
         let stripes = db.scan(&next, &end, SCAN_PAGE)?;
         let Some((last, _)) = stripes.last() else { break };
         next = [last.as_slice(), &[0]].concat();
-        for (_, value) in &stripes {
+        for (key, value) in &stripes {
             let record::Stripe { policy, placement, .. } = record::Stripe::decode(value)?;
-            (0..).take(policy.geometry.n()).for_each(|index| _ = nodes.remove(&placement.node(index)));
+            for node in (0..).take(policy.geometry.n()).map(|index| placement.node(index)) {
+                if nodes.contains(&node) && !is_ignored(StripeId(keys::field(key, 1))) {
+                    nodes.remove(&node);
+                }
+            }
         }
     }
     Ok(nodes)

@@ -560,9 +560,11 @@ impl Stripes {
         let geometry = record.policy.geometry;
         let mut bad = self.bad_shards(id, geometry)?;
         if bad.is_empty() {
-            return self.spread(id, geometry, moves, bytes);
+            return self.spread((id, geometry), 0, moves, bytes);
         }
         if geometry.n() - bad.len() < geometry.k() {
+            // The surviving shards must leave a draining disk or node too, because the others may come back.
+            self.spread((id, geometry), shard_mask(&bad), moves, bytes)?;
             return Err(Error::new(Kind::Io, format!("lost: {} of {geometry} shards", bad.len())));
         }
         if self.rebuild_on_nodes(id, record.policy, &bad, moves, bytes)? {
@@ -624,16 +626,17 @@ impl Stripes {
     }
 
     /// Spreads a stripe more evenly. Picks a disk or node that holds too many of the stripe's shards, and
-    /// copies one of them elsewhere. The copy is added to `moves`, for the caller to commit.
+    /// copies one of them elsewhere. The copy is added to `moves`, for the caller to commit. The shards in the
+    /// bit mask `bad` are ignored.
     fn spread(
         &self,
-        id: StripeId,
-        geometry: Geometry,
+        (id, geometry): (StripeId, Geometry),
+        bad: u32,
         moves: &mut Vec<ShardMove>,
         bytes: &mut u64,
     ) -> Result<()> {
         let live = &self.pool.placement_view();
-        let good = self.intact_locations(id, geometry, 0)?;
+        let good = self.intact_locations(id, geometry, bad)?;
         let Some(index) = excess(geometry, &good, live) else { return Ok(()) };
         let mut others = good.clone();
         others[usize::from(index)] = None;

@@ -78,7 +78,7 @@ pub(crate) fn undrain(args: &Target) -> Outcome {
 fn await_drained(mount: &Path, node: &Node, timeout: Option<Duration>) -> Outcome<()> {
     let (start, name) = (Instant::now(), node.name());
     let mut progress = Progress::new(format!("draining {name}"), Unit::Items("stripes"));
-    let (mut stripes_max, mut reported_jobs) = (0, false);
+    let (mut stripes_max, mut reported_jobs, mut reported_loss) = (0, false, false);
     loop {
         let (own, cluster) = (read_status(&node.dir)?, cluster_status(mount)?);
         let is_empty = field(&own, "may_go") == Some("yes")
@@ -103,6 +103,13 @@ fn await_drained(mount: &Path, node: &Node, timeout: Option<Duration>) -> Outcom
             print_line(format_args!("{name} holds no data; waiting for its jobs to finish (see `kos ps`)"));
         }
         let count = |key: &str| cluster[key].as_u64().unwrap_or(0);
+        if !is_empty && count("lost_stripes") > 0 && !std::mem::replace(&mut reported_loss, true) {
+            progress.clear();
+            print_line(format_args!(
+                "some files are lost, and the drain waits while {name} may hold their missing shards; \
+                 restore the missing disks, or delete the files that `kos check` lists"
+            ));
+        }
         let stripes = count("under_spread_stripes") + count("under_replicated_stripes");
         stripes_max = stripes_max.max(stripes);
         progress.update(stripes_max - stripes, stripes_max);
