@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Measures how the CPU time and peak memory of commands and API routes grow with ten times as much input.
 
-Each size gets its own standalone node. A cost is the sum for the command, the daemon and the console.
+Each size gets its own standalone node in each round. A cost is the sum for the command, the daemon and the console,
+and is the median of the rounds.
 The exit status is 1 if a cost grows more than 15-fold. Run it as root; it needs GNU time.
 """
 
@@ -20,9 +21,12 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import median
 from urllib.parse import urlsplit
 
 GROWTH, RATIO_MAX = 10, 15
+# On a virtual machine, single samples of a short command differ by half.
+ROUNDS = 3
 # The usual sizes.
 JOBS, TASKS, CHAIN, FILES, SPEC_ENTRIES, ATTRIBUTES, SNAPSHOTS = 1000, 1000, 300, 2000, 1000, 50, 10
 # A larger scale would exceed the limit of 1,024 attributes for a file.
@@ -244,6 +248,13 @@ def measure_size(kos: str, scale: float) -> dict[str, Cost]:
         return node.costs
 
 
+def medians(rounds: list[dict[str, Cost]]) -> dict[str, Cost]:
+    return {
+        name: Cost(median(run[name].cpu_seconds for run in rounds), median(run[name].memory_mib for run in rounds))
+        for name in rounds[0]
+    }
+
+
 def print_table(usual: dict[str, Cost], large: dict[str, Cost]) -> list[str]:
     """Prints the costs and their ratios. Returns the operations whose costs grow too fast."""
     print("| Operation | CPU-seconds | Ten times | Ratio | Peak MiB | Ten times | Ratio |")
@@ -277,8 +288,8 @@ def main() -> None:
     os.umask(0o022)
     # Waking another core can cost more than a request itself, and the scheduler's choice of cores varies between runs.
     os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
-    usual, large = (measure_size(os.path.abspath(kos), args.scale * factor) for factor in (1, GROWTH))
-    if failed := print_table(usual, large):
+    runs = [measure_size(os.path.abspath(kos), args.scale * factor) for factor in (1, GROWTH) * ROUNDS]
+    if failed := print_table(medians(runs[::2]), medians(runs[1::2])):
         sys.exit(f"a ratio is above {RATIO_MAX} for: {', '.join(failed)}")
 
 
