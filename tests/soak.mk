@@ -125,8 +125,11 @@ soak-smartd:
 		dpkg-deb -x smartmontools_*.deb smartmontools && rm smartmontools_*.deb
 	@$(STEP) smartd $(MACHINES) QEMU_OPTIONS='-device nvme,drive=spare,serial=1,smart_critical_warning=4' $(GUEST) tests/platforms/smartd.sh
 
+# The other page-cache tests repeat their races so often that they take minutes each under emulation.
+GUEST_CACHE_TESTS := $(patsubst %,page_cache::%::current_kernel,sqlite_in_wal_mode_keeps_its_integrity pages_stay_until_the_file_changes)
 soak-debian-kernel: test-programs
-	@$(STEP) debian-page-cache $(MACHINES) $(GUEST) "$$(ls -t $$(find "$(BIN)/deps" -name 'socket-*' -executable -size +0) | head -n 1)" --test-threads 1 page_cache::
+	@$(STEP) debian-page-cache $(MACHINES) $(GUEST) env KOS_RUNS=4 \
+		"$$(ls -t $$(find "$(BIN)/deps" -name 'socket-*' -executable -size +0) | head -n 1)" --test-threads 1 $(GUEST_CACHE_TESTS)
 	@$(STEP) debian-kernel $(MACHINES) $(GUEST) tests/platforms/kernel.sh pjdfstest fsx
 	@$(STEP) no-avx2 $(MACHINES) QEMU_OPTIONS='-cpu Nehalem' $(GUEST) tests/platforms/kernel.sh
 

@@ -37,7 +37,9 @@ pub(crate) fn begin_startup_check(db: &MetadataStore, nodes: &RemoteNodes) -> Re
     if is_deferred {
         nodes.defer_first_assessment();
     } else {
-        nodes.write_off(&crate::storage::remote_shards::unreferenced_nodes(db, nodes.unreachable(), |_| false)?);
+        nodes.write_off(&crate::storage::remote_shards::unreferenced_nodes(db, nodes.unreachable(), |_| {
+            false
+        })?);
     }
     Ok(is_deferred)
 }
