@@ -10,6 +10,7 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
+use core::iter;
 
 use kos_types::units::size;
 use kos_types::{Error, FileKind, Ino, Kind, ROOT, Result, limits};
@@ -113,10 +114,8 @@ pub(crate) fn limit_tree<T: MetadataRead>(
     let dir = read::dir(&txn.tables, ino)?;
     if dir.tree != ino {
         let around = dir.tree;
-        let mut nested = Vec::new();
-        trees(&txn.tables, around, &mut nested)?;
-        if nested.len() + 1 >= NESTED_MAX {
-            return Err(Error::new(Kind::Invalid, "quota: too many parent directories already have a quota"));
+        if levels(&txn.tables, around)? == NESTED_MAX || would_nest_too_deeply(&txn.tables, ino, 1)? {
+            return Err(too_deep(Kind::Invalid));
         }
         put(txn, Account::Tree(ino), &QuotaUsage { parent: around, ..QuotaUsage::default() });
         if (txn.is_upgraded)() && crate::upstream::subtree(&txn.tables, ino, COUNTED_AT_ONCE_MAX)?.is_none() {
@@ -130,6 +129,32 @@ pub(crate) fn limit_tree<T: MetadataRead>(
     (record.bytes_max, record.inodes_max) = (bytes_max, inodes_max);
     put(txn, Account::Tree(ino), &record);
     Ok(())
+}
+
+/// Returns the number of quotas that apply to the quota tree `tree`, including its own.
+fn levels<T: MetadataRead>(tables: &T, tree: Ino) -> Result<usize> {
+    let mut nested = Vec::new();
+    trees(tables, tree, &mut nested).map(|()| nested.len())
+}
+
+/// Whether a quota on or below `dir` would exceed [`NESTED_MAX`] levels if `added` more quotas enclosed `dir`.
+fn would_nest_too_deeply<T: MetadataRead>(tables: &T, dir: Ino, added: usize) -> Result<bool> {
+    if added == 0 {
+        return Ok(false);
+    }
+    let parents: BTreeMap<Ino, Ino> =
+        all_trees(tables, usize::MAX)?.into_iter().map(|(tree, usage)| (tree, usage.parent)).collect();
+    for &tree in parents.keys() {
+        let chain = iter::successors(Some(tree), |at| parents.get(at).copied().filter(|&up| up != Ino(0)));
+        if chain.take(NESTED_MAX).count() + added > NESTED_MAX && read::is_below(tables, tree, dir)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn too_deep(kind: Kind) -> Error {
+    Error::new(kind, format!("quota: at most {NESTED_MAX} nested directories can have a quota"))
 }
 
 fn put<T: MetadataRead>(txn: &mut Txn<'_, T>, account: Account, usage: &QuotaUsage) {
@@ -241,6 +266,12 @@ pub(crate) fn move_into<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, parent:
             Kind::CrossDevice,
             "hard links of one file cannot be under two different quotas",
         ));
+    }
+    if inode.attr.kind == FileKind::Dir {
+        let added = levels(&txn.tables, to)?.saturating_sub(levels(&txn.tables, from)?);
+        if would_nest_too_deeply(&txn.tables, ino, added)? {
+            return Err(too_deep(Kind::CrossDevice));
+        }
     }
     if is_tree {
         return reparent(txn, ino, to);

@@ -12,7 +12,7 @@ const ACCOUNTS_MAX: usize = 4000;
 /// The storage usage of one user, or of one directory tree with a quota.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AccountUsage {
-    /// The account's name: `user <uid>` or `tree <path>`.
+    /// The account's name: `user <uid>` or `tree <path>`. The path is relative to `mem`.
     pub name: String,
     /// The bytes and inodes in use, and their limits.
     pub usage: QuotaUsage,
@@ -31,11 +31,11 @@ impl MetadataServer {
             out.push(AccountUsage { name: format!("user {uid}"), usage });
         }
         for (dir, usage) in quota::all_trees(db, ACCOUNTS_MAX)? {
-            let path = read::path(db, dir)?;
-            out.push(AccountUsage {
-                name: format!("tree {}", kos_types::line_field(&String::from_utf8_lossy(&path))),
-                usage,
-            });
+            let path = match read::path_below_mount(db, dir) {
+                Some(path) => path.strip_prefix("/mem").map_or_else(|| format!("/..{path}"), str::to_owned),
+                None => String::from_utf8_lossy(&read::path(db, dir)?).into_owned(),
+            };
+            out.push(AccountUsage { name: format!("tree {}", kos_types::line_field(&path)), usage });
         }
         Ok(out)
     }

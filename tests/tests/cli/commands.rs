@@ -115,6 +115,10 @@ fn du_agrees_with_the_quota_counters_and_limits_are_enforced() {
     let refused = fs::write(env.mem("dir/large"), Rng::new(2).bytes(2 << 20)).expect_err("over the quota");
     assert_eq!(refused.kind(), std::io::ErrorKind::QuotaExceeded);
 
+    fs::create_dir(env.mem("../home/4242")).expect("a home directory");
+    kos(&env, "quota ../home/4242 --bytes 3M", 0);
+    assert_eq!(kos_json(&env, "quota ../home/4242")[0]["bytes_max"], 3 << 20);
+
     kos(&env, "quota --user 4242 --bytes 1G", 0);
     let listed = kos(&env, "quota", 0);
     assert!(listed.lines().any(|line| line.starts_with("user 4242") && line.contains("1.0 GiB")), "{listed}");

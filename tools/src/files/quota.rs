@@ -141,8 +141,11 @@ fn change(mount: &Path, owner: &Owner, args: &Quota) -> Outcome<()> {
     changed.map_err(|error| match error {
         Errno::PERM => refused(&format!("only root can change quotas; try: {}", sudo_command())),
         Errno::INVAL if *owner == Owner::User(0) => refused("root cannot have a quota"),
-        Errno::AGAIN => refused("a quota on more than 100,000 entries needs kosfs 0.3.0 on all machines; run `kos upgrade --finish`"),
-Errno::INVAL => refused("the daemon rejected it; sys/events under the mount has the reason"),
+        Errno::AGAIN => refused(
+            "a quota on more than 100,000 entries needs kosfs 0.3.0 on all machines; \
+             run `kos upgrade --finish`",
+        ),
+        Errno::INVAL => refused("the daemon rejected it; sys/events under the mount has the reason"),
         _ => refused(&std::io::Error::from(error).to_string()),
     })
 }
@@ -192,9 +195,13 @@ impl Account {
         let (name, numbers) = line.split_at(line.rfind(" bytes ")?);
         let owner = match name.split_once(' ')? {
             ("user", uid) => Owner::User(uid.parse().ok()?),
-            ("tree", path) => Owner::Directory(mount.join("mem").join(
-                serde_json::from_str(path).unwrap_or_else(|_| path.to_owned()).trim_start_matches('/'),
-            )),
+            ("tree", path) => {
+                let path = serde_json::from_str(path).unwrap_or_else(|_| path.to_owned());
+                Owner::Directory(match path.strip_prefix("/../") {
+                    Some(outside) => mount.join(outside),
+                    None => mount.join("mem").join(path.trim_start_matches('/')),
+                })
+            }
             _ => return None,
         };
         let words: Vec<&str> = numbers.split_whitespace().collect();

@@ -181,6 +181,39 @@ fn links_and_renames_between_quotas() {
 }
 
 #[test]
+fn sixteen_quotas_nest_in_any_order_and_all_apply() {
+    for is_outside_in in [true, false] {
+        let mut fs = Fs::new();
+        let mut dirs = vec![fs.create(ROOT, "d", FileKind::Dir)];
+        while dirs.len() < 17 {
+            dirs.push(fs.create(dirs[dirs.len() - 1], "d", FileKind::Dir));
+        }
+        let (top, innermost) = (dirs[0], dirs[16]);
+        let (nested, extra) =
+            if is_outside_in { (&mut dirs[..16], innermost) } else { (&mut dirs[1..], top) };
+        let outermost = nested[0];
+        if !is_outside_in {
+            nested.reverse();
+        }
+        for &dir in &*nested {
+            let limit: &[u8] = if dir == outermost { b"bytes=10" } else { b"bytes=1K" };
+            fs.set_xattr(dir, QUOTA, limit).expect("one of 16 quotas");
+        }
+        assert_eq!(fs.set_xattr(extra, QUOTA, b"bytes=1K").map_err(|e| e.kind()), Err(Kind::Invalid));
+        let other = fs.create(ROOT, "other", FileKind::Dir);
+        fs.set_xattr(other, QUOTA, b"bytes=1K").expect("a quota beside them");
+        for (from, to) in [((ROOT, "d"), (other, "d")), ((ROOT, "other"), (innermost, "other"))] {
+            let renamed = fs.rename(from, to, RenameMode::Replace);
+            assert_eq!(renamed.map_err(|e| e.kind()), Err(Kind::CrossDevice));
+        }
+        let file = fs.create(innermost, "f", FileKind::File);
+        let written = fs.commit(file, StripeId(1), 11, &[(0, 11, 0)]);
+        assert_eq!(written.map_err(|e| e.kind()), Err(Kind::QuotaExceeded));
+        invariants::check(&fs.tables);
+    }
+}
+
+#[test]
 fn invalid_quota_is_rejected() {
     let mut fs = Fs::new();
     let file = fs.create(ROOT, "f", FileKind::File);
