@@ -43,15 +43,23 @@ impl PlacementView {
         shard.as_remote().is_some_and(|(node, _)| self.unreachable.contains(&node))
     }
 
+    /// Whether all shards must leave this disk or node.
+    pub(crate) fn is_draining(&self, (tier, place): Destination) -> bool {
+        match tier {
+            TierId::Disk => self.disk > 0 && self.layout.is_draining(place),
+            TierId::Memory => false,
+            TierId::Nodes => self.drained.iter().any(|node| usize::from(node.0) == place),
+        }
+    }
+
     /// Returns the maximum number of shards that one stripe may have in a failure domain. The domain is the
     /// disk or node that contains the given destination. The limit enforces an even spread, so that one
     /// failure loses as few shards as possible.
     pub(crate) fn limit(&self, geometry: Geometry, (tier, place): Destination) -> usize {
         let places = match tier {
-            TierId::Disk if self.disk > 0 && self.layout.is_draining(place) => return 0,
+            _ if self.is_draining((tier, place)) => return 0,
             TierId::Disk => self.disk,
             TierId::Memory => self.memory,
-            TierId::Nodes if self.drained.iter().any(|node| usize::from(node.0) == place) => return 0,
             TierId::Nodes => return self.limit_of_node(geometry),
         };
         // The limit is the number of shards divided by the number of failure domains, rounded up. If no

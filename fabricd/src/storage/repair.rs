@@ -560,11 +560,10 @@ impl Stripes {
         let geometry = record.policy.geometry;
         let mut bad = self.bad_shards(id, geometry)?;
         if bad.is_empty() {
-            return self.spread((id, geometry), 0, moves, bytes);
+            return self.spread(id, geometry, moves, bytes);
         }
         if geometry.n() - bad.len() < geometry.k() {
-            // The surviving shards must leave a draining disk or node too, because the others may come back.
-            self.spread((id, geometry), shard_mask(&bad), moves, bytes)?;
+            self.evacuate_lost((id, geometry), shard_mask(&bad), moves, bytes)?;
             return Err(Error::new(Kind::Io, format!("lost: {} of {geometry} shards", bad.len())));
         }
         if self.rebuild_on_nodes(id, record.policy, &bad, moves, bytes)? {
@@ -626,9 +625,25 @@ impl Stripes {
     }
 
     /// Spreads a stripe more evenly. Picks a disk or node that holds too many of the stripe's shards, and
-    /// copies one of them elsewhere. The copy is added to `moves`, for the caller to commit. The shards in the
-    /// bit mask `bad` are ignored.
+    /// copies one of them elsewhere. The copy is added to `moves`, for the caller to commit.
     fn spread(
+        &self,
+        id: StripeId,
+        geometry: Geometry,
+        moves: &mut Vec<ShardMove>,
+        bytes: &mut u64,
+    ) -> Result<()> {
+        let live = &self.pool.placement_view();
+        let good = self.intact_locations(id, geometry, 0)?;
+        let Some(index) = excess(geometry, &good, live) else { return Ok(()) };
+        let mut others = good.clone();
+        others[usize::from(index)] = None;
+        self.move_shard((id, index), &good, |at| can_place(geometry, &others, live, at), moves, bytes)
+    }
+
+    /// Copies one surviving shard of a lost stripe off a draining disk or node. The shard is still worth keeping,
+    /// because the shards in the bit mask `bad` may come back.
+    fn evacuate_lost(
         &self,
         (id, geometry): (StripeId, Geometry),
         bad: u32,
@@ -637,10 +652,10 @@ impl Stripes {
     ) -> Result<()> {
         let live = &self.pool.placement_view();
         let good = self.intact_locations(id, geometry, bad)?;
-        let Some(index) = excess(geometry, &good, live) else { return Ok(()) };
-        let mut others = good.clone();
-        others[usize::from(index)] = None;
-        self.move_shard((id, index), &good, |at| can_place(geometry, &others, live, at), moves, bytes)
+        let must_leave =
+            |shard: &Option<ShardLocation>| shard.is_some_and(|at| live.is_draining(at.destination()));
+        let Some((index, _)) = (0..).zip(&good).find(|(_, shard)| must_leave(shard)) else { return Ok(()) };
+        self.move_shard((id, index), &good, |at| can_place(geometry, &good, live, at), moves, bytes)
     }
 
     /// Copies a shard to a new location, and adds the copy to `moves`. The `allowed` callback says which

@@ -16,7 +16,7 @@ use crate::storage::placement_view::PlacementView;
 /// reference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SurplusDecision {
-    /// Free the shard: the stripe has full redundancy without it.
+    /// Free the shard: the stripe has full redundancy without it, or is lost and must leave a draining node.
     Free,
     /// Update the stripe's metadata to reference the extra copy instead of the current copy.
     Adopt,
@@ -44,6 +44,10 @@ pub(super) fn decide_surplus(
     }
     let Some(slot) = reachable.get_mut(usize::from(index)) else { return SurplusDecision::Keep };
     let Some(placed) = slot.take() else { return SurplusDecision::Adopt };
+    // A lost stripe never becomes complete, so keeping its moved shards would block the drain.
+    if good.iter().flatten().count() < geometry.k() && live.is_draining(surplus.destination()) {
+        return SurplusDecision::Free;
+    }
     let fits = |location: ShardLocation| can_place(geometry, &reachable, live, location.destination());
     if !fits(placed) && fits(surplus) { SurplusDecision::Adopt } else { SurplusDecision::Keep }
 }

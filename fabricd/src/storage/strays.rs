@@ -75,7 +75,7 @@ impl Stripes {
         if decision == SurplusDecision::Keep && is_new {
             // Check the stripe for damage that no read has found yet, and then decide again. This extra copy
             // may be able to replace a damaged shard.
-            self.confirm_redundancy(name, &stripe)?;
+            self.confirm_shards(name, &self.intact_locations(name.0, stripe.policy.geometry, 0)?)?;
             decision = self.decide_surplus(location, name, &stripe)?;
         }
         let blocks_drain = location.tier == TierId::Disk && local.tiers.is_draining(location.shard_dir);

@@ -31,18 +31,22 @@ impl Stripes {
         let good = self.intact_locations(id, geometry, self.defects.damaged(id))?;
         let surplus = (index, location);
         Ok(match safety::decide_surplus(geometry, &good, surplus, &self.pool.placement_view()) {
-            SurplusDecision::Free if !self.confirm_redundancy(name, stripe)? => SurplusDecision::Keep,
+            SurplusDecision::Free if !self.confirm_shards(name, &good)? => SurplusDecision::Keep,
             decision => decision,
         })
     }
 
     /// Confirms that an extra copy of a shard is not needed for redundancy. Two things must hold:
     /// - The regular copy, which the metadata references, is intact.
-    /// - All other shards of the stripe exist.
+    /// - All other shards that are listed in `good` exist.
     ///
     /// This asks the nodes directly, and does not trust cached information.
-    pub(super) fn confirm_redundancy(&self, (id, index): ShardName, stripe: &record::Stripe) -> Result<bool> {
-        for other in (0..).take(stripe.policy.geometry.n()) {
+    pub(super) fn confirm_shards(
+        &self,
+        (id, index): ShardName,
+        good: &[Option<ShardLocation>],
+    ) -> Result<bool> {
+        for (other, _) in (0..).zip(good).filter(|(_, location)| location.is_some()) {
             self.pool.invalidate(id, other);
             let found = if other == index {
                 self.verify_shard(id, other).map(drop)
@@ -90,7 +94,7 @@ impl Stripes {
     /// Frees the copy of a shard that is left over from a move. That is the old copy if the move succeeded,
     /// or the new copy if it failed.
     ///
-    /// A remote copy is freed only if the stripe has full redundancy without it. Otherwise the copy stays,
+    /// A remote copy is freed only if [`Self::decide_surplus`] allows that. Otherwise the copy stays,
     /// and is reconsidered when its node's shards are next compared with the metadata.
     pub(super) fn retire(&self, location: ShardLocation) -> Result<()> {
         if let Some((node, name)) = location.as_remote()

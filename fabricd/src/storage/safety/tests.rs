@@ -84,6 +84,18 @@ fn surplus_is_freed_only_with_full_redundancy() {
 }
 
 #[test]
+fn moved_shard_of_a_lost_stripe_is_freed_only_on_a_draining_node() {
+    let live = PlacementView { drained: vec![NodeId(4)], remote_nodes: 3, ..cluster(4, &[]) };
+    let decide = |lost, index, node| {
+        decide_surplus(CODE, &shards([1, 2, 3, 1, 2, 3], lost), (index, on(node, index)), &live)
+    };
+    assert_eq!(decide(&[1, 2], 2, 4), SurplusDecision::Free);
+    assert_eq!(decide(&[1, 2], 2, 1), SurplusDecision::Keep);
+    assert_eq!(decide(&[1, 2], 0, 4), SurplusDecision::Adopt, "it is the only copy");
+    assert_eq!(decide(&[1], 2, 4), SurplusDecision::Keep, "the stripe can be rebuilt");
+}
+
+#[test]
 fn rebuild_starts_only_if_it_adds_fault_tolerance() {
     assert!(is_useless([1, 2, 3, 1, 2, 3], &[3], &cluster(3, &[3])));
     assert!(!is_useless([1, 2, 3, 1, 2, 3], &[3], &cluster(4, &[3])));
