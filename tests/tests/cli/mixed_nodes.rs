@@ -85,14 +85,23 @@ fn convert_with_power_cuts(name: &str, nodes: u64) {
     check_and_stop();
     assert!(states.len() > 10, "only {} syncs", states.len());
     let cuts = std::env::var("KOS_CUTS").map_or(3, |n| n.parse().expect("KOS_CUTS: a number"));
-    for _ in 0..states.len().min(cuts) {
+    let mut tried = 0;
+    while tried < cuts && !states.is_empty() {
         let (number, state) = states.swap_remove(rng.below(states.len() as u64) as usize);
         let cut = PowerCut::choose(&mut rng);
         println!("power cut before sync {number}: {cut:?}");
         disk.restart(&state, cut, &mut rng);
+        // A takeover ends by emptying the list of nodes. The daemon then recodes the file of class `memory` into RAM,
+        // where a power cut may destroy it.
+        let list = || fs::read_to_string(env.state().join("nodes.toml")).expect("the list of nodes");
+        if nodes == 1 && !list().contains("[[node]]") {
+            continue;
+        }
         env.kos(&["up"], 0);
         check_and_stop();
+        tried += 1;
     }
+    assert!(tried >= cuts.min(10), "only {tried} syncs belong to the conversion");
 }
 
 #[test]
