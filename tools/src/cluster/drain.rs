@@ -106,8 +106,8 @@ fn await_drained(mount: &Path, node: &Node, timeout: Option<Duration>) -> Outcom
         if !is_empty && count("lost_stripes") > 0 && !std::mem::replace(&mut reported_loss, true) {
             progress.clear();
             print_line(format_args!(
-                "some files are lost, and the drain waits while {name} may hold their missing shards; \
-                 restore the missing disks, or delete the files that `kos check` lists"
+                "some files are unreadable, which can stall the drain of {name}; `kos check` lists them, \
+                 and starting any stopped machines or mounting missing disks may bring them back"
             ));
         }
         let stripes = count("under_spread_stripes") + count("under_replicated_stripes");
