@@ -44,6 +44,7 @@ pub mod promises;
 pub mod quota;
 mod quotas;
 pub mod read;
+mod read_ahead;
 pub mod record;
 pub mod rights;
 pub mod sealed_cache;

@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 use kos_types::{Geometry, Ino, Policy, Result, Seq, StripeId};
 
 use crate::policy::{self, DEPTH_MAX};
+use crate::read_ahead::ReadAhead;
 use crate::record::{ExtentLocation, ExtentRecord, Inode, birth};
 use crate::{MetadataRead, SnapshotView, attributes, history, keys, read};
 
@@ -64,6 +65,8 @@ pub fn chosen_codes<T: MetadataRead>(tables: &T) -> Result<Vec<Geometry>> {
 #[derive(Debug)]
 pub struct Promises<'a, T> {
     tables: &'a T,
+    /// The same tables, for the records of the files themselves.
+    files: ReadAhead<'a, T>,
     default: Geometry,
     /// The view number and the sequence number of each snapshot.
     snapshots: Vec<(u64, Seq)>,
@@ -89,6 +92,7 @@ impl<'a, T: MetadataRead> Promises<'a, T> {
             history::records(tables)?.into_iter().map(|(view, record)| (view, record.seq)).collect();
         Ok(Self {
             tables,
+            files: ReadAhead::new(tables, false),
             default,
             snapshots,
             dir_changes: BTreeMap::new(),
@@ -99,10 +103,10 @@ impl<'a, T: MetadataRead> Promises<'a, T> {
         })
     }
 
-    /// Declares that the tables cannot change, which saves reading the same directories for each file.
+    /// Declares that the tables cannot change, which saves most lookups for each file.
     #[must_use]
     pub fn frozen(self) -> Self {
-        Self { is_frozen: true, ..self }
+        Self { is_frozen: true, files: ReadAhead::new(self.tables, true), ..self }
     }
 
     /// Returns each view that contains the extent, with the file's policy in that view. View 0 is the live
@@ -113,7 +117,11 @@ impl<'a, T: MetadataRead> Promises<'a, T> {
     pub fn of(&mut self, extent: &StripedExtent) -> Result<Vec<(u64, Policy)>> {
         let changed = match self.file {
             Some((ino, changed)) if ino == extent.ino => changed,
-            _ => {
+            previous => {
+                if previous.is_some_and(|(ino, _)| ino > extent.ino) {
+                    // Another pass over the extents has begun.
+                    self.files = ReadAhead::new(self.tables, self.is_frozen);
+                }
                 self.policies.clear();
                 if self.snapshots.is_empty() { Seq(0) } else { self.last_change(extent.ino)? }
             }
@@ -140,7 +148,8 @@ impl<'a, T: MetadataRead> Promises<'a, T> {
 
     fn policy_in(&mut self, view: u64, ino: Ino) -> Result<Option<Policy>> {
         let tables = SnapshotView::for_inode(self.tables, ino.in_view(view))?;
-        let Some(record) = tables.get(&keys::inode(ino))? else { return Ok(None) };
+        let files = SnapshotView::for_inode(&self.files, ino.in_view(view))?;
+        let Some(record) = files.get(&keys::inode(ino))? else { return Ok(None) };
         let attr = Inode::decode(ino, &record)?.attr;
         if attr.nlink == 0 || attr.is_evictable() {
             return Ok(None);
@@ -154,7 +163,7 @@ impl<'a, T: MetadataRead> Promises<'a, T> {
                 .map_or_else(|| policy::effective_settings(&tables, dir), Ok)
                 .inspect(|&found| _ = self.dir_settings.insert(dir.in_view(view), found))
         };
-        policy::effective_settings_with(&tables, ino, of_dir)?.policy(self.default).map(Some)
+        policy::effective_settings_with(&files, ino, of_dir)?.policy(self.default).map(Some)
     }
 
     /// Returns the last change to the names or attributes of a file or its ancestors.
@@ -162,8 +171,8 @@ impl<'a, T: MetadataRead> Promises<'a, T> {
         if self.dir_changes.len() > DIRS_MAX {
             self.dir_changes.clear();
         }
-        let mut last = self.last_own_change(file)?;
-        for parent in read::parents(self.tables, file)? {
+        let mut last = last_own_change(&self.files, file)?;
+        for parent in read::parents(&self.files, file)? {
             let (mut unknown, mut above) = (vec![parent], Seq(0));
             while let Some(&dir) = unknown.last().filter(|_| unknown.len() < DEPTH_MAX) {
                 if let Some(&known) = self.dir_changes.get(&dir) {
@@ -175,24 +184,24 @@ impl<'a, T: MetadataRead> Promises<'a, T> {
                 unknown.push(up);
             }
             for dir in unknown.into_iter().rev() {
-                above = above.max(self.last_own_change(dir)?);
+                above = above.max(last_own_change(self.tables, dir)?);
                 self.dir_changes.insert(dir, above);
             }
             last = last.max(above);
         }
         Ok(last)
     }
+}
 
-    fn last_own_change(&self, ino: Ino) -> Result<Seq> {
-        let mut last = Seq(0);
-        for prefix in [keys::back_links(ino), keys::xattrs(ino)] {
-            for record in read::records(self.tables, &prefix) {
-                last = last.max(birth(&record?.1)?);
-            }
-            for record in read::records(self.tables, &[keys::HISTORY, &prefix].concat()) {
-                last = last.max(keys::death(&record?.0));
-            }
+fn last_own_change<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Seq> {
+    let mut last = Seq(0);
+    for prefix in [keys::back_links(ino), keys::xattrs(ino)] {
+        for record in read::records(tables, &prefix) {
+            last = last.max(birth(&record?.1)?);
         }
-        Ok(last)
+        for record in read::records(tables, &[keys::HISTORY, &prefix].concat()) {
+            last = last.max(keys::death(&record?.0));
+        }
     }
+    Ok(last)
 }
