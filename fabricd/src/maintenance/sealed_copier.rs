@@ -10,7 +10,7 @@ use kos_types::{Error, Extent, Ino, Kind, Result, Seal, StripeId, lock};
 use crate::committer::NodeState;
 use crate::local::sealed_cache::PartialCacheEntry;
 use crate::local::sealed_cache::from_shards::{self, FileSource};
-use crate::storage::repair::VerifiedStripe;
+use crate::storage::decoding::VerifiedStripe;
 use crate::sync::thread::Worker;
 
 /// The number of stripes that stay in memory while a file is copied. In a file that received small writes,

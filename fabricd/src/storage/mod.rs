@@ -11,9 +11,9 @@
 //!
 //! Main parts:
 //! - Writing: `reservations`, `writing`, `assigned` and `degraded`.
-//! - Reading and freeing: `stripes`.
+//! - Reading and freeing: `stripes` and `decoding`.
 //! - Placement: `pool` holds the backend, which is either `local` or `remote_shards` with `nodes`.
-//! - Redundancy: `redundancy` and `safety` decide; `repair`, `reconcile`, `surplus` and `strays` act.
+//! - Redundancy: `redundancy` and `safety` decide; `repair`, `moves`, `reconcile`, `surplus` and `strays` act.
 //! - Policies: `protection` compares a stripe with a policy; `policy_changes` and `recode_queue` apply that.
 //! - Memory: `memory_shares`, `eviction` and `remote_memory`.
 //! - Caching of sealed files: `cache_coordinator` decides, and `local::sealed_cache` holds the copies.
@@ -28,11 +28,13 @@ pub(crate) mod availability;
 pub(crate) mod balance;
 pub(crate) mod cache_coordinator;
 pub(crate) mod cache_dirs;
+pub(crate) mod decoding;
 mod degraded;
 pub(crate) mod deleted_data;
 pub(crate) mod eviction;
 mod machines;
 pub(crate) mod memory_shares;
+mod moves;
 pub(crate) mod nodes;
 pub(crate) mod pinned_memory;
 pub(crate) mod placement_view;
