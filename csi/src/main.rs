@@ -11,6 +11,7 @@
 //! - `volumes` manages the directories.
 //! - `mounts` manages the bind mounts.
 
+mod authority;
 mod bind;
 mod calls;
 mod mounts;

@@ -22,6 +22,7 @@ use tonic::server::{Grpc, UnaryService};
 use tonic::{Request, Response, Result, Status};
 use tonic_prost::ProstCodec;
 
+use crate::authority;
 use crate::calls::Driver;
 
 /// The limits on concurrent connections and calls. Each call occupies a thread for as long as it blocks on
@@ -71,6 +72,11 @@ async fn accept(listener: UnixListener, server: Arc<Server>) -> io::Result<()> {
             async move { Ok::<_, Infallible>(route(server, request).await) }
         });
         tokio::spawn(async move {
+            let (from_client, to_client) = stream.into_split();
+            let (requests, to_server) = tokio::io::duplex(authority::FRAME_BYTES_MAX);
+            // If the forwarding fails, the server sees the end of the connection.
+            let forwarding = tokio::spawn(authority::forward(from_client, to_server));
+            let stream = tokio::io::join(requests, to_client);
             let served =
                 http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service);
             // Log only parse errors. Other connection errors are routine, because the kubelet disconnects
@@ -78,6 +84,7 @@ async fn accept(listener: UnixListener, server: Arc<Server>) -> io::Result<()> {
             if let Some(e) = served.await.err().filter(hyper::Error::is_parse) {
                 kos_types::log_line(format_args!("kos csi: invalid request on a connection: {e}"));
             }
+            forwarding.abort();
             drop(permit);
         });
     }

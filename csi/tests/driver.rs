@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{ErrorKind, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::os::unix::fs::{MetadataExt as _, chown, symlink};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
@@ -374,4 +374,43 @@ fn read_only_volume_propagates_as_read_only() {
     assert_eq!(write(&peer.join("volume/new"), 0), Err(ErrorKind::ReadOnlyFilesystem));
     assert_eq!(driver.unpublish("data", "shared/volume"), Ok(Empty {}));
     daemon.stop();
+}
+
+/// curl cannot send the kubelet's headers, so this test writes the HTTP/2 frames itself.
+#[test]
+fn request_whose_authority_is_a_socket_path_is_served() {
+    const DATA: u8 = 0;
+    const HEADERS: u8 = 1;
+    const RESET: u8 = 3;
+    const SETTINGS: u8 = 4;
+    let frame = |kind, flags, stream, payload: &[u8]| {
+        [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, stream], payload].concat()
+    };
+    let literal = |name: u8, value: &str| [&[0x40 | name, value.len() as u8], value.as_bytes()].concat();
+    let (path, authority) =
+        (literal(5, "/csi.v1.Identity/GetPluginInfo"), literal(1, "%2Fvar%2Flib%2Fcsi.sock"));
+    let driver = Driver::start(Path::new("/nonexistent"));
+    let mut socket = UnixStream::connect(driver.dir.path().join("plugin/csi.sock")).expect("connects");
+    socket.set_read_timeout(Some(std::time::Duration::from_secs(60))).expect("a timeout");
+    socket
+        .write_all(&[&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(SETTINGS, 0, 0, &[])].concat())
+        .expect("writes");
+    // The later requests refer to the table entries that the first request has added.
+    for (stream, path, authority) in
+        [(1, &path[..], &authority[..]), (3, &[0xbf], &[0xbe]), (5, &[0xbf], &authority)]
+    {
+        let headers = frame(HEADERS, 4, stream, &[&[0x83, 0x86], path, authority].concat());
+        socket.write_all(&[headers, frame(DATA, 1, stream, &[0; 5])].concat()).expect("writes");
+        let response = loop {
+            let mut header = [0; 9];
+            socket.read_exact(&mut header).expect("a frame");
+            let mut payload = vec![0; usize::from(u16::from_be_bytes([header[1], header[2]]))];
+            socket.read_exact(&mut payload).expect("its payload");
+            assert_ne!(header[3], RESET, "stream {stream} was refused");
+            if header[3] == DATA {
+                break payload;
+            }
+        };
+        assert_eq!(GetPluginInfoResponse::decode(&response[5..]).expect("decodes").name, "csi.kosfs");
+    }
 }

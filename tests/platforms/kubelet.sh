@@ -34,7 +34,7 @@ start_kubernetes() {
     echo test,admin,admin,system:masters >tokens
     start kube-apiserver --etcd-servers http://127.0.0.1:2379 --bind-address 127.0.0.1 --advertise-address 192.0.2.1 \
         --cert-dir certs --token-auth-file tokens --disable-admission-plugins ServiceAccount --watch-cache=false \
-        --service-account-issuer test --service-account-{key,signing-key}-file=accounts.key
+        --allow-privileged --service-account-issuer test --service-account-{key,signing-key}-file=accounts.key
     cat >config <<END
 current-context: test
 contexts: [{name: test, context: {cluster: test, user: test}}]
