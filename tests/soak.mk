@@ -7,13 +7,10 @@ SOAK_DEPS += openmpi-bin libopenmpi-dev python3-torch# programs over several mac
 SOAK_DEPS += ffmpeg# an example: a video is transcoded in pieces
 SOAK_DEPS += slurmctld slurmd slurm-client munge# the real Slurm, for comparison
 SOAK_DEPS += buildah skopeo# build the container images that jobs run
-SOAK_DEPS += qemu-system-x86 busybox-static kmod# boot another kernel
 SOAK_DEPS += slirp4netns# lets the machines of a test reach the Hugging Face Hub
 
 # These tests need a mount on the Unix socket. The leader keeps the unnamed files of a remote mount for an hour.
 LOCAL_TESTS := passthrough:: fstab killed_mounts_unnamed_files
-
-GUEST := tests/platforms/guest.sh
 
 SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale page-cache files topology leaders-1 leaders-2 leaders-3 failover chaos administration overload versions old-releases parent tools clients team upstream daily rdma smartd debian-kernel vms arm64 kubelet boot one-mount fsx fio two-mounts nodes nodes-fsx nodes-fsx-aligned nodes-fio nodes-two-mounts nodes-lose)
 .PHONY: soak-setup $(SOAK_PARTS)
@@ -125,13 +122,9 @@ soak-smartd:
 		dpkg-deb -x smartmontools_*.deb smartmontools && rm smartmontools_*.deb
 	@$(STEP) smartd $(MACHINES) QEMU_OPTIONS='-device nvme,drive=spare,serial=1,smart_critical_warning=4' $(GUEST) tests/platforms/smartd.sh
 
-# The other page-cache tests repeat their races so often that they take minutes each under emulation.
-GUEST_CACHE_TESTS := $(patsubst %,page_cache::%::current_kernel,sqlite_in_wal_mode_keeps_its_integrity pages_stay_until_the_file_changes)
 soak-debian-kernel: test-programs
-	@$(STEP) debian-page-cache $(MACHINES) $(GUEST) env KOS_RUNS=4 \
-		"$$(ls -t $$(find "$(BIN)/deps" -name 'socket-*' -executable -size +0) | head -n 1)" --test-threads 1 $(GUEST_CACHE_TESTS)
-	@$(STEP) debian-kernel $(MACHINES) $(GUEST) tests/platforms/kernel.sh pjdfstest fsx
-	@$(STEP) no-avx2 $(MACHINES) QEMU_OPTIONS='-cpu Nehalem' $(GUEST) tests/platforms/kernel.sh
+	@$(STEP) debian-page-cache $(MACHINES) $(GUEST) env KOS_RUNS=10 \
+		"$$(ls -t $$(find "$(BIN)/deps" -name 'socket-*' -executable -size +0) | head -n 1)" --test-threads 1 page_cache:: --skip old_kernel
 
 soak-tools:
 	@$(STEP) slurm $(MACHINES) tests/slurm/compare.py

@@ -32,6 +32,7 @@ FULL_DEPS += python3-botocore# fills the buckets of the upstream tests
 # Installing docker-registry or openssh-server would start a service on this host, so tests/daily only unpacks them.
 FULL_DEPS += skopeo openssl# download images from a registry with TLS
 FULL_DEPS += openssh-client openssh-sftp-server libwrap0# `kos ssh`, and the dependencies of sshd
+FULL_DEPS += qemu-system-x86 busybox-static kmod# boot another kernel
 
 # Tests wait more than they compute.
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
@@ -44,6 +45,7 @@ endif
 TUTORIALS := $(MACHINES) tests/tutorials/run.py
 CHAOS := $(MACHINES) tests/chaos/run.py
 ADMINISTRATION := $(MACHINES) tests/chaos/administration.py
+GUEST := tests/platforms/guest.sh
 # Runs the filesystem and job tests on a cluster, except those in standalone-tests.txt. $(1) are more options.
 on_cluster = env KOS_TOPOLOGY=cluster $(TEST) --test node --test jobs $(1) -E 'all() $(foreach name,$(shell grep '^ ' tests/standalone-tests.txt),- test(=$(name)))'
 # Selects the top-level `tests` module of each library. No other unit tests depend on the FUSE backend.
@@ -89,7 +91,9 @@ step.demo = $(MACHINES) examples/serve/machines.sh
 step.suites-fuser = env KOS_SESSION=fuser tests/suites/run.sh pjdfstest fsx
 step.suites-uring = env KOS_SESSION=uring tests/suites/run.sh pjdfstest fsx
 step.imitated = $(MACHINES) tests/platforms/imitated.sh
-SCRIPT_STEPS := suites imitated upstream daily tutorials python demo suites-fuser suites-uring
+step.debian-kernel = $(MACHINES) $(GUEST) env KOS_FSX_OPERATIONS=500 tests/platforms/kernel.sh pjdfstest fsx
+step.no-avx2 = $(MACHINES) QEMU_OPTIONS='-cpu Nehalem' $(GUEST) tests/platforms/kernel.sh
+SCRIPT_STEPS := debian-kernel no-avx2 suites imitated upstream daily tutorials python demo suites-fuser suites-uring
 
 FULL_STEPS := $(SERIAL_STEPS) $(CHAOS_STEPS) $(SCRIPT_STEPS)
 STEP_TARGETS := $(addprefix test-,$(sort $(CHECKS) lints $(FAST_STEPS) $(FULL_STEPS)))

@@ -15,7 +15,8 @@ work=$(mktemp -d /var/tmp/kosfs-guest.XXXXXX)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
 unpack=$repository/tools/debian-unpack.sh package=${GUEST_KERNEL:-linux-image-amd64} disk=${GUEST_DIR:-.}/disk
-arch=amd64 root='' console=ttyS0 qemu=(qemu-system-x86_64 -cpu max)
+# QEMU emulates the fast string instructions byte by byte, and five-level page tables slow down each TLB miss.
+arch=amd64 root='' console=ttyS0 qemu=(qemu-system-x86_64 -cpu "max,-erms,-fsrm,-la57")
 mkdir -p "$target/guest"
 # Several guests may start at once.
 exec {lock}>"$target/guest/lock"
@@ -94,8 +95,11 @@ chmod +x initrd/init
 truncate -s 2G spare-disk
 
 [ -z "${GUEST_NETWORK:-}" ] || qemu=(nsenter "--net=$GUEST_NETWORK" "${qemu[@]}")
-timeout 60m "${qemu[@]}" -accel tcg -smp 2 -m 3072 -nodefaults -nic none -display none -no-reboot \
-    -serial stdio -kernel "$cache/vmlinuz" -initrd initrd.cpio -append "console=$console quiet panic=-1 mitigations=off" \
+# With a thread for each processor, starting a program takes nine times as long. The kernel's options avoid the slow
+# HPET clock, repeated translations of the same code, and the clearing of each allocation.
+timeout 60m "${qemu[@]}" -accel tcg,thread=single -smp 2 -m 3072 -nodefaults -nic none -display none -no-reboot \
+    -serial stdio -kernel "$cache/vmlinuz" -initrd initrd.cpio \
+    -append "console=$console quiet panic=-1 mitigations=off tsc=reliable norandmaps init_on_alloc=0" \
     -drive "file=$disk,format=raw,if=virtio,cache=unsafe" -drive file=spare-disk,format=raw,if=none,id=spare,cache=unsafe \
     -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap "${options[@]}" </dev/null |
     tee console

@@ -34,8 +34,7 @@ verify first
 echo "rdma-shards: $(($(counter rcvd_pkts) - before)) packets"
 [ $(($(counter rcvd_pkts) - before)) -ge $((60 * 256)) ]
 before=$(counter rcvd_pkts)
-# Emulated encryption moves about 1 MB/s, so the run is short.
-"$CARGO_TARGET_DIR/suites/bin/fsx" -f "$here/../suites/fsx.toml" -N 120 -S 1 -P /tmp /kos/mem/fsx
+"$CARGO_TARGET_DIR/suites/bin/fsx" -f "$here/../suites/fsx.toml" -N 1000 -S 1 -P /tmp /kos/mem/fsx
 [ "$(counter rcvd_pkts)" -gt "$before" ]
 kos bench --size 1M --seconds 0.1 --wait 300 | tee /tmp/bench
 [ "$(grep -cE '^[123] +(tcp|rdma) ' /tmp/bench)" = 6 ]
