@@ -47,6 +47,9 @@ pub(crate) fn no_passthrough(_: &File) -> io::Result<Backing> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
+/// Receives the ID of a thread whose invalidation has not ended yet.
+pub(crate) type Watch<'a> = &'a dyn Fn(u32);
+
 /// Invalidates what the kernel has cached for a mount.
 ///
 /// An invalidation may block until pending FUSE requests are answered. To avoid a deadlock, do not call these
@@ -67,6 +70,15 @@ pub(crate) trait KernelCache: Send + Sync {
     /// # Errors
     /// Fails if the kernel rejects the notification.
     fn invalidate_range(&self, file: Ino, off: u64, len: u64) -> io::Result<()>;
+
+    /// Like `invalidate_range`. While the invalidation lasts, regularly calls `watch` with the ID of the thread that
+    /// performs it.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects the notification.
+    fn invalidate_watched(&self, file: Ino, off: u64, len: u64, _watch: Option<Watch<'_>>) -> io::Result<()> {
+        self.invalidate_range(file, off, len)
+    }
 
     /// Invalidates a cached name. The call waits for the kernel's lock on the directory. With `expire_only`,
     /// the kernel revalidates the name at its next use. Otherwise the kernel treats the name as deleted.

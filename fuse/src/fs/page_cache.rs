@@ -18,9 +18,8 @@ use crate::leases::{
 
 /// A file whose mtime is this close to the present is probably still being written.
 const QUIET_SECONDS: u64 = 5;
-/// An invalidation of one page that takes this long is assumed to wait for the write that needs it.
-const OWN_PAGE_WAIT: Duration = Duration::from_millis(20);
-const OTHER_PAGES_WAIT: Duration = Duration::from_secs(1);
+/// The longest time for which a write that may have locked a page waits for its invalidations.
+const REPAIR_WAIT: Duration = Duration::from_secs(1);
 /// The time for the kernel to process a short read. An earlier invalidation would make it ignore the smaller size.
 const SHORT_READ_WAIT: Duration = Duration::from_millis(20);
 
@@ -216,20 +215,18 @@ impl<F: Fabric> Fs<F> {
         let (reply, notifications) =
             (Arc::new(Mutex::new(Some(reply))), Arc::clone(&self.leases.notifications));
         let reply_once = move || lock(&reply).take().into_iter().for_each(|reply| reply());
-        let give_up = reply_once.clone();
+        // A read may have locked another page while it waits for a recall, which in turn waits for the last page.
+        notifications.after(REPAIR_WAIT, Box::new(reply_once.clone()));
         let drop_last_page = move || {
-            notifications.after(OWN_PAGE_WAIT * overload_factor(), Box::new(reply_once.clone()));
             notifications.send_then(
                 ino,
-                KernelNotification::Invalidate((last_page, 1)),
+                KernelNotification::InvalidateOwnPage(last_page),
                 Box::new(reply_once),
             );
         };
         if others.start >= others.end {
             return drop_last_page();
         }
-        // A read may have locked another page while it waits for a recall, which in turn waits for the last page.
-        self.leases.notifications.after(OTHER_PAGES_WAIT, Box::new(give_up));
         self.leases.notify_then(
             ino,
             KernelNotification::Invalidate(to_range(others)),

@@ -16,7 +16,7 @@ use kos_types::{Error, Fabric, Ino, Kind, Result};
 use super::Fs;
 use super::relaxed::FileVersions;
 use crate::arena::KernelFile;
-use crate::kernel_cache::KernelCache;
+use crate::kernel_cache::{KernelCache, Watch};
 use crate::leases::{
     Notifications, PageInvalidator, invalidate_if_unlocked, invalidate_unlocked, split_locked, to_range,
     to_span,
@@ -290,6 +290,11 @@ pub(crate) struct TrackedCaches<F> {
 
 impl<F: Fabric> KernelCache for TrackedCaches<F> {
     fn invalidate_range(&self, file: Ino, off: u64, len: u64) -> io::Result<()> {
+        self.invalidate_watched(file, off, len, None)
+    }
+
+    /// Does not call `watch` while a read has locked a page of the range, because the invalidation continues after it.
+    fn invalidate_watched(&self, file: Ino, off: u64, len: u64, watch: Option<Watch<'_>>) -> io::Result<()> {
         // Skip a file that mirrors a bucket or model hub, because its pages are never stale. Dropping them
         // could also deadlock: it would wait for reads that are waiting for a download, and the download may
         // be waiting for this mount.
@@ -299,7 +304,11 @@ impl<F: Fabric> KernelCache for TrackedCaches<F> {
         self.fs.kernel_inodes.with_file(file, KernelFile::invalidated);
         self.fs.leases.truncated.invalidating(file, to_span((off, len)));
         let started = Instant::now();
-        self.kernel.invalidate_range(file, off, len)?;
+        let unless_read = |thread| {
+            let is_read = self.fs.locked_pages(file).iter().any(|pages| pages.overlaps(to_span((off, len))));
+            watch.filter(|_| !is_read).inspect(|watch| watch(thread));
+        };
+        self.kernel.invalidate_watched(file, off, len, watch.and(Some(&unless_read)))?;
         self.fs.leases.cached_writers.dropped(file, to_span((off, len)), started);
         Ok(())
     }

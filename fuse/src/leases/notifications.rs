@@ -3,6 +3,7 @@
 //! A notification can wait for a page that another request has locked. Each therefore gets a worker of its own, and
 //! no thread that serves requests waits for it.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::thread::{self, Scope};
@@ -11,7 +12,8 @@ use std::time::{Duration, Instant};
 use kos_types::{Ino, lock};
 
 use super::pages::{BLOCKED_AFTER, OffsetLen};
-use crate::kernel_cache::KernelCache;
+use super::progress::is_blocked;
+use crate::kernel_cache::{KernelCache, Watch};
 
 const WORKERS_MAX: usize = 64;
 /// The interval of the periodic work, and the time after which a surplus worker exits.
@@ -26,6 +28,9 @@ pub(crate) type AfterNotify = Box<dyn FnOnce() + Send>;
 pub(crate) enum KernelNotification {
     /// Write back and invalidate the pages of a range.
     Invalidate(OffsetLen),
+    /// Invalidate the page at this offset, which the requesting write may have locked. The callback also runs if the
+    /// invalidation turns out to be blocked, but not if it is merely slow.
+    InvalidateOwnPage(u64),
     /// Raise the cached file size to at least this many bytes.
     ExtendSize(u64),
     /// Invalidate the pages from this offset on. A recall waits for this as for an extension, because a late
@@ -69,7 +74,7 @@ impl Notifications {
             drop(state);
             return then();
         }
-        if !matches!(notification, KernelNotification::Invalidate(_)) {
+        if matches!(notification, KernelNotification::ExtendSize(_) | KernelNotification::DropTruncated(_)) {
             state.extensions.entry(ino).or_default().count += 1;
         }
         state.queue.push_back((ino, notification, then));
@@ -131,13 +136,21 @@ impl Notifications {
                 state.workers += usize::from(worker.is_ok());
             }
             drop(state);
-            if let Err(e) = self.send(kernel, ino, notification) {
+            let (then, was_blocked) = (Cell::new(Some(then)), Cell::new(false));
+            let finish = || then.take().into_iter().for_each(|then| then());
+            // One sample could show a short wait for something else.
+            let watch = |thread| {
+                if was_blocked.replace(is_blocked(thread)) && was_blocked.get() {
+                    finish();
+                }
+            };
+            if let Err(e) = self.send(kernel, ino, notification, &watch) {
                 kos_types::log!(
                     "kos-fuse: cannot update the page cache of inode {}, so reads may return stale data: {e}",
                     ino.0
                 );
             }
-            then();
+            finish();
             lock(&self.state).busy -= 1;
         }
     }
@@ -147,9 +160,13 @@ impl Notifications {
         kernel: &dyn KernelCache,
         ino: Ino,
         notification: KernelNotification,
+        watch: Watch<'_>,
     ) -> std::io::Result<()> {
         let extended = match notification {
             KernelNotification::Invalidate((off, len)) => return kernel.invalidate_range(ino, off, len),
+            KernelNotification::InvalidateOwnPage(off) => {
+                return kernel.invalidate_watched(ino, off, 1, Some(watch));
+            }
             KernelNotification::ExtendSize(size) => kernel.extend_size(ino, size),
             KernelNotification::DropTruncated(end) => kernel.invalidate_range(ino, end, 0),
         };

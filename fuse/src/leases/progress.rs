@@ -25,11 +25,22 @@ pub(super) struct ThreadProgress(HashMap<UnconfirmedReply, u64>);
 /// `None` proves that the thread has processed its reply. The reply woke the thread, and the thread had to
 /// run before it could sleep again or exit.
 fn ticks_if_runnable(thread: u32) -> Option<u64> {
-    let stat = fs::read_to_string(format!("/proc/{thread}/task/{thread}/stat")).ok()?;
-    // Skip past the thread's name before splitting the fields, because the name may contain any character.
-    let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
+    let stat = stat_after_name(thread)?;
+    let fields: Vec<&str> = stat.split(' ').collect();
     let (user, system) = (fields.get(11)?.parse::<u64>().ok()?, fields.get(12)?.parse::<u64>().ok()?);
     (fields[0] == "R").then_some(user + system)
+}
+
+/// Whether a thread sleeps uninterruptibly, as it does while it waits for a locked page. A thread that cannot be
+/// inspected counts as blocked.
+pub(super) fn is_blocked(thread: u32) -> bool {
+    stat_after_name(thread).is_none_or(|stat| stat.starts_with('D'))
+}
+
+/// Returns the fields that follow the thread's name, which may contain any character.
+fn stat_after_name(thread: u32) -> Option<String> {
+    let stat = fs::read_to_string(format!("/proc/{thread}/task/{thread}/stat")).ok()?;
+    Some(stat.rsplit_once(") ")?.1.to_owned())
 }
 
 impl ThreadProgress {

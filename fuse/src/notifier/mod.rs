@@ -19,6 +19,7 @@ use std::thread;
 use std::time::Duration;
 
 use kos_types::{Ino, lock};
+use rustix::event::{PollFd, PollFlags};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::SendFlags;
 use rustix::process::{Pid, WaitOptions, waitpid};
@@ -26,7 +27,7 @@ use rustix::process::{Pid, WaitOptions, waitpid};
 pub use self::process::run;
 use crate::arena::Arena;
 use crate::backend::notify;
-use crate::kernel_cache::KernelCache;
+use crate::kernel_cache::{KernelCache, Watch};
 use crate::supervisor::wire::{self, LinkMessageKind};
 
 /// The value of `argv[1]` that marks a notifier. A program that mounts must check for it, and then call [`run`].
@@ -38,6 +39,21 @@ const EXTEND: u8 = 0;
 const INVALIDATE: u8 = 1;
 const IDLE_CHANNELS_MAX: usize = 8;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+const WATCH_PERIOD: Duration = Duration::from_millis(10);
+
+struct Channel {
+    socket: OwnedFd,
+    /// The notifier's thread, which sends its ID as the channel's first message.
+    thread: u32,
+}
+
+fn receive_number(socket: &OwnedFd) -> io::Result<i32> {
+    let mut number = [0; 4];
+    if retry_on_intr(|| rustix::io::read(socket, &mut number))? < number.len() {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(i32::from_ne_bytes(number))
+}
 
 /// The mount process's handle of its notifier, which exits when this value is dropped.
 pub(crate) struct Notifier {
@@ -46,7 +62,7 @@ pub(crate) struct Notifier {
     supervisor: Option<u32>,
     /// The socket on which the notifier receives new channels.
     control: Mutex<OwnedFd>,
-    idle_channels: Mutex<Vec<OwnedFd>>,
+    idle_channels: Mutex<Vec<Channel>>,
 }
 
 impl Notifier {
@@ -71,10 +87,10 @@ impl Notifier {
 
     /// Returns the kernel's result for a notification. Retries for as long as the notifier cannot be reached,
     /// because the caller would otherwise return a lease with stale data in the cache.
-    fn send(&self, kind: u8, notification: &[u8]) -> io::Result<()> {
+    fn send(&self, kind: u8, notification: &[u8], watch: Option<Watch<'_>>) -> io::Result<()> {
         let (request, mut has_logged) = ([&[kind], notification].concat(), false);
         while self.device.strong_count() > 0 {
-            match self.exchange(&request) {
+            match self.exchange(&request, watch) {
                 Ok(0) => break,
                 Ok(errno) => return Err(io::Error::from_raw_os_error(errno)),
                 Err(_) if has_logged => thread::sleep(RETRY_DELAY),
@@ -88,23 +104,26 @@ impl Notifier {
         Ok(())
     }
 
-    fn exchange(&self, request: &[u8]) -> io::Result<i32> {
+    fn exchange(&self, request: &[u8], watch: Option<Watch<'_>>) -> io::Result<i32> {
         let idle = lock(&self.idle_channels).pop();
         let channel = idle.map_or_else(|| self.open_channel(), Ok)?;
-        retry_on_intr(|| rustix::net::send(&channel, request, SendFlags::NOSIGNAL))?;
-        let mut errno = [0; 4];
-        if retry_on_intr(|| rustix::io::read(&channel, &mut errno))? < errno.len() {
-            return Err(io::ErrorKind::UnexpectedEof.into());
+        retry_on_intr(|| rustix::net::send(&channel.socket, request, SendFlags::NOSIGNAL))?;
+        if let Some(watch) = watch {
+            let mut polled = [PollFd::new(&channel.socket, PollFlags::IN)];
+            while wire::wait(&mut polled, Some(WATCH_PERIOD)).map(|()| polled[0].revents().is_empty())? {
+                watch(channel.thread);
+            }
         }
+        let errno = receive_number(&channel.socket)?;
         let mut idle = lock(&self.idle_channels);
         if idle.len() < IDLE_CHANNELS_MAX {
             idle.push(channel);
         }
-        Ok(i32::from_ne_bytes(errno))
+        Ok(errno)
     }
 
     /// Opens a channel, after replacing the notifier if it has died.
-    fn open_channel(&self) -> io::Result<OwnedFd> {
+    fn open_channel(&self) -> io::Result<Channel> {
         let mut control = lock(&self.control);
         if wire::is_closed(control.as_fd()) {
             let device = self.device.upgrade().ok_or(Errno::NOTCONN)?;
@@ -112,19 +131,25 @@ impl Notifier {
         }
         let (ours, theirs) = wire::pair()?;
         wire::send(control.as_fd(), LinkMessageKind::Channel, Some(theirs.as_fd()))?;
-        Ok(ours)
+        drop((control, theirs));
+        Ok(Channel { thread: receive_number(&ours)?.cast_unsigned(), socket: ours })
     }
 }
 
 impl KernelCache for Notifier {
     fn invalidate_range(&self, file: Ino, off: u64, len: u64) -> io::Result<()> {
-        self.send(INVALIDATE, &notify::inval_inode(file.0, off.cast_signed(), len.cast_signed()))
+        self.invalidate_watched(file, off, len, None)
+    }
+
+    fn invalidate_watched(&self, file: Ino, off: u64, len: u64, watch: Option<Watch<'_>>) -> io::Result<()> {
+        self.send(INVALIDATE, &notify::inval_inode(file.0, off.cast_signed(), len.cast_signed()), watch)
     }
 
     fn invalidate_entry(&self, (dir, name): (Ino, &[u8]), expire_only: bool) -> io::Result<()> {
         self.send(
             INVALIDATE,
             &notify::inval_entry(dir.0, name, if expire_only { notify::EXPIRE_ONLY } else { 0 }),
+            None,
         )
     }
 
@@ -136,7 +161,7 @@ impl KernelCache for Notifier {
     }
 
     fn extend_size(&self, file: Ino, size: u64) -> io::Result<()> {
-        self.send(EXTEND, &notify::store(file.0, size - 1, 1))
+        self.send(EXTEND, &notify::store(file.0, size - 1, 1), None)
     }
 }
 

@@ -91,6 +91,10 @@ fn is_running(process: &OwnedFd) -> bool {
 impl Connection {
     fn serve(&self, channel: &OwnedFd) -> Result<(), Errno> {
         let mut request = [0; REQUEST_BYTES_MAX];
+        let reply = |number: i32| {
+            retry_on_intr(|| rustix::net::send(channel, &number.to_ne_bytes(), SendFlags::NOSIGNAL))
+        };
+        reply(rustix::thread::gettid().as_raw_nonzero().get())?;
         loop {
             let len = retry_on_intr(|| rustix::io::read(channel, &mut request))?;
             let result = match &request[..len] {
@@ -103,8 +107,7 @@ impl Connection {
                 ),
                 [_, notification @ ..] => invalidate(&self.device, notification),
             };
-            let reply = errno_of(result).to_ne_bytes();
-            retry_on_intr(|| rustix::net::send(channel, &reply, SendFlags::NOSIGNAL))?;
+            reply(errno_of(result))?;
         }
     }
 }

@@ -7,10 +7,11 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use kos_tests::caches::{pin_inode, pin_pages};
 use kos_tests::{Daemon, Rng, binary, seal, wait_for};
+use rustix::process::Pid;
 
 use crate::program::Program;
 use crate::second_mount::*;
@@ -142,6 +143,34 @@ fn write_survives_recalls_and_refills(mounts: &Mounts) {
             });
         }
     });
+}
+
+/// A page that was read just before a write may lack that write until the page is invalidated. The mount must not
+/// mistake a slow invalidation for one that waits for the write's own page.
+#[test]
+fn write_to_a_refilled_page_waits_for_a_slow_notifier() {
+    const DELAY: Duration = Duration::from_millis(300);
+    let mounts = Mounts::start(true);
+    let server = mount_pid_at(&mounts.daemon, mounts.here.dir()).as_raw_nonzero().to_string();
+    let (_, notifier) = run(Command::new("pgrep").args(["-fP", &server, "kos-notifier"]));
+    let notifier = notifier.trim().parse().ok().and_then(Pid::from_raw).expect("one notifier");
+    let [here, _] = mounts.quiet_file("file", &[0; 4096]);
+    let file = File::options().read(true).write(true).open(here).expect("open");
+    assert_eq!(read_at(&file, 0, 3), [0; 3]);
+    for data in [b"one", b"two"] {
+        let (began, suspended) = (Instant::now(), SuspendedProcess::new(notifier));
+        let status = format!("/proc/{}/status", notifier.as_raw_nonzero());
+        wait_for("the stop", || fs::read_to_string(&status).expect("status").contains("(stopped)"));
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                thread::sleep(DELAY);
+                drop(suspended);
+            });
+            file.write_all_at(data, 0).expect("write");
+            assert!(began.elapsed() >= DELAY, "the write returned before its invalidation");
+        });
+        assert_eq!(read_at(&file, 0, 3), data);
+    }
 }
 
 fn appended_bytes_of_a_relaxed_file_are_not_zeros(mounts: &Mounts) {
