@@ -11,8 +11,8 @@ CLUSTER=$(mktemp -d /var/tmp/kosfs-slurm-upgrade.XXXXXX)
 . "$(dirname "$0")/../chaos/machines.sh"
 trap 'set +e; end; rm -rf --one-file-system "$CLUSTER"' EXIT
 
-await() {
-    on 1 timeout 150 sh -c "until $1; do sleep 0.3; done" && return
+await() { # CONDITION [MACHINE]
+    on "${2:-1}" timeout 150 sh -c "until $1; do sleep 0.3; done" && return
     echo "timed out: $1" >&2
     on 1 sh -c 'kos status; tail /kos/jobs/[0-9]*/why /kos/jobs/[0-9]*/std*' >&2
     return 1
@@ -53,6 +53,6 @@ done
 on 1 touch /kos/mem/upgraded
 expect throughout "status 7"
 # The agents are idle now, so they switch to the new version.
-await "[ /proc/\$(pgrep -of '^[^ ]*fabricd --agent')/exe -ef /usr/local/bin/fabricd ]"
+for machine; do await "[ /proc/\$(pgrep -of '^[^ ]*fabricd --agent')/exe -ef /usr/local/bin/fabricd ]" "$machine"; done
 submit upgraded <<<'srun printenv KOS_SRUN'
 expect upgraded native

@@ -369,6 +369,7 @@ impl Agent {
     fn event_loop(&mut self, inbox: &Receiver<AgentEvent>) -> Result<()> {
         loop {
             if self.attempts.is_empty() && self.next.as_deref().is_some_and(Path::exists) {
+                self.send(AgentMessage::Switching);
                 return Err(Error::new(Kind::Stale, "switching to a new version of fabricd"));
             }
             if self.link.is_none() {

@@ -54,6 +54,7 @@ pub fn serve(
             }
             AgentMessage::Ended(ended) => workers.report(id, ExecutorEvent::Ended(ended)),
             AgentMessage::Gone => workers.report(id, ExecutorEvent::Gone),
+            AgentMessage::Switching => workers.report_switch(id),
             AgentMessage::Serving(serving) => workers.set_service_report(id, serving),
             AgentMessage::InUse(in_use) => workers.set_usage(id, in_use),
             AgentMessage::Devices(devices) => workers.set_devices(id, devices),

@@ -81,6 +81,8 @@ enum AttemptOutcome {
     Ended(u64, Ended),
     /// The attempt was lost for the given reason, such as the failure of its worker.
     Lost(Attempt, &'static str),
+    /// The worker did not start the attempt, because it was switching to another version.
+    Declined(Attempt),
 }
 
 /// The state of the job runner thread.
@@ -184,6 +186,7 @@ impl RunnerState {
                 WorkerEvent::Joined(id, running) => self.on_worker_joined(id, &running),
                 WorkerEvent::Event(id, ExecutorEvent::Ended(ended)) => self.on_attempt_ended(id, ended),
                 WorkerEvent::Event(id, ExecutorEvent::Gone) => self.on_worker_exited(id),
+                WorkerEvent::Switching(id) => self.on_worker_switching(id),
                 // Nothing to do: an agent whose lease has expired registers again by itself.
                 WorkerEvent::Event(_, ExecutorEvent::Lapsed) => {}
                 WorkerEvent::Disconnected(id, last_contact) => self.on_worker_disconnected(id, last_contact),

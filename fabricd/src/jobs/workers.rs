@@ -57,6 +57,8 @@ pub(crate) enum WorkerEvent {
     Joined(u64, Vec<(Attempt, Duration)>),
     /// The worker has reported an event, such as the exit of an attempt.
     Event(u64, ExecutorEvent),
+    /// The worker is switching to another version, and has started none of the attempts that are assigned to it.
+    Switching(u64),
     /// The worker has disconnected, and may reconnect. Carries the time of the last contact.
     Disconnected(u64, Instant),
     /// The worker's devices have changed. Carries the previous and the new state.
@@ -253,6 +255,11 @@ impl Workers {
     /// Queues an event from worker `id` for the job runner.
     pub(crate) fn report(&self, id: u64, event: ExecutorEvent) {
         self.table().events.push(WorkerEvent::Event(id, event));
+        self.jobs_changed.increase();
+    }
+
+    pub(crate) fn report_switch(&self, id: u64) {
+        self.table().events.push(WorkerEvent::Switching(id));
         self.jobs_changed.increase();
     }
 

@@ -281,3 +281,31 @@ change /kos/mem/other/file; chmod 600 {mem}/two/moved && echo changed
     // Processes outside the job are not restricted.
     fs::set_permissions(other.join("file"), fs::Permissions::from_mode(0o600)).expect("chmod");
 }
+
+/// An agent becomes idle at the moment at which the leader sends it the next waiting task.
+#[test]
+fn agent_that_switches_its_version_loses_no_waiting_job() {
+    let mut daemon = Daemon::with_agents(1);
+    let jobs = JobsDir::of(&daemon);
+    let (stop, next) = (daemon.mem().join("stop"), daemon.state().join("next-agent"));
+    let cores = std::thread::available_parallelism().expect("cores");
+    let script = format!(
+        "#!/bin/sh\n#KOS --restart=no --cpus={cores}\necho\nuntil [ -e {} ]; do sleep 0.05; done\n",
+        stop.display()
+    );
+    for round in 0..5 {
+        let [running, waiting] = ["running", "waiting"].map(|name| format!("{name}-{round}"));
+        fs::write(jobs.dir.join(&running), &script).expect("drop");
+        wait_for("the first job", || jobs.read(&running, "stdout") == "\n");
+        fs::write(jobs.dir.join(&waiting), &script).expect("drop");
+        let agent = daemon.agents()[0].pid().expect("an agent");
+        let command = fs::read_to_string(format!("/proc/{agent}/cmdline")).expect("its command line");
+        let (_, arguments) = command.trim_end_matches('\0').split_once('\0').expect("arguments");
+        fs::write(&next, format!("{}\0{arguments}", kos_tests::binary("fabricd").display())).expect("write");
+        fs::write(&stop, "").expect("write");
+        assert_eq!(jobs.wait(&waiting), "0\n", "{}", jobs.read(&waiting, "status"));
+        wait_for("the switch", || !next.exists());
+        fs::remove_file(&stop).expect("remove");
+    }
+    daemon.stop();
+}

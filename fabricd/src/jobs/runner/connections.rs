@@ -106,6 +106,12 @@ impl RunnerState {
         }
     }
 
+    pub(super) fn on_worker_switching(&mut self, id: u64) {
+        self.workers().remove(id);
+        let assigned = self.runs.values().filter(|assigned| assigned.worker == id);
+        self.outcomes.extend(assigned.map(|assigned| AttemptOutcome::Declined(attempt(&assigned.run))));
+    }
+
     pub(super) fn on_worker_exited(&mut self, id: u64) {
         let Some(worker) = self.workers().remove(id) else { return };
         let attempts = self

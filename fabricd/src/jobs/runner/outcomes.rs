@@ -31,6 +31,15 @@ impl RunnerState {
                     let usage = Usage::default();
                     self.commit_end(attempt, (EXIT_LOST, why.to_owned()), EndCause::Lost, usage)?;
                 }
+                AttemptOutcome::Declined(attempt) => {
+                    // Other ranks may have started, so the key `restart` decides whether their job runs again.
+                    let job = self.active.jobs.get(&id(attempt).0);
+                    let has_ranks =
+                        job.is_some_and(|entry| entry.spec.ranks.is_some() && entry.job.tasks.total > 1);
+                    let cause = if has_ranks { EndCause::Lost } else { EndCause::Preempted };
+                    let why = "its worker was being upgraded".to_owned();
+                    self.commit_end(attempt, (EXIT_LOST, why), cause, Usage::default())?;
+                }
             }
             self.outcomes.pop_front();
         }
