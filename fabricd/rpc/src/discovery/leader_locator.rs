@@ -143,7 +143,7 @@ impl LeaderLocator {
 
     /// Makes the next searches pass over a leader that the client must not use.
     pub(crate) fn avoid(&self, leader: SocketAddr) {
-        lock(&self.search).backoffs.push((leader, Instant::now() + SEARCH_TIMEOUT));
+        lock(&self.search).backoffs.push((leader, Instant::now() + detection_time(SEARCH_TIMEOUT)));
         lock(&self.last_leader).take_if(|last| *last == leader);
     }
 
@@ -234,7 +234,7 @@ impl LeaderLocator {
             pending += self.spawn_step(&sender, move |_| LeaderSearchEvent::Resolved(addresses_of(&host)))?;
         }
         let mut asked: Vec<SocketAddr> = Vec::new();
-        let until = Instant::now() + SEARCH_TIMEOUT;
+        let until = Instant::now() + detection_time(SEARCH_TIMEOUT);
         let (mut reported, mut failed) = (Vec::new(), None::<io::Error>);
         loop {
             for addr in addresses.drain(..) {

@@ -13,7 +13,7 @@ use crate::process::daemon::DaemonProcess;
 use crate::process::mounts;
 use kos_fuse::FuseBackendKind;
 use kos_rpc::{Address, Identity, MemberEntry, announce, is_host_local, save_leader_addr};
-use kos_types::{Kind, NodeId};
+use kos_types::{FailureTimeout, Kind, NodeId, detection_time};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -125,14 +125,19 @@ impl LocalMembership {
         convert::remove_standalone_files(data_dir)?;
         self.start_nodes(data_dir, tier_ram)?;
         convert::migrate_elected_leader(data_dir)?;
+        // Elections and connections take longer in a cluster with a longer failure timeout.
+        FailureTimeout::load(&data_dir.path).map_err(|error| Failure::new(error.to_string()))?;
         for (MemberEntry { id: node, addr, .. }, dir) in self.nodes(data_dir)? {
             let started = Instant::now();
             while let Err(error) = announce(&self.host, &dir.path, NodeId(node), addr) {
                 // Retry until the timeout, even if the leader is unreachable. The leader may have moved to a
                 // new address. In that case the leader sends its new address to this node, and a later
                 // attempt succeeds.
-                let limit =
-                    if error.kind() == Kind::NotPermitted { REFUSED_TIMEOUT } else { ANNOUNCE_TIMEOUT };
+                let limit = if error.kind() == Kind::NotPermitted {
+                    REFUSED_TIMEOUT
+                } else {
+                    detection_time(ANNOUNCE_TIMEOUT)
+                };
                 if started.elapsed() > limit {
                     let (host, advice) = (&self.host, Self::unreachable_leader_advice(data_dir));
                     return Err(Failure::new(format!("{host}: {error}; try again: kos up{advice}")));
