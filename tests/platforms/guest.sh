@@ -28,6 +28,7 @@ if [[ $package = *arm64* ]]; then
         "$unpack" arm64 "$work/root" all '?essential' busybox-static mawk mount iproute2 procps fuse3 attr acl sqlite3 python3
         for name in passwd group; do cp "root/usr/share/base-passwd/$name.master" "root/etc/$name"; done
         ln -s mawk root/usr/bin/awk
+        ln -s which.debianutils root/usr/bin/which
         mkdir -p root/{srv,usr/local/bin}
         mv root "$root"
     fi

@@ -81,7 +81,7 @@ fn create() -> io::Result<OwnedFd> {
 fn raise_loopback() -> io::Result<()> {
     let any = socket(AddressFamily::INET, SocketType::DGRAM, None)?;
     let mut name = [0; libc::IFNAMSIZ];
-    name[..2].copy_from_slice(&[b'l'.cast_signed(), b'o'.cast_signed()]);
+    name[..2].copy_from_slice(&b"lo".map(|byte| byte as libc::c_char));
     let up = libc::__c_anonymous_ifr_ifru { ifru_flags: libc::IFF_UP as libc::c_short };
     let request = libc::ifreq { ifr_name: name, ifr_ifru: up };
     // SAFETY: `request` is the `ifreq` that this ioctl expects, and it outlives the call.
