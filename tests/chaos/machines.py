@@ -132,7 +132,8 @@ class Machines:
 
     def replicas(self) -> list[int]:
         """The machines whose metadata replica is in sync."""
-        nodes = self.status(self.all[0]).get("nodes", [])
+        # A new leader knows a node's host name only after its first poll.
+        nodes = [node for node in self.status(self.all[0]).get("nodes", []) if node["host"]]
         return [int(node["host"].removeprefix("machine")) for node in nodes if node.get("copy") == "in sync"]
 
     @staticmethod
