@@ -100,7 +100,7 @@ truncate -s 2G spare-disk
 # HPET clock, repeated translations of the same code, and the clearing of each allocation.
 timeout 60m "${qemu[@]}" -accel tcg,thread=single -smp 2 -m 3072 -nodefaults -nic none -display none -no-reboot \
     -serial stdio -kernel "$cache/vmlinuz" -initrd initrd.cpio \
-    -append "console=$console quiet panic=-1 mitigations=off tsc=reliable norandmaps init_on_alloc=0" \
+    -append "console=$console quiet panic=-1 mitigations=off no_timer_check tsc=reliable norandmaps init_on_alloc=0" \
     -drive "file=$disk,format=raw,if=virtio,cache=unsafe" -drive file=spare-disk,format=raw,if=none,id=spare,cache=unsafe \
     -virtfs local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap "${options[@]}" </dev/null |
     tee console
