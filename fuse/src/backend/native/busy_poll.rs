@@ -83,17 +83,11 @@ impl BusyPoll {
         Self { streak: CallerStreak::default(), backoff: has_several.then(Mutex::default) }
     }
 
-    /// Records a request from an application thread. Returns true if all recent requests came from that thread.
-    pub(super) fn is_only_caller(&self, thread: u32) -> bool {
-        self.streak.is_only_caller(thread)
-    }
-
-    /// Busy-polls `device` until another request arrives or the time limit passes. Returns immediately if polling is
-    /// not worthwhile.
-    pub(super) fn wait(&self, device: &impl AsFd) {
-        let Some(mut backoff) = self.backoff.as_ref().and_then(|backoff| backoff.try_lock().ok()) else {
-            return;
-        };
+    /// Busy-polls `device` until another request arrives or the time limit passes. `thread` is the
+    /// application thread whose request was just answered. Returns immediately if polling is not worthwhile.
+    pub(super) fn wait(&self, device: &impl AsFd, thread: u32) {
+        let backoff = self.backoff.as_ref().filter(|_| self.streak.is_only_caller(thread));
+        let Some(mut backoff) = backoff.and_then(|backoff| backoff.try_lock().ok()) else { return };
         if !backoff.is_due() {
             return;
         }

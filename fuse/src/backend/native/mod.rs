@@ -25,7 +25,6 @@ mod ring;
 mod ring_router;
 mod serve;
 mod slow;
-mod standby;
 mod threads;
 mod unanswered;
 

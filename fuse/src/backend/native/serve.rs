@@ -14,7 +14,6 @@ use super::deferred::{DeferredQueue, DeferredRequest};
 use super::device::{Channel, Channels, is_cancellable};
 use super::dispatch::FuseDispatcher;
 use super::reply::NativeReply;
-use super::standby::Standby;
 use super::threads::{PoolWorker, ThreadPool};
 use super::unanswered::{RequestBuffer, Unanswered};
 use crate::backend::protocol::{HEADER_BYTES, InHeader, Negotiated, Operation, decode, opcode, split};
@@ -28,17 +27,10 @@ pub(super) fn serve_device<F: Fabric + 'static>(
 ) -> io::Result<()> {
     let (all, dispatch, channels) = (channels.all(), Arc::clone(dispatch), Arc::clone(channels));
     let (threads, busy_poll) = (threads.max(all.len()), Arc::new(BusyPoll::new()));
-    let standby = Arc::new(Standby::new(all[0].device())?);
     // Threads that the pool adds later share the existing /dev/fuse descriptors. The set of descriptors must
     // stay fixed, because all of them must be passed to any process that takes over the mount.
     let serve = move |worker: &mut PoolWorker| {
-        serve_channel(
-            &all[worker.number() % all.len()],
-            (&channels, &busy_poll),
-            (&standby, &all[0]),
-            &dispatch,
-            worker,
-        )
+        serve_channel(&all[worker.number() % all.len()], (&channels, &busy_poll), &dispatch, worker)
     };
     ThreadPool::run("fuse", threads, serve)
 }
@@ -76,7 +68,6 @@ pub(super) fn serve_deferred<F: Fabric + 'static>(
 fn serve_channel<F: Fabric + 'static>(
     channel: &Arc<Channel>,
     (channels, busy_poll): (&Channels, &BusyPoll),
-    (standby, watched): (&Standby, &Channel),
     dispatch: &FuseDispatcher<F>,
     worker: &mut PoolWorker,
 ) -> io::Result<()> {
@@ -87,15 +78,8 @@ fn serve_channel<F: Fabric + 'static>(
             return Ok(());
         }
     }
-    let (mut is_sequential, mut is_answered) = (false, false);
     loop {
-        let read = || {
-            if is_sequential && is_answered {
-                busy_poll.wait(channel.device());
-            }
-            rustix::io::read(channel.device(), buffer.bytes())
-        };
-        let len = match standby.read(watched.device(), is_sequential, read)? {
+        let len = match rustix::io::read(channel.device(), buffer.bytes()) {
             Ok(len) => len,
             // The read was interrupted, no request was available, or the request was cancelled before it was
             // read.
@@ -106,11 +90,14 @@ fn serve_channel<F: Fabric + 'static>(
         };
         let request = &buffer.bytes()[..len];
         let header = InHeader::decode(request).map_err(io::Error::other)?;
-        is_sequential = busy_poll.is_only_caller(header.pid);
+        let mut is_answered = false;
         let keep_running = worker.serve(|| is_answered = handle_request(channel, &header, request, dispatch));
         buffer.done(header.opcode);
         if !keep_running {
             return Ok(());
+        }
+        if is_answered {
+            busy_poll.wait(channel.device(), header.pid);
         }
     }
 }
