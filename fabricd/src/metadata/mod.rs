@@ -48,4 +48,4 @@ pub(crate) mod staged;
 pub(crate) use epochs::forget as forget_epochs;
 pub use monitor::MetadataHealth;
 pub(crate) use monitor::{MetadataMonitor, abandon_damaged_primary, explain};
-pub(crate) use open::{newest_mirror, open};
+pub(crate) use open::{newest_mirror, open, open_for_service};

@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kos_rpc::Disks;
 use kos_store::disk_queue::DiskQueues;
 use kos_types::state_files::METADATA_DIR;
-use kos_types::{Result, scaled_timeout};
+use kos_types::{Error, Result, scaled_timeout};
 
 use super::catch_up::catch_up;
 use super::choose::{MirrorCandidate, newest};
@@ -24,6 +25,37 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Returns the metadata directory inside each of the given data directories.
 pub(crate) fn dirs(state: &[PathBuf]) -> Vec<PathBuf> {
     state.iter().map(|state| state.join(METADATA_DIR)).collect()
+}
+
+/// Like [`open`], but makes the first data directory's database the primary again if another one was newer, as can
+/// happen after a crash. A disk cannot finish draining while it holds the primary, and the first is never drained.
+///
+/// An outdated database in the first directory is normally resynced later, while the node serves requests. The start
+/// waits for that resync only if the primary's disk is draining.
+pub(crate) fn open_for_service(
+    state: &[PathBuf],
+    accepts_loss: bool,
+    report: impl Fn(&str),
+) -> Result<MetadataStore> {
+    let db = open(state, accepts_loss, &report)?;
+    let Some(first) = state.first().map(|dir| dir.join(METADATA_DIR)).filter(|first| first != db.dir())
+    else {
+        return Ok(db);
+    };
+    if !db.in_sync_copies().contains(&first) {
+        let disks = Disks::load(state).map_err(|e| Error::io("cannot read the list of disks", &e))?;
+        if !disks.all().iter().any(|disk| disk.is_draining && db.dir().starts_with(&disk.dir)) {
+            return Ok(db);
+        }
+        if let Err(e) = db.create_mirror(&first, || true) {
+            report(&format!("cannot move the metadata off the draining disk: {}", e.step()));
+            return Ok(db);
+        }
+    }
+    // The databases are now equal, and `newest` prefers the first of equal ones.
+    db.close();
+    drop(db);
+    open(state, false, report)
 }
 
 /// Opens the most up-to-date metadata database in these data directories. If there is none, creates a
@@ -142,7 +174,7 @@ mod tests {
     use std::fs;
 
     use kos_core::record::StateRecord;
-    use kos_core::{keys, read};
+    use kos_core::{MetadataRead as _, keys, read};
     use kos_types::{Cred, Seq, Time};
 
     use super::*;
@@ -160,6 +192,42 @@ mod tests {
         db.write([(keys::STATE.to_vec(), Some(record.encode()))]).expect("writes");
         db.close();
         state
+    }
+
+    #[test]
+    fn first_directory_is_the_primary_although_a_crash_left_it_behind() {
+        let root = tempfile::tempdir().expect("a directory");
+        let state = with_stale_mirror(&root);
+        let [first, second] = state.clone().map(|dir| dir.join(METADATA_DIR));
+        let db = open(&state, false, |_| ()).expect("opens");
+        assert_eq!(db.create_mirror(&second, || true), Ok(true));
+        db.close();
+        drop(db);
+        let mut batch = rocksdb::WriteBatch::default();
+        batch.put(b"key", b"only the mirror has this");
+        MirrorDb::open(&second)
+            .and_then(|mut db| db.write(&[batch.data().to_vec()]).and_then(|_| db.sync()))
+            .expect("writes");
+        assert_eq!(newest_mirror(&state, false).expect("inspects").expect("a mirror").dir, second);
+        let db = open_for_service(&state, false, |_| ()).expect("opens");
+        assert_eq!((db.dir(), db.in_sync_copies()), (&*first, vec![second]));
+        assert!(db.get(b"key").expect("reads").is_some());
+    }
+
+    #[test]
+    fn outdated_first_directory_delays_the_start_only_during_a_drain() {
+        let root = tempfile::tempdir().expect("a directory");
+        let [newer, outdated] = with_stale_mirror(&root);
+        let state = [outdated, newer];
+        let mut disks = Disks::initial(&state);
+        for primary in [&state[1], &state[0]] {
+            disks.write().expect("writes");
+            let db = open_for_service(&state, false, |_| ()).expect("opens");
+            assert_eq!(db.dir(), primary.join(METADATA_DIR));
+            assert_eq!(read::state(&db).expect("a state").seq, Seq(99));
+            db.close();
+            disks.start_drain(&state[1]);
+        }
     }
 
     #[test]

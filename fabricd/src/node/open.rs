@@ -91,9 +91,10 @@ impl MetadataServer {
         };
         std::fs::create_dir_all(data_dir).map_err(|e| Error::io("cannot create the data directory", &e))?;
         let events = Arc::new(EventLog::open(&data_dir.join("log/events"))?);
+        let report = |what: &str| events.add("metadata", what);
+        let mut opened = metadata::open_for_service(&options.data_dirs, options.accepts_loss, report)?;
         loop {
-            let report = |what: &str| events.add("metadata", what);
-            let db = Arc::new(metadata::open(&options.data_dirs, options.accepts_loss, report)?);
+            let db = Arc::new(opened);
             let (state, health) = (Arc::new(Mutex::new(options.data_dirs.clone())), Arc::default());
             let monitor = MetadataMonitor {
                 db: Arc::clone(&db),
@@ -109,6 +110,8 @@ impl MetadataServer {
                 Ok(node) => return Ok(node),
                 Err(e) => return Err(metadata::explain(&db, e)),
             }
+            drop(db);
+            opened = metadata::open(&options.data_dirs, options.accepts_loss, report)?;
         }
     }
 
