@@ -5,6 +5,7 @@ use std::any::Any;
 use std::fmt;
 use std::fs::File;
 use std::io;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use kos_types::Ino;
@@ -47,8 +48,13 @@ pub(crate) fn no_passthrough(_: &File) -> io::Result<Backing> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Receives the ID of a thread whose invalidation has not ended yet.
-pub(crate) type Watch<'a> = &'a dyn Fn(u32);
+/// Receives the ID of a thread whose invalidation has not ended yet, and decides whether to keep waiting for it.
+pub(crate) type Watch<'a> = &'a dyn Fn(u32) -> ControlFlow<()>;
+
+/// Whether an invalidation's [`Watch`] has ended the wait. The invalidation then finishes in the background.
+pub(crate) fn is_left_running(result: &io::Result<()>) -> bool {
+    result.as_ref().is_err_and(|e| e.raw_os_error() == Some(libc::ECANCELED))
+}
 
 /// Invalidates what the kernel has cached for a mount.
 ///
@@ -69,16 +75,16 @@ pub(crate) trait KernelCache: Send + Sync {
     ///
     /// # Errors
     /// Fails if the kernel rejects the notification.
-    fn invalidate_range(&self, file: Ino, off: u64, len: u64) -> io::Result<()>;
+    fn invalidate_range(&self, file: Ino, off: u64, len: u64) -> io::Result<()> {
+        self.invalidate_watched(file, off, len, None)
+    }
 
     /// Like `invalidate_range`. While the invalidation lasts, regularly calls `watch` with the ID of the thread that
     /// performs it.
     ///
     /// # Errors
-    /// Fails if the kernel rejects the notification.
-    fn invalidate_watched(&self, file: Ino, off: u64, len: u64, _watch: Option<Watch<'_>>) -> io::Result<()> {
-        self.invalidate_range(file, off, len)
-    }
+    /// Fails if the kernel rejects the notification, and with `ECANCELED` if `watch` ends the wait.
+    fn invalidate_watched(&self, file: Ino, off: u64, len: u64, watch: Option<Watch<'_>>) -> io::Result<()>;
 
     /// Invalidates a cached name. The call waits for the kernel's lock on the directory. With `expire_only`,
     /// the kernel revalidates the name at its next use. Otherwise the kernel treats the name as deleted.

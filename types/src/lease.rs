@@ -335,25 +335,29 @@ pub enum HeldPages {
     /// This could cause a deadlock: two mounts could each hold some of the leases and wait for the rest. The
     /// request therefore fails if it keeps its mount from giving a lease back.
     AcrossLeases(Span),
+    /// The request sets the file's size. The kernel writes back none of the file's dirty pages until the
+    /// request is answered. Like an `AcrossLeases` request, it fails if it blocks the return of a lease.
+    WriteBack,
 }
 
 impl HeldPages {
     /// Whether the request ties up any page-cache page in the given byte range.
     #[must_use]
     pub const fn overlaps(self, span: Span) -> bool {
-        matches!(self, Self::Pages(own) | Self::Written(own) | Self::AcrossLeases(own) if own.overlaps(span))
+        match self {
+            Self::Pages(own) | Self::Written(own) | Self::AcrossLeases(own) => own.overlaps(span),
+            Self::WriteBack => true,
+            Self::Nothing => false,
+        }
     }
 
     /// Returns the byte range that programs cannot read until this request is answered. Returns `None` if the
     /// request blocks no reads.
-    ///
-    /// A request that changes the file's size is recorded with the range `Span::ALL`. It blocks only writes,
-    /// so this returns `None` for it.
     #[must_use]
-    pub fn unreadable(self) -> Option<Span> {
+    pub const fn unreadable(self) -> Option<Span> {
         match self {
-            Self::Pages(own) | Self::AcrossLeases(own) => Some(own).filter(|own| *own != Span::ALL),
-            Self::Written(_) | Self::Nothing => None,
+            Self::Pages(own) | Self::AcrossLeases(own) => Some(own),
+            Self::Written(_) | Self::WriteBack | Self::Nothing => None,
         }
     }
 }
@@ -392,10 +396,17 @@ pub trait Leases: Send + Sync {
     /// A recall is the leader's demand to give a lease back. It cannot finish while a waiting request ties up
     /// page-cache pages in `span`. Each such request is handled as follows:
     /// - If the mount still has all the leases that the request needs, the request runs.
-    /// - If a lease is missing, the request does not run. A [`HeldPages::AcrossLeases`] request fails in this
-    ///   case.
-    /// - If the session has ended, the request fails.
+    /// - If a lease is missing, the request does not run. It fails if it holds [`HeldPages::AcrossLeases`] or
+    ///   [`HeldPages::WriteBack`].
+    /// - If the mount has no valid session, the request keeps waiting.
     fn admit(&self, recalls: &[GrantId], ino: Ino, span: Span) -> usize;
+
+    /// Whether the leader still waits for a recall. A lost session or a new leader ends all recalls.
+    fn is_recalling(&self, recall: GrantId) -> bool;
+
+    /// Fails the requests that set a file's size, because the cleanup after a lost session is waiting for the
+    /// write-back that they block. This applies to further requests until that cleanup has finished.
+    fn unblock_write_back(&self, ino: Ino);
 
     /// Returns the byte ranges of a file in which waiting FUSE requests tie up page-cache pages. Those pages
     /// can be neither read nor evicted until the requests are answered.

@@ -208,6 +208,14 @@ impl Leases for LeaseClient {
         admitted
     }
 
+    fn is_recalling(&self, recall: GrantId) -> bool {
+        lock(&self.shared.state).client.is_recalling(recall)
+    }
+
+    fn unblock_write_back(&self, ino: Ino) {
+        self.shared.step(LeaseInput::UnblockWriteBack { ino });
+    }
+
     fn pages_held(&self, ino: Ino) -> Vec<Span> {
         let alone = lock(&self.shared.state).client.locked_pages(ino);
         [alone, self.shared.busy.locked_pages(ino)].concat()
@@ -385,6 +393,7 @@ impl LeaseClientShared {
                 LeaseOutput::TimedOut { request } if !state.client.is_connected() => (request, Err(Kind::Io)),
                 LeaseOutput::TimedOut { request } => (request, Err(Kind::TimedOut)),
                 LeaseOutput::Busy { request } => (request, Err(Kind::Busy)),
+                LeaseOutput::Interrupted { request } => (request, Err(Kind::Interrupted)),
                 // Nothing to do here. The request learns from `RequestLeaseGuard::finish` that it has lost
                 // its leases.
                 LeaseOutput::Lost { .. } => continue,

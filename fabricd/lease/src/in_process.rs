@@ -66,7 +66,7 @@ pub fn start_in_process_client(
 ) -> Result<Arc<LeaseClient>> {
     let (inbox, messages) = mpsc::channel();
     let queue = InProcessTransport { server: Arc::clone(server), term, inbox: Mutex::new(inbox) };
-    let client = Arc::new(LeaseClient::start(MountLeaseState::in_process(LIMITS), cache, Arc::new(queue))?);
+    let client = Arc::new(LeaseClient::start(MountLeaseState::new(LIMITS), cache, Arc::new(queue))?);
     let (own, server) = (Arc::downgrade(&client), Arc::clone(server));
     thread::Builder::new()
         .name("lease-queue".into())

@@ -4,7 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
-use kos_types::lease::{HeldPages, LeaseSpec, Mode, Span};
+use kos_types::lease::{HeldPages, LeaseSpec, Leases, Mode, Span};
 use kos_types::{Error, Fabric, Ino, Kind, Result};
 
 use super::{Fs, InodeDomain};
@@ -27,11 +27,20 @@ impl<F: Fabric> Fs<F> {
         self.leases.gate.enter(|| self.fabric.shared())
     }
 
+    /// Returns the lease client, unless the mount has none or is stopping.
+    pub(super) fn lease_client(&self) -> Option<Arc<dyn Leases>> {
+        self.leases.client.get().and_then(Weak::upgrade)
+    }
+
     /// Returns the ranges of a file whose pages the kernel has locked for pending reads, or may have locked for a write.
     pub(super) fn locked_pages(&self, ino: Ino) -> Vec<Span> {
-        let client = self.leases.client.get().and_then(Weak::upgrade);
-        let read = client.into_iter().flat_map(|leases| leases.pages_held(ino));
+        let read = self.lease_client().into_iter().flat_map(|leases| leases.pages_held(ino));
         read.chain(self.leases.cached_writers.waiting_page(ino)).collect()
+    }
+
+    /// Whether [`Self::locked_pages`] includes any part of a range.
+    pub(super) fn has_locked_pages(&self, ino: Ino, span: Span) -> bool {
+        self.locked_pages(ino).iter().any(|pages| pages.overlaps(span))
     }
 
     /// Waits for all requests that started without leases to finish. Called when a second mount joins.
@@ -86,7 +95,7 @@ impl<F: Fabric> Fs<F> {
         if wants.is_empty() {
             return run(self, Ok(()));
         }
-        let Some(leases) = self.leases.client.get().and_then(Weak::upgrade) else {
+        let Some(leases) = self.lease_client() else {
             return run(self, Err(Error::new(Kind::Io, "leases: the mount is stopping")));
         };
         self.widen_for_suspended(&mut wants);
@@ -226,8 +235,7 @@ impl<F: Fabric> Fs<F> {
         {
             return None;
         }
-        let (leases, want) =
-            (self.leases.client.get()?.upgrade()?, self.lease_for_write(ino, Some(off), len).ok()?);
+        let (leases, want) = (self.lease_client()?, self.lease_for_write(ino, Some(off), len).ok()?);
         // If the mount does not hold the lease yet, the callback runs after this function has returned. Its
         // send then fails, which drops the lease guard.
         let (grant, granted) = std::sync::mpsc::sync_channel(1);

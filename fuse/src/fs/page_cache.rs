@@ -18,7 +18,8 @@ use crate::leases::{
 
 /// A file whose mtime is this close to the present is probably still being written.
 const QUIET_SECONDS: u64 = 5;
-/// The longest time for which a write that may have locked a page waits for its invalidations.
+/// The longest time for which a write that may have locked a page waits for its invalidations. An overload
+/// extends it.
 const REPAIR_WAIT: Duration = Duration::from_secs(1);
 /// The time for the kernel to process a short read. An earlier invalidation would make it ignore the smaller size.
 const SHORT_READ_WAIT: Duration = Duration::from_millis(20);
@@ -216,7 +217,7 @@ impl<F: Fabric> Fs<F> {
             (Arc::new(Mutex::new(Some(reply))), Arc::clone(&self.leases.notifications));
         let reply_once = move || lock(&reply).take().into_iter().for_each(|reply| reply());
         // A read may have locked another page while it waits for a recall, which in turn waits for the last page.
-        notifications.after(REPAIR_WAIT, Box::new(reply_once.clone()));
+        notifications.after(REPAIR_WAIT * overload_factor(), Box::new(reply_once.clone()));
         let drop_last_page = move || {
             notifications.send_then(
                 ino,

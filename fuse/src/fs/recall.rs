@@ -5,21 +5,22 @@
 
 use std::collections::HashSet;
 use std::io;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use kos_types::fabric::DeferredScope;
-use kos_types::lease::{GrantId, Lane, LeasedCache, Leases, Mode, Span, TREE};
+use kos_types::lease::{GrantId, Lane, LeasedCache, Mode, Span, TREE};
 use kos_types::{Error, Fabric, Ino, Kind, Result};
 
 use super::Fs;
 use super::relaxed::FileVersions;
 use crate::arena::KernelFile;
-use crate::kernel_cache::{KernelCache, Watch};
+use crate::kernel_cache::{KernelCache, Watch, is_left_running};
 use crate::leases::{
-    Notifications, PageInvalidator, invalidate_if_unlocked, invalidate_unlocked, split_locked, to_range,
-    to_span,
+    Notifications, invalidate_all_unlocked, invalidate_if_unlocked, invalidate_unlocked, to_range, to_span,
+    when_blocked,
 };
 
 /// The delay between flush attempts during a recall.
@@ -28,6 +29,8 @@ const FLUSH_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// space, for example. After this time, the buffered writes are discarded, because another mount is waiting
 /// for the lease.
 const FLUSH_RETRY_LIMIT: Duration = Duration::from_secs(8);
+/// How long the write-back after a lost session must be blocked before the mount interrupts a truncation of the file.
+const INTERRUPT_AFTER: Duration = Duration::from_millis(250);
 
 /// A large file's pages are dropped in pieces of this size, so that a locked page holds up only its own piece.
 const PIECE_BYTES: u64 = 16 << 20;
@@ -55,7 +58,9 @@ fn should_discard(error: Kind, waited: Duration, can_await_fence: bool) -> bool 
 }
 
 fn log_invalidation_error(ino: Ino, dropped: io::Result<()>) {
-    if let Err(e) = dropped {
+    if !is_left_running(&dropped)
+        && let Err(e) = dropped
+    {
         kos_types::log!(
             "kos-fuse: cannot invalidate the page cache of inode {}, so reads may return stale data: {e}",
             ino.0
@@ -121,14 +126,17 @@ impl<F: Fabric> MountCache<F> {
         files
     }
 
-    /// Empties this process's caches of names and sizes, and drops the kernel's cached pages of all open
-    /// files.
-    fn clear_all_caches(&self) {
-        self.clear_local_caches().into_iter().for_each(|ino| self.drop_pages(None, ino, Span::ALL));
-    }
-
     fn drop_pages(&self, recall: Option<GrantId>, ino: Ino, span: Span) {
-        log_invalidation_error(ino, self.fs.leases.pages.invalidate(&*self.kernel, recall, (ino, span)));
+        let admit = |recalls: &[GrantId], blocked| {
+            let Some(client) = self.fs.lease_client() else { return Some(0) };
+            // A recall ends with its session or its leader. Its invalidation could then wait for a read whose lease
+            // the mount no longer holds, and would block the file's next recall.
+            recall
+                .is_none_or(|recall| client.is_recalling(recall))
+                .then(|| client.admit(recalls, ino, blocked))
+        };
+        let dropped = self.fs.leases.pages.invalidate(&*self.kernel, (recall, ino, span), admit);
+        log_invalidation_error(ino, dropped);
     }
 }
 
@@ -171,6 +179,28 @@ impl<F: Fabric + 'static> MountCache<F> {
             drop_slow();
         }
         slow
+    }
+
+    /// Drops all unlocked pages of a file after a lost session, and waits until its dirty pages are in the write
+    /// buffer. A pending truncation blocks the write-back and waits for the next session, so it is interrupted.
+    fn drop_all_unlocked_pages(&self, ino: Ino) {
+        let fs = &self.fs;
+        let interrupt = || {
+            fs.lease_client().inspect(|client| client.unblock_write_back(ino));
+            ControlFlow::Continue(())
+        };
+        let drop_span = |span| {
+            let unblock = when_blocked(INTERRUPT_AFTER, || !fs.leases.may_have_dirty_pages(ino), interrupt);
+            let watch = |thread| {
+                if fs.has_locked_pages(ino, span) { ControlFlow::Break(()) } else { unblock(thread) }
+            };
+            let (off, len) = to_range(span);
+            let dropped = self.kernel.invalidate_watched(ino, off, len, Some(&watch));
+            let is_finished = !is_left_running(&dropped);
+            log_invalidation_error(ino, dropped);
+            is_finished
+        };
+        invalidate_all_unlocked(ino, |ino| fs.locked_pages(ino), drop_span);
     }
 }
 
@@ -249,8 +279,7 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
 
     fn freeze(&self) {
         self.await_recovery();
-        // The embedded mount shares its leader's process, so it can wait for locked pages.
-        if self.fs.is_client_mount { drop(self.drop_unlocked_pages(false)) } else { self.clear_all_caches() }
+        self.drop_unlocked_pages(false);
     }
 
     fn abandon(&self) {
@@ -258,19 +287,15 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
         let fenced = self.fs.fabric.suspend_session();
         self.fs.files.forget_seals();
         self.fs.mark_all_stale();
-        if self.fs.is_client_mount {
-            // The first pass forces the programs that read cached pages into page faults, so that the loop can tell
-            // which pages are locked. Those hold no data yet, and failing the fault would kill its program.
-            let slow = self.drop_unlocked_pages(true);
-            // The next session waits for a large file only if its modified pages must reach the write buffer.
-            let is_awaited = |ino: &Ino| !slow.contains(ino) || self.fs.leases.may_have_dirty_pages(*ino);
-            for ino in self.clear_local_caches().into_iter().filter(is_awaited) {
-                let (_, unlocked) = split_locked(&[(ino, Span::ALL)], |ino| self.fs.locked_pages(ino));
-                unlocked.into_iter().for_each(|(ino, span)| self.drop_pages(None, ino, span));
-            }
-        } else {
-            self.clear_all_caches();
-        }
+        // The first pass has a time limit, and the second is complete. Both leave the locked pages, which hold no
+        // data yet. Failing their page faults would kill the programs.
+        let slow = self.drop_unlocked_pages(true);
+        // The next session waits for a large file only if its modified pages must reach the write buffer.
+        let is_awaited = |ino: &Ino| !slow.contains(ino) || self.fs.leases.may_have_dirty_pages(*ino);
+        self.clear_local_caches()
+            .into_iter()
+            .filter(is_awaited)
+            .for_each(|ino| self.drop_all_unlocked_pages(ino));
         self.fs.suspend(fenced);
     }
 
@@ -289,11 +314,6 @@ pub(crate) struct TrackedCaches<F> {
 }
 
 impl<F: Fabric> KernelCache for TrackedCaches<F> {
-    fn invalidate_range(&self, file: Ino, off: u64, len: u64) -> io::Result<()> {
-        self.invalidate_watched(file, off, len, None)
-    }
-
-    /// Does not call `watch` while a read has locked a page of the range, because the invalidation continues after it.
     fn invalidate_watched(&self, file: Ino, off: u64, len: u64, watch: Option<Watch<'_>>) -> io::Result<()> {
         // Skip a file that mirrors a bucket or model hub, because its pages are never stale. Dropping them
         // could also deadlock: it would wait for reads that are waiting for a download, and the download may
@@ -304,11 +324,7 @@ impl<F: Fabric> KernelCache for TrackedCaches<F> {
         self.fs.kernel_inodes.with_file(file, KernelFile::invalidated);
         self.fs.leases.truncated.invalidating(file, to_span((off, len)));
         let started = Instant::now();
-        let unless_read = |thread| {
-            let is_read = self.fs.locked_pages(file).iter().any(|pages| pages.overlaps(to_span((off, len))));
-            watch.filter(|_| !is_read).inspect(|watch| watch(thread));
-        };
-        self.kernel.invalidate_watched(file, off, len, watch.and(Some(&unless_read)))?;
+        self.kernel.invalidate_watched(file, off, len, watch)?;
         self.fs.leases.cached_writers.dropped(file, to_span((off, len)), started);
         Ok(())
     }
@@ -333,25 +349,17 @@ impl<F: Fabric> KernelCache for TrackedCaches<F> {
 }
 
 /// The background threads for cache invalidation, which stop when this value is dropped:
-/// - `lease-watch` breaks deadlocks. A request that waits for a lease can block an invalidation with its
-///   locked pages. This thread lets such a request run.
 /// - `pages` and `page-timers` invalidate pages for reasons other than a recall.
 /// - `revalidate` does the work that is due once a second.
 /// - `sweeps`, on client mounts only, removes stale names from the kernel's cache.
 pub(crate) struct CacheThreads {
-    pages: Arc<PageInvalidator>,
     notifications: Arc<Notifications>,
     threads: Vec<JoinHandle<()>>,
     revoke_ttls: Box<dyn Fn() + Send + Sync>,
 }
 
 impl CacheThreads {
-    pub(crate) fn start<F: Fabric + 'static>(
-        fs: &Arc<Fs<F>>,
-        leases: Arc<dyn Leases>,
-        kernel: Arc<dyn KernelCache>,
-    ) -> Result<Self> {
-        let pages = Arc::clone(&fs.leases.pages);
+    pub(crate) fn start<F: Fabric + 'static>(fs: &Arc<Fs<F>>, kernel: Arc<dyn KernelCache>) -> Result<Self> {
         let (fabric, sweeps) = (Arc::clone(&fs.fabric), Arc::clone(&fs.leases.sweeps));
         let revoke_ttls = Box::new(move || {
             fabric.on_read_lease_end(None);
@@ -361,12 +369,8 @@ impl CacheThreads {
             });
             sweeps.set_kernel(None);
         });
-        let mut threads = Self {
-            pages: Arc::clone(&pages),
-            notifications: Arc::clone(&fs.leases.notifications),
-            threads: Vec::new(),
-            revoke_ttls,
-        };
+        let mut threads =
+            Self { notifications: Arc::clone(&fs.leases.notifications), threads: Vec::new(), revoke_ttls };
         if fs.is_client_mount {
             let [runner, listener, revoker] = [(); 3].map(|()| Arc::clone(&fs.leases.sweeps));
             runner.set_kernel(Some(Arc::clone(&kernel)));
@@ -387,12 +391,11 @@ impl CacheThreads {
             };
             fs.fabric.on_read_lease_end(Some(Box::new(on_lease_end)));
         }
-        let own = Arc::clone(&pages);
-        threads
-            .spawn("lease-watch", move || own.watch(|recalls, ino, span| leases.admit(recalls, ino, span)))?;
         let ([workers, timers], caches) =
             ([(); 2].map(|()| Arc::clone(&fs.leases.notifications)), Arc::clone(&kernel));
-        threads.spawn("pages", move || workers.run_workers(&*caches))?;
+        let own = Arc::clone(fs);
+        let is_being_read = move |ino, off| own.has_locked_pages(ino, to_span((off, 1)));
+        threads.spawn("pages", move || workers.run_workers(&*caches, &is_being_read))?;
         threads.spawn("page-timers", move || timers.run_timers())?;
         let (fs, mut seen) = (Arc::clone(fs), FileVersions::new());
         threads.spawn("revalidate", move || {
@@ -416,7 +419,6 @@ impl CacheThreads {
 impl Drop for CacheThreads {
     fn drop(&mut self) {
         (self.revoke_ttls)();
-        self.pages.stop();
         self.notifications.stop();
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {

@@ -8,13 +8,14 @@
 //! - `name_cache` holds directory entries in this process.
 //! - `ttls` records which names and attributes the kernel may cache, and `sweeps` invalidates them.
 //! - `pages` and `unlocked_pages` invalidate the page cache. They avoid deadlocks with requests that have
-//!   locked pages.
+//!   locked pages, which `blocked` detects.
 //! - `notifications` updates the page cache for requests, and `cached_writers` finds the writes that need it.
 //! - `drop_plan` orders the files whose pages must go when the session expires.
 //! - `gate` counts the requests that run without leases while there is only one mount.
 //!
 //! The lease protocol itself is in the kos-lease crate, and the design is in docs/design/leases.md.
 
+mod blocked;
 mod cached_writers;
 mod drop_plan;
 mod gate;
@@ -35,6 +36,7 @@ use std::sync::{Arc, Mutex, OnceLock, RwLock, Weak};
 use kos_types::lease::{Lane, LeaseSpec, Leases, Mode, Span};
 use kos_types::{Ino, Partitioned};
 
+pub(crate) use self::blocked::when_blocked;
 use self::cached_writers::CachedWriters;
 pub(crate) use self::drop_plan::{DropPlan, QUICK_BYTES};
 use self::gate::SoleMountGate;
@@ -42,11 +44,12 @@ pub(crate) use self::gate::SoleMountGuard;
 use self::just_created::JustCreated;
 pub(crate) use self::name_cache::{DirVersion, NameCache, NameTarget, OwnedName};
 pub(crate) use self::notifications::{AfterNotify, KernelNotification, Notifications};
-pub(crate) use self::pages::{OffsetLen, PageInvalidator, WHOLE, to_pages, to_range, to_span};
+use self::pages::PageInvalidator;
+pub(crate) use self::pages::{OffsetLen, WHOLE, to_pages, to_range, to_span};
 pub(crate) use self::sweeps::DentrySweeper;
 pub(crate) use self::truncated::TruncatedFiles;
 pub(crate) use self::ttls::{TTL_MAX, TtlTracker, UnleasedName};
-pub(crate) use self::unlocked_pages::{invalidate_if_unlocked, invalidate_unlocked, split_locked};
+pub(crate) use self::unlocked_pages::{invalidate_all_unlocked, invalidate_if_unlocked, invalidate_unlocked};
 
 /// Counts the writable descriptors of an inode.
 #[derive(Default)]
@@ -63,7 +66,7 @@ pub(crate) struct LeaseState {
     /// mount, which it needs to handle recalls.
     pub(crate) client: OnceLock<Weak<dyn Leases>>,
     pub(crate) gate: SoleMountGate,
-    pub(crate) pages: Arc<PageInvalidator>,
+    pub(crate) pages: PageInvalidator,
     pub(crate) notifications: Arc<Notifications>,
     pub(crate) cached_writers: CachedWriters,
     pub(crate) truncated: TruncatedFiles,

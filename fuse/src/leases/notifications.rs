@@ -5,21 +5,29 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::ops::ControlFlow;
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::thread::{self, Scope};
 use std::time::{Duration, Instant};
 
 use kos_types::{Ino, lock};
 
-use super::pages::{BLOCKED_AFTER, OffsetLen};
-use super::progress::is_blocked;
-use crate::kernel_cache::{KernelCache, Watch};
+use super::blocked::when_blocked;
+use super::pages::OffsetLen;
+use crate::kernel_cache::KernelCache;
 
 const WORKERS_MAX: usize = 64;
 /// The interval of the periodic work, and the time after which a surplus worker exits.
 const PERIOD: Duration = Duration::from_secs(1);
 /// The longest time for which a recall waits for an extension of the file's size.
 const EXTENSION_WAIT: Duration = Duration::from_secs(1);
+/// The interval at which a recall that waits for an extension checks for locked pages.
+const EXTENSION_POLL: Duration = Duration::from_millis(5);
+/// How long an invalidation must be blocked before the write's own lock counts as the cause.
+const OWN_LOCK_AFTER: Duration = Duration::from_millis(10);
+
+/// Whether a pending read has locked the page at an offset of a file.
+pub(crate) type IsBeingRead<'a> = &'a (dyn Fn(Ino, u64) -> bool + Sync);
 
 /// A callback that must not wait for another notification.
 pub(crate) type AfterNotify = Box<dyn FnOnce() + Send>;
@@ -98,7 +106,7 @@ impl Notifications {
         let started = Instant::now();
         loop {
             let is_pending = |state: &mut State| state.extensions.contains_key(&ino);
-            let waited = self.extended.wait_timeout_while(lock(&self.state), BLOCKED_AFTER, is_pending);
+            let waited = self.extended.wait_timeout_while(lock(&self.state), EXTENSION_POLL, is_pending);
             if !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out() {
                 return;
             }
@@ -110,12 +118,17 @@ impl Notifications {
     }
 
     /// Sends notifications until [`Self::stop`] is called.
-    pub(crate) fn run_workers(&self, kernel: &dyn KernelCache) {
+    pub(crate) fn run_workers(&self, kernel: &dyn KernelCache, is_being_read: IsBeingRead<'_>) {
         lock(&self.state).workers = 1;
-        thread::scope(|scope| self.work(scope, kernel));
+        thread::scope(|scope| self.work(scope, kernel, is_being_read));
     }
 
-    fn work<'a>(&'a self, scope: &'a Scope<'a, '_>, kernel: &'a dyn KernelCache) {
+    fn work<'a>(
+        &'a self,
+        scope: &'a Scope<'a, '_>,
+        kernel: &'a dyn KernelCache,
+        is_being_read: IsBeingRead<'a>,
+    ) {
         loop {
             let is_idle = |state: &mut State| state.queue.is_empty() && !state.stopping;
             let waited = self.queued.wait_timeout_while(lock(&self.state), PERIOD, is_idle);
@@ -132,19 +145,13 @@ impl Notifications {
                 // Without another thread, the next notification waits for this one.
                 let worker = thread::Builder::new()
                     .name("pages".into())
-                    .spawn_scoped(scope, move || self.work(scope, kernel));
+                    .spawn_scoped(scope, move || self.work(scope, kernel, is_being_read));
                 state.workers += usize::from(worker.is_ok());
             }
             drop(state);
-            let (then, was_blocked) = (Cell::new(Some(then)), Cell::new(false));
+            let then = Cell::new(Some(then));
             let finish = || then.take().into_iter().for_each(|then| then());
-            // One sample could show a short wait for something else.
-            let watch = |thread| {
-                if was_blocked.replace(is_blocked(thread)) && was_blocked.get() {
-                    finish();
-                }
-            };
-            if let Err(e) = self.send(kernel, ino, notification, &watch) {
+            if let Err(e) = self.send(kernel, (ino, notification), is_being_read, finish) {
                 kos_types::log!(
                     "kos-fuse: cannot update the page cache of inode {}, so reads may return stale data: {e}",
                     ino.0
@@ -158,14 +165,20 @@ impl Notifications {
     fn send(
         &self,
         kernel: &dyn KernelCache,
-        ino: Ino,
-        notification: KernelNotification,
-        watch: Watch<'_>,
+        (ino, notification): (Ino, KernelNotification),
+        is_being_read: IsBeingRead<'_>,
+        on_own_lock: impl Fn(),
     ) -> std::io::Result<()> {
         let extended = match notification {
             KernelNotification::Invalidate((off, len)) => return kernel.invalidate_range(ino, off, len),
             KernelNotification::InvalidateOwnPage(off) => {
-                return kernel.invalidate_watched(ino, off, 1, Some(watch));
+                let on_own_lock = || {
+                    on_own_lock();
+                    ControlFlow::Continue(())
+                };
+                // If a read has locked the page, the invalidation continues after that read.
+                let watch = when_blocked(OWN_LOCK_AFTER, || is_being_read(ino, off), on_own_lock);
+                return kernel.invalidate_watched(ino, off, 1, Some(&watch));
             }
             KernelNotification::ExtendSize(size) => kernel.extend_size(ino, size),
             KernelNotification::DropTruncated(end) => kernel.invalidate_range(ino, end, 0),
@@ -229,6 +242,7 @@ mod tests {
     use std::sync::mpsc::{self, Receiver};
 
     use super::*;
+    use crate::kernel_cache::Watch;
 
     const FILE: Ino = Ino(7);
 
@@ -239,7 +253,13 @@ mod tests {
     }
 
     impl KernelCache for Kernel {
-        fn invalidate_range(&self, _file: Ino, _off: u64, _len: u64) -> io::Result<()> {
+        fn invalidate_watched(
+            &self,
+            _file: Ino,
+            _off: u64,
+            _len: u64,
+            _: Option<Watch<'_>>,
+        ) -> io::Result<()> {
             lock(&self.calls).push("invalidate");
             Ok(())
         }
@@ -269,7 +289,7 @@ mod tests {
             finished
         };
         thread::scope(|scope| {
-            scope.spawn(|| notifications.run_workers(&kernel));
+            scope.spawn(|| notifications.run_workers(&kernel, &|_, _| false));
             let extended = send(KernelNotification::ExtendSize(9));
             send(KernelNotification::Invalidate((0, 1))).recv().expect("passes the blocked extension");
             notifications.await_extensions(FILE, || has_locked_pages || permit.send(()).is_err());

@@ -3,23 +3,25 @@
 //! Before the mount returns a recalled lease, it must invalidate the file's pages. That can deadlock: the
 //! invalidation waits for pages that a read has locked, while the read waits for the recall to finish.
 //!
-//! If an invalidation takes too long, the mount therefore lets the waiting requests run despite the recall.
+//! If an invalidation is blocked, the mount therefore lets the waiting requests run despite the recall.
 //! This is called *admitting* them. The admitted requests may add pages to the cache, so another round of
 //! invalidation follows.
 
 use std::collections::HashMap;
 use std::io;
+use std::ops::ControlFlow;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kos_types::lease::{GrantId, Span};
 use kos_types::{Ino, lock};
 
+use super::blocked::when_blocked;
 use crate::kernel_cache::KernelCache;
 
-/// If an invalidation takes this long, the mount assumes that it is blocked on a page that a request has
-/// locked. An invalidation normally takes microseconds per page.
-pub(crate) const BLOCKED_AFTER: Duration = Duration::from_millis(5);
+/// How long an invalidation must be blocked before the mount admits requests. Admitting them needlessly is safe,
+/// but costs another round.
+const ADMIT_AFTER: Duration = Duration::from_millis(2);
 /// The maximum number of ranges per file that are queued for invalidation. With more ranges, the whole file
 /// is invalidated instead.
 ///
@@ -27,8 +29,6 @@ pub(crate) const BLOCKED_AFTER: Duration = Duration::from_millis(5);
 /// during an invalidation, and queue its range for another round. These ranges must always fit. Otherwise the
 /// next round would start over with the whole file, instead of covering less than the previous round.
 const RANGES_MAX: usize = 1024;
-/// The longest time that a thread of this module sleeps before it checks for work again.
-const IDLE: Duration = Duration::from_secs(1);
 
 /// An offset and a length. A length of 0 means to the end of the file.
 pub(crate) type OffsetLen = (u64, u64);
@@ -85,25 +85,11 @@ fn add(ranges: &mut Vec<OffsetLen>, range: Option<OffsetLen>) {
     ranges.extend(range);
 }
 
-fn wait_for<'a>(
-    wake: &Condvar,
-    state: MutexGuard<'a, InvalidatorState>,
-    time: Duration,
-) -> MutexGuard<'a, InvalidatorState> {
-    wake.wait_timeout(state, time).unwrap_or_else(PoisonError::into_inner).0
-}
-
 #[derive(Debug)]
 struct InvalidationRound {
     /// The lease recalls that are waiting for this invalidation. If a recall started the invalidation, it is
     /// listed here. So are all later recalls for the same inode.
     recalls: Vec<GrantId>,
-    /// The start time and byte range of the invalidation call that the kernel is currently running. `None`
-    /// between calls.
-    since: Option<(Instant, Span)>,
-    /// True while the mount is unblocking this invalidation. A watcher thread does that by starting the
-    /// waiting requests that have locked the pages. The `running` field does not count those requests yet.
-    admitting: bool,
     /// The number of requests that were started to unblock this invalidation and have not finished yet. The
     /// count can be briefly negative, because a fast request may finish before it has been counted.
     running: i64,
@@ -112,47 +98,46 @@ struct InvalidationRound {
     ranges: Vec<OffsetLen>,
 }
 
-#[derive(Default)]
-struct InvalidatorState {
-    rounds: HashMap<Ino, InvalidationRound>,
-    stopping: bool,
-}
+type Rounds = HashMap<Ino, InvalidationRound>;
 
 /// Coordinates the page cache invalidations of a mount.
 #[derive(Default)]
 pub(crate) struct PageInvalidator {
-    state: Mutex<InvalidatorState>,
+    rounds: Mutex<Rounds>,
     changed: Condvar,
-    /// Notified when an invalidation starts while no other is running.
-    begun: Condvar,
 }
 
 impl PageInvalidator {
-    fn state(&self) -> MutexGuard<'_, InvalidatorState> {
-        lock(&self.state)
-    }
-
-    fn wait<'a>(
-        &self,
-        state: MutexGuard<'a, InvalidatorState>,
-        time: Duration,
-    ) -> MutexGuard<'a, InvalidatorState> {
-        wait_for(&self.changed, state, time)
+    fn wait<'a>(&self, rounds: MutexGuard<'a, Rounds>) -> MutexGuard<'a, Rounds> {
+        self.changed.wait(rounds).unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Invalidates all cached pages in a range of a file. This includes pages that requests add to the cache
     /// during the call.
+    ///
+    /// An invalidation blocks on pages that a request keeps locked while it waits for a lease. This function
+    /// then calls `admit` with the waiting recalls and the blocked range. That callback must start the blocking
+    /// requests, and return how many it started. It returns `None` to end the wait for an invalidation that is no
+    /// longer needed.
     pub(crate) fn invalidate(
         &self,
         kernel: &dyn KernelCache,
-        recall: Option<GrantId>,
-        (ino, all): (Ino, Span),
+        (recall, ino, all): (Option<GrantId>, Ino, Span),
+        admit: impl Fn(&[GrantId], Span) -> Option<usize>,
     ) -> io::Result<()> {
         self.claim(recall, ino);
         let invalidate = |span| {
-            self.begin(ino, span);
+            let unblock = || {
+                let recalls = lock(&self.rounds).get(&ino).map(|round| round.recalls.clone());
+                let Some(admitted) = admit(&recalls.unwrap_or_default(), span) else {
+                    return ControlFlow::Break(());
+                };
+                let admitted = i64::try_from(admitted).unwrap_or(i64::MAX);
+                lock(&self.rounds).entry(ino).and_modify(|round| round.running += admitted);
+                ControlFlow::Continue(())
+            };
             let (off, len) = to_range(span);
-            kernel.invalidate_range(ino, off, len)
+            kernel.invalidate_watched(ino, off, len, Some(&when_blocked(ADMIT_AFTER, || false, unblock)))
         };
         let mut result = invalidate(all);
         // Invalidate again any pages that requests filled meanwhile. Pages outside the requested range can
@@ -164,7 +149,7 @@ impl PageInvalidator {
             }
             result = chunks(touched, all).try_for_each(&invalidate);
         }
-        self.state().rounds.remove(&ino);
+        lock(&self.rounds).remove(&ino);
         self.changed.notify_all();
         result
     }
@@ -172,46 +157,27 @@ impl PageInvalidator {
     /// Registers an invalidation of `ino`. If the inode is already being invalidated, this first waits for
     /// that to finish.
     fn claim(&self, recall: Option<GrantId>, ino: Ino) {
-        let mut state = self.state();
-        while let Some(round) = state.rounds.get_mut(&ino) {
+        let mut rounds = lock(&self.rounds);
+        while let Some(round) = rounds.get_mut(&ino) {
             round.recalls.extend(recall.filter(|recall| !round.recalls.contains(recall)));
-            state = self.wait(state, IDLE);
+            rounds = self.wait(rounds);
         }
-        let round = InvalidationRound {
-            recalls: recall.into_iter().collect(),
-            since: None,
-            admitting: false,
-            running: 0,
-            ranges: Vec::new(),
-        };
-        state.rounds.insert(ino, round);
-    }
-
-    fn begin(&self, ino: Ino, span: Span) {
-        let mut state = self.state();
-        let is_first = state.rounds.values().all(|round| round.since.is_none());
-        if let Some(round) = state.rounds.get_mut(&ino) {
-            round.since = Some((Instant::now(), span));
-        }
-        // Wake the thread that watches for blocked invalidations. That is unnecessary if another invalidation
-        // is running, because the thread is then already polling.
-        if is_first {
-            self.begun.notify_all();
-        }
+        let round =
+            InvalidationRound { recalls: recall.into_iter().collect(), running: 0, ranges: Vec::new() };
+        rounds.insert(ino, round);
     }
 
     /// Waits for the requests that were started to unblock the invalidation, and returns the ranges that they
     /// accessed.
     fn end(&self, ino: Ino) -> Vec<OffsetLen> {
-        let mut state = self.state();
+        let mut rounds = lock(&self.rounds);
         loop {
-            let Some(round) = state.rounds.get_mut(&ino) else { return Vec::new() };
-            round.since = None;
-            if !round.admitting && round.running == 0 {
+            let Some(round) = rounds.get_mut(&ino) else { return Vec::new() };
+            if round.running == 0 {
                 return std::mem::take(&mut round.ranges);
             }
             // This wait is bounded, because the requests wait only for calls to the node, which time out.
-            state = self.wait(state, IDLE);
+            rounds = self.wait(rounds);
         }
     }
 
@@ -219,46 +185,11 @@ impl PageInvalidator {
     /// waiting for the request's locked pages. `range` is the part of the file that the request accessed,
     /// which must be invalidated again.
     pub(crate) fn admitted_request_done(&self, ino: Ino, range: Option<OffsetLen>) {
-        if let Some(round) = self.state().rounds.get_mut(&ino) {
+        if let Some(round) = lock(&self.rounds).get_mut(&ino) {
             round.running -= 1;
             add(&mut round.ranges, range);
         }
         self.changed.notify_all();
-    }
-
-    /// Watches for blocked invalidations until [`Self::stop`] is called.
-    ///
-    /// An invalidation blocks on pages that a request keeps locked while it waits for a lease. This function
-    /// then calls `admit`. That callback must start the blocking requests, and return how many it started.
-    pub(crate) fn watch(&self, admit: impl Fn(&[GrantId], Ino, Span) -> usize) {
-        let mut state = self.state();
-        while !state.stopping {
-            let stuck =
-                |round: &InvalidationRound| round.since.filter(|(since, _)| since.elapsed() >= BLOCKED_AFTER);
-            let found = state.rounds.iter_mut().find_map(|(&ino, round)| Some((ino, stuck(round)?.1, round)));
-            let Some((ino, span, round)) = found else {
-                let busy = state.rounds.values().any(|round| round.since.is_some());
-                state = wait_for(&self.begun, state, if busy { BLOCKED_AFTER } else { IDLE });
-                continue;
-            };
-            round.admitting = true;
-            round.since = Some((Instant::now(), span));
-            let recalls = round.recalls.clone();
-            drop(state);
-            let admitted = admit(&recalls, ino, span);
-            state = self.state();
-            if let Some(round) = state.rounds.get_mut(&ino) {
-                round.admitting = false;
-                round.running += i64::try_from(admitted).unwrap_or(i64::MAX);
-            }
-            self.changed.notify_all();
-        }
-    }
-
-    pub(crate) fn stop(&self) {
-        self.state().stopping = true;
-        self.changed.notify_all();
-        self.begun.notify_all();
     }
 }
 
@@ -268,6 +199,8 @@ mod tests {
     use std::thread;
 
     use super::*;
+    use crate::kernel_cache::{Watch, is_left_running};
+    use crate::leases::blocked::BLOCKED_THREAD;
 
     const PAGE: u64 = 4096;
     const SPAN: Span = Span { start: 16 * PAGE, end: 40 * PAGE };
@@ -286,15 +219,25 @@ mod tests {
 
     /// A mock kernel with slow write-back. While it invalidates a range, a program can reread every page of
     /// the range except the last.
-    struct SlowKernel<'a> {
-        pages: &'a PageInvalidator,
+    struct SlowKernel {
         rounds: AtomicU32,
     }
 
-    impl KernelCache for SlowKernel<'_> {
-        fn invalidate_range(&self, _file: Ino, _off: u64, _len: u64) -> io::Result<()> {
+    impl KernelCache for SlowKernel {
+        fn invalidate_watched(
+            &self,
+            _file: Ino,
+            _off: u64,
+            _len: u64,
+            watch: Option<Watch<'_>>,
+        ) -> io::Result<()> {
             self.rounds.fetch_add(1, Ordering::SeqCst);
-            thread::sleep(4 * BLOCKED_AFTER);
+            for _ in 0..2 {
+                if watch.expect("a watch")(BLOCKED_THREAD).is_break() {
+                    return Err(io::Error::from_raw_os_error(libc::ECANCELED));
+                }
+                thread::sleep(ADMIT_AFTER);
+            }
             Ok(())
         }
 
@@ -313,22 +256,23 @@ mod tests {
 
     #[test]
     fn recall_finishes_despite_rereads() {
-        let pages = PageInvalidator::default();
-        let kernel = SlowKernel { pages: &pages, rounds: AtomicU32::new(0) };
-        thread::scope(|scope| {
-            scope.spawn(|| {
-                pages.watch(|recalls, ino, span| {
-                    assert_eq!((recalls, ino), (&[RECALL][..], Ino(7)));
-                    let rest = span.end - span.start - PAGE;
-                    if rest > 0 {
-                        kernel.pages.admitted_request_done(ino, Some((span.start, rest)));
-                    }
-                    usize::from(rest > 0)
-                });
-            });
-            pages.invalidate(&kernel, Some(RECALL), (Ino(7), to_span((0, 8 * PAGE)))).expect("no error");
-            pages.stop();
-        });
+        let (pages, kernel) = (PageInvalidator::default(), SlowKernel { rounds: AtomicU32::new(0) });
+        let admit = |recalls: &[GrantId], span: Span| {
+            assert_eq!(recalls, [RECALL]);
+            let rest = span.end - span.start - PAGE;
+            if rest > 0 {
+                pages.admitted_request_done(Ino(7), Some((span.start, rest)));
+            }
+            Some(usize::from(rest > 0))
+        };
+        pages.invalidate(&kernel, (Some(RECALL), Ino(7), to_span((0, 8 * PAGE))), admit).expect("no error");
         assert!((2..=8).contains(&kernel.rounds.into_inner()), "each round must shrink");
+    }
+
+    #[test]
+    fn obsolete_invalidation_does_not_hold_up_the_next_recall() {
+        let (pages, kernel) = (PageInvalidator::default(), SlowKernel { rounds: AtomicU32::new(0) });
+        assert!(is_left_running(&pages.invalidate(&kernel, (Some(RECALL), Ino(7), SPAN), |_, _| None)));
+        assert!(lock(&pages.rounds).is_empty());
     }
 }

@@ -31,14 +31,8 @@ fn ticks_if_runnable(thread: u32) -> Option<u64> {
     (fields[0] == "R").then_some(user + system)
 }
 
-/// Whether a thread sleeps uninterruptibly, as it does while it waits for a locked page. A thread that cannot be
-/// inspected counts as blocked.
-pub(super) fn is_blocked(thread: u32) -> bool {
-    stat_after_name(thread).is_none_or(|stat| stat.starts_with('D'))
-}
-
 /// Returns the fields that follow the thread's name, which may contain any character.
-fn stat_after_name(thread: u32) -> Option<String> {
+pub(super) fn stat_after_name(thread: u32) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{thread}/task/{thread}/stat")).ok()?;
     Some(stat.rsplit_once(") ")?.1.to_owned())
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use kos_types::Ino;
 use kos_types::lease::Span;
 
-use super::pages::{BLOCKED_AFTER, to_pages};
+use super::pages::to_pages;
 use crate::parallel::run_parallel;
 
 /// The maximum number of invalidation passes. Each pass retries the pages that were locked in the previous
@@ -19,16 +19,15 @@ const PASSES_MAX: usize = 10;
 /// The time limit for invalidating the pages. They must be gone before the leader gives this mount's expired
 /// leases to another mount.
 const LIMIT: Duration = Duration::from_millis(300);
+/// The delay between passes.
+const PASS_DELAY: Duration = Duration::from_millis(5);
 
 /// A byte range of a file.
 type FileSpan = (Ino, Span);
 
 /// Splits file ranges into two lists. The first holds the pages that requests have locked, and the second
 /// holds the rest. The callback `held` returns a file's locked ranges.
-pub(crate) fn split_locked(
-    pieces: &[FileSpan],
-    held: impl Fn(Ino) -> Vec<Span>,
-) -> (Vec<FileSpan>, Vec<FileSpan>) {
+fn split_locked(pieces: &[FileSpan], held: impl Fn(Ino) -> Vec<Span>) -> (Vec<FileSpan>, Vec<FileSpan>) {
     let (mut all_held, mut all_free) = (Vec::new(), Vec::new());
     for &(ino, span) in pieces {
         let mut free = vec![span];
@@ -63,7 +62,23 @@ pub(crate) fn invalidate_unlocked(
             return;
         }
         pieces = remaining;
-        thread::sleep(BLOCKED_AFTER);
+        thread::sleep(PASS_DELAY);
+    }
+}
+
+/// Like [`invalidate_unlocked`] for one file, but without a time limit.
+///
+/// The callback `drop` returns false if it has stopped waiting because a request has locked a page of its range. The
+/// ranges around that page are then invalidated separately.
+pub(crate) fn invalidate_all_unlocked(
+    ino: Ino,
+    held: impl Fn(Ino) -> Vec<Span>,
+    drop: impl Fn(Span) -> bool,
+) {
+    let mut pieces = vec![(ino, Span::ALL)];
+    while !pieces.is_empty() {
+        (_, pieces) = split_locked(&pieces, &held);
+        pieces.retain(|&(_, span)| !drop(span));
     }
 }
 
@@ -133,5 +148,17 @@ mod tests {
         dropped.sort_unstable();
         assert_eq!(dropped, [pages(0, 3), Span { start: 4 * PAGE, end: u64::MAX }]);
         drop(waits);
+    }
+
+    #[test]
+    fn complete_invalidation_passes_a_newly_locked_page() {
+        let (polls, dropped) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+        let held = |_| if polls.fetch_add(1, Ordering::SeqCst) == 0 { Vec::new() } else { vec![pages(3, 4)] };
+        invalidate_all_unlocked(Ino(7), held, |span| {
+            let is_free = !span.overlaps(pages(3, 4));
+            dropped.lock().expect("a lock").extend(is_free.then_some(span));
+            is_free
+        });
+        assert_eq!(*dropped.lock().expect("a lock"), [pages(0, 3), Span { start: 4 * PAGE, end: u64::MAX }]);
     }
 }

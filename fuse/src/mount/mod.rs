@@ -192,10 +192,7 @@ fn mount_with_backend<F: Fabric + 'static, S: FuseBackend<F>>(
     if options.recovers_submissions {
         fs.recover_submissions(resumes)?;
     }
-    let mut threads = None;
-    if let Some(leases) = &leases {
-        threads = Some(CacheThreads::start(&fs, Arc::clone(leases), Arc::clone(&tracked))?);
-    }
+    let threads = leases.is_some().then(|| CacheThreads::start(&fs, Arc::clone(&tracked))).transpose()?;
     if resumes {
         backend.replay_unanswered();
     }

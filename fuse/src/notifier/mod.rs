@@ -39,11 +39,11 @@ const EXTEND: u8 = 0;
 const INVALIDATE: u8 = 1;
 const IDLE_CHANNELS_MAX: usize = 8;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-const WATCH_PERIOD: Duration = Duration::from_millis(10);
+const WATCH_PERIOD: Duration = Duration::from_millis(2);
 
 struct Channel {
     socket: OwnedFd,
-    /// The notifier's thread, which sends its ID as the channel's first message.
+    /// The ID of the notifier's thread in /proc, which is the channel's first message.
     thread: u32,
 }
 
@@ -111,7 +111,10 @@ impl Notifier {
         if let Some(watch) = watch {
             let mut polled = [PollFd::new(&channel.socket, PollFlags::IN)];
             while wire::wait(&mut polled, Some(WATCH_PERIOD)).map(|()| polled[0].revents().is_empty())? {
-                watch(channel.thread);
+                if watch(channel.thread).is_break() {
+                    // This closes the channel, so the notifier's thread exits after the invalidation.
+                    return Ok(libc::ECANCELED);
+                }
             }
         }
         let errno = receive_number(&channel.socket)?;
@@ -137,10 +140,6 @@ impl Notifier {
 }
 
 impl KernelCache for Notifier {
-    fn invalidate_range(&self, file: Ino, off: u64, len: u64) -> io::Result<()> {
-        self.invalidate_watched(file, off, len, None)
-    }
-
     fn invalidate_watched(&self, file: Ino, off: u64, len: u64, watch: Option<Watch<'_>>) -> io::Result<()> {
         self.send(INVALIDATE, &notify::inval_inode(file.0, off.cast_signed(), len.cast_signed()), watch)
     }

@@ -79,6 +79,11 @@ fn receive() -> io::Result<OwnedFd> {
     }
 }
 
+/// Returns this thread's ID as /proc shows it. That differs from `gettid` if /proc belongs to another PID namespace.
+fn thread_id_in_proc() -> Option<i32> {
+    std::fs::read_link("/proc/thread-self").ok()?.file_name()?.to_str()?.parse().ok()
+}
+
 fn open_process(pid: u32) -> Option<OwnedFd> {
     pidfd_open(Pid::from_raw(pid.cast_signed())?, PidfdFlags::empty()).ok()
 }
@@ -94,7 +99,7 @@ impl Connection {
         let reply = |number: i32| {
             retry_on_intr(|| rustix::net::send(channel, &number.to_ne_bytes(), SendFlags::NOSIGNAL))
         };
-        reply(rustix::thread::gettid().as_raw_nonzero().get())?;
+        reply(thread_id_in_proc().unwrap_or(0))?;
         loop {
             let len = retry_on_intr(|| rustix::io::read(channel, &mut request))?;
             let result = match &request[..len] {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use kos_tests::caches::{pin_inode, pin_pages};
 use kos_tests::{Daemon, Rng, binary, seal, wait_for};
-use rustix::process::Pid;
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::program::Program;
 use crate::second_mount::*;
@@ -45,6 +45,12 @@ impl Mounts {
         let paths = [&self.here, &self.there].map(|mount| mount.mem().join(name));
         overwrite(&paths[1], 0, data);
         paths
+    }
+
+    fn notifier_here(&self) -> Pid {
+        let server = mount_pid_at(&self.daemon, self.here.dir()).as_raw_nonzero().to_string();
+        let (_, notifier) = run(Command::new("pgrep").args(["-fP", &server, "kos-notifier"]));
+        notifier.trim().parse().ok().and_then(Pid::from_raw).expect("one notifier")
     }
 }
 
@@ -151,9 +157,7 @@ fn write_survives_recalls_and_refills(mounts: &Mounts) {
 fn write_to_a_refilled_page_waits_for_a_slow_notifier() {
     const DELAY: Duration = Duration::from_millis(300);
     let mounts = Mounts::start(true);
-    let server = mount_pid_at(&mounts.daemon, mounts.here.dir()).as_raw_nonzero().to_string();
-    let (_, notifier) = run(Command::new("pgrep").args(["-fP", &server, "kos-notifier"]));
-    let notifier = notifier.trim().parse().ok().and_then(Pid::from_raw).expect("one notifier");
+    let notifier = mounts.notifier_here();
     let [here, _] = mounts.quiet_file("file", &[0; 4096]);
     let file = File::options().read(true).write(true).open(here).expect("open");
     assert_eq!(read_at(&file, 0, 3), [0; 3]);
@@ -242,6 +246,53 @@ fn write_that_waits_through_a_fence_succeeds(mounts: &Mounts) {
     program.finish();
 }
 
+/// The mount needs long to drop its pages after the fence, because its notifier is suspended. A truncation and a page
+/// fault arrive meanwhile. The truncation uses the C library, because Python would retry after `EINTR`.
+fn requests_wait_for_a_slow_cleanup_after_a_fence(mounts: &Mounts) {
+    let [_, there] = mounts.quiet_file("file", &vec![1; LEN]);
+    let [truncator, reader] = ["a", "b"].map(|dir| Program::start(&mounts.here.mem().join(dir)));
+    assert_eq!(
+        truncator.run("import ctypes; file = os.open('../file', os.O_RDWR); os.pwrite(file, b'a', 0)"),
+        0
+    );
+    let map = "pages = mmap.mmap(os.open('../file', os.O_RDONLY), 0, prot=mmap.PROT_READ)";
+    assert_eq!(reader.run(&format!("import mmap; {map}")), 0);
+    let slow = SuspendedProcess::new(mounts.notifier_here());
+    let paused = SuspendedProcess::new(mount_pid_at(&mounts.daemon, mounts.here.dir()));
+    wait_for("the fence", || fs::metadata(&there).is_ok());
+    truncator.begin(&format!("assert ctypes.CDLL(None).ftruncate(file, {}) == 0", LEN - 1));
+    drop(paused);
+    thread::sleep(Duration::from_secs(2));
+    reader.begin(&format!("assert pages[{}] == 1", LEN / 2));
+    thread::sleep(Duration::from_secs(1));
+    drop(slow);
+    for program in [truncator, reader] {
+        assert_eq!(program.result_within(crate::program::DEADLINE), Some(0));
+        program.finish();
+    }
+    assert_eq!(fs::metadata(there).expect("stat").len(), LEN as u64 - 1);
+}
+
+/// The truncation keeps the kernel from writing back the pages, so the next process must interrupt it. Python retries.
+fn truncation_of_a_dirty_mapping_survives_a_crash(mounts: &Mounts) {
+    const MAPPED: usize = 16 << 20;
+    let [_, there] = mounts.quiet_file("file", &vec![1; MAPPED]);
+    let program = Program::start(&mounts.here.mem().join("dir"));
+    assert_eq!(
+        program.run("import mmap; file = os.open('../file', os.O_RDWR); pages = mmap.mmap(file, 0)"),
+        0
+    );
+    assert_eq!(program.run(r"pages[:] = b'\2' * len(pages)"), 0);
+    let server = mount_pid_at(&mounts.daemon, mounts.here.dir());
+    kill_process(server, Signal::STOP).expect("suspends the mount");
+    program.begin("os.ftruncate(file, len(pages) - 1); os.fsync(file)");
+    assert_eq!(program.result_within(Duration::from_millis(300)), None);
+    kill_process(server, Signal::KILL).expect("kills the mount");
+    assert_eq!(program.result_within(crate::program::DEADLINE), Some(0));
+    assert!(fs::read(there).expect("read") == vec![2; MAPPED - 1]);
+    program.finish();
+}
+
 /// Each transaction inserts the largest key plus one, so a stale read gives a duplicate. `KOS_RUNS` repeats the test.
 fn sqlite_in_wal_mode_keeps_its_integrity(mounts: &Mounts) {
     let add =
@@ -298,5 +349,7 @@ on_both_kernels!(
     zeros_after_a_truncation_do_not_stay,
     fenced_mount_keeps_its_lock_and_no_stale_page,
     write_that_waits_through_a_fence_succeeds,
+    requests_wait_for_a_slow_cleanup_after_a_fence,
+    truncation_of_a_dirty_mapping_survives_a_crash,
     sqlite_in_wal_mode_keeps_its_integrity,
 );

@@ -4,7 +4,7 @@
 //! The `recall` module returns leases when the leader asks for them. The `loss` module cleans up after the
 //! mount has lost its session.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use kos_types::lease::LeaseHandoff;
@@ -37,9 +37,9 @@ pub(super) struct RunningRequest {
 
 #[derive(Debug)]
 pub(super) struct ParkedRequest {
-    wants: Vec<LeaseSpec>,
+    pub(super) wants: Vec<LeaseSpec>,
     deadline: u64,
-    holds: HeldPages,
+    pub(super) holds: HeldPages,
     /// The request's deadline while the leader is unreachable. During an outage, it replaces the normal
     /// deadline. When the mount reconnects, the normal deadline applies again, extended by the time spent
     /// disconnected.
@@ -88,13 +88,13 @@ pub struct MountLeaseState {
     connected: bool,
     renew_at: u64,
     pub(super) held: BTreeMap<Ino, LeaseRanges>,
-    parked: BTreeMap<RequestId, ParkedRequest>,
+    pub(super) parked: BTreeMap<RequestId, ParkedRequest>,
     pub(super) running: BTreeMap<RequestId, RunningRequest>,
     pub(super) recalls: BTreeMap<GrantId, RecallInProgress>,
     tree_requested: bool,
     recent_recalls: RecentRecalls,
-    /// True for the embedded mount, which runs inside the leader's process.
-    is_in_process: bool,
+    /// The open files whose write-back a request has blocked during the current cleanup after a lost session.
+    pub(super) awaited_write_backs: BTreeSet<Ino>,
     pub(super) out: Vec<LeaseOutput>,
 }
 
@@ -114,21 +114,9 @@ impl MountLeaseState {
             recalls: BTreeMap::new(),
             tree_requested: false,
             recent_recalls: RecentRecalls::new(),
-            is_in_process: false,
+            awaited_write_backs: BTreeSet::new(),
             out: Vec::new(),
         }
-    }
-
-    /// Creates the state for the embedded mount, which runs inside the leader's process.
-    ///
-    /// This mount behaves differently if its session is not renewed in time. It then fails waiting requests
-    /// that have locked pages in the page cache, whereas other mounts let them wait. Waiting could block a
-    /// shutdown, because the daemon cannot exit while the Linux kernel awaits a reply.
-    #[must_use]
-    pub const fn in_process(limits: LeaseLimits) -> Self {
-        let mut client = Self::new(limits);
-        client.is_in_process = true;
-        client
     }
 
     /// Creates the state for a mount that has lost its previous session. The state machine begins by telling
@@ -210,6 +198,7 @@ impl MountLeaseState {
             LeaseInput::FlushedAll { .. } => {}
             LeaseInput::Abandoned => self.abandoned(),
             LeaseInput::Admit { recalls, ino, span } => self.admit(&recalls, ino, span),
+            LeaseInput::UnblockWriteBack { ino } => self.unblock_write_back(ino),
             LeaseInput::Leaderless { at } => {
                 if let Some(session) = self.session.as_mut().filter(|_| !self.connected) {
                     session.renewed = session.renewed.max(at);
@@ -437,6 +426,9 @@ impl MountLeaseState {
         let outage_deadline = (!self.connected).then(|| now + self.limits.leader_outage);
         self.parked.insert(request, ParkedRequest { wants, deadline, holds, outage_deadline });
         self.request_leases(request);
+        if holds == HeldPages::WriteBack {
+            self.interrupt_resizes();
+        }
     }
 
     fn run(&mut self, request: RequestId, wants: Vec<LeaseSpec>, holds: HeldPages) {
@@ -445,25 +437,20 @@ impl MountLeaseState {
     }
 
     fn admit(&mut self, recalls: &[GrantId], ino: Ino, span: Span) {
-        if self.phase == SessionPhase::Frozen && !self.is_in_process {
+        if self.phase != SessionPhase::Live {
             return;
         }
-        let live = self.phase == SessionPhase::Live;
         let free = |p: &LeaseRange| p.recall.is_none_or(|recall| recalls.contains(&recall));
         let mut blocking = Vec::new();
         for (&request, parked) in self.parked.iter().filter(|(_, parked)| parked.holds.overlaps(span)) {
-            let runs = live && parked.wants.iter().all(|want| self.has(want, free));
-            let ends = runs || !live || matches!(parked.holds, HeldPages::AcrossLeases(_));
+            let runs = parked.wants.iter().all(|want| self.has(want, free));
+            let ends = runs || matches!(parked.holds, HeldPages::AcrossLeases(_) | HeldPages::WriteBack);
             if ends && parked.wants.iter().any(|want| want.ino == ino) {
                 blocking.push((request, runs));
             }
         }
         for (request, runs) in blocking {
             let Some(ParkedRequest { wants, holds, .. }) = self.parked.remove(&request) else { continue };
-            if !live {
-                self.out.push(LeaseOutput::TimedOut { request });
-                continue;
-            }
             self.send(ToLeader::Cancel { request });
             if !runs {
                 self.out.push(LeaseOutput::Busy { request });
@@ -472,6 +459,12 @@ impl MountLeaseState {
             self.running.insert(request, RunningRequest { wants, holds, lost: false });
             self.out.push(LeaseOutput::Admitted { request, ino });
         }
+    }
+
+    /// Whether the mount has yet to acknowledge a recall of the current leader in the current session.
+    #[must_use]
+    pub fn is_recalling(&self, recall: GrantId) -> bool {
+        self.recalls.contains_key(&recall)
     }
 
     /// Whether a running request began in a session that has since been lost.

@@ -91,24 +91,25 @@ pub enum LeaseInput {
     ///   leases under the blocked recalls, which will afterwards invalidate whatever it caches. It may not
     ///   use leases under other recalls, which may have finished invalidating already.
     /// - A request whose pages need several leases ([`HeldPages::AcrossLeases`]) fails if any of those leases
-    ///   is missing.
+    ///   is missing. So does a request that sets the file's size ([`HeldPages::WriteBack`]).
     /// - A request without locked pages keeps waiting. Otherwise a stream of new requests could delay the
     ///   recalls forever.
     ///
-    /// If the session is lost, every request with locked pages fails.
-    ///
-    /// If the session's fate is not known yet, the requests keep waiting. An error would kill programs that
-    /// have mapped the file. The exception is the mount inside the leader's process, which fails the
-    /// requests.
+    /// If the mount has no valid session, the requests keep waiting for one. An error would kill programs that
+    /// have mapped the file.
     Admit {
-        /// The lease recalls that are blocked by the locked pages. The list is empty if the mount is dropping
-        /// the pages because its session has expired, since no recall is involved then.
+        /// The lease recalls that are blocked by the locked pages. The list is empty if the mount is writing
+        /// back mapped pages for a [`LeaseOutput::FlushAll`].
         recalls: Vec<GrantId>,
         /// The file whose cached pages cannot be dropped, because waiting requests have locked them.
         ino: Ino,
         /// The byte range that is being invalidated.
         span: Span,
     },
+    /// Breaks a deadlock in the cleanup after a lost session. The cleanup waits for the kernel to write back a
+    /// file's dirty pages. The kernel waits for a request that sets the file's size, and that request waits for
+    /// the next session. Such requests are therefore interrupted until the cleanup has finished.
+    UnblockWriteBack { ino: Ino },
     /// The mount has found that no leader was running at the given time. The mount treats this as a renewal
     /// of its session at that time, and keeps its leases.
     ///
@@ -145,6 +146,8 @@ pub enum LeaseOutput {
     /// Fail the request. Either too many requests are already waiting for leases, or this request keeps the
     /// mount from returning a recalled lease.
     Busy { request: RequestId },
+    /// Fail the request with `EINTR`, because it keeps the mount from opening a new session.
+    Interrupted { request: RequestId },
     /// The session was lost while the request ran, so reply with `EIO`.
     Lost { request: RequestId },
     /// Commit the buffered writes in a byte range, because the leader is recalling the lease on that range.

@@ -2,7 +2,7 @@
 //!
 //! The kernel writes back no page of a file while it sets the size. A mount with dirty pages thus cannot
 //! complete a recall, although its own lease request may be queued behind that recall. The lease client
-//! breaks this deadlock by failing the request with `Busy` whenever a recall is slow. This module then tries
+//! breaks this deadlock by failing the request with `Busy` whenever a recall is blocked. This module then tries
 //! again.
 
 use std::sync::Arc;
@@ -35,7 +35,7 @@ fn attempt<F: Fabric + 'static>(
     run: LeasedWork<F>,
 ) {
     let want = LeaseSpec { span, ..whole_file(ino, Mode::Exclusive) };
-    fs.acquire_holding_pages(vec![want], HeldPages::AcrossLeases(Span::ALL), None, move |fs, leased| {
+    fs.acquire_holding_pages(vec![want], HeldPages::WriteBack, None, move |fs, leased| {
         if leased.as_ref().map_or_else(|e| e.kind() != Kind::Busy, |()| span == Span::ALL) {
             return run(fs, leased);
         }

@@ -321,14 +321,22 @@ fn recall_on_frozen_session_fails_no_page_fault() {
 }
 
 #[test]
-fn request_blocking_cleanup_of_lost_session_fails() {
-    let want = LeaseSpec::attr(FILE, Mode::Exclusive);
+fn cleanup_of_lost_session_interrupts_only_the_truncation_that_blocks_it() {
+    let (want, other) = (LeaseSpec::attr(FILE, Mode::Exclusive), LeaseSpec::attr(Ino(10), Mode::Exclusive));
     let mut client = holding(&[]);
     begin(&mut client, 2, &[want]);
-    begin(&mut client, 3, &[LeaseSpec::attr(Ino(10), Mode::Shared)]);
+    begin_holding(&mut client, 3, &[want], HeldPages::WriteBack);
+    begin_holding(&mut client, 4, &[other], HeldPages::WriteBack);
+    assert_eq!(client.step(2, LeaseInput::UnblockWriteBack { ino: FILE }), [], "the session is valid");
     assert_eq!(deliver(&mut client, ToClient::SessionEnded), [LeaseOutput::Abandon]);
-    let refused = client.step(2, LeaseInput::Admit { recalls: vec![], ino: FILE, span: Span::ALL });
-    assert_eq!(refused, [LeaseOutput::TimedOut { request: RequestId(2) }], "and only that");
+    assert_eq!(client.step(2, LeaseInput::Admit { recalls: vec![], ino: FILE, span: Span::ALL }), []);
+    let interrupted = client.step(2, LeaseInput::UnblockWriteBack { ino: FILE });
+    assert_eq!(interrupted, [LeaseOutput::Interrupted { request: RequestId(3) }]);
+    let retried = begin_holding(&mut client, 5, &[want], HeldPages::WriteBack);
+    assert_eq!(retried, [LeaseOutput::Interrupted { request: RequestId(5) }]);
+    assert_eq!(client.step(2, LeaseInput::Abandoned), [LeaseOutput::Open]);
+    assert_eq!(begin_holding(&mut client, 6, &[want], HeldPages::WriteBack), []);
+    assert_eq!(client.step(2, LeaseInput::UnblockWriteBack { ino: other.ino }), [], "the cleanup has ended");
 }
 
 #[test]

@@ -153,7 +153,9 @@ impl LeaseSim {
                 self.violation =
                     Some(format!("mount {c}: {request:?} fails before it is known whether it must"));
             }
-            LeaseOutput::TimedOut { request } | LeaseOutput::Busy { request } => self.failed(c, request),
+            LeaseOutput::TimedOut { request }
+            | LeaseOutput::Busy { request }
+            | LeaseOutput::Interrupted { request } => self.failed(c, request),
             LeaseOutput::Lost { request } => {
                 self.stats.lost += 1;
                 self.failed(c, request);
