@@ -212,6 +212,8 @@ fn classes() {
     drop(baselines);
     drop(bindfs);
     fs::remove_dir_all(&scratch).expect("clean");
+    // The cached copy of a sealed file needs memory that no shards occupy.
+    fs::remove_dir_all(&memory).expect("clean");
 
     let disk = daemon.mem().join("disk");
     fs::create_dir(&disk).expect("mkdir");
