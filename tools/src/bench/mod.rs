@@ -30,13 +30,13 @@ use workloads::{Limits, Task, Workload};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Exit codes: 0 success, 1 failure or interruption, 2 usage error, 3 not running.")]
 pub(crate) struct Bench {
-    /// Most data that a machine writes in one measurement. The command writes less if space is short
+    /// Maximum amount of data that a machine writes in one measurement. The command writes less if space is short
     #[arg(long, value_name = "SIZE", default_value = "4G", value_parser = parse_data_size)]
     size: u64,
     /// Time after which a measurement stops, from 0.01 to 30
     #[arg(long, value_name = "SECONDS", default_value = "2", value_parser = parse_seconds)]
     seconds: Duration,
-    /// Leave out a machine whose job has not started after this time, from 1 to 3600
+    /// Skip a machine if its benchmark job has not started after this many seconds, from 1 to 3600
     #[arg(long, value_name = "SECONDS", default_value = "20", value_parser = parse_wait)]
     wait: u64,
     /// Print the report as a JSON object

@@ -45,7 +45,8 @@ pub(crate) enum Command {
     /// A cluster elects a new leader automatically as long as it has a quorum, a majority of its metadata replicas. Use
     /// this command when so many machines are lost that no quorum is left, and only if you know that those machines are
     /// not running. The cluster continues from the newest reachable replica. Data that was stored only on the lost
-    /// machines is missing afterwards, and is set aside if they return.
+    /// machines is missing afterwards. If those machines return, kosfs keeps their newer data apart instead of merging
+    /// it into the filesystem.
     Recover(Recover),
     /// Permanently remove a machine from the cluster
     ///
@@ -69,12 +70,14 @@ pub(crate) enum Command {
     Doctor(doctor::Doctor),
     /// Measure the speed of kosfs and compare it with the hardware
     ///
-    /// In about a minute, the command measures large files, page faults and small files: with one thread, on one whole
-    /// machine and on all machines at once. It also measures plain TCP, memory and this machine's disks, and shows what
-    /// share of their speed kosfs reaches. Measuring the disks requires access to the data directories.
+    /// The benchmark takes about a minute. It measures the speed of large-file I/O, page faults and small-file
+    /// operations. It runs workloads with one thread, with many threads on one machine, and on all machines at once. It
+    /// also measures the raw speed of TCP, memory and this machine's disks, and shows the speed of kosfs as a
+    /// percentage of the hardware's speed. Measuring the disks requires access to the data directories.
     ///
-    /// The command runs a job with the lowest priority on each machine, and slows other programs down meanwhile. It
-    /// uses only part of the free memory tier and disk space, and removes its files and jobs, also after Ctrl-C.
+    /// The command runs a job with the lowest priority on each machine. Other programs can be slower while these jobs
+    /// run. The test files use only part of the free disk space and of the free RAM for file data. The command removes
+    /// its files and jobs when it ends, even if you press Ctrl-C.
     Bench(bench::Bench),
     /// List, add or drain the disks of this machine
     ///
@@ -82,18 +85,25 @@ pub(crate) enum Command {
     Disk(Disk),
     /// Manage the encryption of this machine's data directories
     ///
-    /// The setting `key-command` in the configuration file provides the key. If you lose the key, you lose the data.
+    /// kosfs gets the encryption key by running the command that you set as `key-command` in the configuration file. If
+    /// you lose the key, you lose the data.
     Key(encryption::commands::Key),
     /// Flush this machine's buffered writes and wait until they are durable
     ///
     /// Files that you have set to `durability=memory` or `durability=scratch` with `kos set` are an exception: they
     /// stay in RAM and do not survive a power failure.
     Sync(Sync),
-    /// Verify that every file is as safe as its policy promises
+    /// Check the filesystem for lost data, missing redundancy and metadata errors
     ///
-    /// The leader asks each node which shards it has, and lists the files, also in snapshots, that would not survive
-    /// the failures that their policies cover. It also verifies the metadata and compares its copies. The filesystem
-    /// stays in use, and nothing changes without --repair. The exit code is 1 if there is a problem.
+    /// kosfs stores file data as shards, which are data and parity blocks spread over disks and machines. The command
+    /// checks that the shards of every file exist, including those of files in snapshots. It lists each file that
+    /// cannot be read completely. It also lists each file that has less protection than its `durability` and `ec`
+    /// settings require (see `kos set`).
+    ///
+    /// The command also verifies that the metadata is consistent and that the metadata replicas are identical.
+    ///
+    /// Only root can run a check. Programs can keep using the filesystem while the check runs. The command changes
+    /// nothing unless you pass `--repair`. The exit code is 1 if the check finds a problem or cannot finish.
     Check(check::Check),
     /// Switch this machine to the installed version without unmounting
     ///
@@ -121,18 +131,21 @@ pub(crate) enum Command {
     ///
     /// The command waits until the cached copies are complete. It searches directories recursively and skips unsealed
     /// files in them. Nodes do not cache files smaller than 64 KiB, so the command reads such files into this machine's
-    /// Linux page cache instead. Files in upstream directories are fetched first.
+    /// Linux page cache instead. Files in a directory created with `kos upstream` are downloaded first.
     Warm(warm::Warm),
     /// Show an S3 bucket or a Hugging Face repository as a directory
     ///
-    /// The command waits until all names are listed. The files are read-only, and the cluster fetches their data when
-    /// it is first read. If the listing fails, the command undoes its changes. Without arguments, it lists all upstream
-    /// and export directories with their last errors.
+    /// Such a directory is called an upstream directory. Its files are read-only, and the cluster downloads their data
+    /// when it is first read. The command waits until it has the complete list of files from the server. If the listing
+    /// fails, the command undoes its changes.
     ///
-    /// The command finds your credentials as `aws` and `hf` do. Without any, requests are anonymous. It saves them, and
-    /// the settings for proxies and CA certificates, in a private file in /kos/home/UID/.kos-upstream. With `--keys
-    /// NAME`, it saves them only if the file NAME does not exist yet. A background process on this machine renews AWS
-    /// credentials that expire.
+    /// Without arguments, the command lists all upstream directories and all directories that `kos export` uploads,
+    /// each with its last error.
+    ///
+    /// The command looks for your credentials in the same places as the `aws` and `hf` commands. If it finds none,
+    /// requests are anonymous. The command saves the credentials in a private file in /kos/home/UID/.kos-upstream,
+    /// together with your proxy and CA certificate settings. With `--keys NAME`, the file is called NAME, and is
+    /// written only if it does not exist yet. A background process on this machine renews AWS credentials that expire.
     Upstream(upstream::commands::Upstream),
     /// Download the files of an upstream directory now
     ///
@@ -140,20 +153,22 @@ pub(crate) enum Command {
     Fetch(upstream::fetch::UpstreamPaths),
     /// Free the downloaded data of an upstream directory
     ///
-    /// The names remain, and the next read fetches the data again. Only the directory's owner and root may do this.
+    /// The files stay visible in the directory, and the next read downloads their data again. Only the directory's
+    /// owner and root may do this.
     Release(upstream::fetch::UpstreamPaths),
     /// Upload the files of a directory to an S3 bucket as they are written
     ///
-    /// The command checks that the bucket can be listed, and returns. From then on, files are uploaded about 10
-    /// seconds after they are closed, and appear in the order in which they were written. An export never deletes an
-    /// object, and replaces only objects that it has written. Credentials are saved as for `kos upstream`.
+    /// The command checks that it can list the bucket, sets up the export, and exits. From then on, kosfs uploads each
+    /// file about 10 seconds after the file is closed. The objects appear in the bucket in the order in which the files
+    /// were written. An export never deletes an object, and replaces only objects that it has written. The command
+    /// finds and saves your credentials in the same way as `kos upstream`.
     Export(upstream::commands::Export),
     /// Set the storage policies of a file or directory
     ///
     /// A policy is one of the KEY=VALUE settings below. Files and subdirectories inherit each policy from their
-    /// directory unless they set it themselves. A change affects new writes at once. kosfs converts existing data in the
-    /// background, and `kos sync` waits for a conversion to a safer policy.
-    /// If you give several policies and one cannot be set, the command undoes the others.
+    /// directory unless they set it themselves. A change affects new writes at once. kosfs converts existing data in
+    /// the background. If the new policy protects data better than the old one, `kos sync` waits until the conversion
+    /// is complete. If you give several policies and one cannot be set, the command undoes the others.
     ///
     /// `durability=disk|memory|scratch` chooses where data is stored. `memory` and `scratch` use RAM and do not survive
     /// a power failure; `scratch` also has no parity.
@@ -173,8 +188,10 @@ pub(crate) enum Command {
     ///
     /// `tier=gpu` seals each file when it is closed and loads it into GPU memory. `tier=none`, the default, turns this off.
     ///
-    /// `names=committed|buffered` chooses whether changes to small files in a directory wait for the leader.
-    /// With `buffered` they do not, and losing a machine loses its last few milliseconds of changes.
+    /// `names=committed|buffered` chooses when a mount sends new small files and directories to the leader, the node
+    /// that manages the metadata. With `committed`, the default, `mkdir` and `close` wait for the leader. With
+    /// `buffered`, the mount sends the changes in batches, which is faster. If the machine is lost, the changes of its
+    /// last few milliseconds are lost too.
     ///
     /// `consistency=strong|release|eventual` chooses how soon other mounts see a write. With `strong`, the default,
     /// they see it at once. With `release`, they see it if they open or lock the file after the writer has closed,
@@ -187,8 +204,8 @@ pub(crate) enum Command {
     ///
     /// The command shows the path's storage policies (the settings that you change with `kos set`), its redundancy and
     /// its cached copies. The placement and redundancy in the output are calculated from the current policies. Data
-    /// that was written before a policy changed can differ: background work recodes it, at once for a safer
-    /// policy and otherwise during compaction.
+    /// that was written before a policy change may still be stored in the old way. If the new policy is safer, kosfs
+    /// starts to rewrite that data at once. Otherwise, kosfs converts the data later, during background compaction.
     Info(info::Info),
     /// Show how much space directories use
     ///
@@ -221,7 +238,8 @@ pub(crate) enum Command {
     /// Restore a file or directory from a snapshot
     ///
     /// If PATH still exists, the command first renames it to PATH.before-restore. The restored files share their data
-    /// with the snapshot, so they need extra space only if their policy is safer than the stored data.
+    /// with the snapshot, so they normally need no extra space. If their storage policy requires more protection than
+    /// the snapshot's data has, kosfs writes the data again, which takes space.
     Restore(Restore),
     /// Create, list, delete, send and receive snapshots
     Snap(snap::Snap),
@@ -261,8 +279,9 @@ pub(crate) enum Command {
     Shell(slurm::Shell),
     /// Connect to a named job with SSH, for example from an editor
     ///
-    /// The first connection submits the job ssh-NAME, and all later ones share it. The job runs until you cancel it, or
-    /// until it reaches its time limit or is idle. Its machine needs the OpenSSH server's program and your account.
+    /// The first connection submits a job named ssh-NAME, and later connections use the same job. The job runs until
+    /// you cancel it, or until it reaches its time limit or idle limit. Your user account and OpenSSH's /usr/sbin/sshd
+    /// must exist on the machine that runs the job.
     Ssh(slurm::Ssh),
     /// Install sbatch, squeue and other Slurm-compatible commands
     ///

@@ -17,12 +17,12 @@ pub(crate) struct HardwareArgs {
     /// Number of this machine's cores that jobs may use, or `all` [default: the value that you last set, or all]
     #[arg(long, value_name = "N", value_parser = parse_cpus)]
     cpus: Option<OrDefault<NonZeroUsize>>,
-    /// Whose GPUs to offer to jobs: nvidia, amd, intel or auto. The value cpu offers the processors as an OpenCL device
-    /// [default: the value that you last set, or auto]
+    /// Vendor of the GPUs that jobs may use: nvidia, amd, intel or auto. With the value cpu, jobs use the machine's
+    /// CPUs as an OpenCL device [default: the value that you last set, or auto]
     #[arg(long, value_name = "NAME", value_parser = parse_vendor)]
     gpu_vendor: Option<OrDefault<GpuVendor>>,
-    /// Whether jobs with network access may use RDMA devices and those in `--devices`: on or off [default: the value
-    /// that you last set, or on]
+    /// Whether jobs with network access may use RDMA devices and the devices listed with `--devices`: on or off
+    /// [default: the value that you last set, or on]
     #[arg(long, value_name = "STATE", value_parser = parse_switch)]
     rdma: Option<bool>,
     /// Additional device file that jobs with network access may open, or `none`. Repeat the option for several files
@@ -33,8 +33,8 @@ pub(crate) struct HardwareArgs {
     /// [default: the value that you last set, or auto]
     #[arg(long, value_name = "RATE", value_parser = parse_bandwidth)]
     bandwidth: Option<OrDefault<u32>>,
-    /// Relative cost of running jobs on this machine, as a whole number. Cheaper machines fill first [default: the
-    /// value that you last set, or 0]
+    /// Relative cost of running jobs on this machine, as a whole number. The scheduler prefers machines with a lower
+    /// cost [default: the value that you last set, or 0]
     #[arg(long, value_name = "N")]
     cost: Option<u32>,
 }

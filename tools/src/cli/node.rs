@@ -17,7 +17,8 @@ use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Up {
-    /// Number of storage nodes to run on this machine, for trying out a cluster. Later starts keep this number. A node with several disks runs alone
+    /// Number of storage nodes to run on this machine, for trying out a cluster. kosfs remembers the number for later
+    /// starts. A machine with several data directories runs only one node
     #[arg(long, value_name = "N", default_value_t = 1,
         value_parser = clap::value_parser!(u32).range(1..=NODES_MAX as i64))]
     pub(crate) nodes: u32,
@@ -92,7 +93,8 @@ pub(crate) struct Join {
     /// Join as a client: mount the filesystem, but store no data and run no jobs
     #[arg(long, requires = "token")]
     pub(crate) only_mount: bool,
-    /// Mount the filesystem and run jobs, but store no data. Such a machine, for example a spot instance, may vanish at any time
+    /// Mount the filesystem and run jobs, but store no data. Use this option for a machine that may disappear at any
+    /// time, such as a spot instance
     #[arg(long, requires = "token", conflicts_with_all = ["only_mount", "listen"])]
     pub(crate) only_jobs: bool,
     /// Address on which to listen for other machines [default: the local address used to connect to HOST, port 7660]
@@ -190,7 +192,8 @@ pub(crate) struct Disk {
     /// Print the list as a JSON object
     #[arg(long, conflicts_with = "change")]
     pub(crate) json: bool,
-    /// Act as a hook of smartd: record its warning as an event, and drain the disk if it is failing
+    /// For use in a smartd warning script. Record the SMART warning in the kosfs event log, and drain the disk if it is
+    /// failing
     #[arg(long, conflicts_with_all = ["change", "json"])]
     pub(crate) smartd: bool,
 }
@@ -215,8 +218,8 @@ pub(crate) struct Sync {
 pub(crate) struct Upgrade {
     #[command(flatten)]
     pub(crate) at: NodeSelector,
-    /// Continue without this machine if it does not respond and blocks the upgrade. The machine's unflushed writes are
-    /// lost. Repeat the option for several machines
+    /// Continue without the machine NODE if it does not respond and blocks the upgrade. That machine's unflushed writes
+    /// are lost. Repeat the option for several machines
     #[arg(long, value_name = "NODE")]
     pub(crate) without: Vec<String>,
     /// Finalize the upgrade after all machines run the new version. This enables new features and prevents a rollback

@@ -68,7 +68,7 @@ pub(crate) struct Csi {
     /// Unix socket to listen on [default: $CSI_ENDPOINT, or /var/lib/kubelet/plugins/csi.kosfs/csi.sock]
     #[arg(long, value_name = "PATH")]
     pub(crate) endpoint: Option<String>,
-    /// Register with the kubelet, which replaces the sidecar node-driver-registrar
+    /// Register the driver with the kubelet, so that you do not need the node-driver-registrar sidecar
     #[arg(long)]
     pub(crate) register: bool,
     #[command(flatten)]

@@ -21,7 +21,7 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Audit {
-    /// List only the actions of this user or login user (name or user ID)
+    /// List only the actions of this user (name or user ID), including actions that the user ran with sudo
     #[arg(short, long, value_name = "USER")]
     user: Option<String>,
     /// List only the actions on the machine with this host name
@@ -30,7 +30,7 @@ pub(crate) struct Audit {
     /// List only the actions that contain this text, such as `snapshot`
     #[arg(long, value_name = "TEXT")]
     action: Option<String>,
-    /// List only the actions within this time before now, such as 12h
+    /// List only the actions that are more recent than this duration, such as 12h for the last 12 hours
     #[arg(long, value_name = "DURATION", value_parser = units::seconds)]
     since: Option<u64>,
     /// List only the actions that failed

@@ -28,7 +28,8 @@ pub(crate) struct Drain {
     /// Stop waiting after this time, such as 90 or 10m, and exit with 1. The node keeps draining
     #[arg(long, value_name = "DURATION", value_parser = kos_types::units::duration, conflicts_with = "no_wait")]
     timeout: Option<Duration>,
-    /// Move the node's jobs as `kos move` does, so that they have left within this time, such as 90s
+    /// Restart the node's running jobs on other machines within this time, such as 90s. The jobs are moved as with `kos
+    /// move`
     #[arg(long, value_name = "DURATION", value_parser = kos_types::units::seconds)]
     within: Option<u64>,
 }

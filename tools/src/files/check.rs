@@ -19,13 +19,15 @@ const POLL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Check {
-    /// Check only the data of this file or directory, including its versions in snapshots [default: the whole mount]
+    /// Check only this file or directory, including its versions in snapshots, and skip the metadata checks [default:
+    /// the whole mount]
     #[arg(value_name = "PATH")]
     path: Option<PathBuf>,
-    /// Also read every shard and verify its checksums
+    /// Also read every shard and verify its checksums, to find corrupted data
     #[arg(long)]
     deep: bool,
-    /// Queue repairs of the files that can be repaired
+    /// Start background repairs of the files that lack protection. The command does not wait for the repairs, and
+    /// cannot repair lost data or metadata
     #[arg(long)]
     repair: bool,
     /// Print one JSON object for each problem, and a summary as the last line

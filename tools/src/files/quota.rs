@@ -24,7 +24,7 @@ pub(crate) struct Quota {
     /// Show or change the quota of this user (name or user ID)
     #[arg(short, long, value_name = "USER")]
     user: Option<String>,
-    /// Set the limit on data, such as 500G (root and operators only)
+    /// Set the limit on the total size of the files, such as 500G (root and operators only)
     #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "owner")]
     bytes: Option<u64>,
     /// Set the limit on the number of files and directories (root and operators only)

@@ -21,10 +21,10 @@ const FILES: &str = "files";
 pub(crate) enum Command {
     /// Submit job files or a command, and print the job IDs
     ///
-    /// A job runs as one or more tasks, each of which is one run of the program. It starts in its own working directory
-    /// and can write only to the kosfs mount and to a private /tmp. The options from `--name` onwards apply only when
-    /// you submit a command, which you give after `--`. When you submit a job file, set those options in the file: as
-    /// keys in TOML, YAML or JSON, or in `#KOS` lines in a script.
+    /// A job runs as one or more tasks, each of which is one run of the program. The job starts in its own working
+    /// directory and can write only to the kosfs mount and to a private /tmp. The options from `--name` onwards apply
+    /// only when you submit a command, which you give after `--`. When you submit a job file, set those options in the
+    /// file: as keys in TOML, YAML or JSON, or in `#KOS` lines in a script.
     Submit(Submit),
     /// List queued and running jobs
     #[command(visible_alias = "jobs")]
@@ -35,7 +35,7 @@ pub(crate) enum Command {
     Logs(Logs),
     /// Print the directories of jobs
     ///
-    /// A name means your own job, if you have one of that name.
+    /// If jobs of several users have the name that you give, the command prefers your own job.
     Path(Jobs),
     /// Wait for jobs to finish
     ///
@@ -55,8 +55,10 @@ pub(crate) enum Command {
     Resume(Jobs),
     /// Restart jobs from a checkpoint, on other machines if they have room
     ///
-    /// Each running task receives the signal of the job's `checkpoint` key. When the task has exited, or the grace period
-    /// is over, the task is queued again. A Slurm script receives its `--signal`, and any other job restarts at once.
+    /// Each running task receives the signal that the job set with `--checkpoint`, so that the task can save its state.
+    /// When the task has exited, or the grace period is over, the task is queued again. A Slurm script without a
+    /// checkpoint setting receives the signal named in its `--signal` option. A job with neither setting is stopped and
+    /// queued again at once.
     Move(Move),
     /// Delete finished jobs, including their output and results
     Rm(Rm),

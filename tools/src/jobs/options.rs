@@ -273,12 +273,14 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
             JobOption {
                 key: "listen",
                 value: "ADDRESS",
-                help: "Public address of the service, such as 0.0.0.0:8000. Root must allow its port",
+                help: "Public address of the service, such as 0.0.0.0:8000. Root must first allow the port \
+                       in /kos/sched/policy",
             },
             JobOption {
                 key: "drain",
                 value: "TIME",
-                help: "How long a replaced replica may keep its open connections [default: 5m]",
+                help: "How long an old replica may keep its open connections during an update of the \
+                       service [default: 5m]",
             },
             JobOption {
                 key: "health_timeout",
@@ -300,7 +302,8 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
             JobOption {
                 key: "replace",
                 value: "yes|no",
-                help: "Replace your actor of the same name, which must also have this option [default: no]",
+                help: "Replace your actor of the same name. That actor must also have been submitted with \
+                       `--replace=yes` [default: no]",
             },
         ],
     ),

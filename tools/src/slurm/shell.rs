@@ -22,7 +22,7 @@ pub(crate) struct Shell {
     /// Command to run instead of your shell, with its arguments
     #[arg(last = true, value_name = "PROGRAM")]
     command: Vec<String>,
-    /// Enter this running job or task, with its variables and its working directory
+    /// Open the shell inside this running job or task, with its environment variables and working directory
     #[arg(long, value_name = "JOB", conflicts_with = "Resources")]
     job: Option<String>,
     #[command(flatten)]

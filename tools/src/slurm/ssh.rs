@@ -33,7 +33,7 @@ pub(crate) struct Ssh {
     /// Name of the session
     #[arg(value_parser = parse_name)]
     name: String,
-    /// Further options of ssh, and a command to run
+    /// Additional options for ssh, and a command to run in the job
     #[arg(last = true, value_name = "ARG")]
     words: Vec<String>,
     /// Print an entry for ~/.ssh/config instead of connecting

@@ -26,19 +26,19 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Mirror {
-    /// Name of the mirror, for its snapshots and metrics. Use a different name for each destination
+    /// Name of the mirror, which appears in its snapshot names and metrics. Use a different name for each destination
     #[arg(value_name = "NAME", value_parser = parse_name)]
     name: String,
     /// Destination directory, under /kos/mem at the other site
     #[arg(value_name = "DIR")]
     dir: String,
-    /// Time between the starts of two rounds
+    /// Time from the start of one transfer to the start of the next
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_interval)]
     every: Duration,
     /// Bring the other site up to date once, and exit
     #[arg(long, conflicts_with = "every")]
     once: bool,
-    /// Write the lag to this file, in the text format of Prometheus
+    /// Write metrics that show how far the copy lags behind to this file, in the Prometheus text format
     #[arg(long, value_name = "FILE")]
     metrics: Option<PathBuf>,
     /// Program that runs its last argument as a shell command at the other site, such as `ssh root@HOST`

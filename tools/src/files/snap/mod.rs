@@ -68,13 +68,14 @@ enum SnapCommand {
     Receive(Receive),
     /// Keep a copy of /kos/mem at another site up to date
     ///
-    /// Each round takes a snapshot, sends the changes, takes a snapshot at the other site, and deletes the mirror's
-    /// older snapshots at both sites. The command runs until you stop it or promote the copy.
+    /// At each interval, the command takes a snapshot and sends the changes to the other site. It then takes a snapshot
+    /// there, and deletes the older snapshots that it created at both sites. The command runs until you stop it, or
+    /// until you run `kos snap promote` on the copy.
     Mirror(mirror::Mirror),
-    /// Put a received copy into service
+    /// Make a directory that received snapshots ready for normal use
     ///
-    /// The command undoes an incomplete transfer, and the directory refuses all further streams. Run it on the
-    /// machine that receives the streams.
+    /// If the last transfer is incomplete, the command rolls it back. Afterwards, `kos snap receive` can no longer
+    /// write to the directory. Run the command on the machine that receives the streams.
     Promote(Destination),
     /// Print which snapshot a directory has received (internal)
     #[command(hide = true)]
@@ -102,8 +103,8 @@ struct Send {
     /// Encrypt the stream for this public key with the program `age`. Repeat the option for several keys
     #[arg(long, value_name = "RECIPIENT")]
     encrypt_to: Vec<String>,
-    /// Store the stream, of up to 4.8 TiB, as the new object s3://BUCKET/KEY. The object appears only if the stream is
-    /// complete. The credentials are those of the `aws` command
+    /// Store the stream as the new object s3://BUCKET/KEY, which can hold up to 4.8 TiB. The object appears only if the
+    /// stream is complete. The upload uses the same credentials as the `aws` command
     #[arg(long = "to", value_name = "ADDRESS", group = "remote")]
     address: Option<String>,
     #[command(flatten)]
@@ -115,7 +116,8 @@ struct Receive {
     /// Destination directory. It must be new or empty for the first stream; do not modify it between streams
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// Keep a snapshot of the last complete transfer, to which `kos snap promote` can return
+    /// Keep a snapshot of the last complete transfer. If a later transfer is interrupted, `kos snap promote` can roll
+    /// DIR back to this snapshot
     #[arg(long)]
     snapshot: bool,
     /// Decrypt the stream with the program `age` and the private key in this file

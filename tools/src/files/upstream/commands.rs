@@ -27,10 +27,11 @@ pub(crate) struct Upstream {
     address: Option<String>,
     #[command(flatten)]
     server: ServerOptions,
-    /// Repeat the listing at this interval, such as 10m. The minimum is 10s [default: never]
+    /// Check the server for added, changed and deleted files at this interval, such as 10m. The minimum is 10s
+    /// [default: never]
     #[arg(long, value_name = "DURATION", requires = "address")]
     every: Option<String>,
-    /// Repeat the listing now, and wait for it
+    /// Check the server for changes now, and wait until the directory is up to date
     #[arg(long, group = "action", conflicts_with_all = ["ServerOptions", "every"])]
     refresh: bool,
     /// Delete DIR and its fetched data. Nothing changes on the server
@@ -39,7 +40,8 @@ pub(crate) struct Upstream {
     /// Replace the saved credentials of an upstream or export directory with your current ones, and keep renewing them from this machine
     #[arg(long, group = "action", conflicts_with_all = ["ServerOptions", "every"])]
     renew: bool,
-    /// Test a server, and print a report. In a bucket, this writes and deletes one object below the address's prefix
+    /// Test whether kosfs can use a server, and print a report. For a bucket, the test writes and then deletes one
+    /// object under the prefix in ADDRESS
     #[arg(long, value_name = "ADDRESS", conflicts_with_all = ["dir", "every"], group = "remote")]
     check: Option<String>,
     #[command(flatten)]
@@ -61,10 +63,11 @@ pub(crate) struct Export {
     /// Leave out the names or paths that match a pattern, such as '*.tmp' or logs/debug. You can repeat the option
     #[arg(long, value_name = "PATTERN", requires = "address", conflicts_with_all = ["wait", "remove"])]
     exclude: Vec<String>,
-    /// Upload growing files that stay open, such as logs, at this interval, or `never` [default: 1m]
+    /// Interval between uploads of files that stay open and keep growing, such as logs. The value `never` turns these
+    /// uploads off [default: 1m]
     #[arg(long, value_name = "DURATION", requires = "address", conflicts_with_all = ["wait", "remove"])]
     every: Option<String>,
-    /// Upload what DIR contains now, and wait for that
+    /// Upload the current contents of DIR, and wait until the uploads have finished
     #[arg(long, group = "action", conflicts_with = "ServerOptions")]
     wait: bool,
     /// Stop exporting DIR. Its files and the uploaded objects remain
