@@ -75,7 +75,10 @@ step.uring = env KOS_SESSION=uring $(TEST) --lib -- $(BACKEND_TESTS)
 # stress-ng calls sync(2), which waits for every mount of the machine, including those that another step has paused.
 step.stress = tests/suites/run.sh stress
 step.fuzz = tests/fuzz/run.sh 3
-SERIAL_STEPS := rust topology fuser uring stress fuzz
+# An emulated cluster misses the product's own timeouts if other steps slow the emulator down.
+step.debian-kernel = $(MACHINES) $(GUEST) env KOS_FSX_OPERATIONS=500 tests/platforms/kernel.sh pjdfstest fsx
+step.no-avx2 = $(MACHINES) QEMU_OPTIONS='-cpu Nehalem' $(GUEST) tests/platforms/kernel.sh
+SERIAL_STEPS := rust topology fuser uring stress fuzz debian-kernel no-avx2
 
 step.chaos-1 = $(CHAOS) --pause 2 --rebuild-delay 10 --faults kill-daemon,kill-mount,stop-6,cut-5,one-way-out,lossy,slow-disk,hung-disk-8
 step.chaos-2 = $(CHAOS) --pause 2 --rebuild-delay 10 --faults full,flicker,down,drain,upgrade,clone,flip-bits
@@ -91,9 +94,7 @@ step.demo = $(MACHINES) examples/serve/machines.sh
 step.suites-fuser = env KOS_SESSION=fuser tests/suites/run.sh pjdfstest fsx
 step.suites-uring = env KOS_SESSION=uring tests/suites/run.sh pjdfstest fsx
 step.imitated = $(MACHINES) tests/platforms/imitated.sh
-step.debian-kernel = $(MACHINES) $(GUEST) env KOS_FSX_OPERATIONS=500 tests/platforms/kernel.sh pjdfstest fsx
-step.no-avx2 = $(MACHINES) QEMU_OPTIONS='-cpu Nehalem' $(GUEST) tests/platforms/kernel.sh
-SCRIPT_STEPS := debian-kernel no-avx2 suites imitated upstream daily tutorials python demo suites-fuser suites-uring
+SCRIPT_STEPS := suites imitated upstream daily tutorials python demo suites-fuser suites-uring
 
 FULL_STEPS := $(SERIAL_STEPS) $(CHAOS_STEPS) $(SCRIPT_STEPS)
 STEP_TARGETS := $(addprefix test-,$(sort $(CHECKS) lints $(FAST_STEPS) $(FULL_STEPS)))
