@@ -1,7 +1,8 @@
 //! The limits and timeouts of the RPC protocols, with the reasons for their values.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use kos_types::detection_time;
 use kos_types::limits::{BLOCK_BYTES, LIST_ENTRIES_MAX, NAME_BYTES_MAX, STRIPE_BYTES_MAX};
 
 /// The maximum size of an encoded message, excluding its payload. It fits the longest directory listing, or a
@@ -38,7 +39,7 @@ pub const BUFFERS_MAX: usize = 64;
 /// uses more connections, but a cluster has far fewer such machines than [`MOUNTS_MAX`].
 const CONNECTIONS_PER_MOUNT: usize = 8;
 /// The time allowed between the first and the last byte of a frame. Peers normally transfer gigabytes per
-/// second.
+/// second. [`frame_deadline`] extends this time on slow networks.
 pub const FRAME_DEADLINE: Duration = Duration::from_secs(10);
 /// The time allowed for a response. It must cover a large sync on a slow disk.
 pub const RESPONSE_DEADLINE: Duration = Duration::from_secs(60);
@@ -105,3 +106,9 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const _: () = assert!(LIST_ENTRIES_MAX * (NAME_BYTES_MAX + 160) < MESSAGE_BYTES_MAX);
 const _: () = assert!((LENT_FILES_MAX + 8 * LOCKS_PER_MESSAGE_MAX) * 16 < MESSAGE_BYTES_MAX);
 const _: () = assert!(BUFFERS_MAX * DATA_BYTES_MAX <= 257 << 20);
+
+/// Returns the time by which a frame that begins now must be complete. It grows with the setting `failure-timeout`,
+/// because a peer that needs longer for a large frame would otherwise retry it without end.
+pub(crate) fn frame_deadline() -> Instant {
+    Instant::now() + detection_time(FRAME_DEADLINE)
+}

@@ -24,7 +24,7 @@ use crate::auth::certificate::ANY_NODE_ID;
 use crate::auth::identity::Identity;
 use crate::auth::tls::TlsConnector;
 use crate::discovery::hosts::is_valid_hostname;
-use crate::limits::{FRAME_DEADLINE, SHARDS_PER_MESSAGE_MAX};
+use crate::limits::{SHARDS_PER_MESSAGE_MAX, frame_deadline};
 use crate::protocol::message::encode;
 use crate::statedir::backups::BackupChunk;
 use crate::transport::frame;
@@ -226,7 +226,7 @@ impl ShardClient {
     ) -> Result<PendingShardResponse> {
         let len = u32::try_from(len).map_err(|_| Error::new(Kind::Invalid, "read: longer than a shard"))?;
         let pending = self.send_request(&ShardRequest::Read { shard, at, len }, &[], timeout)?;
-        Ok(PendingShardResponse { until: Instant::now() + FRAME_DEADLINE, ..pending })
+        Ok(PendingShardResponse { until: frame_deadline(), ..pending })
     }
 
     /// Deletes shards from the node, using several requests if necessary.
@@ -528,7 +528,7 @@ impl CacheChunkStream<'_> {
     /// # Errors
     /// `TimedOut`, or the error that the node returns.
     pub fn receive(&self, out: &mut [u8]) -> Result<u32> {
-        match self.client.endpoint.receive(&self.stream, Instant::now() + FRAME_DEADLINE, |_| out)? {
+        match self.client.endpoint.receive(&self.stream, frame_deadline(), |_| out)? {
             Ok(ShardResponse::CacheChunk(sum)) => Ok(sum),
             Ok(other) => Err(unexpected(&other)),
             Err(refused) => Err(self.client.endpoint.remote_error(refused)),

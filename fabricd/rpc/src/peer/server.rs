@@ -6,7 +6,7 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kos_code::shard::{self, HEADER_BYTES};
 use kos_types::limits::{BLOCK_BYTES, STRIPE_BYTES_MAX};
@@ -28,7 +28,7 @@ use crate::discovery::hosts::local_hostname;
 use crate::discovery::leader_redirect;
 use crate::limits::{
     BATCHED_READ_BYTES_MAX, DATA_BYTES_MAX, FRAME_DEADLINE, SHARD_CONNECTIONS_MAX,
-    SHARD_CONNECTIONS_RESERVED, SHARDS_PER_MESSAGE_MAX, SMALL_BYTES_MAX,
+    SHARD_CONNECTIONS_RESERVED, SHARDS_PER_MESSAGE_MAX, SMALL_BYTES_MAX, frame_deadline,
 };
 use crate::protocol::message::{decode, encode};
 use crate::server::listener_dispatch::ListenerDispatch;
@@ -432,7 +432,7 @@ fn serve_requests(
             }
             Err(e) => return Err(e),
         };
-        frame::read_exact_until(stream, data.head(header.data), Instant::now() + FRAME_DEADLINE)?;
+        frame::read_exact_until(stream, data.head(header.data), frame_deadline())?;
         if std::mem::take(&mut may_use_rdma) && transport_requests::negotiate(stream, &message)? {
             continue;
         }
@@ -448,7 +448,7 @@ fn serve_requests(
         }
         // Small responses to requests that arrived together are sent together.
         if !payload.is_empty() || responses.len() >= SMALL_BYTES_MAX || !stream.has_plaintext() {
-            stream.send_in_place(&responses, payload, Instant::now() + FRAME_DEADLINE)?;
+            stream.send_in_place(&responses, payload, frame_deadline())?;
             responses.clear();
         }
     }

@@ -2,14 +2,14 @@
 //! protocol.
 
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kos_types::{Error, Kind};
 use serde::Serialize;
 
 use super::message::encode;
 use crate::discovery::address::Address;
-use crate::limits::FRAME_DEADLINE;
+use crate::limits::frame_deadline;
 use crate::transport::connect_error::ConnectError;
 use crate::transport::preamble::{ClientProtocol, Preamble};
 use crate::transport::stream::Stream;
@@ -36,7 +36,7 @@ pub(crate) fn open<M: Serialize>(
     stream.set_read_timeout(Some(timeout)).map_err(temporary)?;
     let first = encode(first).map_err(ConnectError::Permanent)?;
     let sent = preamble::send(&stream, protocol).and_then(|()| frame::send(&stream, &first, b""));
-    match preamble::receive(&stream, Instant::now() + FRAME_DEADLINE).map_err(temporary)? {
+    match preamble::receive(&stream, frame_deadline()).map_err(temporary)? {
         Preamble::Compatible(peer_protocol) if peer_protocol == protocol => Ok((stream, sent)),
         // The server's reply names a different protocol than the client asked for. Treat this as overload: an
         // overloaded server rejects a connection without reading which protocol the client wants.

@@ -20,7 +20,7 @@ use kos_types::{Error, Kind, NodeId, ROOT, Result, lock};
 use crate::auth::rights::Guest;
 use crate::limits::CONNECTIONS_MAX;
 use crate::limits::{
-    FRAME_DEADLINE, LENT_FILES_MAX, LOCKS_PER_MESSAGE_MAX, MOUNT_INFO_BYTES_MAX, SMALL_BYTES_MAX,
+    LENT_FILES_MAX, LOCKS_PER_MESSAGE_MAX, MOUNT_INFO_BYTES_MAX, SMALL_BYTES_MAX, frame_deadline,
 };
 use crate::protocol::agent_connection::AgentConnection;
 use crate::protocol::message::{
@@ -239,7 +239,7 @@ pub(crate) fn serve_connection<H: RpcBackend>(
     guest: Option<&Guest>,
 ) -> io::Result<()> {
     let mut message = Vec::new();
-    match preamble::receive(stream, Instant::now() + FRAME_DEADLINE) {
+    match preamble::receive(stream, frame_deadline()) {
         Ok(Preamble::Compatible(ClientProtocol::Mount)) => {}
         Ok(Preamble::Compatible(ClientProtocol::Agent)) if guest.is_some() => {
             return refuse(stream, &Error::new(Kind::NotPermitted, "guests cannot run jobs"));
@@ -329,7 +329,7 @@ fn serve_mount<H: RpcBackend>(
             &mut small
         };
         data.resize(header.data, 0);
-        frame::read_exact_until(stream, &mut *data, Instant::now() + FRAME_DEADLINE)?;
+        frame::read_exact_until(stream, &mut *data, frame_deadline())?;
         if let Ok(MountRequest::Version(stated)) = request {
             version = stated;
         }

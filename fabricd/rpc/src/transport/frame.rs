@@ -12,7 +12,7 @@ use rustix::net::{
     SendFlags, recvmsg, sendmsg,
 };
 
-use crate::limits::{DATA_BYTES_MAX, FRAME_DEADLINE, MESSAGE_BYTES_MAX};
+use crate::limits::{DATA_BYTES_MAX, MESSAGE_BYTES_MAX, frame_deadline};
 
 const HEADER_BYTES: usize = 8;
 /// The receive buffer grows in steps of this size as data arrives, so that a false length in a header cannot
@@ -114,7 +114,7 @@ fn receive_rest(
     (mut bytes, first): ([u8; HEADER_BYTES], usize),
     message: &mut Vec<u8>,
 ) -> io::Result<FrameHeader> {
-    let until = Instant::now() + FRAME_DEADLINE;
+    let until = frame_deadline();
     let cut = |e: io::Error| {
         if is_timeout(&e) { io::Error::new(ErrorKind::InvalidData, "frame: cut short") } else { e }
     };
@@ -184,7 +184,7 @@ fn send_with(
     mut write: impl FnMut(&[IoSlice<'_>]) -> io::Result<usize>,
 ) -> io::Result<()> {
     let header = header(message, data.iter().map(|part| part.len()).sum())?;
-    let until = Instant::now() + FRAME_DEADLINE;
+    let until = frame_deadline();
     // The payload has up to three parts: a shard's header, data and checksums.
     let mut parts = [IoSlice::new(&[]); 2 + PARTS_MAX];
     parts[..2].copy_from_slice(&[IoSlice::new(&header), IoSlice::new(message)]);
@@ -227,7 +227,7 @@ mod tests {
     fn pair() -> (UnixStream, UnixStream) {
         let (a, b) = UnixStream::pair().expect("sockets");
         for stream in [&a, &b] {
-            stream.set_read_timeout(Some(FRAME_DEADLINE)).expect("timeout");
+            stream.set_read_timeout(Some(crate::limits::FRAME_DEADLINE)).expect("timeout");
         }
         (a, b)
     }
@@ -242,7 +242,7 @@ mod tests {
             let header = receive(&b, &mut message).expect("receives").expect("a frame");
             assert_eq!((message.as_slice(), header.data), (&b"message"[..], DATA_BYTES_MAX));
             let mut out = vec![0; header.data];
-            read_exact_until(&b, &mut out, Instant::now() + FRAME_DEADLINE).expect("data");
+            read_exact_until(&b, &mut out, frame_deadline()).expect("data");
             assert!(out == data);
             let header = receive(&b, &mut message).expect("receives").expect("a frame");
             assert_eq!((message.len(), header.data), (0, 1));
@@ -266,7 +266,7 @@ mod tests {
         for (expected, has_file) in [(&b"without"[..], false), (b"with", true), (b"without", false)] {
             let mut file = None;
             let header = receive_file(&b, &mut message, &mut file).expect("receives").expect("a frame");
-            read_exact_until(&b, &mut vec![0; header.data], Instant::now() + FRAME_DEADLINE).expect("data");
+            read_exact_until(&b, &mut vec![0; header.data], frame_deadline()).expect("data");
             assert_eq!((message.as_slice(), file.is_some()), (expected, has_file));
             if let Some(file) = file {
                 let mut found = [0; 17];

@@ -2,13 +2,13 @@
 
 use std::net::SocketAddr;
 use std::sync::{Mutex, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kos_types::{Error, Kind, NodeId, Result, detection_time, lock};
 
 use super::{ShardClient, encode, unexpected};
 use crate::auth::identity::Identity;
-use crate::limits::FRAME_DEADLINE;
+use crate::limits::{FRAME_DEADLINE, frame_deadline};
 use crate::peer::message::{ShardOutcome, ShardRequest, ShardResponse};
 use crate::statedir::transport_setting::TransportSetting;
 use crate::transport::backoff::Backoff;
@@ -110,6 +110,6 @@ impl ShardClient {
 
     fn exchange(&self, stream: &TlsStream, request: &ShardRequest) -> Result<ShardOutcome> {
         frame::send(stream, &encode(request)?, &[]).map_err(|e| self.endpoint.transport_error("send", &e))?;
-        self.endpoint.receive(stream, Instant::now() + FRAME_DEADLINE, |_| &mut [])
+        self.endpoint.receive(stream, frame_deadline(), |_| &mut [])
     }
 }

@@ -1,12 +1,12 @@
 //! The shard transport. Reads are pipelined: they are sent in one write, and answered in order.
 
 use std::io::Write;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kos_types::{Class, Error, Kind, Pin, Result, detection_time, lock};
 
 use super::{PendingShardResponse, ShardClient, encode, unexpected};
-use crate::limits::FRAME_DEADLINE;
+use crate::limits::frame_deadline;
 use crate::peer::message::{ShardName, ShardRequest, ShardResponse};
 use crate::peer::shard_transport::{ShardRead, ShardTransport, Transfer};
 use crate::transport::frame;
@@ -38,7 +38,7 @@ impl ShardTransport for ShardClient {
             endpoint: self.endpoint.clone(),
             stream,
             timeout,
-            until: Instant::now() + FRAME_DEADLINE,
+            until: frame_deadline(),
         };
         Ok(Box::new(PendingReads { connection: Some(connection), left: reads.len() }))
     }
