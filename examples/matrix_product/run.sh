@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Multiplies a matrix and a vector: six sealed files have its rows, and for each there is a job that says what it reads, so that it begins
-# where a copy of them is. ROUNDS=9 does so for nine vectors. BLIND=1 has the jobs say nothing of what they read: of 20 rounds on three
-# machines 194 MB cross the network then, and else 26 (KOS_BENCH_ONLY=data make bench). Expected:
+# where a copy of them is. ROUNDS=9 does so for nine vectors. BLIND=1 has the jobs say nothing of what they read.
+# docs/reference/performance.md compares the network traffic of both variants. Expected:
 # six jobs found numpy's product
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)

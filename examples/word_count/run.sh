@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Counts the words of Python's standard library: six sealed texts, and for each a job that says what it reads, so that it begins where a
-# copy of its text is. ROUNDS=9 counts as often. BLIND=1 has the jobs say nothing of what they read: of 20 rounds on three machines
-# 204 MB cross the network then, and else 13 (KOS_BENCH_ONLY=data make bench). Expected:
+# copy of its text is. ROUNDS=9 counts as often. BLIND=1 has the jobs say nothing of what they read.
+# docs/reference/performance.md compares the network traffic of both variants. Expected:
 # six jobs counted as many words as wc
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
@@ -12,7 +12,7 @@ if ! [ -d "$dir" ]; then
     mkdir -p "$dir/texts"
     /usr/bin/python3 -c 'import os, sys; os.setxattr(sys.argv[1], "user.kos.seal", b"on-close")' "$dir/texts"
     for text in {1..6}; do
-        find /usr/lib/python3*/ -name '*.py' -type f | sort | awk "NR % 6 == $text - 1" | xargs cat >"$dir/texts/$text"
+        find /usr/lib/python3.*/ -name '*.py' -type f | sort | awk "NR % 6 == $text - 1" | xargs cat >"$dir/texts/$text"
     done
     cat "$dir"/texts/* | LC_ALL=C wc -w >"$dir/words"
 fi
