@@ -215,9 +215,20 @@ impl<F: Fabric> Fs<F> {
         }
         let (reply, notifications) =
             (Arc::new(Mutex::new(Some(reply))), Arc::clone(&self.leases.notifications));
-        let reply_once = move || lock(&reply).take().into_iter().for_each(|reply| reply());
+        let take_reply = move || lock(&reply).take();
+        let take_late_reply = take_reply.clone();
+        let reply_late = move || {
+            let Some(reply) = take_late_reply() else { return };
+            kos_types::log!(
+                "kos-fuse: the page cache of inode {} was not updated in time after a write, so reads may \
+                 briefly return stale data",
+                ino.0
+            );
+            reply();
+        };
+        let reply_once = move || take_reply().into_iter().for_each(|reply| reply());
         // A read may have locked another page while it waits for a recall, which in turn waits for the last page.
-        notifications.after(REPAIR_WAIT * overload_factor(), Box::new(reply_once.clone()));
+        notifications.after(REPAIR_WAIT * overload_factor(), Box::new(reply_late));
         let drop_last_page = move || {
             notifications.send_then(
                 ino,

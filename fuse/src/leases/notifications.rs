@@ -56,7 +56,7 @@ struct Extensions {
 
 #[derive(Default)]
 struct State {
-    /// A request adds at most two entries to `queue` and one to `timers`, which expires within a second.
+    /// A request adds at most two entries to `queue` and one to `timers`, which expires within a few seconds.
     queue: VecDeque<(Ino, KernelNotification, AfterNotify)>,
     timers: BTreeMap<Instant, Vec<AfterNotify>>,
     extensions: HashMap<Ino, Extensions>,
