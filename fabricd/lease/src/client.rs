@@ -66,7 +66,6 @@ pub trait LeaseClientTransport: Send + Sync + 'static {
 enum RecallTask {
     Flush(GrantId, Ino, Lane, Span),
     Invalidate(GrantId, Ino, Lane, Span, Mode),
-    FlushAll(GrantId),
 }
 
 /// Queued work that results from a change in the session's state. One dedicated thread runs these tasks.
@@ -97,6 +96,8 @@ struct LeaseClientState {
     parked: HashMap<RequestId, ParkedCallback>,
     ready: VecDeque<(ParkedCallback, std::result::Result<GrantedRequest, Kind>)>,
     recall_tasks: VecDeque<RecallTask>,
+    /// The leader's requests to flush the whole mount. The next flush answers all of them.
+    flush_requests: Vec<GrantId>,
     session_tasks: VecDeque<SessionTask>,
     /// The time at which the timer thread will next wake up, in microseconds.
     timer_at: u64,
@@ -111,6 +112,7 @@ struct LeaseClientShared {
     timer: Condvar,
     ready: Condvar,
     recall_tasks: Condvar,
+    flush_requests: Condvar,
     session_tasks: Condvar,
     stops: Condvar,
     cache: Arc<dyn LeasedCache>,
@@ -249,20 +251,21 @@ impl LeaseClient {
             parked: HashMap::new(),
             ready: VecDeque::new(),
             recall_tasks: VecDeque::new(),
+            flush_requests: Vec::new(),
             session_tasks: VecDeque::new(),
             timer_at: 0,
             valid_until: 0,
             stopping: false,
         };
-        let [timer, ready, returns, turns, stops] = [(); 5].map(|()| Condvar::new());
         let shared = Arc::new(LeaseClientShared {
             state: Mutex::new(state),
             busy: busy_files::BusyFiles::default(),
-            timer,
-            ready,
-            recall_tasks: returns,
-            session_tasks: turns,
-            stops,
+            timer: Condvar::new(),
+            ready: Condvar::new(),
+            recall_tasks: Condvar::new(),
+            flush_requests: Condvar::new(),
+            session_tasks: Condvar::new(),
+            stops: Condvar::new(),
             cache,
             link,
         });
@@ -271,6 +274,8 @@ impl LeaseClient {
         client.spawn(1, "lease-killed", LeaseClientShared::end_killed_requests)?;
         client.spawn(REQUEST_THREADS, "lease-run", LeaseClientShared::run_ready)?;
         client.spawn(RECALL_THREADS, "lease-return", LeaseClientShared::run_recall_tasks)?;
+        // A flush of the whole mount can wait for a recall, so it must not occupy the threads that handle recalls.
+        client.spawn(1, "lease-flush", LeaseClientShared::run_flushes)?;
         // Use a dedicated thread to open sessions and to clean up after them. The other threads cannot do
         // this, because they may all be blocked in requests that are waiting for a session.
         client.spawn(1, "lease-session", LeaseClientShared::run_session_tasks)?;
@@ -406,7 +411,8 @@ impl LeaseClientShared {
                     continue;
                 }
                 LeaseOutput::FlushAll { id } => {
-                    self.recall_tasks(state, RecallTask::FlushAll(id));
+                    state.flush_requests.push(id);
+                    self.flush_requests.notify_one();
                     continue;
                 }
                 LeaseOutput::Freeze => {
@@ -528,15 +534,21 @@ impl LeaseClientShared {
                     self.cache.flush(ino, lane, span);
                     self.step(LeaseInput::Flushed { recall });
                 }
-                RecallTask::FlushAll(id) => {
-                    self.cache.flush_all();
-                    self.step(LeaseInput::FlushedAll { id });
-                }
                 RecallTask::Invalidate(recall, ino, lane, span, mode) => {
                     self.cache.invalidate(recall, ino, lane, span, mode);
                     self.step(LeaseInput::Invalidated { recall });
                 }
             }
+        }
+    }
+
+    fn run_flushes(self: &Arc<Self>) {
+        let take = |state: &mut LeaseClientState| {
+            Some(std::mem::take(&mut state.flush_requests)).filter(|requests| !requests.is_empty())
+        };
+        while let Some(requests) = self.next(&self.flush_requests, take) {
+            self.cache.flush_all();
+            requests.into_iter().for_each(|id| self.step(LeaseInput::FlushedAll { id }));
         }
     }
 
@@ -593,6 +605,7 @@ impl Drop for LeaseClient {
             &self.shared.timer,
             &self.shared.ready,
             &self.shared.recall_tasks,
+            &self.shared.flush_requests,
             &self.shared.session_tasks,
             &self.shared.stops,
         ] {

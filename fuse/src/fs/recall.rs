@@ -126,14 +126,12 @@ impl<F: Fabric> MountCache<F> {
         files
     }
 
-    fn drop_pages(&self, recall: Option<GrantId>, ino: Ino, span: Span) {
+    fn drop_pages(&self, recall: GrantId, ino: Ino, span: Span) {
         let admit = |recalls: &[GrantId], blocked| {
             let Some(client) = self.fs.lease_client() else { return Some(0) };
             // A recall ends with its session or its leader. Its invalidation could then wait for a read whose lease
             // the mount no longer holds, and would block the file's next recall.
-            recall
-                .is_none_or(|recall| client.is_recalling(recall))
-                .then(|| client.admit(recalls, ino, blocked))
+            client.is_recalling(recall).then(|| client.admit(recalls, ino, blocked))
         };
         let dropped = self.fs.leases.pages.invalidate(&*self.kernel, (recall, ino, span), admit);
         log_invalidation_error(ino, dropped);
@@ -228,7 +226,11 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
 
     fn flush_all(&self) {
         self.await_recovery();
-        self.fs.leases.mappable_files().into_iter().for_each(|ino| self.drop_pages(None, ino, Span::ALL));
+        // These invalidations can wait for a read whose lease another mount holds. That mount may in turn wait for a
+        // recall here, so they bypass the `PageInvalidator`, in which a file's recalls would queue behind them.
+        for ino in self.fs.leases.mappable_files() {
+            log_invalidation_error(ino, self.kernel.invalidate_pages(ino));
+        }
         if let Err(e) = self.fs.flush_and_send(None) {
             kos_types::log!("kos-fuse: the leader asked for a flush, and some writes stay buffered: {e}");
         }
@@ -266,7 +268,7 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
                 }
                 continue;
             }
-            parts.into_iter().for_each(|part| self.drop_pages(Some(recall), ino, part));
+            parts.into_iter().for_each(|part| self.drop_pages(recall, ino, part));
             if mode == Mode::Exclusive {
                 self.flush_file(ino, start);
             }

@@ -87,8 +87,7 @@ fn add(ranges: &mut Vec<OffsetLen>, range: Option<OffsetLen>) {
 
 #[derive(Debug)]
 struct InvalidationRound {
-    /// The lease recalls that are waiting for this invalidation. If a recall started the invalidation, it is
-    /// listed here. So are all later recalls for the same inode.
+    /// The lease recall that started this invalidation, and all later recalls for the same inode, which wait for it.
     recalls: Vec<GrantId>,
     /// The number of requests that were started to unblock this invalidation and have not finished yet. The
     /// count can be briefly negative, because a fast request may finish before it has been counted.
@@ -122,7 +121,7 @@ impl PageInvalidator {
     pub(crate) fn invalidate(
         &self,
         kernel: &dyn KernelCache,
-        (recall, ino, all): (Option<GrantId>, Ino, Span),
+        (recall, ino, all): (GrantId, Ino, Span),
         admit: impl Fn(&[GrantId], Span) -> Option<usize>,
     ) -> io::Result<()> {
         self.claim(recall, ino);
@@ -156,14 +155,15 @@ impl PageInvalidator {
 
     /// Registers an invalidation of `ino`. If the inode is already being invalidated, this first waits for
     /// that to finish.
-    fn claim(&self, recall: Option<GrantId>, ino: Ino) {
+    fn claim(&self, recall: GrantId, ino: Ino) {
         let mut rounds = lock(&self.rounds);
         while let Some(round) = rounds.get_mut(&ino) {
-            round.recalls.extend(recall.filter(|recall| !round.recalls.contains(recall)));
+            if !round.recalls.contains(&recall) {
+                round.recalls.push(recall);
+            }
             rounds = self.wait(rounds);
         }
-        let round =
-            InvalidationRound { recalls: recall.into_iter().collect(), running: 0, ranges: Vec::new() };
+        let round = InvalidationRound { recalls: vec![recall], running: 0, ranges: Vec::new() };
         rounds.insert(ino, round);
     }
 
@@ -265,14 +265,14 @@ mod tests {
             }
             Some(usize::from(rest > 0))
         };
-        pages.invalidate(&kernel, (Some(RECALL), Ino(7), to_span((0, 8 * PAGE))), admit).expect("no error");
+        pages.invalidate(&kernel, (RECALL, Ino(7), to_span((0, 8 * PAGE))), admit).expect("no error");
         assert!((2..=8).contains(&kernel.rounds.into_inner()), "each round must shrink");
     }
 
     #[test]
     fn obsolete_invalidation_does_not_hold_up_the_next_recall() {
         let (pages, kernel) = (PageInvalidator::default(), SlowKernel { rounds: AtomicU32::new(0) });
-        assert!(is_left_running(&pages.invalidate(&kernel, (Some(RECALL), Ino(7), SPAN), |_, _| None)));
+        assert!(is_left_running(&pages.invalidate(&kernel, (RECALL, Ino(7), SPAN), |_, _| None)));
         assert!(lock(&pages.rounds).is_empty());
     }
 }

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use kos_tests::caches::{pin_inode, pin_pages};
-use kos_tests::{Daemon, Rng, binary, seal, wait_for};
+use kos_tests::{Daemon, Rng, binary, count_events, seal, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::program::Program;
@@ -293,6 +293,42 @@ fn truncation_of_a_dirty_mapping_survives_a_crash(mounts: &Mounts) {
     program.finish();
 }
 
+/// Each mount keeps faulting on a page whose lease the other mount holds. A flush waits for those faults, so it must
+/// not hold up the recalls that they need.
+fn flushes_do_not_block_the_recalls_of_mapped_pages(mounts: &Mounts) {
+    const FAR: u64 = 1 << 30;
+    let [_, there] = mounts.quiet_file("file", &[0; 2]);
+    overwrite(&there, FAR, &[0; 2]);
+    let stop = tempfile::NamedTempFile::new().expect("a file");
+    let programs = [(0, &mounts.here), (1, &mounts.there)].map(|(slot, mount)| {
+        let program = Program::start(&mount.mem().join(format!("dir-{slot}")));
+        assert_eq!(program.run("import mmap; pages = mmap.mmap(os.open('../file', os.O_RDWR), 0)"), 0);
+        program.begin(&format!(
+            "while os.path.exists({:?}): pages[{slot}] = pages[{FAR} + {slot}] = 1",
+            stop.path()
+        ));
+        program
+    });
+    thread::scope(|scope| {
+        // A mount has four threads for recalls, and these flushes could occupy all of them.
+        for _ in 0..6 {
+            scope.spawn(|| {
+                let root = File::open(mounts.daemon.mount()).expect("open");
+                (0..50).for_each(|_| root.sync_all().expect("flushes all mounts"));
+            });
+        }
+    });
+    drop(stop);
+    for program in programs {
+        assert_eq!(program.result_within(crate::program::DEADLINE), Some(0));
+        program.finish();
+    }
+    let file = File::open(there).expect("open");
+    assert_eq!([0, FAR].map(|off| read_at(&file, off, 2)), [[1, 1], [1, 1]]);
+    let events = fs::read_to_string(mounts.daemon.mount().join("sys/events")).expect("events");
+    assert_eq!(count_events(&events, "fenced"), 0, "{events}");
+}
+
 /// Each transaction inserts the largest key plus one, so a stale read gives a duplicate. `KOS_RUNS` repeats the test.
 fn sqlite_in_wal_mode_keeps_its_integrity(mounts: &Mounts) {
     let add =
@@ -351,5 +387,6 @@ on_both_kernels!(
     write_that_waits_through_a_fence_succeeds,
     requests_wait_for_a_slow_cleanup_after_a_fence,
     truncation_of_a_dirty_mapping_survives_a_crash,
+    flushes_do_not_block_the_recalls_of_mapped_pages,
     sqlite_in_wal_mode_keeps_its_integrity,
 );

@@ -98,8 +98,7 @@ pub enum LeaseInput {
     /// If the mount has no valid session, the requests keep waiting for one. An error would kill programs that
     /// have mapped the file.
     Admit {
-        /// The lease recalls that are blocked by the locked pages. The list is empty if the mount is writing
-        /// back mapped pages for a [`LeaseOutput::FlushAll`].
+        /// The lease recalls that are blocked by the locked pages.
         recalls: Vec<GrantId>,
         /// The file whose cached pages cannot be dropped, because waiting requests have locked them.
         ino: Ino,
