@@ -9,8 +9,8 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use crate::is_selected;
 
-/// The RAM that each machine uses for file data. With this size, a machine can cache two of an example's six
-/// input files.
+/// The RAM that each machine uses for file data. With this size, a machine can cache all input files of the
+/// word count, but only some of the six of the matrix product.
 const TIER: &str = "32M";
 /// How many times each of the [`EXAMPLES`] repeats its set of six jobs.
 const ROUNDS: u32 = 20;
