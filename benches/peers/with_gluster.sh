@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # GlusterFS 10, dispersed 4+2 over six bricks in memory. All of it is in namespaces of its own and ends with the input;
-# there /mnt is the mount, which "ready" says. Prints nothing where it is not installed.
+# there /mnt is the mount, which "ready" says. Exits with status 77 if GlusterFS is not installed.
 set -euo pipefail
-command -v glusterd >/dev/null || exit
+command -v glusterd >/dev/null || exit 77
 [ "${1:-}" = inside ] || exec unshare --net --mount --pid --fork --kill-child --mount-proc "$0" inside
 exec 3>&1 >&2
 addr=10.231.77.1 # it refuses 127.0.0.1

@@ -1,6 +1,7 @@
 #!/usr/bin/python3
 """Programs, then functions, that do nothing, by Dask or Ray on this machine: prints how many a second."""
 
+import importlib.util
 import os
 import subprocess
 import sys
@@ -42,4 +43,7 @@ def measure(run):
 
 if __name__ == "__main__":
     count = int(sys.argv[2])
-    {"dask": dask, "ray": ray}[sys.argv[1]](measure)
+    module, start = {"dask": ("distributed", dask), "ray": ("ray", ray)}[sys.argv[1]]
+    if importlib.util.find_spec(module) is None:
+        sys.exit(77)
+    start(measure)

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Programs that do nothing, by a Slurm of this machine alone that keeps nothing: prints how many a second.
 set -euo pipefail
+command -v slurmctld >/dev/null || exit 77
 count=$1
 dir=$(mktemp -d)
 chmod 755 "$dir"

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 
 use kos_tests::binary;
 
-use crate::{RAM_BYTES, create_memory_dir};
+use crate::{PEER_NOT_INSTALLED, RAM_BYTES, create_memory_dir};
 
 /// A cluster started by `kos up`, with its data directories on tmpfs.
 pub(crate) struct BenchCluster {
@@ -168,10 +168,10 @@ pub(crate) struct Gluster {
 }
 
 impl Gluster {
-    /// Starts a GlusterFS cluster. Returns `None` if GlusterFS is not installed.
+    /// Starts a GlusterFS cluster. Returns `None` if GlusterFS is not installed or does not start.
     pub(crate) fn start() -> Option<Self> {
         let script = kos_tests::repository().join("benches/peers/with_gluster.sh");
-        let mut process = Command::new(script)
+        let mut process = Command::new(&script)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
@@ -180,7 +180,10 @@ impl Gluster {
         let mut line = String::new();
         BufReader::new(process.stdout.take().expect("stdout")).read_line(&mut line).expect("a line");
         if line.is_empty() {
-            process.wait().expect("a script");
+            let status = process.wait().expect("a script");
+            if status.code() != Some(PEER_NOT_INSTALLED) {
+                eprintln!("GlusterFS did not start ({status}). Run {} to see why.", script.display());
+            }
             return None;
         }
         let namespace = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/net")).ok();

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use kos_tests::{Daemon, binary};
 
 use crate::work::{SCALE, seal};
-use crate::{RAM_BYTES, is_selected};
+use crate::{PEER_NOT_INSTALLED, RAM_BYTES, is_selected};
 
 /// The number of no-op programs in a throughput run.
 const PROGRAMS: u64 = 1000;
@@ -115,15 +115,24 @@ fn spooler() -> Option<f64> {
 }
 
 /// Runs a script from `benches/peers` that measures another scheduler, and returns the rates that it prints.
-/// Returns `None` if that scheduler is not installed.
-fn peer(script: &str, count: u64) -> Option<Vec<f64>> {
+/// The error is the reason that the table shows instead of a rate.
+fn peer(script: &str, count: u64) -> Result<Vec<f64>, &'static str> {
     let mut words = script.split(' ');
-    let program = kos_tests::repository().join("benches/peers").join(words.next()?);
-    let output = Command::new(program).args(words).arg(count.to_string()).stderr(Stdio::null()).output();
-    let output = output.expect("a script");
+    let program = kos_tests::repository().join("benches/peers").join(words.next().expect("a script"));
+    let output = Command::new(program).args(words).arg(count.to_string()).output().expect("a script");
+    if output.status.code() == Some(PEER_NOT_INSTALLED) {
+        return Err("not installed");
+    }
     let printed = String::from_utf8_lossy(&output.stdout);
-    let rates = printed.split_whitespace().map(|rate| rate.parse().ok()).collect::<Option<Vec<_>>>()?;
-    Some(rates).filter(|rates| output.status.success() && !rates.is_empty())
+    let rates = printed.split_whitespace().map(|rate| rate.parse().ok()).collect::<Option<Vec<_>>>();
+    rates.filter(|rates| output.status.success() && !rates.is_empty()).ok_or_else(|| {
+        eprintln!(
+            "{script} failed ({}):\n{printed}{}",
+            output.status,
+            String::from_utf8_lossy(&output.stderr)
+        );
+        "failed"
+    })
 }
 
 /// Measures array jobs with many short tasks.
@@ -261,14 +270,14 @@ pub(crate) fn run() {
         ("Ray", "with_python.py ray", PROGRAMS),
         ("Slurm", "with_slurm.sh", 20),
     ] {
-        match peer(script, (count / *SCALE).max(1)).as_deref() {
-            Some([programs, functions @ ..]) => {
-                row(name, *programs);
-                functions
+        match peer(script, (count / *SCALE).max(1)) {
+            Ok(rates) => {
+                row(name, rates[0]);
+                rates[1..]
                     .iter()
                     .for_each(|rate| row(&format!("{name}, functions in place of programs"), *rate));
             }
-            _ => println!("| programs that do nothing | {name} | not installed | |"),
+            Err(reason) => println!("| programs that do nothing | {name} | {reason} | |"),
         }
     }
     large_arrays(&daemon);

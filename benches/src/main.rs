@@ -31,6 +31,8 @@ use work::{ResultKind, WORKLOADS, Workload, WorkloadTarget};
 const RAM_BYTES: u64 = 3 << 30;
 /// Each reported result is the best of this many runs.
 const ROUNDS: usize = 3;
+/// The exit status of a script in `benches/peers` if the system that it measures is not installed.
+const PEER_NOT_INSTALLED: i32 = 77;
 /// The clock tick rate in which `/proc` reports CPU times.
 const TICKS_PER_SECOND: f64 = 100.0;
 
