@@ -1,4 +1,6 @@
-//! Identifiers of inodes, stripes, sessions and commits. Identifiers are never reused.
+//! Identifiers of inodes, stripes, sessions and commits. Only the numbers of snapshots are reused.
+
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// An inode number, which has three parts:
 ///
@@ -15,6 +17,23 @@ const INO_BITS: u32 = 44;
 /// The number of views that an inode number can encode. A view is one version of the file tree. View 0 is the
 /// live tree, and the others are snapshots.
 pub const VIEWS: u64 = 1 << 10;
+
+static SNAPSHOT_NUMBERS: AtomicU64 = AtomicU64::new(VIEWS - 1);
+
+/// Returns the highest number that this process gives to a new snapshot.
+#[must_use]
+pub fn snapshot_numbers() -> u64 {
+    SNAPSHOT_NUMBERS.load(Ordering::Relaxed)
+}
+
+/// Lowers [`snapshot_numbers`], so that a test soon reuses them. The daemon calls this at startup.
+///
+/// # Panics
+/// Unless `count` is at least 1 and less than [`VIEWS`].
+pub fn set_snapshot_numbers(count: u64) {
+    assert!((1..VIEWS).contains(&count), "an inode number cannot encode {count} snapshots");
+    SNAPSHOT_NUMBERS.store(count, Ordering::Relaxed);
+}
 
 impl Ino {
     /// Returns 0 for an inode of the live tree, or else the number that identifies the inode's snapshot.

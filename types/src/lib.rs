@@ -71,7 +71,7 @@ pub use fabric::{Access, Extent, ExtentMap, Fabric, Source};
 pub use failure_timeout::{FailureTimeout, detection_time};
 pub use gpu_usage::GpuUsage;
 pub use histogram::Histogram;
-pub use ids::{Ino, ROOT, Seal, Seq, SessionId, StripeId, VIEWS};
+pub use ids::{Ino, ROOT, Seal, Seq, SessionId, StripeId, VIEWS, set_snapshot_numbers, snapshot_numbers};
 pub use job::{
     EndCause, HOMES, JOB_ID_XATTR, JOBS, JOBS_BY_NAME, JOBS_REJECTED, JOBS_VIEWS, Job, JobId, JobOp,
     JobState, JobTask, KERNELS, Sandbox, Submitter, TaskCounts, Usage, displaced_link_name,

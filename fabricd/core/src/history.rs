@@ -61,11 +61,11 @@ pub(crate) fn take<T: MetadataRead>(txn: &mut Txn<'_, T>, name: &[u8]) -> Result
         return Err(Error::new(Kind::Exists, "snapshot"));
     }
     // Choose an ID (`view`) for the snapshot. IDs are assigned round-robin, so that a deleted snapshot's ID
-    // is not reused soon. Reusing an ID also reuses inode numbers, and the Linux kernel may still cache the
-    // deleted snapshot's inodes.
+    // is not reused soon. Reusing an ID also reuses inode numbers, which each mount must then tell
+    // apart from the deleted snapshot's.
     let free = |view: &u64| all.iter().all(|(taken, _)| taken != view);
-    let after = txn.state.view;
-    let view = (1..VIEWS).map(|i| (after + i - 1) % (VIEWS - 1) + 1).find(free);
+    let (after, count) = (txn.state.view, kos_types::snapshot_numbers());
+    let view = (0..count).map(|i| (after + i) % count + 1).find(free);
     let view = view.ok_or_else(|| {
         Error::new(Kind::Busy, "the maximum number of snapshots is reached; remove one first")
     })?;

@@ -21,7 +21,7 @@ use kos_fuse::probe;
 use kos_fuse::supervisor::holds_mount;
 use kos_kernels::launch::SandboxConfig;
 use kos_rpc::{Disks, MemberList, cluster_files};
-use kos_types::{Error, Kind, Result};
+use kos_types::{Error, Kind, Result, VIEWS};
 
 use super::args::{Args, resolve_data_dirs};
 use super::{gpu_memory, migrate, rescue, restore, run, store, store_supervisor};
@@ -30,10 +30,15 @@ use crate::agent;
 /// The name of a file in the data directory. The file tells the supervisor which binary to use when it next
 /// starts the daemon.
 const UPGRADE: &str = "upgrade";
+/// Tests set this environment variable to the number of snapshots after which their numbers are reused.
+const SNAPSHOT_NUMBERS: &str = "KOS_TEST_SNAPSHOT_NUMBERS";
 
 /// Runs the daemon in the mode that the command line selects.
 pub fn main() -> ExitCode {
     let args: Vec<OsString> = std::env::args_os().collect();
+    if let Err(e) = shrink_snapshot_numbers() {
+        return exit_with(Err(e));
+    }
     if let [_, mode, mount, hidden @ ..] = &args[..]
         && mode == "launch"
     {
@@ -94,6 +99,16 @@ pub fn main() -> ExitCode {
         return code;
     }
     exit_with(run(&args))
+}
+
+fn shrink_snapshot_numbers() -> Result<()> {
+    let Some(value) = std::env::var_os(SNAPSHOT_NUMBERS) else { return Ok(()) };
+    let count = value.to_str().and_then(|text| text.parse().ok()).filter(|count| (1..VIEWS).contains(count));
+    count.map(kos_types::set_snapshot_numbers).ok_or_else(|| {
+        let why =
+            format!("{SNAPSHOT_NUMBERS}={}: expected a number from 1 to {}", value.display(), VIEWS - 1);
+        Error::new(Kind::Invalid, why)
+    })
 }
 
 fn detach() {

@@ -7,13 +7,31 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use kos_types::{Ino, lock};
+use kos_types::{Ino, Time, lock};
 
 use super::{Arena, ArenaSlot, KernelFile, SlotTable};
 
 /// The inode table is split into this many parts, each with its own lock. Every lookup uses the table, so a
 /// single lock would be contended.
 const SHARDS: usize = 16;
+/// A slot holds an inode's generation in its top byte, which stored inode numbers do not use.
+const GENERATION_SHIFT: u32 = 56;
+
+/// Tells apart the files that have had one inode number. Only inodes in snapshots share numbers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Incarnation {
+    /// When the inode's snapshot was taken. `None` for a live inode, and after a restart until the next request.
+    snapshot: Option<Time>,
+    /// The FUSE generation. If a reply has another one, the kernel retires its cached inode. The generation stays
+    /// 0 unless a number is reused, so that an upgrade or a rollback retires no inode.
+    pub(crate) generation: u8,
+}
+
+impl Incarnation {
+    fn slot_word(self, ino: Ino) -> u64 {
+        ino.0 | u64::from(self.generation) << GENERATION_SHIFT
+    }
+}
 
 #[derive(Debug)]
 struct KernelInode {
@@ -28,6 +46,7 @@ struct KernelInode {
     /// True if the kernel already knew this inode before the mount process restarted. The `lookups` count may
     /// then be too low, because it omits the lookups from before the restart.
     inherited: bool,
+    incarnation: Incarnation,
     file: KernelFile,
 }
 
@@ -41,14 +60,16 @@ pub(crate) struct KernelInodes {
 impl KernelInodes {
     pub(crate) fn new(arena: &Arc<Arena>) -> Self {
         let inodes = Self { shards: Default::default(), slots: arena.kernel_inodes() };
-        for (slot, [ino]) in inodes.slots.occupied() {
-            // Only the inode number survives a restart. The lookup count and the kernel's cached file size
-            // are unknown, so start both at zero.
+        for (slot, [word]) in inodes.slots.occupied() {
+            // Only the inode number and the generation survive a restart. The lookup count and the kernel's
+            // cached file size are unknown, so start both at zero.
+            let (ino, generation) = (word & ((1 << GENERATION_SHIFT) - 1), (word >> GENERATION_SHIFT) as u8);
             let inherited = KernelInode {
                 lookups: 0,
                 slot: Some(slot),
                 orphan: false,
                 inherited: true,
+                incarnation: Incarnation { snapshot: None, generation },
                 file: KernelFile::unknown(),
             };
             inodes.shard(Ino(ino)).insert(Ino(ino), inherited);
@@ -63,6 +84,36 @@ impl KernelInodes {
     /// Increments the lookup count. Call this before sending a reply that returns the inode.
     pub(crate) fn looked_up(&self, ino: Ino) {
         self.shard(ino).entry(ino).or_insert_with(|| self.new_entry(ino)).lookups += 1;
+    }
+
+    /// Returns the incarnation for a reply that returns `ino` from the snapshot taken at `snapshot`.
+    pub(crate) fn incarnation_in(&self, ino: Ino, snapshot: Time) -> Incarnation {
+        let known = self.shard(ino).get(&ino).map(|inode| inode.incarnation).unwrap_or_default();
+        let is_reused = known.snapshot.is_some_and(|known| known != snapshot);
+        Incarnation { snapshot: Some(snapshot), generation: known.generation.wrapping_add(is_reused.into()) }
+    }
+
+    /// Like [`Self::looked_up`], for an inode in a snapshot.
+    pub(crate) fn looked_up_as(&self, ino: Ino, incarnation: Incarnation) {
+        let mut shard = self.shard(ino);
+        let inode = shard.entry(ino).or_insert_with(|| self.new_entry(ino));
+        // The kernel forgets a retired inode by its number, so both incarnations share the count.
+        inode.lookups += 1;
+        if std::mem::replace(&mut inode.incarnation, incarnation).generation != incarnation.generation {
+            inode.file = KernelFile::default();
+            if let Some(slot) = inode.slot {
+                self.slots.set(slot, 0, incarnation.slot_word(ino));
+            }
+        }
+    }
+
+    /// Whether the kernel's inode belongs to the snapshot taken at `snapshot`. An inode whose snapshot is unknown
+    /// belongs to that one from now on.
+    pub(crate) fn belongs_to(&self, ino: Ino, snapshot: Time) -> bool {
+        let mut shard = self.shard(ino);
+        shard
+            .get_mut(&ino)
+            .is_none_or(|inode| *inode.incarnation.snapshot.get_or_insert(snapshot) == snapshot)
     }
 
     /// Marks the lookup count of a newly created inode as exact, by clearing its `inherited` flag.
@@ -91,7 +142,8 @@ impl KernelInodes {
 
     fn new_entry(&self, ino: Ino) -> KernelInode {
         let slot = self.slots.insert([ino.0]);
-        KernelInode { lookups: 0, slot, orphan: false, inherited: false, file: KernelFile::default() }
+        let (incarnation, file) = Default::default();
+        KernelInode { lookups: 0, slot, orphan: false, inherited: false, incarnation, file }
     }
 
     /// Handles a FUSE FORGET request by reducing the inode's lookup count. The count may stay positive,
@@ -211,6 +263,24 @@ mod tests {
             !next.with_file(Ino(78), |file| file.report_size(5, 0)),
             "the kernel may have cached another size"
         );
+    }
+
+    #[test]
+    fn reused_number_gets_a_generation_that_survives_a_restart() {
+        let arena = Arena::new().expect("arena");
+        let (ino, [old, new]) = (FILE.in_view(3), [1, 2].map(|secs| Time { secs, nanos: 0 }));
+        let look_up = |inodes: &KernelInodes, snapshot| {
+            let incarnation = inodes.incarnation_in(ino, snapshot);
+            inodes.looked_up_as(ino, incarnation);
+            incarnation.generation
+        };
+        let first = KernelInodes::new(&arena);
+        assert_eq!([old, old, new, new].map(|snapshot| look_up(&first, snapshot)), [0, 0, 1, 1]);
+        assert!(first.belongs_to(ino, new) && !first.belongs_to(ino, old));
+        drop(first);
+        let next = KernelInodes::new(&arena);
+        assert_eq!(next.all(), [ino]);
+        assert_eq!([new, old].map(|snapshot| look_up(&next, snapshot)), [1, 2]);
     }
 
     #[test]

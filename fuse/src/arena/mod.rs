@@ -34,7 +34,7 @@ use rustix::time::{ClockId, clock_gettime};
 pub(crate) use self::buffers::{ArenaBuf, BufferOwner, BufferPool, InheritedBuffer};
 pub(crate) use self::journal::{ArenaJournal, DEFERRED_PREFIX};
 pub(crate) use self::kernel_file::{KernelFile, PageBasis};
-pub(crate) use self::kernel_inodes::KernelInodes;
+pub(crate) use self::kernel_inodes::{Incarnation, KernelInodes};
 pub(crate) use self::lock_records::LockRecords;
 pub(crate) use self::notes::Note;
 pub(crate) use self::slots::{ArenaSlot, SlotTable};

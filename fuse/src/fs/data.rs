@@ -18,13 +18,14 @@ impl<F: Fabric> Fs<F> {
     pub(crate) fn read(&self, ino: Ino, handle: u64, off: u64, out: &mut [u8]) -> Result<ReadData> {
         self.locks.check(handle)?;
         if InodeDomain::of(ino).is_stored() {
-            return if self.uses_read_cache(handle)
+            let read = if self.uses_read_cache(handle)
                 || self.is_open_upstream(ino) && self.files.expects_download()
             {
                 self.files.read_cached(ino, off, out)
             } else {
                 self.files.read(ino, off, out).map(ReadData::Filled)
             };
+            return self.if_same_snapshot(ino, read);
         }
         let Some(Handle::Control(snapshot)) = self.handles.get(handle) else {
             return Err(Error::new(Kind::Stale, "read: control file"));
@@ -211,11 +212,11 @@ impl<F: Fabric> Fs<F> {
         if !InodeDomain::of(from.0).is_stored() || !InodeDomain::of(to.0).is_stored() {
             return Err(Error::new(Kind::Unsupported, "copy_file_range: not supported on generated files"));
         }
-        let size = self.attr(from.0)?.size;
+        let size = self.if_same_snapshot(from.0, self.attr(from.0))?.size;
         let len = len.min(size.saturating_sub(from.1));
         if len > 0 {
             self.change_bytes(to.0, !is_privileged(uid), || self.files.clone_range(from, to, len))?;
         }
-        Ok(len)
+        self.if_same_snapshot(from.0, Ok(len))
     }
 }

@@ -8,6 +8,7 @@
 //! - POSIX operations: `names`, `listing`, `attributes`, `xattrs`, `open`, `data` and `sync`.
 //! - Coherence between mounts: `leased`, `cached_names`, `deferred`, `kernel_ttls`, `recall` and `relaxed`.
 //! - Recovery: `reclaim` after a lost session, `recover` after a crash, and `hand_over` for an upgrade.
+//! - Reused inode numbers: `snapshots`.
 //! - Sealed files and jobs: `seal`, `seal_batch`, `job_submit`, `job_rejected` and `job_files`.
 
 mod attributes;
@@ -36,6 +37,7 @@ mod relaxed;
 mod removed_dirs;
 mod seal;
 mod seal_batch;
+mod snapshots;
 mod sync;
 mod upstream;
 mod xattrs;

@@ -28,6 +28,7 @@ impl<F: Fabric> Fs<F> {
             InodeDomain::Stored | InodeDomain::Snapshot => {
                 self.job_before_open(ino)?;
                 self.kernel_inodes.mark_in_use(ino);
+                self.snapshot_of(ino)?;
                 let (opened, attr) = self.open_stored((ino, None), (flags, consistency), register)?;
                 if attr.is_evictable() {
                     self.fabric.record_cache_opens(&[(ino, 1)]);

@@ -34,7 +34,9 @@ impl<F: Fabric> Fs<F> {
     /// cached copy of the file, and registers the descriptor with the kernel. Returns `None` if passthrough
     /// is not possible.
     pub(crate) fn borrow_backing(&self, attr: &Attr, register: RegisterBacking<'_>) -> Option<Backing> {
+        // All descriptors of an inode number share the backing file, and later snapshots reuse the number.
         if !attr.sealed
+            || attr.ino.view() != 0
             || attr.size < SEALED_CACHE_FILE_BYTES_MIN
             || !self.passthrough.load(Ordering::Relaxed)
         {

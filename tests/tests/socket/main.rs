@@ -37,6 +37,7 @@ mod relaxed;
 mod round_trips;
 mod seal;
 mod signals;
+mod snapshot_numbers;
 mod stale_size;
 mod tmpfile;
 mod watchdog;

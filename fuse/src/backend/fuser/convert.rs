@@ -105,8 +105,8 @@ const fn open_flags(caching: &CacheMode) -> FopenFlags {
 
 pub(super) fn entry(reply: ReplyEntry) -> impl ReplyFn<AttrReply> {
     move |answer: FuseResult<AttrReply>| match answer {
-        Ok(AttrReply { attr, ttl, name_ttl, .. }) => {
-            reply.entry_with_ttls(&ttl, &name_ttl, &file_attr(&attr), Generation(0))
+        Ok(AttrReply { attr, ttl, name_ttl, generation, .. }) => {
+            reply.entry_with_ttls(&ttl, &name_ttl, &file_attr(&attr), Generation(generation.into()))
         }
         Err(e) => reply.error(Errno::from_i32(e)),
     }
@@ -217,7 +217,7 @@ impl OpenReply for ReplyOpen {
 impl DirReply for ReplyDirectory {
     const IS_PLUS: bool = false;
 
-    fn add(&mut self, entry: &Dirent, _ttl: Duration) -> bool {
+    fn add(&mut self, entry: &Dirent, _ttl: Duration, _generation: u8) -> bool {
         let name = OsStr::from_bytes(&entry.name);
         Self::add(self, INodeNo(entry.attr.ino.0), entry.cookie, file_type(entry.attr.kind), name)
     }
@@ -233,10 +233,10 @@ impl DirReply for ReplyDirectory {
 impl DirReply for ReplyDirectoryPlus {
     const IS_PLUS: bool = true;
 
-    fn add(&mut self, entry: &Dirent, ttl: Duration) -> bool {
+    fn add(&mut self, entry: &Dirent, ttl: Duration, generation: u8) -> bool {
         let name = OsStr::from_bytes(&entry.name);
         let (node, attr) = (INodeNo(entry.attr.ino.0), file_attr(&entry.attr));
-        Self::add(self, node, entry.cookie, name, &ttl, &attr, Generation(0))
+        Self::add(self, node, entry.cookie, name, &ttl, &attr, Generation(generation.into()))
     }
 
     fn done(self, answer: FuseResult<()>) {

@@ -57,13 +57,12 @@ const fn attr(attr: &Attr) -> reply::FuseAttr {
     }
 }
 
-/// Builds an entry reply. The generation is always 0, because inode numbers are never reused.
-const fn entry_of(found: &Attr, ttl: Duration) -> EntryOut {
-    EntryOut { attr: attr(found), generation: 0, entry_ttl: ttl, attr_ttl: ttl }
+const fn entry_of(found: &Attr, ttl: Duration, generation: u8) -> EntryOut {
+    EntryOut { attr: attr(found), generation: generation as u64, entry_ttl: ttl, attr_ttl: ttl }
 }
 
 const fn lookup_entry(found: &AttrReply) -> EntryOut {
-    EntryOut { entry_ttl: found.name_ttl, ..entry_of(&found.attr, found.ttl) }
+    EntryOut { entry_ttl: found.name_ttl, ..entry_of(&found.attr, found.ttl, found.generation) }
 }
 
 pub(super) fn entry(found: &AttrReply) -> FixedReply {
@@ -164,12 +163,15 @@ pub(super) fn dir_listing<const PLUS: bool>(reply: NativeReply, size: u32) -> im
 impl<const PLUS: bool> DirReply for PendingListing<PLUS> {
     const IS_PLUS: bool = PLUS;
 
-    fn add(&mut self, entry: &Dirent, ttl: Duration) -> bool {
+    fn add(&mut self, entry: &Dirent, ttl: Duration, generation: u8) -> bool {
         let mut rest = protocol::DirentWriter::new(&mut self.buffer[self.used..]);
         let mode = file_type(entry.attr.kind);
         let name = FuseDirent { ino: entry.attr.ino.0, next: entry.cookie, mode, name: &entry.name };
-        let full =
-            if PLUS { rest.add_plus(&name, Some(&entry_of(&entry.attr, ttl))) } else { rest.add(&name) };
+        let full = if PLUS {
+            rest.add_plus(&name, Some(&entry_of(&entry.attr, ttl, generation)))
+        } else {
+            rest.add(&name)
+        };
         self.used += rest.len();
         full
     }

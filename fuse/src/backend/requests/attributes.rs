@@ -38,7 +38,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         }
         let want = || vec![whole_file(node, Mode::Shared)];
         self.fs.with_leases(want, move |fs, leased| {
-            match leased.and_then(|()| fs.attr(node)).or_else(|e| fs.removed_dir(node, e)) {
+            let found = leased.and_then(|()| fs.if_same_snapshot(node, fs.attr(node)));
+            match found.or_else(|e| fs.removed_dir(node, e)) {
                 // The request failed, possibly because the leader has just become unreachable. Use locally
                 // saved attributes if there are any. The mount saves them only for sealed (immutable) files
                 // that are open with FUSE passthrough.

@@ -432,7 +432,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         };
         let want = || vec![whole_file(node, Mode::Shared)];
         self.fs.with_leases(want, move |fs, leased| {
-            let found = map_errno(leased.and_then(|()| fs.seek(node, off, data)));
+            let found = map_errno(leased.and_then(|()| fs.if_same_snapshot(node, fs.seek(node, off, data))));
             // The cast is safe, because file sizes never exceed `i64::MAX`.
             reply(found.and_then(|found| found.map(u64::cast_signed).ok_or(libc::ENXIO)));
         });

@@ -39,7 +39,7 @@ pub(crate) trait DirReply: Send + 'static {
     /// entry as a lookup.
     const IS_PLUS: bool;
     /// Adds an entry and returns false. If the reply is full, adds nothing and returns true.
-    fn add(&mut self, entry: &Dirent, ttl: Duration) -> bool;
+    fn add(&mut self, entry: &Dirent, ttl: Duration, generation: u8) -> bool;
     fn done(self, answer: FuseResult<()>);
 }
 
@@ -52,6 +52,8 @@ pub(crate) struct AttrReply {
     /// Whether the kernel will update its cached file size from this reply. If it will not, the mount must
     /// send a separate notification before the reply. That notification raises the cached size.
     pub(crate) size_accepted: bool,
+    /// The FUSE generation. This is used only if the request looks up or creates a name.
+    pub(crate) generation: u8,
 }
 
 impl AttrReply {
@@ -59,7 +61,7 @@ impl AttrReply {
         fs.remember_dir(&attr);
         let size_accepted = attr.kind != FileKind::File
             || fs.kernel_inodes.with_file(attr.ino, |file| file.report_size(attr.size, boot_micros()));
-        Self { attr, ttl, name_ttl: ttl, size_accepted }
+        Self { attr, ttl, name_ttl: ttl, size_accepted, generation: 0 }
     }
 }
 
@@ -112,10 +114,12 @@ pub(super) fn entry<F: Fabric>(
     parent: Ino,
     result: Result<Attr, Error>,
 ) -> FuseResult<AttrReply> {
+    let snapshot = map_errno(fs.snapshot_of(parent))?;
     let attr = map_errno(result)?;
-    fs.looked_up(attr.ino);
+    let incarnation = fs.incarnation(snapshot, &attr);
+    fs.looked_up_as(attr.ino, incarnation);
     let ttl = names_ttl(parent, fs.ttl(&attr));
-    Ok(AttrReply::new(fs, attr, ttl))
+    Ok(AttrReply { generation: incarnation.unwrap_or_default().generation, ..AttrReply::new(fs, attr, ttl) })
 }
 
 pub(super) fn attributes<F: Fabric>(fs: &Fs<F>, result: Result<Attr, Error>) -> FuseResult<AttrReply> {
@@ -208,6 +212,10 @@ pub(super) fn listing<F: Fabric, L: DirReply>(
     after: u64,
     leased: Option<Vec<Ino>>,
 ) {
+    let snapshot = match map_errno(fs.snapshot_of(dir)) {
+        Ok(snapshot) => snapshot,
+        Err(e) => return reply.done(Err(e)),
+    };
     let mut looked_up = Vec::new();
     let mut first = true;
     let result = fs.list(dir, after, L::IS_PLUS, |entry| {
@@ -223,16 +231,19 @@ pub(super) fn listing<F: Fabric, L: DirReply>(
             return true;
         }
         first = false;
-        let full = reply.add(entry, names_ttl(dir, fs.ttl(&entry.attr)));
+        let incarnation = fs.incarnation(snapshot, &entry.attr);
+        let ttl = names_ttl(dir, fs.ttl(&entry.attr));
+        let full = reply.add(entry, ttl, incarnation.unwrap_or_default().generation);
         // The kernel counts each entry as a lookup, except `.` and `..`.
         if L::IS_PLUS && !full && entry.name != b"." && entry.name != b".." {
             fs.note_entry_reply((dir, &entry.name), &entry.attr);
-            looked_up.push(entry.attr.ino);
+            looked_up.push((entry.attr.ino, incarnation));
         }
         full
     });
+    let result = fs.if_same_snapshot(dir, result);
     if result.is_ok() {
-        looked_up.into_iter().for_each(|ino| fs.looked_up(ino));
+        looked_up.into_iter().for_each(|(ino, incarnation)| fs.looked_up_as(ino, incarnation));
     }
     reply.done(map_errno(result.or_else(|e| fs.removed_dir(dir, e).map(drop))));
 }

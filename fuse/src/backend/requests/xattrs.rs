@@ -108,11 +108,12 @@ impl<F: Fabric + 'static> RequestHandler<F> {
     pub(crate) fn getxattr(&self, node: Ino, name: &[u8], size: u32) -> FuseResult<XattrReply> {
         // The leader computes some attributes, so a deferred file may have to be sent first.
         let found = self.fs.retry_while_fenced(|| self.fs.xattr(node, name));
+        let found = self.fs.if_same_snapshot(node, found);
         value(size, found.map_err(|e| self.fs.error_in_dir(node, e, Kind::NoAttr)))
     }
 
     pub(crate) fn listxattr(&self, node: Ino, size: u32) -> FuseResult<XattrReply> {
-        let names = self.fs.xattrs(node);
+        let names = self.fs.if_same_snapshot(node, self.fs.xattrs(node));
         let ended = |name: Vec<u8>| name.into_iter().chain([0]);
         value(size, names.map(|names| names.into_iter().flat_map(ended).collect()))
     }
