@@ -27,7 +27,7 @@ fn mode(dir: &Path) -> u32 {
 }
 
 /// Simulates a power cut: kills the node and removes its mount without any cleanup.
-fn lose_power(env: &TestEnv) {
+pub(crate) fn lose_power(env: &TestEnv) {
     env.kill();
     unmount(env.mount(), UnmountFlags::DETACH).expect("unmount");
 }

@@ -8,7 +8,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, chown, symlink
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use kos_tests::{Rng, repository};
+use kos_tests::{Rng, repository, wait_for};
 use rustix::fs::{XattrFlags, getxattr, listxattr, setxattr};
 
 use crate::cluster::LocalCluster;
@@ -191,6 +191,37 @@ fn restore_fits_a_quota_and_completes_directories_with_their_hard_links() {
     sh("rm -r project/env project/3 3; echo newer >project/1");
     env.kos_verbatim(&["restore", &word(&env.mount().join("mem"))], 0);
     sh("cd project; test 2 -ef env/2; test 3 -ef ../3; test -s env/6; grep -q newer 1");
+    env.kos(&["down"], 0);
+}
+
+#[test]
+fn restore_replaces_a_lost_file_whose_times_are_unchanged() {
+    let env = TestEnv::new();
+    env.kos(&["up", "--tier-ram", "64M"], 0);
+    let (dir, data) = (env.mem("data"), Rng::new(34).bytes(1 << 20));
+    fs::create_dir(&dir).expect("mkdir");
+    env.write_synced("data/file", &data);
+    fs::write(env.mount().join("sys/snapshots"), "daily 2\n").expect("schedules snapshots");
+    wait_for("a snapshot", || !entries(&env.mount().join("snap")).is_empty());
+
+    // Compaction moves the live file into memory, and leaves the snapshot's stripe on disk.
+    let layout = || {
+        let mut value = [0; 1024];
+        let len = getxattr(dir.join("file"), "user.kos.layout", &mut value).expect("a layout");
+        value[..len].to_vec()
+    };
+    let on_disk = layout();
+    setxattr(&dir, "user.kos.durability", b"memory", XattrFlags::empty()).expect("sets the class");
+    let nodes = env.mount().join("nodes");
+    fs::write(nodes.join(&entries(&nodes)[0]).join("ctl"), "compact\n").expect("starts a compaction");
+    wait_for("the compaction", || layout() != on_disk);
+    env.kos(&["sync"], 0);
+    crate::mount_point::lose_power(&env);
+    env.kos(&["up", "--tier-ram", "64M"], 0);
+    assert!(fs::read(dir.join("file")).is_err(), "the live file is lost");
+
+    env.kos_verbatim(&["restore", dir.to_str().expect("text")], 0);
+    assert!(env.read("data/file") == data);
     env.kos(&["down"], 0);
 }
 

@@ -3,13 +3,15 @@
 //! quotas do not count the file twice.
 
 use crate::cli::{Failure, Outcome};
+use crate::files::layout::FileLayout;
 use crate::files::snap::have_same_attributes;
 use crate::files::snapshot_paths::is_missing;
 use kos_types::Ino;
+use rustix::fs::{Advice, fadvise};
 use rustix::io::Errno;
 use std::collections::HashMap;
 use std::fs::{self, DirBuilder, File, Metadata};
-use std::io::{self, ErrorKind, Read as _};
+use std::io::{self, BufReader, ErrorKind, Read as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
@@ -123,17 +125,35 @@ pub(super) fn each_file(
 }
 
 /// Returns whether a live file (`to`) is unchanged from its version in the snapshot (`from`). It must be the
-/// same inode, with the same contents and attributes.
+/// same inode, with the same contents and attributes, and must not have lost data that the snapshot still has.
 fn is_unchanged((from, old): (&Path, &Metadata), (to, new): (&Path, &Metadata)) -> io::Result<bool> {
     let identity =
         |of: &Metadata| (of.dev(), Ino(of.ino()).in_view(0), of.len(), of.mtime(), of.mtime_nsec());
     if identity(old) != identity(new) {
         return Ok(false);
     }
-    // An equal ctime proves that the file is unchanged. If the ctime differs, compare the attributes and
+    // An equal ctime proves that no program has changed the file. If the ctime differs, compare the attributes and
     // contents, because merely adding or removing a hard link also changes the ctime.
-    Ok((old.ctime(), old.ctime_nsec()) == (new.ctime(), new.ctime_nsec())
-        || have_same_attributes((from, old), (to, new))? && have_same_contents(from, to)?)
+    let is_unmodified = (old.ctime(), old.ctime_nsec()) == (new.ctime(), new.ctime_nsec())
+        || have_same_attributes((from, old), (to, new))? && have_same_contents(from, to)?;
+    // Compaction and recoding give a file other stripes without changing its ctime, and those stripes can be lost.
+    if is_unmodified && !share_all_stripes(from, to)? {
+        read_uncached(to)?;
+    }
+    Ok(is_unmodified)
+}
+
+fn share_all_stripes(one: &Path, other: &Path) -> io::Result<bool> {
+    let layouts = FileLayout::read(one)?.zip(FileLayout::read(other)?);
+    Ok(layouts
+        .is_some_and(|(one, other)| one.complete && other.complete && one.fingerprint == other.fingerprint))
+}
+
+/// Reads a whole file from its stripes. Cached pages would hide a loss.
+fn read_uncached(path: &Path) -> io::Result<()> {
+    let file = File::open(path)?;
+    fadvise(&file, 0, None, Advice::DontNeed)?;
+    io::copy(&mut BufReader::with_capacity(CHUNK_BYTES as usize, file), &mut io::sink()).map(drop)
 }
 
 pub(crate) fn have_same_contents(one: &Path, other: &Path) -> io::Result<bool> {
