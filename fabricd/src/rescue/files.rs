@@ -26,7 +26,7 @@ use super::shards::ScannedShards;
 
 /// The name of the report that the rescue writes in the destination directory. The report lists each file as
 /// whole, damaged or lost.
-const REPORT_FILE: &str = "rescue.txt";
+pub(super) const REPORT_FILE: &str = "rescue.txt";
 /// Files of at least this size are synced before they get their final name. Smaller files skip the sync: if a
 /// power failure truncates such a file, the next rescue sees the wrong length and copies it again.
 const SYNCED_BYTES: u64 = 1 << 20;

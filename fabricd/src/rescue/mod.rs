@@ -8,8 +8,10 @@
 //!
 //! - `offline_metadata`: opens the newest metadata that it can find.
 //! - `shards`: scans the segment files and decodes stripes.
+//! - `destination`: decides whether an earlier rescue can be resumed.
 //! - `files`: writes the recovered directory trees.
 
+mod destination;
 mod files;
 mod names;
 pub(crate) mod offline_metadata;
@@ -87,8 +89,8 @@ impl DataDirScan {
 
 /// Copies all recoverable files out of a set of data directories, and reports progress through the callback.
 /// - `states` lists the data directories to read.
-/// - `to` is the destination directory. It is created if necessary. If it holds an earlier rescue, that
-///   rescue is resumed.
+/// - `to` is the destination directory. It is created if necessary. If it holds an earlier rescue of the same
+///   metadata, that rescue is resumed. Any other rescue is moved to a subdirectory.
 ///
 /// # Errors
 /// `NotFound` if there is no metadata or no such snapshot; `Io` if the destination is not writable.
@@ -136,13 +138,10 @@ fn copy(
         Error::new(Kind::NotFound, what)
     })?;
     let shards = ScannedShards::scan(found.segments, log);
-    let mut copier = RescueCopier::new(&tables, &shards, to, log)?;
-    match options.snapshot {
+    let (view, trees) = match options.snapshot {
         None => {
-            let trees = TREES.iter().filter(|(_, ino)| read::inode(&tables, *ino).is_ok());
-            trees
-                .into_iter()
-                .try_for_each(|(name, ino)| copier.copy_tree(&SnapshotView::live(&tables), *ino, name))?;
+            let trees = TREES.into_iter().filter(|(_, ino)| read::inode(&tables, *ino).is_ok());
+            (SnapshotView::live(&tables), trees.collect())
         }
         Some(name) => {
             let all = snapshots(&tables)?;
@@ -153,8 +152,18 @@ fn copy(
                     format!("there is no snapshot {name:?}; available snapshots: {}", names.join(", ")),
                 )
             })?;
-            copier.copy_tree(&SnapshotView::for_inode(&tables, ROOT.in_view(taken.view))?, ROOT, "mem")?;
+            (SnapshotView::for_inode(&tables, ROOT.in_view(taken.view))?, vec![("mem", ROOT)])
         }
+    };
+    let source = destination::identify(&tables, options.snapshot);
+    let prepared = destination::prepare(to, &source, &TREES.map(|(name, _)| name));
+    if let Some(aside) = prepared.map_err(|e| Error::io(&to.display().to_string(), &e))? {
+        log(&format!(
+            "the earlier rescue used other metadata, so its files were moved to {}",
+            aside.display()
+        ));
     }
+    let mut copier = RescueCopier::new(&tables, &shards, to, log)?;
+    trees.into_iter().try_for_each(|(name, ino)| copier.copy_tree(&view, ino, name))?;
     copier.finish()
 }

@@ -83,6 +83,26 @@ fn set_aside_replica_is_used_only_if_there_is_no_other_metadata() {
 }
 
 #[test]
+fn repeated_rescue_keeps_no_entry_of_other_metadata() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [state, to] = ["state", "to"].map(|name| dir.path().join(name));
+    let link = |target: &str| {
+        let (name, cred, kind) = (b"latest".into(), Cred { uid: 0, gid: 0 }, FileKind::Symlink);
+        Op::Create { parent: ROOT, name, kind, mode: 0o777, umask: 0, cred, rdev: 0, target: target.into() }
+    };
+    let unlink = |name: &str| Op::Unlink { parent: ROOT, name: name.into() };
+    let change = |ops| run(&state, |server| server.propose_all(ops).iter().all(Result::is_ok));
+    assert!(change(vec![create("old"), link("old")]));
+    assert_eq!(rescue(&state, &to), ["latest", "old"]);
+    assert!(change(vec![unlink("old"), unlink("latest"), create("new"), link("new")]));
+    for _ in 0..2 {
+        assert_eq!(rescue(&state, &to), ["latest", "new"]);
+    }
+    assert_eq!(fs::read_link(to.join("mem/latest")).expect("a link"), Path::new("new"));
+    assert!(to.join("before-1/mem/old").exists() && !to.join("before-2").exists());
+}
+
+#[test]
 fn compaction_skips_stripes_from_before_a_recovery() {
     let dir = tempfile::tempdir().expect("a directory");
     // Use a non-default erasure code, so that compaction would normally rewrite both files.
