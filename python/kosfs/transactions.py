@@ -17,6 +17,9 @@ from .jobs import StrPath
 
 AT_FDCWD = -100
 RENAME_EXCHANGE = 2
+VERSION_NAME = re.compile(r"\.(.+)\.transaction-[0-9a-f]{32}", re.DOTALL)
+# The drafts of this process's unfinished transactions.
+_drafts: set[Path] = set()
 
 
 @contextmanager
@@ -28,6 +31,7 @@ def transaction(directory: StrPath) -> Iterator[Path]:
     directory = Path(directory).resolve(strict=True)
     if not directory.is_dir():
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(directory))
+    _refuse_replaced_version(directory)
     prefix = f".{directory.name}.transaction-"
     with ExitStack() as cleanup:
         # A lock on the directory itself would be local to this machine, and would move with the swap.
@@ -42,6 +46,8 @@ def transaction(directory: StrPath) -> Iterator[Path]:
                 # The rename keeps a writer that has lost its lock from publishing a half-deleted draft.
                 _remove(old.rename(draft))
         draft.mkdir(mode=0o700)
+        _drafts.add(draft)
+        cleanup.callback(_drafts.discard, draft)
         try:
             _clone(directory, draft)
             yield draft
@@ -71,6 +77,17 @@ def _attribute(path: Path, name: str) -> bytes:
         if error.errno != errno.ENODATA:
             raise
         return b""
+
+
+def _refuse_replaced_version(directory: Path) -> None:
+    """Raises ValueError if the next transaction would delete the directory.
+
+    A working directory moves with the replaced version, so a relative path leads there after one transaction.
+    """
+    for path in (directory, *directory.parents):
+        if (match := VERSION_NAME.fullmatch(path.name)) and path not in _drafts:
+            current = path.with_name(match[1]) / directory.relative_to(path)
+            raise ValueError(f"{directory} is a replaced version of {current}; use the latter path, or cd to it again")
 
 
 def _refuse_special_directories(directory: Path) -> None:

@@ -111,6 +111,15 @@ class TransactionTest(Case):
         self.assertCountEqual(run(*listing).split(), before)
         self.assertEqual(kosfs.policies(self.tree), policies)
 
+    def test_replaced_working_directory_is_refused(self) -> None:
+        self.addCleanup(os.chdir, Path.cwd())
+        os.chdir(self.tree)
+        with kosfs.transaction(".") as draft, kosfs.transaction(draft / "sub") as inner:
+            (inner / "first").touch()
+        for path in (".", "sub"):
+            self.assertRaisesRegex(ValueError, f"replaced version of {self.tree}", kosfs.transaction(path).__enter__)
+        self.assertTrue((self.tree / "sub/first").exists())
+
     def test_tree_that_cannot_be_cloned_is_refused(self) -> None:
         self.assertRaises(FileNotFoundError, kosfs.transaction(self.tree / "absent").__enter__)
         self.assertRaises(NotADirectoryError, kosfs.transaction(self.tree / "a").__enter__)
