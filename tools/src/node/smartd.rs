@@ -11,7 +11,17 @@ use std::{env, fs, io};
 /// The values of `SMARTD_FAILTYPE` that indicate damage. The others report tests, heat or failed queries.
 const FAILING: [&str; 5] =
     ["Health", "Usage", "SelfTest", "CurrentPendingSector", "OfflineUncorrectableSector"];
+/// The bit of an NVMe disk's critical warning that reports its temperature. The other bits report damage or wear.
+const NVME_TEMPERATURE: u8 = 0x02;
 const EVENT_CHARS_MAX: usize = 800;
+
+/// Whether a warning indicates damage. smartd gives every critical warning of an NVMe disk the type `Health`. Heat
+/// must not drain a disk, because a cooling failure affects all disks at once.
+fn is_failing(kind: &str, message: &str) -> bool {
+    let bits = message.split_once("Critical Warning (0x").and_then(|(_, rest)| rest.split_once(')'));
+    let is_only_hot = bits.is_some_and(|(bits, _)| u8::from_str_radix(bits, 16) == Ok(NVME_TEMPERATURE));
+    FAILING.contains(&kind) && !is_only_hot
+}
 
 pub(super) fn run(mount: &Path, disks: &Disks, drain: impl Fn(&Path) -> Outcome) -> Outcome {
     let variable = |name: &str| {
@@ -27,9 +37,7 @@ pub(super) fn run(mount: &Path, disks: &Disks, drain: impl Fn(&Path) -> Outcome)
         let dir = disk.dir.display();
         let action = match holds(&device, &disk.dir) {
             Ok(false) => continue,
-            Ok(true) if FAILING.contains(&kind.as_str()) => {
-                drain(&disk.dir).map(|_| format!("draining {dir}"))
-            }
+            Ok(true) if is_failing(&kind, &message) => drain(&disk.dir).map(|_| format!("draining {dir}")),
             Ok(true) => Ok(format!("this warning does not drain {dir}")),
             Err(error) => Err(Failure::io("find the device of", &disk.dir, &error)),
         };
@@ -104,6 +112,18 @@ fn record(mount: &Path, event: &str) -> io::Result<()> {
 mod tests {
     use super::*;
     use std::os::unix::fs::symlink;
+
+    #[test]
+    fn heat_is_no_failure_unless_another_warning_comes_with_it() {
+        let nvme = |warning| is_failing("Health", &format!("Device: /dev/nvme0, Critical Warning {warning}"));
+        assert!(!nvme("(0x02): Temperature"));
+        assert!(nvme("(0x06): Temperature, Reliability") && nvme("(0x01): LowSpare") && nvme("(unknown)"));
+        assert!(is_failing("Health", "Device: /dev/sda, FAILED SMART self-check. BACK UP DATA NOW!"));
+        assert!(!is_failing(
+            "Temperature",
+            "Device: /dev/sda, Temperature 70 Celsius reached critical limit"
+        ));
+    }
 
     #[test]
     fn volumes_are_traced_to_their_devices() {
