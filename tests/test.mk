@@ -78,7 +78,9 @@ step.fuzz = tests/fuzz/run.sh 3
 # An emulated cluster misses the product's own timeouts if other steps slow the emulator down.
 step.debian-kernel = $(MACHINES) $(GUEST) env KOS_FSX_OPERATIONS=500 tests/platforms/kernel.sh pjdfstest fsx
 step.no-avx2 = $(MACHINES) QEMU_OPTIONS='-cpu Nehalem' $(GUEST) tests/platforms/kernel.sh
-SERIAL_STEPS := rust topology fuser uring stress fuzz debian-kernel no-avx2
+# This kernel maps direct descriptors, but does not drop their pages after a write.
+step.unpatched-kernel = $(MACHINES) GUEST_BACKPORT=linux-image-6.12.57+deb12-amd64 $(GUEST) tests/platforms/kernel.sh
+SERIAL_STEPS := rust topology fuser uring stress fuzz debian-kernel unpatched-kernel no-avx2
 
 step.chaos-1 = $(CHAOS) --pause 2 --rebuild-delay 10 --faults kill-daemon,kill-mount,stop-6,cut-5,one-way-out,lossy,slow-disk,hung-disk-8
 step.chaos-2 = $(CHAOS) --pause 2 --rebuild-delay 10 --faults full,flicker,down,drain,upgrade,clone,flip-bits

@@ -19,6 +19,28 @@ PYTHON
     [ "$(sqlite3 db 'pragma journal_mode=wal; create table t(x); insert into t values (7); select x from t' | xargs)" = "wal 7" ]
 }
 
+# A process keeps loading a mapped page while another writes the file, as the readers and the writer of LMDB do.
+mapped_writes() {
+    python3 -S - <<'PYTHON'
+import mmap, os, signal, time
+size = 64 * mmap.PAGESIZE
+file = os.open("file", os.O_CREAT | os.O_RDWR)
+os.pwrite(file, bytes(size), 0)
+pages = mmap.mmap(file, size, prot=mmap.PROT_READ)
+reader = os.fork()
+while reader == 0:
+    pages[-1]
+    time.sleep(0.0001)
+try:
+    for count in range(1, 1000):
+        os.pwrite(file, bytes([count % 256]) * size, 0)
+        assert pages[-1] == count % 256, f"the mapping lacks write {count}"
+finally:
+    os.kill(reader, signal.SIGKILL)
+    os.wait()
+PYTHON
+}
+
 job() {
     local sandbox
     for sandbox in full light; do

@@ -4,6 +4,7 @@
 # empty disk at /tmp, and no network adapter. These variables change the guest:
 #   QEMU_OPTIONS   adds options, such as `-cpu Nehalem`
 #   GUEST_KERNEL   names a kernel's metapackage. An arm64 kernel gets a small Debian system instead of this machine's.
+#   GUEST_BACKPORT names the package of one kernel version in bookworm-backports, which replaces GUEST_KERNEL
 #   GUEST_NETWORK  is the file of a network namespace for the emulator
 #   GUEST_DIR      keeps the disk, with all changed files, for the next boot
 set -euo pipefail
@@ -14,7 +15,7 @@ read -ra options <<<"${QEMU_OPTIONS:-}"
 work=$(mktemp -d /var/tmp/kosfs-guest.XXXXXX)
 trap 'rm -rf "$work"' EXIT
 cd "$work"
-unpack=$repository/tools/debian-unpack.sh package=${GUEST_KERNEL:-linux-image-amd64} disk=${GUEST_DIR:-.}/disk
+unpack=$repository/tools/debian-unpack.sh package=${GUEST_BACKPORT:-${GUEST_KERNEL:-linux-image-amd64}} disk=${GUEST_DIR:-.}/disk
 # QEMU emulates the fast string instructions byte by byte, and five-level page tables slow down each TLB miss.
 arch=amd64 root='' console=ttyS0 qemu=(qemu-system-x86_64 -cpu "max,-erms,-fsrm,-la57")
 mkdir -p "$target/guest"
@@ -37,7 +38,8 @@ fi
 modules=(virtio_pci virtio_blk virtio_net 9pnet_virtio 9p overlay crc32c_generic ext4 fuse nvme dummy crc32_generic rdma_rxe sch_netem)
 cache=$target/guest/$package-$(cksum <<<"${modules[*]}" | cut -d' ' -f1)
 if [ ! -d "$cache" ]; then
-    "$unpack" "$arch" "$work/linux" kernel "$package"
+    mode=${GUEST_BACKPORT:+backport}
+    "$unpack" "$arch" "$work/linux" "${mode:-kernel}" "$package"
     version=$(basename linux/lib/modules/*)
     /sbin/depmod -b linux "$version"
     mkdir -p kernel/modules

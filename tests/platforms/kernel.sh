@@ -8,7 +8,7 @@ mkdir /tmp/lib
 mount --bind /tmp/lib /var/lib
 for nodes in 1 3; do
     kos up --web off --tier-ram 128M --nodes $nodes --failure-timeout 30
-    "$here/features.sh" mappings job bucket
+    "$here/features.sh" mappings mapped_writes job bucket
     [ $# = 0 ] || "$here/../suites/run.sh" --running "$@"
     kos down --wipe
 done

@@ -245,9 +245,17 @@ impl<F: Fabric> FileTable<F> {
             .for_each(|file| file.state().users.sealed = None);
     }
 
-    /// Whether any descriptor of a file uses the page cache.
+    /// Whether any descriptor or mapping of a file uses the page cache.
     pub(crate) fn is_cached(&self, ino: Ino) -> bool {
-        self.find(ino).is_some_and(|file| file.state().opens.any_cached())
+        self.find(ino).is_some_and(|file| file.state().opens.may_fill_pages())
+    }
+
+    /// Records a read into the page cache. Call this before reading the data, so that a concurrent write either is
+    /// part of that data or finds the record.
+    pub(crate) fn note_page_fill(&self, ino: Ino) {
+        if let Some(file) = self.find(ino) {
+            file.state().opens.note_page_fill();
+        }
     }
 
     /// Returns a known lower bound on an open file's size. It is reliable only under a lease, because other

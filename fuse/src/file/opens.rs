@@ -64,6 +64,9 @@ pub(crate) struct DescriptorCounts {
     direct_readers: u32,
     direct_writers: u32,
     passthrough: u32,
+    /// Whether the kernel has read into the page cache since the file was opened. A mapping does so even for a
+    /// direct descriptor.
+    has_filled_pages: bool,
 }
 
 impl DescriptorCounts {
@@ -95,6 +98,16 @@ impl DescriptorCounts {
     pub(crate) const fn close(&mut self, io_mode: IoMode) {
         let count = self.count(io_mode);
         *count = count.saturating_sub(1);
+        self.has_filled_pages &= self.any();
+    }
+
+    pub(crate) const fn note_page_fill(&mut self) {
+        self.has_filled_pages = true;
+    }
+
+    /// Whether pages may have entered the page cache during a direct write.
+    pub(crate) const fn may_fill_pages(self) -> bool {
+        self.cached > 0 || self.has_filled_pages
     }
 
     const fn count(&mut self, io_mode: IoMode) -> &mut u32 {
@@ -109,10 +122,6 @@ impl DescriptorCounts {
     /// Whether any writable descriptor bypasses the page cache.
     pub(crate) const fn any_direct_writer(self) -> bool {
         self.direct_writers > 0
-    }
-
-    pub(crate) const fn any_cached(self) -> bool {
-        self.cached > 0
     }
 
     pub(crate) const fn any(self) -> bool {

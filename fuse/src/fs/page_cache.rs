@@ -24,7 +24,7 @@ const REPAIR_WAIT: Duration = Duration::from_secs(1);
 /// The time for the kernel to process a short read. An earlier invalidation would make it ignore the smaller size.
 const SHORT_READ_WAIT: Duration = Duration::from_millis(20);
 
-const fn can_fill_pages(opened: StoredHandle) -> bool {
+pub(super) const fn can_fill_pages(opened: StoredHandle) -> bool {
     matches!(opened.io_mode, IoMode::Cached) || opened.flags & libc::O_ACCMODE != libc::O_WRONLY
 }
 
@@ -124,6 +124,7 @@ impl<F: Fabric> Fs<F> {
         F: 'static,
     {
         self.check_page_fault(handle)?;
+        self.files.note_page_fill(ino);
         let is_shared = self.fabric.shared();
         if is_shared {
             self.leases.cached_writers.filling(ino, to_span((off, out.len() as u64)));

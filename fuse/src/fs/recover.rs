@@ -72,6 +72,10 @@ impl<F: Fabric> Fs<F> {
         {
             let mut state = file.state();
             state.opens.reopen(io_mode);
+            // The previous process may have filled pages during a write that the kernel will send again.
+            if super::page_cache::can_fill_pages(opened) {
+                state.opens.note_page_fill();
+            }
             state.users.writers += u32::from(writes);
             state.users.consistency = consistency;
             if id > 0 && state.users.backing.is_none() {

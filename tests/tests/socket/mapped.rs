@@ -33,7 +33,7 @@ const OWNER: &str = "KOS_MAPS_OWNER";
 const ROUNDS: &str = "KOS_MAPS_ROUNDS";
 const TURNS: &str = "KOS_MAPS_TURNS";
 
-fn map(path: &Path) -> MmapMut {
+pub(crate) fn map(path: &Path) -> MmapMut {
     let file = OpenOptions::new().read(true).write(true).open(path).expect("open");
     // SAFETY: the file is modified concurrently, but only through whole-word volatile accesses, with one
     // writer per word.

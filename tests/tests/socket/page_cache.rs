@@ -155,12 +155,28 @@ fn write_survives_recalls_and_refills(mounts: &Mounts) {
 /// mistake a slow invalidation for one that waits for the write's own page.
 #[test]
 fn write_to_a_refilled_page_waits_for_a_slow_notifier() {
-    const DELAY: Duration = Duration::from_millis(300);
     let mounts = Mounts::start(true);
-    let notifier = mounts.notifier_here();
     let [here, _] = mounts.quiet_file("file", &[0; 4096]);
     let file = File::options().read(true).write(true).open(here).expect("open");
     assert_eq!(read_at(&file, 0, 3), [0; 3]);
+    assert_writes_wait_for_the_notifier(&mounts, &file);
+}
+
+/// Many kernels drop a direct write's pages only before the write, and a mapping can load them again meanwhile.
+#[test]
+fn direct_write_to_a_mapped_file_waits_for_a_slow_notifier() {
+    let mounts = Mounts::start(false);
+    let [here, _] = mounts.quiet_file("file", &[0; 4096]);
+    let file = File::options().read(true).write(true).open(&here).expect("open");
+    let map = crate::mapped::map(&here);
+    assert_eq!(map[..3], [0; 3]);
+    assert_writes_wait_for_the_notifier(&mounts, &file);
+    assert_eq!(map[..3], *b"two");
+}
+
+fn assert_writes_wait_for_the_notifier(mounts: &Mounts, file: &File) {
+    const DELAY: Duration = Duration::from_millis(300);
+    let notifier = mounts.notifier_here();
     for data in [b"one", b"two"] {
         let (began, suspended) = (Instant::now(), SuspendedProcess::new(notifier));
         let status = format!("/proc/{}/status", notifier.as_raw_nonzero());
@@ -173,7 +189,7 @@ fn write_to_a_refilled_page_waits_for_a_slow_notifier() {
             file.write_all_at(data, 0).expect("write");
             assert!(began.elapsed() >= DELAY, "the write returned before its invalidation");
         });
-        assert_eq!(read_at(&file, 0, 3), data);
+        assert_eq!(read_at(file, 0, 3), data);
     }
 }
 
