@@ -4,7 +4,6 @@ import json
 import os
 import subprocess
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,7 +14,6 @@ REPOSITORY = HERE.parents[1]
 MACHINES = LEADER, WRITER, READER = 1, 2, 3
 LEADER_ADDRESS = "10.77.0.1"
 COMMAND_SECONDS = 600
-REPLICATION_SECONDS = 120
 
 
 class BenchmarkError(Exception):
@@ -63,15 +61,7 @@ class Testbed:
 
     def start_cluster(self, memory_tier_mib: int) -> None:
         """Joins the machines, and waits until each has an in-sync metadata replica."""
-        tier = ["--tier-ram", f"{memory_tier_mib}M"]
-        for machine in WRITER, READER:
-            join_command = self.on(LEADER, "kos", "init", *tier).split("sudo ")[-1].splitlines()[0]
-            self.on(machine, *join_command.split(), *tier)
-        deadline = time.monotonic() + REPLICATION_SECONDS
-        while sum(node.get("copy") == "in sync" for node in self.status().get("nodes", [])) < len(MACHINES):
-            if time.monotonic() > deadline:
-                raise BenchmarkError(f"the metadata replicas are not in sync after {REPLICATION_SECONDS} s")
-            time.sleep(0.5)
+        self.call("form", len(MACHINES), "--tier-ram", f"{memory_tier_mib}M")
         self.check_leader()
 
     def resize_memory_tiers(self, mib: int) -> None:

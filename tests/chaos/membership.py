@@ -78,7 +78,10 @@ def measure(machines: Machines, name: str, users: list[int], machine: int, comma
 def change_membership(machines: Machines) -> list[float]:
     """Grows a standalone node to five machines, and removes a follower and the leader. Returns the pauses."""
     members = [1]
-    join = expect(machines, 1, f"kos init --joins 4 --tier-ram {MEMORY}").split("sudo ")[-1].strip()
+    invited = machines.run("invite", 1, "--joins", 4, "--tier-ram", MEMORY, limit=180)
+    if invited.returncode:
+        raise RuntimeError(f"machine 1 does not start a cluster: {invited.stderr}")
+    join = f"kos join {invited.stdout.strip()}"
     # Every change has to move shards of this file.
     expect(machines, 1, "head -c 64M /dev/urandom >/kos/mem/data && sync /kos/mem/data")
     pauses = [measure(machines, "no change", members, 1, "true")]

@@ -27,8 +27,7 @@ fi
 cp "$here/blocks.py" "$CLUSTER/site"
 machines 2
 for machine in 1 2; do cp -al "$CLUSTER/site" "$CLUSTER/$machine/tree/srv"; done
-join=$(on 1 kos init --tier-ram 256M | sed -n 's/^ *sudo \(kos join\)/\1/p')
-on 2 sh -c "$join --tier-ram 256M" >/dev/null
+form 2 --tier-ram 256M
 on 2 mkdir /kos/mem/kv
 on 2 setfattr -n user.kos.cache -v bytes=64M /kos/mem/kv
 

@@ -7,12 +7,7 @@ CLUSTER=$(mktemp -d /var/tmp/kosfs-parallel.XXXXXX)
 . "$here/../chaos/machines.sh"
 trap 'set +e; end; rm -rf --one-file-system "$CLUSTER"' EXIT
 
-machines 3
-join=$(on 1 timeout 100 kos init --joins 2 --tier-ram 128M | sed -n 's/^ *sudo kos //p')
-for machine in 2 3; do
-    # shellcheck disable=SC2086 # words
-    on $machine timeout 100 kos $join --tier-ram 128M >/dev/null
-done
+form 3 --tier-ram 128M
 put() { on 1 sh -c "cat > /kos/mem/$1"; }
 
 # sums NAME: the job on the standard input computes the sum 6, and prints it once on each machine.

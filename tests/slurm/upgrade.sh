@@ -28,12 +28,7 @@ expect() {
 
 machines "$nodes"
 for machine; do programs "$machine" "$old"; done
-on 1 kos up --tier-ram 128M >/dev/null
-for machine in $(seq 2 "$nodes"); do
-    read -ra join < <(on 1 kos init | sed -n 's/^ *sudo kos //p')
-    on "$machine" kos "${join[@]}" --tier-ram 128M >/dev/null
-done
-await_replicas
+form "$nodes" --tier-ram 128M
 
 # One step lasts for the whole upgrade, while short steps keep starting.
 submit throughout <<'JOB'

@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Any
 
 HERE = Path(__file__).resolve().parent
+MACHINES_SCRIPT = HERE.parent / "chaos/machines.sh"
+ENVIRONMENT = "PATH=/usr/local/bin:/usr/sbin:/usr/bin LANG=C.UTF-8 HOME=/tmp"
 MEMBERS = (1, 2, 3)
 STANDALONE = 4
 ROOT, USER, OTHER_USER = 0, 4321, 4322
@@ -47,7 +49,7 @@ class Cluster:
 
     def control(self, *words: object) -> None:
         """Calls a function of machines.sh."""
-        self.on_host("env", f"CLUSTER={self.directory}", HERE.parent / "chaos/machines.sh", *words)
+        self.on_host("env", f"CLUSTER={self.directory}", MACHINES_SCRIPT, *words)
 
     def on_host(self, *words: object) -> None:
         """Runs a program in the host's network."""
@@ -65,7 +67,7 @@ class Cluster:
         """Runs a shell script, and returns its exit status and its merged stdout and stderr."""
         words = f"""nsenter -t {self.pid(machine)} -m -u -i -n -p -r --wdns=/
             setpriv --reuid={uid} --regid={uid} --clear-groups
-            env -i PATH=/usr/local/bin:/usr/sbin:/usr/bin LANG=C.UTF-8 HOME=/tmp
+            env -i {ENVIRONMENT}
             timeout --verbose --kill-after=5 {seconds} bash -euo pipefail -c""".split()
         # A daemon that the script starts would keep a pipe open.
         with tempfile.TemporaryFile("w+", errors="replace") as output:
@@ -85,9 +87,9 @@ class Cluster:
         for machine in MEMBERS:
             shutil.copy(HERE / "probe.py", self.tree(machine) / "srv")
         options = f"--tier-ram {memory_tier_mib}M --cpus {cpus} --web off"
-        join = self.run(1, f"kos init --joins 2 {options}").split("sudo ")[-1].splitlines()[0]
-        for machine in MEMBERS[1:]:
-            self.run(machine, f"{join} {options}")
+        # The daemons must not inherit the host's credentials or proxy settings.
+        environment = f"env -i {ENVIRONMENT} CLUSTER={self.directory}".split()
+        self.on_host(*environment, MACHINES_SCRIPT, "form", len(MEMBERS), *options.split())
         wait_until("the cluster has formed", self.is_complete)
 
     def start_standalone(self) -> None:
