@@ -1,23 +1,41 @@
-"""Fixed sequences of steps, in each of which release 0.2.0 lost data, stopped serving it, or misreported its health."""
+"""Fixed sequences of steps, in each of which a release lost data, stopped serving it, or misreported its health."""
 
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import NamedTuple
 
+import admin_events as events
 import admin_faults as faults
 from admin_files import FileSteps
+from admin_model import Policy
 from admin_oracle import Oracle
-from admin_site import REBUILD_DELAY_SECONDS, Failure, wait_until
+from admin_site import FIRST_DISK, REBUILD_DELAY_SECONDS, Failure, wait_until
+from lab import Shape, equal
 from machines import STATE
 from scenarios import prepare_slow_fsync
 
 SIZE = 1_000_000
-CASES: dict[str, Callable[[FileSteps], None]] = {}
+Sequence = Callable[[FileSteps], None]
 
 
-def case(function: Callable[[FileSteps], None]) -> Callable[[FileSteps], None]:
-    CASES[function.__name__] = function
-    return function
+class Case(NamedTuple):
+    run: Sequence
+    shape: Shape
+    # A case that shows a known fault runs only on request.
+    is_default: bool
+
+
+CASES: dict[str, Case] = {}
+
+
+def case(shape: Shape, is_default: bool = True) -> Callable[[Sequence], Sequence]:
+    def register(function: Sequence) -> Sequence:
+        CASES[function.__name__] = Case(function, shape, is_default)
+        return function
+
+    return register
 
 
 def grow(files: FileSteps, count: int) -> None:
@@ -48,16 +66,14 @@ def read_without(files: FileSteps, machine: int) -> None:
         Oracle(files).read_files()
 
 
-@case
+@case(equal(3))
 def files_leave_scratch(files: FileSteps) -> None:
-    grow(files, 3)
     leave_scratch(files)
     read_without(files, 3)
 
 
-@case
+@case(equal(3))
 def link_into_scratch(files: FileSteps) -> None:
-    grow(files, 3)
     files.write("disk/original", SIZE).run()
     files.link("disk/original", "scratch/link").run()
 
@@ -69,27 +85,26 @@ def link_into_scratch(files: FileSteps) -> None:
     wait_until(lambda: passes() != before, lambda: "no compaction ends")
 
 
-@case
+@case(equal(1))
 def second_machine_joins(files: FileSteps) -> None:
     write_snapshot(files)
     grow(files, 2)
 
 
-@case
+@case(equal(3))
 def drain_to_two_machines(files: FileSteps) -> None:
-    grow(files, 3)
     write_snapshot(files)
     files.site.set_drained(3, True)
 
 
-@case
+@case(equal(1))
 def second_disk_is_added(files: FileSteps) -> None:
     write_snapshot(files)
     files.site.install_disk(1, "/disk2")
     files.site.add_disk(1, "/disk2")
 
 
-@case
+@case(equal(1))
 def disk_returns_to_a_standalone_node(files: FileSteps) -> None:
     second_disk_is_added(files)
     Oracle(files).verify()
@@ -97,10 +112,9 @@ def disk_returns_to_a_standalone_node(files: FileSteps) -> None:
         files.write("disk/inline", 100).run()
 
 
-@case
+@case(equal(3))
 def boot_without_second_disk(files: FileSteps) -> None:
     site = files.site
-    grow(files, 3)
     site.install_disk(3, "/disk2")
     site.add_disk(3, "/disk2")
     files.write("disk/old", 10 * SIZE).run()
@@ -112,10 +126,9 @@ def boot_without_second_disk(files: FileSteps) -> None:
             raise Failure("the health is ok while a disk is missing")
 
 
-@case
+@case(equal(3))
 def machine_fails_during_write(files: FileSteps) -> None:
     site = files.site
-    grow(files, 3)
     prepare_slow_fsync(site)
     site.expect(3, "kos upgrade")
     grow(files, 3)
@@ -135,9 +148,8 @@ def machine_fails_during_write(files: FileSteps) -> None:
     site.power_on(3)
 
 
-@case
+@case(equal(3))
 def leader_fails_while_a_follower_is_full(files: FileSteps) -> None:
-    grow(files, 3)
     files.write("disk/file", SIZE).run()
     leader = files.site.leading()
     with faults.full_disk(files.site, leader % 3 + 1):
@@ -155,19 +167,17 @@ def delete_open_files(files: FileSteps, directory: str, machine: int) -> None:
     files.snapshot().run()
 
 
-@case
+@case(equal(3))
 def machine_dies_with_deleted_files_open(files: FileSteps) -> None:
     """The files have no parity, and nobody can delete them again, so their loss must not degrade the health."""
-    grow(files, 3)
     delete_open_files(files, "bare", 3)
     with faults.dead_machine(files.site, 3):
         pass
 
 
-@case
+@case(equal(3))
 def drain_after_deleted_files_are_lost(files: FileSteps) -> None:
     """Machine 2 has lost its shards of the files, and machine 3 still has its own."""
-    grow(files, 3)
     delete_open_files(files, "scratch", 1)
     with faults.power_cut(files.site, 2):
         pass
@@ -177,7 +187,7 @@ def drain_after_deleted_files_are_lost(files: FileSteps) -> None:
         files.site.set_drained(machine, False)
 
 
-@case
+@case(equal(1))
 def power_fails_after_a_snapshot(files: FileSteps) -> None:
     files.write("disk/file", SIZE).run()
     files.snapshot().run()
@@ -185,7 +195,7 @@ def power_fails_after_a_snapshot(files: FileSteps) -> None:
         pass
 
 
-@case
+@case(equal(1))
 def upgrade_repairs_old_stripes(files: FileSteps) -> None:
     """With `--before`, the old release leaves mislabelled files and exposed stripes behind."""
     leave_scratch(files)
@@ -193,3 +203,133 @@ def upgrade_repairs_old_stripes(files: FileSteps) -> None:
     grow(files, 2)
     for machine in files.site.all:
         files.site.upgrade(machine)
+
+
+def write_files(files: FileSteps) -> None:
+    for number in range(6):
+        files.write(f"disk/file-{number}", SIZE).run()
+    files.write("disk/inline", 100).run()
+    Oracle(files).verify()
+
+
+@case(Shape(((3072,), (2048,), (1536, 1024))), is_default=False)
+def second_disk_of_a_member_dies(files: FileSteps) -> None:
+    write_files(files)
+    events.disk_dies(files, 3, "/disk3-2", is_busy=False)
+
+
+@case(equal(3), is_default=False)
+def only_disk_of_an_idle_follower_dies(files: FileSteps) -> None:
+    write_files(files)
+    events.disk_dies(files, files.site.leading() % 3 + 1, FIRST_DISK, is_busy=False)
+
+
+@case(equal(3), is_default=False)
+def only_disk_of_the_leader_dies(files: FileSteps) -> None:
+    write_files(files)
+    events.disk_dies(files, files.site.leading(), FIRST_DISK, is_busy=True, outage_seconds=5)
+
+
+@case(equal(3, disks=2), is_default=False)
+def first_disk_of_the_leader_dies(files: FileSteps) -> None:
+    write_files(files)
+    events.disk_dies(files, files.site.leading(), FIRST_DISK, is_busy=True, outage_seconds=5)
+
+
+@case(equal(1, disks=3), is_default=False)
+def first_of_three_disks_dies(files: FileSteps) -> None:
+    write_files(files)
+    events.disk_dies(files, 1, FIRST_DISK, is_busy=True, outage_seconds=5)
+
+
+def drain_first_disk(files: FileSteps, machine: int) -> None:
+    write_files(files)
+    events.disk_is_drained(files, machine, FIRST_DISK)
+    files.site.reboot(machine)
+
+
+@case(equal(1, disks=3), is_default=False)
+def first_of_three_disks_is_drained(files: FileSteps) -> None:
+    drain_first_disk(files, 1)
+
+
+@case(equal(3, disks=2), is_default=False)
+def first_disk_of_the_leader_is_drained(files: FileSteps) -> None:
+    drain_first_disk(files, files.site.leading())
+
+
+def fail_leader_after(files: FileSteps, event: Sequence) -> None:
+    files.machine = files.site.leading()
+    event(files)
+    files.write("disk/after", SIZE).run()
+    read_without(files, files.site.leading())
+
+
+@case(equal(3), is_default=False)
+def leader_fails_after_a_large_truncation(files: FileSteps) -> None:
+    fail_leader_after(files, events.large_file_is_truncated)
+
+
+@case(equal(3), is_default=False)
+def leader_fails_after_a_large_removal(files: FileSteps) -> None:
+    fail_leader_after(files, events.large_tree_is_removed)
+
+
+@case(equal(3), is_default=False)
+def small_files_are_deleted_from_a_full_pool(files: FileSteps) -> None:
+    """The snapshot keeps the files, so their deletion needs more space than a fixed reserve for metadata has."""
+    site = files.site
+    site.expect(1, f"{events.PROGRAM} make_small_files 40; kos snap create before", events.BULK_SECONDS)
+    with events.full_pool(files):
+        site.expect(1, "rm -r /kos/mem/small", events.BULK_SECONDS // 3)
+        files.delete_snapshot("before")
+
+
+def automatic_snapshot(files: FileSteps) -> Path:
+    files.shell("echo daily 2 >/kos/sys/snapshots; until ls /kos/snap | grep -q auto; do sleep 0.2; done")
+    files.shell(": >/kos/sys/snapshots")
+    return Path("/kos/snap", files.site.expect(files.machine, "ls /kos/snap").strip())
+
+
+@case(equal(1, traits=("aged",)), is_default=False)
+def snapshot_number_is_used_again(files: FileSteps) -> None:
+    """The kernel has cached a file of an automatic snapshot, which kosfs has removed for lack of space."""
+    files.shell("mkdir cycle; head -c 8192 /dev/urandom >cycle/file; head -c 20M /dev/urandom >old; kos sync")
+    snapshot = automatic_snapshot(files)
+    files.shell(f"cat {snapshot}/cycle/file >/dev/null; sleep 5; rm old; kos sync")
+    with events.full_pool(files):
+        files.shell("while ls /kos/snap | grep -q auto; do sleep 0.2; done")
+    # Release 0.3.0 ignores the aging, and has 1,023 numbers.
+    events.many_snapshots(files, 1030)
+
+
+@case(equal(1), is_default=False)
+def lost_files_are_restored(files: FileSteps) -> None:
+    """A power cut destroys the live files, but not their intact copies in a snapshot."""
+    files.write("variable-1/file", SIZE).run()
+    files.model.snapshots[automatic_snapshot(files).name] = files.live.snapshot()
+    files.set_policy("variable-1", Policy("memory")).run()
+    files.control("compact").run()
+    files.shell("sleep 5; kos sync")
+    with faults.power_cut(files.site, 1):
+        files.model.allow_losses(1, disk_is_lost=False)
+    files.shell("! cat variable-1/file >/dev/null")
+
+
+@case(equal(3), is_default=False)
+def rescue_is_repeated_with_newer_disks(files: FileSteps) -> None:
+    site = files.site
+    for name in ("changed", "deleted"):
+        files.write(f"disk/{name}", 100).run()
+    files.link("disk/changed", "disk/link").run()
+    wait_until(site.are_well, site.health)
+    site.expect(3, "kos down")
+    files.write("disk/changed", 100).run()
+    files.delete(["disk/deleted"])
+    for machine in (2, 1):
+        site.expect(machine, "kos down")
+    found = Oracle(files).repeat_rescue(site.data_dirs(3))
+    if found.keys() != files.files.keys():
+        raise Failure(f"a repeated rescue returns {sorted(found)} instead of {sorted(files.files)}")
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(site.start_node, site.all))

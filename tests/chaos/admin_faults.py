@@ -4,7 +4,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from admin_site import Failure, Site
-from machines import STATE
+
+
+def further_disks(site: Site, machine: int) -> list[str]:
+    """Returns the disks without which a machine can boot: all but the one that is first now."""
+    return list(site.disks[machine])[1:]
 
 
 @contextmanager
@@ -23,16 +27,16 @@ def network_cut(site: Site, machine: int) -> Iterator[None]:
 
 @contextmanager
 def full_disk(site: Site, machine: int) -> Iterator[None]:
-    filler = f"{[STATE, *site.disks[machine]][-1]}/lost+found/filler"
+    filler = f"{list(site.disks[machine])[-1]}/filler"
     # A failed allocation keeps the blocks that it got.
-    site.expect(machine, f"mkdir -p $(dirname {filler}); ! fallocate -l 4G {filler}")
+    site.expect(machine, f"! fallocate -l 8G {filler}")
     yield
     site.expect(machine, f"rm {filler}")
 
 
 @contextmanager
 def unmounted_disk(site: Site, machine: int) -> Iterator[None]:
-    disk = site.disks[machine][-1]
+    disk = further_disks(site, machine)[-1]
     site.reboot(machine, without=disk)
     yield
     if site.expect(machine, f"ls -A {disk}"):
@@ -42,11 +46,10 @@ def unmounted_disk(site: Site, machine: int) -> Iterator[None]:
 
 @contextmanager
 def dead_disk(site: Site, machine: int) -> Iterator[None]:
-    disk = site.disks[machine][-1]
+    disk = further_disks(site, machine)[-1]
     site.reboot(machine, without=disk)
     yield
-    site.install_disk(machine, disk)
-    site.expect(machine, f"kos disk replace {disk}/kosfs")
+    site.replace_disk(machine, disk)
 
 
 @contextmanager

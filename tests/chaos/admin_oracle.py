@@ -3,13 +3,22 @@
 import hashlib
 import json
 import os
-import shutil
 import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from admin_files import FileSteps
-from admin_model import CACHE
-from admin_site import DEADLINE_SECONDS, Failure, wait_until
+from admin_model import CACHE, File, directory_of
+from admin_site import DEADLINE_SECONDS, SECOND_SITE, Failure, wait_until
+from machines import HERE
+
+# The health must report a dead disk within 15 seconds. The test allows more, because the host may be busy.
+DETECTION_DEADLINE_SECONDS = 4 * 15
+# The directory at the second site that receives the mirror.
+COPY = "/kos/mem/copy"
 
 
 class Oracle:
@@ -22,6 +31,8 @@ class Oracle:
         wait_until(self.is_healthy, lambda: f"the health stays {self.site.health()}; {self.findings()}")
         self.rescue()
         self.read_files()
+        if SECOND_SITE in self.site.disks:
+            self.verify_mirror()
         for file in self.model.by_path().values():
             file.may_be_lost = False
 
@@ -46,47 +57,130 @@ class Oracle:
             raise Failure(f"the health is ok, but kos check finds: {findings}")
         return True
 
+    def verify_during_fault(self, observer: int, began: float) -> None:
+        """If the health is `ok`, any one machine can fail. The health may need some time to notice the fault."""
+        while self.site.health(observer) == "ok":
+            is_overdue = time.monotonic() > began + DETECTION_DEADLINE_SECONDS
+            try:
+                self.rescue()
+                return
+            except Failure as failure:
+                if is_overdue and self.site.health(observer) == "ok":
+                    raise Failure(f"the health is ok during a fault, but {failure}") from failure
+            time.sleep(1)
+
     def delete_permitted_losses(self) -> None:
-        """Deletes the lost files that had no promise, as an administrator would."""
-        for path in [finding["path"] for finding in self.findings() if finding["kind"] == "lost"]:
-            if (file := self.model.by_path().get(path)) and file.may_be_lost:
+        """Deletes the lost files that had no promise, as an administrator would after trying to get them back."""
+        lost = {finding["path"] for finding in self.findings() if finding["kind"] == "lost"}
+        permitted = [path for path, file in self.model.by_path().items() if path in lost and file.may_be_lost]
+        if permitted:
+            self.meet_losses(lost)
+        for path in permitted:
+            if file := self.model.by_path().get(path):
                 print(f"        {path} is lost, which its policy permits", flush=True)
                 if path.startswith("/kos/snap/"):
                     self.steps.delete_snapshot(Path(path).parts[3])
                 else:
                     self.steps.delete(self.model.live.names(file))
 
+    def meet_losses(self, lost: set[str]) -> None:
+        """Lets a repeated rescue, restores and a mirror meet lost files. None of them may pass off a wrong result."""
+        self.repeat_rescue(self.steps.rng.choice(self.site.domains()))
+        for name, snapshot in self.model.snapshots.items():
+            for directory in {Path(path).parts[3] for path in lost if path.startswith("/kos/mem/")}:
+                old = {path: file for path, file in snapshot.files.items() if directory_of(path) == directory}
+                # `kos check` names only one path of a file that has several.
+                read = f"cat /kos/snap/{name}/{directory}/* >/dev/null"
+                if old and not self.site.on(self.steps.machine, read, DEADLINE_SECONDS).returncode:
+                    self.verify_restore(name, directory, old)
+        if SECOND_SITE in self.site.disks:
+            self.mirror()
+
+    def verify_restore(self, snapshot: str, directory: str, old: dict[str, File]) -> None:
+        """Restores a directory that has lost files from an intact snapshot, and then undoes the restore."""
+        print(f"        restore {directory} from {snapshot}", flush=True)
+        self.steps.shell(f"kos restore /kos/mem/{directory} --from {snapshot}")
+        self.compare(self.steps.machine, {f"/kos/mem/{path}": file for path, file in old.items()})
+        self.steps.shell(f"rm -r {directory}; mv {directory}.before-restore {directory}; sync . log")
+
     def read_files(self) -> None:
-        files = self.model.by_path()
-        done = self.site.on(self.steps.machine, f"md5sum /dev/null {' '.join(files)}", DEADLINE_SECONDS)
+        for path in self.compare(self.steps.machine, self.model.by_path()):
+            del self.model.live.files[path.removeprefix("/kos/mem/")]
+
+    def compare(self, machine: int, files: dict[str, File]) -> list[str]:
+        """Requires a machine to read these contents. Returns the files that a cache directory has evicted."""
+        done = self.site.on(machine, f"md5sum /dev/null {' '.join(files)}", DEADLINE_SECONDS)
         found = {path: digest for digest, path in map(str.split, done.stdout.splitlines())}
+        cached = [path for path in files if path.startswith(f"/kos/mem/{CACHE}/")]
+        evicted = [path for path in cached if f"{path}: No such file" in done.stderr]
         for path, file in files.items():
-            if path.startswith(f"/kos/mem/{CACHE}/") and f"{path}: No such file" in done.stderr:
-                del self.model.live.files[path.removeprefix("/kos/mem/")]
-            elif found.get(path) != hashlib.md5(file.data).hexdigest():
-                raise Failure(f"{path} is wrong or unreadable on machine {self.steps.machine}: {done.stderr}")
+            if path not in evicted and found.get(path) != hashlib.md5(file.data).hexdigest():
+                raise Failure(f"{path} is wrong or unreadable on machine {machine}: {done.stderr}")
+        return evicted
 
     def rescue(self) -> None:
-        domains, target = self.site.domains(), self.site.directory / "rescued"
-        # `kos rescue` runs this program, but refuses the directories of running nodes.
-        program = Path(os.environ["CARGO_TARGET_DIR"], os.environ.get("KOS_PROFILE", "release"), "fabricd")
-        for lost in domains if len(domains) > 1 else [[]]:
-            left = [path for domain in domains if domain != lost for path in domain]
-            for snapshot, tree in {"": self.model.live, **self.model.snapshots}.items():
-                command = [
-                    str(program),
-                    "--rescue",
-                    *left,
-                    f"--to={target}",
-                    *[f"--snapshot={snapshot}"] * bool(snapshot),
-                ]
-                # Exit code 4 reports files that were not promised to survive.
-                done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=DEADLINE_SECONDS)
-                if done.returncode not in (0, 4):
-                    raise Failure(f"`{' '.join(command)}` fails: {done.stderr}")
-                copies = {target / "mem" / path: file.data for path, file in tree.rescuable(len(domains))}
-                if wrong := [
-                    str(copy) for copy, data in copies.items() if not copy.exists() or copy.read_bytes() != data
-                ]:
-                    raise Failure(f"`{' '.join(command)}` does not return {wrong}: {done.stdout}{done.stderr}")
-                shutil.rmtree(target)
+        """Recovers the promised files from the disks that work, without each machine and each rack in turn."""
+        for domains in filter(None, (self.site.domains(), self.site.rack_domains())):
+            for lost in range(len(domains)) if len(domains) > 1 else [None]:
+                left = [path for number, domain in enumerate(domains) if number != lost for path in domain]
+                for snapshot, tree in {"": self.model.live, **self.model.snapshots}.items():
+                    self.rescue_tree(left, snapshot, dict(tree.rescuable(len(domains))))
+
+    def rescue_tree(self, directories: list[str], snapshot: str, promised: dict[str, File]) -> None:
+        with self.rescue_target() as target:
+            done = require_rescue(directories, target, snapshot)
+            found = rescued_files(target)
+            if wrong := [path for path, file in promised.items() if found.get(path) != file.data]:
+                raise Failure(f"`{' '.join(done.args)}` does not return {wrong}: {done.stdout}{done.stderr}")
+
+    def repeat_rescue(self, first: list[str]) -> dict[str, bytes]:
+        """Rescues from some directories, which may lack metadata, and then from all into the same place."""
+        with self.rescue_target() as target:
+            run_rescue(first, target)
+            done = require_rescue([path for domain in self.site.domains() for path in domain], target)
+            found = rescued_files(target)
+        if wrong := [path for path, file in self.model.live.files.items() if found.get(path, file.data) != file.data]:
+            raise Failure(f"a repeated rescue returns wrong contents of {wrong}: {done.stdout}{done.stderr}")
+        return found
+
+    @contextmanager
+    def rescue_target(self) -> Iterator[Path]:
+        with tempfile.TemporaryDirectory(dir=self.site.directory) as directory:
+            yield Path(directory, "rescued")
+
+    def mirror(self) -> subprocess.CompletedProcess[str]:
+        shell = f"python3 -S {HERE}/remote_shell.py 10.77.0.{SECOND_SITE}"
+        return self.site.on(self.steps.machine, f"kos snap mirror west {COPY} --once -- {shell}", DEADLINE_SECONDS)
+
+    def verify_mirror(self) -> None:
+        """Requires a transfer to succeed, and the second site to have every file then."""
+        errors = []
+
+        def succeeds() -> bool:
+            done = self.mirror()
+            errors.append(done.stderr)
+            return not done.returncode
+
+        wait_until(succeeds, lambda: f"every transfer to the second site fails: {errors[-1]}", 60)
+        live = self.model.live
+        self.compare(SECOND_SITE, {f"{COPY}/{path}": live.files[path] for path in live.stored()})
+
+
+def run_rescue(directories: list[str], target: Path, snapshot: str = "") -> subprocess.CompletedProcess[str]:
+    # `kos rescue` runs this program, but refuses the directories of running nodes.
+    program = Path(os.environ["CARGO_TARGET_DIR"], os.environ.get("KOS_PROFILE", "release"), "fabricd")
+    command = [str(program), "--rescue", *directories, f"--to={target}", *[f"--snapshot={snapshot}"] * bool(snapshot)]
+    return subprocess.run(command, check=False, capture_output=True, text=True, timeout=DEADLINE_SECONDS)
+
+
+def require_rescue(directories: list[str], target: Path, snapshot: str = "") -> subprocess.CompletedProcess[str]:
+    done = run_rescue(directories, target, snapshot)
+    # Exit code 4 reports files that the rescue could not recover.
+    if done.returncode not in (0, 4):
+        raise Failure(f"`{' '.join(done.args)}` fails: {done.stderr}")
+    return done
+
+
+def rescued_files(target: Path) -> dict[str, bytes]:
+    top = target / "mem"
+    return {str(path.relative_to(top)): path.read_bytes() for path in top.glob("*/*") if path.is_file()}

@@ -5,17 +5,34 @@ import os
 import random
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from functools import partial
 from pathlib import Path
 
+import admin_events as events
 import admin_faults as faults
+import lab
 from admin_files import SIZES, FileSteps, Step
 from admin_model import UPSTREAM, File, Policy
 from admin_oracle import Oracle
-from admin_site import REBUILD_DELAY_SECONDS, Failure, wait_until
+from admin_site import FIRST_DISK, REBUILD_DELAY_SECONDS, SECOND_SITE, Failure, wait_until
 
-MACHINES_MAX, EXTRA_DISKS_MAX = 5, 2
+# A cluster grows to this size, unless it starts larger.
+MACHINES_MAX = 5
+# The weight of each event in the draw. An event of weight 0 shows a known fault, and is used only on request.
+EVENTS = {
+    "disk_dies": 0,
+    "first_disk_dies": 0,
+    "only_disk_dies": 0,
+    "disk_is_drained": 2,
+    "first_disk_is_drained": 0,
+    "pool_fills": 2,
+    "pool_fills_unevenly": 0,
+    "large_file_is_truncated": 0,
+    "large_tree_is_removed": 0,
+    "many_snapshots": 2,
+}
 SWITCH = "10.77.0.254"
 
 
@@ -47,27 +64,72 @@ def bucket_directories(files: FileSteps) -> Iterator[None]:
 
 
 class RandomRun:
-    def __init__(self, files: FileSteps) -> None:
-        self.files, self.site = files, files.site
+    def __init__(self, files: FileSteps, only_events: Collection[str]) -> None:
+        self.files, self.site, self.only_events = files, files.site, only_events
         # With a generator of their own, the changes and faults do not depend on which files a fault has destroyed.
         self.rng = random.Random(files.rng.random())
         self.began = time.monotonic()
         # Some runs stay on a standalone node, and some grow quickly.
-        self.preferred_size = self.rng.choice((1, 2, 3, 3, 4, MACHINES_MAX))
+        self.preferred_size = max(len(self.site.all), self.rng.choice((1, 1, 2, 3, 4, MACHINES_MAX)))
 
     def log(self, text: str) -> None:
         print(f"{time.monotonic() - self.began:6.1f}  {text}", flush=True)
 
     def round(self) -> None:
-        """Runs some file operations and one change or fault, and verifies the result."""
+        """Runs some file operations and one change, fault or event, and verifies the result."""
         for _ in range(self.rng.randint(2, 8)):
             self.draw_file_step().run()
-        kind = self.rng.choice(("change", "change", "interrupted change", "fault", "fault"))
-        if kind == "change":
+        kind = self.rng.choice(("change", "change", "interrupted change", "fault", "fault", "event", "event", "event"))
+        if (kind == "event" or self.only_events) and (event := self.draw_event()):
+            event.run()
+        elif kind == "change":
             self.draw_change(may_reboot=True).run()
         else:
             self.run_with_fault(is_change=kind != "fault")
+        if SECOND_SITE in self.site.disks and self.rng.random() < 0.3:
+            self.log("the second site loses power")
+            self.site.power_off(SECOND_SITE)
+            self.site.power_on(SECOND_SITE)
         Oracle(self.files).verify()
+
+    def possible_events(self) -> list[tuple[str, str, Callable[[], None]]]:
+        """Returns the name, the subject and the function of each event that the cluster must survive now."""
+        site, files = self.site, self.files
+        is_busy, outage = self.rng.random() < 0.5, self.rng.choice((0, 2, REBUILD_DELAY_SECONDS + 5))
+        possible: list[tuple[str, str, Callable[[], None]]] = [
+            (event.__name__, f"machine {files.machine}", partial(event, files))
+            for event in (
+                events.pool_fills,
+                events.pool_fills_unevenly,
+                events.large_file_is_truncated,
+                events.large_tree_is_removed,
+                events.many_snapshots,
+            )
+        ]
+        # Two machines have no failover.
+        is_redundant = len(site.domains()) >= (3 if site.is_cluster else 2)
+        for machine in site.all:
+            for disk in site.disks[machine]:
+                has_several, subject = len(site.disks[machine]) > 1, f"machine {machine}, {disk}"
+                kind = "only_disk" if not has_several else "first_disk" if disk == FIRST_DISK else "disk"
+                if is_redundant:
+                    dies = partial(events.disk_dies, files, machine, disk, is_busy, outage)
+                    possible.append((f"{kind}_dies", f"{subject}, {'busy' if is_busy else 'idle'}, {outage} s", dies))
+                if has_several:
+                    drain = partial(events.disk_is_drained, files, machine, disk)
+                    possible.append((f"{kind}_is_drained", subject, drain))
+        return possible
+
+    def draw_event(self) -> Step | None:
+        possible = self.possible_events()
+        weights = dict.fromkeys(self.only_events, 1) or EVENTS
+        names = [name for name in weights for _ in range(weights[name]) if any(name == each[0] for each in possible)]
+        if not names:
+            return None
+        chosen = self.rng.choice(names)
+        name, subject, run = self.rng.choice([each for each in possible if each[0] == chosen])
+        self.log(f"{subject}: {name}")
+        return Step(name, run)
 
     def draw_file_step(self) -> Step:
         self.files.machine = self.rng.choice(self.site.all)
@@ -77,9 +139,9 @@ class RandomRun:
 
     def draw_change(self, may_reboot: bool) -> Step:
         site, machine = self.site, self.rng.choice(self.site.all)
-        disks, size = site.disks[machine], len(site.active())
+        disks, size = faults.further_disks(site, machine), len(site.active())
         kinds = ["upgrade", *["reboot"] * may_reboot, *["remove a disk"] * bool(disks)]
-        kinds += ["add a disk"] * 2 * (len(disks) < EXTRA_DISKS_MAX)
+        kinds += ["add a disk"] * 2 * (len(site.disks[machine]) < lab.DISKS_MAX)
         kinds += ["rotate the key"] * 2 * site.encrypts
         if len(site.all) < MACHINES_MAX and self.preferred_size > 1:
             kinds += ["join"] * (12 if size < self.preferred_size else 1)
@@ -87,9 +149,9 @@ class RandomRun:
         kind = self.rng.choice(kinds)
         disk = disks[0] if kind == "remove a disk" else f"/disk{next(self.files.numbers)}"
         if kind == "join":
-            machine = site.new_machine()
+            machine = site.new_machine(self.rng.choice(lab.DISK_SIZES_MIB))
         elif kind == "add a disk":
-            site.install_disk(machine, disk)
+            site.install_disk(machine, disk, self.rng.choice(lab.DISK_SIZES_MIB))
         elif kind == "forget":
             site.scrap(machine)
         self.log(f"machine {machine}: {kind}")
@@ -115,7 +177,7 @@ class RandomRun:
         if not is_change:
             choices.append(faults.full_disk)
             choices += [faults.dead_machine] * (machines >= 3)
-            choices += [faults.unmounted_disk, faults.dead_disk] * (bool(site.disks[machine]) and domains >= 2)
+            choices += [faults.unmounted_disk, faults.dead_disk] * (len(site.disks[machine]) > 1 and domains >= 2)
         fault, duration = rng.choice(choices), rng.choice((0.2, 2, REBUILD_DELAY_SECONDS + 5))
         head_start = rng.uniform(0, 1 if is_change else 0.05)
         # `kos down` refuses to stop a mount that is in use.
@@ -128,12 +190,16 @@ class RandomRun:
             if starts_first:
                 outcome = pool.submit(step.run)
                 time.sleep(head_start)
+            began = time.monotonic()
             with fault(site, machine):
                 if not starts_first:
                     outcome = pool.submit(step.run)
                 time.sleep(duration)
                 if reboots:
                     outcome.exception()
+                # The model is exact only after the step. The oracle would also lengthen a short fault.
+                if duration > REBUILD_DELAY_SECONDS and outcome.done() and not outcome.exception():
+                    Oracle(self.files).verify_during_fault(site.other_than(machine), began)
             completion = pool.submit(self.complete, step, outcome)
             if not is_change:
                 completion.result()

@@ -1,9 +1,7 @@
-"""The machines and disks of the random test of administration, and the commands that an administrator runs."""
+"""The machines and disks of the lab, and the commands that an administrator runs."""
 
-import fcntl
 import itertools
 import json
-import os
 import shlex
 import shutil
 import subprocess
@@ -11,23 +9,32 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from machines import MEMORY, NO_LOG_FLUSH, SHUTDOWN, STATE, Machines
+from machines import HERE, MEMORY, STATE, Machines, shut_down
 
 OPTIONS = f"--tier-ram {MEMORY} --cpus 1 --web off"
 DEADLINE_SECONDS = 150
 REBUILD_DELAY_SECONDS = 4
+# A disk is named by its mount point, and has its data directory in `kosfs`. The first disk thus has the default one.
+FIRST_DISK = str(Path(STATE).parent)
+DISK_MIB = 3072
+# This machine is the second site. It is a standalone node, and never a member of the cluster.
+SECOND_SITE = 200
 
 
 class Failure(Exception):
     """kosfs has broken a promise, or a command has failed."""
 
 
-def wait_until(condition: Callable[[], object], explain: Callable[[], str]) -> None:
-    deadline = time.monotonic() + DEADLINE_SECONDS
+def wait_until(condition: Callable[[], object], explain: Callable[[], str], seconds: float = DEADLINE_SECONDS) -> None:
+    deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:
             raise Failure(explain())
         time.sleep(0.2)
+
+
+def image_of(disk: str) -> str:
+    return f"/{Path(disk).name}.img"
 
 
 class Site(Machines):
@@ -37,20 +44,23 @@ class Site(Machines):
         super().__init__(directory, 0, before)
         self.environment["KOS_TEST_REBUILD_DELAY"] = str(REBUILD_DELAY_SECONDS)
         self.drained: set[int] = set()
-        # The mount points of each machine's additional disks.
-        self.disks: dict[int, list[str]] = {}
+        # The size of each machine's disks in MiB, by mount point.
+        self.disks: dict[int, dict[str, int]] = {}
+        # The disks that are mounted and have not died. A machine without power has none.
+        self.working: dict[int, set[str]] = {}
+        self.rack_names: tuple[str, ...] = ()
+        self.racks: dict[int, str] = {}
         self.is_cluster = False
         self.machine_numbers = itertools.count(1)
         self.encrypts = encrypts
-        self.mkfs_options = ["-O", "encrypt"] * encrypts
         # The number from which each machine's configured key is made.
         self.keys: dict[int, int] = {}
+        # The ends of the logs that dead disks and machines have taken with them.
+        self.lost_logs: dict[int, str] = {}
 
     def boot(self, machine: int) -> None:
-        super().boot(machine)
+        self.boot_without_disks(machine, list(self.tree(machine).glob("*.img")))
         if self.encrypts:
-            # fscrypt cannot encrypt the root of a filesystem.
-            self.expect(machine, f"mkdir -p {STATE}/data; mount --bind {STATE}/data {STATE}")
             self.configure_key(machine)
 
     def configure_key(self, machine: int) -> None:
@@ -64,10 +74,8 @@ class Site(Machines):
         self.configure_key(machine)
         self.expect(machine, "kos key rotate --finish")
 
-    def expect(self, machine: int, script: str) -> str:
-        done = self.on(
-            machine, f"timeout -s KILL {DEADLINE_SECONDS} bash -euc {shlex.quote(script)}", 2 * DEADLINE_SECONDS
-        )
+    def expect(self, machine: int, script: str, seconds: int = DEADLINE_SECONDS) -> str:
+        done = self.on(machine, f"timeout -s KILL {seconds} bash -euc {shlex.quote(script)}", 2 * seconds)
         if done.returncode:
             raise Failure(
                 f"`{script[:200]}` exited with {done.returncode} on machine {machine}: {done.stdout}{done.stderr}"
@@ -77,39 +85,66 @@ class Site(Machines):
     def active(self) -> list[int]:
         return [machine for machine in self.all if machine not in self.drained]
 
-    def data_dirs(self, machine: int) -> list[str]:
-        """Returns the paths at which the host sees a machine's data directories."""
-        return [f"{self.root(machine)}{path}/" for path in (STATE, *(f"{disk}/kosfs" for disk in self.disks[machine]))]
+    def data_dirs(self, machine: int, disks: list[str] | None = None) -> list[str]:
+        """Returns the paths at which the host sees the data directories on a machine's working disks."""
+        working = [disk for disk in disks or self.disks[machine] if disk in self.working[machine]]
+        return [f"{self.root(machine)}{disk}/kosfs/" for disk in working]
 
     def domains(self) -> list[list[str]]:
-        """Returns the data directories of each unit that may fail: a machine, or a standalone node's disk."""
+        """Returns the working data directories of each unit that may fail: a machine, or a standalone node's disk."""
         if self.is_cluster:
             return [self.data_dirs(machine) for machine in self.active()]
-        return [[path] for path in self.data_dirs(self.all[0])]
+        return [self.data_dirs(self.all[0], [disk]) for disk in self.disks[self.all[0]]]
 
-    def health(self) -> str:
-        done = self.on(self.active()[0], "cat /kos/sys/health")
+    def rack_domains(self) -> list[list[str]]:
+        """Returns the working data directories of each rack, if there are enough racks for one to fail."""
+        racks: dict[str, list[str]] = {}
+        for machine in self.active():
+            racks.setdefault(self.racks.get(machine, ""), []).extend(self.data_dirs(machine))
+        return list(racks.values()) if len(racks) >= 3 else []
+
+    def other_than(self, victim: int) -> int:
+        """Returns a machine that a fault of `victim` spares, or `victim` if it is the only machine."""
+        return next((machine for machine in (*self.active(), *self.all) if machine != victim), victim)
+
+    def health(self, machine: int | None = None) -> str:
+        done = self.on(machine or self.active()[0], "timeout -s KILL 20 cat /kos/sys/health")
         return (done.stdout + done.stderr).strip()
 
-    def new_machine(self) -> int:
-        machine = next(self.machine_numbers)
-        self.disks[machine] = []
+    def new_machine(self, first_disk_mib: int = DISK_MIB, number: int | None = None) -> int:
+        machine = number or next(self.machine_numbers)
+        self.disks[machine], self.working[machine] = {}, set()
+        if self.rack_names and machine != SECOND_SITE:
+            used = [self.racks[member] for member in self.active()]
+            self.racks[machine] = min(self.rack_names, key=used.count)
         self.boot(machine)
+        self.install_disk(machine, FIRST_DISK, first_disk_mib)
         if self.before:
             self.exchange(machine)
         return machine
 
-    def begin(self) -> None:
-        self.run("machines", 0)
-        self.all = [self.new_machine()]
-        self.start_node(self.all[0])
+    def options(self, machine: int) -> str:
+        return f"{OPTIONS} --rack {self.racks[machine]}" if machine in self.racks else OPTIONS
+
+    def start_standalone(self, machine: int) -> None:
+        directories = " ".join(f"--state {disk}/kosfs" for disk in self.disks[machine])
+        self.expect(machine, f"kos up {directories} {self.options(machine)}")
+        self.all.append(machine)
 
     def start_node(self, machine: int) -> None:
-        self.expect(machine, f"kos up {OPTIONS}")
+        self.expect(machine, f"kos up {self.options(machine)}")
+        if machine == SECOND_SITE:
+            self.expect(machine, f"python3 -S {HERE}/remote_shell.py --serve >/tmp/remote-shell.log 2>&1")
+
+    def start_second_site(self) -> None:
+        self.start_node(self.new_machine(number=SECOND_SITE))
 
     def admit(self, machine: int) -> None:
-        join = self.expect(self.active()[0], f"kos init {OPTIONS}").split("sudo ")[-1].splitlines()[0]
-        self.expect(machine, f"{join} {OPTIONS}")
+        member = self.active()[0]
+        invited = self.run("invite", member, *self.options(member).split(), limit=DEADLINE_SECONDS)
+        if invited.returncode:
+            raise Failure(f"`kos init` exited with {invited.returncode} on machine {member}: {invited.stderr}")
+        self.expect(machine, f"kos join {invited.stdout.strip()} {self.options(machine)}")
         self.all.append(machine)
         self.is_cluster = True
 
@@ -125,7 +160,7 @@ class Site(Machines):
         shutil.rmtree(self.directory / str(machine))
 
     def forget(self, machine: int) -> None:
-        """Removes a scrapped machine from the cluster."""
+        """Removes a machine that has left `all` from the cluster."""
         name, other = f"machine{machine}", self.active()[0]
 
         def states() -> dict[str, str]:
@@ -141,26 +176,22 @@ class Site(Machines):
         self.expect(machine, "kos upgrade")
 
     def power_off(self, machine: int) -> None:
+        self.keep_logs(machine)
         self.run("unplug", machine)
-        mounted = self.expect(machine, "findmnt -rn -t ext4 -o TARGET").split()
-        # The first disk stops first, so that the node cannot record the failure of the others.
-        for disk in (STATE, *(disk for disk in self.disks[machine] if disk in mounted)):
-            descriptor = os.open(f"{self.root(machine)}{disk}", os.O_RDONLY)
-            fcntl.ioctl(descriptor, SHUTDOWN, NO_LOG_FLUSH)
-            os.close(descriptor)
+        disks, self.working[machine] = self.working[machine], set()
+        if len(disks) > 1:
+            # The disks stop one after another, so a running daemon could record the failure of one on the next.
+            daemons = "grep -lsx fabricd /proc/[0-9]*/comm | cut -d/ -f3"
+            self.on(machine, f"for pid in $({daemons}); do kill -STOP $pid; done")
+        for disk in disks:
+            shut_down(f"{self.root(machine)}{disk}")
         self.run("halt", machine)
 
     def power_on(self, machine: int, without: str = "") -> None:
-        wait_until(
-            lambda: (
-                not any(subprocess.check_output(["losetup", "-j", image]) for image in self.tree(machine).glob("*.img"))
-            ),
-            lambda: f"the disks of machine {machine} are still in use",
-        )
         self.boot(machine)
         for disk in self.disks[machine]:
             if disk != without:
-                self.expect(machine, f"mount -o loop {disk}.img {disk}")
+                self.mount_disk(machine, disk)
         self.start_node(machine)
 
     def reboot(self, machine: int, without: str = "") -> None:
@@ -168,12 +199,34 @@ class Site(Machines):
         self.power_off(machine)
         self.power_on(machine, without)
 
-    def install_disk(self, machine: int, disk: str) -> None:
+    def mount_disk(self, machine: int, disk: str) -> None:
+        self.expect(machine, f"mkdir -p {disk}; mount -o loop {image_of(disk)} {disk}")
+        self.working[machine].add(disk)
+
+    def unmount_disk(self, machine: int, disk: str) -> None:
+        """Unmounts a disk as soon as kosfs has closed its files. The first disk's logs may stay open."""
+        command = f"umount {'--lazy' * (disk == FIRST_DISK)} {disk}"
+        wait_until(lambda: not self.on(machine, command).returncode, lambda: f"{disk} of machine {machine} stays busy")
+        self.working[machine].discard(disk)
+
+    def install_disk(self, machine: int, disk: str, size_mib: int = 1024) -> None:
         """Mounts an empty disk."""
-        image = f"{disk}.img"
-        mkfs = shlex.join(["mkfs.ext4", "-q", "-m", "0", *self.mkfs_options, image, "1G"])
-        self.expect(machine, f"rm -f {image}; {mkfs}; mkdir -p {disk}; mount -o loop {image} {disk}")
-        self.disks[machine] = sorted({*self.disks[machine], disk})
+        features = "-O encrypt" * self.encrypts
+        image = image_of(disk)
+        self.expect(machine, f"rm -f {image}; mkfs.ext4 -q -m 0 -E nodiscard {features} {image} {size_mib}M")
+        self.disks[machine][disk] = size_mib
+        self.mount_disk(machine, disk)
+
+    def kill_disk(self, machine: int, disk: str) -> None:
+        """Makes every access to a disk fail with EIO, while the node runs."""
+        self.keep_logs(machine)
+        self.working[machine].remove(disk)
+        shut_down(f"{self.root(machine)}{disk}")
+
+    def occupy(self, machine: int, disk: str, free_mib: int, name: str) -> None:
+        """Allocates a file outside the data directory, so that at most `free_mib` are left on a disk."""
+        excess = f"$(($(df --output=avail -m {disk} | tail -n 1) - {free_mib}))"
+        self.expect(machine, f"mib={excess}; [ $mib -le 0 ] || fallocate -l ${{mib}}M {disk}/{name}; sync -f {disk}")
 
     def disk_state(self, machine: int, disk: str) -> str | None:
         listed = json.loads(self.expect(machine, "kos disk --json"))["disks"]
@@ -183,16 +236,37 @@ class Site(Machines):
         if not self.disk_state(machine, disk):
             self.expect(machine, f"kos disk add {disk}/kosfs")
 
+    def replace_disk(self, machine: int, disk: str) -> None:
+        """Puts an empty disk in the place of an unmounted one."""
+        self.install_disk(machine, disk, self.disks[machine][disk])
+        self.expect(machine, f"kos disk replace {disk}/kosfs")
+
     def remove_disk(self, machine: int, disk: str) -> None:
         if self.disk_state(machine, disk) == "up":
             self.expect(machine, f"kos disk drain {disk}/kosfs")
         wait_until(lambda: self.disk_state(machine, disk) == "gone", lambda: f"{disk} stays in use: {self.health()}")
-        self.expect(machine, f"umount {disk}")
-        self.disks[machine].remove(disk)
-        Path(f"{self.tree(machine)}{disk}.img").unlink()
+        self.keep_logs(machine)
+        self.unmount_disk(machine, disk)
+        del self.disks[machine][disk]
+        Path(f"{self.tree(machine)}{image_of(disk)}").unlink()
+
+    def read_logs(self, machine: int) -> str:
+        return self.on(machine, f"tail -n 1000 {STATE}/log/*.log /disk*/kosfs/log/*.log").stdout
+
+    def keep_logs(self, machine: int) -> None:
+        """Saves what a machine has logged, before the test destroys it."""
+        self.run("record_panics", machine)
+        self.lost_logs[machine] = self.read_logs(machine) or self.lost_logs.get(machine, "")
 
     def save_logs(self, target: Path) -> None:
         for machine in self.disks:
-            logs = self.on(machine, f"tail -n 1000 {STATE}/log/*.log; timeout 5 cat /kos/sys/events /kos/sys/status")
-            if logs.stdout:
-                (target / f"machine{machine}.log").write_text(logs.stdout)
+            state = self.on(machine, "timeout -s KILL 5 cat /kos/sys/events /kos/sys/status; timeout 5 kos disk").stdout
+            (target / f"machine{machine}.log").write_text(self.read_logs(machine) + state)
+            if earlier := self.lost_logs.get(machine):
+                (target / f"machine{machine}.earlier.log").write_text(earlier)
+
+    def end(self) -> None:
+        try:
+            super().end()
+        except RuntimeError as error:
+            raise Failure(str(error)) from error

@@ -2,66 +2,68 @@
 """The random test of administration. It combines file operations, policies, changes of machines and disks, and faults.
 
 Whenever the health is `ok`, `kos check` must find nothing, and the disks of any N-1 machines must return every file
-whose policy promises that. A seed determines the changes and faults. The file operations also depend on timing.
+whose policy promises that. A seed determines the shape of the cluster, the changes and the faults. The file
+operations also depend on timing.
 """
 
 import argparse
 import contextlib
 import itertools
 import random
-import shutil
 import signal
 import sys
-import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
 
+import lab
 from admin_cases import CASES
 from admin_files import FileSteps
 from admin_model import Model
 from admin_oracle import Oracle
-from admin_random import RandomRun, bucket_directories
-from admin_site import Failure, Site
+from admin_random import EVENTS, RandomRun, bucket_directories
+from admin_site import Failure
 
 
-def passes(name: str, seed: int, args: argparse.Namespace, scenario: Callable[[FileSteps], None]) -> bool:
-    """Runs a scenario on a new standalone node."""
+def passes(
+    name: str, shape: lab.Shape, rng: random.Random, args: argparse.Namespace, scenario: Callable[[FileSteps], None]
+) -> bool:
+    """Runs a scenario on a new cluster."""
     name += " --encrypt" * args.encrypt
-    print(f"== {name}", flush=True)
-    site = Site(Path(tempfile.mkdtemp(prefix="kos-administration.")), args.before, args.encrypt)
+    print(f"== {name}: {shape}", flush=True)
+    began = time.monotonic()
     try:
-        site.begin()
-        files = FileSteps(site, Model(), random.Random(seed))
-        files.create_directories()
-        scenario(files)
+        with lab.build(shape, args.before, args.encrypt) as site:
+            files = FileSteps(site, Model(), rng)
+            files.create_directories()
+            scenario(files)
     except Failure as failure:
-        logs = Path(tempfile.mkdtemp(prefix="kos-administration-logs."))
-        site.save_logs(logs)
-        print(f"FAILED {name}: {failure}\nThe logs are in {logs}.", flush=True)
+        print(f"FAILED {name}: {failure}", flush=True)
         return False
-    finally:
-        site.end()
-        shutil.rmtree(site.directory)
+    print(f"passed after {time.monotonic() - began:.0f} s", flush=True)
     return True
 
 
 def run_case(name: str, args: argparse.Namespace) -> bool:
     def scenario(files: FileSteps) -> None:
-        CASES[name](files)
+        CASES[name].run(files)
         Oracle(files).verify()
 
-    return passes(f"--cases {name}", 0, args, scenario)
+    return passes(f"--cases {name}", CASES[name].shape, random.Random(0), args, scenario)
 
 
 def run_seed(seed: int, args: argparse.Namespace) -> bool:
     def scenario(files: FileSteps) -> None:
-        run = RandomRun(files)
+        run = RandomRun(files, args.events)
         with bucket_directories(files) if args.s3 else contextlib.nullcontext():
             for _ in range(args.rounds):
                 run.round()
 
-    return passes(f"--seed {seed}{' --s3' * args.s3}", seed, args, scenario)
+    name = f"--seed {seed}{' --s3' * args.s3}"
+    for option, values in {"machines": [args.machines], "traits": args.traits, "events": args.events}.items():
+        name += f" --{option} {' '.join(map(str, values))}" * any(values)
+    rng = random.Random(seed)
+    return passes(name, lab.draw(rng, args.machines, args.traits), rng, args, scenario)
 
 
 def main() -> None:
@@ -69,6 +71,10 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=random.randrange(10**9), help="the first seed [default: random]")
     parser.add_argument("--rounds", type=int, default=20, help="the number of changes and faults for each seed")
     parser.add_argument("--minutes", type=float, default=0, help="start further seeds for this long")
+    sizes = range(1, lab.MACHINES_MAX + 1)
+    parser.add_argument("--machines", type=int, choices=sizes, help="start with this many machines [default: 1 to 5]")
+    parser.add_argument("--traits", nargs="+", default=[], choices=lab.TRAITS, help="give each cluster these traits")
+    parser.add_argument("--events", nargs="+", default=[], choices=EVENTS, help="use one of these in every round")
     parser.add_argument("--s3", action="store_true", help="also use an upstream directory and an export directory")
     parser.add_argument("--cases", nargs="*", choices=CASES, help="run these fixed sequences instead, or all of them")
     parser.add_argument("--before", type=Path, help="install the programs in this directory until the first upgrade")
@@ -84,7 +90,8 @@ def main() -> None:
         )
         results = [run_seed(seed, args) for seed in seeds]
     else:
-        results = [run_case(name, args) for name in args.cases or CASES]
+        default_cases = [name for name, case in CASES.items() if case.is_default]
+        results = [run_case(name, args) for name in args.cases or default_cases]
     print(f"administration: {sum(results)} of {len(results)} runs passed")
     sys.exit(not all(results))
 

@@ -21,6 +21,15 @@ MEMORY = "128M"
 Status = dict[str, Any]
 
 
+def shut_down(mount_point: str) -> None:
+    """Makes an ext4 filesystem forget its unsynced writes, and fail every access with EIO."""
+    descriptor = os.open(mount_point, os.O_RDONLY)
+    try:
+        fcntl.ioctl(descriptor, SHUTDOWN, NO_LOG_FLUSH)
+    finally:
+        os.close(descriptor)
+
+
 class Machines:
     """Numbers 1 to `count`. Each has its state on a disk of its own, ext4 on a loop device, so that a power cut is one."""
 
@@ -31,7 +40,6 @@ class Machines:
         self.before, self.old = before, set[int]()
         # Multiplies the time limit of every command.
         self.patience = 1
-        self.mkfs_options: list[str] = []
 
     def run(self, *words: object, limit: float = 60) -> subprocess.CompletedProcess[str]:
         """Call a function of the script."""
@@ -69,38 +77,37 @@ class Machines:
         """All that it sees."""
         return Path("/proc", (self.directory / str(machine) / "pid").read_text().strip(), "root")
 
-    def boot(self, machine: int) -> None:
-        disk = self.tree(machine) / "disk"
-        until = time.monotonic() + 20
-        # The one that lost power may still have it.
-        while disk.exists() and subprocess.check_output(["losetup", "-j", disk]):
-            if time.monotonic() > until:
-                raise RuntimeError(f"{disk} is still in use")
-            time.sleep(0.02)
+    def boot_without_disks(self, machine: int, images: list[Path]) -> None:
+        """Boots a machine as soon as its previous boot has released these disk images."""
+        for image in images:
+            until = time.monotonic() + 60 * self.patience
+            while image.exists() and subprocess.check_output(["losetup", "-j", image]):
+                if time.monotonic() > until:
+                    raise RuntimeError(f"{image} is still in use")
+                time.sleep(0.02)
         booted = self.run("boot", machine)
         if booted.returncode:
             raise RuntimeError(f"machine {machine} does not boot: {booted.stderr}")
+        # By the number of its boot kosfs knows a power cut.
+        self.on(machine, "cd /proc/sys/kernel/random; cat uuid >/run/boot; mount --bind /run/boot boot_id")
+
+    def boot(self, machine: int) -> None:
+        disk = self.tree(machine) / "disk"
+        self.boot_without_disks(machine, [disk])
         if not disk.exists():
             subprocess.run(
-                ["mkfs.ext4", "-q", "-m", "0", "-E", "nodiscard", *self.mkfs_options, str(disk), "3G"],
-                check=True,
-                capture_output=True,
+                ["mkfs.ext4", "-q", "-m", "0", "-E", "nodiscard", str(disk), "3G"], check=True, capture_output=True
             )
-        # By the number of its boot kosfs knows a power cut.
-        self.on(
-            machine,
-            f"mkdir -p {STATE}; mount -o loop /disk {STATE}; cd /proc/sys/kernel/random;"
-            " cat uuid >/run/boot; mount --bind /run/boot boot_id",
-        )
+        self.on(machine, f"mkdir -p {STATE}; mount -o loop /disk {STATE}")
 
     def halt(self, *machines: int) -> None:
         """They lose power at once: their disks have what was synced."""
-        disks = [os.open(f"{self.root(machine)}{STATE}", os.O_RDONLY) for machine in machines]
+        for machine in machines:
+            self.run("record_panics", machine)
         for machine in machines:
             self.run("unplug", machine)
-        for disk in disks:
-            fcntl.ioctl(disk, SHUTDOWN, NO_LOG_FLUSH)
-            os.close(disk)
+        for machine in machines:
+            shut_down(f"{self.root(machine)}{STATE}")
         for machine in machines:
             self.run("halt", machine)
 
@@ -119,16 +126,9 @@ class Machines:
 
     def join(self) -> None:
         """Have them be one cluster, which has copies of its metadata."""
-        first, *others = self.all
-        for machine in others:
-            done = self.on(first, f"kos init --tier-ram {MEMORY}", 100)
-            if not done.returncode:
-                done = self.on(machine, f"{done.stdout.split('sudo ')[-1].strip()} --tier-ram {MEMORY}", 100)
-            if done.returncode:
-                raise RuntimeError(f"they do not come together: {done.stderr}")
-        wanted = 5 if len(self.all) >= 5 else min(3, len(self.all))
-        if not self.wait(lambda: len(self.replicas()) >= wanted, 120):
-            raise RuntimeError(f"only machines {self.replicas()} have a metadata replica")
+        formed = self.run("form", len(self.all), "--tier-ram", MEMORY, limit=900)
+        if formed.returncode:
+            raise RuntimeError(f"the machines do not form a cluster: {formed.stderr}")
 
     def replicas(self) -> list[int]:
         """The machines whose metadata replica is in sync."""
@@ -179,4 +179,4 @@ class Machines:
         # Deleting the disks and files of a long run takes minutes on a busy host.
         ended = self.run("end", limit=600)
         if ended.returncode:
-            raise RuntimeError(f"cannot remove the machines: {ended.stderr}")
+            raise RuntimeError(f"the machines do not end cleanly: {ended.stderr}")
