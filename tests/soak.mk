@@ -90,8 +90,8 @@ soak-versions:
 
 soak-old-releases:
 	@$(STEP) before tests/chaos/before.sh "$(CARGO_TARGET_DIR)/before"
-	@$(STEP) first-release tests/chaos/before.sh "$(CARGO_TARGET_DIR)/first-release" be8417ba
-	@$(STEP) old-releases $(MACHINES) tests/chaos/old_releases.sh "$(CARGO_TARGET_DIR)/first-release/release" "$(CARGO_TARGET_DIR)/before/release"
+	@$(STEP) too-old tests/chaos/before.sh "$(CARGO_TARGET_DIR)/too-old" 4a0ff05c
+	@$(STEP) old-releases $(MACHINES) tests/chaos/old_releases.sh "$(CARGO_TARGET_DIR)/too-old/release" "$(CARGO_TARGET_DIR)/before/release"
 
 soak-parent:
 	@$(STEP) parent tests/chaos/before.sh "$(CARGO_TARGET_DIR)/parent" HEAD~1

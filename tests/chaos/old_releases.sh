@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# old_releases.sh V1 V2 [CASE…]: checks what this release does beside running processes of the releases 0.1.0 and
-# 0.2.0, whose binaries are in the directories V1 and V2. Needs root.
+# old_releases.sh V2 V3 [CASE…]: checks what this release does beside running processes of the releases 0.2.0 and
+# 0.3.0, whose binaries are in the directories V2 and V3. Needs root.
 set -euo pipefail
-v1=${1:?usage: $0 V1 V2 [CASE…]} v2=${2:?usage: $0 V1 V2 [CASE…]}
+v2=${1:?usage: $0 V2 V3 [CASE…]} v3=${2:?usage: $0 V2 V3 [CASE…]}
 shift 2
 [ $# -gt 0 ] || set -- standalone_refusals cluster_refusals mirrors_and_nodes nodes_without_address
 CLUSTER=$(mktemp -d /var/tmp/kosfs-old-releases.XXXXXX)
@@ -36,83 +36,81 @@ upgrade() { # MACHINE [BINARIES]
 
 standalone_refusals() {
     machines 1
-    programs 1 "$v1"
+    programs 1 "$v2"
     on 1 kos up --tier-ram 64M
-    refused 1 upgrade 'the daemon .* runs kosfs 0.1.0.*0.2.0'
-    upgrade 1 "$v2"
-    await 'kos submit --wait -- printenv KOS_SRUN'
+    refused 1 upgrade 'the daemon .* runs kosfs 0.2.0.*0.3.0'
+    upgrade 1 "$v3"
+    await 'kos submit --wait -- true'
 
-    # This process looks like the srun of a job that began under 0.1.0.
-    on 1 env KOS_JOB_ID=1 sh -c 'touch /tmp/srun; while [ -e /tmp/srun ]; do sleep 0.2; done' /kos/bin/srun &
-    await '[ -e /tmp/srun ]'
-    refused 1 upgrade 'srun of kosfs 0.1.0'
-    on 1 rm /tmp/srun
-    wait $!
-
-    programs 1 "$v1"
+    programs 1 "$v2"
     on 1 mount.kosfs /var/lib/kosfs/kos.sock /mnt
-    refused 1 upgrade 'the mount at /mnt runs kosfs 0.1.0'
+    refused 1 upgrade 'the mount at /mnt runs kosfs 0.2.0'
     on 1 umount /mnt
     await '! pgrep mount.kosfs'
-    # The supervisor still runs 0.1.0.
+    # The supervisor still runs 0.2.0.
     upgrade 1
-    programs 1 "$v1"
+    programs 1 "$v2"
     on 1 mount.kosfs /var/lib/kosfs/kos.sock /mnt
-    await 'grep -q "this mount runs kosfs 0.1.0" /var/lib/kosfs/log/fabricd.log'
+    await 'grep -q "this mount runs kosfs 0.2.0" /var/lib/kosfs/log/fabricd.log'
 }
 
 cluster_refusals() {
     local machine join
     machines 3
-    for machine in 1 2 3; do programs "$machine" "$v1"; done
+    for machine in 1 2 3; do programs "$machine" "$v2"; done
     on 1 kos up --tier-ram 64M
     for machine in 2 3; do
         read -ra join < <(on 1 kos init | sed -n 's/^ *sudo kos //p')
         on "$machine" kos "${join[@]}" --tier-ram 64M
     done
     await_replicas
-    refused 2 upgrade 'runs kosfs 0.1.0'
+    refused 2 upgrade 'runs kosfs 0.2.0'
     halt 3
     boot 3
-    refused 3 up 'runs kosfs 0.1.0'
+    refused 3 up 'runs kosfs 0.2.0'
     # The refused start has left the data directory usable for the old release.
-    programs 3 "$v1"
+    programs 3 "$v2"
     on 3 kos up
     # A suspended agent keeps its version.
     on 2 pkill -STOP -f '^[^ ]*fabricd --agent'
-    for machine in 2 3 1; do await_replicas; upgrade "$machine" "$v2"; done
+    for machine in 2 3 1; do await_replicas; upgrade "$machine" "$v3"; done
     await_replicas
-    refused 2 upgrade 'the job agent .* runs kosfs 0.1.0'
+    refused 2 upgrade 'the job agent .* runs kosfs 0.2.0'
     on 2 sh -c 'while pkill -KILL -f "^[^ ]*fabricd --agent"; do sleep 0.1; done'
-    programs 2 "$v2"
+    programs 2 "$v3"
     on 2 kos up
-    await 'kos submit --wait -- printenv KOS_SRUN'
+    await 'kos submit --wait -- true'
     refused 2 upgrade 'is not finished.*--finish'
+    # A machine that restarts with this release does not keep the others from finalizing.
+    on 3 kos down
+    programs 3
+    on 3 kos up
     await 'kos upgrade --finish'
-    for machine in 2 3 1; do await_replicas; upgrade "$machine"; done
+    for machine in 2 1; do await_replicas; upgrade "$machine"; done
+    await 'kos upgrade --finish'
 }
 
-# upgrade_with_open_file NODES: a file that is written before and after the upgrade survives it, and a restart.
-upgrade_with_open_file() {
+# upgrade_with_downtime NODES: a file survives the upgrade, and another restart.
+upgrade_with_downtime() {
+    on 1 sh -ec 'head -c 30M /dev/urandom >/tmp/file; cp /tmp/file /kos/mem/file; kos down'
     programs 1
-    on 1 sh -ec 'head -c 30M /dev/urandom >/tmp/half; exec 3>/kos/mem/file
-        cat /tmp/half >&3; timeout 200 kos upgrade 3>&-; cat /tmp/half >&3; sync /kos/mem/file'
+    on 1 timeout 200 kos up
     await "kos status --json | grep -q '\"nodes_up\": *$1' && grep -qx ok /kos/sys/health"
-    on 1 sh -ec 'kos check --deep; kos down; kos up; cat /tmp/half /tmp/half | cmp - /kos/mem/file'
+    on 1 sh -ec 'kos check --deep; kos down; kos up; cmp /tmp/file /kos/mem/file'
 }
 
 mirrors_and_nodes() {
     machines 1
     programs 1 "$v2"
     on 1 kos up --tier-ram 64M --state /var/lib/kosfs --state /srv/second --nodes 3
-    upgrade_with_open_file 1
+    upgrade_with_downtime 1
 }
 
 nodes_without_address() {
     machines 1
     programs 1 "$v2"
     on 1 sh -ec 'kos init --tier-ram 64M; kos down; ip address flush dev eth0; kos up --nodes 3'
-    upgrade_with_open_file 3
+    upgrade_with_downtime 3
 }
 
 for name; do

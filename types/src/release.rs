@@ -4,26 +4,23 @@ use std::fmt::Display;
 
 use crate::{Error, Kind};
 
-/// The lowest cluster version at which this release serves. Release 0.1.0 supports only version 1.
-pub const CLUSTER_VERSION_MIN: u32 = 2;
+/// The lowest cluster version at which this release serves. Release 0.3.0 introduced it.
+pub const CLUSTER_VERSION_MIN: u32 = 3;
 
-/// Returns the error with which this release refuses a running process of release 0.1.0.
+/// Whether a process that reports `version`, such as `0.2.0+4a0ff05c`, cannot run beside this release.
+#[must_use]
+pub fn is_too_old(version: &str) -> bool {
+    version.starts_with("0.1.") || version.starts_with("0.2.")
+}
+
+/// Returns the error with which this release refuses a running process of a release before 0.3.0.
 pub fn too_old(peer: impl Display) -> Error {
     Error::new(
         Kind::Unsupported,
         format!(
-            "{peer} runs kosfs 0.1.0, which cannot run beside this release; either upgrade all machines to 0.2.0 \
-         first and run `kos upgrade --finish`, or run `kos down` on all of them, install this release and run \
-         `kos up`"
+            "{peer} runs kosfs 0.2.0 or older, which cannot run beside this release; either upgrade all machines to \
+             0.3.0 first and run `kos upgrade --finish`, or run `kos down` on all of them, install this release and \
+             run `kos up`"
         ),
-    )
-}
-
-/// Returns the error for a feature that is refused while a machine may still run release 0.2.0.
-#[must_use]
-pub fn not_upgraded(feature: &str) -> Error {
-    Error::new(
-        Kind::Unsupported,
-        format!("{feature} needs kosfs 0.3.0 on all machines; upgrade them, and run `kos upgrade --finish`"),
     )
 }

@@ -16,10 +16,7 @@ pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &AdminOp) -> Result
     let (key, value) = match op {
         AdminOp::Append { id, line } => return append(txn, *id, line),
         AdminOp::SetSyslog(path) => (keys::SYSLOG, path.clone()),
-        AdminOp::SetOperators(gid) => {
-            txn.require_upgrade("the operator group")?;
-            (keys::OPERATORS, gid.map(|gid| gid.to_string()))
-        }
+        AdminOp::SetOperators(gid) => (keys::OPERATORS, gid.map(|gid| gid.to_string())),
     };
     match value {
         Some(value) => txn.tables.put(key.to_vec(), value.into_bytes()),

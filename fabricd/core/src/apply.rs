@@ -37,7 +37,7 @@ pub fn apply<T: MetadataRead>(tables: &T, command: &Command) -> Result<Applied> 
 /// Like [`apply`]. `is_upgraded` returns false while a machine may still run the previous release.
 ///
 /// # Errors
-/// As for [`apply`], or `Unsupported` if the previous release could not handle the result.
+/// As for [`apply`].
 pub fn apply_in_cluster<T: MetadataRead>(
     tables: &T,
     command: &Command,

@@ -118,7 +118,7 @@ pub(crate) fn limit_tree<T: MetadataRead>(
             return Err(too_deep(Kind::Invalid));
         }
         put(txn, Account::Tree(ino), &QuotaUsage { parent: around, ..QuotaUsage::default() });
-        if (txn.is_upgraded)() && crate::upstream::subtree(&txn.tables, ino, COUNTED_AT_ONCE_MAX)?.is_none() {
+        if crate::upstream::subtree(&txn.tables, ino, COUNTED_AT_ONCE_MAX)?.is_none() {
             txn.put_inode(Inode { tree: ino, ..dir });
             counting::begin(txn, ino);
         } else {

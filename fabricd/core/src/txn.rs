@@ -33,6 +33,7 @@ pub(crate) struct Txn<'a, T> {
     /// True if this command may exceed quotas. Its usage is still counted.
     pub(crate) ignores_quotas: bool,
     /// Returns false while a machine may still run the previous release.
+    #[expect(dead_code, reason = "no command needs cluster version 4 yet")]
     pub(crate) is_upgraded: &'a dyn Fn() -> bool,
 }
 
@@ -79,12 +80,5 @@ impl<T> Txn<'_, T> {
     /// still counts as a reference to its stripe.
     pub(crate) fn is_in_snapshot(&self, birth: Seq) -> bool {
         self.state.snapshot.is_some_and(|newest| birth <= newest)
-    }
-}
-
-impl<T> Txn<'_, T> {
-    /// Refuses a feature that a machine of the previous release could not handle.
-    pub(crate) fn require_upgrade(&self, feature: &str) -> Result<()> {
-        if (self.is_upgraded)() { Ok(()) } else { Err(kos_types::release::not_upgraded(feature)) }
     }
 }

@@ -89,10 +89,10 @@ impl LeaderHandle {
     }
 
     /// Raises a cluster version at which this release does not serve. Only a majority must answer. The absent
-    /// machines need a newer release than 0.1.0 when they return.
+    /// machines need release 0.3.0 or later when they return.
     ///
     /// # Errors
-    /// `Unsupported` if a machine is running release 0.1.0; `TimedOut` if there is no quorum.
+    /// `Unsupported` if a machine is running an older release; `TimedOut` if there is no quorum.
     pub fn raise_to_minimum(&self) -> Result<()> {
         let Some(state) = self.cluster_state().filter(|state| state.version < CLUSTER_VERSION_MIN) else {
             return Ok(());
@@ -102,10 +102,12 @@ impl LeaderHandle {
         {
             return Err(too_old(node.name()));
         }
-        self.0.record_versions(
-            state.current_machines().map(|(node, _)| (node, CLUSTER_VERSION_MIN)).collect(),
-        )?;
-        self.0.raft().propose(&ClusterEntry::Raise { version: CLUSTER_VERSION_MIN }, COMMIT_TIMEOUT)
+        // The cluster state accepts only one step at a time.
+        for version in state.version + 1..=CLUSTER_VERSION_MIN {
+            self.0.record_versions(state.current_machines().map(|(node, _)| (node, version)).collect())?;
+            self.0.raft().propose(&ClusterEntry::Raise { version }, COMMIT_TIMEOUT)?;
+        }
+        Ok(())
     }
 
     /// Raises the cluster version now. Does nothing if the cluster already has the newest version.
@@ -142,7 +144,9 @@ impl ReplicaInner {
     pub(crate) fn poll_versions(&self, cluster_state: &ClusterState) {
         let mut versions = lock(&self.versions);
         let is_due = versions.polled.is_none_or(|polled| polled.elapsed() >= POLL_PERIOD);
-        if cluster_state.version >= VERSION || versions.is_polling || !is_due {
+        // Below the minimum, `raise_to_minimum` records the versions.
+        if !(CLUSTER_VERSION_MIN..VERSION).contains(&cluster_state.version) || versions.is_polling || !is_due
+        {
             return;
         }
         let inner = self.queues.inner();
@@ -206,6 +210,13 @@ impl ReplicaInner {
             }
         }
         Ok(())
+    }
+
+    /// Returns the version that this machine states when it is polled. A leader of release 0.3.0 cannot finalize an
+    /// upgrade from version 2 while a machine states a version that is two ahead of the cluster's.
+    pub(crate) fn stated_version(&self) -> u32 {
+        let is_behind = self.cluster_state().is_some_and(|state| state.version < CLUSTER_VERSION_MIN);
+        if is_behind { CLUSTER_VERSION_MIN } else { VERSION }
     }
 
     /// Returns the newest version that a machine supports, or `None` if the machine does not answer.

@@ -174,7 +174,7 @@ fn write_key(machines: &mut [TestMachine], not: Option<usize>, key: u64) -> usiz
 }
 
 fn cluster(count: u16, switch: &Arc<Switch>) -> Vec<TestMachine> {
-    cluster_of_version(2, count, switch)
+    cluster_of_version(3, count, switch)
 }
 
 fn cluster_of_version(speaks: u32, count: u16, switch: &Arc<Switch>) -> Vec<TestMachine> {
@@ -337,17 +337,17 @@ fn version_rises_only_when_all_machines_and_mounts_support_it() {
     let first = leader(&mut machines, None);
     let (lead, absent) = (machines[first].leader_handle(), machines[(first + 1) % 3].node);
     let version = || lead.cluster_state().expect("a record").version;
-    wait("the week to start", || lead.pending_upgrade().expect("version 2").seconds_left.is_some());
-    lead.set_oldest_mount(2);
-    assert_eq!(lead.finalize_upgrade().map_err(|e| e.kind()), Err(Kind::Busy));
+    wait("the week to start", || lead.pending_upgrade().expect("version 3").seconds_left.is_some());
     lead.set_oldest_mount(3);
+    assert_eq!(lead.finalize_upgrade().map_err(|e| e.kind()), Err(Kind::Busy));
+    lead.set_oldest_mount(4);
     lock(&switch.cut_off).insert(absent);
     let refused = lead.finalize_upgrade().expect_err("a machine does not answer");
     assert!(refused.step().contains(&absent.name()), "{refused}");
-    assert_eq!(version(), 2);
+    assert_eq!(version(), 3);
     lock(&switch.cut_off).clear();
     wait("the upgrade to finish", || lead.finalize_upgrade().is_ok());
-    wait("version 3", || version() == 3);
+    wait("version 4", || version() == 4);
     assert_eq!(lead.pending_upgrade(), None);
 }
 
@@ -360,7 +360,7 @@ fn majority_raises_version_1_and_the_absent_machine_catches_up() {
     lock(&switch.cut_off).insert(absent.node);
     wait("the new version", || lead.raise_to_minimum().is_ok());
     lock(&switch.cut_off).clear();
-    wait("the absent machine", || absent.replica().cluster_state().is_some_and(|state| state.version == 2));
+    wait("the absent machine", || absent.replica().cluster_state().is_some_and(|state| state.version == 3));
 }
 
 #[test]

@@ -15,7 +15,7 @@ pub const DATA_BYTES_MAX: usize = STRIPE_BYTES_MAX + 2 * BLOCK_BYTES;
 pub const PORT: u16 = 7660;
 /// The version of the mount protocol that this client supports. The mount protocol and the cluster use the
 /// same version numbers. This is therefore also the newest cluster version that the client supports.
-pub const MOUNT_VERSION: u32 = 3;
+pub const MOUNT_VERSION: u32 = 4;
 /// The maximum number of client mounts per metadata server. The daemon's embedded mount does not count.
 pub const MOUNTS_MAX: usize = 1000;
 /// The maximum number of connections per metadata server. It is the sum of:

@@ -12,7 +12,7 @@ use kos_rpc::{
     cluster_files,
 };
 use kos_types::state_files::METADATA_DIR;
-use kos_types::{Error, Kind, NodeId, Result};
+use kos_types::{Error, Kind, NodeId, Result, release};
 
 use super::verdict::{LegacyReplica, PeerReport};
 use crate::metadata::epochs::Epochs;
@@ -55,18 +55,24 @@ fn ask_peers<T: Send>(
     }))
 }
 
-/// Fails if one of the members is running release 0.1.0.
+/// Fails if one of the members is running a release before 0.3.0.
 pub(super) fn refuse_old_peers(state: &Path, members: &[MemberEntry]) -> Result<()> {
-    let answers = ask_peers(state, members, |client| client.version(ENLIST_TIMEOUT))?.into_iter();
-    answers.filter_map(|(_, answer)| answer.err()).find(|e| e.kind() == Kind::Unsupported).map_or(Ok(()), Err)
+    let answers = ask_peers(state, members, |client| client.version(ENLIST_TIMEOUT))?;
+    let is_old = |answer: &Result<String>| match answer {
+        Ok(version) => release::is_too_old(version),
+        Err(e) => e.kind() == Kind::Unsupported,
+    };
+    answers
+        .iter()
+        .find(|(_, answer)| is_old(answer))
+        .map_or(Ok(()), |(node, _)| Err(release::too_old(node.name())))
 }
 
-/// Fails if this machine's cluster is at version 1, and another member is running release 0.1.0.
+/// Fails if this machine's cluster still admits a release before 0.3.0, and another member is running one.
 pub(crate) fn refuse_old_cluster(state: &Path) -> Result<()> {
     // The replica reports and repairs an unreadable Raft state when it starts.
     let stored = kos_replication::read_cluster_state(&state.join(cluster_files::REPLICA_DIR)).ok().flatten();
-    let Some(cluster) = stored.filter(|cluster| cluster.version < kos_types::release::CLUSTER_VERSION_MIN)
-    else {
+    let Some(cluster) = stored.filter(|cluster| cluster.version < release::CLUSTER_VERSION_MIN) else {
         return Ok(());
     };
     let members = cluster.current_machines().filter_map(|(node, machine)| {

@@ -141,10 +141,6 @@ fn change(mount: &Path, owner: &Owner, args: &Quota) -> Outcome<()> {
     changed.map_err(|error| match error {
         Errno::PERM => refused(&format!("only root can change quotas; try: {}", sudo_command())),
         Errno::INVAL if *owner == Owner::User(0) => refused("root cannot have a quota"),
-        Errno::AGAIN => refused(
-            "a quota on more than 100,000 entries needs kosfs 0.3.0 on all machines; \
-             run `kos upgrade --finish`",
-        ),
         Errno::INVAL => refused("the daemon rejected it; sys/events under the mount has the reason"),
         _ => refused(&std::io::Error::from(error).to_string()),
     })

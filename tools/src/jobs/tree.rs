@@ -137,12 +137,7 @@ impl JobHandle {
             }
             Err(e)
         });
-        result.map_err(|e| match e.kind() {
-            ErrorKind::Unsupported => {
-                Failure::new(kos_types::release::not_upgraded("this command").step().to_owned())
-            }
-            _ => Failure::io("write to", &path, &e),
-        })
+        result.map_err(|e| Failure::io("write to", &path, &e))
     }
 }
 

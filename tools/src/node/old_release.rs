@@ -1,47 +1,43 @@
-//! Keeps `kos upgrade` from starting this release beside release 0.1.0.
+//! Keeps `kos upgrade` from starting this release beside a release before 0.3.0.
 
 use std::fs;
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use kos_types::release::{CLUSTER_VERSION_MIN, too_old};
+use kos_types::release::{CLUSTER_VERSION_MIN, is_too_old, too_old};
 use serde_json::{Map, Value};
 
 use crate::cli::{Failure, Outcome};
 use crate::node::data_dir::DataDir;
 use crate::node::status;
 use crate::process::daemon;
-use crate::process::mount_servers::{self, MountServer};
+use crate::process::mount_servers::MountServer;
 
-/// Fails if a process of release 0.1.0 uses this machine's kosfs, or if the cluster still admits that release.
+/// `mount.kosfs` does not print its version, but only release 0.2.0 has these words in its help.
+const OLD_MOUNT_HELP: &str = "at least one must respond";
+
+/// Fails if a process of an older release uses this machine's kosfs, or if the cluster still admits such a release.
 /// Supervisors do not count, because their protocol has not changed.
 pub(super) fn refuse(node: &DataDir, mount: Option<&Path>) -> Outcome<()> {
     let refusal = |why: &str| Err(Failure::new(format!("nothing was changed: {why}")));
     let failed = |error| Failure::io("find the processes of", &node.path, &error);
     for (pid, role) in daemon::serving(node).map_err(failed)? {
-        if ask(pid, &["--version"])?.is_some_and(|answer| answer.stdout.starts_with(b"fabricd 0.1.")) {
+        let version = ask(pid, &["--version"])?.map(|answer| answer.stdout).unwrap_or_default();
+        if String::from_utf8_lossy(&version).strip_prefix("fabricd ").is_some_and(is_too_old) {
             return refusal(too_old(format_args!("the {role} (pid {pid})")).step());
         }
     }
     for server in MountServer::all(node).map_err(failed)? {
-        if ask(server.pid, &["--takes", "losses"])?.is_some_and(|answer| answer.status.code() == Some(1)) {
+        let help = ask(server.pid, &["--help"])?.map(|answer| answer.stdout).unwrap_or_default();
+        if String::from_utf8_lossy(&help).contains(OLD_MOUNT_HELP) {
             return refusal(&format!(
-                "the mount at {} runs kosfs 0.1.0; unmount it first",
+                "the mount at {} runs kosfs 0.2.0; unmount it first",
                 server.dir.display()
             ));
         }
     }
-    let Some(mount) = mount else { return Ok(()) };
-    if let Some(pid) = mount_servers::pids().map_err(failed)?.find(|&pid| is_old_srun(pid, mount)) {
-        return refusal(&format!(
-            "a job uses the srun of kosfs 0.1.0 (pid {pid}); cancel it, or wait until it ends"
-        ));
-    }
-    if status::try_read_cluster(mount).is_some_and(|status| has_old_cluster_version(&status)) {
-        return refusal("the upgrade from 0.1.0 to 0.2.0 is not finished; first run: kos upgrade --finish");
-    }
-    Ok(())
+    let obstacle = mount.and_then(status::try_read_cluster).and_then(|status| cluster_obstacle(&status));
+    obstacle.map_or(Ok(()), |why| refusal(&why))
 }
 
 /// Runs the executable of a process. Returns `None` if the process has exited or belongs to another user, who
@@ -58,23 +54,17 @@ fn ask(pid: i32, args: &[&str]) -> Outcome<Option<Output>> {
     }
 }
 
-/// Whether bash is running the mount's `srun` for a job that began under release 0.1.0. It reads the script as it
-/// goes, so the script must not change.
-fn is_old_srun(pid: i32, mount: &Path) -> bool {
-    let has = |file: &str, prefix: &[u8]| {
-        let words = fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
-        words.split(|byte| *byte == 0).any(|word| word.starts_with(prefix))
-    };
-    has("cmdline", mount.join("bin/srun").as_os_str().as_bytes())
-        && has("environ", b"KOS_JOB_ID=")
-        && !has("environ", b"KOS_SRUN=")
-}
-
-/// A leader of release 0.2.0 states no version, and reports a pending upgrade only at version 1.
-fn has_old_cluster_version(status: &Map<String, Value>) -> bool {
-    status
-        .get("upgrade")
-        .is_some_and(|upgrade| upgrade["version"].as_u64() < Some(CLUSTER_VERSION_MIN.into()))
+/// Says why the cluster with this status cannot take a machine of this release.
+fn cluster_obstacle(status: &Map<String, Value>) -> Option<String> {
+    // A leader of release 0.2.0 reports no pending upgrade at version 2, but it lists the releases of the nodes.
+    let mut nodes = status.get("nodes").and_then(Value::as_array).into_iter().flatten();
+    if let Some(node) =
+        nodes.find(|node| node["state"] == "up" && node["version"].as_str().is_some_and(is_too_old))
+    {
+        return Some(too_old(format_args!("node-{}", node["id"])).step().to_owned());
+    }
+    (status.get("upgrade")?["version"].as_u64() < Some(CLUSTER_VERSION_MIN.into()))
+        .then(|| "the upgrade to 0.3.0 is not finished; first run: kos upgrade --finish".to_owned())
 }
 
 #[cfg(test)]
@@ -82,9 +72,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_unfinished_upgrade_from_version_1_is_refused() {
-        let is_old = |json| has_old_cluster_version(&serde_json::from_str(json).expect("JSON"));
-        assert!(is_old(r#"{"upgrade": {"older": []}}"#));
-        assert!(!is_old(r#"{"upgrade": {"version": 2}}"#) && !is_old("{}"));
+    fn only_a_cluster_below_version_3_is_refused() {
+        let is_old = |json| cluster_obstacle(&serde_json::from_str(json).expect("JSON")).is_some();
+        assert!(is_old(r#"{"upgrade": {"older": []}}"#) && is_old(r#"{"upgrade": {"version": 2}}"#));
+        assert!(is_old(r#"{"nodes": [{"id": 1, "state": "up", "version": "0.2.0+4a0ff05c"}]}"#));
+        assert!(!is_old(r#"{"nodes": [{"id": 1, "state": "up", "version": "0.3.0"}]}"#));
+        assert!(!is_old(r#"{"upgrade": {"version": 3}}"#) && !is_old("{}"));
     }
 }

@@ -105,19 +105,6 @@ pub struct Remote {
     pub exclude: Vec<String>,
 }
 
-impl Remote {
-    /// Whether release 0.2.0 cannot parse this value.
-    #[must_use]
-    pub fn needs_version_3(&self) -> bool {
-        let is_new =
-            |hub: &HubAddress| !matches!(hub.kind, "models" | "datasets") || !hub.readings[0].1.is_empty();
-        self.addressing.is_some()
-            || self.payer.is_some()
-            || !self.exclude.is_empty()
-            || matches!(&self.address, RemoteAddress::Hub(hub) if is_new(hub))
-    }
-}
-
 /// Whether `url` is an HTTP or HTTPS URL without credentials. Credentials are rejected because the URL is
 /// stored in an extended attribute that other users can read.
 fn is_endpoint(url: &str) -> bool {

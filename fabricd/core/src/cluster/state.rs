@@ -14,7 +14,7 @@ use super::ClusterEntry;
 
 /// The newest cluster protocol version that this binary supports. The binary also supports the previous
 /// version.
-pub const VERSION: u32 = 3;
+pub const VERSION: u32 = 4;
 /// The maximum number of machines in a cluster.
 const MACHINES_MAX: usize = 64;
 const FULL: &str = "the cluster already has the maximum of 64 machines";

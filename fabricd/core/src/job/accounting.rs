@@ -92,7 +92,6 @@ pub(super) fn charge_attempt<T: MetadataRead>(
 }
 
 pub(super) fn charge_gpus<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, usage: GpuUsage) -> Result<Job> {
-    txn.require_upgrade("measuring GPUs")?;
     let job = read::job(&txn.tables, id)?;
     let had =
         GpuUsage::decode(&crate::read::own_xattr(&txn.tables, job.dir, GpuUsage::XATTR)?.unwrap_or_default());

@@ -175,11 +175,9 @@ pub(crate) fn resolve_backlog<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<(
 }
 
 fn resolve<T: MetadataRead>(txn: &mut Txn<'_, T>, mut ends: Vec<(JobId, JobState)>) -> Result<()> {
-    // A leader of the previous release would not continue the work.
-    let mut left = if (txn.is_upgraded)() { RESOLVED_MAX } else { usize::MAX };
+    let mut left = RESOLVED_MAX;
     while let Some((id, end)) = ends.pop() {
-        let (mut found, key) =
-            (waiters(txn, id, left.saturating_add(1))?, keys::backlog(keys::BACKLOG_JOBS, id.0));
+        let (mut found, key) = (waiters(txn, id, left + 1)?, keys::backlog(keys::BACKLOG_JOBS, id.0));
         // If the job is in the backlog, the recorded outcome holds, even if the job is being removed.
         if found.is_empty() || txn.tables.get(&key)?.is_some() {
             continue;

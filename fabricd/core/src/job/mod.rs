@@ -106,13 +106,7 @@ pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &JobOp) -> Result<R
         JobOp::ChargeGpus(id, usage) => accounting::charge_gpus(txn, *id, *usage)?,
         JobOp::Quarantine(id) => lifecycle::quarantine(txn, *id)?,
         JobOp::Policy(text) => {
-            let policy = sched::SchedulingPolicy::parse(text)?;
-            if policy.idle_ms.is_some() || policy.registry.is_some() {
-                txn.require_upgrade("`idle` or `registry`")?;
-            }
-            if policy.signed_code.is_some() {
-                txn.require_upgrade("`signed_code`")?;
-            }
+            sched::SchedulingPolicy::parse(text)?;
             txn.tables.put(keys::POLICY.to_vec(), text.clone().into_bytes());
             return Ok(Reply::Done);
         }

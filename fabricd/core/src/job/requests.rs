@@ -42,7 +42,6 @@ pub(super) fn move_tasks<T: MetadataRead>(
     index: Option<u32>,
     grace_secs: u32,
 ) -> Result<Job> {
-    txn.require_upgrade("moving a job")?;
     let spec = read::spec(&txn.tables, &read::job(&txn.tables, id)?)?;
     if !spec.restart {
         return Err(Error::new(Kind::Invalid, "cannot move a job that must not be restarted"));
@@ -52,7 +51,6 @@ pub(super) fn move_tasks<T: MetadataRead>(
 }
 
 pub(super) fn enter<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, index: u32) -> Result<Job> {
-    txn.require_upgrade("entering a job")?;
     if read::task(&txn.tables, id, index)?.is_none_or(|task| task.state != JobState::Running || task.cancel) {
         return Err(Error::new(Kind::Invalid, format!("task {index} is not running")));
     }

@@ -143,7 +143,6 @@ fn apply_spec<T: MetadataRead>(
     (text, env): (&[u8], &[u8]),
 ) -> Result<()> {
     spec::check_bounds(spec)?;
-    spec::new_feature(spec).map_or(Ok(()), |feature| txn.require_upgrade(feature))?;
     job.name = spec.name.clone().map_or_else(|| printable(&job.file_name), String::into_bytes);
     job.pause |= spec.slurm.as_ref().is_some_and(|slurm| slurm.is_held);
     dependencies::register(txn, job, spec)?;

@@ -30,12 +30,6 @@ use crate::{MetadataRead, keys};
 /// Validates and stores a new `sched/quotas`.
 pub(crate) fn set_quotas<T: MetadataRead>(txn: &mut Txn<'_, T>, text: &str) -> Result<()> {
     let parsed = Quotas::parse(text)?;
-    if parsed.prices.is_some() {
-        txn.require_upgrade("[prices]")?;
-    }
-    if parsed.types().any(|name| parsed.memory_type(name).is_some()) {
-        txn.require_upgrade("`memory_type`")?;
-    }
     shares::assign_numbers(&mut txn.tables, &parsed)?;
     txn.tables.put(keys::QUOTAS.to_vec(), text.as_bytes().to_vec());
     Ok(())

@@ -48,9 +48,6 @@ pub(super) fn set<T: MetadataRead>(
 ) -> Result<()> {
     let invalid = |why: String| Error::new(Kind::Invalid, why);
     let parsed: Remote = remote.parse().map_err(invalid)?;
-    if parsed.needs_version_3() || direction == LinkDirection::Export && parsed.refresh.is_some() {
-        txn.require_upgrade("this address or option")?;
-    }
     let refresh_secs = parse_refresh(direction, parsed).map_err(invalid)?;
     let (dir, all) = (txn.live_dir(root)?, LinkRecord::all(&txn.tables)?);
     if dir.attr.uid != owner.uid {

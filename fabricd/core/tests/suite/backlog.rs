@@ -233,14 +233,14 @@ fn removing_an_unfinished_job_cancels_a_tree_of_dependents() {
 }
 
 #[test]
-fn no_backlog_is_left_before_the_upgrade_is_finished() {
+fn backlog_of_version_3_is_used_before_the_upgrade_is_finished() {
     let mut fs = with_dependents(|id| id - 1);
     fs.run_before_upgrade(Op::Job(JobOp::Cancel(FIRST))).expect("cancels");
-    assert_eq!((has_work(&fs), dependents_in(&fs, JobState::Cancelled)), (false, DEPENDENTS));
+    assert_backlog_leads_to(&mut fs, JobState::Cancelled);
 
     let (mut fs, ino) = large_directory(FILES);
     let mode = kos_types::XattrMode::Any;
     fs.run_before_upgrade(Op::SetXattr { ino, name: QUOTA.into(), value: b"bytes=1G".into(), mode })
         .expect("sets the quota");
-    assert_eq!((has_work(&fs), inodes(&fs, ino)), (false, FILES + 1));
+    assert!(has_work(&fs));
 }

@@ -2,7 +2,7 @@
 
 use kos_core::job::spec::{self, Spec};
 use kos_core::job::umask;
-use kos_types::{JobOp, Kind, Op, Submitter};
+use kos_types::{JobOp, Op, Submitter};
 
 use crate::job::{run, start, submit};
 
@@ -110,15 +110,6 @@ fn submitters_umask_is_stored_with_the_job() {
 }
 
 #[test]
-fn umask_key_is_refused_until_the_upgrade_is_finished() {
-    let mut fs = start();
-    let with_key = || Op::Job(submission("command: x\numask: 002", None));
-    let refused = fs.run_before_upgrade(with_key()).expect_err("too early");
-    assert!(
-        refused.kind() == Kind::Unsupported && refused.step().contains("kos upgrade --finish"),
-        "{refused}"
-    );
-    fs.run_before_upgrade(Op::Job(submission("command: x", Some(0o002))))
-        .expect("the submitter's umask needs no upgrade");
-    fs.run(with_key()).expect("accepted");
+fn umask_key_is_accepted_before_the_upgrade_is_finished() {
+    start().run_before_upgrade(Op::Job(submission("command: x\numask: 002", None))).expect("accepted");
 }

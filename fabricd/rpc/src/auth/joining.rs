@@ -225,10 +225,7 @@ pub const WORKER_PREFIX: &str = "worker-";
 /// # Errors
 /// As [`join`].
 pub fn announce_worker(host: &str, state: &Path) -> Result<String> {
-    match call_leader(host, state, &JoinRequest::Worker) {
-        Err(e) if e.kind() == Kind::Invalid => return Err(kos_types::release::not_upgraded("--only-jobs")),
-        answer => answer?,
-    };
+    call_leader(host, state, &JoinRequest::Worker)?;
     let fingerprint =
         u128::from_be_bytes(super::certificate::fingerprint(&Identity::load(state)?.chain()[0]));
     Ok(format!("{WORKER_PREFIX}{:08x}", fingerprint >> 96))

@@ -115,7 +115,7 @@ impl RunnerState {
 
     pub(super) fn store_gpu_usage(&mut self, job: JobId) -> Result<()> {
         let Some(usage) = self.watch.jobs.get(&job).map(|watched| watched.unstored) else { return Ok(()) };
-        if usage.measured_ms > 0 && self.node.is_upgraded() {
+        if usage.measured_ms > 0 {
             self.propose(JobOp::ChargeGpus(job, usage))?;
             self.watch
                 .jobs

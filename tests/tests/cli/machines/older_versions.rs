@@ -67,7 +67,7 @@ fn open_with_a_late_machine(name: &str) {
     let (machines, _switch) = restore(name);
     start_together(&machines[..2]);
     assert_intact(&machines[1], "before");
-    assert_eq!(machines[1].status()["upgrade"]["version"], 2, "version 3 needs all machines");
+    assert_eq!(machines[1].status()["upgrade"]["version"], 3, "version 4 needs all machines");
     machines[2].kos(&UP);
     await_three_replicas(&machines);
     machines[2].kos(&["upgrade", "--finish"]);

@@ -261,7 +261,6 @@ impl LinkTarget {
             ),
             Errno::INVAL => io::Error::other("this directory cannot be linked; see sys/events under the mount"),
             Errno::NOSPC => io::Error::other(format!("the disks are full, or there are already {} upstream and export directories, or {} upstream and cache directories", kos_types::upstream::LINKS_MAX, kos_types::limits::CACHE_DIRS_MAX)),
-Errno::OPNOTSUPP => io::Error::other("upgrade all machines, and run `kos upgrade --finish` first"),
             _ => errno.into(),
         })
     }

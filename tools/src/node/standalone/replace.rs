@@ -90,7 +90,6 @@ pub(crate) fn replace(node: &DataDir, without: SkipUnresponsive<'_>) -> Outcome<
     let program = daemon_binary()?;
     let version = version_of(&program)?;
     flush_all(node, run, without)?;
-    super::former_nodes::drain_and_stop(node, &run.mount)?;
     let log_end = node.log_end();
     node.set_upgrade_binary(&program).map_err(failed)?;
 

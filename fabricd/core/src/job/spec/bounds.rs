@@ -71,17 +71,3 @@ pub(crate) fn check_bounds(spec: &Spec) -> Result<()> {
     }
     Ok(())
 }
-
-/// Names a key of the job that release 0.2.0 does not know, if there is one.
-pub(crate) fn new_feature(spec: &Spec) -> Option<&'static str> {
-    let keys = [
-        ("`umask`", spec.umask.is_some()),
-        ("`bandwidth`", spec.net_mbit > 0),
-        ("`replace`", spec.replace.is_some()),
-        ("`idle`", spec.idle_secs.is_some()),
-        ("`stall`", spec.stall_secs.is_some()),
-        ("an image from a registry", spec.image.as_ref().is_some_and(|image| !image.starts_with('/'))),
-        ("a --container option", spec.slurm.as_ref().is_some_and(|slurm| slurm.container.is_used)),
-    ];
-    keys.into_iter().find_map(|(name, is_used)| is_used.then_some(name))
-}

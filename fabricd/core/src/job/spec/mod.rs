@@ -45,7 +45,7 @@ use kos_types::{Error, Kind, Result, limits, plain_text};
 
 pub use array::Array;
 pub use begin::Begin;
-pub(super) use bounds::{check_bounds, new_feature};
+pub(super) use bounds::check_bounds;
 pub use fields::Kubernetes;
 pub use fields::Ranks;
 pub use fields::Service;

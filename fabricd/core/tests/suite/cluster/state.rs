@@ -200,7 +200,7 @@ fn newer_encoding_is_rejected_with_upgrade_hint() {
         let refused = ClusterEntry::from_text(later).expect_err("unknown entries must be rejected");
         assert!(refused.kind() == Kind::Unsupported && refused.step().contains("kos upgrade"), "{refused}");
     }
-    let later = ClusterState::from_text(&RECORD.replace("version = 1", "version = 4")).expect_err("too new");
+    let later = ClusterState::from_text(&RECORD.replace("version = 1", "version = 5")).expect_err("too new");
     assert!(later.kind() == Kind::Unsupported && later.step().contains("kos upgrade"), "{later}");
     assert_eq!(ClusterState::from_text("id = ").map_err(|e| e.kind()), Err(Kind::Invalid));
 }
