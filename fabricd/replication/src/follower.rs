@@ -14,6 +14,7 @@ use kos_raft::{Raft, RaftPosition};
 use kos_types::state_files::CLUSTER_FILES;
 use kos_types::{Error, Kind, NodeId, Result, atomic_file, lock};
 
+use crate::large_change::{FRAME_BYTES_MAX, ReceivedParts};
 use crate::lineage::{ABANDONED, was_abandoned};
 use crate::messages::{Envelope, ReplicationMessage, ReplicationResponse, unpack};
 use crate::replica::{POLL_INTERVAL, RELEASE_TIMEOUT, ReplicaInner};
@@ -108,27 +109,13 @@ impl ReplicaInner {
             ReplicationMessage::Raft(message) => {
                 ReplicationResponse::Raft(self.raft().handle_message(&message)?)
             }
-            ReplicationMessage::Replicate { term, request } => {
-                // Execute the request. If this replica is then up to date, record the current time in the
-                // field `followed_at`.
-                //
-                // The variable `settled` is the sequence number that the replica must reach to be up to date.
-                // It identifies the last change that the leader may have acknowledged to a client. A leader
-                // that is not serving yet sends `u64::MAX`, so that no replica counts as up to date.
-                let settled = if let ReplicationRequest::Append { acknowledged: settled, .. } = request {
-                    settled
-                } else {
-                    u64::MAX
-                };
-                let outcome = self.execute_request(term, request, data, from)?;
-                if outcome.is_ok_and(|progress| progress.last.number >= settled && progress.last.term == term)
-                {
-                    lock(&self.state).followed_at = Some(kos_raft::now());
+            ReplicationMessage::Replicate { term, request } => self.follow(term, request, data, from)?,
+            ReplicationMessage::ReplicatePart { term, request, at, total } => {
+                let payload = lock(&self.parts).add((term, request.clone()), (at, total), data)?;
+                match payload {
+                    Some(payload) => self.follow(term, request, &payload, from)?,
+                    None => ReplicationResponse::Done,
                 }
-                outcome.map_or_else(
-                    |replaced| ReplicationResponse::Replaced(replaced.0),
-                    ReplicationResponse::Has,
-                )
             }
             ReplicationMessage::Fetch(after) => {
                 let (next, progress) = {
@@ -139,8 +126,12 @@ impl ReplicaInner {
                     return Ok((ReplicationResponse::Next(next, progress), Vec::new()));
                 };
                 let (data, upto) = self.replica_db()?.changes_after(after.number, last.number)?;
-                if upto == after.number && last != after {
+                let is_truncated = upto == after.number && last != after;
+                if is_truncated {
                     self.mark_log_truncated(after.number);
+                }
+                // A response has only one frame. If the resync is slow, the new leader hands over to this machine.
+                if is_truncated || data.len() > FRAME_BYTES_MAX {
                     let whole = ReplicationRequest::Resync(lock(&self.state).replica.history().clone());
                     return Ok((ReplicationResponse::Next(whole, progress), Vec::new()));
                 }
@@ -181,6 +172,33 @@ impl ReplicaInner {
             ReplicationMessage::ProbePeers(nodes) => ReplicationResponse::Reached(self.probe_peers(&nodes)),
         };
         Ok((response, Vec::new()))
+    }
+
+    /// Executes a request from the leader of `term`, and records the time if the replica is then up to date.
+    fn follow(
+        &self,
+        term: u64,
+        request: ReplicationRequest,
+        data: &[u8],
+        from: NodeId,
+    ) -> Result<ReplicationResponse> {
+        // A replica is up to date if it has the last change that the leader may have acknowledged to a client. A leader
+        // that is not serving yet sends `u64::MAX`, so that no replica counts as up to date.
+        let acknowledged = match request {
+            ReplicationRequest::Append { acknowledged, .. } => acknowledged,
+            _ => u64::MAX,
+        };
+        let is_change = request != ReplicationRequest::Sync;
+        let outcome = self.execute_request(term, request, data, from)?;
+        if is_change && outcome.is_ok() {
+            // Free the parts of any change that a leader did not finish sending.
+            *lock(&self.parts) = ReceivedParts::default();
+        }
+        if outcome.is_ok_and(|progress| progress.last.number >= acknowledged && progress.last.term == term) {
+            lock(&self.state).followed_at = Some(kos_raft::now());
+        }
+        Ok(outcome
+            .map_or_else(|replaced| ReplicationResponse::Replaced(replaced.0), ReplicationResponse::Has))
     }
 
     /// Builds a summary of this replica for another machine. A machine asks for the summary when it starts

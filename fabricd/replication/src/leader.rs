@@ -62,6 +62,9 @@ impl LeaderHandle {
     /// both must have the metadata. With more, the others must also be able to elect a leader.
     #[must_use]
     pub fn redundancy_problem(&self) -> Option<String> {
+        if let Some(node) = lock(&self.0.state).leader_of(self.1).and_then(|leader| leader.stalled().next()) {
+            return Some(stall_message(node));
+        }
         let state = self.cluster_state()?;
         let wanted = placement::replicas(&state, &BTreeSet::new(), &self.0.shards_only);
         let is_ready = |node: &&NodeId| **node == self.0.node_id || self.0.queues.has_cluster_files(**node);
@@ -209,6 +212,13 @@ impl ReplicationState {
     pub(crate) fn leader_of(&mut self, term: u64) -> Option<&mut LeaderStateMachine> {
         self.leader.as_mut().filter(|leader| leader.term() == term)
     }
+}
+
+fn stall_message(node: NodeId) -> String {
+    format!(
+        "the metadata replica on {} makes no progress, so kosfs resyncs it; see the log there",
+        node.name()
+    )
 }
 
 fn not_leader_error() -> Error {
@@ -498,7 +508,20 @@ impl ReplicaInner {
         }
     }
 
+    /// Logs the followers that have stalled although their machines are `answering`, and has them resynced.
+    fn check_progress(&self, term: u64, answering: &BTreeSet<NodeId>) {
+        let stalled = {
+            let ReplicationState { leader, replica, .. } = &mut *lock(&self.state);
+            let leader = leader.as_mut().filter(|leader| leader.term() == term);
+            leader.map(|leader| leader.check_progress(now(), replica, answering))
+        };
+        for node in stalled.into_iter().flatten() {
+            kos_types::log!("kos-replication: {}", stall_message(node));
+        }
+    }
+
     /// Runs the leader's periodic maintenance:
+    /// - Looks for followers that make no progress.
     /// - Updates which machines hold replicas, and which machines are Raft voters.
     /// - Considers transferring the leadership to another machine.
     /// - Asks the machines which cluster version they support.
@@ -522,6 +545,7 @@ impl ReplicaInner {
             *node == self.node_id || last_contact.get(node).is_some_and(|at| now <= at + missed)
         };
         let answering: BTreeSet<NodeId> = all.iter().copied().filter(answers).collect();
+        self.check_progress(term, &answering);
         let current = raft.voters();
         let (replicas, voters) = (
             placement::replicas(&cluster_state, &unreachable_for(REPLACE_REPLICA_AFTER), &self.shards_only),

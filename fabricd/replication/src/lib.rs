@@ -18,6 +18,7 @@ mod damage;
 mod digest;
 mod direct_send;
 mod follower;
+mod large_change;
 mod leader;
 mod lineage;
 mod messages;

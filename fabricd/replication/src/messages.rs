@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::summary::WireSummary;
 
-/// The maximum payload size of one message. There is one exception: a single change that is larger than this
-/// is sent whole, because changes are never split.
+/// The size at which the payload of a message is full. A single larger change gets a payload of its own, which
+/// `large_change` splits if it exceeds a frame.
 pub(crate) const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 
 /// A message together with the identity of its sender.
@@ -56,6 +56,14 @@ pub(crate) enum ReplicationMessage {
     StartDigest(u64),
     /// Requests that hash. The response is `Done` until the hash is complete.
     PollDigest(u64),
+    /// Like `Replicate`, but carries only the part at offset `at` of a payload of `total` bytes. The response is `Done`
+    /// until the last part. Release 0.3.0 rejects this message.
+    ReplicatePart {
+        term: u64,
+        request: ReplicationRequest,
+        at: usize,
+        total: usize,
+    },
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -10,12 +10,13 @@ use std::time::Duration;
 use kos_core::cluster::{LeaderEvent, LogPosition, ReplicationChannel, ReplicationRequest};
 use kos_types::{Error, Kind, NodeId, Result, lock};
 
+use crate::large_change::FRAME_BYTES_MAX;
 use crate::messages::{ReplicationMessage, ReplicationResponse};
 use crate::replica::{ReplicaInner, unexpected};
 
 /// The timeouts for a replica to append changes, and to sync them to disk.
 pub(crate) const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
-const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for a full resync of a replica.
 const RESYNC_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -210,8 +211,7 @@ impl ReplicaInner {
     }
 
     /// Sends `request` to a follower, together with any changes that the follower must append. Returns the
-    /// follower's status. Returns `None` if the follower knows a newer leader, or if the local log no longer
-    /// has the changes.
+    /// follower's status. Returns `None` if the follower knows a newer leader, or if it needs a resync.
     fn replicate_to(
         &self,
         node: NodeId,
@@ -231,6 +231,9 @@ impl ReplicaInner {
             ReplicationRequest::Append { .. } => {}
             ReplicationRequest::Resync(_) => limit = RESYNC_TIMEOUT,
             ReplicationRequest::Sync => limit = SYNC_TIMEOUT,
+        }
+        if data.len() > FRAME_BYTES_MAX {
+            return self.replicate_in_parts(node, term, &request, &data);
         }
         progress_in(self.call(node, ReplicationMessage::Replicate { term, request }, &data, limit)?.0)
     }

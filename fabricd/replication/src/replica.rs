@@ -127,6 +127,7 @@ pub(crate) struct ReplicaInner {
     roles: Mutex<Sender<ReplicaRole>>,
     /// The digest that the leader requested last, with its sequence number.
     pub(crate) digest: Mutex<Option<(u64, crate::PendingDigest)>>,
+    pub(crate) parts: Mutex<crate::large_change::ReceivedParts>,
 }
 
 /// This machine's metadata replica. It takes part in replication and elections until it is dropped.
@@ -200,6 +201,7 @@ impl Replica {
             found_no_better: AtomicBool::new(false),
             versions: Mutex::default(),
             digest: Mutex::default(),
+            parts: Mutex::default(),
             roles: Mutex::new(roles),
             dir,
         });

@@ -18,6 +18,12 @@ use rocksdb::{IteratorMode, Options, WriteBatch};
 use tempfile::TempDir;
 
 const LIMIT: Duration = Duration::from_secs(60);
+/// The largest payload that the real transport carries.
+const FRAME_BYTES: usize = (4 << 20) + 8192;
+/// The encodings of three kinds of message. The kind is the third byte, after the cluster's ID and the sender.
+const REPLICATE: u8 = 1;
+const CREATE_CHECKPOINT: u8 = 3;
+const REPLICATE_PART: u8 = 13;
 
 #[derive(Default)]
 struct Switch {
@@ -25,6 +31,12 @@ struct Switch {
     cut_off: Mutex<BTreeSet<NodeId>>,
     /// If set, the network delivers only the messages that the given thread sends.
     only_from: Mutex<Option<thread::ThreadId>>,
+    /// The machines that reject the parts of a large change, as release 0.3.0 does.
+    without_parts: Mutex<BTreeSet<NodeId>>,
+    /// The machines to which every change gets lost, although other messages arrive.
+    losing_changes: Mutex<BTreeSet<NodeId>>,
+    /// The machines that have started a resync.
+    resynced: Mutex<BTreeSet<NodeId>>,
 }
 
 struct TestTransport {
@@ -40,6 +52,19 @@ impl ReplicationTransport for TestTransport {
         data: &[u8],
         _limit: Duration,
     ) -> Result<(Vec<u8>, Vec<u8>)> {
+        match message[2] {
+            REPLICATE_PART if lock(&self.switch.without_parts).contains(&node) => {
+                return Err(Error::new(Kind::Invalid, "unknown message"));
+            }
+            REPLICATE if !data.is_empty() && lock(&self.switch.losing_changes).contains(&node) => {
+                return Err(Error::new(Kind::TimedOut, "the change is lost"));
+            }
+            CREATE_CHECKPOINT => drop(lock(&self.switch.resynced).insert(self.own)),
+            _ => {}
+        }
+        if data.len() > FRAME_BYTES {
+            return Err(Error::new(Kind::TimedOut, "the frame is too large"));
+        }
         let is_cut = |node: &NodeId| lock(&self.switch.cut_off).contains(node);
         let peer = lock(&self.switch.machines).get(&node).and_then(Weak::upgrade);
         let is_held = lock(&self.switch.only_from).is_some_and(|only| only != thread::current().id());
@@ -124,8 +149,12 @@ impl TestMachine {
 
     /// Writes `key` on this machine and waits for replication, as a client's request would.
     fn write_key(&self, key: u64) -> Result<()> {
+        self.write_value(key, b"value")
+    }
+
+    fn write_value(&self, key: u64, value: &[u8]) -> Result<()> {
         let mut batch = WriteBatch::default();
-        batch.put(key.to_be_bytes(), b"value");
+        batch.put(key.to_be_bytes(), value);
         let lead = self.leader_handle();
         let tables = lead.replica_db()?;
         let write = |batch| tables.db().write(batch).map_err(|e| Error::new(Kind::Io, e.to_string()));
@@ -328,6 +357,43 @@ fn leader_distinguishes_reboot_from_restart() {
     let [rebooted, restarted] = [rebooted, restarted].map(|nth| machines[nth].node);
     wait("reboot detection", || machines.iter().any(|machine| machine.replica().has_rebooted(rebooted)));
     assert!(machines.iter().all(|machine| !machine.replica().has_rebooted(restarted)));
+}
+
+#[test]
+fn large_change_is_sent_in_parts_and_an_old_follower_resyncs() {
+    let switch: Arc<Switch> = Arc::default();
+    let mut machines = cluster(3, &switch);
+    let first = leader(&mut machines, None);
+    let old = machines[(first + 1) % 3].node;
+    lock(&switch.without_parts).insert(old);
+    lock(&switch.resynced).clear();
+    let value: Vec<u8> = (0..9 << 20).map(|at: u32| (at % 251) as u8).collect();
+    wait("the large change", || machines[first].write_value(1000, &value).is_ok());
+    await_in_sync(&mut machines, 3);
+    for machine in &machines {
+        let stored = machine.replica().replica_db().expect("is open").db().get(1000_u64.to_be_bytes());
+        assert!(stored.expect("reads").as_ref() == Some(&value));
+    }
+    assert_eq!(*lock(&switch.resynced), [old].into());
+}
+
+#[test]
+fn follower_without_progress_is_named_and_resynced() {
+    let switch: Arc<Switch> = Arc::default();
+    let mut machines = cluster(3, &switch);
+    let first = leader(&mut machines, None);
+    let stuck = machines[(first + 1) % 3].node;
+    lock(&switch.losing_changes).insert(stuck);
+    // The resync waits for this lock, so the report stays until the test has seen it.
+    let resynced = lock(&switch.resynced);
+    write_key(&mut machines, None, 1000);
+    let problem = || machines[first].leader_handle().redundancy_problem().unwrap_or_default();
+    wait("the report", || problem().contains(&format!("{} makes no progress", stuck.name())));
+    drop(resynced);
+    await_in_sync(&mut machines, 3);
+    assert!(
+        !machines[first].leader_handle().redundancy_problem().unwrap_or_default().contains("no progress")
+    );
 }
 
 #[test]

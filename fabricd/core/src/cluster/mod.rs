@@ -57,6 +57,9 @@ const OVERDUE_AFTER: u64 = 250 * MS;
 /// A replica leaves the in-sync set once its responses have been overdue for this long in total. With this
 /// value, a dead machine delays clients by at most three seconds, and a slow machine by at most five.
 const REPLICA_DELAY_MAX: u64 = 2000 * MS;
+/// A follower that lacks changes is resynced if it makes no progress for this long while its machine answers. The time
+/// allows for several requests that time out.
+const REPLICA_STALL_TIMEOUT: u64 = 20_000 * MS;
 /// How long a new leader normally waits for all in-sync replicas to respond. It waits because one of them may
 /// have newer changes.
 ///

@@ -59,9 +59,9 @@ impl LeaderStateMachine {
     }
 
     fn should_be_in_sync(&self, node: NodeId, peer: &ReplicaTracker, local: &ReplicaStateMachine) -> bool {
-        let Some(progress) =
-            peer.progress.filter(|progress| local.can_catch_up_from(progress.last) && !peer.is_slow())
-        else {
+        let Some(progress) = peer.progress.filter(|progress| {
+            local.can_catch_up_from(progress.last) && !peer.is_slow() && !peer.stall.needs_resync
+        }) else {
             return false;
         };
         if !self.in_sync.contains(&node) {

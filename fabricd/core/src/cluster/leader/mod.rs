@@ -16,10 +16,12 @@
 //! - `takeover` handles changes of leader.
 //! - `in_sync` maintains the in-sync set.
 //! - `peer` tracks each replica.
+//! - `stalls` finds the followers that make no progress.
 
 mod event;
 mod in_sync;
 mod peer;
+mod stalls;
 mod takeover;
 
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -249,6 +251,9 @@ impl LeaderStateMachine {
                 && let Some(request) = peer.next_request(now, local, acknowledged, awaited.contains(&node))
             {
                 peer.on_request(now, ReplicationChannel::Changes);
+                if matches!(request, ReplicationRequest::Resync(_)) {
+                    peer.stall.on_resync_sent();
+                }
                 effects.push(LeaderEffect::Send(node, request));
             }
             if self.is_serving && peer.start_sync_if_due(now, is_sync_awaited) {

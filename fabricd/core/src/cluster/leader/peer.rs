@@ -3,6 +3,7 @@
 use kos_types::FailureTimeout;
 
 use super::ReplicationChannel;
+use super::stalls::Stall;
 use crate::cluster::{
     OVERDUE_AFTER, REPLICA_DELAY_MAX, REPLICA_PROBE_INTERVAL, REPLICA_SYNC_INTERVAL, ReplicaProgress,
     ReplicaStateMachine, ReplicationRequest,
@@ -32,6 +33,7 @@ pub(super) struct ReplicaTracker {
     /// lowest score. The score rises each time this replica is offered the leadership. It also rises when
     /// another machine is found to reach more of the cluster.
     pub(super) transfer_offers: u32,
+    pub(super) stall: Stall,
 }
 
 /// The state of the requests on one channel to a replica.
@@ -55,6 +57,9 @@ impl ReplicaTracker {
 
     /// Records the replica's response and the progress that it reports.
     pub(super) fn on_response(&mut self, now: u64, channel: ReplicationChannel, progress: ReplicaProgress) {
+        if self.progress.is_none_or(|before| before.last != progress.last) {
+            self.stall = Stall::default();
+        }
         (self.progress, self.last_response) = (Some(progress), now);
         self.channels[channel as usize] = ChannelState::default();
         if progress.synced >= progress.last.number {
@@ -106,6 +111,7 @@ impl ReplicaTracker {
     pub(super) fn is_nearly_caught_up(&self, local: &ReplicaStateMachine) -> bool {
         let end = local.progress().last.number;
         self.delay == 0
+            && !self.stall.needs_resync
             && self.progress.is_some_and(|progress| {
                 progress.is_up_to_date
                     && !progress.is_stopping
@@ -135,6 +141,9 @@ impl ReplicaTracker {
     ) -> Option<ReplicationRequest> {
         if self.is_busy(ReplicationChannel::Changes) {
             return None;
+        }
+        if self.stall.needs_resync {
+            return (!is_awaited).then(|| ReplicationRequest::Resync(local.history().clone()));
         }
         let Some(progress) = self.progress else {
             return Some(local.catch_up_request(local.progress().last, acknowledged));
