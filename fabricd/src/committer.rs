@@ -4,18 +4,19 @@
 //! The committer collects the commands of concurrent callers into a group. `kos_core` computes the group's
 //! changes. The committer writes them to the metadata store before it starts the next group.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kos_core::upstream::LinkRecord;
-use kos_core::{MetadataRead, Overlay, keys, read};
+use kos_core::{MetadataRead, Overlay, backlog, keys, read, truncation};
 use kos_store::fault;
 use kos_types::limits::{INLINE_BYTES_MAX, INLINE_COMMIT_MAX};
 use kos_types::upstream::UpstreamOp;
 use kos_types::{
-    Command, Error, ExtentPut, Ino, JobChange, Kind, NodeId, Op, Origin, Pin, Placement, Policy, Recode,
-    Reply, Result, SessionId, Share, StripeId, Time, lock,
+    Command, Error, ExtentPut, FileKind, Ino, JobChange, Kind, NodeId, Op, Origin, Pin, Placement, Policy,
+    Recode, Reply, Result, SessionId, Share, StripeId, Time, lock,
 };
 
 use crate::counters::Counters;
@@ -97,6 +98,11 @@ pub(crate) struct NodeState {
     pub(crate) metadata: Arc<MetadataHealth>,
 }
 
+/// A group of commands is closed when its changes reach this size, so that followers can receive and write it quickly.
+const BATCH_BYTES: usize = 1 << 20;
+/// How long the caller of a truncation or rename works off what the command has left in the backlog. The backlog's
+/// thread does the rest. The time is well below that for which a mount waits for a response.
+const FINISH_TIME_MAX: Duration = Duration::from_secs(10);
 /// How often a pinned write makes room for itself. Concurrent writers can take the room that it has just made.
 const EVICTIONS_MAX: u32 = 16;
 /// No further eviction starts after this time, so that the write ends before the mount stops waiting for it.
@@ -153,13 +159,23 @@ impl NodeState {
         done.unwrap_or_else(|e| vec![Err(e); count])
     }
 
-    /// Applies a group of commands to the local metadata store, in a single database write. A separate write
-    /// for each command would be costly: one write takes about as long as computing one command's changes.
+    /// Applies a group of commands to the local metadata store, in as few database writes as [`BATCH_BYTES`] allows.
+    /// A separate write for each command would be costly: one write takes about as long as computing one command's
+    /// changes.
     fn apply_locally(&self, group: Vec<Proposal>) -> Vec<Result<Reply>> {
+        let (mut group, mut replies) = (VecDeque::from(group), Vec::new());
+        while !group.is_empty() {
+            replies.extend(self.apply_batch(&mut group));
+        }
+        replies
+    }
+
+    /// Takes commands from the front of `group`, and applies them in one database write.
+    fn apply_batch(&self, group: &mut VecDeque<Proposal>) -> Vec<Result<Reply>> {
         // Refuse the commands if an earlier database write has timed out and is still pending. That write
         // could yet complete, and change the records that these commands read.
         if let Err(e) = self.db.check() {
-            return vec![Err(e); group.len()];
+            return group.drain(..).map(|_| Err(e.clone())).collect();
         }
         let by = if group.iter().all(|p| p.op.effects().may_block) {
             WriteThread::Caller
@@ -167,8 +183,10 @@ impl NodeState {
             WriteThread::DiskQueue
         };
         let mut tables = Overlay::new(&*self.db);
-        let mut index = Vec::new();
-        let run = |Proposal { origin, op, index: own, placed }| {
+        let (mut index, mut ran, mut bytes) = (Vec::new(), Vec::new(), 0);
+        while (bytes < BATCH_BYTES || awaits_contents(&ran, group))
+            && let Some(Proposal { origin, op, index: own, placed }) = group.pop_front()
+        {
             // Read the clock while holding the commit lock. Timestamps then follow the commit order, unless
             // the clock is set back.
             let command = Command { now: now(), origin, op, placements: placed };
@@ -179,13 +197,15 @@ impl NodeState {
                 self.policy_guard().admit(&tables, &command.op, &applied.changes)?;
                 // A retried command that was already applied returns its stored reply and has no changes.
                 let changed = !applied.changes.is_empty();
+                let changes = applied.changes.iter().chain(own.iter().map(|(key, value)| (key, value)));
+                bytes +=
+                    changes.map(|(key, value)| key.len() + value.as_ref().map_or(0, Vec::len)).sum::<usize>();
                 tables.merge(applied.changes);
                 index.extend(own);
                 Ok((applied.reply, changed))
             });
-            (command.op, reply)
-        };
-        let ran: Vec<_> = group.into_iter().map(run).collect();
+            ran.push((command.op, reply));
+        }
         let changes = tables.into_changes();
         let jobs = ChangedJobs::records_in(&changes);
         let files = ChangedFiles::affected_by(&changes);
@@ -396,7 +416,11 @@ impl NodeState {
             Ok(durable)
         };
         let durable: Vec<Result<DurableStripes>> = ops.into_iter().map(take).collect();
-        let mut replies = self.apply(group).into_iter();
+        let may_leave_work: Vec<bool> = group.iter().map(|proposal| may_leave_work(&proposal.op)).collect();
+        let finish = |(reply, may_leave_work): (Result<Reply>, bool)| {
+            reply.map(|reply| if may_leave_work { self.finish(reply) } else { reply })
+        };
+        let mut replies = self.apply(group).into_iter().zip(may_leave_work).map(finish);
         let end = |durable: Result<DurableStripes>| {
             let durable = durable?;
             let reply = replies.next().unwrap_or_else(missing_reply);
@@ -404,6 +428,41 @@ impl NodeState {
             reply
         };
         durable.into_iter().map(end).collect()
+    }
+
+    /// Works off what a truncation or rename has left in the backlog, so that its caller then sees exact usage. Other
+    /// commands run between the steps. Returns the command's `reply`, brought up to date.
+    fn finish(&self, mut reply: Reply) -> Reply {
+        let (db, began) = (&*self.db, Instant::now());
+        let work_off = |is_left: &dyn Fn() -> Result<bool>| {
+            while began.elapsed() < FINISH_TIME_MAX && is_left()? {
+                self.propose(Op::WorkOffBacklog)?;
+            }
+            Ok(())
+        };
+        let mut finish = || -> Result<()> {
+            match &mut reply {
+                Reply::Attr(attr) if truncation::is_unfinished(db, attr.ino)? => {
+                    work_off(&|| truncation::is_unfinished(db, attr.ino))?;
+                    attr.bytes = read::inode(db, attr.ino)?.attr.bytes;
+                }
+                Reply::Renamed { moved, .. }
+                    if moved.kind == FileKind::Dir
+                        && db.get(&keys::backlog(keys::BACKLOG_DIRS, moved.ino.0))?.is_some() =>
+                {
+                    work_off(&|| backlog::has_work(db, keys::BACKLOG_DIRS))?;
+                }
+                _ => {}
+            }
+            Ok(())
+        };
+        // The command itself has succeeded.
+        if let Err(e) = finish() {
+            kos_types::log!(
+                "fabricd: cannot finish a truncation or rename: {e}; it continues in the background"
+            );
+        }
+        reply
     }
 
     /// Moves a commit's file data into a new stripe, because the metadata store has no room for that data.
@@ -481,6 +540,23 @@ impl NodeState {
             Err(_) => self.stripes.discard(durable),
         }
     }
+}
+
+/// Whether `op` is a truncation or a move to another directory, which can leave work in the backlog.
+fn may_leave_work(op: &Op) -> bool {
+    match op {
+        Op::SetAttr { set, .. } => set.size.is_some(),
+        Op::Rename { parent, new_parent, .. } => parent != new_parent,
+        _ => false,
+    }
+}
+
+/// Whether one of the commands that `ran` has created a file whose contents are in the `rest` of the group. Both
+/// belong in one batch, so that a crash cannot leave a closed file empty.
+fn awaits_contents<R>(ran: &[(Op, R)], rest: &VecDeque<Proposal>) -> bool {
+    let is_created =
+        |ino| ran.iter().any(|(op, _)| matches!(op, Op::CreateDeferred(create) if create.ino == ino));
+    rest.iter().any(|proposal| matches!(proposal.op, Op::Commit { ino, .. } if is_created(ino)))
 }
 
 /// Whether `op` carries the inline contents of a file that `earlier` creates, and whose writer was already told of success.

@@ -4,7 +4,7 @@
 use kos_types::Result;
 
 use crate::txn::Txn;
-use crate::{MetadataRead, job, keys, quota};
+use crate::{MetadataRead, job, keys, quota, truncation};
 
 /// Whether there is work under the key prefix `table`, such as [`keys::BACKLOG`].
 ///
@@ -18,6 +18,8 @@ pub(crate) fn work_off<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<()> {
     txn.ignores_quotas = true;
     if has_work(&txn.tables, keys::BACKLOG_JOBS)? {
         job::resolve_backlog(txn)
+    } else if has_work(&txn.tables, keys::BACKLOG_TRUNCATIONS)? {
+        truncation::work_off(txn)
     } else {
         quota::count_backlog(txn)
     }

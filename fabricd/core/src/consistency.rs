@@ -224,7 +224,9 @@ impl<T: MetadataRead> Checker<'_, T> {
             let off = keys::field(&key, 9);
             self.require(off >= end, ino, || format!("the extent at {off} overlaps the one before it"))?;
             (end, bytes) = (off.saturating_add(extent.len), bytes.saturating_add(extent.len));
-            let fits = attr.kind == FileKind::File && extent.len > 0 && end <= attr.size;
+            let fits = attr.kind == FileKind::File
+                && extent.len > 0
+                && (end <= attr.size || crate::truncation::is_unfinished(self.tables, ino)?);
             self.require(fits, ino, || format!("the extent at {off} is empty or outside the file"))?;
             self.count_reference(ino, &extent)?;
         }

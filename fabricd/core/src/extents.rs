@@ -12,10 +12,15 @@ use kos_types::{
 
 use crate::record::{ExtentLocation, ExtentRecord, Inode, Stripe};
 use crate::txn::{CommandEffect, Txn};
-use crate::{MetadataRead, SnapshotView, keys, read};
+use crate::{MetadataRead, SnapshotView, keys, read, truncation};
 
 /// The number of extents fetched per scan, which bounds the memory needed for a large file.
 const SCAN_BATCH: usize = 1024;
+/// The maximum number of extents that one step of a deletion or truncation removes. A file can have millions, and a
+/// long command blocks all others. Each extent adds about 100 bytes to the batch.
+const REMOVED_MAX: usize = 8192;
+/// The maximum number of inline bytes that such a step copies to the history for snapshots.
+const PRESERVED_BYTES_MAX: u64 = 1 << 20;
 
 fn writable_file<T: MetadataRead>(txn: &Txn<'_, T>, ino: Ino) -> Result<Inode> {
     let inode = txn.inode(ino)?;
@@ -75,6 +80,9 @@ pub(crate) fn commit<T: MetadataRead>(
     if size_min > FILE_BYTES_MAX {
         return Err(Error::new(Kind::TooLarge, "commit: invalid file size"));
     }
+    let ends = extents.iter().map(|put| put.off.saturating_add(put.len));
+    let inline_ends = inline.iter().map(|(off, bytes)| off.saturating_add(bytes.len() as u64));
+    truncation::prepare_growth(txn, &mut inode, ends.chain(inline_ends).fold(size_min, u64::max))?;
     for &stripe in stripes {
         register_stripe(txn, stripe)?;
     }
@@ -384,6 +392,7 @@ pub(crate) fn clone<T: MetadataRead>(
         // bytes.
         return Ok(inode.attr);
     }
+    truncation::prepare_growth(txn, &mut inode, to_end)?;
     inode.attr.bytes -= unmap_range(txn, to, to_off, to_end)?;
     let mut next = from_off;
     loop {
@@ -423,6 +432,30 @@ pub(crate) fn share_range<T: MetadataRead>(
         next += record.len;
     }
     Ok(())
+}
+
+/// Returns the offset at which one command must stop removing the file's extents from `from` on, or `None` if it can
+/// remove them all.
+pub(crate) fn removal_limit<T: MetadataRead>(
+    txn: &Txn<'_, T>,
+    inode: &Inode,
+    from: u64,
+) -> Result<Option<u64>> {
+    // Each extent holds at least one byte, so a small file needs no search.
+    if inode.attr.bytes <= REMOVED_MAX as u64 {
+        return Ok(None);
+    }
+    let (found, mut preserved) =
+        (read::starting(&txn.tables, inode.attr.ino, from, u64::MAX, REMOVED_MAX + 1)?, 0);
+    for (count, (off, record)) in found.into_iter().enumerate() {
+        if count == REMOVED_MAX || preserved >= PRESERVED_BYTES_MAX {
+            return Ok(Some(off));
+        }
+        if matches!(record.location, ExtentLocation::Inline(_)) && txn.is_in_snapshot(record.birth) {
+            preserved += record.len;
+        }
+    }
+    Ok(None)
 }
 
 /// Unmaps `off..end` of a file, splitting extents that cross either boundary. Returns the number of bytes

@@ -407,6 +407,8 @@ pub const BACKLOG: &[u8] = b"B";
 pub const BACKLOG_JOBS: &[u8] = b"Bj";
 /// `Bq | directory`: the entries after the stored position do not count against the directory's quota yet.
 pub const BACKLOG_DIRS: &[u8] = b"Bq";
+/// `Bt | file`: the file was truncated, and may still have extents beyond both its size and the stored offset.
+pub const BACKLOG_TRUNCATIONS: &[u8] = b"Bt";
 
 #[must_use]
 pub fn backlog(table: &[u8], number: u64) -> Vec<u8> {

@@ -52,6 +52,7 @@ mod session;
 pub mod settings;
 mod snapshot_usage;
 mod snapshot_view;
+pub mod truncation;
 mod txn;
 
 pub mod upstream;

@@ -2,7 +2,8 @@
 //! with everything below it.
 //!
 //! Each command updates the inodes and the usage counters in one atomic write. The counters are therefore exact,
-//! except while `counting` works through a large directory that has just received a quota.
+//! except while `counting` works through a large directory that has just received a quota, or has just moved to
+//! another quota.
 
 mod counting;
 
@@ -32,7 +33,7 @@ pub const USER_QUOTA: &[u8] = b"trusted.kos.quota.uid.";
 pub(crate) const PREFIX: &[u8] = b"trusted.kos.";
 /// The maximum number of directory entries that one command may move from one directory quota to another.
 const WALK_MAX: usize = 100_000;
-/// A new quota on a directory with more entries than this is counted in the background.
+/// A directory with more entries than this is counted through the backlog when it gets a quota or moves to another one.
 const COUNTED_AT_ONCE_MAX: usize = 10_000;
 /// Parses `bytes=N inodes=N` into `(bytes, inodes)`. Numbers may end in K, M, G or T. An omitted limit is
 /// `u64::MAX`.
@@ -122,7 +123,8 @@ pub(crate) fn limit_tree<T: MetadataRead>(
             txn.put_inode(Inode { tree: ino, ..dir });
             counting::begin(txn, ino);
         } else {
-            retag(txn, ino, around, ino)?;
+            let moved = walk(txn, ino, around, ino)?;
+            retag(txn, moved, ino)?;
         }
     }
     let mut record = usage(&txn.tables, Account::Tree(ino))?.unwrap_or_default();
@@ -165,30 +167,70 @@ fn put<T: MetadataRead>(txn: &mut Txn<'_, T>, account: Account, usage: &QuotaUsa
     }
 }
 
-/// Makes the inode `top` and everything below it count against a different directory quota. `from` is the
-/// directory that has the old quota, and `to` is the directory that has the new quota.
-///
-/// A subdirectory that has its own quota keeps that quota. Its usage also counts against the new quota.
-fn retag<T: MetadataRead>(txn: &mut Txn<'_, T>, top: Ino, from: Ino, to: Ino) -> Result<()> {
+/// What moves from one directory quota to another.
+#[derive(Default)]
+struct Moved {
+    inodes: BTreeMap<Ino, Inode>,
+    /// The subdirectories that have their own quota. Each keeps its quota, whose usage also counts against the new one.
+    nested: Vec<Ino>,
+}
+
+/// Makes everything in `moved` count against the quota of the directory `to`.
+fn retag<T: MetadataRead>(txn: &mut Txn<'_, T>, moved: Moved, to: Ino) -> Result<()> {
+    for inode in moved.inodes.into_values() {
+        txn.put_inode(Inode { tree: to, ..inode });
+    }
+    moved.nested.into_iter().try_for_each(|dir| reparent(txn, dir, to))
+}
+
+/// Fails if a quota that encloses `to` but not `from` has no room for `moved`.
+fn check_room<T: MetadataRead>(tables: &T, moved: &Moved, from: Ino, to: Ino) -> Result<()> {
+    let mut bytes = moved.inodes.values().fold(0_u64, |sum, inode| sum.saturating_add(inode.attr.bytes));
+    let mut inodes = moved.inodes.len() as u64;
+    for &dir in &moved.nested {
+        let own = usage(tables, Account::Tree(dir))?.unwrap_or_default();
+        (bytes, inodes) = (bytes.saturating_add(own.bytes), inodes + own.inodes);
+    }
+    let (mut left, mut entered) = (Vec::new(), Vec::new());
+    trees(tables, from, &mut left)?;
+    trees(tables, to, &mut entered)?;
+    for account in entered.into_iter().filter(|account| !left.contains(account)) {
+        let used = usage(tables, account)?.unwrap_or_default();
+        if bytes > used.bytes_max.saturating_sub(used.bytes)
+            || inodes > used.inodes_max.saturating_sub(used.inodes)
+        {
+            return Err(exceeded(account));
+        }
+    }
+    Ok(())
+}
+
+fn exceeded(account: Account) -> Error {
+    Error::new(Kind::QuotaExceeded, format!("the quota of {account:?} is exceeded"))
+}
+
+/// Lists what must change so that the inode `top` and everything below it count against a different directory quota.
+/// `from` is the directory that has the old quota, and `to` is the directory that has the new quota.
+fn walk<T: MetadataRead>(txn: &Txn<'_, T>, top: Ino, from: Ino, to: Ino) -> Result<Moved> {
+    let mut moved = Moved::default();
     let mut left = WALK_MAX;
     let mut found = vec![top];
     // For each hard-linked file, the number of its links that the walk has not found yet.
     let mut linked = BTreeMap::<Ino, u32>::new();
     while let Some(ino) = found.pop() {
-        let mut inode = txn.inode(ino)?;
+        let inode = txn.inode(ino)?;
         let is_dir = inode.attr.kind == FileKind::Dir;
         if !is_dir && inode.attr.nlink > 1 {
             *linked.entry(ino).or_insert(inode.attr.nlink) -= 1;
         }
         if inode.tree == ino && ino != to {
-            reparent(txn, ino, to)?;
+            moved.nested.push(ino);
             continue;
         }
         if inode.tree != from {
             continue;
         }
-        inode.tree = to;
-        txn.put_inode(inode);
+        moved.inodes.insert(ino, inode);
         if !is_dir {
             continue;
         }
@@ -215,7 +257,7 @@ fn retag<T: MetadataRead>(txn: &mut Txn<'_, T>, top: Ino, from: Ino, to: Ino) ->
             "quota: a file has hard links both inside and outside the directory",
         ));
     }
-    Ok(())
+    Ok(moved)
 }
 
 /// Moves a nested directory quota under a different outer quota. The parameter `dir` is the directory that
@@ -245,7 +287,15 @@ fn reparent<T: MetadataRead>(txn: &mut Txn<'_, T>, dir: Ino, to: Ino) -> Result<
 
 /// Updates the quota accounting when an inode is renamed into the directory `parent`. From then on, the inode
 /// counts against the same directory quota as `parent`.
-pub(crate) fn move_into<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, parent: Ino) -> Result<()> {
+///
+/// If `may_defer` is true, the entries of a large directory move through the backlog. An exchange cannot do that,
+/// because only the difference between its two directories must fit into a quota.
+pub(crate) fn move_into<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    ino: Ino,
+    parent: Ino,
+    may_defer: bool,
+) -> Result<()> {
     let (inode, dir) = (txn.inode(ino)?, txn.inode(parent)?);
     cache_dir::check_boundary(&inode, &dir)?;
     let to = dir.tree;
@@ -276,13 +326,18 @@ pub(crate) fn move_into<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, parent:
     if is_tree {
         return reparent(txn, ino, to);
     }
-    retag(txn, ino, from, to).map_err(|e| match e.kind() {
+    let moved = walk(txn, ino, from, to).map_err(|e| match e.kind() {
         // Report `EXDEV`, the error for a rename across filesystems. mv(1) then falls back to copying.
         Kind::Busy => {
             Error::new(Kind::CrossDevice, "rename: the directory is too large to move to another quota")
         }
         _ => e,
-    })
+    })?;
+    if !may_defer || moved.inodes.len() <= COUNTED_AT_ONCE_MAX {
+        return retag(txn, moved, to);
+    }
+    check_room(&txn.tables, &moved, from, to)?;
+    counting::count_inode(txn, inode, to)
 }
 
 /// Updates the quota usage for every inode that the command has changed. An inode counts against its owner's
@@ -344,7 +399,7 @@ fn charge_one<T: MetadataRead>(txn: &mut Txn<'_, T>, account: Account, charge: C
     let over = charge.bytes > 0 && record.bytes > record.bytes_max && !is_cache()?
         || charge.inodes > 0 && record.inodes > record.inodes_max;
     if over && !is_root && !txn.ignores_quotas {
-        return Err(Error::new(Kind::QuotaExceeded, format!("the quota of {account:?} is exceeded")));
+        return Err(exceeded(account));
     }
     if record.inodes == 0 && matches!(account, Account::Tree(_)) {
         // Delete the quota's record. Its inode count is zero, which means that the directory itself has been

@@ -33,7 +33,6 @@ pub(crate) struct Txn<'a, T> {
     /// True if this command may exceed quotas. Its usage is still counted.
     pub(crate) ignores_quotas: bool,
     /// Returns false while a machine may still run the previous release.
-    #[expect(dead_code, reason = "no command needs cluster version 4 yet")]
     pub(crate) is_upgraded: &'a dyn Fn() -> bool,
 }
 

@@ -16,7 +16,7 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
         let mut pause = PERIOD;
         while stop.sleep(pause) {
             pause = step(&node).unwrap_or_else(|e| {
-                kos_types::log!("fabricd: cannot count a quota or update dependent jobs: {e}; retrying");
+                kos_types::log!("fabricd: cannot count a quota, finish a truncation or update dependent jobs: {e}; retrying");
                 10 * PERIOD
             });
         }

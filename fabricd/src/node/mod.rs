@@ -10,6 +10,8 @@
 
 mod accounts;
 mod admin;
+#[cfg(test)]
+mod batch_tests;
 mod cache_dirs;
 mod cluster;
 #[cfg(test)]

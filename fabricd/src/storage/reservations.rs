@@ -180,6 +180,7 @@ impl Reservations {
     pub(crate) fn applied(&self, op: &Op, reply: &Reply) {
         let one = match (op, reply) {
             (Op::SetXattr { name, .. } | Op::RemoveXattr { name, .. }, _) if xattr::is_quota(name) => None,
+            (Op::WorkOffBacklog, _) => None,
             (Op::SetAttr { ino, set }, _) if set.uid.is_some() => Some(*ino),
             (Op::Rename { parent, new_parent, .. }, Reply::Renamed { moved, .. }) if parent != new_parent => {
                 (moved.kind != FileKind::Dir).then_some(moved.ino)

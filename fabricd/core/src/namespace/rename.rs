@@ -59,7 +59,7 @@ fn replace<T: MetadataRead>(
     (from, source, mut moved): (Name<'_>, Dentry, Inode),
     (to, target): (Name<'_>, Option<(Dentry, Inode)>),
 ) -> Result<Reply> {
-    quota::move_into(txn, source.ino, to.0)?;
+    quota::move_into(txn, source.ino, to.0, true)?;
     moved.tree = txn.inode(source.ino)?.tree;
     let is_dir = moved.attr.kind == FileKind::Dir;
     let mut subdirs_to = i32::from(is_dir);
@@ -99,8 +99,8 @@ fn exchange<T: MetadataRead>(
     if other.attr.kind == FileKind::Dir && is_inside(txn, from.0, target.ino)? {
         return Err(Error::new(Kind::Invalid, "rename: into itself"));
     }
-    quota::move_into(txn, source.ino, to.0)?;
-    quota::move_into(txn, target.ino, from.0)?;
+    quota::move_into(txn, source.ino, to.0, false)?;
+    quota::move_into(txn, target.ino, from.0, false)?;
     moved.tree = txn.inode(source.ino)?.tree;
     other.tree = txn.inode(target.ino)?.tree;
     delete_entry(txn, from.0, from.1, source);

@@ -6,7 +6,7 @@ use super::create::libc_mode::{GROUP_EXEC, SETGID, SETUID};
 use super::flags;
 use crate::acl::{self, Acl};
 use crate::txn::Txn;
-use crate::{MetadataRead, extents, read};
+use crate::{MetadataRead, extents, read, truncation};
 
 pub(crate) fn set_attr<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, set: &SetAttr) -> Result<Attr> {
     let mut inode = txn.inode(ino)?;
@@ -22,10 +22,7 @@ pub(crate) fn set_attr<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, set: &Se
             return Err(Error::new(Kind::TooLarge, "truncate"));
         }
         extents::check_seal(&inode)?;
-        // Remove all extents beyond the new size. This also runs when the file grows. It should then find
-        // nothing to remove, but the search is cheap.
-        inode.attr.bytes -= extents::unmap_range(txn, ino, size.size, u64::MAX)?;
-        inode.attr.size = size.size;
+        truncation::set_size(txn, &mut inode, size.size)?;
         inode.attr.mtime = now;
     }
     let attr = &mut inode.attr;

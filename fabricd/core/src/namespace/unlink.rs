@@ -56,10 +56,6 @@ pub(crate) fn remove_dir<T: MetadataRead>(
     drop_link(txn, inode)
 }
 
-/// The maximum number of extents that one command deletes. A file can have millions, and a long command
-/// blocks all others.
-const EXTENTS_MAX: usize = 8192;
-
 /// Deletes an inode that has no name and is no longer open. One call deletes only a limited number of
 /// extents. For a file with many extents, repeat the call until the inode is gone.
 pub(crate) fn reap<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino) -> Result<()> {
@@ -67,15 +63,10 @@ pub(crate) fn reap<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino) -> Result<()
         return Ok(());
     }
     let mut inode = txn.inode(ino)?;
-    // Check whether the file has too many extents to delete in one command. Skip this check for a small file.
-    // Each extent holds at least one byte, so a file cannot have more extents than bytes.
-    if inode.attr.bytes > EXTENTS_MAX as u64 {
-        let found = read::starting(&txn.tables, ino, 0, u64::MAX, EXTENTS_MAX + 1)?;
-        if let Some(&(next, _)) = found.get(EXTENTS_MAX) {
-            inode.attr.bytes -= extents::unmap_range(txn, ino, 0, next)?;
-            txn.put_inode(inode);
-            return Ok(());
-        }
+    if let Some(next) = extents::removal_limit(txn, &inode, 0)? {
+        inode.attr.bytes -= extents::unmap_range(txn, ino, 0, next)?;
+        txn.put_inode(inode);
+        return Ok(());
     }
     // Most files have one extent, which the exact range finds without a search.
     if inode.attr.bytes > 0 && extents::unmap_range(txn, ino, 0, inode.attr.size)? < inode.attr.bytes {

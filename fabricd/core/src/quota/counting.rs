@@ -1,4 +1,4 @@
-//! Counts a large directory for its new quota, a few entries in each command.
+//! Counts a large directory for its new quota or the quota to which it has moved, a few entries in each command.
 //!
 //! An entry belongs to the quota tree of its directory, unless the directory is in the backlog or the entry has hard links
 //! in another tree. Counting a subdirectory puts that subdirectory into the backlog.

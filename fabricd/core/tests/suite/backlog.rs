@@ -69,6 +69,30 @@ fn quota_on_more_than_100_000_files_is_counted_in_steps_and_enforced() {
 }
 
 #[test]
+fn large_directory_moves_between_quotas_in_steps() {
+    let (mut fs, team) = large_directory(FILES);
+    let nested = fs.create(team, "nested", FileKind::Dir);
+    set_quota(&mut fs, nested, "bytes=1G");
+    let [first, second] = ["first", "second"].map(|name| fs.create(ROOT, name, FileKind::Dir));
+    set_quota(&mut fs, first, &format!("inodes={}", FILES + 2));
+    set_quota(&mut fs, second, &format!("inodes={}", FILES + 3));
+    let refused = fs.rename((ROOT, "team"), (first, "team"), RenameMode::Replace);
+    assert_eq!(refused.map_err(|e| e.kind()), Err(Kind::QuotaExceeded));
+    set_quota(&mut fs, first, "bytes=1G");
+    for (from, to) in [(ROOT, first), (first, second), (second, ROOT)] {
+        rename(&mut fs, (from, "team"), (to, "team"));
+        assert!(has_work(&fs));
+        step(&mut fs);
+        assert_eq!(invariants::violations(&fs.tables), [""; 0]);
+        finish(&mut fs);
+        for dir in [first, second] {
+            assert_eq!(inodes(&fs, dir), if dir == to { FILES + 3 } else { 1 });
+        }
+    }
+    invariants::check(&fs.tables);
+}
+
+#[test]
 fn count_follows_renames_and_deletions() {
     let (mut fs, team) = large_directory(FILES);
     let sub = fs.create(team, "sub", FileKind::Dir);

@@ -63,6 +63,63 @@ fn size(fs: &mut Fs, ino: Ino, size: u64) {
     fs.attr_of(Op::SetAttr { ino, set });
 }
 
+fn is_truncating(fs: &Fs, ino: Ino) -> bool {
+    kos_core::truncation::is_unfinished(&fs.tables, ino).expect("reads")
+}
+
+/// Checks the file's map against the `wanted` one before and after each step of the backlog.
+fn finish_truncation(fs: &mut Fs, ino: Ino, wanted: &[Extent]) {
+    for _ in 0..3 {
+        invariants::check(&fs.tables);
+        assert_eq!(map(fs, ino, 0, 4 * EXTENTS), wanted);
+        fs.run(Op::WorkOffBacklog).expect("a step");
+    }
+    assert!(!is_truncating(fs, ino));
+}
+
+#[test]
+fn truncation_in_steps_matches_one_at_once_whatever_follows() {
+    let far = 2 * EXTENTS - 100;
+    let changes: [&dyn Fn(&mut Fs, Ino); 7] = [
+        &|_, _| (),
+        &|fs, ino| size(fs, ino, far),
+        &|fs, ino| size(fs, ino, 1),
+        &|fs, ino| drop(fs.inline(ino, &[(far + 1, b"new")]).expect("writes")),
+        &|fs, ino| drop(fs.commit(ino, StripeId(999), 5, &[(far, 5, 0)]).expect("writes")),
+        &|fs, ino| drop(fs.attr_of(Op::Clone { from: ino, from_off: 0, to: ino, to_off: far, len: 5 })),
+        &|fs, _| drop(fs.run(Op::TakeSnapshot { name: b"during".into() }).expect("a snapshot")),
+    ];
+    for change in changes {
+        let [(mut fs, ino), (at_once, _)] = [true, false].map(|is_upgraded| {
+            let mut fs = Fs::new();
+            let ino = comb(&mut fs, "comb", 2);
+            let set = SetAttr { size: Some(SetSize { size: 9 }), ..SetAttr::default() };
+            let op = Op::SetAttr { ino, set };
+            if is_upgraded { fs.run(op) } else { fs.run_before_upgrade(op) }.expect("truncates");
+            assert_eq!(is_truncating(&fs, ino), is_upgraded);
+            change(&mut fs, ino);
+            (fs, ino)
+        });
+        finish_truncation(&mut fs, ino, &map(&at_once, ino, 0, 4 * EXTENTS));
+        let bytes = |fs: &Fs| read::inode(&fs.tables, ino).expect("exists").attr.bytes;
+        assert_eq!(bytes(&fs), bytes(&at_once));
+    }
+}
+
+#[test]
+fn file_can_be_deleted_during_its_truncation() {
+    let mut fs = Fs::new();
+    let ino = comb(&mut fs, "comb", 2);
+    size(&mut fs, ino, 0);
+    fs.unlink(ROOT, "comb").expect("unlink");
+    for op in [Op::Reap { ino }, Op::WorkOffBacklog] {
+        assert!(is_truncating(&fs, ino));
+        fs.run(op).expect("succeeds");
+        invariants::check(&fs.tables);
+    }
+    assert!(!is_truncating(&fs, ino));
+}
+
 #[test]
 fn large_file_is_reaped_in_parts() {
     let mut fs = Fs::new();
@@ -149,6 +206,7 @@ fn many_extents_are_cut_shared_and_dropped() {
     assert_eq!(freed, [StripeId(STRIPE.0 + to.0)]);
     invariants::check(&fs.tables);
     size(&mut fs, from, 0);
+    fs.run(Op::WorkOffBacklog).expect("a step");
     assert_eq!(fs.freed, [StripeId(STRIPE.0 + from.0)]);
     invariants::check(&fs.tables);
 }

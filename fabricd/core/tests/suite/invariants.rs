@@ -30,6 +30,8 @@ struct DecodedMetadata {
     births: Vec<Seq>,
     usage: BTreeMap<Account, QuotaUsage>,
     tombstones: BTreeSet<StripeId>,
+    /// The files whose truncation is in the backlog.
+    truncating: BTreeSet<Ino>,
     snapshots: Vec<SnapshotRecord>,
     /// The old record versions that are kept for snapshots. Each item is `(commit that wrote it, commit that
     /// replaced it, referenced stripe)`.
@@ -83,6 +85,9 @@ impl DecodedMetadata {
             }
             b'Y' if key.starts_with(keys::AUDIT) => assert!(kos_core::admin::audit_line(value).is_some()),
             // The job tables are checked in job.rs.
+            b'B' if key.starts_with(keys::BACKLOG_TRUNCATIONS) => {
+                self.truncating.insert(Ino(keys::field(key, 2)));
+            }
             b'B' | b'J' | b'W' | b'Y' | b'Z' => (),
             b'X' => drop(self.with_xattrs.insert(ino)),
             b'Q' => {
@@ -209,7 +214,11 @@ impl DecodedMetadata {
             assert!(*off >= *end, "{ino:?}: {extent:?} at {off} overlaps the one before");
             *end = off + extent.len;
             *bytes += extent.len;
-            assert!(*end <= inode.attr.size, "{ino:?}: {extent:?} at {off}, size {}", inode.attr.size);
+            assert!(
+                *end <= inode.attr.size || self.truncating.contains(ino),
+                "{ino:?}: {extent:?} at {off}, size {}",
+                inode.attr.size
+            );
         }
         for (.., stripe) in &self.history {
             if let Some(stripe) = stripe {
