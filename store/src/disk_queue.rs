@@ -335,6 +335,12 @@ impl Drop for DiskQueue {
 }
 
 impl<T> PendingIo<T> {
+    /// Whether the request has completed, so that waiting for it would not block.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        matches!(*lock(&self.slot.result), IoOutcome::Ready(_))
+    }
+
     /// Waits for the result until the deadline `until`.
     ///
     /// # Errors

@@ -16,6 +16,7 @@
 //! - `segment_log` manages its segments.
 //! - `group_sync` batches its syncs.
 //! - `disk_queue` runs its I/O with timeouts.
+//! - `probe` decides whether its disk has failed.
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
 mod buffer_pool;
@@ -26,6 +27,7 @@ mod group_sync;
 mod latency;
 mod limits;
 mod location;
+pub mod probe;
 mod segment;
 mod segment_log;
 mod shard_dir;

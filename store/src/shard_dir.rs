@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use kos_types::{Error, Kind, Result, make_dir};
@@ -13,7 +13,7 @@ use rustix::io::Errno;
 
 use crate::disk_queue::{DiskQueues, PendingIo};
 use crate::segment_log::{SegmentInventory, SegmentLog};
-use crate::{Location, segment};
+use crate::{Location, lock, probe, segment};
 
 /// The file that is locked while the store is open. It also records the shard directory's number.
 const LOCK: &str = "lock";
@@ -38,6 +38,40 @@ pub(crate) struct ShardDir {
     pub(crate) queues: Option<DiskQueues>,
     /// The ranges that were kept at startup although the caller's index did not list them.
     pub(crate) retained: Vec<Location>,
+    pub(crate) prober: Arc<Prober>,
+    /// True if the directory was open, and was closed because its disk failed.
+    pub(crate) is_closed: bool,
+}
+
+/// Probes one shard directory, and remembers the latest result.
+#[derive(Debug)]
+pub(crate) struct Prober {
+    dir: PathBuf,
+    failure: Mutex<Option<Error>>,
+}
+
+impl Prober {
+    fn new(dir: &Path) -> Arc<Self> {
+        Arc::new(Self { dir: dir.to_owned(), failure: Mutex::default() })
+    }
+
+    pub(crate) fn run(&self) {
+        let failure = probe::check(&self.dir).err();
+        *lock(&self.failure) = failure;
+    }
+
+    /// Passes on the result of an I/O request. After an I/O error, first finds out whether the whole disk has failed.
+    pub(crate) fn examine<T>(&self, result: Result<T>) -> Result<T> {
+        if result.as_ref().is_err_and(|e| e.kind() == Kind::Io) && self.failure().is_none() {
+            self.run();
+        }
+        result
+    }
+
+    /// Returns the error of the latest probe, if it failed.
+    pub(crate) fn failure(&self) -> Option<Error> {
+        lock(&self.failure).clone()
+    }
 }
 
 /// A shard directory that has been locked and listed. Dropping this releases the lock.
@@ -142,24 +176,43 @@ impl ClaimedShardDir {
             Ok(log) => Ok(Arc::new(log)),
             Err(e) => Err(Error::new(Kind::Io, format!("shard directory {} failed: {e}", dir.display()))),
         };
-        ShardDir { dir, log, queues, retained }
+        ShardDir { prober: Prober::new(&dir), dir, log, queues, retained, is_closed: false }
     }
 }
 
 impl ShardDir {
+    /// Returns the replacement for a directory whose disk has failed. It has no open files.
+    pub(crate) fn closed(&self, number: usize, why: Error) -> Self {
+        Self {
+            dir: self.dir.clone(),
+            log: Err(why),
+            queues: Some(DiskQueues::new(&number.to_string())),
+            retained: Vec::new(),
+            prober: Arc::clone(&self.prober),
+            is_closed: true,
+        }
+    }
+
     /// Returns the directory's segments if the directory is usable.
     ///
     /// # Errors
     /// `Io` if it could not be opened; `TimedOut` while its disk is stalled.
     pub(crate) fn usable_log(&self) -> Result<&Arc<SegmentLog>> {
-        self.queues.as_ref().map_or(Ok(()), DiskQueues::check)?;
+        self.open_queues().map_or(Ok(()), DiskQueues::check)?;
         self.log.as_ref().map_err(Clone::clone)
+    }
+
+    /// Returns the I/O threads of a directory that is not closed. A closed directory stays failed, even if its
+    /// disk stalls too.
+    pub(crate) fn open_queues(&self) -> Option<&DiskQueues> {
+        self.queues.as_ref().filter(|_| !self.is_closed)
     }
 
     /// Returns the reason why the directory accepts no appends, or `None` if it is healthy.
     pub(crate) fn failed(&self) -> Option<Error> {
         let with_path = |e: Error| Error::new(e.kind(), format!("{}: {e}", self.dir.display()));
-        self.usable_log().map_err(with_path).and_then(|log| log.check()).err()
+        let log = self.usable_log().and_then(|log| self.prober.failure().map_or(Ok(log), Err));
+        log.map_err(with_path).and_then(|log| log.check()).err()
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -9,9 +11,8 @@ use std::time::{Duration, Instant};
 use kos_types::{Error, Kind, Result, scaled_timeout};
 use rustix::fs::fstatvfs;
 
-use crate::Location;
 use crate::buffer_pool::BufferPool;
-use crate::disk_queue::DiskQueues;
+use crate::disk_queue::{DiskQueues, PendingIo};
 use crate::latency::DiskLatency;
 use crate::limits::{
     BUFFER_BYTES_MAX, BUFFERS, DISK_SYNC_TIMEOUT, DISK_WRITE_TIMEOUT, OPEN_TIMEOUT, READ_FDS_MAX,
@@ -19,6 +20,7 @@ use crate::limits::{
 };
 use crate::segment_log::{SegmentLog, SegmentUsage};
 use crate::shard_dir::{ClaimedShardDir, Medium, OpeningShardDir, ShardDir};
+use crate::{Location, segment};
 
 /// Stores shards in a set of numbered shard directories. All methods are safe to call concurrently.
 #[derive(Debug)]
@@ -73,9 +75,11 @@ pub struct Disk {
 pub struct ShardDirStatus {
     /// The shard directory's path.
     pub dir: PathBuf,
-    /// The reason why the directory accepts no appends: it could not be opened, a sync has failed, or its
-    /// disk is stalled.
+    /// The reason why the directory accepts no appends: it could not be opened, a sync or the latest probe has
+    /// failed, or its disk is stalled.
     pub failed: Option<Error>,
+    /// Whether the directory is open. The shards of any other directory count as missing.
+    pub is_open: bool,
     /// When the disk stalled, or `None` if it is responsive. A disk is stalled while a request has timed out
     /// and has not completed yet.
     pub stalled_since: Option<Instant>,
@@ -242,6 +246,37 @@ impl Store {
         true
     }
 
+    /// Starts a probe of a shard directory's disk. The result appears in [`Self::probe_failure`].
+    ///
+    /// # Errors
+    /// `TimedOut` if the disk is stalled, `Io` if the directory is not open, or `Busy`.
+    pub fn start_probe(&self, number: usize) -> Result<PendingIo<()>> {
+        let shard_dir = self.shard_dir(number)?;
+        shard_dir.usable_log()?;
+        let queues =
+            shard_dir.queues.as_ref().ok_or_else(|| Error::new(Kind::Invalid, "memory has no probes"))?;
+        let prober = Arc::clone(&shard_dir.prober);
+        queues.syncs.submit(move || prober.run(), drop)
+    }
+
+    /// Returns the error of a shard directory's latest probe, if that probe failed. Every I/O error causes a probe
+    /// before the caller sees the error.
+    #[must_use]
+    pub fn probe_failure(&self, number: usize) -> Option<Error> {
+        self.shard_dir(number).ok()?.prober.failure()
+    }
+
+    /// Gives up on a shard directory whose disk has failed, and closes its files so that the disk can be
+    /// unmounted. Its shards count as missing until the store is opened again.
+    pub fn close_failed(&self, number: usize, why: &Error) {
+        let mut shard_dirs = self.shard_dirs.write().unwrap_or_else(PoisonError::into_inner);
+        let open = shard_dirs.get_mut(&number).filter(|open| open.log.is_ok());
+        let replaced = open.map(|open| std::mem::replace(open, Arc::new(open.closed(number, why.clone()))));
+        // Closing a file can block, so release the lock first.
+        drop(shard_dirs);
+        drop(replaced);
+    }
+
     fn all(&self) -> Vec<(usize, Arc<ShardDir>)> {
         let shard_dirs = self.shard_dirs.read().unwrap_or_else(PoisonError::into_inner);
         shard_dirs.iter().map(|(number, shard_dir)| (*number, Arc::clone(shard_dir))).collect()
@@ -259,8 +294,9 @@ impl Store {
         let len = parts.iter().map(|part| part.len()).sum();
         let (log, mut bytes) = (Arc::clone(log), self.buffers.take_empty(len));
         parts.iter().for_each(|part| bytes.extend_from_slice(part));
+        let prober = Arc::clone(&shard_dir.prober);
         let pending = queues.writes.submit(
-            move || (log.append(&[&bytes]), log, bytes),
+            move || (prober.examine(log.append(&[&bytes])), log, bytes),
             // Free the data if the append completes after it has timed out. The caller never learns its
             // location, so nothing refers to it.
             |(appended, log, _)| drop(appended.map(|location| log.free(location))),
@@ -299,12 +335,12 @@ impl Store {
             // complete after this call.
             let ticket = log.ticket();
             let Some(queues) = &shard_dir.queues else { return log.sync_to(ticket).map(|()| None) };
-            let log = Arc::clone(log);
-            queues.syncs.submit(move || (log.sync_to(ticket), log), drop).map(Some)
+            let (log, prober) = (Arc::clone(log), Arc::clone(&shard_dir.prober));
+            queues.syncs.submit(move || (prober.examine(log.sync_to(ticket)), log), drop).map(Some)
         };
         let pending: Vec<_> =
             shard_dirs.into_iter().map(|shard_dir| (shard_dir, submit(shard_dir))).collect();
-        let wait = |pending: Result<Option<crate::disk_queue::PendingIo<_>>>| match pending? {
+        let wait = |pending: Result<Option<PendingIo<_>>>| match pending? {
             Some(pending) => {
                 let (synced, log): (Result<()>, Arc<SegmentLog>) = pending.wait(until)?;
                 drop(log);
@@ -323,6 +359,9 @@ impl Store {
     /// the data is lost.
     pub fn read(&self, shard_dir: usize, location: Location, at: u64, out: &mut [u8]) -> Result<()> {
         let shard_dir = self.shard_dir(shard_dir)?;
+        if shard_dir.is_closed {
+            return read_closed(&shard_dir, location, at, out);
+        }
         let log = shard_dir.usable_log()?;
         let Some(queues) = &shard_dir.queues else { return log.read(location, at, out) };
         SegmentLog::check_range(location, at, out.len())?;
@@ -334,9 +373,10 @@ impl Store {
             return Ok(());
         }
         let (log, mut bytes) = (Arc::clone(log), self.buffers.take_filled(rest.len()));
+        let prober = Arc::clone(&shard_dir.prober);
         let (read, log, bytes) = queues
             .reads
-            .submit(move || (log.read(location, at, &mut bytes), log, bytes), drop)?
+            .submit(move || (prober.examine(log.read(location, at, &mut bytes)), log, bytes), drop)?
             .wait_for(READ_TIMEOUT)?;
         drop(log);
         if read.is_ok() {
@@ -359,11 +399,11 @@ impl Store {
         let shard_dir = self.shard_dir(shard_dir)?;
         let Ok(log) = shard_dir.usable_log() else { return Ok(()) };
         let Some(queues) = &shard_dir.queues else { return log.free(location) };
-        let log = Arc::clone(log);
-        let (freed, log) =
-            queues.writes.submit(move || (log.free(location), log), drop)?.wait_for(DISK_WRITE_TIMEOUT)?;
+        let (log, prober) = (Arc::clone(log), Arc::clone(&shard_dir.prober));
+        let free = move || (prober.examine(log.free(location)), log);
+        let (freed, log) = queues.writes.submit(free, drop)?.wait_for(DISK_WRITE_TIMEOUT)?;
         drop(log);
-        freed
+        if freed.is_err() && shard_dir.prober.failure().is_some() { Ok(()) } else { freed }
     }
 
     /// Like [`Self::free`], but a large range in memory keeps its pages and becomes *spare*: a later append may
@@ -461,8 +501,9 @@ impl Store {
             let status = ShardDirStatus {
                 dir: shard_dir.dir.clone(),
                 failed: shard_dir.failed(),
-                stalled_since: shard_dir.queues.as_ref().and_then(DiskQueues::stalled_since),
-                stall_count: shard_dir.queues.as_ref().map_or(0, DiskQueues::stall_count),
+                is_open: shard_dir.log.is_ok(),
+                stalled_since: shard_dir.open_queues().and_then(DiskQueues::stalled_since),
+                stall_count: shard_dir.open_queues().map_or(0, DiskQueues::stall_count),
             };
             (number, status)
         };
@@ -545,5 +586,22 @@ impl Store {
         let shard_dirs = self.shard_dirs.read().unwrap_or_else(PoisonError::into_inner);
         let found = shard_dirs.get(&shard_dir).cloned();
         found.ok_or_else(|| Error::new(Kind::Invalid, format!("shard directory {shard_dir} does not exist")))
+    }
+}
+
+/// Tries to read from a directory that was closed because its disk failed. A disk that has only become read-only
+/// may hold the last copy of a shard. The file does not stay open.
+fn read_closed(shard_dir: &ShardDir, location: Location, at: u64, out: &mut [u8]) -> Result<()> {
+    SegmentLog::check_range(location, at, out.len())?;
+    let (path, mut bytes) = (segment::path(&shard_dir.dir, location.segment), vec![0; out.len()]);
+    let read = move || File::open(path)?.read_exact_at(&mut bytes, location.offset + at).map(|()| bytes);
+    let responsive = shard_dir.queues.as_ref().filter(|queues| queues.check().is_ok());
+    match responsive.map(|queues| queues.reads.submit(read, drop)?.wait_for(READ_TIMEOUT)) {
+        Some(Ok(Ok(bytes))) => {
+            out.copy_from_slice(&bytes);
+            Ok(())
+        }
+        // The reason for closing the directory explains any failure best.
+        _ => shard_dir.usable_log().map(drop),
     }
 }

@@ -86,6 +86,34 @@ fn a_read_only_disk_is_still_read() {
 }
 
 #[test]
+fn error_of_a_read_only_disk_fails_the_probe_until_the_disk_recovers() {
+    let Some(disk) = Tmpfs::new("256k") else { return };
+    let dirs = [disk.0.path().join("place")];
+    drop(Store::open_sized(&dirs, [], Medium::Disk, SMALL).expect("opens"));
+    disk.set_read_only();
+    let store = Store::open_sized(&dirs, [], Medium::Disk, SMALL).expect("opens");
+    assert!(store.is_writable(0));
+    assert_eq!(kind(store.append(0, &[&[0; BLOCK]])), Some(Kind::Io));
+    assert!(store.probe_failure(0).is_some() && !store.is_writable(0));
+    mount_remount(disk.0.path(), MountFlags::empty(), c"").expect("remounts");
+    store.start_probe(0).expect("starts").wait_for(crate::limits::DISK_SYNC_TIMEOUT).expect("ends");
+    assert!(store.is_writable(0));
+}
+
+#[test]
+fn closed_directory_can_be_unmounted_and_is_read_until_then() {
+    let Some(disk) = Tmpfs::new("256k") else { return };
+    let store = Store::open_sized(&[disk.0.path().join("place")], [], Medium::Disk, SMALL).expect("opens");
+    let location = put(&store, 0, 1, 1);
+    assert_contents(&store, 0, location, 1);
+    store.close_failed(0, &Error::new(Kind::Io, "the disk has failed"));
+    assert!(!store.holds(0, location) && !store.has_lost(0, location) && !store.shard_dirs()[0].is_open);
+    assert_contents(&store, 0, location, 1);
+    unmount(disk.0.path(), UnmountFlags::empty()).expect("no file is open");
+    assert_eq!(kind(store.read(0, location, 0, &mut [0; 1])), Some(Kind::Io));
+}
+
+#[test]
 fn failed_shard_dir_does_not_affect_others() {
     let mut dirs = Dirs::new(2);
     let store = dirs.open(&[]);
