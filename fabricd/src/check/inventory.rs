@@ -71,7 +71,8 @@ impl<'a> Inventory<'a> {
             }
         }
         self.bytes_verified += found.bytes_verified;
-        if self.options.repair {
+        // The health must not stay `ok` once damage is known, so every check records what it finds.
+        if self.options.repair || !found.bad.is_empty() {
             self.node
                 .stripes
                 .reassess(id, |known| found.bad.iter().fold(known, |mask, index| mask | 1 << index))?;

@@ -61,25 +61,21 @@ fn corrupt(env: &TestEnv, disk: usize) {
 }
 
 #[test]
-fn deep_check_finds_corruption_and_only_repair_changes_it() {
-    let env = node();
-    env.write_synced("intact", &Rng::new(2).bytes(1 << 20));
-    fs::create_dir(env.mount().join("snap/s")).expect("a snapshot");
-    assert_eq!(check(&env, "", &["--deep"]), [""; 0]);
-    corrupt(&env, 1);
+fn deep_check_finds_corruption_and_has_it_repaired() {
     let both = ["exposed /mem/dir/file", "exposed /snap/s/dir/file"];
-    for (path, expected) in [
-        ("", &both[..]),
-        ("mem/dir", &both),
-        ("mem/dir/file", &both),
-        ("snap/s", &both[1..]),
-        ("mem/intact", &[]),
-    ] {
+    for (path, expected) in
+        [("", &both[..]), ("mem/dir", &both), ("mem/dir/file", &both), ("snap/s", &both[1..])]
+    {
+        let env = node();
+        env.write_synced("intact", &Rng::new(2).bytes(1 << 20));
+        fs::create_dir(env.mount().join("snap/s")).expect("a snapshot");
+        assert_eq!(check(&env, "", &["--deep"]), [""; 0]);
+        corrupt(&env, 1);
+        assert_eq!(check(&env, "mem/intact", &["--deep"]), [""; 0]);
         assert_eq!(check(&env, path, &["--deep"]), expected, "{path}");
+        wait_for("the repair", || fs::read(env.mount().join("sys/health")).is_ok_and(|text| text == b"ok\n"));
+        assert_eq!(check(&env, "", &["--deep", "--repair"]), [""; 0], "the health was ok before the repair");
     }
-    assert_eq!(env.health(), Some(0), "the checker has queued a repair");
-    assert_eq!(check(&env, "", &["--deep", "--repair"]), both);
-    wait_for("the repair", || check(&env, "", &["--deep"]).is_empty());
 }
 
 #[test]

@@ -102,8 +102,9 @@ pub(crate) enum Command {
     ///
     /// The command also verifies that the metadata is consistent and that the metadata replicas are identical.
     ///
-    /// Only root can run a check. Programs can keep using the filesystem while the check runs. The command changes
-    /// nothing unless you pass `--repair`. The exit code is 1 if the check finds a problem or cannot finish.
+    /// Only root can run a check. Programs can keep using the filesystem while the check runs. kosfs repairs any
+    /// missing or corrupted shard that the check finds. The command starts other repairs only if you pass `--repair`.
+    /// The exit code is 1 if the check finds a problem or cannot finish.
     Check(check::Check),
     /// Switch this machine to the installed version without unmounting
     ///
