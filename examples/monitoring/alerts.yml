@@ -23,10 +23,10 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "{{ $value }} nodes are unreachable. Run `sudo kos up` on those machines."}
       - alert: KosfsDiskFailed
-        expr: max by (job) (kos_places_failed) > 0
+        expr: max by (job, host, dir) (kos_disk_failed) > 0
         for: 1m
         labels: {severity: warning}
-        annotations: {summary: "A disk has failed. Run `sudo kos disk` for details."}
+        annotations: {summary: "The disk of {{ $labels.dir }} on {{ $labels.host }} has failed. Run `sudo kos disk` there for details."}
       - alert: KosfsDegraded
         expr: min by (job) (kos_healthy) == 0
         for: 30m

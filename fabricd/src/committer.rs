@@ -5,7 +5,7 @@
 //! changes. The committer writes them to the metadata store before it starts the next group.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -77,10 +77,6 @@ pub(crate) struct NodeState {
     pub(crate) ids: StripeIdAllocator,
     /// A number that is unique to this start of the metadata server.
     pub(crate) term: u64,
-    /// The number of disk stalls that the node had counted when it last checked all stripes for missing
-    /// shards. If the count has changed since then, the stripes need another check. Set to `u64::MAX` while a
-    /// disk is stalled.
-    pub(crate) stalls_checked: AtomicU64,
     /// Set to request a cleanup of old metadata versions. Such versions are kept for snapshots, and can be
     /// deleted once no snapshot needs them.
     pub(crate) prune: AtomicBool,

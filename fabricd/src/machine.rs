@@ -173,6 +173,13 @@ pub fn disks(shard_dirs: Vec<ShardDirUsage>) -> String {
     text
 }
 
+/// Returns the data directories that accept no shards, according to the output of [`disks`].
+pub(crate) fn failed_disks(text: &str) -> std::collections::BTreeSet<String> {
+    let failed = text.split("\n\n").filter(|place| !place.ends_with("\nfailed no"));
+    let dirs = failed.filter_map(|place| place.lines().find_map(|line| line.strip_prefix("dir ")));
+    dirs.map(|dir| crate::local::tiers::data_dir_of(dir.as_ref()).display().to_string()).collect()
+}
+
 /// Renders the `gpus` control file, with one paragraph per GPU.
 ///
 /// The file lists the GPUs of each worker for which `includes_worker` returns true. The `usage` argument is

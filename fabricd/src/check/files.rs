@@ -18,7 +18,8 @@ pub(super) fn check(
     reporter: &Reporter<'_>,
     summary: &mut CheckSummary,
 ) -> Result<()> {
-    let (tables, mut inventory) = (node.db.frozen(), Inventory::new(node, options));
+    let db = node.db.pin();
+    let (tables, mut inventory) = (db.frozen(), Inventory::new(node, options));
     let mut scan = FileScan::new(&tables, options.below.map(Ino), inventory.topology, reporter)?;
     let (stripes, extents) = scan.stripes()?;
 

@@ -67,7 +67,8 @@ fn run(node: &NodeState, options: CheckOptions, reporter: &Reporter<'_>) -> Resu
     let mut summary = CheckSummary::default();
     if options.below.is_none() {
         compare_copies(node, reporter, &mut summary)?;
-        let tables = node.db.frozen();
+        let db = node.db.pin();
+        let tables = db.frozen();
         summary.inodes = read::state(&tables)?.inodes;
         reporter.begin("checking the metadata", summary.inodes);
         consistency::check(&tables, &mut MetadataFindings { tables: &tables, reporter })?;

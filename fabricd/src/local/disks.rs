@@ -15,13 +15,13 @@ use kos_rpc::Disks;
 use kos_rpc::disks::{self, Disk};
 use kos_store::disk_queue::{DISK_WRITE_TIMEOUT, DiskQueues};
 use kos_store::fault;
+use kos_types::state_files::METADATA_DIR;
 use kos_types::{Error, Kind, Result};
 
 use super::owner::ShardOwner;
 use crate::local::identity;
 use crate::local::shards::{self, Shards};
-use crate::local::tiers::{ShardDirUsage, Tiers};
-use crate::metadata::db::MetadataStore;
+use crate::local::tiers::{ShardDirUsage, Tiers, data_dir_of};
 use crate::status::DiskStatus;
 use crate::sync::thread::{Stop, Worker};
 
@@ -96,6 +96,7 @@ impl<O: ShardOwner> DiskListWatcher<O> {
         // Add the new directories to the list of metadata mirrors. That list is locked while a mirror is
         // being created; in that case, try again in a later round.
         if let Ok(mut copied) = self.copied.try_lock() {
+            copied.retain(|dir| !self.pending_mirrors.contains(dir));
             copied.append(&mut self.pending_mirrors);
         }
         self.node.redistribute(stop)?;
@@ -136,7 +137,7 @@ impl<O: ShardOwner> DiskListWatcher<O> {
                 }
                 _ => {}
             }
-            if before.is_none_or(Disk::is_removed) {
+            if disk.is_active() && !before.is_some_and(Disk::is_active) {
                 self.pending_mirrors.push(disk.dir.clone());
             }
         }
@@ -176,10 +177,8 @@ impl<O: ShardOwner> DiskListWatcher<O> {
         let has_any = |place: &ShardDirUsage| {
             disk.shard_dirs.contains(&place.number) && place.failed.is_none() && place.bytes_shards > 0
         };
-        // Do not remove the disk yet if it still holds shards, or if it holds the node's active metadata
-        // database.
         let scanned_recently = self.last_index_scan.is_some_and(|scanned| scanned.elapsed() < RETRY);
-        if scanned_recently || tiers.shard_dirs().iter().any(has_any) || db.dir().starts_with(&disk.dir) {
+        if scanned_recently || tiers.shard_dirs().iter().any(has_any) {
             return Ok(());
         }
         if shards::any_in(db, &disk.shard_dirs)? {
@@ -195,6 +194,10 @@ impl<O: ShardOwner> DiskListWatcher<O> {
         let io = |e: io::Error| Error::io(&disk.dir.to_string_lossy(), &e);
         let listed = Disks::read(first_dir).map_err(io)?.map(|list| list.with_primary(first_dir));
         let Some(mut list) = listed.filter(|list| *list == self.disks) else { return Ok(()) };
+        if !db.leave(&disk.dir.join(METADATA_DIR), "its disk is draining")? {
+            return Ok(());
+        }
+        copied.retain(|dir| *dir != disk.dir);
         if !tiers.close_dirs(&disk.shard_dirs) {
             return Ok(());
         }
@@ -202,8 +205,6 @@ impl<O: ShardOwner> DiskListWatcher<O> {
         // Sync first, so that a power failure cannot bring back index entries that point to this disk.
         node.sync_index()?;
         fault::at(fault::DISK_EMPTY).map_err(io)?;
-        copied.retain(|dir| *dir != disk.dir);
-        db.remove_mirror(&disk.dir.join("meta"))?;
         let (dir, of) = (disk.dir.clone(), first_dir.to_owned());
         let cleared = run_with_timeout(move || disks::clear(&dir, &of));
         fault::at(fault::DISK_CLEARED).map_err(io)?;
@@ -223,10 +224,10 @@ impl<O: ShardOwner> DiskListWatcher<O> {
 }
 
 /// Returns the status of each data directory.
-pub(crate) fn status(tiers: &Tiers, db: &MetadataStore) -> Vec<DiskStatus> {
+pub(crate) fn status(tiers: &Tiers) -> Vec<DiskStatus> {
     let mut dirs: Vec<(PathBuf, Vec<ShardDirUsage>)> = Vec::new();
     for place in tiers.shard_dirs() {
-        let dir = place.dir.ancestors().nth(2).unwrap_or_else(|| Path::new(""));
+        let dir = data_dir_of(&place.dir);
         match dirs.iter_mut().find(|(known, _)| known == dir) {
             Some((_, places)) => places.push(place),
             None => dirs.push((dir.to_owned(), vec![place])),
@@ -235,10 +236,6 @@ pub(crate) fn status(tiers: &Tiers, db: &MetadataStore) -> Vec<DiskStatus> {
     let status = |(dir, places): (PathBuf, Vec<ShardDirUsage>)| {
         let failed = places.iter().find_map(|place| place.failed.clone());
         let is_draining = places.iter().any(|place| tiers.is_draining(place.number));
-        let is_read = is_draining && db.dir().starts_with(&dir);
-        let why = is_read.then(|| {
-            "the node still reads its metadata from this disk; run `kos down`, then `kos up`".to_owned()
-        });
         DiskStatus {
             dir: dir.to_string_lossy().into_owned(),
             state: match &failed {
@@ -248,7 +245,7 @@ pub(crate) fn status(tiers: &Tiers, db: &MetadataStore) -> Vec<DiskStatus> {
                 None => "up",
             },
             bytes_shards: places.iter().map(|place| place.bytes_shards).sum(),
-            why: failed.map(|e| e.to_string()).or(why),
+            why: failed.map(|e| e.to_string()),
         }
     };
     dirs.into_iter().map(status).collect()

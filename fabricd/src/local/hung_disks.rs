@@ -1,14 +1,14 @@
-//! Reports stalled disks, and tells the node when a disk has failed, has stayed stalled for too long, or has recovered.
+//! Reports stalled disks, and decides when a disk has stayed stalled for so long that its shards count as missing.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kos_store::ShardDirStatus;
-use kos_types::{Result, scaled_timeout};
+use kos_types::{Kind, Result, scaled_timeout};
 
 use crate::events::EventLog;
-use crate::sync::thread::{Stop, Worker};
+use crate::sync::thread::Worker;
 
 /// Interval between checks for stalled disks.
 const PERIOD: Duration = Duration::from_millis(500);
@@ -16,74 +16,84 @@ const PERIOD: Duration = Duration::from_millis(500);
 /// ride out a controller reset or a multipath failover.
 const GRACE: Duration = Duration::from_mins(1);
 
-/// The last known state of a shard directory, so that each stall is reported and handled only once.
+/// The last known state of a shard directory, so that each stall is reported only once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct DirStallState {
     stall_count: u64,
     is_stalled: bool,
-    /// True if the directory has been stalled for longer than `GRACE`, so that its shards are queued for
-    /// rebuilding elsewhere.
+}
+
+/// What decides whether a shard directory's shards are available. A stall counts only once it has ended, or has
+/// outlasted `GRACE`.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct DirCondition {
+    dir: PathBuf,
+    is_open: bool,
+    has_failed: bool,
+    ended_stalls: u64,
     is_out: bool,
+}
+
+/// Describes each shard directory. Without peers, no directory is out while most are stalled: they then have a
+/// common cause, and there is nowhere to rebuild their shards.
+pub(crate) fn conditions(statuses: &[ShardDirStatus], now: Instant, has_peers: bool) -> Vec<DirCondition> {
+    let stalled = statuses.iter().filter(|status| status.stalled_since.is_some()).count();
+    let can_rebuild = has_peers || 2 * stalled <= statuses.len();
+    let is_overdue = |since| now.saturating_duration_since(since) >= scaled_timeout(GRACE);
+    let condition = |status: &ShardDirStatus| DirCondition {
+        dir: status.dir.clone(),
+        is_open: status.is_open,
+        has_failed: status.failed.as_ref().is_some_and(|e| e.kind() != Kind::TimedOut),
+        ended_stalls: ended_stalls(status),
+        is_out: can_rebuild && status.stalled_since.is_some_and(is_overdue),
+    };
+    statuses.iter().map(condition).collect()
+}
+
+pub(crate) fn ended_stalls(status: &ShardDirStatus) -> u64 {
+    status.stall_count.saturating_sub(status.stalled_since.is_some().into())
+}
+
+/// Whether a standalone node is still waiting for a stalled disk to respond.
+pub(crate) fn is_awaited(statuses: &[ShardDirStatus], now: Instant) -> bool {
+    let mut all = statuses.iter().zip(conditions(statuses, now, false));
+    all.any(|(status, condition)| status.stalled_since.is_some() && !condition.is_out)
 }
 
 /// A node whose disks are watched. A cluster's leader has only the disk of its metadata.
 pub(crate) trait DiskObserver: Send + Sync + 'static {
-    /// Whether other machines can rebuild the shards, so that a stall of most disks is no reason to wait.
-    const HAS_PEERS: bool;
-
     fn event_log(&self) -> &EventLog;
 
     /// Returns the health of the metadata's disk, if this observer reports it, and of each shard directory.
     fn statuses(&self) -> (Option<ShardDirStatus>, Vec<ShardDirStatus>);
 
-    /// Finds out again which shards are available.
-    fn reassess(&self, stop: &Stop) -> Result<()>;
+    /// Called after each round, with the health of each shard directory.
+    fn observe(&self, _statuses: &[ShardDirStatus]) {}
 
     fn count_stalls(&self, _new: u64) {}
-
-    /// Records the total number of stalls whose effects are known, or `u64::MAX` while some are unknown.
-    fn set_stalls_checked(&self, _count: u64) {}
 }
 
 pub(crate) fn start<O: DiskObserver>(node: Arc<O>) -> Result<Worker> {
     Worker::start("listener", move |stop| {
         let (mut dirs, mut all) = (Vec::new(), Vec::new());
         let mut metadata = DirStallState::default();
-        let count_failed = |dirs: &[ShardDirStatus]| {
-            dirs.iter().filter(|dir| dir.failed.is_some() && dir.stalled_since.is_none()).count()
-        };
-        let (mut must_reassess, mut failed) = (false, count_failed(&node.statuses().1));
         while stop.sleep(PERIOD) {
             let (database, statuses) = node.statuses();
-            must_reassess |= std::mem::replace(&mut failed, count_failed(&statuses)) != failed;
-            let what = "Changes and fsync fail until it has answered";
-            // Find out whether the metadata disk has just recovered from a stall. If so, the redundancy of
-            // all stripes is rechecked below. A commit that timed out during the stall may complete now, and
-            // its stripes have never been checked.
-            let answered =
-                database.is_some_and(|status| report_changes(&*node, &mut metadata, &status, what));
+            if let Some(status) = database {
+                report_changes(
+                    &*node,
+                    &mut metadata,
+                    &status,
+                    "Changes and fsync fail until it has answered",
+                );
+            }
             all = carry_over(&dirs, &all, &statuses);
             dirs = statuses.iter().map(|status| status.dir.clone()).collect();
             let what = "Reads go around it and shards go elsewhere; it is used again when it has answered";
-            let recovered = all
-                .iter_mut()
-                .zip(&statuses)
-                .map(|(seen, status)| report_changes(&*node, seen, status, what));
-            must_reassess |= recovered.fold(answered, |any, recovered| any | recovered);
-            must_reassess |= mark_out(&mut all, &statuses, Instant::now(), O::HAS_PEERS);
-            if must_reassess {
-                match node.reassess(stop) {
-                    Ok(()) => must_reassess = false,
-                    Err(e) => {
-                        kos_types::log!(
-                            "fabricd: cannot check the stripes on unresponsive disks: {e}; retrying"
-                        );
-                    }
-                }
+            for (seen, status) in all.iter_mut().zip(&statuses).filter(|(_, status)| status.is_open) {
+                report_changes(&*node, seen, status, what);
             }
-            let is_known = !must_reassess && !all.iter().any(|seen| seen.is_stalled);
-            let stall_count = if is_known { all.iter().map(|seen| seen.stall_count).sum() } else { u64::MAX };
-            node.set_stalls_checked(stall_count);
+            node.observe(&statuses);
         }
     })
 }
@@ -104,14 +114,8 @@ fn carry_over(dirs: &[PathBuf], all: &[DirStallState], statuses: &[ShardDirStatu
     statuses.iter().map(seen).collect()
 }
 
-/// Logs an event when a disk stalls or recovers. `what` describes the consequences of a stall. Returns true
-/// if the disk has just recovered.
-fn report_changes(
-    node: &impl DiskObserver,
-    seen: &mut DirStallState,
-    status: &ShardDirStatus,
-    what: &str,
-) -> bool {
+/// Logs an event when a disk stalls or recovers. `what` describes the consequences of a stall.
+fn report_changes(node: &impl DiskObserver, seen: &mut DirStallState, status: &ShardDirStatus, what: &str) {
     let dir = status.dir.display();
     let new = status.stall_count - seen.stall_count;
     seen.stall_count = status.stall_count;
@@ -124,31 +128,8 @@ fn report_changes(
     let recovered = (seen.is_stalled || new > 0) && !stalled;
     seen.is_stalled = stalled;
     if recovered {
-        seen.is_out = false;
         node.event_log().add("answers", &format!("{dir}: its disk has answered and is used again"));
     }
-    recovered
-}
-
-/// Sets `is_out` for each directory that has been stalled for longer than `GRACE`, so that its shards are
-/// rebuilt. Returns true if any directory was newly marked.
-///
-/// Without peers, does nothing while most directories are stalled: they then have a common cause, and there is nowhere to
-/// rebuild their shards.
-fn mark_out(all: &mut [DirStallState], statuses: &[ShardDirStatus], now: Instant, has_peers: bool) -> bool {
-    let since =
-        |status: &ShardDirStatus| status.stalled_since.map(|since| now.saturating_duration_since(since));
-    if !has_peers && 2 * statuses.iter().filter_map(since).count() > statuses.len() {
-        return false;
-    }
-    let mut any = false;
-    for (seen, status) in all.iter_mut().zip(statuses) {
-        if !seen.is_out && since(status).is_some_and(|stalled| stalled >= scaled_timeout(GRACE)) {
-            seen.is_out = true;
-            any = true;
-        }
-    }
-    any
 }
 
 #[cfg(test)]
@@ -156,24 +137,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stalled_dir_is_marked_out_once_unless_most_are_stalled() {
+    fn stall_changes_the_conditions_only_when_it_ends_or_outlasts_the_grace() {
         let now = Instant::now() + 2 * GRACE;
-        let status = |stalled: Option<Duration>| ShardDirStatus {
+        let status = |stalled: &Option<Duration>| ShardDirStatus {
             dir: "a".into(),
-            failed: None,
+            failed: stalled.map(|_| kos_types::Error::new(Kind::TimedOut, "the disk does not answer")),
+            is_open: true,
             stalled_since: stalled.map(|stalled| now - stalled),
-            stall_count: 1,
+            stall_count: stalled.is_some().into(),
         };
-        let lost = |stalled: &[Option<Duration>], all: &mut [DirStallState]| {
-            let statuses: Vec<_> = stalled.iter().copied().map(status).collect();
-            mark_out(all, &statuses, now, false)
-        };
-        let all = &mut [DirStallState::default(); 3];
-        assert!(!lost(&[None, Some(GRACE / 2), None], all), "it may only be a reset");
-        assert!(!lost(&[Some(GRACE), Some(GRACE), None], all), "most are stalled");
-        assert!(lost(&[None, Some(GRACE), None], all));
-        assert!(!lost(&[None, Some(2 * GRACE), None], all), "already marked out");
-        assert_eq!(all.map(|seen| seen.is_out), [false, true, false]);
+        let statuses = |stalled: [Option<Duration>; 3]| stalled.each_ref().map(status);
+        let of = |stalled| conditions(&statuses(stalled), now, false);
+        let healthy = of([None; 3]);
+        assert_eq!(of([None, Some(GRACE / 2), None]), healthy, "it may only be a reset");
+        assert_eq!(of([Some(GRACE), Some(GRACE), None]), healthy, "most are stalled");
+        assert_ne!(of([None, Some(GRACE), None]), healthy);
+        assert_eq!(of([None, Some(2 * GRACE), None]), of([None, Some(GRACE), None]));
+        let recovered = statuses([None; 3]).map(|status| ShardDirStatus { stall_count: 1, ..status });
+        assert_ne!(conditions(&recovered, now, false), healthy);
+        assert_eq!(
+            [GRACE / 2, GRACE].map(|time| is_awaited(&statuses([None, Some(time), None]), now)),
+            [true, false]
+        );
     }
 
     #[test]
@@ -181,6 +166,7 @@ mod tests {
         let status = |dir: &str, stall_count| ShardDirStatus {
             dir: dir.into(),
             failed: None,
+            is_open: true,
             stalled_since: None,
             stall_count,
         };

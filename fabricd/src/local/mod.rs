@@ -1,11 +1,13 @@
 //! The shards in one machine's own memory and disks. A standalone node and a cluster member both use this module.
 //!
 //! - `tiers`, `shards` and `reader` store, index and verify shards. `open` and `identity` check them at startup.
-//! - `disks`, `balance`, `strays`, `spill` and `hung_disks` are the workers. `owner` says what they need from the node.
+//! - `disks`, `balance`, `strays`, `spill`, `failed_disks` and `hung_disks` are the workers.
+//!   `owner` says what they need from the node.
 //! - `sealed_cache` holds the cached copies of sealed files.
 
 pub(crate) mod balance;
 pub(crate) mod disks;
+pub(crate) mod failed_disks;
 pub(crate) mod hung_disks;
 pub(crate) mod identity;
 pub(crate) mod layout;

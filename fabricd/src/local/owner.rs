@@ -1,5 +1,7 @@
 //! What differs between the two kinds of node that have local shards.
 
+use std::path::Path;
+
 use kos_rpc::ShardName;
 use kos_types::Result;
 
@@ -18,6 +20,9 @@ pub(crate) struct RebalanceProgress {
 /// A standalone node or a shard node. The first knows each shard's stripe, and can rebuild a damaged shard. The second
 /// leaves that to its leader.
 pub(crate) trait ShardOwner: Send + Sync + 'static {
+    /// Whether other machines can rebuild this node's shards.
+    const HAS_PEERS: bool;
+
     fn shards(&self) -> &Shards;
 
     fn events(&self) -> &EventLog;
@@ -28,8 +33,13 @@ pub(crate) trait ShardOwner: Send + Sync + 'static {
     /// Called after a new disk list has been applied to the tiers.
     fn on_disks_changed(&self) {}
 
-    /// Moves shards, or queues their moves, to match the disk list. Called in every round of the disk worker.
-    fn redistribute(&self, stop: &Stop) -> Result<()>;
+    /// Called once a failed data directory has been closed.
+    fn on_disk_failed(&self, data_dir: &Path);
+
+    /// Moves shards off draining disks, unless the node's repairs do that. Called in every round of the disk worker.
+    fn redistribute(&self, _stop: &Stop) -> Result<()> {
+        Ok(())
+    }
 
     /// Whether no more urgent moves are waiting, and shards could move between disks at all.
     fn may_rebalance(&self) -> bool;

@@ -3,12 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::{Duration, Instant};
 
 use kos_rpc::Disks;
 use kos_store::{Disk, DiskLatency, Location, Medium, ShardDirStatus, Store, Usage};
-use kos_types::{Error, Kind, Result};
+use kos_types::{Error, Kind, Result, lock};
 
 use super::layout::{DiskTopology, find_imbalance};
 use super::location::{Destination, ShardLocation, TargetTier, TierId};
@@ -19,6 +20,14 @@ pub(crate) const RESERVE_BYTES: u64 = 64 << 20;
 /// The maximum number of timeouts while writing one shard. After a timeout, the write tries another
 /// directory. Two timeouts suggest a shared cause, so trying more directories would only add delay.
 const TIMEOUTS_MAX: u32 = 2;
+
+/// The disks count as unprobed if no round of probes has ended for this long. A round normally takes two seconds.
+const PROBE_AGE_MAX: Duration = Duration::from_secs(30);
+
+/// Returns the data directory that contains a shard directory.
+pub(crate) fn data_dir_of(shard_dir: &Path) -> &Path {
+    shard_dir.ancestors().nth(2).unwrap_or_else(|| Path::new(""))
+}
 
 /// The status and usage of one shard directory on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,9 +81,8 @@ impl BytesRead {
 pub(crate) struct Tiers {
     disk: Store,
     layout: RwLock<Arc<DiskTopology>>,
-    /// Set when the list of disks changes. Cleared once the redundancy of all stripes has been checked
-    /// against the new list.
-    pub(crate) disks_changed: AtomicBool,
+    /// When the last round of probes ended.
+    probed_at: Mutex<Instant>,
     ram: Option<(RamDir, Store)>,
     /// The bytes of memory that are reserved for buffered writes to pinned files.
     pub(crate) pinned_reservation: AtomicU64,
@@ -116,7 +124,7 @@ impl Tiers {
         Ok(Self {
             disk,
             layout,
-            disks_changed: AtomicBool::new(false),
+            probed_at: Mutex::new(Instant::now()),
             ram,
             pinned_reservation,
             bytes_read: BytesRead::default(),
@@ -133,7 +141,6 @@ impl Tiers {
         let known: BTreeSet<usize> =
             self.disk.numbered_statuses().into_iter().map(|(shard_dir, _)| shard_dir).collect();
         let new = disks.all().iter().filter(|disk| disk.is_active()).flat_map(|disk| disk.shard_dirs());
-        self.disks_changed.store(true, Ordering::SeqCst);
         let add = |(shard_dir, dir): (usize, PathBuf)| self.disk.add(shard_dir, &dir).err();
         let refused = new.filter(|(shard_dir, _)| !known.contains(shard_dir)).filter_map(add).collect();
         *self.layout.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(DiskTopology::of(disks));
@@ -144,6 +151,24 @@ impl Tiers {
     /// use.
     pub(crate) fn close_dirs(&self, shard_dirs: &[usize]) -> bool {
         shard_dirs.iter().all(|&shard_dir| self.disk.remove(shard_dir))
+    }
+
+    pub(super) const fn disk_store(&self) -> &Store {
+        &self.disk
+    }
+
+    pub(super) fn note_probe_round(&self) {
+        *lock(&self.probed_at) = Instant::now();
+    }
+
+    /// Whether a failed disk could have gone unnoticed, because the disks have not been probed recently.
+    pub(crate) fn is_unprobed(&self) -> bool {
+        lock(&self.probed_at).elapsed() > PROBE_AGE_MAX
+    }
+
+    /// Whether the disk of a shard directory has failed a probe.
+    pub(crate) fn has_failed_disk(&self, shard_dir: usize) -> bool {
+        self.disk.probe_failure(shard_dir).is_some()
     }
 
     /// Returns the store of the memory tier, if there is one.

@@ -1,6 +1,6 @@
 //! Connects the workers of the module `local` to a metadata server.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -13,7 +13,6 @@ use crate::events::EventLog;
 use crate::local::hung_disks::DiskObserver;
 use crate::local::owner::{RebalanceProgress, ShardOwner};
 use crate::local::shards::{Shards, Stray};
-use crate::sync::thread::Stop;
 
 pub(crate) struct StandaloneShards {
     pub(crate) node: Arc<NodeState>,
@@ -22,6 +21,8 @@ pub(crate) struct StandaloneShards {
 }
 
 impl ShardOwner for StandaloneShards {
+    const HAS_PEERS: bool = false;
+
     fn shards(&self) -> &Shards {
         &self.shards
     }
@@ -38,13 +39,7 @@ impl ShardOwner for StandaloneShards {
         self.node.policies.set_default_geometry(self.node.stripes.pool.geometry_now());
     }
 
-    fn redistribute(&self, stop: &Stop) -> Result<()> {
-        if self.shards.tiers.disks_changed.load(Ordering::SeqCst) {
-            self.node.reassess(stop)?;
-            self.shards.tiers.disks_changed.store(stop.is_set(), Ordering::SeqCst);
-        }
-        Ok(())
-    }
+    fn on_disk_failed(&self, _: &Path) {}
 
     /// With two disks, each must hold half of every stripe, so no shard can move.
     fn may_rebalance(&self) -> bool {
@@ -68,8 +63,6 @@ impl ShardOwner for StandaloneShards {
 }
 
 impl DiskObserver for NodeState {
-    const HAS_PEERS: bool = false;
-
     fn event_log(&self) -> &EventLog {
         &self.events
     }
@@ -78,15 +71,7 @@ impl DiskObserver for NodeState {
         (Some(self.db.status()), self.stripes.pool.statuses())
     }
 
-    fn reassess(&self, stop: &Stop) -> Result<()> {
-        self.stripes.reassess_where(|_| true, || !stop.is_set())
-    }
-
     fn count_stalls(&self, new: u64) {
         self.counters.shard_dir_stalls.fetch_add(new, Ordering::Relaxed);
-    }
-
-    fn set_stalls_checked(&self, count: u64) {
-        self.stalls_checked.store(count, Ordering::Relaxed);
     }
 }

@@ -1,5 +1,4 @@
-//! Follows changes of the cluster's members: starts and stops each node's workers, and reassesses the
-//! redundancy of all stripes.
+//! Follows changes of the cluster's members: starts and stops each node's workers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +24,8 @@ pub(crate) fn start(state: &Arc<NodeState>, port: Option<u16>) -> Result<Worker>
     workers.adjust_to(&set)?;
     let run = move |stop: &Stop| {
         while stop.sleep(PERIOD) {
-            if let Err(e) = workers.round(stop) {
+            let set = workers.state.stripes.pool.nodes().current();
+            if let Err(e) = workers.adjust_to(&set) {
                 kos_types::log!("fabricd: cannot apply a change of the members: {e}; retrying in {RETRY:?}");
                 stop.sleep(RETRY);
             }
@@ -42,22 +42,6 @@ struct NodeWorkers {
 }
 
 impl NodeWorkers {
-    fn round(&mut self, stop: &Stop) -> Result<()> {
-        let state = Arc::clone(&self.state);
-        let nodes = state.stripes.pool.nodes();
-        if nodes.has_unassessed_change() {
-            let set = nodes.current();
-            self.adjust_to(&set)?;
-            // Stop the scan early if the membership changes again. The new node set has a higher version than
-            // the set that is marked as assessed below, so the next round repeats the scan.
-            state
-                .stripes
-                .reassess_where(|_| true, || !stop.is_set() && nodes.current().version == set.version)?;
-            nodes.mark_assessed(&set);
-        }
-        Ok(())
-    }
-
     /// Stops the workers of the nodes that are not in `set`, and then starts the missing workers.
     fn adjust_to(&mut self, set: &NodeSet) -> Result<()> {
         self.running.retain(|(known, ..)| set.nodes.iter().any(|node| Arc::ptr_eq(node, known)));

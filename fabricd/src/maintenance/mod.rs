@@ -6,10 +6,11 @@
 //! the metadata change that made it unnecessary is durable.
 //!
 //! - Space: `garbage`, `compaction`, `destage`, `spill` and `cache_dirs`.
-//! - Redundancy: `rebuild`, `scrub`, `local_shards`, `members`, `failure_detector` and `node_monitor`.
+//! - Redundancy: `assessor`, `rebuild`, `scrub`, `local_shards`, `members`, `failure_detector` and `node_monitor`.
 //! - Recovery: `snapshots`, `backups` and `set_aside`.
 //! - Caching of sealed files: `sealed_cache` assigns them, and `sealed_copier` fills a standalone node's cache.
 
+pub(crate) mod assessor;
 pub(crate) mod backlog;
 pub(crate) mod backups;
 pub(crate) mod cache_dirs;

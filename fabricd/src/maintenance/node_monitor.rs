@@ -1,13 +1,10 @@
 //! Acts on the changes in a node's health that `failure_detector` finds. When a node returns, its shards are
-//! reconciled with the metadata. When a node stays unreachable, its shards are queued for rebuilding on other
-//! nodes.
+//! reconciled with the metadata. The monitor also tracks the node's drain.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use kos_core::record;
 use kos_rpc::ShardName;
 use kos_types::Result;
 
@@ -60,7 +57,6 @@ pub(super) fn start(
                 watch.announce_leader(port);
             }
             watch.reconcile(stop);
-            watch.reassess(stop);
             watch.track_drain();
             watch.report_spilling();
         }
@@ -83,11 +79,6 @@ struct NodeMonitor<'a> {
     /// Shards on this node that may be orphans. The metadata does not reference them, but it is not yet safe
     /// to free them. They are checked again in each round.
     undecided: Vec<ShardName>,
-    /// The set of usable nodes has changed, so the redundancy of all stripes must be reassessed.
-    must_reassess: bool,
-    /// True if the node has become unreachable, and the redundancy counts do not reflect that yet. Every
-    /// stripe with a shard on this node must then be counted as having reduced redundancy.
-    became_unreachable: bool,
     /// The earliest time of the next scan for stripes that reference the draining node.
     search_at: Instant,
     /// The time of the last "spilling" event, and the bytes that the node had spilled by then.
@@ -107,8 +98,6 @@ impl<'a> NodeMonitor<'a> {
             reconciled_at: Instant::now(),
             started: Instant::now(),
             undecided: Vec::new(),
-            must_reassess: health.is_drained(),
-            became_unreachable: false,
             search_at: Instant::now(),
             spill_event: None,
         }
@@ -126,8 +115,6 @@ impl<'a> NodeMonitor<'a> {
         self.must_reconcile |= self.node.take_reconcile_request()
             || has_returned
             || self.reconciled_at.elapsed() > RECONCILE_INTERVAL;
-        self.must_reassess |= self.health.affects_all_stripes_since(before);
-        self.became_unreachable |= self.health.has_become_unreachable_since(before);
     }
 
     fn report_spilling(&mut self) {
@@ -180,36 +167,15 @@ impl<'a> NodeMonitor<'a> {
                 if self.must_reconcile {
                     (self.must_reconcile, self.reconciled_at) = (!should_continue(), Instant::now());
                 }
+                if !self.must_reconcile {
+                    node.mark_listed(self.health);
+                }
                 if outcome.freed + outcome.missing > 0 {
                     self.log_event(&format!("freed {} shards and lacks {}", outcome.freed, outcome.missing));
                 }
                 self.undecided = outcome.undecided;
             }
             Err(e) => kos_types::log!("fabricd: {}: cannot check its shards: {e}; retrying", self.node),
-        }
-    }
-
-    /// Rechecks the redundancy of stripes after the node's state has changed. Missing shards are queued for
-    /// rebuilding, and badly placed shards are queued for moving.
-    fn reassess(&mut self, stop: &Stop) {
-        if self.must_reassess || self.became_unreachable {
-            let (all, node) = (self.must_reassess, self.node.client.node());
-            let is_affected = |stripe: &record::Stripe| {
-                all || (0..)
-                    .take(stripe.policy.geometry.n())
-                    .any(|index| stripe.placement.node(index) == node)
-            };
-            match self.state.stripes.reassess_where(is_affected, || !stop.is_set()) {
-                Ok(()) => {
-                    (self.must_reassess, self.became_unreachable) = (false, false);
-                    self.node.mark_reassessed(self.health);
-                }
-                Err(e) => kos_types::log!("fabricd: cannot check the redundancy of stripes: {e}; retrying"),
-            }
-        }
-        if !self.must_reconcile && !self.must_reassess {
-            self.node.mark_reconciled(self.health);
-            self.node.was_listed.store(true, Ordering::Relaxed);
         }
     }
 
@@ -223,7 +189,7 @@ impl<'a> NodeMonitor<'a> {
         {
             lead.set_drained(self.node.client.node(), self.node.is_removable());
         }
-        if self.health.is_drained() && !self.must_reassess {
+        if self.health.is_drained() && self.state.stripes.pending_assessment().is_none() {
             match self.check_drain() {
                 Ok(true) if self.state.db.is_elected() => {
                     self.log_event("is empty; `kos status` shows when it can be removed")

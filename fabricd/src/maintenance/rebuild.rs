@@ -47,7 +47,7 @@ fn recount_lost(node: &NodeState) -> Result<()> {
     let defects = &node.stripes.defects;
     if defects.has_lost() {
         defects.set_uncounted(
-            deleted_data::lost_stripes(&node.db.frozen(), |id| defects.is_lost(id))?.into_iter(),
+            deleted_data::lost_stripes(&node.db.pin().frozen(), |id| defects.is_lost(id))?.into_iter(),
         );
     }
     Ok(())

@@ -40,7 +40,7 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
                 pause = RETRY;
                 continue;
             }
-            if nodes.has_unreconciled() {
+            if node.stripes.has_pending_checks() {
                 continue;
             }
             let mut result =

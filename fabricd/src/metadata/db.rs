@@ -9,41 +9,39 @@
 //! thread (see `read`).
 
 mod digests;
+mod primary;
 mod read;
 
 pub(crate) use digests::DigestPoll;
 
 use std::fs::File;
 use std::io::Write as _;
-use std::ops::Deref;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, RwLock};
 use std::time::Duration;
 
 use kos_core::id_counters::UNSYNCED_MAX;
 use kos_core::{Changes, MetadataRead, keys};
-use kos_replication::{LeaderHandle, SyncMarker};
+use kos_replication::LeaderHandle;
 use kos_store::disk_queue::{DISK_SYNC_TIMEOUT, DISK_WRITE_TIMEOUT, DiskQueues};
 use kos_store::{ShardDirStatus, fault};
 use kos_types::lease::ClientClock;
 use kos_types::{Error, Kind, Result, detection_time, lock};
-use rocksdb::{DB, ErrorKind, ReadOptions, WriteBatch, WriteOptions};
+use rocksdb::{ReadOptions, WriteBatch, WriteOptions};
 use rustix::fs::fstatvfs;
 
 use super::epochs::Epochs;
 use super::mirror::Mirror;
 use super::mirrors::{MirrorSet, prepare_mirror_dir};
-use super::options::options;
 use super::overwrite_cache::OverwriteCache;
 use super::prefix_cache::PrefixCache;
 use super::record_cache::{Change, RecordCache};
 use crate::metadata::extent_cache::ExtentCache;
 use crate::sync::timed_lock::{TimedLock, TimedLockGuard};
+use primary::Primary;
 use read::in_memory;
 
-/// The subdirectory in which RocksDB archives old write-ahead logs.
-const LOG_ARCHIVE: &str = "archive";
 /// The metadata disk counts as nearly full when it has less free space than this. The next append to the
 /// write-ahead log may then fail, because other writers share the disk and RocksDB allocates about 70 MiB at
 /// a time.
@@ -80,8 +78,6 @@ pub(crate) enum WriteThread {
 /// A node's metadata store: RocksDB with its caches, its mirrors or replication, and timeouts for disk I/O.
 pub(crate) struct MetadataStore {
     inner: Arc<MetadataStoreInner>,
-    dir: PathBuf,
-    dir_file: File,
     /// Serializes writes to the database.
     write_lock: TimedLock,
     queues: DiskQueues,
@@ -91,15 +87,17 @@ pub(crate) struct MetadataStore {
     /// RocksDB options for reading only from memory. With these options, a read fails if it would need the
     /// disk.
     in_memory: ReadOptions,
-    /// Mirrors that were taken out of use after an error, each with that error. They stay in this list until
-    /// they are reported in the event log.
-    dropped_mirrors: Mutex<Vec<(PathBuf, Error)>>,
 }
 
 /// The part of the metadata store that is shared with the disk I/O threads. It is reference-counted because
 /// an operation keeps running after its caller has timed out.
 struct MetadataStoreInner {
-    db: DbHandle,
+    primary: RwLock<Arc<Primary>>,
+    /// Held while a change is written to the primary and queued for the mirrors, and while the primary is replaced.
+    /// No lock of a cache is taken under it, because a failed read may hold such a lock.
+    copies_lock: TimedLock,
+    /// Reports about copies that were taken out of use, until they are written to the event log.
+    notices: Mutex<Vec<String>>,
     /// The replication handle, if this machine is the leader of a cluster.
     leader: Option<LeaderHandle>,
     /// The mirrors of the database in other data directories.
@@ -112,45 +110,8 @@ struct MetadataStoreInner {
     /// Set if a write has failed, or if the next write is expected to fail. While it is set, the store checks
     /// its health with a test write. A successful test clears the flag while holding the write lock.
     write_failed: AtomicBool,
-    /// Set once a read has found corruption.
-    damaged: AtomicBool,
-    /// RocksDB's count of failed flushes and compactions at the last check.
-    errors: AtomicU64,
-    /// Set once a sync has failed, even if its caller had already timed out.
-    sync_failed: AtomicBool,
-    /// The last sequence number that is known to be durable locally and in the mirrors or replicas.
-    durable: AtomicU64,
     /// Called when a write completes after its caller has timed out.
     late_write_hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
-}
-
-/// The underlying RocksDB database. A standalone node opens the database itself, and uses a `SyncMarker` to
-/// record how far it is synced. In a cluster, the database is shared with the replication layer.
-enum DbHandle {
-    Standalone(DB, SyncMarker),
-    /// The database of the local replica, on the leader of a cluster.
-    Replicated(Arc<kos_replication::ReplicaDb>),
-}
-
-impl Deref for DbHandle {
-    type Target = DB;
-
-    fn deref(&self) -> &DB {
-        match self {
-            Self::Standalone(db, _) => db,
-            Self::Replicated(tables) => tables.db(),
-        }
-    }
-}
-
-impl DbHandle {
-    /// Records that all changes up to the sequence number `upto` are durable. Does nothing in a cluster,
-    /// where the replication layer keeps that record.
-    fn mark_durable(&self, upto: u64) {
-        if let Self::Standalone(_, marker) = self {
-            marker.advance(upto);
-        }
-    }
 }
 
 impl MetadataStoreInner {
@@ -165,16 +126,13 @@ impl MetadataStoreInner {
                 None => batch.delete(key),
             }
         }
-        let copied = self.mirrors.any().then(|| batch.data().to_vec());
         let append = || {
-            fault::at(fault::METADATA_WRITE).map_err(|e| Error::io("metadata: write", &e))?;
-            let write =
-                |batch| self.db.write_opt(batch, &WriteOptions::default()).map_err(io("metadata: write"));
-            match &self.leader {
-                Some(leader) => leader.write(batch, write)?,
-                None => write(batch)?,
-            }
-            fault::at(fault::METADATA_WRITTEN).map_err(|e| Error::io("metadata: written", &e))
+            let written = fault::at(fault::METADATA_WRITE)
+                .map_err(|e| Error::io("metadata: write", &e))
+                .and_then(|()| self.write_to_copies(batch));
+            written.and_then(|()| {
+                fault::at(fault::METADATA_WRITTEN).map_err(|e| Error::io("metadata: written", &e))
+            })
         };
         let changing = self.overwrite_cache.begin_write(&files, &changes);
         let new_inode = |(key, _): &Change| keys::inode_of(key).filter(|_| self.record_cache.is_absent(key));
@@ -183,22 +141,36 @@ impl MetadataStoreInner {
             self.record_cache.change(changes, || self.extent_cache.change(&files, append))
         });
         self.overwrite_cache.end_write(&files, changing, appended.is_ok());
-        match (&appended, copied) {
-            (_, None) => {}
-            (Ok(()), Some(batch)) => self.mirrors.forward(&batch),
-            (Err(e), Some(_)) => self.mirrors.fail_all(e),
-        }
         self.write_failed.fetch_or(appended.is_err(), Ordering::Relaxed);
         appended
     }
 
-    /// Converts a RocksDB error, and marks the store as damaged if the error reports corruption.
-    fn read_error(&self, step: &'static str, e: &rocksdb::Error) -> Error {
-        if let DbHandle::Replicated(tables) = &self.db {
-            tables.note_error(e);
+    /// Writes a batch to the primary, and passes it on to the mirrors or replicas.
+    fn write_to_copies(&self, batch: WriteBatch) -> Result<()> {
+        let write = |primary: &Primary, batch| {
+            let written = primary.write_opt(batch, &WriteOptions::default());
+            written.map_err(|e| primary.examine(io("metadata: write")(e)))
+        };
+        if let Some(leader) = &self.leader {
+            return leader.write(batch, |batch| write(&self.primary(), batch));
         }
-        self.damaged.fetch_or(e.kind() == ErrorKind::Corruption, Ordering::Relaxed);
-        io(step)(e.clone())
+        let locked = self.lock_copies()?;
+        if !self.mirrors.any() {
+            return write(&self.primary(), batch);
+        }
+        loop {
+            let primary = self.primary();
+            match write(&primary, WriteBatch::from_data(batch.data())) {
+                Ok(()) => break,
+                Err(e) if e.kind() == Kind::Io && self.replace_primary(&primary, e.step(), &locked) => {}
+                Err(e) => {
+                    self.mirrors.fail_all(&e);
+                    return Err(e);
+                }
+            }
+        }
+        self.mirrors.forward(batch.data());
+        Ok(())
     }
 }
 
@@ -220,23 +192,7 @@ pub(super) fn io(step: &'static str) -> impl Fn(rocksdb::Error) -> Error {
 impl MetadataStore {
     /// Opens or creates the primary database in `dir`, with `mirrors` as its mirrors.
     pub(super) fn open(dir: &Path, mirrors: MirrorSet) -> Result<Self> {
-        // Delete any archived write-ahead logs. They exist if this database used to be a mirror.
-        match std::fs::remove_dir_all(dir.join(LOG_ARCHIVE)) {
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
-                return Err(Error::io("metadata: old logs", &e));
-            }
-            _ => {}
-        }
-        let db = DB::open(&options(), dir).map_err(io("metadata: open"))?;
-        // RocksDB may just have created the directory, and does not sync its entry.
-        File::open(dir.join(".."))
-            .and_then(|parent| parent.sync_all())
-            .map_err(|e| Error::io("metadata: directory", &e))?;
-        let dir_file = File::open(dir).map_err(|e| Error::io("metadata: directory", &e))?;
-        // Record that all existing changes are durable. No sync is needed for that: when RocksDB opened the
-        // database, it replayed its log and flushed the result to an SST file.
-        let marker = SyncMarker::create(dir, db.latest_sequence_number())?;
-        Ok(Self::from_parts(dir, dir_file, DbHandle::Standalone(db, marker), mirrors, None))
+        Ok(Self::from_parts(Primary::open(dir)?, mirrors, None))
     }
 
     /// Creates the metadata store for a cluster's leader. The store uses the database of this machine's
@@ -245,22 +201,16 @@ impl MetadataStore {
     /// # Errors
     /// `Busy` while a resync is replacing that database, or `Io`.
     pub(crate) fn for_leader(leader: LeaderHandle) -> Result<Self> {
-        let tables = leader.replica_db()?;
-        let dir = tables.dir().to_owned();
-        let dir_file = File::open(&dir).map_err(|e| Error::io("metadata: directory", &e))?;
-        let mirrors = MirrorSet::new(dir.clone(), Epochs::default(), Vec::new());
-        Ok(Self::from_parts(&dir, dir_file, DbHandle::Replicated(tables), mirrors, Some(leader)))
+        let primary = Primary::of_replica(leader.replica_db()?)?;
+        let mirrors = MirrorSet::new(primary.dir.clone(), Epochs::default(), Vec::new());
+        Ok(Self::from_parts(primary, mirrors, Some(leader)))
     }
 
-    fn from_parts(
-        dir: &Path,
-        dir_file: File,
-        db: DbHandle,
-        mirrors: MirrorSet,
-        leader: Option<LeaderHandle>,
-    ) -> Self {
+    fn from_parts(primary: Primary, mirrors: MirrorSet, leader: Option<LeaderHandle>) -> Self {
         let inner = MetadataStoreInner {
-            db,
+            primary: RwLock::new(Arc::new(primary)),
+            copies_lock: TimedLock::default(),
+            notices: Mutex::default(),
             leader,
             mirrors,
             record_cache: RecordCache::default(),
@@ -268,21 +218,14 @@ impl MetadataStore {
             extent_cache: ExtentCache::default(),
             overwrite_cache: OverwriteCache::default(),
             write_failed: AtomicBool::new(false),
-            damaged: AtomicBool::new(false),
-            errors: AtomicU64::new(0),
-            sync_failed: AtomicBool::new(false),
-            durable: AtomicU64::new(0),
             late_write_hook: OnceLock::new(),
         };
         Self {
             inner: Arc::new(inner),
-            dir: dir.to_path_buf(),
-            dir_file,
             write_lock: TimedLock::default(),
             queues: DiskQueues::new("metadata"),
             mirror_queues: DiskQueues::new("copies"),
             in_memory: in_memory(),
-            dropped_mirrors: Mutex::default(),
         }
     }
 
@@ -307,8 +250,9 @@ impl MetadataStore {
         self.queues.check_inline_io(DISK_WRITE_TIMEOUT);
         let (silent_since, silences) = (self.queues.stalled_since(), self.queues.stall_count());
         ShardDirStatus {
-            dir: self.dir.clone(),
+            dir: self.dir(),
             failed: None,
+            is_open: true,
             stalled_since: silent_since,
             stall_count: silences,
         }
@@ -389,7 +333,8 @@ impl MetadataStore {
     /// Fails while the store accepts no writes.
     pub(crate) fn begin_sync(&self) -> Result<SyncPermit> {
         let guard = self.lock_writable()?;
-        let free = fstatvfs(&self.dir_file).map(|vfs| vfs.f_bavail.saturating_mul(vfs.f_frsize));
+        let free =
+            fstatvfs(&self.inner.primary().dir_file).map(|vfs| vfs.f_bavail.saturating_mul(vfs.f_frsize));
         // If the free space is unknown, assume that the disk is nearly full.
         let is_nearly_full = free.map_or(true, |free| free < NEARLY_FULL_BYTES);
         Ok(SyncPermit { _write_guard: is_nearly_full.then_some(guard) })
@@ -408,36 +353,47 @@ impl MetadataStore {
         self.check()?;
         // Skip the sync if nothing has changed. This is common, because applications sync a file and then its
         // directory.
-        let changes = self.inner.db.latest_sequence_number();
-        if changes == self.inner.durable.load(Ordering::SeqCst) && !self.has_failed_sync() {
+        let primary = self.inner.primary();
+        let changes = primary.latest_sequence_number();
+        if changes == primary.durable.load(Ordering::SeqCst) && !primary.sync_failed.load(Ordering::SeqCst) {
             return Ok(());
         }
-        if let Some(leader) = &self.inner.leader {
-            leader.await_replication(true, DISK_SYNC_TIMEOUT)?;
-            self.inner.durable.fetch_max(changes, Ordering::SeqCst);
-            return Ok(());
+        let synced = match &self.inner.leader {
+            Some(leader) => leader.await_replication(true, DISK_SYNC_TIMEOUT).map_err(|e| primary.examine(e)),
+            None => self.sync_with_mirrors(&primary, permit),
+        };
+        match synced {
+            Ok(()) => _ = primary.durable.fetch_max(changes, Ordering::SeqCst),
+            Err(e) => {
+                self.inner.fail_over(&primary, e)?;
+                return self.sync_now();
+            }
         }
-        let mirrors = self.inner.mirrors.begin_sync();
-        let inner = Arc::clone(&self.inner);
+        Ok(())
+    }
+
+    fn sync_with_mirrors(&self, primary: &Arc<Primary>, permit: SyncPermit) -> Result<()> {
+        let (mirrors, own) = (self.inner.mirrors.begin_sync(), Arc::clone(primary));
         let sync = move || {
-            let upto = inner.db.latest_sequence_number();
-            let synced = inner.db.flush_wal(true).map_err(io("metadata: sync"));
-            inner.sync_failed.fetch_or(synced.is_err(), Ordering::SeqCst);
+            let upto = own.latest_sequence_number();
+            let synced = own.flush_wal(true).map_err(io("metadata: sync"));
+            own.sync_failed.fetch_or(synced.is_err(), Ordering::SeqCst);
             if synced.is_ok() {
-                inner.db.mark_durable(upto);
+                own.mark_durable(upto);
             }
             // Release the permit only when the sync has really finished, even if the caller has timed out.
             drop(permit);
-            (synced, inner)
+            (synced, own)
         };
-        let (synced, inner) = self.queues.syncs.submit(sync, drop)?.wait_for(DISK_SYNC_TIMEOUT)?;
-        synced?;
-        if inner.sync_failed.load(Ordering::SeqCst) {
+        self.queues.syncs.submit(sync, drop)?.wait_for(DISK_SYNC_TIMEOUT)?.0?;
+        if primary.sync_failed.load(Ordering::SeqCst) {
             return Err(Error::new(Kind::Io, "metadata: cannot sync, because an earlier sync failed"));
         }
-        let failed = self.inner.mirrors.end_sync(mirrors)?;
-        lock(&self.dropped_mirrors).extend(failed);
-        self.inner.durable.fetch_max(changes, Ordering::SeqCst);
+        let describe = |(dir, why): (PathBuf, Error)| {
+            format!("the metadata mirror in {} is no longer updated: {}", dir.display(), why.step())
+        };
+        let dropped = self.inner.mirrors.end_sync(mirrors)?;
+        lock(&self.inner.notices).extend(dropped.into_iter().map(describe));
         Ok(())
     }
 
@@ -490,18 +446,20 @@ impl MetadataStore {
     /// IDs, the node advances its ID counters by a fixed amount at the next start. Limiting the unsynced
     /// changes ensures that this amount is large enough.
     pub(crate) fn limit_unsynced(&self) -> Result<()> {
-        let unsynced = self.inner.db.latest_sequence_number() - self.inner.durable.load(Ordering::SeqCst);
+        let primary = self.inner.primary();
+        let unsynced =
+            primary.latest_sequence_number().saturating_sub(primary.durable.load(Ordering::SeqCst));
         if unsynced > UNSYNCED_MAX { self.sync_now() } else { Ok(()) }
     }
 
-    /// Stops using the metadata mirror in `dir`. Called when the disk that holds the mirror is being drained.
-    pub(crate) fn remove_mirror(&self, dir: &Path) -> Result<()> {
-        self.inner.mirrors.remove_dir(dir)
-    }
-
-    /// Returns the time left on the leader's lease, or zero if another machine may be the leader.
+    /// Returns the time left on the leader's lease, or zero if another machine may be the leader. Also
+    /// returns zero once the leader's disk has failed.
     pub(crate) fn lease_remaining(&self) -> Duration {
-        self.inner.leader.as_ref().map_or(Duration::MAX, LeaderHandle::lease_remaining)
+        match &self.inner.leader {
+            None => Duration::MAX,
+            Some(_) if self.inner.primary().has_failed_disk.load(Ordering::SeqCst) => Duration::ZERO,
+            Some(leader) => leader.lease_remaining(),
+        }
     }
 
     /// Returns the replication handle if this machine is the leader of a Raft cluster, and `None` otherwise.
@@ -545,34 +503,33 @@ impl MetadataStore {
         self.inner.mirrors.dirs()
     }
 
-    /// Returns the mirrors that were taken out of use since the last call. Each comes with the error that
-    /// caused its removal.
-    pub(crate) fn take_dropped_mirrors(&self) -> Vec<(PathBuf, Error)> {
-        std::mem::take(&mut lock(&self.dropped_mirrors))
+    /// Returns a report on each copy that was taken out of use since the last call.
+    pub(crate) fn take_notices(&self) -> Vec<String> {
+        std::mem::take(&mut lock(&self.inner.notices))
     }
 
     /// Returns the directory of the primary database.
-    pub(crate) fn dir(&self) -> &Path {
-        &self.dir
+    pub(crate) fn dir(&self) -> PathBuf {
+        self.inner.primary().dir.clone()
     }
 
     /// Whether a read has found corruption in the database.
     pub(crate) fn is_damaged(&self) -> bool {
-        self.inner.damaged.load(Ordering::Relaxed)
+        self.inner.primary().is_damaged.load(Ordering::Relaxed)
     }
 
     /// Whether a sync has failed, so that it is unknown which changes are durable.
     pub(crate) fn has_failed_sync(&self) -> bool {
-        self.inner.sync_failed.load(Ordering::SeqCst)
+        self.inner.primary().sync_failed.load(Ordering::SeqCst)
     }
 
     /// Returns the error with which the store currently rejects writes, if any. Called periodically.
     pub(crate) fn write_error(&self) -> Option<Error> {
         // After a failed flush or compaction, RocksDB may refuse further writes. Set `write_failed`, so that
         // a test write below finds out.
-        let errors =
-            self.inner.db.property_int_value("rocksdb.background-errors").ok().flatten().unwrap_or(0);
-        if errors != self.inner.errors.swap(errors, Ordering::Relaxed) {
+        let primary = self.inner.primary();
+        let errors = primary.property_int_value("rocksdb.background-errors").ok().flatten().unwrap_or(0);
+        if errors != primary.errors.swap(errors, Ordering::Relaxed) {
             self.inner.write_failed.store(true, Ordering::Relaxed);
         }
         if !self.inner.write_failed.load(Ordering::Relaxed) {
@@ -584,7 +541,7 @@ impl MetadataStore {
     /// Tests whether the disk can write and sync a file. If it can, the store's errors come from this
     /// process's RocksDB state, not from the disk.
     pub(crate) fn disk_works(&self) -> bool {
-        let path = self.dir.with_extension("trial");
+        let path = self.dir().with_extension("trial");
         let write = move || {
             let mut file = File::create(&path)?;
             let written = file.write_all(&vec![1; TRIAL_BYTES]).and_then(|()| file.sync_all());
@@ -655,8 +612,9 @@ impl MetadataStore {
                     // replaying the mirror's log. That works only for changes made after the mirror is
                     // complete, because the two logs differ before then. All earlier changes must therefore
                     // be durable in the primary.
-                    self.inner.db.flush_wal(true).map_err(io("metadata: sync"))?;
-                    self.inner.mirrors.complete(mirror, self.inner.db.latest_sequence_number(), last)?;
+                    let (_locked, primary) = (self.inner.lock_copies()?, self.inner.primary());
+                    primary.flush_wal(true).map_err(io("metadata: sync"))?;
+                    self.inner.mirrors.complete(mirror, primary.latest_sequence_number(), last)?;
                     return Ok(true);
                 }
             }
@@ -672,18 +630,14 @@ impl MetadataStore {
             return;
         }
         // If the flush fails, as on a full disk, the log remains and is replayed at the next start.
-        if let Err(e) = self.inner.db.flush() {
+        let primary = self.inner.primary();
+        if let Err(e) = primary.flush() {
             kos_types::log!(
                 "fabricd: {}",
                 io("metadata: the final flush failed, so the next start replays the log")(e)
             );
         }
-        self.inner.db.mark_durable(self.inner.db.latest_sequence_number());
-        self.inner.mirrors.close();
-    }
-
-    /// Flushes and closes the mirrors, but not the primary database.
-    pub(crate) fn close_mirrors(&self) {
+        primary.mark_durable(primary.latest_sequence_number());
         self.inner.mirrors.close();
     }
 }

@@ -11,9 +11,8 @@ use super::epochs::Epochs;
 use super::options::options;
 use kos_replication::SyncMarker;
 
-/// The name of the file that marks a database as partly unreadable. The file is created only if another
-/// mirror can replace that database.
-const DAMAGED: &str = "KOSFS-DAMAGED";
+/// The file with which release 0.3.0 marked a partly unreadable database, so that its next start used a mirror.
+pub(super) const DAMAGED: &str = "KOSFS-DAMAGED";
 
 /// An inspected mirror: its state, and a read-only handle if its database could be opened.
 pub(crate) struct InspectedMirror {
@@ -62,9 +61,4 @@ fn open(dir: &Path) -> Result<DB> {
         return Err(Error::new(Kind::Io, what));
     }
     Ok(db)
-}
-
-/// Marks the database in `dir` as damaged, so that the next start uses another mirror.
-pub(crate) fn mark_damaged(dir: &Path) -> Result<()> {
-    std::fs::write(dir.join(DAMAGED), []).map_err(|e| Error::io("metadata: mark as damaged", &e))
 }

@@ -211,6 +211,16 @@ impl Mirror {
         self.wait(limit, |state| state.is_closed)
     }
 
+    /// Like [`Self::close`], but also waits until no running digest keeps the database open.
+    pub(crate) fn release(&self, limit: Duration) -> Result<()> {
+        self.close(limit)?;
+        let until = Instant::now() + DIGEST_TIMEOUT;
+        while self.db.strong_count() > 0 && Instant::now() < until {
+            thread::sleep(Duration::from_millis(1));
+        }
+        Ok(())
+    }
+
     /// Waits until the database of a failed or closing mirror is closed.
     pub(crate) fn await_closed(&self, limit: Duration) -> Result<()> {
         let state = lock(&self.shared.state);

@@ -15,7 +15,7 @@ use super::mirror::Mirror;
 #[derive(Debug)]
 pub(crate) struct MirrorSet {
     /// The directory of the primary database.
-    primary_dir: PathBuf,
+    primary_dir: Mutex<PathBuf>,
     epochs: Mutex<Epochs>,
     mirrors: RwLock<Vec<(Arc<Mirror>, i64)>>,
     /// Serializes the removal of failed mirrors.
@@ -90,7 +90,7 @@ impl MirrorSet {
     ///   `Epochs::offset`).
     pub(crate) fn new(own: PathBuf, epochs: Epochs, mirrors: Vec<(Arc<Mirror>, i64)>) -> Self {
         Self {
-            primary_dir: own,
+            primary_dir: Mutex::new(own),
             epochs: Mutex::new(epochs),
             mirrors: RwLock::new(mirrors),
             removal_lock: Mutex::default(),
@@ -158,13 +158,49 @@ impl MirrorSet {
     }
 
     /// Drops the local mirror in `dir`, and waits until its files are closed.
-    pub(crate) fn remove_dir(&self, dir: &Path) -> Result<()> {
+    pub(crate) fn remove_dir(&self, dir: &Path, why: &str) -> Result<()> {
         let all: Vec<_> = self.all().iter().map(|(mirror, _)| Arc::clone(mirror)).collect();
         for mirror in all.into_iter().filter(|mirror| mirror.dir == dir) {
-            self.remove(vec![(Arc::clone(&mirror), Error::new(Kind::Io, "its data directory is draining"))])?;
+            self.remove(vec![(Arc::clone(&mirror), Error::new(Kind::Io, why))])?;
             mirror.await_closed(DISK_SYNC_TIMEOUT)?;
         }
         Ok(())
+    }
+
+    /// Closes an in-sync mirror, and lets `open` reopen it as the primary. Returns `None` if no mirror is usable.
+    /// No change may be forwarded meanwhile.
+    ///
+    /// All forwarded changes are durable afterwards. A new epoch marks the old primary as stale, and the second
+    /// value says whether that epoch was recorded.
+    pub(crate) fn promote<T>(&self, open: impl Fn(&Path) -> Result<T>) -> Option<(T, Result<()>)> {
+        let _one_at_a_time = lock(&self.removal_lock);
+        let mut usable = Vec::new();
+        for (mirror, upto) in self.begin_sync() {
+            match mirror.await_sync(upto, DISK_SYNC_TIMEOUT) {
+                Ok(()) => usable.push(mirror),
+                Err(e) => mirror.fail(e),
+            }
+        }
+        while !usable.is_empty() {
+            let mirror = usable.remove(0);
+            match mirror.release(DISK_SYNC_TIMEOUT).and_then(|()| open(&mirror.dir)) {
+                Ok(primary) => return Some((primary, self.follow(&mirror, &usable))),
+                Err(e) => mirror.fail(e),
+            }
+        }
+        None
+    }
+
+    /// Makes the directory of `promoted` the primary's, and starts an epoch that includes only the mirrors in `kept`.
+    fn follow(&self, promoted: &Mirror, kept: &[Arc<Mirror>]) -> Result<()> {
+        let offset =
+            self.all().iter().find(|(one, _)| one.dir == promoted.dir).map_or(0, |(_, offset)| *offset);
+        let is_lost = |one: &Arc<Mirror>| one.is_in_sync() && !kept.iter().any(|kept| Arc::ptr_eq(kept, one));
+        lock(&self.epochs).offset = offset;
+        promoted.dir.clone_into(&mut lock(&self.primary_dir));
+        let begun = self.begin_epoch_without(&is_lost);
+        self.set(|all| all.retain(|(one, _)| !is_lost(one)));
+        begun
     }
 
     /// Stops using the given mirrors. A new epoch ID is written to the remaining databases. The removed
@@ -211,7 +247,7 @@ impl MirrorSet {
                 mirror.fail(e);
             }
         }
-        epochs.write(&self.primary_dir)
+        epochs.write(&lock(&self.primary_dir))
     }
 
     /// Adds a mirror that is being created. It receives all new changes while the existing data is copied.

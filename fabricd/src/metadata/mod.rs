@@ -6,7 +6,7 @@
 //!
 //! The main submodules are:
 //!
-//! - `db`: reads and writes the database.
+//! - `db`: reads and writes the database, and replaces a failed primary with a mirror.
 //! - `inspect`, `choose` and `open`: at startup, examine each mirror, pick the newest one and open it.
 //! - `epochs`: records which mirrors are up to date.
 //! - `mirrors`: keeps the mirrors in sync.
@@ -47,5 +47,5 @@ pub(crate) mod staged;
 
 pub(crate) use epochs::forget as forget_epochs;
 pub use monitor::MetadataHealth;
-pub(crate) use monitor::{MetadataMonitor, abandon_damaged_primary, explain};
-pub(crate) use open::{newest_mirror, open, open_for_service};
+pub(crate) use monitor::{MetadataMonitor, explain};
+pub(crate) use open::{newest_mirror, open};

@@ -78,11 +78,7 @@ impl MetadataMonitor {
         let began = Instant::now();
         let (mut since, mut retry_at) = (None, began);
         while stop.sleep(PERIOD) {
-            for (dir, why) in self.db.take_dropped_mirrors() {
-                let text =
-                    format!("the metadata mirror in {} is no longer updated: {}", dir.display(), why.step());
-                self.events.add("metadata", &text);
-            }
+            self.db.take_notices().iter().for_each(|notice| self.events.add("metadata", notice));
             if let Err(e) = self.db.limit_unsynced() {
                 kos_types::log!("fabricd: cannot sync the metadata: {e}");
             }
@@ -120,23 +116,18 @@ impl MetadataMonitor {
             return Some(format!("the metadata accepts no changes: {}", e.step()));
         }
         self.db.is_damaged().then(|| {
-            let next = if self.db.in_sync_copies().is_empty() {
-                "to continue without that part, run `kos down`, then `kos up --accept-loss`"
-            } else {
-                "the daemon uses another mirror after a restart"
-            };
-            let dir = self.db.dir().display();
-            format!("part of the metadata in {dir} cannot be read, so the affected files return EIO; {next}")
+            format!(
+                "part of the metadata in {} cannot be read, so the affected files return EIO; to continue without \
+                 that part, run `kos down`, then `kos up --accept-loss`",
+                self.db.dir().display()
+            )
         })
     }
 
-    /// Returns whether a restarted daemon would find usable metadata. If the primary database is damaged,
-    /// this also tries to record the damage on disk, so that the next start uses a mirror instead.
+    /// Returns whether a restarted daemon would find usable metadata.
     fn restart_would_help(&self) -> bool {
-        if self.db.is_damaged() {
-            return abandon_damaged_primary(&self.db);
-        }
-        inspect::inspect(self.db.dir().to_owned()).is_some_and(|found| found.candidate.position.is_ok())
+        !self.db.is_damaged()
+            && inspect::inspect(self.db.dir()).is_some_and(|found| found.candidate.position.is_ok())
     }
 
     /// Creates a mirror in each data directory that has neither the primary nor an in-sync mirror.
@@ -144,7 +135,7 @@ impl MetadataMonitor {
         let (primary, in_sync) = (self.db.dir(), self.db.in_sync_copies());
         let mut made = Ok(());
         let state = lock(&self.data_dirs);
-        for dir in open::dirs(&state).into_iter().filter(|dir| dir != primary && !in_sync.contains(dir)) {
+        for dir in open::dirs(&state).into_iter().filter(|dir| *dir != primary && !in_sync.contains(dir)) {
             match self.db.create_mirror(&dir, &should_continue) {
                 Ok(true) => self
                     .events
@@ -155,12 +146,6 @@ impl MetadataMonitor {
         }
         made
     }
-}
-
-/// If the primary database is damaged and an in-sync mirror exists, marks the primary as damaged on disk. The
-/// next start then uses the mirror. Returns whether the primary was marked.
-pub(crate) fn abandon_damaged_primary(db: &MetadataStore) -> bool {
-    db.is_damaged() && !db.in_sync_copies().is_empty() && inspect::mark_damaged(db.dir()).is_ok()
 }
 
 /// Adds recovery advice to a startup error if the database is damaged.
@@ -191,7 +176,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let open = |accepts_loss| open(&[dir.path().to_owned()], accepts_loss, |_| ());
         let db = open(false).expect("opens");
-        inspect::mark_damaged(db.dir()).expect("marks");
+        std::fs::write(db.dir().join(inspect::DAMAGED), []).expect("marks");
         drop(db);
         assert!(open(false).is_err());
         drop(open(true).expect("salvages"));

@@ -5,10 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kos_rpc::Disks;
 use kos_store::disk_queue::DiskQueues;
 use kos_types::state_files::METADATA_DIR;
-use kos_types::{Error, Result, scaled_timeout};
+use kos_types::{Result, scaled_timeout};
 
 use super::catch_up::catch_up;
 use super::choose::{MirrorCandidate, newest};
@@ -25,37 +24,6 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Returns the metadata directory inside each of the given data directories.
 pub(crate) fn dirs(state: &[PathBuf]) -> Vec<PathBuf> {
     state.iter().map(|state| state.join(METADATA_DIR)).collect()
-}
-
-/// Like [`open`], but makes the first data directory's database the primary again if another one was newer, as can
-/// happen after a crash. A disk cannot finish draining while it holds the primary, and the first is never drained.
-///
-/// An outdated database in the first directory is normally resynced later, while the node serves requests. The start
-/// waits for that resync only if the primary's disk is draining.
-pub(crate) fn open_for_service(
-    state: &[PathBuf],
-    accepts_loss: bool,
-    report: impl Fn(&str),
-) -> Result<MetadataStore> {
-    let db = open(state, accepts_loss, &report)?;
-    let Some(first) = state.first().map(|dir| dir.join(METADATA_DIR)).filter(|first| first != db.dir())
-    else {
-        return Ok(db);
-    };
-    if !db.in_sync_copies().contains(&first) {
-        let disks = Disks::load(state).map_err(|e| Error::io("cannot read the list of disks", &e))?;
-        if !disks.all().iter().any(|disk| disk.is_draining && db.dir().starts_with(&disk.dir)) {
-            return Ok(db);
-        }
-        if let Err(e) = db.create_mirror(&first, || true) {
-            report(&format!("cannot move the metadata off the draining disk: {}", e.step()));
-            return Ok(db);
-        }
-    }
-    // The databases are now equal, and `newest` prefers the first of equal ones.
-    db.close();
-    drop(db);
-    open(state, false, report)
 }
 
 /// Opens the most up-to-date metadata database in these data directories. If there is none, creates a
@@ -187,7 +155,7 @@ mod tests {
         let (db, mirror) = (open(&state, false, |_| ()).expect("opens"), state[1].join(METADATA_DIR));
         db.write(kos_core::initialise_for(Time::default(), Cred { uid: 0, gid: 0 })).expect("writes");
         assert_eq!(db.create_mirror(&mirror, || true), Ok(true));
-        db.remove_mirror(&mirror).expect("drops it");
+        assert_eq!(db.leave(&mirror, "it is draining"), Ok(true));
         let record = StateRecord { seq: Seq(99), ..read::state(&db).expect("a state") };
         db.write([(keys::STATE.to_vec(), Some(record.encode()))]).expect("writes");
         db.close();
@@ -195,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn first_directory_is_the_primary_although_a_crash_left_it_behind() {
+    fn mirror_that_a_crash_left_ahead_can_still_be_drained() {
         let root = tempfile::tempdir().expect("a directory");
         let state = with_stale_mirror(&root);
         let [first, second] = state.clone().map(|dir| dir.join(METADATA_DIR));
@@ -208,26 +176,22 @@ mod tests {
         MirrorDb::open(&second)
             .and_then(|mut db| db.write(&[batch.data().to_vec()]).and_then(|_| db.sync()))
             .expect("writes");
-        assert_eq!(newest_mirror(&state, false).expect("inspects").expect("a mirror").dir, second);
-        let db = open_for_service(&state, false, |_| ()).expect("opens");
-        assert_eq!((db.dir(), db.in_sync_copies()), (&*first, vec![second]));
+        let db = open(&state, false, |_| ()).expect("opens");
+        assert_eq!((db.dir(), db.in_sync_copies()), (second.clone(), vec![first.clone()]));
+        assert_eq!((db.leave(&second, "it is draining"), db.dir()), (Ok(true), first));
         assert!(db.get(b"key").expect("reads").is_some());
     }
 
     #[test]
-    fn outdated_first_directory_delays_the_start_only_during_a_drain() {
+    fn drained_primary_waits_until_the_outdated_copy_is_resynced() {
         let root = tempfile::tempdir().expect("a directory");
-        let [newer, outdated] = with_stale_mirror(&root);
-        let state = [outdated, newer];
-        let mut disks = Disks::initial(&state);
-        for primary in [&state[1], &state[0]] {
-            disks.write().expect("writes");
-            let db = open_for_service(&state, false, |_| ()).expect("opens");
-            assert_eq!(db.dir(), primary.join(METADATA_DIR));
-            assert_eq!(read::state(&db).expect("a state").seq, Seq(99));
-            db.close();
-            disks.start_drain(&state[1]);
-        }
+        let state = with_stale_mirror(&root);
+        let [newer, outdated] = state.clone().map(|dir| dir.join(METADATA_DIR));
+        let db = open(&state, false, |_| ()).expect("opens");
+        assert_eq!(db.leave(&newer, "it is draining"), Ok(false));
+        assert_eq!(db.create_mirror(&outdated, || true), Ok(true));
+        assert_eq!((db.leave(&newer, "it is draining"), db.dir()), (Ok(true), outdated));
+        assert_eq!(read::state(&db).expect("a state").seq, Seq(99));
     }
 
     #[test]

@@ -26,6 +26,7 @@ const DESCRIPTIONS: &[(&str, &str)] = &[
     ("kos_copies_bytes", "Current size of the cached copies of sealed files, in bytes."),
     ("kos_copies_made_total", "Cached copies of sealed files that were created."),
     ("kos_disk_bytes_read_total", "Bytes of shards read from the nodes' disks."),
+    ("kos_disk_failed", "1 for each disk that has failed, is missing or is not responding."),
     ("kos_gpu_busy_percent", "GPU utilization, in percent."),
     ("kos_gpu_bytes_used", "Bytes of GPU memory in use by all programs."),
     ("kos_gpu_errors_corrected", "GPU memory errors that ECC corrected."),

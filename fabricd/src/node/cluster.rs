@@ -19,16 +19,13 @@ impl MetadataServer {
         Ok(())
     }
 
-    /// Whether this leader has not finished its first check of all stripes.
+    /// Says why shards may be missing or misplaced although no defect is known. The health is `ok` only if the
+    /// stripes were assessed for the current topology, every node has listed its shards since it last returned, and
+    /// the nodes and disks were probed recently.
     #[must_use]
-    pub fn awaits_first_assessment(&self) -> bool {
-        self.nodes().awaits_first_assessment()
-    }
-
-    /// Whether the members have changed, and the leader is still finding out which shards to move or rebuild.
-    #[must_use]
-    pub fn has_member_changes(&self) -> bool {
-        let state = self.state.db.cluster_state();
+    pub fn pending_check(&self) -> Option<&'static str> {
+        let (stripes, nodes, state) =
+            (&self.state.stripes, self.nodes().all(), self.state.db.cluster_state());
         // After a drain is cancelled, the machine must also count for the metadata replicas again.
         let is_returning = |node: &RemoteNode| {
             !node.is_drained()
@@ -36,12 +33,17 @@ impl MetadataServer {
                     .as_ref()
                     .is_some_and(|state| kos_core::cluster::placement::is_drained(state, node.client.node()))
         };
-        self.nodes().has_unassessed_change()
-            || self
-                .nodes()
-                .all()
-                .iter()
-                .any(|node| node.health().has_unassessed_drain() || is_returning(node))
+        if self.nodes().has_unlisted() {
+            Some("a node came back and is being checked for missing shards")
+        } else if nodes.iter().any(|node| is_returning(node)) {
+            Some("a node is no longer drained, and kosfs is checking where the metadata replicas belong")
+        } else if nodes.iter().any(|node| node.is_unpolled())
+            || stripes.pool.local().is_some_and(|local| local.tiers.is_unprobed())
+        {
+            Some("the nodes and disks have not been probed recently (see the daemon's log)")
+        } else {
+            stripes.pending_assessment()
+        }
     }
 
     /// Returns true if a drained machine can be switched off: it stores no shards, holds no metadata replica,

@@ -29,7 +29,7 @@ mod shard_io;
 mod snapshots;
 mod upstreams;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -94,6 +94,8 @@ pub struct StorageNodeInfo {
     pub is_out: bool,
     /// The status from the node's last response.
     pub status: ShardStatus,
+    /// The node's data directories that accept no shards.
+    pub failed_disks: BTreeSet<String>,
 }
 
 impl StorageNodeInfo {
@@ -220,16 +222,6 @@ impl MetadataServer {
         statuses.iter().filter(|status| status.stalled_since.is_some()).count()
     }
 
-    /// Whether a disk has recovered from a stall, but has not been checked for missing shards yet. Always
-    /// returns false while any disk is still stalled.
-    #[must_use]
-    pub fn has_unchecked_disk(&self) -> bool {
-        let statuses = self.state.stripes.pool.statuses();
-        let stalls: u64 = statuses.iter().map(|status| status.stall_count).sum();
-        statuses.iter().all(|status| status.stalled_since.is_none())
-            && self.state.stalls_checked.load(Ordering::Relaxed) != stalls
-    }
-
     /// Returns how many stripes lack shards, are unreadable, or have too many shards on one disk or machine.
     #[must_use]
     pub fn redundancy(&self) -> Redundancy {
@@ -286,6 +278,7 @@ impl MetadataServer {
             is_removable: self.is_removable(node),
             is_out: node.is_written_off(),
             status: node.status(),
+            failed_disks: node.failed_disks(),
         };
         self.state.stripes.pool.nodes().all().iter().map(other).collect()
     }
@@ -310,14 +303,6 @@ impl MetadataServer {
     /// `TimedOut` if the node does not respond, or the node's error.
     pub fn drain_gpu(&self, node: NodeId, minor: u32, drains: bool) -> Result<()> {
         self.state.stripes.pool.nodes().drain_gpu(node, minor, drains)
-    }
-
-    /// Whether a node has come back and has not been checked for missing shards yet.
-    #[must_use]
-    pub fn has_unchecked_node(&self) -> bool {
-        let nodes = self.nodes();
-        nodes.has_unreconciled()
-            || nodes.all().iter().any(|node| node.is_reachable() && !node.was_listed.load(Ordering::Relaxed))
     }
 
     /// Marks the nodes that have restarted since their last poll as unchecked, because they may have lost shards.
@@ -382,7 +367,7 @@ impl MetadataServer {
     /// now. Returns `None` if some data may already be unreadable.
     fn failure_margin(&self) -> Option<usize> {
         let (stripes, pool) = (&self.state.stripes, &self.state.stripes.pool);
-        if pool.nodes().has_unreconciled()
+        if stripes.has_pending_checks()
             || stripes.defects.counts().exposed > 0
             || self.protection_problem().is_some()
         {

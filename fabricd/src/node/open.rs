@@ -4,7 +4,7 @@
 //! the metadata that it needs before it deletes anything.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 use kos_core::id_counters::{self, MetadataLoss};
@@ -21,10 +21,10 @@ use crate::counters::Counters;
 use crate::events::EventLog;
 use crate::jobs::changes::ChangedJobs;
 use crate::local::shards::Shards;
-use crate::local::{balance, disks, hung_disks, shards, strays};
+use crate::local::{balance, disks, failed_disks, hung_disks, shards, strays};
 use crate::maintenance::local_shards::StandaloneShards;
 use crate::maintenance::{
-    backups, compaction, destage, garbage, members, rebuild, remote_memory, scrub, sealed_cache,
+    assessor, backups, compaction, destage, garbage, members, rebuild, remote_memory, scrub, sealed_cache,
     sealed_copier, set_aside, snapshots, spill,
 };
 use crate::metadata::changed_files::ChangedFiles;
@@ -92,27 +92,14 @@ impl MetadataServer {
         std::fs::create_dir_all(data_dir).map_err(|e| Error::io("cannot create the data directory", &e))?;
         let events = Arc::new(EventLog::open(&data_dir.join("log/events"))?);
         let report = |what: &str| events.add("metadata", what);
-        let mut opened = metadata::open_for_service(&options.data_dirs, options.accepts_loss, report)?;
-        loop {
-            let db = Arc::new(opened);
-            let (state, health) = (Arc::new(Mutex::new(options.data_dirs.clone())), Arc::default());
-            let monitor = MetadataMonitor {
-                db: Arc::clone(&db),
-                events: Arc::clone(&events),
-                data_dirs: state,
-                health,
-            };
-            match Self::start(options, data_dir, &events, monitor, None) {
-                // The primary metadata database is damaged, so retry with one of its mirrors in the other
-                // data directories. Close the mirrors first, so that the next loop iteration can open one as
-                // the primary.
-                Err(_) if metadata::abandon_damaged_primary(&db) => db.close_mirrors(),
-                Ok(node) => return Ok(node),
-                Err(e) => return Err(metadata::explain(&db, e)),
-            }
-            drop(db);
-            opened = metadata::open(&options.data_dirs, options.accepts_loss, report)?;
-        }
+        let db = Arc::new(metadata::open(&options.data_dirs, options.accepts_loss, report)?);
+        let monitor = MetadataMonitor {
+            db: Arc::clone(&db),
+            events: Arc::clone(&events),
+            data_dirs: Arc::new(Mutex::new(options.data_dirs.clone())),
+            health: Arc::default(),
+        };
+        Self::start(options, data_dir, &events, monitor, None).map_err(|e| metadata::explain(&db, e))
     }
 
     /// Starts the server as the leader of a cluster, on this machine's metadata replica.
@@ -196,7 +183,6 @@ impl MetadataServer {
             sync: GroupSync::default(),
             ids: StripeIdAllocator::new(0),
             term: 0,
-            stalls_checked: AtomicU64::new(0),
             // Request a cleanup of the old metadata versions that no snapshot needs any more. The last
             // shutdown may have interrupted such a cleanup.
             prune: AtomicBool::new(true),
@@ -229,7 +215,7 @@ impl MetadataServer {
         state.propose(Op::Job(JobOp::Open { resumes: options.resumes || has_mounts }))?;
         state.update_memory_shares();
         if let Some(index) = unassessed {
-            state.stripes.assess_all(&index)?;
+            state.stripes.record_assessment(|| state.stripes.assess_all(&index).map(|()| true))?;
         }
         let late = Arc::downgrade(&state);
         state.db.on_late_write(move || drop(late.upgrade().inspect(|state| state.after_late_commit())));
@@ -295,6 +281,7 @@ impl MetadataServer {
             compaction::start,
             destage::start,
             sealed_cache::start_planner,
+            assessor::start,
             rebuild::start,
             crate::maintenance::recode::start,
             scrub::start,
@@ -323,6 +310,7 @@ impl MetadataServer {
             sealed_copier::start(Arc::clone(state))?,
             balance::start(Arc::clone(&owner))?,
             strays::start(Arc::clone(&owner))?,
+            failed_disks::start(&owner, Arc::clone(&mirror_dirs))?,
             disks::start(&owner, disks, mirror_dirs)?,
         ]);
         Ok(workers)

@@ -227,7 +227,7 @@ mod tests {
             backup::write(&db, &[], |bytes, _| fs::write(&path, bytes).map_err(|e| Error::io("write", &e)))
                 .expect("a backup");
             db.close();
-            (db.dir().to_owned(), (Backup { seq, taken: 0 }, path))
+            (db.dir(), (Backup { seq, taken: 0 }, path))
         });
         for (dirs, backups) in [
             (vec![abandoned.0.clone(), current.0], vec![abandoned.1.clone()]),

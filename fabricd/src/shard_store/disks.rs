@@ -3,6 +3,7 @@
 
 use std::cell::Cell;
 use std::collections::HashSet;
+use std::path::Path;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -13,7 +14,7 @@ use kos_types::{Result, lock};
 
 use super::state::ShardNodeState;
 use crate::events::EventLog;
-use crate::local::hung_disks::DiskObserver;
+use crate::local::hung_disks::{self, DiskObserver};
 use crate::local::location::{Destination, ShardLocation, TargetTier, TierId};
 use crate::local::mover::MovePlan;
 use crate::local::owner::{RebalanceProgress, ShardOwner};
@@ -40,6 +41,8 @@ pub(super) struct MigrationState {
 }
 
 impl ShardOwner for ShardNodeState {
+    const HAS_PEERS: bool = true;
+
     fn shards(&self) -> &Shards {
         &self.shards
     }
@@ -51,6 +54,8 @@ impl ShardOwner for ShardNodeState {
     fn sync_index(&self) -> Result<()> {
         Self::sync_index(self)
     }
+
+    fn on_disk_failed(&self, _: &Path) {}
 
     fn redistribute(&self, stop: &Stop) -> Result<()> {
         let (mut drain, began, from) = (lock(&self.migration), Instant::now(), self.draining_dirs());
@@ -90,8 +95,6 @@ impl ShardOwner for ShardNodeState {
 }
 
 impl DiskObserver for ShardNodeState {
-    const HAS_PEERS: bool = true;
-
     fn event_log(&self) -> &EventLog {
         &self.events
     }
@@ -100,10 +103,14 @@ impl DiskObserver for ShardNodeState {
         (None, self.shards.tiers.statuses())
     }
 
-    /// The new generation makes the leader compare this node's shards with the metadata.
-    fn reassess(&self, _: &Stop) -> Result<()> {
-        self.generation.fetch_add(1, Ordering::Relaxed);
-        Ok(())
+    /// A new generation makes the leader compare this node's shards with the metadata.
+    fn observe(&self, statuses: &[ShardDirStatus]) {
+        let (current, mut known) =
+            (hung_disks::conditions(statuses, Instant::now(), true), lock(&self.dir_conditions));
+        if *known != current {
+            *known = current;
+            self.generation.fetch_add(1, Ordering::Relaxed);
+        }
     }
 }
 

@@ -247,7 +247,8 @@ impl ShardStore for ShardNodeState {
             ram_total,
             ram_used,
             // The cast is safe: a store has at most 32 shard directories.
-            failed_dirs: self.shards.tiers.failed().len() as u32,
+            // Without recent probes, some disk may have failed.
+            failed_dirs: self.shards.tiers.failed().len().max(self.shards.tiers.is_unprobed().into()) as u32,
         })
     }
 

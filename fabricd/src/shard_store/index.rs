@@ -48,7 +48,7 @@ pub(super) fn open(
     let log = |what: &str| events.add("index", what);
     let generations = DiskGenerations::read(&disk_list(options)?)?;
     let read = || -> Result<_> {
-        let db = metadata::open_for_service(&options.data_dirs, options.accepts_loss, log)?;
+        let db = metadata::open(&options.data_dirs, options.accepts_loss, log)?;
         check_mark(&db, options)?;
         if generations.is_ahead_of(&db)? {
             return Err(Error::new(Kind::Io, "the shard index is older than the shards"));

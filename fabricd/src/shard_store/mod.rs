@@ -40,6 +40,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Instant;
 
 use kos_replication::{Replica, ReplicaRole};
 use kos_rpc::{Identity, ListenerDispatch, ShardName, ShardServer, ShardStore as _, serve_shards};
@@ -106,6 +107,7 @@ impl ShardNode {
         shards::spillable_stripes(&db)?.into_iter().for_each(|id| lru.insert(id));
         let generation = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
         let generation = (generation.tv_sec as u64) << 20 | (generation.tv_nsec as u64) >> 10;
+        let conditions = local::hung_disks::conditions(&tiers.statuses(), Instant::now(), true);
         let inner = Arc::new(ShardNodeState {
             shards,
             db,
@@ -123,6 +125,7 @@ impl ShardNode {
             spilled_bytes: AtomicU64::new(0),
             repairs: repair::NodeRepairs::new(first.clone()),
             generation: AtomicU64::new(generation),
+            dir_conditions: Mutex::new(conditions),
             member: RwLock::default(),
             is_met: AtomicBool::new(false),
             state: first.clone(),
@@ -161,6 +164,7 @@ impl ShardNode {
             spare_memory::start(Arc::clone(&inner))?,
             local::strays::start(Arc::clone(&inner))?,
             local::balance::start(Arc::clone(&inner))?,
+            local::failed_disks::start(&inner, Arc::default())?,
             local::hung_disks::start(Arc::clone(&inner))?,
             generation::start(&inner.shards.tiers.shard_dirs(), move |raiser| {
                 raiser.raise(&own.db, own.shards.tiers.shard_dirs(), || own.sync_index())
@@ -213,7 +217,7 @@ impl ShardNode {
     /// Returns the status of each data directory.
     #[must_use]
     pub fn disks(&self) -> Vec<DiskStatus> {
-        local::disks::status(&self.inner.shards.tiers, &self.inner.db)
+        local::disks::status(&self.inner.shards.tiers)
     }
 
     /// Returns the dispatcher for this node's network listener. If this process becomes the leader, it uses

@@ -13,6 +13,7 @@ use super::in_flight::InFlightWrites;
 use super::repair::NodeRepairs;
 use super::unreadable::UnreadableShards;
 use crate::events::EventLog;
+use crate::local::hung_disks::DirCondition;
 use crate::local::location::ShardLocation;
 use crate::local::lru::Lru;
 use crate::local::sealed_cache::NodeSealedCache;
@@ -53,6 +54,8 @@ pub(super) struct ShardNodeState {
     /// A counter that changes whenever this node may have lost shards, such as after a restart or a disk
     /// failure. When the leader sees a new value, it compares the node's shards with the metadata.
     pub(super) generation: AtomicU64,
+    /// The condition of the shard directories in the current generation.
+    pub(super) dir_conditions: Mutex<Vec<DirCondition>>,
     /// This machine's metadata replica and its peer connections, once replication has started.
     pub(super) member: RwLock<Option<(Arc<Replica>, Arc<PeerConnections>)>>,
     /// True if this machine has learned from a peer that the cluster has switched to Raft. It is set only

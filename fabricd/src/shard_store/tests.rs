@@ -55,7 +55,7 @@ fn a_drained_disk_keeps_an_unreadable_shard_until_it_is_freed() {
     file.write_all_at(&[0; 512], 5000).expect("damages it");
 
     let generation = || store.inner.generation.load(Ordering::Relaxed);
-    let (before, began) = (generation(), std::time::Instant::now());
+    let (before, began) = (generation(), Instant::now());
     disks.start_drain(dirs[1].path());
     disks.write().expect("writes");
     while generation() == before {
@@ -351,7 +351,7 @@ fn returning_disk_replaces_damaged_rebuilt_shards_and_frees_the_others() {
     file.write_all_at(&[0; 512], rebuilt.location.offset + 5000).expect("damages the shard");
 
     std::fs::rename(&away, dirs[0].join("lock")).expect("returns the disk");
-    let (store, began) = (ShardNode::open(&options).expect("opens"), std::time::Instant::now());
+    let (store, began) = (ShardNode::open(&options).expect("opens"), Instant::now());
     while bytes_used(&store) != before {
         assert!(began.elapsed() < Duration::from_mins(1), "the extra copies are not freed");
         std::thread::sleep(Duration::from_millis(10));
@@ -403,7 +403,7 @@ fn old_copy_with_a_damaged_checksum_table_is_not_adopted() {
     store.close().expect("closes");
 
     std::fs::rename(dir.path().join("away"), &disk).expect("mounts the disk");
-    let (store, began) = (ShardNode::open(&options).expect("opens"), std::time::Instant::now());
+    let (store, began) = (ShardNode::open(&options).expect("opens"), Instant::now());
     let names = || store.inner.list(None, 9).expect("lists");
     while names() != [(StripeId(6), 0)] || bytes_used(&store) != intact_bytes {
         assert!(began.elapsed() < Duration::from_mins(1), "the node lists {:?}", names());
@@ -426,7 +426,7 @@ fn returning_disk_keeps_the_shards_that_were_freed_while_it_was_missing() {
     store.close().expect("closes");
 
     std::fs::rename(dir.path().join("away"), &disk).expect("mounts the disk");
-    let (store, began) = (ShardNode::open(&options).expect("opens"), std::time::Instant::now());
+    let (store, began) = (ShardNode::open(&options).expect("opens"), Instant::now());
     while store.inner.shards.check(StripeId(0), 0).is_err() {
         assert!(began.elapsed() < Duration::from_mins(1), "the old shard is not offered to the leader");
         std::thread::sleep(Duration::from_millis(10));

@@ -13,7 +13,7 @@
 //! - Writing: `reservations`, `writing`, `assigned` and `degraded`.
 //! - Reading and freeing: `stripes` and `decoding`.
 //! - Placement: `pool` holds the backend, which is either `local` or `remote_shards` with `nodes`.
-//! - Redundancy: `redundancy` and `safety` decide; `repair`, `moves`, `reconcile`, `surplus` and `strays` act.
+//! - Redundancy: `topology`, `redundancy` and `safety` decide; `repair`, `moves`, `reconcile`, `surplus` and `strays` act.
 //! - Policies: `protection` compares a stripe with a policy; `policy_changes` and `recode_queue` apply that.
 //! - Memory: `memory_shares`, `eviction` and `remote_memory`.
 //! - Caching of sealed files: `cache_coordinator` decides, and `local::sealed_cache` holds the copies.
@@ -56,6 +56,7 @@ mod stragglers;
 pub(crate) mod strays;
 pub(crate) mod stripes;
 mod surplus;
+pub(crate) mod topology;
 pub(crate) mod upstreams;
 pub(crate) mod writing;
 

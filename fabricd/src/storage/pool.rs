@@ -142,7 +142,7 @@ impl Pool {
     }
 
     /// Makes shards durable. Gives up on slow nodes early if `can_lack` accepts their shards. Fails only if a local
-    /// disk returns an error other than a timeout.
+    /// disk returns an error although it has neither stalled nor failed.
     pub(super) fn sync(
         &self,
         shards: &[ShardLocation],
@@ -290,7 +290,7 @@ fn sync_local(local: &Shards, shards: &[ShardLocation]) -> Result<Option<Unsynce
     let (mut unsynced, mut error) = (Vec::new(), None);
     for (dir, synced) in local.tiers.sync(&on_disk.clone().map(|shard| shard.shard_dir).collect()) {
         match synced {
-            Err(e) if e.kind() == Kind::TimedOut => {
+            Err(e) if e.kind() == Kind::TimedOut || local.tiers.has_failed_disk(dir) => {
                 unsynced.extend(on_disk.clone().filter(|shard| shard.shard_dir == dir));
                 error = Some(e);
             }

@@ -34,9 +34,7 @@ pub(crate) fn begin_startup_check(db: &MetadataStore, nodes: &RemoteNodes) -> Re
     let is_deferred =
         db.scan(keys::STRIPES, &keys::prefix_end(keys::STRIPES), STARTUP_STRIPES_MAX + 1)?.len()
             > STARTUP_STRIPES_MAX;
-    if is_deferred {
-        nodes.defer_first_assessment();
-    } else {
+    if !is_deferred {
         nodes.write_off(&crate::storage::remote_shards::unreferenced_nodes(db, nodes.unreachable(), |_| {
             false
         })?);
@@ -232,28 +230,23 @@ impl Stripes {
         !self.defects.contains(id) && redundancy::assess(geometry, &good, 0, live).is_none()
     }
 
-    /// Rechecks the redundancy of stripes after a node or disk has changed state. Only stripes for which
-    /// `is_affected` returns true are checked. Stops early if `should_continue` returns false.
-    pub(crate) fn reassess_where(
-        &self,
-        is_affected: impl Fn(&record::Stripe) -> bool,
-        should_continue: impl Fn() -> bool,
-    ) -> Result<()> {
+    /// Rechecks the redundancy of all stripes. Returns false if `should_continue` has stopped the scan.
+    pub(crate) fn reassess_all(&self, should_continue: impl Fn() -> bool) -> Result<bool> {
         let (mut next, end) = (keys::STRIPES.to_vec(), keys::prefix_end(keys::STRIPES));
         while should_continue() {
             let stripes = self.db.scan(&next, &end, SHARDS_MAX)?;
             let live = self.pool.placement_view();
             for (key, value) in &stripes {
                 let (id, stripe) = (StripeId(keys::field(key, 1)), record::Stripe::decode(value)?);
-                if is_affected(&stripe) && (self.pool.is_local() || !self.stays_healthy(id, &stripe, &live)) {
+                if self.pool.is_local() || !self.stays_healthy(id, &stripe, &live) {
                     self.reassess(id, |damaged| damaged)?;
                 }
             }
             match stripes.last() {
                 Some((key, _)) if stripes.len() == SHARDS_MAX => next = [key.as_slice(), &[0]].concat(),
-                _ => break,
+                _ => return Ok(true),
             }
         }
-        Ok(())
+        Ok(false)
     }
 }

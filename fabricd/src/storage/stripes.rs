@@ -19,6 +19,7 @@ use super::pool::Pool;
 use super::protection::FailureDomains;
 use super::recode_queue::RecodeQueue;
 use super::redundancy::Defects;
+use super::topology::Topology;
 use super::writing::UncommittedStripes;
 use crate::counters::Counters;
 use crate::events::EventLog;
@@ -58,6 +59,8 @@ pub(crate) struct Stripes {
     /// stops a repair from adding an index entry for a stripe that is being freed.
     repairing: Mutex<HashSet<StripeId>>,
     pub(crate) defects: Defects,
+    /// The topology from which the last complete assessment of all stripes started.
+    pub(super) assessed: Mutex<Option<Topology>>,
     pub(crate) recoding: RecodeQueue,
     /// The safer copies of recently recoded stripes, for the other extents that share those stripes.
     pub(crate) replacements: Cache<StripeId, StripeId>,
@@ -87,6 +90,7 @@ impl Stripes {
             uncommitted: UncommittedStripes::default(),
             repairing: Mutex::default(),
             defects: Defects::default(),
+            assessed: Mutex::default(),
             recoding: RecodeQueue::new(),
             replacements: Cache::new(CACHED),
             verified_files: Cache::new(CACHED),

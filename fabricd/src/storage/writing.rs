@@ -275,7 +275,7 @@ impl Stripes {
 
     /// Syncs the shards of all stripes with the durability class `disk`.
     ///
-    /// If a disk or node does not respond, its shards are left out of the commit. That is allowed only if
+    /// If a disk or node fails or does not respond, its shards are left out of the commit. That is allowed only if
     /// parity can make up for them. Those shards count as missing until they are rebuilt, or until they are
     /// found intact and put back into use.
     fn sync_claimed(&self, durable: &mut DurableStripes) -> Result<()> {
@@ -344,9 +344,9 @@ impl Stripes {
         for &id in &durable.in_ram {
             self.lru.insert(id);
         }
-        // Also reassess stripes that have a shard on a node that was removed during the commit. The scan that
-        // follows a removal may have missed these stripes, because they were not committed yet.
-        let is_gone = |at: &ShardLocation| at.as_remote().is_some() && !self.pool.holds(at);
+        // Also reassess stripes that have a shard on a node or disk that was lost during the commit. The scan
+        // that follows the loss may have missed these stripes, because they were not committed yet.
+        let is_gone = |at: &ShardLocation| !self.pool.holds(at);
         let affected =
             durable.stripes.iter().filter(|claimed| claimed.locations.iter().flatten().any(is_gone));
         for id in durable.defective.iter().copied().chain(affected.map(|claimed| claimed.id)) {

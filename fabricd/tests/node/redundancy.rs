@@ -82,7 +82,7 @@ impl Trio {
     fn await_nodes(&self) {
         wait_for("all nodes", || {
             self.leader.storage_nodes().iter().all(|other| other.is_reachable)
-                && !self.leader.has_unchecked_node()
+                && self.leader.pending_check().is_none()
         });
     }
 

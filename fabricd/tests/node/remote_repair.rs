@@ -52,7 +52,7 @@ impl Cluster {
         list.write(&leader_dir).expect("writes");
         let leader = MetadataServer::open(&options(&leader_dir, list)).expect("a leader");
         wait_for("all nodes", || {
-            leader.storage_nodes().iter().all(|node| node.is_reachable) && !leader.has_unchecked_node()
+            leader.storage_nodes().iter().all(|node| node.is_reachable) && leader.pending_check().is_none()
         });
         Self { leader, clients, stores, dir }
     }
@@ -180,7 +180,7 @@ fn new_leader_of_many_stripes_finds_their_defects_in_the_background() {
     let leader = MetadataServer::open(&options(&state, MemberList::load(&state).expect("the members")))
         .expect("opens");
     // The leader must not claim to have checked the stripes before it knows their defects.
-    wait_for("the check", || !leader.has_unchecked_node());
+    wait_for("the check", || leader.pending_check().is_none());
     assert!(on_last_node > 0 && leader.redundancy().under_replicated >= on_last_node);
     wait_for("the exact count", || leader.redundancy().under_replicated == on_last_node);
 }

@@ -180,8 +180,8 @@ fn corruption_at_startup_switches_to_mirror() {
     let all = |table: &Path| flip(table, (0..fs::metadata(table).expect("table").len()).step_by(512));
     let (mut daemon, _second) = start_with_damaged_mirror(all);
     assert_eq!(count_intact(&daemon), FILES);
-    let events = fs::read_to_string(daemon.mount().join("sys/events")).expect("events");
-    assert!(events.contains("; continuing with "), "{events}");
+    let events = || fs::read_to_string(daemon.mount().join("sys/events")).expect("events");
+    wait_for("the report", || events().contains("; continuing with "));
     wait_for("a new copy", || daemon.log().matches("now has an up-to-date metadata").count() == 2);
     daemon.stop();
 }
@@ -198,10 +198,12 @@ fn corruption_at_runtime_switches_to_mirror() {
         let mut read = vec![0; value.len()];
         getxattr(daemon.mem().join("0"), ATTRIBUTE, &mut read).map(|_| read == value)
     };
-    assert_eq!(read(), Err(Errno::IO), "nothing was damaged");
-    let health = || fs::read_to_string(daemon.mount().join("sys/health")).unwrap_or_default();
-    wait_for("the warning", || health().contains("uses another mirror"));
-    wait_for("the next daemon", || health() == "ok\n");
+    assert_eq!(read(), Ok(true));
+    wait_for("the report", || daemon.log().contains("; continuing with "));
+    wait_for("a new copy", || daemon.log().matches("now has an up-to-date metadata").count() == 2);
+    wait_for("health", || {
+        fs::read_to_string(daemon.mount().join("sys/health")).is_ok_and(|text| text == "ok\n")
+    });
     assert_eq!((read(), count_intact(&daemon)), (Ok(true), FILES));
     daemon.stop();
 }

@@ -3,6 +3,7 @@
 use kos_types::{Fabric, NodeId, limits};
 
 use super::view::DaemonView;
+use crate::StorageNodeInfo;
 
 /// The content of `sys/health` when nothing is wrong.
 const OK: &str = "ok\n";
@@ -57,16 +58,19 @@ impl DaemonView {
         ))
     }
 
-    /// Returns a message that names the nodes with a missing or failed disk, if there are any.
-    fn failed_disks_remark(&self) -> Option<String> {
+    /// Returns a message for each node that has a missing or failed disk.
+    fn failed_disks_remarks(&self) -> impl Iterator<Item = String> {
+        self.nodes_with_failed_disks().filter(|one| !one.is_stalled).map(|one| {
+            let dirs = Vec::from_iter(one.failed_disks).join(", ");
+            let (id, host) = (one.id.0, one.host);
+            format!("a disk of node {id} is missing or has failed ({host}:{dirs}; run `kos disk` there); {DISK_ADVICE}")
+        })
+    }
+
+    /// Returns the nodes in service that have reported a disk which accepts no shards.
+    pub(super) fn nodes_with_failed_disks(&self) -> impl Iterator<Item = StorageNodeInfo> {
         let nodes = self.node.storage_nodes().into_iter();
-        let failed = nodes.filter(|one| {
-            one.is_reachable && !one.is_stalled && !one.is_removable && one.status.failed_dirs > 0
-        });
-        let failed = format_node_ids(failed.map(|one| one.id))?;
-        Some(format!(
-            "a disk of node {failed} is missing or has failed (run `kos disk` there); {DISK_ADVICE}"
-        ))
+        nodes.filter(|one| one.is_reachable && !one.is_removable && one.status.failed_dirs > 0)
     }
 
     pub(crate) fn health_text(&self) -> String {
@@ -74,31 +78,10 @@ impl DaemonView {
         if why.is_empty() { OK.to_owned() } else { format!("degraded: {}\n", why.join("; ")) }
     }
 
-    /// Lists the checks that may still find problems.
-    fn pending_checks(&self) -> Vec<String> {
-        let mut why = Vec::new();
-        if self.node.awaits_first_assessment() {
-            why.push("the new leader is still checking the redundancy of the data".to_owned());
-        } else if self.node.has_member_changes() {
-            why.push("nodes were added or removed, and kosfs is checking which shards to move".to_owned());
-        } else if self.node.has_unchecked_node() {
-            why.push("a node came back and is being checked for missing shards".to_owned());
-        }
-        if self.node.has_unchecked_disk() {
-            why.push("a disk answers again and is being checked for missing shards".to_owned());
-        }
-        if self.node.has_disk_changes() {
-            why.push(
-                "disks were added or are draining, and kosfs is checking which shards to move".to_owned(),
-            );
-        }
-        why
-    }
-
     /// Lists the problems that make the health `degraded`.
     pub(super) fn problems(&self) -> Vec<String> {
         // A check that ends meanwhile must show either here or in its findings.
-        let pending = self.pending_checks();
+        let pending = self.node.pending_check().map(str::to_owned);
         let (unresponsive, redundancy) = (self.node.stalled_shard_dirs(), self.node.redundancy());
         let failed = self.node.failed_shard_dirs().saturating_sub(unresponsive);
         let mut why = Vec::new();
@@ -133,7 +116,7 @@ impl DaemonView {
         why.extend(self.rival_nodes_remark());
         why.extend(self.unreachable_nodes_remark());
         why.extend(self.stalled_disks_remark());
-        why.extend(self.failed_disks_remark());
+        why.extend(self.failed_disks_remarks());
         why.extend(self.leader_handle.as_ref().and_then(|leader| leader.redundancy_problem()));
         why.extend(self.node.protection_problem());
         why.extend(self.workers.gpu_remarks(|out| out.fault.is_some()));

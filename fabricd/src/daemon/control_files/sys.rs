@@ -67,8 +67,10 @@ impl DaemonView {
             let _ = writeln!(text, "{}{name} {value}", metric_header(name, "counter"));
         }
         let redundancy = self.node.redundancy();
+        let failed_elsewhere: u64 =
+            self.nodes_with_failed_disks().map(|one| u64::from(one.status.failed_dirs)).sum();
         for (name, value) in [
-            ("kos_places_failed", self.node.failed_shard_dirs() as u64),
+            ("kos_places_failed", self.node.failed_shard_dirs() as u64 + failed_elsewhere),
             ("kos_places_silent", self.node.stalled_shard_dirs() as u64),
             ("kos_stripes_under_replicated", redundancy.under_replicated),
             ("kos_stripes_under_spread", redundancy.under_spread),
@@ -78,7 +80,23 @@ impl DaemonView {
         ] {
             let _ = writeln!(text, "{}{name} {value}", metric_header(name, "gauge"));
         }
-        text + &gpus::metrics(&self.state) + &self.node.prometheus_metrics()
+        text + &self.failed_disk_metrics() + &gpus::metrics(&self.state) + &self.node.prometheus_metrics()
+    }
+
+    /// Renders one series for each disk that accepts no shards.
+    fn failed_disk_metrics(&self) -> String {
+        let own = self.node.disks().into_iter().filter(|disk| disk.why.is_some());
+        let mut failed: Vec<_> = own.map(|disk| (1, super::host(), disk.dir)).collect();
+        for one in self.nodes_with_failed_disks() {
+            failed.extend(one.failed_disks.into_iter().map(|dir| (one.id.0, one.host.clone(), dir)));
+        }
+        let mut text =
+            if failed.is_empty() { String::new() } else { metric_header("kos_disk_failed", "gauge") };
+        for (node, host, dir) in failed {
+            let (host, dir) = (label(&host), label(&dir));
+            let _ = writeln!(text, "kos_disk_failed{{node=\"{node}\",host=\"{host}\",dir=\"{dir}\"}} 1");
+        }
+        text
     }
 
     fn usage(&self) -> Result<String> {
@@ -103,4 +121,9 @@ impl DaemonView {
         }
         Ok(text)
     }
+}
+
+/// Escapes `text` for use as the value of a label in the text format of Prometheus.
+fn label(text: &str) -> String {
+    text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
 }

@@ -96,7 +96,7 @@ impl OutageScan {
         let failures = StorageFailures {
             outages: outages.clone(),
             lost_stripes: defects.counts().lost,
-            is_reconciling: node.stripes.pool.nodes().has_unreconciled(),
+            is_reconciling: node.stripes.has_pending_checks(),
         };
         let is_due = failures != self.failures
             || self.checked_at.is_none_or(|checked| checked.elapsed() >= RESCAN_INTERVAL);

@@ -19,14 +19,15 @@ impl MetadataStore {
     /// each copy has taken a snapshot.
     pub(crate) fn start_digests(&self) -> Result<Vec<(String, Result<DigestPoll<'_>>)>> {
         let _no_writes = self.write_lock.acquire(|| self.check())?;
-        let own = PendingDigest::start(Arc::clone(&self.inner), |inner| &inner.db);
+        let primary = self.inner.primary();
+        let own = PendingDigest::start(Arc::clone(&primary), |primary| primary);
         let mut copies = vec![("the active metadata".to_owned(), own.map(poll_local))];
         for mirror in self.inner.mirrors.in_sync() {
             let name = format!("the metadata mirror in {}", mirror.dir.display());
             copies.push((name, mirror.start_digest().map(poll_local)));
         }
         let Some(leader) = &self.inner.leader else { return Ok(copies) };
-        let (followers, sequence) = (leader.followers(), self.inner.db.latest_sequence_number());
+        let (followers, sequence) = (leader.followers(), primary.latest_sequence_number());
         let started = map_unordered(&followers, followers.len().max(1), |&(node, is_in_sync)| {
             let behind = || Err(Error::new(Kind::Busy, "the replica is not in sync"));
             (node, if is_in_sync { leader.start_digest(node, sequence) } else { behind() })

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kos_core::{MetadataRead, Pair, keys};
-use kos_types::Result;
-use rocksdb::{DB, ErrorKind, ReadOptions, ReadTier};
+use kos_types::{Error, Result};
+use rocksdb::{DB, ReadOptions, ReadTier};
 
-use super::{DISK_WRITE_TIMEOUT, MetadataStore};
+use super::{DISK_WRITE_TIMEOUT, MetadataStore, Primary};
 use crate::metadata::overwrite_cache::{self, ExtentRecords, OverwriteLookup};
 
 /// The timeout for reading metadata from disk. It is as long as the write timeout. Giving up sooner would not
@@ -26,13 +26,11 @@ impl MetadataStore {
     fn read<T: Send + 'static>(
         &self,
         step: &'static str,
-        read: impl Fn(&DB, ReadOptions) -> RocksResult<T> + Send + 'static,
+        read: impl Fn(&DB, ReadOptions) -> RocksResult<T> + Send + Sync + 'static,
     ) -> Result<T> {
-        match read(&self.inner.db, in_memory()) {
-            Err(e) if e.kind() == ErrorKind::Incomplete => {}
-            other => return other.map_err(|e| self.inner.read_error(step, &e)),
-        }
-        self.read_from_disk(step, move |db| read(db, ReadOptions::default()))
+        // The second try also handles any error of the first.
+        read(&self.inner.primary(), in_memory())
+            .or_else(|_| self.read_from_disk(step, move |db| read(db, ReadOptions::default())))
     }
 
     /// Runs a query over the key range between `from` and `to`. The caller supplies two versions of the
@@ -43,7 +41,7 @@ impl MetadataStore {
         step: &'static str,
         (from, to): (&[u8], &[u8]),
         in_cache: impl Fn(&ExtentRecords) -> T,
-        in_db: impl Fn(&DB, ReadOptions) -> RocksResult<T> + Send + 'static,
+        in_db: impl Fn(&DB, ReadOptions) -> RocksResult<T> + Send + Sync + 'static,
     ) -> Result<T> {
         let file = |key| if keys::is_extent(key) { keys::file_of(key) } else { None };
         let Some(ino) = file(from).filter(|ino| file(to) == Some(*ino)) else {
@@ -55,7 +53,7 @@ impl MetadataStore {
             OverwriteLookup::Miss => {
                 let mut options = in_memory();
                 options.set_max_skippable_internal_keys(SKIPPED_MAX);
-                match in_db(&self.inner.db, options) {
+                match in_db(&self.inner.primary(), options) {
                     Err(e) if e.to_string().contains(SKIPPED) => {
                         let (first, end) = (keys::extent(ino, 0), keys::extent(ino, u64::MAX));
                         let all = scan_in(&first, &end, overwrite_cache::EXTENTS_MAX + 1);
@@ -65,60 +63,77 @@ impl MetadataStore {
                             return Ok(found);
                         }
                     }
-                    Err(e) if e.kind() == ErrorKind::Incomplete => {}
-                    found => return found.map_err(|e| self.inner.read_error(step, &e)),
+                    Err(_) => {}
+                    Ok(found) => return Ok(found),
                 }
             }
         }
         self.read(step, in_db)
     }
 
-    /// Runs `read` on a disk thread, and waits up to `READ_TIMEOUT`.
+    /// Runs `read` on a disk thread, and waits up to `READ_TIMEOUT`. If the primary fails, repeats the query on
+    /// the mirror that replaces it.
     fn read_from_disk<T: Send + 'static>(
         &self,
         step: &'static str,
-        read: impl FnOnce(&DB) -> std::result::Result<T, rocksdb::Error> + Send + 'static,
+        read: impl Fn(&DB) -> RocksResult<T> + Send + Sync + 'static,
     ) -> Result<T> {
-        self.queues.check()?;
-        let inner = Arc::clone(&self.inner);
-        let pending = self.queues.reads.submit(move || (read(&inner.db), inner), drop)?;
-        let (found, inner) = pending.wait_for(READ_TIMEOUT)?;
-        found.map_err(|e| inner.read_error(step, &e))
+        let read = Arc::new(read);
+        loop {
+            self.queues.check()?;
+            let (primary, read) = (self.inner.primary(), Arc::clone(&read));
+            let query = move || (read(&primary).map_err(|e| primary.read_error(step, &e)), primary);
+            match self.queues.reads.submit(query, drop)?.wait_for(READ_TIMEOUT)? {
+                (Ok(found), _) => return Ok(found),
+                (Err(e), primary) => self.inner.fail_over(&primary, e)?,
+            }
+        }
     }
 
-    pub(crate) fn frozen(&self) -> FrozenMetadata<'_> {
-        FrozenMetadata { store: self, snapshot: self.inner.db.snapshot() }
+    /// Keeps the current primary open, so that a snapshot of it can be taken.
+    pub(crate) fn pin(&self) -> PinnedMetadata<'_> {
+        PinnedMetadata { store: self, primary: self.inner.primary() }
     }
 
     /// Calls `f` for every record whose key starts with `prefix`, in key order.
-    pub(crate) fn each(&self, prefix: &[u8], f: impl FnMut(&[u8], &[u8]) -> Result<()>) -> Result<()> {
-        let mut options = ReadOptions::default();
-        options.set_iterate_upper_bound(keys::prefix_end(prefix));
-        self.walk(prefix, options, f)
+    pub(crate) fn each(&self, prefix: &[u8], mut f: impl FnMut(&[u8], &[u8]) -> Result<()>) -> Result<()> {
+        let mut from = prefix.to_vec();
+        loop {
+            let (primary, mut options) = (self.inner.primary(), ReadOptions::default());
+            options.set_iterate_upper_bound(keys::prefix_end(prefix));
+            match walk(&primary, &mut from, options, &mut f)? {
+                Ok(()) => return Ok(()),
+                Err(e) => self.inner.fail_over(&primary, e)?,
+            }
+        }
     }
 
     /// Calls `f` for every record of a consistent snapshot, unaffected by concurrent writes.
     pub(crate) fn each_in_snapshot(&self, f: impl FnMut(&[u8], &[u8]) -> Result<()>) -> Result<()> {
-        let mut options = ReadOptions::default();
+        let (pinned, mut options) = (self.pin(), ReadOptions::default());
         // Do not let a full scan evict the blocks that applications are using.
         options.fill_cache(false);
-        self.walk(&[], options, f)
+        walk(&pinned.primary, &mut Vec::new(), options, f)?.map_err(|e| pinned.abandon(e))
     }
+}
 
-    fn walk(
-        &self,
-        from: &[u8],
-        options: ReadOptions,
-        mut f: impl FnMut(&[u8], &[u8]) -> Result<()>,
-    ) -> Result<()> {
-        let mut iter = self.inner.db.raw_iterator_opt(options);
-        iter.seek(from);
-        while let Some((key, value)) = iter.item() {
-            f(key, value)?;
-            iter.next();
-        }
-        iter.status().map_err(|e| self.inner.read_error("metadata: scan", &e))
+/// Calls `f` for the records from the key `from` on, and advances `from` past each of them. The outer result is
+/// that of the callback, and the inner result is that of the database.
+fn walk(
+    primary: &Primary,
+    from: &mut Vec<u8>,
+    options: ReadOptions,
+    mut f: impl FnMut(&[u8], &[u8]) -> Result<()>,
+) -> Result<Result<()>> {
+    let mut iter = primary.raw_iterator_opt(options);
+    iter.seek(&from);
+    while let Some((key, value)) = iter.item() {
+        f(key, value)?;
+        key.clone_into(from);
+        from.push(0);
+        iter.next();
     }
+    Ok(iter.status().map_err(|e| primary.read_error("metadata: scan", &e)))
 }
 
 impl MetadataRead for MetadataStore {
@@ -128,12 +143,10 @@ impl MetadataRead for MetadataStore {
 
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let look_up = || {
-            match self.inner.db.get_opt(key, &self.in_memory) {
-                Err(e) if e.kind() == ErrorKind::Incomplete => {}
-                other => return other.map_err(|e| self.inner.read_error("metadata: get", &e)),
-            }
-            let key = key.to_vec();
-            self.read_from_disk("metadata: get", move |db| db.get(key))
+            self.inner.primary().get_opt(key, &self.in_memory).or_else(|_| {
+                let key = key.to_vec();
+                self.read_from_disk("metadata: get", move |db| db.get(&key))
+            })
         };
         self.inner.record_cache.get(key, look_up)
     }
@@ -158,17 +171,35 @@ impl MetadataRead for MetadataStore {
     }
 }
 
+/// One primary database, which stays open even if the store replaces it.
+pub(crate) struct PinnedMetadata<'a> {
+    store: &'a MetadataStore,
+    primary: Arc<Primary>,
+}
+
+impl PinnedMetadata<'_> {
+    pub(crate) fn frozen(&self) -> FrozenMetadata<'_> {
+        FrozenMetadata { pinned: self, snapshot: self.primary.snapshot() }
+    }
+
+    /// Replaces the primary after a failed read, and returns the read's error. A snapshot cannot continue in another
+    /// database, but the caller's next attempt can succeed.
+    fn abandon(&self, error: Error) -> Error {
+        self.store.inner.fail_over(&self.primary, error.clone()).err().unwrap_or(error)
+    }
+}
+
 /// The metadata as it was at one moment. Reads bypass the store's caches and timeouts.
 pub(crate) struct FrozenMetadata<'a> {
-    store: &'a MetadataStore,
+    pinned: &'a PinnedMetadata<'a>,
     snapshot: rocksdb::Snapshot<'a>,
 }
 
 impl FrozenMetadata<'_> {
     fn read<T>(&self, query: impl FnOnce(&DB, ReadOptions) -> RocksResult<T>) -> Result<T> {
-        let mut options = ReadOptions::default();
+        let (primary, mut options) = (&self.pinned.primary, ReadOptions::default());
         options.set_snapshot(&self.snapshot);
-        query(&self.store.inner.db, options).map_err(|e| self.store.inner.read_error("metadata: read", &e))
+        query(primary, options).map_err(|e| self.pinned.abandon(primary.read_error("metadata: read", &e)))
     }
 }
 
@@ -194,7 +225,7 @@ fn scan_in(
     from: &[u8],
     to: &[u8],
     max: usize,
-) -> impl Fn(&DB, ReadOptions) -> RocksResult<Vec<Pair>> + Send + use<> {
+) -> impl Fn(&DB, ReadOptions) -> RocksResult<Vec<Pair>> + Send + Sync + use<> {
     let (from, to) = (from.to_vec(), to.to_vec());
     move |db, mut options| {
         options.set_iterate_upper_bound(to.clone());
@@ -214,7 +245,7 @@ fn scan_in(
 fn last_in(
     from: &[u8],
     last: &[u8],
-) -> impl Fn(&DB, ReadOptions) -> RocksResult<Option<Pair>> + Send + use<> {
+) -> impl Fn(&DB, ReadOptions) -> RocksResult<Option<Pair>> + Send + Sync + use<> {
     let (from, last) = (from.to_vec(), last.to_vec());
     move |db, mut options| {
         options.set_iterate_lower_bound(from.clone());

@@ -1,6 +1,6 @@
 //! The leader's connection to one node that stores shards, and its view of that node's health.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -27,6 +27,8 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 /// The threshold for deciding that a node's stalled disk has recovered. The disk counts as recovered when no
 /// pending shard write has been running for this long.
 const STALL_CLEAR_THRESHOLD: Duration = Duration::from_millis(500);
+/// A node's status is outdated after this time. Its failure detector normally polls it twice a second.
+const POLL_AGE_MAX: Duration = Duration::from_secs(30);
 /// How long a read of the metrics waits for a node's counters.
 const TRAFFIC_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -55,9 +57,6 @@ pub(crate) struct RemoteNode {
     cluster_ids: Vec<u64>,
     /// True if the node was last seen in a cluster that was recovered separately from this one.
     pub(crate) is_rival: AtomicBool,
-    /// True once this leader has compared the node's shards with the metadata. The node may have lost shards
-    /// before the leader started.
-    pub(crate) was_listed: AtomicBool,
     health: Mutex<NodeHealth>,
     /// True if the leader should compare this node's shards with the metadata. It is set when the node may be
     /// storing shards that should have been freed.
@@ -78,6 +77,8 @@ pub(crate) struct RemoteNode {
     /// The moving average of the node's read latency, in microseconds.
     pub(super) read_latency_micros: AtomicU64,
     status: Mutex<ShardStatus>,
+    /// The data directories that accept no shards, as the node last described them.
+    failed_disks: Mutex<BTreeSet<String>>,
     /// The node's counters at the last call of `poll_traffic`.
     traffic: Mutex<TierTraffic>,
     /// The host name of the node's machine. Empty until the node has reported it.
@@ -112,7 +113,6 @@ impl RemoteNode {
             is_local: member.state.is_some(),
             cluster_ids: cluster_ids.to_vec(),
             is_rival: AtomicBool::new(false),
-            was_listed: AtomicBool::new(false),
             health: Mutex::default(),
             reconcile_requested: AtomicBool::new(false),
             straggled_at: Mutex::default(),
@@ -124,6 +124,7 @@ impl RemoteNode {
             uses_only_tcp: AtomicBool::new(false),
             read_latency_micros: AtomicU64::new(0),
             status: Mutex::default(),
+            failed_disks: Mutex::default(),
             traffic: Mutex::default(),
             host: Mutex::default(),
             version: Mutex::default(),
@@ -149,10 +150,6 @@ impl RemoteNode {
     /// Whether the leader has given up on this unreachable node.
     pub(crate) fn is_written_off(&self) -> bool {
         lock(&self.health).liveness() == Liveness::WrittenOff
-    }
-
-    pub(super) fn is_unreconciled(&self) -> bool {
-        lock(&self.health).is_unreconciled()
     }
 
     pub(super) fn write_off(&self) {
@@ -338,6 +335,10 @@ impl RemoteNode {
                 if !is_known || !self.uses_only_tcp.load(Ordering::Relaxed) {
                     self.poll_transports();
                 }
+                self.poll_failed_disks(
+                    status.failed_dirs,
+                    is_known && before.failed_dirs == status.failed_dirs,
+                );
                 if is_known {
                     return NodeHealthEvent::None;
                 }
@@ -356,6 +357,29 @@ impl RemoteNode {
             }
             Err(e) => self.mark_unreachable(&e),
         }
+    }
+
+    /// Asks the node which of its disks have failed, unless the last answer still holds.
+    fn poll_failed_disks(&self, failed_dirs: u32, is_unchanged: bool) {
+        if failed_dirs == 0 || !is_unchanged {
+            lock(&self.failed_disks).clear();
+        }
+        // After an error, the next poll asks again.
+        if failed_dirs > 0
+            && self.failed_disks().is_empty()
+            && let Ok(text) = self.client.describe(MachinePart::Disks, SHORT_TIMEOUT)
+        {
+            *lock(&self.failed_disks) = crate::machine::failed_disks(&text);
+        }
+    }
+
+    pub(crate) fn failed_disks(&self) -> BTreeSet<String> {
+        lock(&self.failed_disks).clone()
+    }
+
+    /// Whether the node counts as reachable although no poll has confirmed that recently.
+    pub(crate) fn is_unpolled(&self) -> bool {
+        self.is_reachable() && lock(&self.last_response).elapsed() > POLL_AGE_MAX
     }
 
     fn poll_transports(&self) {
@@ -412,8 +436,8 @@ impl RemoteNode {
 
     /// Records that the leader has finished comparing the node's shards with the metadata. This comparison is
     /// needed each time the node comes back from an outage.
-    pub(crate) fn mark_reconciled(&self, before: NodeHealth) {
-        lock(&self.health).on_reconciled(before);
+    pub(crate) fn mark_listed(&self, before: NodeHealth) {
+        lock(&self.health).on_listed(before);
     }
 
     /// Gives up on this node if it has been unreachable for too long (see `Liveness::Out`). Nothing waits

@@ -28,7 +28,7 @@ use crate::storage::machines::Machines;
 
 pub(crate) use self::health::RemoteNode;
 pub(crate) use self::requests::PendingShardWrite;
-pub(crate) use self::state::{NodeHealth, NodeHealthEvent};
+pub(crate) use self::state::{NodeCondition, NodeHealth, NodeHealthEvent};
 
 /// Timeout for the first status poll of each node. It is short because the leader's startup waits for it.
 const FIRST_POLL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -37,8 +37,6 @@ const UNREACHABLE_POLL_TIMEOUT: Duration = Duration::from_millis(10);
 /// How long reads of `scratch` data wait for an unreachable node. This is enough for the node's process to
 /// restart.
 const SCRATCH_GRACE: Duration = Duration::from_secs(12);
-/// The value of `RemoteNodes::assessed_version` until the stripes have been checked for the first time.
-const NEVER_ASSESSED: u64 = u64::MAX;
 
 /// An immutable list of the storage nodes. When the membership changes, a new list replaces it.
 #[derive(Clone, Default)]
@@ -53,9 +51,6 @@ pub(crate) struct NodeSet {
 #[derive(Default)]
 pub(crate) struct RemoteNodes {
     set: RwLock<NodeSet>,
-    /// The `NodeSet::version` for which the redundancy of all stripes was last checked. If the current
-    /// version differs, another check is due.
-    assessed_version: AtomicU64,
     /// The leader's cluster ID and term. Requests to free shards include them, so that nodes can reject a
     /// deposed leader.
     leadership: Option<ClusterTerm>,
@@ -93,10 +88,6 @@ impl RemoteNodes {
                     } else {
                         FIRST_POLL_TIMEOUT
                     });
-                    // Cancel the shard check that the poll has just requested. A first successful poll looks
-                    // like the end of an outage, so it requests a check of the node's shards. That is
-                    // unnecessary here, because startup checks all stripes anyway.
-                    node.mark_reconciled(node.health());
                 });
             }
         });
@@ -105,7 +96,6 @@ impl RemoteNodes {
         let set = RwLock::new(NodeSet { nodes: nodes.into(), machines, version: 0 });
         Ok(Self {
             set,
-            assessed_version: AtomicU64::new(0),
             leadership,
             cluster_ids: cluster_ids.to_vec(),
             local_devices: local_devices
@@ -143,25 +133,6 @@ impl RemoteNodes {
 
     pub(crate) fn current(&self) -> NodeSet {
         self.with_set(NodeSet::clone)
-    }
-
-    /// Whether the membership has changed since the redundancy of all stripes was last assessed.
-    pub(crate) fn has_unassessed_change(&self) -> bool {
-        self.with_set(|set| set.version) != self.assessed_version.load(Ordering::SeqCst)
-    }
-
-    /// Leaves the first check of all stripes to the thread that checks them after each change of the members.
-    pub(crate) fn defer_first_assessment(&self) {
-        self.assessed_version.store(NEVER_ASSESSED, Ordering::SeqCst);
-    }
-
-    pub(crate) fn awaits_first_assessment(&self) -> bool {
-        self.assessed_version.load(Ordering::SeqCst) == NEVER_ASSESSED
-    }
-
-    /// Records that the redundancy of all stripes has been assessed against `set`.
-    pub(crate) fn mark_assessed(&self, set: &NodeSet) {
-        self.assessed_version.store(set.version, Ordering::SeqCst);
     }
 
     /// Returns the nodes that are currently unreachable.
@@ -202,10 +173,9 @@ impl RemoteNodes {
         self.find_reachable(node)?.client.drain_gpu(minor, drains, SHORT_TIMEOUT)
     }
 
-    /// Whether the leader has yet to find out which shards are missing, because a node has come back from an
-    /// outage or the membership has changed.
-    pub(crate) fn has_unreconciled(&self) -> bool {
-        self.has_unassessed_change() || self.all().iter().any(|node| node.is_unreconciled())
+    /// Whether a reachable node's shards have not been compared with the metadata since it last returned.
+    pub(crate) fn has_unlisted(&self) -> bool {
+        self.all().iter().any(|node| node.health().is_unlisted())
     }
 
     pub(crate) fn machines(&self) -> Machines {

@@ -39,6 +39,14 @@ pub(crate) enum NodeHealthEvent {
     Out,
 }
 
+/// The part of a node's health on which the redundancy of stripes depends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct NodeCondition {
+    returns: u64,
+    liveness: Liveness,
+    is_drained: bool,
+}
+
 /// The health of one node. It is kept under one lock, so no thread sees half of a transition.
 ///
 /// The health can change while the leader scans the node's shards or the metadata. The methods that record the result
@@ -51,12 +59,10 @@ pub(crate) struct NodeHealth {
     drain: Drain,
     /// A shard write on the node has timed out, and may still be blocked on its disk.
     is_disk_stalled: bool,
-    /// The node has returned, and its shards have not been compared with the metadata yet.
-    is_unreconciled: bool,
+    /// The value of `returns` when the last complete comparison of the node's shards with the metadata began.
+    listed_at: u64,
     /// The metadata no longer references any shard on the node.
     is_unreferenced: bool,
-    /// Whether the node was drained when the redundancy of the stripes was last checked.
-    is_assessed_as_drained: bool,
 }
 
 impl NodeHealth {
@@ -68,24 +74,19 @@ impl NodeHealth {
         self.returns != before.returns
     }
 
-    pub(crate) fn has_become_unreachable_since(self, before: Self) -> bool {
-        before.liveness == Liveness::Up && self.liveness != Liveness::Up
-    }
-
-    /// Whether the change since `before` can affect any stripe, including those without a shard on this node.
-    pub(crate) fn affects_all_stripes_since(self, before: Self) -> bool {
-        let has_become_out = before.liveness != Liveness::Out && self.liveness == Liveness::Out;
-        self.has_returned_since(before)
-            || self.is_drained() != before.is_drained()
-            || has_become_out && !self.is_removable()
+    pub(crate) fn condition(self) -> NodeCondition {
+        // Writing a node off is the result of an assessment, and needs no further one.
+        let liveness = if self.liveness == Liveness::WrittenOff { Liveness::Out } else { self.liveness };
+        NodeCondition { returns: self.returns, liveness, is_drained: self.is_drained() }
     }
 
     pub(super) const fn is_disk_stalled(self) -> bool {
         self.is_disk_stalled
     }
 
-    pub(super) const fn is_unreconciled(self) -> bool {
-        self.is_unreconciled
+    /// Whether the node is up, and may have lost shards since they were last compared with the metadata.
+    pub(super) fn is_unlisted(self) -> bool {
+        self.liveness == Liveness::Up && self.listed_at != self.returns
     }
 
     pub(crate) fn is_drained(self) -> bool {
@@ -107,7 +108,7 @@ impl NodeHealth {
     /// Records that the node responds after an outage or a restart. It may have lost shards, or may bring back
     /// shards that the leader puts into use again.
     pub(super) const fn on_return(&mut self) -> NodeHealthEvent {
-        (self.liveness, self.is_unreconciled, self.is_unreferenced) = (Liveness::Up, true, false);
+        (self.liveness, self.is_unreferenced) = (Liveness::Up, false);
         self.returns += 1;
         NodeHealthEvent::Returned
     }
@@ -129,23 +130,17 @@ impl NodeHealth {
     }
 
     pub(super) const fn on_disk_recovery(&mut self) -> NodeHealthEvent {
-        (self.is_disk_stalled, self.is_unreconciled) = (false, true);
+        self.is_disk_stalled = false;
         self.returns += 1;
         NodeHealthEvent::Returned
     }
 
-    pub(super) const fn on_reconciled(&mut self, before: Self) {
-        self.is_unreconciled &= self.has_returned_since(before);
-    }
-
-    /// Whether a drain has begun or ended since the stripes were checked. That changes how far they must be spread.
-    pub(crate) fn has_unassessed_drain(self) -> bool {
-        self.is_drained() != self.is_assessed_as_drained
+    pub(super) const fn on_listed(&mut self, before: Self) {
+        self.listed_at = before.returns;
     }
 
     /// Records that the redundancy of all stripes has been rechecked.
     pub(super) fn on_reassessed(&mut self, before: Self) {
-        self.is_assessed_as_drained = before.is_drained();
         if before.liveness == Liveness::Out && !self.has_returned_since(before) {
             self.liveness = Liveness::WrittenOff;
         }
@@ -187,15 +182,16 @@ mod tests {
     }
 
     #[test]
-    fn undrained_node_awaits_a_check_that_began_afterwards() {
+    fn condition_follows_drains_and_outages_but_not_their_results() {
         let mut node = up();
         node.drain(true);
-        let drained = node;
-        node.drain(false);
-        node.on_reassessed(drained);
-        assert!(node.has_unassessed_drain());
+        let drained = node.condition();
+        node.on_listing(node, true);
+        assert!(drained != up().condition() && drained == node.condition());
+        node.on_silence(true);
+        let out = node.condition();
         node.on_reassessed(node);
-        assert!(!node.has_unassessed_drain());
+        assert!(out != drained && out == node.condition());
     }
 
     #[test]
@@ -212,7 +208,7 @@ mod tests {
             assert_eq!(node.liveness(), reassessed);
         }
         node.on_return();
-        assert!(node.accepts_shards() && node.is_unreconciled());
+        assert!(node.accepts_shards() && node.is_unlisted());
     }
 
     #[test]
@@ -221,10 +217,10 @@ mod tests {
         node.on_stuck_write();
         node.on_silence(false);
         node.on_return();
-        node.on_reconciled(node);
+        node.on_listed(node);
         assert!(!node.accepts_shards());
         node.on_disk_recovery();
-        assert!(node.accepts_shards() && node.is_unreconciled());
+        assert!(node.accepts_shards() && node.is_unlisted());
     }
 
     #[test]
@@ -260,11 +256,11 @@ mod tests {
             node.drain(true);
             let before = node;
             on_return(&mut node);
-            node.on_reconciled(before);
+            node.on_listed(before);
             node.on_listing(before, true);
             node.on_unreferenced(before);
-            assert!(node.is_unreconciled() && !node.seems_empty() && !node.is_unreferenced, "{node:?}");
-            assert!(node.affects_all_stripes_since(before) && !node.affects_all_stripes_since(node));
+            assert!(node.is_unlisted() && !node.seems_empty() && !node.is_unreferenced, "{node:?}");
+            assert_ne!(node.condition(), before.condition());
         }
     }
 
@@ -273,15 +269,15 @@ mod tests {
         let mut node = up();
         node.on_silence(false);
         let down = node;
-        assert!(down.has_become_unreachable_since(up()) && !down.affects_all_stripes_since(up()));
+        assert_ne!(down.condition(), up().condition());
         node.on_silence(true);
         node.on_reassessed(down);
-        assert!(node.liveness() == Liveness::Out && node.affects_all_stripes_since(down));
+        assert!(node.liveness() == Liveness::Out && node.condition() != down.condition());
 
         let first_outage = node;
         node.on_return();
         node.on_silence(true);
         node.on_reassessed(first_outage);
-        assert!(node.liveness() == Liveness::Out && node.affects_all_stripes_since(first_outage));
+        assert!(node.liveness() == Liveness::Out && node.condition() != first_outage.condition());
     }
 }
