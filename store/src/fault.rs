@@ -6,6 +6,7 @@
 //! - `POINT=ACTION@N` injects a fault the Nth time that the failpoint is reached.
 //! - `POINT=ACTION@NxM` injects it M times in a row, starting with the Nth time.
 //! - `poison` overflows the stack whenever the daemon handles one of the names `CRASH_IN_…`.
+//! - `panic:NAME` makes each background thread of that name panic once, when it starts.
 //! - `no-fsync` skips the fsync calls in kosfs's own code.
 //!
 //! The actions `io` and `nospace` return disk errors, and `abort` kills the process.
@@ -77,6 +78,7 @@ static PLAN: OnceLock<Plan> = OnceLock::new();
 struct Plan {
     no_fsync: bool,
     poison: bool,
+    panicking_workers: Vec<String>,
     faults: Vec<Fault>,
 }
 
@@ -100,6 +102,8 @@ impl Plan {
                 plan.no_fsync = true;
             } else if item == "poison" {
                 plan.poison = true;
+            } else if let Some(name) = item.strip_prefix("panic:") {
+                plan.panicking_workers.push(name.to_owned());
             } else {
                 plan.faults.push(Fault::parse(item)?);
             }
@@ -133,6 +137,18 @@ pub fn arm(faults: &str) -> Result<()> {
     let plan = Plan::parse(faults)
         .ok_or_else(|| Error::new(Kind::Invalid, format!("invalid list of faults: {faults:?}")))?;
     PLAN.set(plan).map_err(|_| Error::new(Kind::Invalid, "the failpoints are already armed"))
+}
+
+/// The message of a panic that a test has asked for.
+pub const INJECTED_PANIC: &str = "fault: injected panic";
+
+/// Marks the start of a background thread.
+///
+/// # Panics
+/// If `KOS_FAULTS` names the thread.
+pub fn panic_in_worker(name: &str) {
+    let is_named = PLAN.get().is_some_and(|plan| plan.panicking_workers.iter().any(|named| named == name));
+    assert!(!is_named, "{INJECTED_PANIC}");
 }
 
 /// Marks a failpoint in the calling code. Counts how often it is reached, and injects a fault when

@@ -42,9 +42,15 @@ impl CheckService {
                 *running = None;
                 let mailbox = Arc::new(Mailbox::new(id));
                 let (node, own) = (Arc::clone(node), Arc::clone(&mailbox));
+                let mut has_started = false;
                 let worker = Worker::start("checker", move |stop| {
                     let reporter = Reporter::new(&own, stop);
-                    reporter.finish(run(&node, options, &reporter));
+                    // A second attempt would repeat the findings of the first.
+                    reporter.finish(if std::mem::replace(&mut has_started, true) {
+                        Err(Error::new(Kind::Io, "the check panicked; see the leader's log"))
+                    } else {
+                        run(&node, options, &reporter)
+                    });
                 })?;
                 *running = Some((mailbox, worker));
             }

@@ -24,6 +24,7 @@ pub(crate) mod local_shards;
 pub(crate) mod members;
 mod node_monitor;
 mod pace;
+pub(crate) mod panics;
 pub(crate) mod rebuild;
 pub(crate) mod recode;
 pub(crate) mod remote_memory;

@@ -30,9 +30,10 @@ const SYNC_BUDGET: Duration = Duration::from_secs(2);
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     let wait = if node.db.is_elected() { FAILOVER_WAIT } else { STARTUP_WAIT };
     let (first_pass, first_pass_ended) = mpsc::channel::<()>();
+    let mut first_pass = Some(first_pass);
     let worker = Worker::start("recoder", move |stop| {
         run_pass(&node, stop);
-        drop(first_pass);
+        drop(first_pass.take());
         while stop.sleep(PERIOD) {
             run_pass(&node, stop);
         }

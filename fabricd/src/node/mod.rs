@@ -50,6 +50,7 @@ use crate::counters::Counters;
 use crate::events::EventLog;
 use crate::local::location::TierId;
 use crate::local::tiers::ShardDirUsage;
+use crate::maintenance::panics::PanicReports;
 use crate::maintenance::{destage, garbage};
 use crate::metadata::MetadataHealth;
 use crate::metrics::ServerMetrics;
@@ -117,6 +118,7 @@ pub struct MetadataServer {
     metrics: Arc<ServerMetrics>,
     workers: Vec<Worker>,
     checks: CheckService,
+    panics: Arc<PanicReports>,
     /// The unlinked files that existed when the server started. They were kept because client mounts may
     /// still have them open.
     pub(crate) unnamed: Vec<Ino>,
@@ -258,6 +260,11 @@ impl MetadataServer {
     #[must_use]
     pub fn check_status(&self) -> CheckStatus {
         self.checks.status()
+    }
+
+    /// Describes the recent panics of background threads on all nodes.
+    pub(crate) fn panic_problems(&self) -> Vec<String> {
+        self.panics.problems(self.node_id.unwrap_or(NodeId::FIRST))
     }
 
     /// Returns the status of the storage nodes that this server reaches over the network.

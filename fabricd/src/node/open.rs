@@ -23,6 +23,7 @@ use crate::jobs::changes::ChangedJobs;
 use crate::local::shards::Shards;
 use crate::local::{balance, disks, failed_disks, hung_disks, shards, strays};
 use crate::maintenance::local_shards::StandaloneShards;
+use crate::maintenance::panics::PanicReports;
 use crate::maintenance::{
     assessor, backups, compaction, destage, garbage, members, rebuild, remote_memory, scrub, sealed_cache,
     sealed_copier, set_aside, snapshots, spill,
@@ -222,16 +223,17 @@ impl MetadataServer {
         let (metrics, metrics_thread) = ServerMetrics::start(Arc::clone(&state))?;
         let mut workers = Self::start_maintenance(&state)?;
         workers.extend([metrics_thread, monitor.start()?, backups::start(&state, data_dir)?]);
+        let (panics, node_id) = (Arc::<PanicReports>::default(), elected.map(|elected| elected.node_id));
         workers.extend(match state.stripes.pool.local() {
             Some(local) => Self::start_local_workers(&state, local, (disks, mirror_dirs), data_dir)?,
             None => vec![
                 members::start(&state, options.cluster.listen.map(|listen| listen.port()))?,
                 remote_memory::start(Arc::clone(&state))?,
                 set_aside::start(Arc::clone(&state))?,
+                panics.start(Arc::clone(&state), node_id)?,
             ],
         });
-        let node_id = elected.map(|elected| elected.node_id);
-        Ok(Self { state, metrics, workers, checks: CheckService::default(), unnamed, node_id })
+        Ok(Self { state, metrics, workers, checks: CheckService::default(), panics, unnamed, node_id })
     }
 
     /// Fails the jobs that have crashed a daemon, before anything parses their job files again.

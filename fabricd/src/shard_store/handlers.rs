@@ -270,6 +270,7 @@ impl ShardStore for ShardNodeState {
             MachinePart::Version => kos_rpc::version::text().to_owned(),
             MachinePart::Crashes => serde_json::json!(kos_types::crash_guard::recent()).to_string(),
             MachinePart::Transports => serde_json::json!(kos_rpc::peer_transports()).to_string(),
+            MachinePart::Panics => crate::maintenance::panics::describe(),
             MachinePart::Cpu => machine::cpu(),
             MachinePart::Memory => machine::memory(tiers.ram_usage(), Vec::new()),
             MachinePart::Disks => machine::disks(tiers.shard_dirs()),

@@ -1,10 +1,50 @@
-//! A background thread that ends when its owner drops it.
+//! A background thread that restarts after a panic, and ends when its owner drops it.
+//!
+//! A panic does not abort the process, because the same input would then crash each leader in turn.
 
+use std::panic::{self, AssertUnwindSafe};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender, TryRecvError};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use kos_types::{Error, Result};
+use kos_types::{Error, Result, lock, scaled_timeout};
+
+/// The delay before a restart doubles with each panic, between these bounds.
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_mins(1);
+/// A worker has recovered when it has not panicked for this long.
+const RECOVERY: Duration = Duration::from_mins(10);
+
+/// The latest panic of each running worker that has ever panicked. Only the worker's thread owns its record.
+static PANICS: Mutex<Vec<Weak<LastPanic>>> = Mutex::new(Vec::new());
+
+struct LastPanic {
+    worker: &'static str,
+    time: Instant,
+}
+
+impl LastPanic {
+    fn record(worker: &'static str) -> Arc<Self> {
+        let (record, mut all) = (Arc::new(Self { worker, time: Instant::now() }), lock(&PANICS));
+        all.retain(|record| record.strong_count() > 0);
+        all.push(Arc::downgrade(&record));
+        record
+    }
+
+    fn is_recent(&self) -> bool {
+        self.time.elapsed() < scaled_timeout(RECOVERY)
+    }
+}
+
+/// Returns the sorted names of this process's workers that have not yet recovered from a panic.
+pub(crate) fn panicked_workers() -> Vec<&'static str> {
+    let all: Vec<_> = lock(&PANICS).iter().filter_map(Weak::upgrade).collect();
+    let mut names: Vec<_> = all.iter().filter(|last| last.is_recent()).map(|last| last.worker).collect();
+    names.sort_unstable();
+    names.dedup();
+    names
+}
 
 /// The stop signal that a worker thread polls.
 pub(crate) struct Stop(Receiver<()>);
@@ -29,13 +69,35 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    pub(crate) fn start(name: &'static str, run: impl FnOnce(&Stop) + Send + 'static) -> Result<Self> {
+    /// Starts a thread that calls `run`, and calls it again after each panic.
+    pub(crate) fn start(name: &'static str, run: impl FnMut(&Stop) + Send + 'static) -> Result<Self> {
         let (stop, stopped) = mpsc::channel();
         let thread = thread::Builder::new()
             .name(name.into())
-            .spawn(move || run(&Stop(stopped)))
+            .spawn(move || supervise(name, &Stop(stopped), run))
             .map_err(|e| Error::io("cannot start a background thread", &e))?;
         Ok(Self { name, stop: Some(stop), thread: Some(thread) })
+    }
+}
+
+fn supervise(name: &'static str, stop: &Stop, mut run: impl FnMut(&Stop)) {
+    let (mut last, mut backoff) = (None::<Arc<LastPanic>>, BACKOFF_MIN);
+    loop {
+        let attempt = || {
+            if last.is_none() {
+                kos_store::fault::panic_in_worker(name);
+            }
+            run(stop);
+        };
+        if panic::catch_unwind(AssertUnwindSafe(attempt)).is_ok() {
+            return;
+        }
+        let is_repeated = last.replace(LastPanic::record(name)).is_some_and(|last| last.is_recent());
+        backoff = if is_repeated { (2 * backoff).min(BACKOFF_MAX) } else { BACKOFF_MIN };
+        kos_types::log_error!("fabricd: the {name} thread panicked; restarting it in {backoff:?}");
+        if !stop.sleep(backoff) {
+            return;
+        }
     }
 }
 
@@ -43,7 +105,26 @@ impl Drop for Worker {
     fn drop(&mut self) {
         drop(self.stop.take());
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            kos_types::log!("fabricd: the {} thread panicked", self.name);
+            kos_types::log!("fabricd: the {} thread panicked while it ended", self.name);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn worker_restarts_ever_later_and_is_reported_until_it_stops() {
+        let (started, starts) = mpsc::channel();
+        let worker = Worker::start("faulty", move |_| {
+            started.send(Instant::now()).expect("the test listens");
+            panic!("a bug");
+        });
+        let times: Vec<_> = starts.iter().take(3).collect();
+        assert!(times[1] - times[0] >= BACKOFF_MIN && times[2] - times[1] >= 2 * BACKOFF_MIN);
+        assert!(panicked_workers().contains(&"faulty"));
+        drop(worker);
+        assert!(!panicked_workers().contains(&"faulty"));
     }
 }

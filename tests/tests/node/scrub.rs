@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use kos_code::shard::{self, HEADER_BYTES};
-use kos_tests::{Daemon, wait_for};
+use kos_tests::{Daemon, faulty_daemon, wait_for};
 
 const BLOCK: usize = 4096;
 
@@ -51,6 +51,17 @@ fn scrub(daemon: &Daemon) {
     daemon.ctl("scrub");
     wait_for("the pass", || daemon.metric("kos_scrub_passes_total") > passes);
     wait_for("the repair", || daemon.metric("kos_stripes_under_replicated") == 0);
+}
+
+#[test]
+fn scrubber_that_panicked_is_reported_and_scrubs_again() {
+    let mut daemon = Daemon::unstarted(0);
+    daemon.program = faulty_daemon();
+    daemon.env.push(("KOS_FAULTS".into(), "panic:scrubber".into()));
+    daemon.spawn();
+    scrub(&daemon);
+    let health = fs::read_to_string(daemon.mount().join("sys/health")).expect("health");
+    assert!(health.starts_with("degraded") && health.contains("restarted: scrubber"), "{health}");
 }
 
 #[test]

@@ -256,6 +256,8 @@ pub enum MachinePart {
     Crashes,
     /// The transport that each machine last used to reach the node, as JSON. Release 0.2.0 rejects this part.
     Transports,
+    /// The names of the background threads that have recently panicked. Release 0.3.0 rejects this part.
+    Panics,
 }
 
 /// A storage node's response to a successful request.

@@ -121,6 +121,7 @@ impl DaemonView {
         why.extend(self.node.protection_problem());
         why.extend(self.workers.gpu_remarks(|out| out.fault.is_some()));
         why.extend(self.node.export_problem());
+        why.extend(self.node.panic_problems());
         why.extend(pending);
         if !redundancy.is_full() {
             why.push(format!("{redundancy}; kosfs repairs them while enough nodes are up"));

@@ -9,10 +9,14 @@ use super::{Machine, cluster};
 
 /// Starts a daemon that overflows its stack on the names `crash-in-command`, `crash-in-lookup` and `crash-in-job`.
 fn start_with_failpoints(machine: &Machine) {
+    start_with_faults(machine, "poison");
+}
+
+fn start_with_faults(machine: &Machine, faults: &str) {
     let dir = machine.root().join("opt");
     ["kos", "mount-kosfs"].iter().for_each(|name| copy_binary(name, &dir.join(name)));
     fs::copy(faulty_daemon(), dir.join("fabricd")).expect("a copy");
-    machine.shell("ulimit -c 0; KOS_FAULTS=poison /opt/kos up --tier-ram 64M");
+    machine.shell(&format!("ulimit -c 0; KOS_FAULTS={faults} /opt/kos up --tier-ram 64M"));
 }
 
 fn survives_each_crash(machine: &Machine) {
@@ -48,6 +52,15 @@ fn mount_of_a_machine_that_reboots_before_its_fence_is_not_awaited() {
         let status: Value = serde_json::from_str(&machines[0].shell("cat /kos/sys/status")).expect("JSON");
         status["mounts"].as_array().map(Vec::len) == Some(3) && status["silent_mounts"].is_null()
     });
+}
+
+#[test]
+fn health_reports_a_panic_on_a_follower() {
+    let (machines, _switch) = cluster(3);
+    machines[2].kos(&["down"]);
+    start_with_faults(&machines[2], "panic:spare-memory");
+    let problem = "thread of node 3 panicked and is being restarted: spare-memory";
+    wait_for("the report", || machines[0].run(&["cat", "/kos/sys/health"]).1.contains(problem));
 }
 
 #[test]
