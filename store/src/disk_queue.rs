@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::mem;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -314,7 +314,7 @@ fn work(shared: &DiskQueueShared) {
             return;
         } else {
             state.idle += 1;
-            state = shared.work_available.wait(state).expect("nothing panics under this lock");
+            state = shared.work_available.wait(state).unwrap_or_else(PoisonError::into_inner);
             state.idle -= 1;
         }
     }
@@ -352,7 +352,7 @@ impl<T> PendingIo<T> {
             .slot
             .completed
             .wait_timeout_while(lock(&self.slot.result), left, awaited)
-            .expect("nothing panics under this lock");
+            .unwrap_or_else(PoisonError::into_inner);
         match mem::replace(&mut *result, IoOutcome::Abandoned) {
             IoOutcome::Ready(result) => Ok(result),
             IoOutcome::Pending | IoOutcome::Abandoned => {

@@ -7,7 +7,7 @@
 use std::fs::File;
 use std::io;
 use std::mem;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use kos_types::{Error, Kind, Result};
 use rustix::fs::{fdatasync, fsync};
@@ -106,7 +106,7 @@ impl ShardDirSync {
                 return Ok(());
             }
             state = if state.running {
-                self.round_over.wait(state).expect("nothing panics under this lock")
+                self.round_over.wait(state).unwrap_or_else(PoisonError::into_inner)
             } else {
                 self.run_round(state)
             };

@@ -36,7 +36,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 
-use std::sync::{Mutex, MutexGuard};
+use kos_types::lock;
 
 pub use buffer_pool::BufferPool;
 pub use latency::DiskLatency;
@@ -45,8 +45,3 @@ pub use segment::path as segment_path;
 pub use segment_log::SegmentUsage;
 pub use shard_dir::Medium;
 pub use store::{Disk, ShardDirStatus, Store, Usage};
-
-/// Locks a mutex. It cannot be poisoned, because no code in this crate panics while holding a lock.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("nothing panics under this lock")
-}

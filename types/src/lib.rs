@@ -83,7 +83,7 @@ pub use lock::{FileLock, LockKind, LockOutcome};
 pub use log::{LogLevel, flush_log, log_at, log_line, start_log_thread};
 pub use losses::{Loss, Losses};
 pub use memory_limit::{machine_memory, usable_memory};
-pub use mutex::lock;
+pub use mutex::{lock, try_lock};
 pub use overload::{overload_factor, start_overload_monitor};
 pub use parallel::map_unordered;
 pub use partitioned::{PARTITIONS, Partitioned};

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, RwLock, RwLockReadGuard};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use futures_util::{Stream, StreamExt as _};
 use kos_core::cluster::{ClusterEntry, ClusterState};
@@ -29,7 +29,7 @@ pub(crate) struct ClusterStateMachine {
 
 /// Locks the cluster state for reading. It is `None` until the cluster's first entry has been applied.
 pub(crate) fn read(cluster_state: &SharedClusterState) -> RwLockReadGuard<'_, Option<Arc<ClusterState>>> {
-    cluster_state.read().expect("nothing panics under this lock")
+    cluster_state.read().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn failed(e: Error) -> io::Error {
@@ -88,7 +88,7 @@ impl ClusterStateMachine {
 
     fn publish(&self, entry: Option<ClusterEntry>, cluster_state: ClusterState) {
         let cluster_state = Arc::new(cluster_state);
-        *self.cluster_state.write().expect("nothing panics under this lock") =
+        *self.cluster_state.write().unwrap_or_else(PoisonError::into_inner) =
             Some(Arc::clone(&cluster_state));
         // Ignore a failed send, because the receiver may already be gone during shutdown.
         _ = self.events.send(RaftEvent::Applied(entry, cluster_state));

@@ -16,7 +16,7 @@ use kos_rpc::disks::{self, Disk};
 use kos_store::disk_queue::{DISK_WRITE_TIMEOUT, DiskQueues};
 use kos_store::fault;
 use kos_types::state_files::METADATA_DIR;
-use kos_types::{Error, Kind, Result};
+use kos_types::{Error, Kind, Result, try_lock};
 
 use super::owner::ShardOwner;
 use crate::local::identity;
@@ -95,7 +95,7 @@ impl<O: ShardOwner> DiskListWatcher<O> {
         }
         // Add the new directories to the list of metadata mirrors. That list is locked while a mirror is
         // being created; in that case, try again in a later round.
-        if let Ok(mut copied) = self.copied.try_lock() {
+        if let Some(mut copied) = try_lock(&self.copied) {
             copied.retain(|dir| !self.pending_mirrors.contains(dir));
             copied.append(&mut self.pending_mirrors);
         }
@@ -190,7 +190,7 @@ impl<O: ShardOwner> DiskListWatcher<O> {
         let path = first_dir.join(disks::LOCK);
         let lock = File::options().create(true).truncate(false).write(true).open(&path);
         let lock = lock.map_err(|e| Error::io(disks::LOCK, &e))?;
-        let (Ok(()), Ok(mut copied)) = (lock.try_lock(), self.copied.try_lock()) else { return Ok(()) };
+        let (Ok(()), Some(mut copied)) = (lock.try_lock(), try_lock(&self.copied)) else { return Ok(()) };
         let io = |e: io::Error| Error::io(&disk.dir.to_string_lossy(), &e);
         let listed = Disks::read(first_dir).map_err(io)?.map(|list| list.with_primary(first_dir));
         let Some(mut list) = listed.filter(|list| *list == self.disks) else { return Ok(()) };

@@ -146,7 +146,7 @@ impl<O: ShardOwner> DiskMonitor<O> {
     /// Makes the node stop using a failed data directory. Returns false if a later round must try again.
     fn release(&self, dir: &Path) -> bool {
         // The list is locked while a mirror is being created.
-        let Ok(mut mirrored) = self.mirrored.try_lock() else { return false };
+        let Some(mut mirrored) = kos_types::try_lock(&self.mirrored) else { return false };
         mirrored.retain(|other| other != dir);
         let has_left = self.node.shards().db.leave(&dir.join(METADATA_DIR), "its disk has failed");
         let has_left = has_left.unwrap_or_else(|e| {

@@ -65,7 +65,7 @@ impl Lru {
     /// This is for shard nodes, which move shards back into memory only when the leader asks them to.
     pub(crate) fn touch_in_memory(&self, id: StripeId) {
         // Reads never wait for this lock. A stripe that is read often is recorded at one of its next reads.
-        let Ok(mut state) = self.0.try_lock() else { return };
+        let Some(mut state) = kos_types::try_lock(&self.0) else { return };
         let tick = state.tick();
         if let Some(last) = state.used.get_mut(&id) {
             *last = tick;

@@ -3,7 +3,7 @@
 //! mirror lacks that ID, which marks it as stale.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use kos_store::disk_queue::DISK_SYNC_TIMEOUT;
 use kos_types::{Error, Kind, Result, lock, make_dir};
@@ -98,11 +98,11 @@ impl MirrorSet {
     }
 
     fn all(&self) -> RwLockReadGuard<'_, Vec<(Arc<Mirror>, i64)>> {
-        self.mirrors.read().expect("nothing panics under this lock")
+        self.mirrors.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn set(&self, change: impl FnOnce(&mut Vec<(Arc<Mirror>, i64)>)) {
-        change(&mut self.mirrors.write().expect("nothing panics under this lock"));
+        change(&mut self.mirrors.write().unwrap_or_else(PoisonError::into_inner));
     }
 
     /// Returns the contents of the primary database's epoch file. That file is used to tell which mirrors are

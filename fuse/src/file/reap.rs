@@ -27,7 +27,7 @@ impl<F: Fabric> FileTable<F> {
     /// Returns the inodes that are queued to be freed. Returns `None` while [`Self::reap`] is running. The
     /// list would be incomplete then, because `reap` takes inodes off the queue before it frees them.
     pub(crate) fn queued_reaps(&self) -> Option<Vec<Ino>> {
-        let _not_reaping = self.reaping.try_lock().ok()?;
+        let _not_reaping = kos_types::try_lock(&self.reaping)?;
         Some(lock(&self.reap_queue).clone())
     }
 

@@ -216,7 +216,8 @@ impl Notifications {
     /// Calls `act` once a second until [`Self::stop`] is called.
     pub(crate) fn run_periodically(&self, mut act: impl FnMut()) {
         let wait = || self.stopped.wait_timeout_while(lock(&self.state), PERIOD, |state| !state.stopping);
-        while wait().is_ok_and(|(_state, waited)| waited.timed_out()) {
+        let is_due = || wait().unwrap_or_else(PoisonError::into_inner).1.timed_out();
+        while is_due() {
             act();
         }
     }

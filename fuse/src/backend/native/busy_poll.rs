@@ -87,7 +87,7 @@ impl BusyPoll {
     /// application thread whose request was just answered. Returns immediately if polling is not worthwhile.
     pub(super) fn wait(&self, device: &impl AsFd, thread: u32) {
         let backoff = self.backoff.as_ref().filter(|_| self.streak.is_only_caller(thread));
-        let Some(mut backoff) = backoff.and_then(|backoff| backoff.try_lock().ok()) else { return };
+        let Some(mut backoff) = backoff.and_then(kos_types::try_lock) else { return };
         if !backoff.is_due() {
             return;
         }
