@@ -19,8 +19,26 @@ const SESSION_MASK: u64 = (1 << (63 - SEQ_BITS)) - 1;
 pub(crate) const DEFERRED_PREFIX: &[u8] = b"deferred ";
 
 pub(crate) struct ArenaJournal {
-    pub(crate) arena: Arc<Arena>,
-    pub(crate) buffers: Arc<BufferPool>,
+    arena: Arc<Arena>,
+    buffers: Arc<BufferPool>,
+    /// The session of the process that served the mount before this one.
+    previous: Option<SessionId>,
+}
+
+impl ArenaJournal {
+    pub(crate) fn new(arena: Arc<Arena>, buffers: Arc<BufferPool>) -> Self {
+        Self { previous: arena.saved_session().map(|session| session.id), arena, buffers }
+    }
+}
+
+/// Reconstructs a session ID from its low bits.
+///
+/// Each failover makes the session IDs jump further than those bits can count, so the previous process's session is
+/// tried first. Any other session is taken to be the newest one that matches.
+fn session_of(low_bits: u64, previous: Option<SessionId>, current: SessionId) -> SessionId {
+    let age = current.0.wrapping_sub(low_bits) & SESSION_MASK;
+    let newest = SessionId(current.0.wrapping_sub(age));
+    previous.filter(|previous| age != 0 && previous.0 & SESSION_MASK == low_bits).unwrap_or(newest)
 }
 
 impl Arena {
@@ -43,13 +61,38 @@ impl CrashJournal for ArenaJournal {
 
     fn saved_change(&self, current: SessionId) -> Option<(SessionId, u64)> {
         let saved = exactly_once::saved_change()?;
-        // Reconstruct the session ID from its saved low bits. Session IDs only grow, so choose the highest
-        // matching ID that is not greater than the current ID.
-        let age = current.0.wrapping_sub(saved >> SEQ_BITS) & SESSION_MASK;
-        Some((SessionId(current.0.wrapping_sub(age)), saved % (1 << SEQ_BITS)))
+        Some((session_of(saved >> SEQ_BITS, self.previous, current), saved % (1 << SEQ_BITS)))
     }
 
     fn save_deferred(&self, record: &[u8]) -> Option<Box<dyn Send>> {
         Some(Box::new(ArenaBuf::for_note(&self.buffers, &[DEFERRED_PREFIX, record].concat()).ok()?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::arena::exactly_once::RequestTracker;
+
+    #[test]
+    fn saved_change_keeps_its_session_although_a_failover_skipped_ids() {
+        let arena = Arena::new().expect("arena");
+        let buffers = BufferPool::new(Arc::clone(&arena));
+        let start = |id| {
+            let journal = ArenaJournal::new(Arc::clone(&arena), Arc::clone(&buffers));
+            journal.save_session(SavedSession { id, filesystem: 1 });
+            (journal, Arc::new(RequestTracker::new(&arena)).begin(7))
+        };
+        let (crashed, current) = (SessionId(5), SessionId(9 + (1 << 20)));
+        let (journal, request) = start(crashed);
+        let entered = request.enter();
+        journal.save_change(crashed, 42);
+        drop(entered);
+
+        let (journal, replayed) = start(current);
+        let _entered = replayed.enter();
+        assert_eq!(journal.saved_change(current), Some((crashed, 42)));
+        journal.save_change(current, 1);
+        assert_eq!(journal.saved_change(current), Some((current, 1)));
     }
 }

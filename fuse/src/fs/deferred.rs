@@ -82,7 +82,7 @@ impl<F: Fabric> Fs<F> {
 
     pub(crate) fn start_crash_journal(&self) {
         let (arena, buffers) = (Arc::clone(&self.arena), Arc::clone(&self.files.buffers));
-        self.fabric.set_crash_journal(Box::new(ArenaJournal { arena, buffers }));
+        self.fabric.set_crash_journal(Box::new(ArenaJournal::new(arena, buffers)));
     }
 
     /// Queues the deferred creates of a crashed process again, and returns that process's other notes. The caller
