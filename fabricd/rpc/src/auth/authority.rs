@@ -254,6 +254,11 @@ mod tests {
         assert_ne!(own.root_fingerprint(), before.root_fingerprint());
         let next = || CertificateAuthority::allocate_node_id(&first, &[]).expect("a number");
         assert_eq!([next(), next()], [NodeId(2), NodeId(3)], "IDs advance even if no node joins");
+        std::fs::write(first.join(DIR).join("last-node"), u16::MAX.to_string()).expect("write");
+        assert!(
+            CertificateAuthority::allocate_node_id(&first, &[]).is_err(),
+            "the last ID is not used twice"
+        );
     }
 
     #[test]

@@ -20,13 +20,15 @@ impl CertificateAuthority {
     /// IDs in the allowlist.
     ///
     /// # Errors
-    /// If the allocation cannot be persisted.
+    /// If no ID is left, or the allocation cannot be persisted.
     pub fn allocate_node_id(state: &Path, members: &[MemberEntry]) -> io::Result<NodeId> {
         let dir = state.join(DIR);
         let last = read(&dir.join(LAST_NODE))?.and_then(|text| text.trim().parse().ok());
         let known = members.iter().map(|member| member.id).max();
         let allowlisted = Allowlist::load(state).map_err(io::Error::other)?.last_node();
-        let next = last.max(known).max(allowlisted).unwrap_or(NodeId::FIRST.0).saturating_add(1);
+        let next = last.max(known).max(allowlisted).unwrap_or(NodeId::FIRST.0).checked_add(1);
+        let next =
+            next.ok_or_else(|| io::Error::other("all node IDs have been used, so no machine can join"))?;
         write(&dir, LAST_NODE, format!("{next}\n"))?;
         Ok(NodeId(next))
     }
