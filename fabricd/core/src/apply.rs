@@ -94,7 +94,7 @@ fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
         Op::CreateUnnamed { parent, mode, umask, cred } => {
             namespace::create_unnamed(txn, *parent, (*mode, *umask), *cred).map(Reply::Attr)
         }
-        Op::ReserveInodes => Ok(Reply::Batch(namespace::reserve_inodes(txn).0)),
+        Op::ReserveInodes => namespace::reserve_inodes(txn).map(|first| Reply::Batch(first.0)),
         Op::CreateDeferred(create) => {
             let reply = Reply::Attr(namespace::create_deferred(txn, create)?);
             session::store_repeated_reply(txn, create.repeats, &reply).map(|()| reply)

@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use kos_types::{Attr, Cred, EVICTABLE, Error, FileKind, Ino, Kind, Result, limits};
+use kos_types::{Attr, Cred, EVICTABLE, Error, FileKind, Ino, Kind, Result, Seq, limits};
 
 use super::rename::Name;
 use super::{check_name, flags, put_entry, touch_dir};
@@ -14,6 +14,16 @@ use crate::{MetadataRead, keys, read};
 /// The offset for new inode numbers. A new inode's number is this offset plus the sequence number of the
 /// command that creates it. Lower numbers are reserved for built-in inodes.
 pub(crate) const INO_BASE: u64 = 16;
+
+/// Returns the number of an inode that the command `seq` creates. A number beyond the range of the live tree would
+/// name an inode in a snapshot.
+pub(super) fn inode_number(seq: Seq) -> Result<Ino> {
+    let ino = Ino(seq.0 + INO_BASE);
+    if ino >= Ino(0).in_view(1) {
+        return Err(Error::new(Kind::NoSpace, "create: all inode numbers have been used"));
+    }
+    Ok(ino)
+}
 
 /// The parameters of an inode to create.
 pub(crate) struct NewInode<'a> {
@@ -92,7 +102,7 @@ fn build_inode<T: MetadataRead>(
 ) -> Result<Inode> {
     let setgid = dir.attr.mode & libc_mode::SETGID != 0;
     let (mode, inherited) = inherit(txn, parent, new)?;
-    let ino = Ino(txn.seq().0 + INO_BASE);
+    let ino = inode_number(txn.seq())?;
     let mode = mode | if setgid && new.kind == FileKind::Dir { libc_mode::SETGID } else { 0 };
     let mode = mode | if dir.attr.is_in_cache_tree() { EVICTABLE } else { 0 };
     let owner = Cred { uid: new.cred.uid, gid: if setgid { dir.attr.gid } else { new.cred.gid } };

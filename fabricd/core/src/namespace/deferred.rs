@@ -6,6 +6,7 @@ use alloc::vec::Vec;
 use kos_types::limits::RESERVED_INODES;
 use kos_types::{Attr, DeferredCreate, EVICTABLE, Error, Ino, Kind, Result};
 
+use super::create::inode_number;
 use super::{INO_BASE, check_name, flags, put_entry};
 use crate::metadata_store::MetadataRead;
 use crate::record::Inode;
@@ -14,10 +15,10 @@ use crate::{keys, read};
 
 /// Skips the sequence numbers from which the next inode numbers would be derived. Returns the first of those
 /// inode numbers.
-pub(crate) const fn reserve_inodes<T>(txn: &mut Txn<'_, T>) -> Ino {
-    let first = Ino(txn.state.seq.0 + INO_BASE);
+pub(crate) fn reserve_inodes<T>(txn: &mut Txn<'_, T>) -> Result<Ino> {
+    let first = inode_number(txn.state.seq)?;
     txn.state.seq.0 += RESERVED_INODES;
-    first
+    inode_number(txn.state.seq).and(Ok(first))
 }
 
 pub(crate) fn create_deferred<T: MetadataRead>(

@@ -2,7 +2,7 @@
 
 use kos_core::id_counters::{MetadataLoss, on_clean_shutdown, on_startup};
 use kos_core::{MetadataRead, keys, read};
-use kos_types::{FileKind, JobOp, Op, ROOT, Reply, Submitter};
+use kos_types::{Cred, FileKind, Ino, JobOp, Kind, Op, ROOT, Reply, Submitter};
 
 use crate::fs::Fs;
 use crate::invariants;
@@ -31,6 +31,31 @@ fn allocate_ids(fs: &mut Fs) -> [u64; 4] {
 fn start(fs: &mut Fs, lost: MetadataLoss) {
     fs.tables.write(on_startup(&fs.tables, lost, 1).expect("begins"));
     assert_eq!(fs.run(Op::Job(JobOp::Open { resumes: false })), Ok(Reply::Done));
+}
+
+#[test]
+fn inode_numbers_end_before_those_of_snapshots() {
+    let mut fs = Fs::new();
+    let mut state = read::state(&fs.tables).expect("state");
+    state.seq.0 = Ino(0).in_view(1).0 - 100;
+    fs.tables.write([(keys::STATE.to_vec(), Some(state.encode()))].into());
+    assert_eq!(fs.run(Op::ReserveInodes).map_err(|e| e.kind()), Err(Kind::NoSpace));
+    let mut create = |nth: u32| {
+        let (name, cred, kind) = (nth.to_string().into(), Cred { uid: 0, gid: 0 }, FileKind::File);
+        fs.run(Op::Create {
+            parent: ROOT,
+            name,
+            kind,
+            mode: 0o644,
+            umask: 0,
+            cred,
+            rdev: 0,
+            target: Vec::new(),
+        })
+    };
+    assert!(create(0).is_ok());
+    assert_eq!((1..100).find_map(|nth| create(nth).err()).map(|e| e.kind()), Some(Kind::NoSpace));
+    assert!(fs.run(Op::Unlink { parent: ROOT, name: b"0".into() }).is_ok());
 }
 
 #[test]
