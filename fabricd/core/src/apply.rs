@@ -73,6 +73,9 @@ pub fn apply_in_cluster<T: MetadataRead>(
     if !matches!(command.op, Op::Recode(_)) {
         history::preserve_old_records(&mut txn)?;
     }
+    if cfg!(debug_assertions) {
+        crate::invariants::assert_preserved(&txn.tables)?;
+    }
     let state = txn.state.encode();
     txn.tables.put(keys::STATE.to_vec(), state);
     Ok(Applied { reply, changes: txn.tables.into_changes(), effects: txn.effects })

@@ -34,6 +34,7 @@ pub mod fences;
 pub mod fragmentation;
 mod history;
 pub mod id_counters;
+mod invariants;
 pub mod job;
 pub mod keys;
 pub mod lease;

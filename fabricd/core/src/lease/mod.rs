@@ -15,6 +15,7 @@ mod client;
 mod client_io;
 mod eviction;
 mod holders;
+mod invariants;
 mod locks;
 mod loss;
 mod offers;

@@ -23,6 +23,9 @@ impl LeaseTable {
     /// Records that a session now holds the given lease. If possible, the lease is stored compactly, as one
     /// bit in `self.readers`. The caller must have checked for conflicts.
     pub(super) fn record_lease(&mut self, now: u64, session: SessionId, want: &LeaseSpec) {
+        if cfg!(debug_assertions) {
+            self.assert_no_conflict(session, want);
+        }
         let (key, hold) = ((want.ino, want.lane), self.limits.min_hold);
         let own = |p: &LeaseRange| p.owner == session && p.lane == want.lane;
         let has_ranges = self.inodes.get(&want.ino).is_some_and(|inode| inode.ranges.iter().any(own));

@@ -395,6 +395,9 @@ impl LeaseTable {
             LeaseEvent::Tick => {}
         }
         self.process_queue(now);
+        if cfg!(debug_assertions) {
+            self.assert_queue_is_consistent();
+        }
         core::mem::take(&mut self.out)
     }
 
