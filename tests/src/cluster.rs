@@ -282,6 +282,7 @@ impl Drop for Cluster {
         }
         // A killed member leaves its mount point immutable. The command fails for those that no longer exist.
         run(Command::new("chattr").args(["-f", "-i"]).args(self.mount_points()));
+        crate::DaemonLogs::new(self.log()).assert_no_panic();
     }
 }
 

@@ -20,6 +20,7 @@ pub mod cluster;
 #[cfg(test)]
 mod imports;
 pub mod linearizability;
+mod panics;
 pub mod power;
 pub mod proxy;
 #[cfg(test)]
@@ -46,6 +47,7 @@ use tempfile::TempDir;
 
 pub use crate::agent::Agent;
 use crate::cluster::{Cluster, FOLLOWER, Topology};
+pub use crate::panics::DaemonLogs;
 
 /// Timeout of `wait_for`. Far longer than a daemon takes to start or stop on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -604,11 +606,13 @@ impl Drop for Daemon {
             let others = fs::read_to_string(self.state().join("log/mount.log")).unwrap_or_default();
             eprintln!("of other mounts:\n{others}");
         }
+        let logs = [DaemonLogs::new(self.log()), DaemonLogs::of_data_dir(&self.state())];
         for dir in [self.mount(), self.ram(), self.state()] {
             if is_mounted(&dir) {
                 let _ = unmount(dir, UnmountFlags::DETACH);
             }
         }
+        logs.iter().for_each(DaemonLogs::assert_no_panic);
     }
 }
 

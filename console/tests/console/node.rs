@@ -148,10 +148,12 @@ impl Drop for ConsoleNode {
         if std::thread::panicking() {
             eprintln!("{}", fs::read_to_string(self.path("state/log/console.log")).unwrap_or_default());
         }
+        let logs = kos_tests::DaemonLogs::of_data_dir(&self.path("state"));
         run(self.command("root", "kos").args(["down", "--wipe"]));
         // Unmount the test's `passwd` and `group` files. They are in the temporary directory, which cannot be
         // removed while they are bind-mounted.
         run(Command::new("umount").args(["-l", "/etc/passwd", "/etc/group"]));
+        logs.assert_no_panic();
     }
 }
 

@@ -11,7 +11,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_tests::{binary, is_mounted, wait_for};
+use kos_tests::{DaemonLogs, binary, is_mounted, wait_for};
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
@@ -282,6 +282,9 @@ impl Drop for TestEnv {
         }
         // SIGKILL also terminates processes that the test has suspended.
         self.kill_all();
+        let nodes =
+            fs::read_dir(self.state().join("nodes")).into_iter().flatten().flatten().map(|node| node.path());
+        let logs: Vec<_> = nodes.chain([self.state()]).map(|dir| DaemonLogs::of_data_dir(&dir)).collect();
         let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
         let points = table.lines().filter_map(|line| line.split(' ').nth(4).map(Path::new));
         for point in points.filter(|point| point.starts_with(self.root.path())) {
@@ -291,6 +294,7 @@ impl Drop for TestEnv {
         // directory could not be deleted.
         let dirs = fs::read_dir(self.root.path()).into_iter().flatten().flatten().map(|entry| entry.path());
         let _ = Command::new("chattr").args(["-f", "-i"]).arg(self.root.path()).args(dirs).status();
+        logs.iter().for_each(DaemonLogs::assert_no_panic);
     }
 }
 

@@ -112,9 +112,11 @@ impl StorageNode {
 impl Drop for StorageNode {
     fn drop(&mut self) {
         self.kill();
+        let log = fs::read_to_string(self.log()).unwrap_or_default();
         if thread::panicking() {
-            eprintln!("the log of node {}:\n{}", self.id, fs::read_to_string(self.log()).unwrap_or_default());
+            eprintln!("the log of node {}:\n{log}", self.id);
         }
+        kos_tests::DaemonLogs::new(log).assert_no_panic();
     }
 }
 

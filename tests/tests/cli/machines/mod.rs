@@ -48,7 +48,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use kos_tests::{binary, send_signal, wait_for};
+use kos_tests::{DaemonLogs, binary, send_signal, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -272,8 +272,10 @@ impl Drop for Machine {
             }
         }
         self.kill();
+        let logs = DaemonLogs::of_data_dir(&self.root().join("var/lib/kosfs"));
         send_signal(self.namespace_holder.id(), Signal::KILL);
         let _ended = self.namespace_holder.wait();
+        logs.assert_no_panic();
     }
 }
 
