@@ -36,7 +36,11 @@ FULL_DEPS += qemu-system-x86 busybox-static kmod# boot another kernel
 
 # Tests wait more than they compute.
 export NEXTEST_TEST_THREADS ?= $(shell echo $$((2 * $$(nproc))))
-NEXTEST := env RUSTC_WRAPPER="$(CURDIR)/tools/test-rustc.sh" "$(CARGO_TARGET_DIR)/conda/nextest/bin/cargo-nextest" nextest
+# Cargo keeps separate results for each path of a wrapper, so `make build` and `make bench` never reuse the crates with
+# assertions. All checkouts with the same wrapper use the same path.
+TEST_RUSTC := $(CARGO_TARGET_DIR)/test-rustc-$(firstword $(shell cksum tools/test-rustc.sh))
+WITH_CHECKS := env RUSTC_WORKSPACE_WRAPPER="$(TEST_RUSTC)"
+NEXTEST := $(WITH_CHECKS) "$(CARGO_TARGET_DIR)/conda/nextest/bin/cargo-nextest" nextest
 TEST := $(NEXTEST) run --release --locked --workspace
 # Tests mount filesystems and create namespaces, so they run as root, whoever builds them.
 ifneq ($(SUDO),)
@@ -128,11 +132,12 @@ $(addprefix test-,$(filter-out $(FAST_STEPS),$(FULL_STEPS))): test-full-deps
 
 test-programs: test-deps rocksdb
 	@tools/source_times.py restore
-	@$(STEP) build env RUSTC_WRAPPER="$(CURDIR)/tools/test-rustc.sh" $(BUILD) --lib --bins --tests --examples
+	@$(STEP) build $(WITH_CHECKS) $(BUILD) --lib --bins --tests --examples
 
 test-deps: deps toolchain
 	@tools/deps.sh $(TEST_DEPS)
 	@tools/conda.sh nextest
+	@install -C -D tools/test-rustc.sh "$(TEST_RUSTC)"
 
 test-full-deps: test-deps
 	@tools/deps.sh $(FULL_DEPS)

@@ -4,7 +4,8 @@
 #   tools/dev.sh test --test cli -- machines::first_join
 #
 # It reuses the dependencies that `make build` compiled, and compiles the workspace incrementally and without
-# optimisation. Its binaries replace the optimised ones until the next `make build`, so do not measure with them.
+# optimisation, but with debug assertions and overflow checks. Its binaries replace the optimised ones until the next
+# `make build`, so do not measure with them.
 set -euo pipefail
 
 case ${1:?usage: dev.sh build|test [CARGO ARGUMENT…]} in
@@ -22,5 +23,6 @@ build | test)
 esac
 
 # Cargo calls this script in place of rustc. Erasure coding is too slow without optimisation.
-[ "${CARGO_PKG_NAME:-kos-code}" != kos-code ] || exec "$@"
-exec "$@" -C opt-level=0 -C debug-assertions=off -C "incremental=$CARGO_TARGET_DIR/incremental"
+checks=(-C debug-assertions=on -C overflow-checks=on)
+[ "${CARGO_PKG_NAME:-kos-code}" != kos-code ] || exec "$@" "${checks[@]}"
+exec "$@" "${checks[@]}" -C opt-level=0 -C "incremental=$CARGO_TARGET_DIR/incremental"

@@ -236,6 +236,10 @@ fn classes() {
 }
 
 fn main() {
+    if cfg!(debug_assertions) {
+        eprintln!("kos-bench: these programs were built for tests, with debug assertions; run `make bench`");
+        std::process::exit(2);
+    }
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     if let Some((backends::CLIENT, rest)) =
         arguments.split_first().map(|(first, rest)| (first.as_str(), rest))
