@@ -10,6 +10,7 @@ use std::process::{Command, Stdio};
 
 use kos_tests::{Rng, repository, wait_for};
 use rustix::fs::{XattrFlags, getxattr, listxattr, setxattr};
+use rustix::mount::{UnmountFlags, unmount};
 
 use crate::cluster::LocalCluster;
 use crate::test_env::*;
@@ -217,6 +218,7 @@ fn restore_replaces_a_lost_file_whose_times_are_unchanged() {
     wait_for("the compaction", || layout() != on_disk);
     env.kos(&["sync"], 0);
     crate::mount_point::lose_power(&env);
+    unmount(env.ram(), UnmountFlags::DETACH).expect("discards the memory tier");
     env.kos(&["up", "--tier-ram", "64M"], 0);
     assert!(fs::read(dir.join("file")).is_err(), "the live file is lost");
 
