@@ -22,7 +22,7 @@ soak:
 
 $(filter-out soak-boot,$(SOAK_PARTS)): soak-setup
 
-soak-setup: build test-full-deps
+soak-setup: test-programs test-full-deps
 	@tools/deps.sh $(SOAK_DEPS)
 
 soak-fuzz:
