@@ -212,19 +212,19 @@ def write_files(files: FileSteps) -> None:
     Oracle(files).verify()
 
 
-@case(Shape(((3072,), (2048,), (1536, 1024))), is_default=False)
+@case(Shape(((3072,), (2048,), (1536, 1024))))
 def second_disk_of_a_member_dies(files: FileSteps) -> None:
     write_files(files)
     events.disk_dies(files, 3, "/disk3-2", is_busy=False)
 
 
-@case(equal(3), is_default=False)
+@case(equal(3))
 def only_disk_of_an_idle_follower_dies(files: FileSteps) -> None:
     write_files(files)
     events.disk_dies(files, files.site.leading() % 3 + 1, FIRST_DISK, is_busy=False)
 
 
-@case(equal(3), is_default=False)
+@case(equal(3))
 def only_disk_of_the_leader_dies(files: FileSteps) -> None:
     write_files(files)
     events.disk_dies(files, files.site.leading(), FIRST_DISK, is_busy=True, outage_seconds=5)
@@ -265,12 +265,12 @@ def fail_leader_after(files: FileSteps, event: Sequence) -> None:
     read_without(files, files.site.leading())
 
 
-@case(equal(3), is_default=False)
+@case(equal(3))
 def leader_fails_after_a_large_truncation(files: FileSteps) -> None:
     fail_leader_after(files, events.large_file_is_truncated)
 
 
-@case(equal(3), is_default=False)
+@case(equal(3))
 def leader_fails_after_a_large_removal(files: FileSteps) -> None:
     fail_leader_after(files, events.large_tree_is_removed)
 
@@ -291,7 +291,7 @@ def automatic_snapshot(files: FileSteps) -> Path:
     return Path("/kos/snap", files.site.expect(files.machine, "ls /kos/snap").strip())
 
 
-@case(equal(1, traits=("aged",)), is_default=False)
+@case(equal(1, traits=("aged",)))
 def snapshot_number_is_used_again(files: FileSteps) -> None:
     """The kernel has cached a file of an automatic snapshot, which kosfs has removed for lack of space."""
     files.shell("mkdir cycle; head -c 8192 /dev/urandom >cycle/file; head -c 20M /dev/urandom >old; kos sync")
@@ -303,7 +303,7 @@ def snapshot_number_is_used_again(files: FileSteps) -> None:
     events.many_snapshots(files, 1030)
 
 
-@case(equal(1), is_default=False)
+@case(equal(1))
 def lost_files_are_restored(files: FileSteps) -> None:
     """A power cut destroys the live files, but not their intact copies in a snapshot."""
     files.write("variable-1/file", SIZE).run()
@@ -316,7 +316,7 @@ def lost_files_are_restored(files: FileSteps) -> None:
     files.shell("! cat variable-1/file >/dev/null")
 
 
-@case(equal(3), is_default=False)
+@case(equal(3))
 def rescue_is_repeated_with_newer_disks(files: FileSteps) -> None:
     site = files.site
     for name in ("changed", "deleted"):

@@ -22,15 +22,15 @@ from admin_site import FIRST_DISK, REBUILD_DELAY_SECONDS, SECOND_SITE, Failure, 
 MACHINES_MAX = 5
 # The weight of each event in the draw. An event of weight 0 shows a known fault, and is used only on request.
 EVENTS = {
-    "disk_dies": 0,
+    "disk_dies": 4,
     "first_disk_dies": 0,
-    "only_disk_dies": 0,
+    "only_disk_dies": 3,
     "disk_is_drained": 2,
     "first_disk_is_drained": 0,
     "pool_fills": 2,
     "pool_fills_unevenly": 0,
-    "large_file_is_truncated": 0,
-    "large_tree_is_removed": 0,
+    "large_file_is_truncated": 1,
+    "large_tree_is_removed": 1,
     "many_snapshots": 2,
 }
 SWITCH = "10.77.0.254"

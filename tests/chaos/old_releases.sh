@@ -60,8 +60,8 @@ cluster_refusals() {
     for machine in 1 2 3; do programs "$machine" "$v2"; done
     on 1 kos up --tier-ram 64M
     for machine in 2 3; do
-        read -ra join < <(on 1 kos init | sed -n 's/^ *sudo kos //p')
-        on "$machine" kos "${join[@]}" --tier-ram 64M
+        read -ra join < <(invite 1)
+        on "$machine" kos join "${join[@]}" --tier-ram 64M
     done
     await_replicas
     refused 2 upgrade 'runs kosfs 0.2.0'
