@@ -69,7 +69,7 @@ CHECKS := format format-fuzz licences features script-lints links chaos-oracle b
 step.lints = tools/lint.sh
 step.rust-fast = $(TEST) --profile fast
 step.pjdfstest = tests/suites/run.sh pjdfstest
-step.administration = $(ADMINISTRATION) --seed 2 --rounds 6
+step.administration = $(ADMINISTRATION) --seed 172 --rounds 6
 FAST_STEPS := rust-fast pjdfstest administration
 
 step.rust = $(TEST)
