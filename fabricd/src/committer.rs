@@ -24,7 +24,7 @@ use crate::crashes;
 use crate::events::EventLog;
 use crate::jobs::changes::ChangedJobs;
 use crate::jobs::schedule::Schedule;
-use crate::local::memory_pressure;
+use crate::local::{memory_pressure, reserve};
 use crate::metadata::MetadataHealth;
 use crate::metadata::changed_files::ChangedFiles;
 use crate::metadata::db::{self, MetadataStore, WriteThread};
@@ -193,6 +193,9 @@ impl NodeState {
                 self.policy_guard().admit(&tables, &command.op, &applied.changes)?;
                 // A retried command that was already applied returns its stored reply and has no changes.
                 let changed = !applied.changes.is_empty();
+                if changed && only_adds(&command.op) {
+                    reserve::check_growth(&self.db.dir())?;
+                }
                 let changes = applied.changes.iter().chain(own.iter().map(|(key, value)| (key, value)));
                 bytes +=
                     changes.map(|(key, value)| key.len() + value.as_ref().map_or(0, Vec::len)).sum::<usize>();
@@ -536,6 +539,20 @@ impl NodeState {
             Err(_) => self.stripes.discard(durable),
         }
     }
+}
+
+/// Whether `op` adds metadata that no reservation covers, and is never needed to free space. A deferred create has
+/// already succeeded for its program, so its inode numbers are refused instead.
+const fn only_adds(op: &Op) -> bool {
+    matches!(
+        op,
+        Op::Create { .. }
+            | Op::CreateUnnamed { .. }
+            | Op::ReserveInodes
+            | Op::Link { .. }
+            | Op::SetXattr { .. }
+            | Op::Clone { .. }
+    )
 }
 
 /// Whether `op` is a truncation or a move to another directory, which can leave work in the backlog.

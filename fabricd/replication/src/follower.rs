@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use kos_core::cluster::{
     ReplicaProgress, ReplicaStateMachine, ReplicaTask, ReplicationRequest, StaleTerm, TermHistory,
@@ -28,6 +28,11 @@ const BOOT_ID_FILE: &str = "sure-since";
 /// The text that replaces the boot ID in `BOOT_ID_FILE` at a clean shutdown. It shows that all changes are on
 /// disk, so a reboot cannot have lost any.
 const CLEAN_SHUTDOWN: &[u8] = b"ended\n";
+
+/// With less free space than this, a write may fail, because RocksDB allocates tens of megabytes at a time.
+const NEARLY_FULL_BYTES: u64 = 256 << 20;
+/// The pause after a resync has run out of space.
+const FULL_DISK_PAUSE: Duration = Duration::from_secs(5);
 
 fn boot_id() -> Result<Vec<u8>> {
     fs::read("/proc/sys/kernel/random/boot_id").map_err(|e| Error::io("metadata: read the boot ID", &e))
@@ -256,8 +261,9 @@ impl ReplicaInner {
         data: &[u8],
         source: NodeId,
     ) -> Result<std::result::Result<ReplicaProgress, StaleTerm>> {
+        // A write must not run out of space during a sync; see `ReplicaDb::sync`.
         let _write_guard: Option<MutexGuard<'_, ()>> =
-            (request != ReplicationRequest::Sync).then(|| lock(&self.write_lock));
+            (request != ReplicationRequest::Sync || self.is_nearly_full()).then(|| lock(&self.write_lock));
         let mut done = None;
         loop {
             let next = {
@@ -291,14 +297,26 @@ impl ReplicaInner {
         }
     }
 
+    /// Whether the next write may run out of space. If the free space is unknown, it may.
+    fn is_nearly_full(&self) -> bool {
+        !rustix::fs::statvfs(&self.dir)
+            .is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) >= NEARLY_FULL_BYTES)
+    }
+
     /// Downloads a copy of another machine's replica. `source` is that machine. The copy is stored in a
     /// directory next to the local replica.
     ///
     /// Returns the copy's term history, which records the election term in which each change was written.
     fn download_from(&self, source: NodeId) -> Result<TermHistory> {
-        offline::download(&self.dir, &self.options, |message| {
+        let downloaded = offline::download(&self.dir, &self.options, |message| {
             self.call(source, message, &[], RELEASE_TIMEOUT)
-        })
+        });
+        if downloaded.as_ref().is_err_and(|e| e.kind() == Kind::NoSpace) {
+            // The partial download would keep the disk full, and so would a retry at once.
+            resync::discard_download(&self.dir)?;
+            thread::sleep(FULL_DISK_PAUSE);
+        }
+        downloaded
     }
 
     /// Closes the local replica and replaces it with the downloaded replica. `new` is the downloaded

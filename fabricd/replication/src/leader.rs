@@ -18,12 +18,14 @@ use kos_types::lease::ClientClock;
 use kos_types::{Error, FailureTimeout, Kind, NodeId, Result, lock};
 use rocksdb::WriteBatch;
 
-use crate::ReplicaDb;
 use crate::peer_queues::ReplicationJob;
 use crate::replica::{POLL_INTERVAL, RELEASE_TIMEOUT, ReplicaInner, ReplicaRole, ReplicationState};
+use crate::replica_db::{self, ReplicaDb};
 
 /// How long a new leader serves before it considers a transfer of its leadership, in microseconds.
 const MIN_TENURE: u64 = 5_000_000;
+/// The interval between attempts to start a term on a full disk.
+const FULL_DISK_RETRY: Duration = Duration::from_millis(200);
 
 /// A handle for writing and replicating metadata as the leader of one term. Writes and waits fail once that
 /// term has ended, even if this machine is elected again later.
@@ -295,12 +297,22 @@ impl ReplicaInner {
             return self.announce_role(ReplicaRole::Failed(why.to_owned()));
         }
         let lineage = crate::Lineage::for_leader(term, lock(&self.state).followed_at, now());
-        let begun = ReplicaDb::term_start_batch(&history, term, lineage).and_then(|batch| {
-            let tables = self.replica_db()?;
+        let begin = || {
+            let (batch, tables) = (ReplicaDb::term_start_batch(&history, term, lineage)?, self.replica_db()?);
             self.write(term, batch, |batch| {
-                tables.db().write(batch).map_err(|e| Error::new(Kind::Io, format!("metadata: write: {e}")))
+                tables.db().write(batch).map_err(replica_db::io("metadata: write"))
             })
-        });
+        };
+        let mut begun = begin();
+        // A full disk is temporary, so keep trying. Meanwhile the replica counts as slow, and the leadership passes to
+        // any other machine that is in sync.
+        if let Some(e) = begun.as_ref().err().filter(|e| e.kind() == Kind::NoSpace) {
+            kos_types::log!("kos-replication: cannot start a term as the leader: {e}; retrying");
+            while begun.is_err() && self.may_start_term(term) {
+                thread::sleep(FULL_DISK_RETRY);
+                begun = begin();
+            }
+        }
         match begun {
             Ok(()) => self.announce_role(ReplicaRole::Leader { term, terms_elapsed: terms, is_lossy }),
             Err(e) => {
@@ -314,6 +326,11 @@ impl ReplicaInner {
                 }
             }
         }
+    }
+
+    fn may_start_term(&self, term: u64) -> bool {
+        let mut state = lock(&self.state);
+        state.leader_of(term).is_some() && !state.replica.progress().is_stopping
     }
 
     /// Prepares a write by taking the write lock and reserving `count` sequence numbers. Returns:
@@ -359,7 +376,7 @@ impl ReplicaInner {
     ) -> Result<()> {
         let count = batch.len() as u64;
         if count == 0 {
-            return write(batch);
+            return self.replica_db()?.check_writable();
         }
         let (tables, bytes) = (self.replica_db()?, batch.data().to_vec());
         let (_write_guard, request, after) = self.begin_change(term, count)?;

@@ -48,8 +48,14 @@ impl fmt::Debug for ReplicaDb {
     }
 }
 
-fn io(step: &'static str) -> impl Fn(rocksdb::Error) -> Error {
-    move |e| Error::new(Kind::Io, format!("{step}: {e}"))
+/// Converts a RocksDB error. A full disk is `NoSpace`, because it must not count as a failed disk.
+pub(crate) fn io(step: &'static str) -> impl Fn(rocksdb::Error) -> Error {
+    move |e| {
+        // RocksDB reports a full disk, or an exceeded quota of the host filesystem, only in the error text.
+        let text = e.to_string();
+        let is_full = ["No space left", "quota exceeded"].iter().any(|words| text.contains(words));
+        Error::new(if is_full { Kind::NoSpace } else { Kind::Io }, format!("{step}: {text}"))
+    }
 }
 
 fn decode_history(bytes: &[u8]) -> Result<(TermHistory, u64)> {
@@ -295,8 +301,17 @@ impl ReplicaDb {
         Ok((data, last))
     }
 
+    /// Fails while RocksDB refuses writes. It does so after `ENOSPC`, until it has found space and resumed by itself.
+    pub(crate) fn check_writable(&self) -> Result<()> {
+        let mut options = WriteOptions::default();
+        options.disable_wal(true);
+        self.db.write_opt(WriteBatch::default(), &options).map_err(io("metadata: write"))
+    }
+
     /// Syncs the write-ahead log, and records that the changes up to `upto` are durable.
     pub(crate) fn sync(&self, upto: u64) -> Result<()> {
+        // RocksDB never resumes once it has tried to sync a log to which a write has failed.
+        self.check_writable()?;
         self.db.flush_wal(true).map_err(io("metadata: sync"))?;
         self.sync_marker.advance(upto);
         Ok(())

@@ -60,6 +60,11 @@ pub(crate) fn download_dir(dir: &Path) -> PathBuf {
     dir.join(NEW)
 }
 
+/// Deletes a download that cannot be completed.
+pub(crate) fn discard_download(dir: &Path) -> Result<()> {
+    clear(&dir.join(NEW)).map_err(|e| resync_error(&e))
+}
+
 /// Moves the local database out of the way, so that an empty replica can take its place. This is for a
 /// database that has never been replicated. The database is kept for `kos rescue`, because it may hold
 /// changes that the cluster lacks.

@@ -20,6 +20,7 @@ pub(crate) mod mover;
 mod open;
 pub(crate) mod owner;
 pub(crate) mod reader;
+pub(crate) mod reserve;
 pub(crate) mod sealed_cache;
 pub(crate) mod set_aside;
 pub(crate) mod shards;

@@ -14,9 +14,8 @@ use kos_types::{Error, Kind, Result, lock};
 use super::layout::{DiskTopology, find_imbalance};
 use super::location::{Destination, ShardLocation, TargetTier, TierId};
 use super::memory_tier::RamDir;
+use super::reserve::{self, RESERVE_BYTES_MIN, ReserveWatchers};
 
-/// Disk space that is kept free for metadata, so that deletes and commits still work when the pool is full.
-pub(crate) const RESERVE_BYTES: u64 = 64 << 20;
 /// The maximum number of timeouts while writing one shard. After a timeout, the write tries another
 /// directory. Two timeouts suggest a shared cause, so trying more directories would only add delay.
 const TIMEOUTS_MAX: u32 = 2;
@@ -87,6 +86,7 @@ pub(crate) struct Tiers {
     /// The bytes of memory that are reserved for buffered writes to pinned files.
     pub(crate) pinned_reservation: AtomicU64,
     pub(crate) bytes_read: BytesRead,
+    reserves: ReserveWatchers,
 }
 
 impl Tiers {
@@ -119,6 +119,8 @@ impl Tiers {
             None => None,
         };
         let pinned_reservation = AtomicU64::new(0);
+        let reserves = ReserveWatchers::default();
+        reserves.watch(disks)?;
         let disk = Store::open_numbered(&shard_dirs, of(TierId::Disk), retaining, refused, Medium::Disk)?;
         let layout = RwLock::new(Arc::new(DiskTopology::of(disks)));
         Ok(Self {
@@ -128,6 +130,7 @@ impl Tiers {
             ram,
             pinned_reservation,
             bytes_read: BytesRead::default(),
+            reserves,
         })
     }
 
@@ -142,7 +145,8 @@ impl Tiers {
             self.disk.numbered_statuses().into_iter().map(|(shard_dir, _)| shard_dir).collect();
         let new = disks.all().iter().filter(|disk| disk.is_active()).flat_map(|disk| disk.shard_dirs());
         let add = |(shard_dir, dir): (usize, PathBuf)| self.disk.add(shard_dir, &dir).err();
-        let refused = new.filter(|(shard_dir, _)| !known.contains(shard_dir)).filter_map(add).collect();
+        let refused = new.filter(|(shard_dir, _)| !known.contains(shard_dir)).filter_map(add);
+        let refused = refused.chain(self.reserves.watch(disks).err()).collect();
         *self.layout.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(DiskTopology::of(disks));
         refused
     }
@@ -231,20 +235,14 @@ impl Tiers {
         if target == TargetTier::Pinned {
             return Err(Error::new(Kind::NoSpace, "write: the file is pinned, and the memory tier is full"));
         }
-        let disks = self.disks()?;
-        if Usage::of(&disks).bytes_free < RESERVE_BYTES + len as u64 {
-            return Err(Error::new(Kind::NoSpace, "write: the data directories are full"));
-        }
+        let disks = self.disks_beyond_reserve()?;
         let mut shard_dirs = order(TierId::Disk);
-        // Leave free space on the disk that contains shard directory 0, because the metadata is stored on the
-        // same disk.
-        if let Some(own) = disks.iter().find(|disk| disk.shard_dirs.contains(&0))
-            && own.usage.bytes_free < RESERVE_BYTES + len as u64
-        {
-            shard_dirs.retain(|shard_dir| !own.shard_dirs.contains(shard_dir));
-            if shard_dirs.is_empty() {
-                return Err(Error::new(Kind::NoSpace, "write: the data directories are full"));
-            }
+        let is_short = |disk: &&Disk| disk.usage.bytes_free < len as u64;
+        let short: Vec<usize> =
+            disks.iter().filter(is_short).flat_map(|disk| disk.shard_dirs.clone()).collect();
+        shard_dirs.retain(|shard_dir| !short.contains(shard_dir));
+        if shard_dirs.is_empty() && !short.is_empty() {
+            return Err(Error::new(Kind::NoSpace, "write: the data directories are full"));
         }
         if shard_dirs.is_empty() {
             return Err(Error::new(
@@ -354,10 +352,21 @@ impl Tiers {
         Ok(disks)
     }
 
+    /// Like [`Self::disks`], but the reserve for metadata does not count as free.
+    fn disks_beyond_reserve(&self) -> Result<Vec<Disk>> {
+        let mut disks = self.disks()?;
+        for disk in &mut disks {
+            // The first disk holds a database even before its reserve has been measured.
+            let least = if disk.shard_dirs.contains(&0) { RESERVE_BYTES_MIN } else { 0 };
+            let reserve = reserve::bytes_on(disk.device).unwrap_or(least);
+            disk.usage.bytes_free = disk.usage.bytes_free.saturating_sub(reserve);
+        }
+        Ok(disks)
+    }
+
     /// Returns the space on this node's disks, excluding the reserve for metadata.
     pub(crate) fn usage(&self) -> Result<Usage> {
-        let usage = Usage::of(&self.disks()?);
-        Ok(Usage { bytes_free: usage.bytes_free.saturating_sub(RESERVE_BYTES), ..usage })
+        Ok(Usage::of(&self.disks_beyond_reserve()?))
     }
 
     /// Returns the used and total bytes of the local memory tier.

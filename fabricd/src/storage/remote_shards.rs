@@ -15,7 +15,8 @@ use kos_types::{Error, Kind, NodeId, Policy, Result, StripeId};
 use super::nodes::{RemoteNode, RemoteNodes};
 use crate::local::location::{Destination, ShardLocation};
 use crate::local::reader::HeaderCache;
-use crate::local::tiers::{BytesRead, RESERVE_BYTES};
+use crate::local::reserve::{self, RESERVE_BYTES_MIN};
+use crate::local::tiers::BytesRead;
 use crate::metadata::db::MetadataStore;
 
 /// The number of stripe records that a scan fetches at a time. It is small because the scan often ends after
@@ -98,7 +99,10 @@ impl RemoteShards {
             rustix::fs::fstatvfs(dir).map_err(|e| Error::io("cannot measure disk usage", &e.into()))?;
         let measured = Usage {
             bytes_total: disk.f_blocks.saturating_mul(disk.f_frsize),
-            bytes_free: disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(RESERVE_BYTES),
+            bytes_free: disk
+                .f_bavail
+                .saturating_mul(disk.f_frsize)
+                .saturating_sub(reserve::bytes_on(*device).unwrap_or(RESERVE_BYTES_MIN)),
         };
         let working = members.iter().filter(|node| node.accepts_shards());
         // The leader measures only the first disk of its machine. If the machine has more, use the report of its

@@ -162,6 +162,25 @@ fn node_recovers_from_concurrent_fsyncs_on_full_disk() {
 }
 
 #[test]
+fn ballast_lets_files_be_deleted_from_a_disk_that_other_software_has_filled() {
+    let mut daemon = Daemon::on_disk(800 << 20);
+    let (dir, ballast) = (daemon.mem().join("dir"), daemon.state().join("meta/KOSFS-BALLAST"));
+    let has_ballast = || fs::metadata(&ballast).is_ok_and(|file| file.blocks() * 512 >= 96 << 20);
+    fs::create_dir(&dir).expect("mkdir");
+    put(&dir.join("file"), &contents(1)).expect("free space");
+    wait_for("the ballast", has_ballast);
+    let foreign = fill(&daemon);
+    wait_for("the release of the ballast", || !ballast.exists());
+    let refused = fs::create_dir(dir.join("new")).expect_err("the space is for deletions");
+    assert_eq!(refused.kind(), ErrorKind::StorageFull);
+    fs::remove_dir_all(&dir).expect("deletes");
+    fs::remove_file(foreign).expect("remove");
+    wait_for("a new ballast", has_ballast);
+    fs::create_dir(&dir).expect("mkdir");
+    daemon.stop();
+}
+
+#[test]
 fn shutdown_on_full_disk_unmounts_and_reports_failure() {
     let mut daemon = Daemon::on_disk(DISK_BYTES);
     let (kept, late) = (daemon.mem().join("kept"), daemon.mem().join("late"));

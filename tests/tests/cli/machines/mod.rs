@@ -17,6 +17,7 @@ mod doctor;
 mod exclusion;
 mod failover;
 mod first_join;
+mod full_disks;
 mod jobs;
 mod joining;
 mod leadership;

@@ -1,0 +1,211 @@
+//! Keeps disk space available for the metadata, so that a full pool can be emptied. Deleting files needs space before
+//! it frees any: the metadata log grows, and a snapshot keeps a copy of every deleted record.
+//!
+//! Shards leave a *reserve* free, which follows the size of the databases on the disk. Other software can take that
+//! space, so a *ballast* file holds some more. One thread watches each data directory, so that a hung disk affects no
+//! other. The results are kept per process, because a cluster's shard node and its leader share them.
+
+mod plan;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
+use std::sync::{Mutex, PoisonError, RwLock};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use kos_rpc::Disks;
+use kos_rpc::cluster_files::REPLICA_DIR;
+use kos_types::state_files::METADATA_DIR;
+use kos_types::{Error, Kind, Result, ignore_not_found, lock};
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
+
+pub(crate) use self::plan::RESERVE_BYTES_MIN;
+use self::plan::{BallastChange, DiskSpace};
+
+/// The name of the ballast file, in a data directory's database directory.
+const BALLAST: &str = "KOSFS-BALLAST";
+/// The subdirectory in which RocksDB keeps old logs, from which lagging replicas catch up.
+const LOG_ARCHIVE: &str = "archive";
+const PERIOD: Duration = Duration::from_millis(250);
+/// A watcher pauses for at least this many times as long as it has worked, because a database can have many files.
+const PAUSE_FACTOR: u32 = 20;
+
+/// The latest result for each watched data directory that holds a database.
+static RESERVES: RwLock<BTreeMap<PathBuf, Reserve>> = RwLock::new(BTreeMap::new());
+
+struct Reserve {
+    device: u64,
+    /// The part of the reserve above [`RESERVE_BYTES_MIN`], which each disk needs only once.
+    extra_bytes: u64,
+    is_depleted: bool,
+}
+
+/// Returns the bytes that shards must leave free on `device`, or `None` if no database is known to be there.
+pub(crate) fn bytes_on(device: u64) -> Option<u64> {
+    let reserves = RESERVES.read().unwrap_or_else(PoisonError::into_inner);
+    let extra =
+        reserves.values().filter(|reserve| reserve.device == device).map(|reserve| reserve.extra_bytes);
+    extra.reduce(u64::saturating_add).map(|extra| extra + RESERVE_BYTES_MIN)
+}
+
+/// Checks that the database in `dir` may grow for another purpose than deleting files.
+///
+/// # Errors
+/// `NoSpace` if the rest of the reserve is needed for deletions.
+pub(crate) fn check_growth(dir: &Path) -> Result<()> {
+    let depleted: Vec<u64> = {
+        let reserves = RESERVES.read().unwrap_or_else(PoisonError::into_inner);
+        reserves.values().filter(|reserve| reserve.is_depleted).map(|reserve| reserve.device).collect()
+    };
+    if !depleted.is_empty() && fs::metadata(dir).is_ok_and(|dir| depleted.contains(&dir.dev())) {
+        return Err(Error::new(Kind::NoSpace, "metadata: the disk is full; delete files or snapshots"));
+    }
+    Ok(())
+}
+
+/// The threads that watch a node's data directories. A thread ends when its channel closes. Nothing waits for it,
+/// because its disk may hang.
+#[derive(Default)]
+pub(crate) struct ReserveWatchers(Mutex<BTreeMap<PathBuf, Sender<()>>>);
+
+impl ReserveWatchers {
+    /// Watches exactly the data directories in `disks`.
+    pub(crate) fn watch(&self, disks: &Disks) -> Result<()> {
+        let dirs: Vec<_> =
+            disks.all().iter().filter(|disk| !disk.is_removed()).map(|disk| &disk.dir).collect();
+        let mut watched = lock(&self.0);
+        watched.retain(|dir, _| dirs.contains(&dir));
+        for dir in dirs {
+            if !watched.contains_key(dir) {
+                let ((sender, stop), own) = (channel(), dir.clone());
+                let spawned = thread::Builder::new().name("reserve".into()).spawn(move || run(&own, &stop));
+                spawned.map_err(|e| Error::io("cannot start the thread for the metadata's reserve", &e))?;
+                watched.insert(dir.clone(), sender);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn run(data_dir: &Path, stop: &Receiver<()>) {
+    let publish = |reserve: Option<Reserve>| {
+        let mut reserves = RESERVES.write().unwrap_or_else(PoisonError::into_inner);
+        match reserve {
+            Some(reserve) => reserves.insert(data_dir.to_owned(), reserve),
+            None => reserves.remove(data_dir),
+        }
+    };
+    let (mut before, mut reported) = (None, None);
+    loop {
+        let began = Instant::now();
+        let polled = measure(data_dir).and_then(|found| {
+            publish(found.map(|(device, space)| Reserve {
+                device,
+                extra_bytes: space.reserve() - RESERVE_BYTES_MIN,
+                is_depleted: space.is_depleted(),
+            }));
+            match found {
+                Some((_, space)) if stop.try_recv() == Err(TryRecvError::Empty) => {
+                    adjust(data_dir, &space, &before.replace(space).unwrap_or(space))
+                }
+                _ => Ok(()),
+            }
+        });
+        // Log a repeating error only once.
+        if let Err(e) = polled
+            && reported.replace(e.kind()) != Some(e.kind())
+        {
+            kos_types::log!("fabricd: cannot keep space for the metadata in {}: {e}", data_dir.display());
+        }
+        if stop.recv_timeout(PERIOD.max(began.elapsed() * PAUSE_FACTOR)) != Err(RecvTimeoutError::Timeout) {
+            publish(None);
+            return;
+        }
+    }
+}
+
+/// Returns the directories of the node's own database and of its replica.
+fn databases(data_dir: &Path) -> [PathBuf; 2] {
+    [data_dir.join(METADATA_DIR), data_dir.join(REPLICA_DIR).join(METADATA_DIR)]
+}
+
+/// Lists the files in `dir` with their sizes. A missing directory is empty, and RocksDB may delete a file at any time.
+fn files(dir: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
+    let entries = match fs::read_dir(dir) {
+        Err(e) if e.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut found = Vec::new();
+    for entry in entries {
+        match entry.and_then(|entry| Ok((entry.path(), entry.metadata()?))) {
+            Ok((path, file)) if file.is_file() => found.push((path, file.len())),
+            Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
+            _ => {}
+        }
+    }
+    Ok(found)
+}
+
+/// Returns the device and the space of a data directory's disk, or `None` if the directory holds no database.
+fn measure(data_dir: &Path) -> io::Result<Option<(u64, DiskSpace)>> {
+    let [own, replica] = databases(data_dir);
+    let found = [files(&own)?, files(&replica)?].concat();
+    if !found.iter().any(|(path, _)| *path == own.join("CURRENT")) {
+        return Ok(None);
+    }
+    let (ballast, others): (Vec<_>, Vec<_>) =
+        found.into_iter().partition(|(path, _)| path.ends_with(BALLAST));
+    let disk = statvfs(data_dir)?;
+    let space = DiskSpace {
+        total: disk.f_blocks.saturating_mul(disk.f_frsize),
+        free: disk.f_bavail.saturating_mul(disk.f_frsize),
+        metadata: others.iter().map(|(_, len)| len).sum(),
+        ballast: ballast.iter().map(|(_, len)| len).sum(),
+    };
+    Ok(Some((fs::metadata(data_dir)?.dev(), space)))
+}
+
+/// Gives the metadata space if it is short: first that of the old logs, and then that of the ballast.
+fn adjust(data_dir: &Path, space: &DiskSpace, before: &DiskSpace) -> io::Result<()> {
+    if space.shortage() > 0 && delete_old_logs(data_dir, space.shortage())? {
+        return Ok(());
+    }
+    let ballast = data_dir.join(METADATA_DIR).join(BALLAST);
+    match space.ballast_change(before) {
+        Some(BallastChange::Release) => {
+            ignore_not_found(fs::remove_file(&ballast))?;
+            kos_types::log!(
+                "fabricd: the disk of {} is full, so the metadata uses its ballast",
+                data_dir.display()
+            );
+        }
+        Some(BallastChange::Allocate(bytes)) => {
+            let file = File::create(&ballast)?;
+            // A failed allocation can leave blocks behind.
+            fallocate(&file, FallocateFlags::empty(), 0, bytes)
+                .or_else(|e| file.set_len(0).and(Err(e.into())))?;
+        }
+        None => {}
+    }
+    Ok(())
+}
+
+/// Deletes the oldest archived logs until `bytes` are freed. Returns whether there were any. A replica or mirror that
+/// would have needed them is copied whole instead.
+fn delete_old_logs(data_dir: &Path, mut bytes: u64) -> io::Result<bool> {
+    let [own, replica] = databases(data_dir).map(|dir| files(&dir.join(LOG_ARCHIVE)));
+    let mut logs = [own?, replica?].concat();
+    // The names are numbers, which a longer name exceeds.
+    logs.sort_by_key(|(path, _)| (path.as_os_str().len(), path.clone()));
+    for (path, len) in &logs {
+        if bytes > 0 {
+            ignore_not_found(fs::remove_file(path))?;
+            bytes = bytes.saturating_sub(*len);
+        }
+    }
+    Ok(!logs.is_empty())
+}
