@@ -185,9 +185,11 @@ fn adjust(data_dir: &Path, space: &DiskSpace, before: &DiskSpace) -> io::Result<
         }
         Some(BallastChange::Allocate(bytes)) => {
             let file = File::create(&ballast)?;
-            // A failed allocation can leave blocks behind.
-            fallocate(&file, FallocateFlags::empty(), 0, bytes)
-                .or_else(|e| file.set_len(0).and(Err(e.into())))?;
+            if let Err(e) = fallocate(&file, FallocateFlags::empty(), 0, bytes) {
+                // A failed allocation can leave blocks behind.
+                file.set_len(0)?;
+                return Err(e.into());
+            }
         }
         None => {}
     }
