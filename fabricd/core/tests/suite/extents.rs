@@ -79,14 +79,15 @@ fn finish_truncation(fs: &mut Fs, ino: Ino, wanted: &[Extent]) {
 
 #[test]
 fn truncation_in_steps_matches_one_at_once_whatever_follows() {
+    type Change<'a> = &'a dyn Fn(&mut Fs, Ino);
     let far = 2 * EXTENTS - 100;
-    let changes: [&dyn Fn(&mut Fs, Ino); 7] = [
+    let changes: [Change<'_>; 7] = [
         &|_, _| (),
         &|fs, ino| size(fs, ino, far),
         &|fs, ino| size(fs, ino, 1),
         &|fs, ino| drop(fs.inline(ino, &[(far + 1, b"new")]).expect("writes")),
         &|fs, ino| drop(fs.commit(ino, StripeId(999), 5, &[(far, 5, 0)]).expect("writes")),
-        &|fs, ino| drop(fs.attr_of(Op::Clone { from: ino, from_off: 0, to: ino, to_off: far, len: 5 })),
+        &|fs, ino| _ = fs.attr_of(Op::Clone { from: ino, from_off: 0, to: ino, to_off: far, len: 5 }),
         &|fs, _| drop(fs.run(Op::TakeSnapshot { name: b"during".into() }).expect("a snapshot")),
     ];
     for change in changes {

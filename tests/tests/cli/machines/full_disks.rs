@@ -58,8 +58,8 @@ fn replicas_resume_after_other_software_has_filled_their_disks() {
     // A full disk cannot log, so allow the time in which the replicas fail, sync and elect another leader.
     std::thread::sleep(std::time::Duration::from_secs(12));
     machines.iter().for_each(|machine| drop(machine.expect(&["rm", "/var/lib/foreign"])));
-    deleting.wait().expect("ends");
     await_writes(&machines);
+    deleting.wait().expect("ends");
     first.expect(&["rm", "-rf", "/kos/mem/small"]);
     assert_eq!(node_pids(&machines), pids);
 }
