@@ -11,9 +11,8 @@ import admin_faults as faults
 from admin_files import FileSteps
 from admin_model import Policy
 from admin_oracle import Oracle
-from admin_site import FIRST_DISK, REBUILD_DELAY_SECONDS, Failure, wait_until
+from admin_site import FIRST_DISK, REBUILD_DELAY_SECONDS, STATE, Failure, wait_until
 from lab import Shape, equal
-from machines import STATE
 from scenarios import prepare_slow_fsync
 
 SIZE = 1_000_000

@@ -4,12 +4,12 @@ import random
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 
 from admin_files import FileSteps
 from admin_model import File, Policy
 from admin_oracle import DETECTION_DEADLINE_SECONDS, Oracle
-from admin_site import DEADLINE_SECONDS, FIRST_DISK, Failure, Site, wait_until
+from admin_site import DEADLINE_SECONDS, Failure, Site, wait_until
 from machines import HERE, SCRIPT
 
 PROGRAM = f"python3 -S {HERE}/admin_programs.py"
@@ -76,9 +76,9 @@ def join_again(site: Site, machine: int) -> None:
     site.all.remove(machine)
     site.forget(machine)
     site.drained.discard(machine)
+    ((disk, size),) = site.disks[machine].items()
     site.boot(machine)
-    size = site.disks[machine].popitem()[1]
-    site.install_disk(machine, FIRST_DISK, size)
+    site.install_disk(machine, disk, size)
     site.admit(machine)
 
 
@@ -107,8 +107,11 @@ def disk_dies(files: FileSteps, machine: int, disk: str, is_busy: bool, outage_s
 
 
 def disk_is_drained(files: FileSteps, machine: int, disk: str) -> None:
-    with busy(files.site, machine):
-        files.site.remove_disk(machine, disk)
+    site = files.site
+    # The drain of a first disk includes `kos down`, which refuses to stop a mount that is in use.
+    stops_all_mounts = disk == site.first_disk(machine) and len(site.all) == 1
+    with nullcontext() if stops_all_mounts else busy(site, machine):
+        site.remove_disk(machine, disk)
 
 
 @contextmanager

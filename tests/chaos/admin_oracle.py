@@ -89,9 +89,7 @@ class Oracle:
         for name, snapshot in self.model.snapshots.items():
             for directory in {Path(path).parts[3] for path in lost if path.startswith("/kos/mem/")}:
                 old = {path: file for path, file in snapshot.files.items() if directory_of(path) == directory}
-                # `kos check` names only one path of a file that has several.
-                read = f"cat /kos/snap/{name}/{directory}/* >/dev/null"
-                if old and not self.site.on(self.steps.machine, read, DEADLINE_SECONDS).returncode:
+                if old and not any(file.may_be_lost for file in old.values()):
                     self.verify_restore(name, directory, old)
         if SECOND_SITE in self.site.disks:
             self.mirror()

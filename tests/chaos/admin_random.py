@@ -16,7 +16,7 @@ import lab
 from admin_files import SIZES, FileSteps, Step
 from admin_model import UPSTREAM, File, Policy
 from admin_oracle import Oracle
-from admin_site import FIRST_DISK, REBUILD_DELAY_SECONDS, SECOND_SITE, Failure, wait_until
+from admin_site import REBUILD_DELAY_SECONDS, SECOND_SITE, Failure, wait_until
 
 # A cluster grows to this size, unless it starts larger.
 MACHINES_MAX = 5
@@ -69,6 +69,8 @@ class RandomRun:
         # With a generator of their own, the changes and faults do not depend on which files a fault has destroyed.
         self.rng = random.Random(files.rng.random())
         self.began = time.monotonic()
+        # An earlier release need not survive the events, and some machines can run it until the end.
+        self.events = dict.fromkeys(only_events, 1) or ({} if self.site.before else EVENTS)
         # Some runs stay on a standalone node, and some grow quickly.
         self.preferred_size = max(len(self.site.all), self.rng.choice((1, 1, 2, 3, 4, MACHINES_MAX)))
 
@@ -111,7 +113,7 @@ class RandomRun:
         for machine in site.all:
             for disk in site.disks[machine]:
                 has_several, subject = len(site.disks[machine]) > 1, f"machine {machine}, {disk}"
-                kind = "only_disk" if not has_several else "first_disk" if disk == FIRST_DISK else "disk"
+                kind = "only_disk" if not has_several else "first_disk" if disk == site.first_disk(machine) else "disk"
                 if is_redundant:
                     dies = partial(events.disk_dies, files, machine, disk, is_busy, outage)
                     possible.append((f"{kind}_dies", f"{subject}, {'busy' if is_busy else 'idle'}, {outage} s", dies))
@@ -122,8 +124,8 @@ class RandomRun:
 
     def draw_event(self) -> Step | None:
         possible = self.possible_events()
-        weights = dict.fromkeys(self.only_events, 1) or EVENTS
-        names = [name for name in weights for _ in range(weights[name]) if any(name == each[0] for each in possible)]
+        possible_names = {name for name, _, _ in possible}
+        names = [name for name, weight in self.events.items() if name in possible_names for _ in range(weight)]
         if not names:
             return None
         chosen = self.rng.choice(names)

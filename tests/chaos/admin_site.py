@@ -9,13 +9,14 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from machines import HERE, MEMORY, STATE, Machines, shut_down
+from machines import HERE, MEMORY, Machines, shut_down
 
 OPTIONS = f"--tier-ram {MEMORY} --cpus 1 --web off"
 DEADLINE_SECONDS = 150
 REBUILD_DELAY_SECONDS = 4
-# A disk is named by its mount point, and has its data directory in `kosfs`. The first disk thus has the default one.
-FIRST_DISK = str(Path(STATE).parent)
+# A disk is named by its mount point, and has its data directory in `kosfs`. All commands name the one on this disk.
+FIRST_DISK = "/disk0"
+STATE = f"{FIRST_DISK}/kosfs"
 DISK_MIB = 3072
 # This machine is the second site. It is a standalone node, and never a member of the cluster.
 SECOND_SITE = 200
@@ -42,12 +43,14 @@ class Site(Machines):
 
     def __init__(self, directory: Path, before: Path | None, encrypts: bool = False) -> None:
         super().__init__(directory, 0, before)
-        self.environment["KOS_TEST_REBUILD_DELAY"] = str(REBUILD_DELAY_SECONDS)
+        self.environment |= {"KOS_STATE": STATE, "KOS_TEST_REBUILD_DELAY": str(REBUILD_DELAY_SECONDS)}
         self.drained: set[int] = set()
-        # The size of each machine's disks in MiB, by mount point.
+        # The size of each machine's disks in MiB, by mount point. The disk with the first data directory comes first.
         self.disks: dict[int, dict[str, int]] = {}
         # The disks that are mounted and have not died. A machine without power has none.
         self.working: dict[int, set[str]] = {}
+        # The disks that have held a machine's first data directory, and so its logs.
+        self.log_disks: dict[int, set[str]] = {}
         self.rack_names: tuple[str, ...] = ()
         self.racks: dict[int, str] = {}
         self.is_cluster = False
@@ -113,7 +116,7 @@ class Site(Machines):
 
     def new_machine(self, first_disk_mib: int = DISK_MIB, number: int | None = None) -> int:
         machine = number or next(self.machine_numbers)
-        self.disks[machine], self.working[machine] = {}, set()
+        self.disks[machine], self.working[machine], self.log_disks[machine] = {}, set(), {FIRST_DISK}
         if self.rack_names and machine != SECOND_SITE:
             used = [self.racks[member] for member in self.active()]
             self.racks[machine] = min(self.rack_names, key=used.count)
@@ -133,6 +136,7 @@ class Site(Machines):
 
     def start_node(self, machine: int) -> None:
         self.expect(machine, f"kos up {self.options(machine)}")
+        self.note_first_disk(machine)
         if machine == SECOND_SITE:
             self.expect(machine, f"python3 -S {HERE}/remote_shell.py --serve >/tmp/remote-shell.log 2>&1")
 
@@ -204,8 +208,9 @@ class Site(Machines):
         self.working[machine].add(disk)
 
     def unmount_disk(self, machine: int, disk: str) -> None:
-        """Unmounts a disk as soon as kosfs has closed its files. The first disk's logs may stay open."""
-        command = f"umount {'--lazy' * (disk == FIRST_DISK)} {disk}"
+        """Unmounts a disk as soon as kosfs has closed its files. The logs on a dead first disk may stay open."""
+        is_lazy = disk in self.log_disks[machine] and disk not in self.working[machine]
+        command = f"umount {'--lazy' * is_lazy} {disk}"
         wait_until(lambda: not self.on(machine, command).returncode, lambda: f"{disk} of machine {machine} stays busy")
         self.working[machine].discard(disk)
 
@@ -228,9 +233,22 @@ class Site(Machines):
         excess = f"$(($(df --output=avail -m {disk} | tail -n 1) - {free_mib}))"
         self.expect(machine, f"mib={excess}; [ $mib -le 0 ] || fallocate -l ${{mib}}M {disk}/{name}; sync -f {disk}")
 
-    def disk_state(self, machine: int, disk: str) -> str | None:
+    def disk_states(self, machine: int) -> dict[str, str]:
         listed = json.loads(self.expect(machine, "kos disk --json"))["disks"]
-        return next((entry["state"] for entry in listed if entry["dir"] == f"{disk}/kosfs"), None)
+        return {entry["dir"].removesuffix("/kosfs"): entry["state"] for entry in listed}
+
+    def disk_state(self, machine: int, disk: str) -> str | None:
+        return self.disk_states(machine).get(disk)
+
+    def first_disk(self, machine: int) -> str:
+        return next(iter(self.disks[machine]))
+
+    def note_first_disk(self, machine: int) -> None:
+        """Asks a node for its first data directory, which moves to another disk after a failure or a drain."""
+        if len(self.disks[machine]) > 1:
+            first = next(iter(self.disk_states(machine)))
+            self.disks[machine] = {first: self.disks[machine][first]} | self.disks[machine]
+            self.log_disks[machine].add(first)
 
     def add_disk(self, machine: int, disk: str) -> None:
         if not self.disk_state(machine, disk):
@@ -240,10 +258,14 @@ class Site(Machines):
         """Puts an empty disk in the place of an unmounted one."""
         self.install_disk(machine, disk, self.disks[machine][disk])
         self.expect(machine, f"kos disk replace {disk}/kosfs")
+        self.note_first_disk(machine)
 
     def remove_disk(self, machine: int, disk: str) -> None:
         if self.disk_state(machine, disk) == "up":
             self.expect(machine, f"kos disk drain {disk}/kosfs")
+        if disk == self.first_disk(machine):
+            self.expect(machine, "kos down")
+            self.start_node(machine)
         wait_until(lambda: self.disk_state(machine, disk) == "gone", lambda: f"{disk} stays in use: {self.health()}")
         self.keep_logs(machine)
         self.unmount_disk(machine, disk)
@@ -251,7 +273,7 @@ class Site(Machines):
         Path(f"{self.tree(machine)}{image_of(disk)}").unlink()
 
     def read_logs(self, machine: int) -> str:
-        return self.on(machine, f"tail -n 1000 {STATE}/log/*.log /disk*/kosfs/log/*.log").stdout
+        return self.on(machine, f"tail -n 1000 /disk*/kosfs/log/*.log").stdout
 
     def keep_logs(self, machine: int) -> None:
         """Saves what a machine has logged, before the test destroys it."""
