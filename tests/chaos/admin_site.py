@@ -273,7 +273,7 @@ class Site(Machines):
         Path(f"{self.tree(machine)}{image_of(disk)}").unlink()
 
     def read_logs(self, machine: int) -> str:
-        return self.on(machine, f"tail -n 1000 /disk*/kosfs/log/*.log").stdout
+        return self.on(machine, "tail -n 1000 /disk*/kosfs/log/*.log").stdout
 
     def keep_logs(self, machine: int) -> None:
         """Saves what a machine has logged, before the test destroys it."""
