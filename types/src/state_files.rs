@@ -19,3 +19,6 @@ pub const FORCE_TAKEOVER_MARKER: &str = "wanted";
 /// node's data directory when that node first forms a cluster. Without the marker, a cluster starts at
 /// version 1, because some of its machines may run an older kosfs.
 pub const NEW_CLUSTER: &str = "new-cluster";
+/// A marker file in the replica directory, which says that the Raft state may lack this machine's latest vote. The
+/// machine does not vote while the file exists.
+pub const LEARNER_MARKER: &str = "learner";

@@ -12,6 +12,7 @@ mod backoff;
 mod checksum;
 mod clock;
 mod file;
+mod learner;
 mod log;
 mod messages;
 mod network;
@@ -29,6 +30,7 @@ use kos_core::cluster::{ClusterEntry, ClusterState};
 use kos_types::{NodeId, Result};
 
 pub use clock::now;
+pub use learner::is_learner;
 pub use log::{has_raft_state, reset_raft_state};
 pub use position::RaftPosition;
 pub use raft::Raft;

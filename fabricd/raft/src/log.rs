@@ -138,6 +138,12 @@ impl RaftLog {
         durable_vote == Some(vote) && entry <= durable_entry && entry.is_none_or(is_logged)
     }
 
+    /// Whether `vote` is on disk, and the log on disk reaches at least `entry`.
+    pub(crate) fn has_stored(&self, vote: Vote, entry: LogId) -> bool {
+        let (durable_vote, durable_entry) = *lock(&self.durable);
+        durable_vote == Some(vote) && durable_entry >= Some(entry)
+    }
+
     /// Runs `write` on a blocking thread, so that a slow disk does not stall the async runtime.
     async fn save(&self) -> io::Result<()> {
         let log = self.clone();
@@ -183,7 +189,8 @@ pub fn has_raft_state(dir: &Path) -> bool {
 /// `Io`.
 pub fn reset_raft_state(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir)?;
-    RaftLog::with(dir, PersistentState::default()).write()
+    RaftLog::with(dir, PersistentState::default()).write()?;
+    crate::learner::remove_marker(dir)
 }
 
 impl RaftLogReader<Types> for RaftLog {

@@ -23,6 +23,7 @@ use tokio::time::timeout;
 
 use crate::RaftEvent;
 use crate::clock::now;
+use crate::learner::Learner;
 use crate::log::RaftLog;
 use crate::messages::{ProposalResponse, RaftCommand, RaftMessage, Snapshot, Types, decode, encode};
 use crate::network::{DISK_TIMEOUT, Network};
@@ -53,6 +54,7 @@ pub struct Raft {
     runtime: Option<Runtime>,
     core: Arc<Mutex<Core>>,
     log: RaftLog,
+    learner: Arc<Learner>,
     cluster_state: SharedClusterState,
     network: Network,
     events: Sender<RaftEvent>,
@@ -109,6 +111,7 @@ impl Raft {
         events: Sender<RaftEvent>,
     ) -> Result<Self> {
         let log = RaftLog::open(dir).map_err(|e| Error::io("open the Raft state", &e))?;
+        let learner = Learner::open(dir).map_err(|e| Error::io("open the Raft state", &e))?;
         let record = SharedClusterState::default();
         let mut builder = Builder::new_multi_thread();
         builder.worker_threads(1).thread_name("raft").on_thread_start(kos_types::raise_thread_priority);
@@ -118,7 +121,7 @@ impl Raft {
         let core = runtime.block_on(open(
             node_id,
             network.clone(),
-            (log.clone(), Arc::clone(&record)),
+            (log.clone(), Arc::clone(&record), Arc::clone(&learner)),
             events.clone(),
         ))?;
         let no_vote_until = now() + ELECTION_HOLDOFF;
@@ -128,6 +131,7 @@ impl Raft {
             runtime: Some(runtime),
             core,
             log,
+            learner,
             cluster_state: record,
             network,
             events,
@@ -342,7 +346,8 @@ impl Raft {
     /// unless another machine is elected first.
     fn restart(&self) {
         let (node_id, network, events) = (self.node_id, self.network.clone(), self.events.clone());
-        let (storage, core) = ((self.log.clone(), Arc::clone(&self.cluster_state)), Arc::clone(&self.core));
+        let storage = (self.log.clone(), Arc::clone(&self.cluster_state), Arc::clone(&self.learner));
+        let core = Arc::clone(&self.core);
         self.runtime().spawn(async move {
             let before = lock(&core).clone();
             // Ignore a shutdown error. It means that openraft had already failed, which was reported as an
@@ -392,7 +397,7 @@ impl Raft {
     /// Handles a message that a peer sent through [`crate::RaftTransport`], and returns the encoded response.
     ///
     /// # Errors
-    /// `Busy` for a vote request just after startup, `Invalid` for a message that cannot be decoded, or `Io`.
+    /// `Busy` for a vote request just after startup or while this machine is a learner, `Invalid` for a message that cannot be decoded, or `Io`.
     pub fn handle_message(&self, message: &[u8]) -> Result<Vec<u8>> {
         // This thread handles heartbeats, so it must not be starved on a busy machine.
         kos_types::raise_thread_priority();
@@ -401,6 +406,7 @@ impl Raft {
         if is_vote && now() < self.no_vote_until {
             return Err(Error::new(Kind::Busy, "this node has just started and does not vote yet"));
         }
+        self.learner.admit(&self.log, &message)?;
         if matches!(message, RaftMessage::Append(_)) {
             lock(&self.log.backoff).leader_made_contact(now());
         }
@@ -475,15 +481,24 @@ async fn append(core: &Core, log: &RaftLog, request: AppendEntriesRequest<Types>
 async fn open(
     node_id: NodeId,
     network: Network,
-    (log, record): (RaftLog, SharedClusterState),
+    (log, record, learner): (RaftLog, SharedClusterState, Arc<Learner>),
     events: Sender<RaftEvent>,
 ) -> Result<Core> {
     let state = ClusterStateMachine::open(log.clone(), record, events.clone())?;
+    let transport = Arc::clone(&network.transport);
     let core = Core::new(node_id.0.into(), Arc::new(config()?), network, log.clone(), state)
         .await
         .map_err(failed)?;
     tokio::spawn(report_events(core.clone(), events));
-    tokio::spawn(enable_elections(core.clone(), node_id, log));
+    // The metrics do not show the stored membership yet.
+    let voters = core
+        .with_raft_state(|state| state.membership_state.effective().membership().get_joint_config().clone());
+    let (own, learned) =
+        (core.clone(), learner.run((node_id, voters.await.map_err(failed)?), transport, log.clone()));
+    tokio::spawn(async move {
+        learned.await;
+        enable_elections(own, node_id, log).await;
+    });
     Ok(core)
 }
 

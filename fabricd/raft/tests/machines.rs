@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use kos_core::cluster::{ClusterEntry, ClusterState, MachineDetails, MachineRole};
 use kos_raft::{Raft, RaftEvent, RaftTransport};
+use kos_types::state_files::{LEARNER_MARKER, RAFT_STATE_FILE};
 use kos_types::{Error, Kind, NodeId, Result, lock};
 use tempfile::TempDir;
 
@@ -174,6 +175,39 @@ fn partitioned_leader_is_replaced_and_rejoins() {
     }
     let tokens = machines[0].raft().cluster_state().expect("a record").access.len();
     assert_eq!(tokens, 6);
+}
+
+#[test]
+fn machine_with_an_outdated_state_helps_nobody_until_it_has_caught_up() {
+    let switch = Arc::default();
+    let mut machines = cluster(3, &switch);
+    assert_equal(&mut machines);
+    let old = leader(&mut machines, None);
+    let [holder, forgetful] = [(old + 1) % 3, (old + 2) % 3];
+    let dir = machines[forgetful].dir.path().to_owned();
+    let copy = std::fs::read(dir.join(RAFT_STATE_FILE)).expect("the state");
+    // Two machines elect a leader and commit an entry. One of them then forgets its vote and that entry.
+    lock(&switch.cut_off).insert(machines[old].node);
+    let next = leader(&mut machines, Some(old));
+    assert_eq!(token(&machines[next], "acknowledged"), Ok(()));
+    machines[forgetful].raft = None;
+    machines[forgetful].dir = tempfile::tempdir().expect("a directory");
+    let dir = machines[forgetful].dir.path().to_owned();
+    std::fs::write(dir.join(RAFT_STATE_FILE), copy).expect("writes");
+    std::fs::write(dir.join(LEARNER_MARKER), "").expect("writes");
+    *lock(&switch.cut_off) = BTreeSet::from([machines[holder].node]);
+    machines[forgetful].start(&switch);
+
+    // This outlasts the time after which the machine stops waiting for the answers of all voters.
+    let conflicting = machines[old].raft().propose(&token_entry(0, "conflicting"), Duration::from_secs(20));
+    assert_eq!(conflicting.map_err(|e| e.kind()), Err(Kind::TimedOut));
+    lock(&switch.cut_off).clear();
+    wait("the machine to catch up", || !kos_raft::is_learner(&dir));
+    lock(&switch.cut_off).insert(machines[holder].node);
+    assert_eq!(token(&machines[old], "later"), Ok(()), "the machine votes again");
+    let state = || machines[forgetful].raft().cluster_state().expect("a state");
+    wait("the entry", || state().access.contains_key("later"));
+    assert!(state().access.contains_key("acknowledged"));
 }
 
 #[test]

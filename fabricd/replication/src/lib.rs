@@ -39,7 +39,7 @@ use kos_types::{NodeId, Result};
 pub use damage::DAMAGE_MARKER;
 pub use damage::scrub;
 pub use digest::{Digest, PendingDigest};
-pub use kos_raft::{RaftPosition, has_raft_state, read_cluster_state, reset_raft_state};
+pub use kos_raft::{RaftPosition, has_raft_state, is_learner, read_cluster_state, reset_raft_state};
 pub use leader::LeaderHandle;
 pub use lineage::{Divergence, Lineage};
 pub use messages::{HEADER_BYTES, pack, unpack};

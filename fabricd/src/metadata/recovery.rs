@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use kos_core::cluster::ClusterState;
 use kos_replication::{
-    OfflineReplica, RECOVERY_TERMS, RaftPosition, ReplicaSummary, ReplicationTransport, newest,
+    OfflineReplica, RECOVERY_TERMS, RaftPosition, ReplicaSummary, ReplicationTransport, is_learner, newest,
     read_cluster_state, reset_raft_state, set_aside,
 };
 use kos_rpc::{CertificateAuthority, Identity, ShardClient, cluster_files};
@@ -93,6 +93,9 @@ pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Re
             return Ok(());
         }
         let position = RaftPosition::read(replica.dir)?;
+        if is_learner(replica.dir) && position.voters == [replica.node_id].into() {
+            return replace_lost_vote(replica, cluster_state, &peers);
+        }
         if let Some(peer) =
             peers.iter().find(|peer| peer.proves_rollback(replica.node_id, cluster_state, &position))
         {
@@ -145,6 +148,24 @@ pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Re
         return Err(Error::new(Kind::Invalid, "recover: this machine has no saved cluster state"));
     }
     ignore_not_found(fs::remove_file(dir.join(FORCE_TAKEOVER_MARKER))).map_err(failed)
+}
+
+/// Restarts the cluster after its only voter, this machine, has lost its first data directory. No leader can be elected
+/// otherwise. Only a replica that was in sync may be used without the administrator's consent.
+fn replace_lost_vote(
+    replica: &OfflineReplica<'_>,
+    cluster_state: &ClusterState,
+    peers: &[ReplicaSummary],
+) -> Result<()> {
+    let in_sync = peers.iter().filter(|peer| peer.is_in_sync() && cluster_state.in_sync.contains(&peer.node));
+    let Some(source) = newest(in_sync) else {
+        let why = "this machine has lost its metadata replica, and no machine with an up-to-date replica answers; \
+                   start the other machine and run `kos up` here, or run `kos recover`";
+        return Err(Error::new(Kind::NotFound, why));
+    };
+    let own = replica.summary(cluster_state.clone())?;
+    fetch(replica, &own, source)?;
+    commit(replica, &own, source, peers)
 }
 
 /// Whether the last attempt to open the machine's replica found damage.
