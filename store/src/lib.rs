@@ -27,7 +27,6 @@ mod group_sync;
 mod latency;
 mod limits;
 mod location;
-pub mod probe;
 mod segment;
 mod segment_log;
 mod shard_dir;

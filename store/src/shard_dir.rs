@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use kos_types::{Error, Kind, Result, make_dir};
+use kos_types::{Error, Kind, Result, disk_probe, make_dir};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 use crate::disk_queue::{DiskQueues, PendingIo};
 use crate::segment_log::{SegmentInventory, SegmentLog};
-use crate::{Location, lock, probe, segment};
+use crate::{Location, lock, segment};
 
 /// The file that is locked while the store is open. It also records the shard directory's number.
 const LOCK: &str = "lock";
@@ -56,7 +56,7 @@ impl Prober {
     }
 
     pub(crate) fn run(&self) {
-        let failure = probe::check(&self.dir).err();
+        let failure = disk_probe::check(&self.dir).err();
         *lock(&self.failure) = failure;
     }
 

@@ -22,6 +22,7 @@ pub mod check;
 mod command;
 pub mod crash_guard;
 mod dir;
+pub mod disk_probe;
 mod error;
 pub mod fabric;
 mod failure_timeout;

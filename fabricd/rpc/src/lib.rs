@@ -61,6 +61,7 @@ pub use statedir::backups;
 pub use statedir::cluster_files;
 pub use statedir::disks;
 pub use statedir::disks::Disks;
+pub use statedir::first_dir;
 pub use statedir::hint_files::saved_leader_addr;
 pub use statedir::joined::JoinSettings;
 pub use statedir::local_nodes;

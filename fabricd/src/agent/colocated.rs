@@ -6,19 +6,24 @@
 //! In a cluster, a new leader could start the same tasks elsewhere. A colocated agent in a cluster therefore
 //! needs a lease, like any other agent. The lease is the leader's time-limited permission to run tasks.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use kos_fuse::probe::{MountProbe, ProbeOutcome};
-use kos_rpc::{MemberList, cluster_files};
+use kos_rpc::{MemberList, cluster_files, first_dir};
 use kos_types::{Error, Kind, Result};
 use rustix::io::Errno;
+
+use crate::agent_lock;
 
 /// The interval between probes of the mount while the daemon is down.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct ColocatedDaemon {
     state: PathBuf,
+    /// The agent's lock file in `state`, if the agent was started in another directory.
+    lock: Option<File>,
     mount: PathBuf,
     probe: Option<MountProbe>,
     last_probe: Option<Instant>,
@@ -27,13 +32,27 @@ pub(super) struct ColocatedDaemon {
 impl ColocatedDaemon {
     /// Describes the local daemon that listens on `socket` and serves `mount`.
     pub(super) fn new(socket: &Path, mount: PathBuf) -> Self {
-        let state = socket.parent().map_or_else(PathBuf::new, Path::to_owned);
+        let state = socket.parent().map_or_else(PathBuf::new, first_dir::current);
         // Delay the first probe, because the daemon may not have mounted yet.
-        Self { state, mount, probe: None, last_probe: Some(Instant::now()) }
+        Self { state, lock: None, mount, probe: None, last_probe: Some(Instant::now()) }
     }
 
     pub(super) fn state(&self) -> &Path {
         &self.state
+    }
+
+    /// Follows the daemon to another first data directory. `name` is the agent's name.
+    ///
+    /// # Errors
+    /// `Stale` if the daemon has already started another agent there.
+    pub(super) fn follow_move(&mut self, name: &str) -> Result<()> {
+        let first = first_dir::current(&self.state);
+        if first != self.state {
+            let replaced = || Error::new(Kind::Stale, "another agent has replaced this one");
+            self.lock = Some(agent_lock::acquire(&first, name)?.ok_or_else(replaced)?);
+            self.state = first;
+        }
+        Ok(())
     }
 
     /// Whether this machine is standalone, which means that no other machine could become the leader. Only

@@ -97,7 +97,13 @@ impl DeviceMonitor {
         if self.gpus.is_empty() {
             return Ok(());
         }
-        let previous = std::mem::replace(&mut self.drained, gpus::drained(&self.data_dir)?);
+        let dir = kos_rpc::first_dir::current(&self.data_dir);
+        let drained = match gpus::drained(&dir) {
+            // The node reports the failed disk, and moves to another directory.
+            Err(_) if kos_rpc::first_dir::has_failed(&dir) => return Ok(()),
+            drained => drained?,
+        };
+        let previous = std::mem::replace(&mut self.drained, drained);
         if previous == self.drained { Ok(()) } else { self.request_check(None) }
     }
 

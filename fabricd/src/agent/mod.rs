@@ -39,7 +39,7 @@ use kos_kernels::launch::now;
 use kos_kernels::{
     Attempt, AttemptCommand, Ended, ExecutorEvent, HardwareSettings, KERNEL, LiveUsage, NativeExecutor,
 };
-use kos_rpc::{Address, AgentConnection, Identity};
+use kos_rpc::{Address, AgentConnection, Identity, first_dir};
 use kos_types::{Error, FailureTimeout, Kind, Result, detection_time};
 use rustix::thread::{sched_getaffinity, sched_setaffinity};
 use signal_hook::consts::SIGTERM;
@@ -103,7 +103,7 @@ pub(crate) struct Args {
 impl Args {
     /// Returns the data directory if the agent connects to a cluster over the network.
     fn remote_state_dir(&self) -> Option<PathBuf> {
-        self.state.clone().filter(|_| self.cluster.is_some())
+        self.state.as_deref().filter(|_| self.cluster.is_some()).map(first_dir::current)
     }
 }
 
@@ -243,7 +243,7 @@ pub(crate) fn run(args: Args) -> Result<()> {
         // The agent has stopped, so start its replacement if there is one. `kos` requests a replacement by
         // writing a command line to the file that `--next` names. To stop the agent for good, `kos` deletes
         // that file first.
-        next.as_deref().inspect(|file| successor::exec_if_present(file));
+        next.as_deref().inspect(|file| successor::exec_if_present(&first_dir::current_file(file)));
         ended
     };
     match remote {
@@ -368,7 +368,9 @@ fn watch_signals(events: Sender<AgentEvent>) -> Result<()> {
 impl Agent {
     fn event_loop(&mut self, inbox: &Receiver<AgentEvent>) -> Result<()> {
         loop {
-            if self.attempts.is_empty() && self.next.as_deref().is_some_and(Path::exists) {
+            if self.attempts.is_empty()
+                && self.next.as_deref().is_some_and(|file| first_dir::current_file(file).exists())
+            {
                 self.send(AgentMessage::Switching);
                 return Err(Error::new(Kind::Stale, "switching to a new version of fabricd"));
             }
@@ -385,6 +387,9 @@ impl Agent {
             let rest = RENEWAL_INTERVAL.saturating_sub(self.renewed.elapsed());
             if rest.is_zero() {
                 self.renew()?;
+                if let DaemonLocation::Colocated(colocated) = &mut self.daemon {
+                    colocated.follow_move(&self.about.name)?;
+                }
                 self.devices.reload_drained()?;
                 self.report_devices();
                 self.services.update_listeners(|| self.daemon.is_standalone());

@@ -49,6 +49,8 @@ pub(super) fn resolve_data_dirs(given: &mut Vec<PathBuf>) -> Result<()> {
         let whole = dir.canonicalize().or_else(|_| std::path::absolute(&*dir));
         *dir = whole.map_err(|e| Error::io("data directory", &e))?;
     }
+    let first = crate::local::first_dir::enter(given).map_err(|e| Error::io("data directory", &e))?;
+    given.splice(..1, [first.clone()]);
     let disks = Disks::load(given).map_err(|e| Error::io("the list of data directories", &e))?;
     *given = disks.dirs();
     // Skip disks whose removal is complete. Such a disk is marked for removal, and no longer has its
@@ -56,6 +58,8 @@ pub(super) fn resolve_data_dirs(given: &mut Vec<PathBuf>) -> Result<()> {
     //
     // - The disk is already detached.
     // - The previous daemon emptied the disk, but was killed before it could update the list of disks.
-    given.retain(|dir| disks.find(dir).is_some_and(Disk::is_active) || dir.join(PRIMARY_LINK).exists());
+    given.retain(|dir| {
+        *dir == first || disks.find(dir).is_some_and(Disk::is_active) || dir.join(PRIMARY_LINK).exists()
+    });
     Ok(())
 }

@@ -20,7 +20,7 @@ use clap::Parser;
 use kos_fuse::probe;
 use kos_fuse::supervisor::holds_mount;
 use kos_kernels::launch::SandboxConfig;
-use kos_rpc::{Disks, MemberList, cluster_files};
+use kos_rpc::{Disks, MemberList, cluster_files, first_dir};
 use kos_types::{Error, Kind, Result, VIEWS};
 
 use super::args::{Args, resolve_data_dirs};
@@ -87,7 +87,10 @@ pub fn main() -> ExitCode {
     let argv = args;
     let mut args = Args::parse();
     detach();
-    if let Err(e) = resolve_data_dirs(&mut args.state) {
+    // The supervisor passes its command line on, and the daemon resolves that again at each start.
+    if !args.supervise
+        && let Err(e) = resolve_data_dirs(&mut args.state)
+    {
         return exit_with(Err(e));
     }
     if let Err(e) = exec_cluster_mount(&args) {
@@ -166,17 +169,18 @@ fn supervise(args: &Args, argv: Vec<OsString>) -> ExitCode {
     };
     let argv: Vec<OsString> = argv.into_iter().skip(1).filter(|word| word != "--supervise").collect();
     let upgrade = args.state.first().map_or_else(PathBuf::new, |state| state.join(UPGRADE));
-    kos_fuse::supervisor::supervise(&program, &argv, &upgrade)
+    kos_fuse::supervisor::supervise(&program, &argv, Box::new(move || first_dir::current_file(&upgrade)))
 }
 
 /// Runs as an agent's launcher, the process that forks and sandboxes tasks.
 fn launch(mount: PathBuf, hidden: &[OsString]) -> ExitCode {
     // Resolve symbolic links, because the sandbox needs the paths as the kernel sees them.
     let mount = std::fs::canonicalize(&mount).unwrap_or(mount);
-    // The directory of a missing disk has nothing to hide.
+    // The directory of a missing or failed disk has nothing to hide.
+    let is_gone = |e: io::Error| e.kind() == io::ErrorKind::NotFound || e.raw_os_error() == Some(libc::EIO);
     let hidden = hidden
         .iter()
-        .filter(|dir| !matches!(std::fs::exists(dir), Ok(false)))
+        .filter(|dir| !std::fs::metadata(dir).is_err_and(is_gone))
         .map(std::fs::canonicalize)
         .collect::<io::Result<_>>();
     match hidden.and_then(|hidden| kos_kernels::launch::run(SandboxConfig::new(mount, hidden))) {

@@ -15,12 +15,16 @@ use super::args::Args;
 use super::control_files::DaemonView;
 use super::published::{RUN, RunFile, publish};
 use super::supervised::{Supervised, hand_over};
+use crate::agent_lock;
 use crate::process::StopReason;
 
 /// The interval between updates of `status.json`.
 const STATUS_PERIOD: Duration = Duration::from_secs(1);
 /// The timeout for writing `status.json`. The main loop handles no signals during that write.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an agent may take to notice that the first data directory has changed. It checks once a second.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
+const AGENT_POLL: Duration = Duration::from_millis(50);
 
 /// Announces the mount in `run.json`, then runs the main loop. Returns the reason for stopping. For a restart, the
 /// process exits instead.
@@ -64,6 +68,7 @@ pub(super) fn serve(
             Err(RecvTimeoutError::Timeout) => {
                 if view.node.metadata_health().wants_restart() && supervised.may_hand_over() {
                     events.add("restart", "restarting the daemon to reopen the metadata");
+                    await_agents(state, args);
                     hand_over(mounted, view);
                 }
                 if supervised.detect_supervisor_exit() {
@@ -95,6 +100,16 @@ pub(super) fn serve(
             }
             Err(RecvTimeoutError::Disconnected) => return Ok(StopReason::Signal),
         }
+    }
+}
+
+/// If another data directory has replaced `state`, waits for the running agents to lock their files there. The next
+/// daemon then keeps those agents and their jobs.
+fn await_agents(state: &Path, args: &Args) {
+    let (first, began) = (kos_rpc::first_dir::current(state), Instant::now());
+    let has_followed = |name: &String| agent_lock::is_held(&first, name) == Ok(Some(true));
+    while first != state && !super::agents(args).iter().all(has_followed) && began.elapsed() < AGENT_TIMEOUT {
+        std::thread::sleep(AGENT_POLL);
     }
 }
 

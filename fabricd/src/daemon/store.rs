@@ -20,7 +20,9 @@ use super::leadership::{self, Leadership, LocalNode};
 use super::predecessor::Predecessor;
 use super::{allocator, local_status};
 use crate::process::{StopReason, raise_open_file_limit, watch_signals};
-use crate::{NodeOptions, ShardNode, TermStart, bootstrap_cluster, migrate, prepare_to_join, uses_raft};
+use crate::{
+    NodeOptions, ShardNode, TermStart, bootstrap_cluster, local, migrate, prepare_to_join, uses_raft,
+};
 
 /// The interval at which the daemon checks for a cluster to join, and retries a failed start.
 const PERIOD: Duration = Duration::from_millis(500);
@@ -50,11 +52,14 @@ pub(crate) struct Args {
 ///
 /// # Errors
 /// If startup fails, or if data could not be saved at shutdown.
-pub(crate) fn run(args: Args) -> Result<()> {
+pub(crate) fn run(mut args: Args) -> Result<()> {
     allocator::bound_arenas();
-    let data_dir =
-        args.state.first().ok_or_else(|| Error::new(Kind::Invalid, "no data directory was given"))?;
-    let data_dir = std::path::absolute(data_dir).map_err(|e| Error::io("data directory", &e))?;
+    let failed = |e| Error::io("data directory", &e);
+    let first = local::first_dir::enter(&args.state).map_err(failed)?;
+    let data_dir = std::path::absolute(&first).map_err(failed)?;
+    if args.state.first() != Some(&first) {
+        args.state = vec![first];
+    }
     // Start a new node as a Raft member if possible. Otherwise it would restart as one just after the mounts
     // have begun to send it shards, which would delay their writes.
     if migrate::is_joining_raft_cluster(&data_dir)? {
@@ -157,7 +162,13 @@ fn run_cluster_node(args: Args, data_dir: &Path) -> Result<()> {
             scope.spawn(move || kos_replication::scrub(member, &stop));
             role_loop(local, (&roles, &stop_receiver))
         })
-    })?;
+    });
+    // The failure of the first disk can end the main loop before a probe has noticed it.
+    if !matches!(end, Ok(StopReason::Signal | StopReason::Restart)) && store.leaves_first_dir() {
+        // Nothing can be saved, because the shard index and the replica are on the failed disk.
+        return reexec();
+    }
+    let end = end?;
     // `role_loop` returns `StopReason::Unmounted` to request a restart. The value cannot mean a real unmount
     // here, because this process has no mount.
     let restarts = end == StopReason::Unmounted;
@@ -223,6 +234,9 @@ fn role_loop(
             // A signal has arrived. The fallback in `unwrap_or` is never used, because the thread that
             // forwards signals keeps the channel open.
             end => break end.unwrap_or(StopReason::Signal),
+        }
+        if store.has_moved() {
+            break StopReason::Unmounted;
         }
         if store.must_rejoin() {
             kos_types::log!("fabricd: the cluster continued without this machine; restarting to rejoin it");

@@ -77,7 +77,7 @@ pub fn await_release(state: &Path, name: &str) -> Result<()> {
 ///
 /// # Errors
 /// `Io`.
-pub(super) fn is_held(state: &Path, name: &str) -> Result<Option<bool>> {
+pub(crate) fn is_held(state: &Path, name: &str) -> Result<Option<bool>> {
     let path = path(state, name);
     match File::open(&path) {
         Ok(file) => try_lock(&file, FlockOperation::NonBlockingLockShared).map(|is_free| Some(!is_free)),

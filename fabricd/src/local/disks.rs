@@ -89,7 +89,7 @@ struct DiskListWatcher<O> {
 
 impl<O: ShardOwner> DiskListWatcher<O> {
     fn round(&mut self, stop: &Stop) -> Result<()> {
-        let first_dir = self.disks.all().first().map(|disk| disk.dir.clone()).unwrap_or_default();
+        let first_dir = self.disks.first().to_owned();
         if let Some(list) = self.changed_list(&first_dir)? {
             self.apply(list)?;
         }
@@ -100,7 +100,8 @@ impl<O: ShardOwner> DiskListWatcher<O> {
             copied.append(&mut self.pending_mirrors);
         }
         self.node.redistribute(stop)?;
-        for disk in self.disks.clone().all().iter().filter(|disk| disk.is_draining) {
+        // The node leaves a draining first directory when `kos up` next starts it.
+        for disk in self.disks.clone().secondaries().filter(|disk| disk.is_draining) {
             self.finish_drain(&first_dir, disk)?;
         }
         Ok(())

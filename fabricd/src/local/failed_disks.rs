@@ -1,4 +1,4 @@
-//! Probes a node's disks, and takes a failed disk out of service. `kos_store::probe` decides whether a disk has
+//! Probes a node's disks, and takes a failed disk out of service. `kos_types::disk_probe` decides whether a disk has
 //! failed. A probe that hangs makes its disk count as stalled, which `hung_disks` handles.
 
 use std::collections::{BTreeMap, BTreeSet};

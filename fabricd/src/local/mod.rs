@@ -8,6 +8,7 @@
 pub(crate) mod balance;
 pub(crate) mod disks;
 pub(crate) mod failed_disks;
+pub(crate) mod first_dir;
 pub(crate) mod hung_disks;
 pub(crate) mod identity;
 pub(crate) mod layout;

@@ -10,6 +10,7 @@ use kos_types::Result;
 
 use crate::committer::NodeState;
 use crate::events::EventLog;
+use crate::local::first_dir;
 use crate::local::hung_disks::DiskObserver;
 use crate::local::owner::{RebalanceProgress, ShardOwner};
 use crate::local::shards::{Shards, Stray};
@@ -39,7 +40,11 @@ impl ShardOwner for StandaloneShards {
         self.node.policies.set_default_geometry(self.node.stripes.pool.geometry_now());
     }
 
-    fn on_disk_failed(&self, _: &Path) {}
+    fn on_disk_failed(&self, dir: &Path) {
+        if dir == self.data_dir && first_dir::fail_over(self, dir) {
+            self.node.metadata.request_restart();
+        }
+    }
 
     /// With two disks, each must hold half of every stripe, so no shard can move.
     fn may_rebalance(&self) -> bool {

@@ -52,7 +52,11 @@ impl MetadataHealth {
         lock(&self.problem).clone()
     }
 
-    /// Whether the daemon should restart to recover the metadata store.
+    pub(crate) fn request_restart(&self) {
+        self.restart.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the daemon should restart, to recover the metadata store or to leave a failed first data directory.
     #[must_use]
     pub fn wants_restart(&self) -> bool {
         self.restart.load(Ordering::Relaxed)
@@ -89,7 +93,7 @@ impl MetadataMonitor {
             since = is_process_fault.then(|| since.unwrap_or_else(Instant::now));
             let lasts = since.is_some_and(|since: Instant| since.elapsed() >= scaled_timeout(RESTART_AFTER));
             if lasts && began.elapsed() >= scaled_timeout(AGE_MIN) && self.restart_would_help() {
-                self.health.restart.store(true, Ordering::Relaxed);
+                self.health.request_restart();
             }
             if let Some(problem) = problem {
                 // Report the problem in the metadata store's health status.

@@ -313,6 +313,7 @@ impl MetadataServer {
             balance::start(Arc::clone(&owner))?,
             strays::start(Arc::clone(&owner))?,
             failed_disks::start(&owner, Arc::clone(&mirror_dirs))?,
+            crate::local::first_dir::start(&owner, data_dir)?,
             disks::start(&owner, disks, mirror_dirs)?,
         ]);
         Ok(workers)

@@ -14,6 +14,7 @@ use kos_types::{Result, lock};
 
 use super::state::ShardNodeState;
 use crate::events::EventLog;
+use crate::local::first_dir;
 use crate::local::hung_disks::{self, DiskObserver};
 use crate::local::location::{Destination, ShardLocation, TargetTier, TierId};
 use crate::local::mover::MovePlan;
@@ -55,7 +56,11 @@ impl ShardOwner for ShardNodeState {
         Self::sync_index(self)
     }
 
-    fn on_disk_failed(&self, _: &Path) {}
+    fn on_disk_failed(&self, dir: &Path) {
+        if dir == self.state && first_dir::fail_over(self, dir) {
+            self.has_moved.store(true, Ordering::Relaxed);
+        }
+    }
 
     fn redistribute(&self, stop: &Stop) -> Result<()> {
         let (mut drain, began, from) = (lock(&self.migration), Instant::now(), self.draining_dirs());

@@ -13,7 +13,7 @@ use kos_core::MetadataRead as _;
 use kos_rpc::Disks;
 use kos_store::Location;
 use kos_types::state_files::METADATA_DIR;
-use kos_types::{Error, Kind, Result, ignore_not_found};
+use kos_types::{Error, Kind, Result, disk_probe, ignore_not_found};
 use rustix::fs::{FlockOperation, flock};
 
 use super::generation::DiskGenerations;
@@ -85,21 +85,16 @@ fn rebuild(
     generations: &DiskGenerations,
     log: &dyn Fn(&str),
 ) -> Result<usize> {
-    let (mut locks, mut segments) = (Vec::new(), BTreeMap::new());
+    let (mut locks, mut segments, mut absent) = (Vec::new(), BTreeMap::new(), Vec::new());
     for (tier, place, dir) in shard_dirs(options, first)? {
-        // Fail if the directory's lock file is missing, which suggests that its disk is not mounted. The
-        // rebuilt index would lack that disk's shards, so they would be deleted as garbage once the disk is
-        // mounted again.
+        // The new index lacks the shards of a missing or failed disk. The mark keeps them from being deleted as
+        // garbage if the disk returns.
         let path = dir.join("lock");
-        let lock = File::open(&path).map_err(|e| {
-            Error::new(
-                Kind::Io,
-                format!(
-                    "{}: {e}; mount its disk, or create this file to start with an empty directory",
-                    path.display()
-                ),
-            )
-        })?;
+        if tier == TierId::Disk && (!path.exists() || disk_probe::check(&dir).is_err()) {
+            absent.push(shards::mark_absent(place));
+            continue;
+        }
+        let lock = File::open(&path).map_err(path_error(&path))?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive)
             .map_err(|e| Error::new(Kind::Busy, format!("{} is in use: {e}", dir.display())))?;
         locks.push(lock);
@@ -125,7 +120,7 @@ fn rebuild(
         .map_err(path_error(&draft))?;
     let db = metadata::open(std::slice::from_ref(&draft), false, log)?;
     records.chunks(BATCH).try_for_each(|batch| db.write(batch.iter().cloned()))?;
-    db.write(generations.records().chain([(MARK.to_vec(), Some(FORMAT.to_vec()))]))?;
+    db.write(generations.records().chain(absent).chain([(MARK.to_vec(), Some(FORMAT.to_vec()))]))?;
     db.sync_now()?;
     db.close();
     drop(db);

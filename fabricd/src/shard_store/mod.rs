@@ -128,6 +128,7 @@ impl ShardNode {
             dir_conditions: Mutex::new(conditions),
             member: RwLock::default(),
             is_met: AtomicBool::new(false),
+            has_moved: AtomicBool::new(false),
             state: first.clone(),
             near: cache.transpose()?,
         });
@@ -165,6 +166,7 @@ impl ShardNode {
             local::strays::start(Arc::clone(&inner))?,
             local::balance::start(Arc::clone(&inner))?,
             local::failed_disks::start(&inner, Arc::default())?,
+            local::first_dir::start(&inner, first)?,
             local::hung_disks::start(Arc::clone(&inner))?,
             generation::start(&inner.shards.tiers.shard_dirs(), move |raiser| {
                 raiser.raise(&own.db, own.shards.tiers.shard_dirs(), || own.sync_index())
@@ -232,6 +234,18 @@ impl ShardNode {
     #[must_use]
     pub fn is_met(&self) -> bool {
         self.inner.is_met.load(Ordering::Relaxed)
+    }
+
+    /// Whether the node must restart, because another data directory has replaced its failed first one.
+    #[must_use]
+    pub fn has_moved(&self) -> bool {
+        self.inner.has_moved.load(Ordering::Relaxed)
+    }
+
+    /// Like [`Self::has_moved`], but first probes the first data directory, and replaces it if it has failed.
+    #[must_use]
+    pub fn leaves_first_dir(&self) -> bool {
+        self.has_moved() || local::first_dir::fail_over(&*self.inner, &self.inner.state)
     }
 
     /// Whether this machine must rejoin the cluster, because the other machines have continued without it.

@@ -61,6 +61,8 @@ pub(super) struct ShardNodeState {
     /// True if this machine has learned from a peer that the cluster has switched to Raft. It is set only
     /// while this machine has no Raft replica of its own.
     pub(super) is_met: AtomicBool,
+    /// Set once another data directory has replaced the failed first one.
+    pub(super) has_moved: AtomicBool,
     /// The first data directory.
     pub(super) state: PathBuf,
     /// The cache of sealed files, or `None` if the node has no memory tier.

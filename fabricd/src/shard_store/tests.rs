@@ -130,13 +130,21 @@ fn a_damaged_or_missing_index_is_rebuilt_from_the_segments() {
     std::fs::remove_dir_all(&index).expect("removes");
     assert_whole();
 
-    // The node must refuse to rebuild its index while a disk is unmounted. Once the disk is back, all shards
-    // must still be there.
-    let (lock, away) = (options.shard_dirs()[1].join("lock"), dir.path().join("away"));
-    std::fs::remove_dir_all(&index).and_then(|()| std::fs::rename(&lock, &away)).expect("moves");
-    let refused = ShardNode::open(&options).expect_err("a disk is missing");
-    assert!(refused.to_string().contains("mount its disk"), "{refused}");
-    std::fs::rename(&away, &lock).expect("moves");
+    // The index is rebuilt without an unmounted disk. Once that disk is back, all shards must still be there.
+    let (disk, away) = (&options.shard_dirs()[1], dir.path().join("away"));
+    std::fs::remove_dir_all(&index).and_then(|()| std::fs::rename(disk, &away)).expect("moves");
+    let store = ShardNode::open(&options).expect("opens");
+    assert!(store.inner.list(None, 100).expect("lists").len() < names.len());
+    store.close().expect("closes");
+    kos_types::ignore_not_found(std::fs::remove_dir_all(disk))
+        .and_then(|()| std::fs::rename(&away, disk))
+        .expect("moves");
+    let (store, began) = (ShardNode::open(&options).expect("opens"), Instant::now());
+    while store.inner.list(None, 100).expect("lists") != names {
+        assert!(began.elapsed().as_secs() < 60, "the shards of the returned disk are not used");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    store.close().expect("closes");
     assert_whole();
 }
 

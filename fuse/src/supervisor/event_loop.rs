@@ -40,10 +40,10 @@ const NAME: &str = "fabricd";
 ///
 /// SIGTERM stops the daemon and then the supervisor. SIGHUP replaces the daemon with a new process.
 ///
-/// `upgrade` is the path of a text file. If that file exists at a SIGHUP, it names the binary for the new
+/// `upgrade` returns the path of a text file. If that file exists at a SIGHUP, it names the binary for the new
 /// daemon.
 #[must_use]
-pub fn supervise(program: &Path, args: &[OsString], upgrade: &Path) -> ExitCode {
+pub fn supervise(program: &Path, args: &[OsString], upgrade: UpgradeFile) -> ExitCode {
     let args = args.to_vec();
     let command = move |program: &Path| {
         let mut command = Command::new(program);
@@ -72,7 +72,10 @@ fn exit_code(outcome: io::Result<u8>) -> ExitCode {
 /// Builds the command that starts a daemon from the given binary.
 pub(super) type CommandFactory = Box<dyn Fn(&Path) -> Command>;
 
-pub(super) fn run(program: &Path, command: CommandFactory, upgrade: Option<&Path>) -> io::Result<u8> {
+type UpgradeFile = Box<dyn Fn() -> PathBuf>;
+
+pub(super) fn run(program: &Path, command: CommandFactory, upgrade: Option<UpgradeFile>) -> io::Result<u8> {
+    let name = if upgrade.is_some() { NAME } else { "mount.kosfs" };
     // Lock the supervisor into RAM. Reading from swap might need the daemon. If the daemon crashed, a
     // swapped-out supervisor could then never restart it.
     if let Err(e) = mlockall(MlockAllFlags::CURRENT) {
@@ -83,7 +86,7 @@ pub(super) fn run(program: &Path, command: CommandFactory, upgrade: Option<&Path
     let mut signals = SignalPipe::of_process()?;
     let mut supervisor = MountSupervisor {
         command,
-        upgrade: upgrade.map(Path::to_path_buf),
+        upgrade,
         upgraded_binary: None,
         program: program.to_path_buf(),
         previous: program.to_path_buf(),
@@ -92,7 +95,6 @@ pub(super) fn run(program: &Path, command: CommandFactory, upgrade: Option<&Path
         daemon: None,
         pid: 0,
     };
-    let name = if upgrade.is_some() { NAME } else { "mount.kosfs" };
     let mut plan = RestartPolicy::new(Instant::now());
     let mut events: VecDeque<SupervisorEvent> = supervisor.start(BinaryChoice::Same).into_iter().collect();
     loop {
@@ -140,7 +142,7 @@ struct MountSupervisor {
     command: CommandFactory,
     /// The file that names the daemon's next binary. `None` for a client mount, which upgrades itself with
     /// exec.
-    upgrade: Option<PathBuf>,
+    upgrade: Option<UpgradeFile>,
     /// Keeps a client mount's new binary open, because `program` refers to it by descriptor number.
     upgraded_binary: Option<OwnedFd>,
     program: PathBuf,
@@ -180,7 +182,7 @@ impl MountSupervisor {
     /// Returns the binary to start for an upgrade. Its path is read from the upgrade file, and that file is
     /// then deleted. If there is no upgrade file, returns the current binary.
     fn upgrade_binary(&self) -> PathBuf {
-        let Some(upgrade) = &self.upgrade else { return self.program.clone() };
+        let Some(upgrade) = &self.upgrade.as_ref().map(|path| path()) else { return self.program.clone() };
         let read = fs::read(upgrade).and_then(|name| fs::remove_file(upgrade).map(|()| name));
         match read {
             Ok(name) => Path::new(OsStr::from_bytes(name.trim_ascii_end())).to_path_buf(),

@@ -119,7 +119,9 @@ fn supervise() {
             if program.is_relative() { command } else { Command::new(program) }
         })
     };
-    let code = event_loop::run("first".as_ref(), command, Some(&dir.join("upgrade"))).expect("supervises");
+    let upgrade = dir.join("upgrade");
+    let code = event_loop::run("first".as_ref(), command, Some(Box::new(move || upgrade.clone())))
+        .expect("supervises");
     std::process::exit(code.into());
 }
 

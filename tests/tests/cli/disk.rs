@@ -165,7 +165,6 @@ fn invalid_disk_is_refused_with_its_path() {
     refused(&["add"], &other, "is not empty");
     refused(&["add"], &one.join("below"), "one contains the other");
     refused(&["add"], &env.mem("below"), "one contains the other");
-    refused(&["drain"], &one, "holds the node's identity");
     refused(&["drain"], &other, "is not a data directory of this node");
     env.kos(&["down"], 0);
     kos_disk(&env, &["drain"], &two, 3);

@@ -66,11 +66,11 @@ impl MountArgs {
     }
 
     /// Returns the data directory of this machine's node.
-    pub(crate) fn local_data_dir(&self) -> &Path {
-        match &self.server {
+    pub(crate) fn local_data_dir(&self) -> PathBuf {
+        kos_rpc::first_dir::current(match &self.server {
             MountSource::Socket(socket) => socket.parent().unwrap_or(&self.data_dir),
             MountSource::Remote(_) => &self.data_dir,
-        }
+        })
     }
 }
 

@@ -124,7 +124,7 @@ fn main() -> ExitCode {
 fn may_mount(args: &MountArgs) -> bool {
     let user = rustix::process::geteuid();
     let owns_node = || {
-        std::fs::metadata(args.data_dir.join(kos_rpc::cluster_files::JOINED))
+        std::fs::metadata(args.local_data_dir().join(kos_rpc::cluster_files::JOINED))
             .is_ok_and(|file| file.uid() == user.as_raw())
     };
     user.is_root() || matches!(args.server, MountSource::Remote(_)) && owns_node()
@@ -181,10 +181,7 @@ fn read_startup_output(child: &mut Child, deadline: Duration) -> Option<String> 
 ///
 /// An empty data directory must stay empty. Otherwise kosfs would later refuse to initialize it.
 fn open_log(args: &MountArgs) -> io::Result<File> {
-    let data_dir = match &args.server {
-        MountSource::Socket(socket) => socket.with_file_name("."),
-        MountSource::Remote(_) => args.data_dir.clone(),
-    };
+    let data_dir = args.local_data_dir();
     let dir = data_dir.join("log");
     let is_used = std::fs::read_dir(data_dir).and_then(|mut entries| match entries.next() {
         Some(_) => Ok(()),

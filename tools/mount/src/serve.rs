@@ -90,8 +90,8 @@ pub(crate) fn run(args: &MountArgs, origin: MountOrigin) -> Outcome {
         detach_from_terminal();
     }
     kos_types::start_overload_monitor();
-    FailureTimeout::load(args.local_data_dir()).map_err(|e| e.to_string())?;
-    kos_rpc::TransportSetting::load(args.local_data_dir()).map_err(|e| e.to_string())?;
+    FailureTimeout::load(&args.local_data_dir()).map_err(|e| e.to_string())?;
+    kos_rpc::TransportSetting::load(&args.local_data_dir()).map_err(|e| e.to_string())?;
     let (client, startup) =
         if origin == MountOrigin::Upgraded { resume(args)? } else { connect(args, origin)? };
     let outcome = serve(args, &client, startup);
@@ -117,7 +117,7 @@ fn options(args: &MountArgs, dir: &Path) -> Outcome<ClientOptions> {
                      or give its data directory with -o state=DIR"
                 )
             };
-            let identity = Identity::load(&args.data_dir).map_err(joins)?;
+            let identity = Identity::load(&args.local_data_dir()).map_err(joins)?;
             Address::cluster(name, identity).map_err(|e| e.to_string())?
         }
     };
@@ -182,7 +182,7 @@ fn serve(args: &MountArgs, client: &Arc<Client>, startup: MountStartup) -> Outco
     let MountStartup { origin, dir, supervised: (link, inherited), control, leases } = startup;
     let (sender, event) = mpsc::channel();
     watch_signals(sender.clone()).map_err(|e| format!("cannot install the signal handlers: {e}"))?;
-    let (is_whole_tree, data_dir) = (args.subtree.as_os_str().is_empty(), args.local_data_dir());
+    let (is_whole_tree, data_dir) = (args.subtree.as_os_str().is_empty(), &args.local_data_dir());
     let is_hidden = !is_whole_tree && origin == MountOrigin::New;
     let initial_dir = if is_hidden { hidden_dir()? } else { dir.clone() };
     let wanted_on_gpus =
@@ -316,7 +316,7 @@ fn report_ready(args: &MountArgs, origin: MountOrigin, link: &SupervisorLink) ->
             if let Err(e) = link.store_program() {
                 kos_types::log!("mount.kosfs: cannot tell the supervisor about the new binary: {e}");
             }
-            upgrade::write_result(args.local_data_dir(), "");
+            upgrade::write_result(&args.local_data_dir(), "");
             Ok(())
         }
     }

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use kos_fuse::supervisor::{Inherited, NEXT_MOUNT, SupervisorLink};
 use kos_fuse::{LAYOUT, Mounted};
 use kos_lease::LeaseClient;
+use kos_rpc::first_dir;
 use kos_rpc::{Client, ControlInfo, SessionHandoff};
 use kos_types::lease::LeaseHandoff;
 use kos_types::{Error, Kind, Result, atomic_file, lock};
@@ -68,6 +69,7 @@ pub(crate) struct RunningMount<'a> {
 /// Writes the result of this mount's upgrade to a file in the data directory, where `kos upgrade` reads it.
 /// The text is the reason for a failure, or empty on success.
 pub(crate) fn write_result(data_dir: &Path, why: &str) {
+    let data_dir = &first_dir::current(data_dir);
     if let Err(e) = atomic_file::write(data_dir, &format!("{NEXT_MOUNT}.{}", std::process::id()), why) {
         kos_types::log!(
             "mount.kosfs: cannot write the reply to `kos upgrade` in {}: {e}",
@@ -128,7 +130,8 @@ impl RunningMount<'_> {
         if self.data_dir.is_relative() {
             return Err(Error::new(Kind::Unsupported, "the mount option state= is a relative path"));
         }
-        let named = fs::read(self.data_dir.join(NEXT_MOUNT)).map_err(|e| Error::io(NEXT_MOUNT, &e))?;
+        let named = fs::read(first_dir::current(self.data_dir).join(NEXT_MOUNT))
+            .map_err(|e| Error::io(NEXT_MOUNT, &e))?;
         let program = PathBuf::from(OsStr::from_bytes(&named));
         check_compatible(&program).map(|()| program)
     }

@@ -11,10 +11,12 @@
 use crate::cli::{Failure, Outcome, print_error, print_line};
 use crate::node::data_dir::{DataDir, LOGS};
 use crate::node::member::membership::LocalMembership;
+use crate::process::daemon::PidSource;
 use crate::process::mount_servers::exits_within;
 use crate::process::mounts;
 use crate::process::notify;
 use crate::process::{daemon, launch};
+use kos_rpc::first_dir;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with, sockopt};
 use rustix::process::{Pid, PidfdFlags, Signal, geteuid, pidfd_open, pidfd_send_signal};
@@ -37,10 +39,11 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const LINE_BYTES_MAX: u64 = 1024;
 /// The file that lists the Unix sockets of this network namespace.
 const SOCKETS: &str = "/proc/net/unix";
+const NAME_PREFIX: &str = "kosfs-console-";
 const LOG_BYTES_MAX: u64 = 1 << 20;
 
 fn discovery_name(what: &[&[u8]]) -> String {
-    format!("kosfs-console-{}", &blake3::hash(&what.join(&0)).to_hex()[..32])
+    format!("{NAME_PREFIX}{}", &blake3::hash(&what.join(&0)).to_hex()[..32])
 }
 
 /// Returns the name of the abstract Unix socket through which `kos` finds a node's web console.
@@ -71,12 +74,29 @@ struct RunningConsole {
 impl RunningConsole {
     fn find(socket_name: io::Result<String>) -> Option<Self> {
         let socket_name = socket_name.ok()?;
-        Self::connect(&socket_name).or_else(|| {
-            let sockets = fs::read(SOCKETS).ok()?;
-            let sockets = String::from_utf8_lossy(&sockets);
-            let names = sockets.split_whitespace().filter_map(|word| word.strip_prefix('@'));
-            names.filter(|name| name.starts_with(&socket_name)).find_map(Self::connect)
-        })
+        Self::connect(&socket_name).or_else(|| Self::all(&socket_name).next())
+    }
+
+    /// Returns the consoles whose socket names start with `prefix`.
+    fn all(prefix: &str) -> impl Iterator<Item = Self> {
+        let sockets = fs::read(SOCKETS).unwrap_or_default();
+        let sockets = String::from_utf8_lossy(&sockets);
+        let names = sockets.split_whitespace().filter_map(|word| word.strip_prefix('@'));
+        let names: Vec<_> = names.filter(|name| name.starts_with(prefix)).map(str::to_owned).collect();
+        names.into_iter().filter_map(|name| Self::connect(&name))
+    }
+
+    /// Finds a node's console, even if the directory in which it was started has failed or has been replaced.
+    fn of_node(node: &DataDir) -> Option<Self> {
+        let name = node_discovery_name(node);
+        let has_other_name = name.is_err() || !first_dir::former_dirs(&node.path).is_empty();
+        let is_its = |running: &Self| {
+            let is_its = |dir: String| {
+                daemon::is_data_dir(running.pid.as_raw_pid(), dir.as_ref(), node, PidSource::Scanned)
+            };
+            running.option("--state").is_some_and(is_its)
+        };
+        Self::find(name).or_else(|| has_other_name.then(|| Self::all(NAME_PREFIX).find(is_its)).flatten())
     }
 
     /// Connects to a web console through the abstract Unix socket with the given name.
@@ -130,7 +150,7 @@ fn first_word(stream: UnixStream, limit: Duration) -> Option<String> {
 
 /// Returns the web address of a node's console, if one is running.
 pub(crate) fn address_for_node(node: &DataDir) -> Option<String> {
-    RunningConsole::find(node_discovery_name(node))?.address()
+    RunningConsole::of_node(node)?.address()
 }
 
 /// Returns the web address of a console that serves `mount`, if one is running.
@@ -187,7 +207,7 @@ fn ensure_running(node: &DataDir, web: Option<&str>) -> Outcome<Option<String>> 
     // The lock keeps two concurrent commands from each starting a console.
     let _lock = node.lock()?;
     let Some(mount) = mount_of(node)? else { return Ok(None) };
-    if let Some(running) = RunningConsole::find(node_discovery_name(node)) {
+    if let Some(running) = RunningConsole::of_node(node) {
         let same_mount = running.option("--mount").is_none_or(|has| Path::new(&has) == mount);
         if same_mount && web.is_none_or(|web| running.option("--web").as_deref() == Some(web)) {
             return Ok(None);
@@ -242,7 +262,7 @@ fn spawn(node: &DataDir, mount: &Path, web: Option<&str>) -> Outcome<String> {
 
 /// Stops a node's console, if one is running.
 pub(crate) fn stop(node: &DataDir) {
-    if let Some(Err(error)) = RunningConsole::find(node_discovery_name(node)).map(RunningConsole::kill) {
+    if let Some(Err(error)) = RunningConsole::of_node(node).map(RunningConsole::kill) {
         print_error(format_args!("cannot stop the console: {error}"));
     }
 }
@@ -251,7 +271,7 @@ pub(crate) fn stop(node: &DataDir) {
 /// hold the node's lock.
 pub(crate) fn upgrade(node: &DataDir) {
     let renewed = || {
-        let Some(running) = RunningConsole::find(node_discovery_name(node)) else { return Ok(()) };
+        let Some(running) = RunningConsole::of_node(node) else { return Ok(()) };
         let Some(mount) = mount_of(node)?.filter(|_| program().is_ok_and(|program| program.exists())) else {
             return Ok(());
         };

@@ -12,8 +12,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use kos_rpc::Disks;
 use kos_rpc::disks::{LIST, LOCK, PRIMARY_LINK};
+use kos_rpc::{Disks, first_dir};
 use kos_types::{ignore_not_found, make_dir};
 
 pub(crate) use kos_rpc::cluster_files::MARKER;
@@ -37,7 +37,7 @@ const LOG_TAIL_LINES: usize = 15;
 pub(crate) struct DataDir {
     /// The path as the user wrote it, which is passed to the daemon.
     pub(crate) given: PathBuf,
-    /// The absolute path, with symbolic links resolved if the directory exists.
+    /// The absolute path, with symbolic links resolved as far as the path exists.
     pub(crate) path: PathBuf,
 }
 
@@ -50,8 +50,7 @@ pub(crate) enum DataDirCondition {
 
 impl DataDir {
     pub(crate) fn resolve(given: &Path) -> io::Result<Self> {
-        let path = std::path::absolute(given)?;
-        let path = path.canonicalize().unwrap_or(path);
+        let path = first_dir::canonical(&std::path::absolute(given)?);
         Ok(Self { given: given.to_path_buf(), path })
     }
 
@@ -73,10 +72,24 @@ impl DataDir {
     pub(crate) fn primary(args: &DataDirArgs) -> Outcome<Self> {
         let states = Self::all(args)?;
         let Some(state) = states.into_iter().next() else { return Err(Failure::new("no --state given")) };
+        let state = state.current()?;
         match state.belongs_to()? {
             Some(primary) => Self::resolve(&primary).map_err(|error| Failure::io("find", &primary, &error)),
             None => Ok(state),
         }
+    }
+
+    /// Returns the directory that has replaced this one as the first data directory, or otherwise this one.
+    pub(crate) fn current(&self) -> Outcome<Self> {
+        self.or_other(&first_dir::current(&self.path))
+    }
+
+    /// Returns the directory at `path`. If that is this directory, it keeps the path that the user wrote.
+    pub(crate) fn or_other(&self, path: &Path) -> Outcome<Self> {
+        if path == self.path {
+            return Ok(self.clone());
+        }
+        Self::resolve(path).map_err(|error| Failure::io("find", path, &error))
     }
 
     fn file(&self, name: &str) -> PathBuf {

@@ -9,11 +9,11 @@ use crate::node::data_dir::{DataDir, DataDirCondition};
 use crate::node::member::local_metadata;
 use crate::node::member::membership::LocalMembership;
 use crate::node::mount_point::refuse_overlaps;
-use crate::node::{encryption, fstab, replace_disk, smartd, status_file};
+use crate::node::{encryption, fstab, nodes, replace_disk, smartd, status_file};
 use crate::process::daemon::DaemonProcess;
 use crate::process::mounts;
-use kos_rpc::Disks;
 use kos_rpc::disks::Disk;
+use kos_rpc::{Disks, first_dir};
 use kos_types::limits::SHARD_DIRS_MAX;
 use rustix::fs::statvfs;
 use serde_json::{Value, json};
@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 
 /// The time allowed for the daemon to apply a new disk list. A slow disk may take 30 s to respond.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(40);
+const LEAVE_FIRST: &str = "the node leaves it after `kos down` and `kos up`";
 const POLL: Duration = Duration::from_millis(100);
 
 /// Returns the list of the node's disks, and checks that the command line agrees with it.
@@ -31,7 +32,7 @@ const POLL: Duration = Duration::from_millis(100);
 /// - `known`: the disk list that is stored in the first of those directories, if any.
 pub(crate) fn resolve_list(given: &[DataDir], known: Option<Disks>) -> Outcome<Disks> {
     let first = &given[0];
-    let Some(disks) = known.map_or_else(|| recover_list(given), |known| Ok(Some(known)))? else {
+    let Some(disks) = known else {
         return Ok(Disks::initial(&given.iter().map(|state| state.path.clone()).collect::<Vec<_>>()));
     };
     let (dirs, dir) = (disks.dirs(), first.path.display());
@@ -53,21 +54,6 @@ pub(crate) fn resolve_list(given: &[DataDir], known: Option<Disks>) -> Outcome<D
         }
         None => Ok(disks),
     }
-}
-
-/// Recovers the node's disk list after its primary data directory has been lost. The other data directories
-/// hold copies of the list, and the newest copy is returned.
-fn recover_list(given: &[DataDir]) -> Outcome<Option<Disks>> {
-    let mut newest: Option<Disks> = None;
-    for other in given.iter().skip(1).filter(|other| !other.has_node()) {
-        if let Some((first, Some(disks))) = other.primary_and_disks()?
-            && first == given[0].path
-            && newest.as_ref().is_none_or(|newest| newest.version() < disks.version())
-        {
-            newest = Some(disks);
-        }
-    }
-    Ok(newest)
 }
 
 /// Returns the data directories to start the node with. If a directory is also on the command line (`given`),
@@ -98,7 +84,12 @@ pub(crate) fn write_list_to_all(disks: &Disks, states: &[DataDir], given: &[Data
         _ => disks.clone().with_primary(&states[0].path),
     };
     for DataDir { path, .. } in &states[1..] {
-        disks.write_secondary(path).map_err(|error| Failure::io("write to", path, &error))?;
+        match disks.write_secondary(path) {
+            Err(error) if first_dir::has_failed(path) => {
+                print_error(format_args!("{}: {error}; the node starts without that disk", path.display()));
+            }
+            written => written.map_err(|error| Failure::io("write to", path, &error))?,
+        }
     }
     write(&disks, &states[0])
 }
@@ -248,12 +239,6 @@ fn warn_if_same_disk(states: &[DataDir], dir: &Path) {
 
 fn drain(node: &DataDir, mut disks: Disks, dir: &Path) -> Outcome {
     let path = dir.display();
-    if dir == node.path {
-        return Err(Failure::new(format!(
-            "cannot drain {path}: the first data directory holds the node's identity, log and socket; to \
-             stop using it, copy the files to another node"
-        )));
-    }
     match disks.find(dir) {
         None => {
             return Err(Failure::new(format!(
@@ -266,6 +251,7 @@ fn drain(node: &DataDir, mut disks: Disks, dir: &Path) -> Outcome {
         }
         Some(disk) if disk.is_draining => {}
         Some(_) => {
+            check_drainable(node, &disks, dir)?;
             check_drain_space(node, &disks, dir)?;
             disks.start_drain(dir);
             write(&disks, node)?;
@@ -275,7 +261,22 @@ fn drain(node: &DataDir, mut disks: Disks, dir: &Path) -> Outcome {
     print_line(format_args!(
         "moving the data in {path} to the other disks; `kos disk` shows when the disk can be removed"
     ));
+    if dir == node.path {
+        print_line(format_args!("{path} is the first data directory; {LEAVE_FIRST}"));
+    }
     Ok(Exit::Done)
+}
+
+/// Checks that the node can do without `dir`.
+fn check_drainable(node: &DataDir, disks: &Disks, dir: &Path) -> Outcome<()> {
+    let why = if !disks.all().iter().any(|disk| disk.is_active() && disk.dir != dir) {
+        "the node has no other disk; add one first: kos disk add DIR"
+    } else if dir == node.path && !nodes::local_dirs(node)?.is_empty() {
+        "it contains the additional nodes of `kos up --nodes`"
+    } else {
+        return Ok(());
+    };
+    Err(Failure::new(format!("cannot drain {}: {why}", dir.display())))
 }
 
 /// Checks that the data in `dir` has somewhere to go before the directory is drained. Fails if this is the
@@ -358,9 +359,10 @@ fn list(node: &DataDir, disks: &Disks, is_running: bool, as_json: bool) {
     // Keep showing a drained directory until the directory itself is deleted.
     let visible = disks.all().iter().filter(|disk| !disk.is_removed() || disk.dir.exists());
     let one = |disk: &Disk| {
-        // The daemon may know the primary data directory by a different path. If the path does not match, use
-        // the first entry of the daemon's report, which is always the primary directory.
-        let own = || reported.first().filter(|_| disk.dir == node.path).cloned();
+        // The daemon may know the primary data directory by a different path.
+        let is_unlisted =
+            |one: &&Value| one["dir"].as_str().is_some_and(|dir| disks.find(dir.as_ref()).is_none());
+        let own = || reported.iter().find(is_unlisted).filter(|_| disk.dir == node.path).cloned();
         let mut body = find(&reported, &disk.dir).or_else(own).unwrap_or_else(|| {
             let state = match (disk.is_removed(), is_running) {
                 (true, _) => "gone",
@@ -369,6 +371,9 @@ fn list(node: &DataDir, disks: &Disks, is_running: bool, as_json: bool) {
             };
             json!({ "dir": disk.dir.to_string_lossy(), "state": state, "bytes_shards": null })
         });
+        if disk.is_draining && disk.dir == node.path && body["why"].is_null() {
+            body["why"] = LEAVE_FIRST.into();
+        }
         let space = space(&disk.dir);
         body["dir"] = disk.dir.to_string_lossy().into();
         body["device"] = device(&table, &disk.dir).into();

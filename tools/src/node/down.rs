@@ -4,6 +4,7 @@
 //! first warns if stopping the machine endangers the cluster (see the `risks` module).
 
 mod risks;
+mod without_disk;
 
 use crate::cli::{self, Exit, Failure, Outcome, print_line};
 use crate::node::console;
@@ -23,6 +24,7 @@ use crate::node::status;
 use crate::process::daemon::{self, DaemonProcess};
 use crate::process::mounts;
 use kos_fuse::probe::{self, ProbeOutcome};
+use kos_rpc::first_dir;
 use rustix::io::Errno;
 use std::io;
 use std::path::Path;
@@ -34,12 +36,25 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(12);
 
 pub(crate) fn run(args: &cli::Down) -> Outcome {
     let place = args.at.place()?;
+    stop(args, &place).or_else(|failure| {
+        let Some(named) = DataDir::all(&place)?.into_iter().next() else { return Err(failure) };
+        let node = named.current()?;
+        let is_lost =
+            !args.wipe && (first_dir::has_failed(&node.path) || node.path.try_exists().is_ok_and(|is| !is));
+        if is_lost { without_disk::run(&node)?.ok_or(failure) } else { Err(failure) }
+    })
+}
+
+fn stop(args: &cli::Down, place: &cli::DataDirArgs) -> Outcome {
     if args.wipe {
-        encryption::unlock_node(&place)?;
+        encryption::unlock_node(place)?;
     }
-    let node = DataDir::primary(&place)?;
+    let node = DataDir::primary(place)?;
     if node.condition()? != DataDirCondition::Initialized {
         return not_a_data_dir(&node, args.wipe);
+    }
+    if args.wipe {
+        refuse_drained(&node, place)?;
     }
     if args.wipe && !cli::confirms(&format!("delete all data in {}?", node.path.display())) {
         return Err(Failure::new("nothing was done"));
@@ -77,8 +92,9 @@ pub(crate) fn run(args: &cli::Down) -> Outcome {
     }
     mount_point::restore(&node).map_err(|error| Failure::io("clean up in", &node.path, &error))?;
     if args.wipe {
-        wipe_all(&node, &DataDir::all(&place)?)?;
-        known_dirs::forget(&node)?;
+        let given = DataDir::all(place)?;
+        wipe_all(&node, &given)?;
+        given.iter().take(1).chain([&node]).try_for_each(known_dirs::forget)?;
     }
     encryption::lock_node(&node, lock)?;
     if !(args.wipe || is_flushed && stopped.is_flushed) {
@@ -90,6 +106,19 @@ pub(crate) fn run(args: &cli::Down) -> Outcome {
     Err(Failure::not_running(format!(
         "not running: no daemon uses {}; to start one, run: kos up",
         node.path.display()
+    )))
+}
+
+/// Refuses to wipe a node through the path of a drained first directory. The user may mean only that directory.
+fn refuse_drained(node: &DataDir, place: &cli::DataDirArgs) -> Outcome<()> {
+    let named = DataDir::all(place)?.swap_remove(0).path;
+    if !first_dir::former_dirs(&node.path).contains(&named) || node.disk_paths()?.contains(&named) {
+        return Ok(());
+    }
+    Err(Failure::new(format!(
+        "{} was drained, and nothing was wiped; to delete the whole filesystem, give --state {}",
+        named.display(),
+        cli::shell_quote(node.path.as_os_str())
     )))
 }
 
@@ -193,6 +222,7 @@ fn wipe_all(node: &DataDir, given: &[DataDir]) -> Outcome<()> {
         refuse_mounts_inside(&data_dir)?;
         ours.push(data_dir);
     }
+    first_dir::forget_redirects(&node.path).map_err(failed)?;
     // Wipe the primary data directory last. It contains the list of the other directories, which is needed to
     // repeat an interrupted wipe.
     ours.sort_by_key(|data_dir| data_dir.path == node.path);

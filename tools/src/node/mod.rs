@@ -29,6 +29,7 @@ pub(crate) mod network;
 pub(crate) mod nodes;
 mod old_release;
 pub(crate) mod rack;
+mod relocation;
 mod replace_disk;
 pub(crate) mod rescue;
 pub(crate) mod serve;

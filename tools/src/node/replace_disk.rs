@@ -3,14 +3,14 @@
 
 use std::fs::File;
 
-use kos_rpc::Disks;
+use kos_rpc::{Disks, first_dir};
 use kos_types::make_dir;
 
 use crate::cli::{Exit, Failure, Outcome, print_line, shell_quote};
 use crate::node::data_dir::{DataDir, DataDirCondition};
 use crate::node::member::membership::LocalMembership;
 use crate::node::standalone::replace::{SkipUnresponsive, replace};
-use crate::node::{encryption, fstab, nodes};
+use crate::node::{console, encryption, fstab, nodes};
 use crate::process::daemon::DaemonProcess;
 
 pub(super) fn run(node: &DataDir, disks: &Disks, mut dir: DataDir) -> Outcome {
@@ -48,6 +48,10 @@ pub(super) fn run(node: &DataDir, disks: &Disks, mut dir: DataDir) -> Outcome {
         None if DaemonProcess::find(node)?.is_none() => false,
         None => replace(node, SkipUnresponsive::Listed(&[])).map(|_| true)?,
     };
+    if first_dir::former_dirs(&node.path).contains(&dir.path) {
+        // The console still has its logs on the failed disk.
+        console::upgrade(node);
+    }
     let when = if is_running { "now, and `kos status` shows the progress" } else { "after `kos up`" };
     print_line(format_args!("replaced {shown}; kosfs fills it {when}"));
     Ok(Exit::Done)

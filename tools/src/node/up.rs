@@ -20,11 +20,13 @@ use crate::node::mount_point;
 use crate::node::network;
 use crate::node::nodes;
 use crate::node::rack;
+use crate::node::relocation;
 use crate::node::standalone::start::already_running;
 use crate::node::{backup, known_dirs};
 use crate::process::daemon::DaemonProcess;
 use crate::process::mounts;
 use crate::process::notify::{self};
+use kos_rpc::first_dir;
 use kos_types::state_files::{METADATA_DIR, NEW_CLUSTER};
 use std::fs::File;
 use std::io;
@@ -57,7 +59,7 @@ pub(crate) fn run(args: &cli::Up) -> Outcome {
 fn up(args: &cli::Up) -> Outcome {
     check_fuse_access()?;
     encryption::unlock_node(&args.place)?;
-    let mut data_dirs = DataDir::all(&args.place)?;
+    let mut data_dirs = relocation::settle(DataDir::all(&args.place)?)?;
     rejoin::resume(&data_dirs[0])?;
     if let Some(joined) = LocalMembership::load(&data_dirs[0])? {
         if args.from_backup && !joined.is_local_cluster(&data_dirs[0])? {
@@ -214,8 +216,15 @@ fn init_and_lock(data_dirs: &mut Vec<DataDir>, mount: &Path) -> Outcome<File> {
             encryption::prepare(&dir.path)?;
             dir.create()?;
         }
+        // A node that has run can start without a failed disk.
+        let condition = |(nth, dir): (usize, &DataDir)| match dir.condition() {
+            Err(_) if nth > 0 && known.is_some() && first_dir::has_failed(&dir.path) => {
+                Ok(DataDirCondition::Missing)
+            }
+            condition => condition,
+        };
         let conditions: Vec<DataDirCondition> =
-            data_dirs.iter().map(DataDir::condition).collect::<Outcome<_>>()?;
+            data_dirs.iter().enumerate().map(condition).collect::<Outcome<_>>()?;
         if conditions[0] != DataDirCondition::Initialized {
             mount_dir?;
         }

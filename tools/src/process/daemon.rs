@@ -3,6 +3,7 @@
 
 use crate::cli::{Failure, Outcome};
 use crate::node::data_dir::DataDir;
+use kos_rpc::first_dir;
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::Deserialize;
@@ -163,6 +164,24 @@ pub(crate) fn serving(data_dir: &DataDir) -> io::Result<Vec<(i32, &'static str)>
     Ok(scan_processes(data_dir)?.into_iter().filter_map(describe).collect())
 }
 
+/// Returns the PIDs of all `fabricd` processes of the data directory.
+pub(crate) fn all(data_dir: &DataDir) -> io::Result<Vec<i32>> {
+    Ok(scan_processes(data_dir)?.into_iter().map(|(pid, _)| pid).collect())
+}
+
+/// Whether a standalone daemon uses the data directory.
+pub(crate) fn is_standalone(data_dir: &DataDir) -> io::Result<bool> {
+    Ok(scan_processes(data_dir)?.iter().any(|(_, role)| *role == ProcessRole::DaemonProcess))
+}
+
+/// Whether a standalone daemon or a storage node uses the data directory, or is about to be restarted there.
+pub(crate) fn has_daemon(data_dir: &DataDir) -> io::Result<bool> {
+    use ProcessRole::{DaemonProcess, Store, StoreSupervisor};
+    Ok(scan_processes(data_dir)?
+        .iter()
+        .any(|(_, role)| matches!(role, DaemonProcess | Store | StoreSupervisor)))
+}
+
 /// Returns the PIDs of the data directory's agents.
 pub(crate) fn agents(data_dir: &DataDir) -> io::Result<Vec<i32>> {
     let all = scan_processes(data_dir)?.into_iter();
@@ -304,16 +323,32 @@ fn parse_cmdline(cmdline: &[u8]) -> Option<(ProcessRole, Vec<&Path>)> {
 /// resolved as that process would see it, using its root or working directory. The two directories are then
 /// compared by inode.
 pub(crate) fn is_data_dir(pid: i32, given: &Path, data_dir: &DataDir, source: PidSource) -> bool {
-    let from = if given.is_absolute() { "root" } else { "cwd" };
-    let seen =
-        Path::new("/proc").join(pid.to_string()).join(from).join(given.strip_prefix("/").unwrap_or(given));
-    match (std::fs::metadata(seen), std::fs::metadata(&data_dir.path)) {
-        (Ok(theirs), Ok(ours)) if (theirs.dev(), theirs.ino()) == (ours.dev(), ours.ino()) => true,
+    let seen = |path: &Path| {
+        let from = if path.is_absolute() { "root" } else { "cwd" };
+        let base = Path::new("/proc").join(pid.to_string()).join(from);
+        std::fs::metadata(base.join(path.strip_prefix("/").unwrap_or(path)))
+            .map(|found| (found.dev(), found.ino()))
+    };
+    let ours = std::fs::metadata(&data_dir.path).map(|found| (found.dev(), found.ino()));
+    match (seen(given), ours) {
+        (Ok(theirs), Ok(ours)) if theirs == ours => true,
+        // The process was started in a directory that this one has replaced.
+        (_, Ok(ours)) if is_former_dir(given, data_dir) => {
+            seen(&data_dir.path).is_ok_and(|theirs| theirs == ours)
+        }
+        // The directory's disk has failed or was unmounted.
+        (Err(_), Err(_)) if given == data_dir.path => seen("/".as_ref())
+            .is_ok_and(|root| std::fs::metadata("/").is_ok_and(|own| root == (own.dev(), own.ino()))),
         // Comparing the directories by inode found no match, but this may still be the right process. It may
         // have changed its working directory, or its `/proc` entry may be inaccessible. If the PID came from
         // `run.json`, fall back to comparing the paths as text.
         _ => source == PidSource::Recorded && may_refer_to(given, &data_dir.path),
     }
+}
+
+fn is_former_dir(given: &Path, data_dir: &DataDir) -> bool {
+    let is_given = |former: &PathBuf| may_refer_to(given, former) || first_dir::canonical(given) == *former;
+    first_dir::former_dirs(&data_dir.path).iter().any(is_given)
 }
 
 fn may_refer_to(given: &Path, data_dir: &Path) -> bool {

@@ -15,7 +15,7 @@ pub(crate) fn run(args: &cli::Units) -> Outcome {
     let mut data_dirs = args.place.states.clone();
     // Include the disks that were added with `kos disk add`. They are listed in the first data directory. If
     // that directory is not mounted yet, only the disks from the configuration file are used.
-    let known = data_dirs.first().and_then(|first| Disks::read(first).ok()?);
+    let known = data_dirs.first().and_then(|first| Disks::read(&kos_rpc::first_dir::current(first)).ok()?);
     let known = known.iter().flat_map(Disks::dirs).filter(|dir| !args.place.states.contains(dir));
     data_dirs.extend(known);
     let text = drop_in(&data_dirs, args.mount.as_deref());

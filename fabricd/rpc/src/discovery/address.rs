@@ -10,6 +10,7 @@ use kos_types::{Error, Kind, Result};
 
 use crate::auth::identity::Identity;
 use crate::discovery::leader_locator::{LeaderLocator, PROTOCOL};
+use crate::first_dir;
 use crate::limits::FRAME_DEADLINE;
 use crate::statedir::joined::JoinSettings;
 use crate::transport::connect_error::ConnectError;
@@ -60,7 +61,8 @@ impl Address {
     /// # Errors
     /// `Invalid` if the node belongs to a cluster but has no valid certificate.
     pub fn local_node(socket: PathBuf) -> Result<Self> {
-        Ok(cluster_of(&socket)?.map_or_else(|| Self::LocalNode(socket, Arc::default()), Self::Cluster))
+        Ok(cluster_of(&first_dir::current_file(&socket))?
+            .map_or_else(|| Self::LocalNode(socket, Arc::default()), Self::Cluster))
     }
 
     /// Whether a connection to the leader can be established. No request is sent.
@@ -83,6 +85,7 @@ impl Address {
         match self {
             Self::Socket(path) => connect_local(path),
             Self::LocalNode(path, cluster) => {
+                let path = &first_dir::current_file(path);
                 if cluster.get().is_none()
                     && let Some(found) =
                         cluster_of(path).map_err(|e| ConnectError::Temporary(e.to_string()))?

@@ -22,8 +22,9 @@ use crate::statedir::hint_files::{LEADER_FILE, save_node_addrs, saved_leader_add
 /// # Errors
 /// If the address cannot be written.
 pub fn save_leader_addr(state: &Path, leader: SocketAddr) -> io::Result<()> {
-    if saved_leader_addr(state) != Some(leader) {
-        write(state, LEADER_FILE, format!("{leader}\n"))?;
+    let first = &crate::first_dir::current(state);
+    if saved_leader_addr(first) != Some(leader) {
+        write(first, LEADER_FILE, format!("{leader}\n"))?;
     }
     // Refresh the list of machines that may connect, even if the address is unchanged. The leader signals a
     // change to that list by announcing its address again.

@@ -227,7 +227,7 @@ pub fn unpack(bytes: &[u8], state: &Path) -> io::Result<()> {
     })
 }
 
-fn write_below(state: &Path, name: &str, contents: impl AsRef<[u8]>) -> io::Result<()> {
+pub(super) fn write_below(state: &Path, name: &str, contents: impl AsRef<[u8]>) -> io::Result<()> {
     let path = Path::new(name);
     let is_below = path.components().all(|part| matches!(part, Component::Normal(_)));
     match (path.parent(), path.file_name().and_then(|name| name.to_str())) {

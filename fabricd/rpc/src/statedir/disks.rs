@@ -2,7 +2,7 @@
 //! them.
 //!
 //! The first data directory, called the primary, stores the authoritative list. Every other data directory
-//! stores the primary's path and a duplicate of the list, in case the primary is lost.
+//! stores the primary's path and a duplicate of the list. The module `first_dir` lets one of them replace the primary.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -12,9 +12,10 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
 
 use kos_types::limits::SHARD_DIRS_MAX;
-use kos_types::{atomic_file, ignore_not_found};
+use kos_types::{atomic_file, disk_probe, ignore_not_found};
 
 use crate::statedir::cluster_files::MARKER;
+use crate::statedir::first_dir::{OLD_REPLICA, identity};
 
 /// The lock file in the primary data directory. It is held while starting or stopping the node, or changing
 /// the disk list.
@@ -145,8 +146,7 @@ impl Disks {
 
     /// Returns the canonical path of the primary data directory, which is the form that stored lists use.
     fn primary(&self) -> PathBuf {
-        let primary = self.all.first().map(|disk| disk.dir.clone()).unwrap_or_default();
-        primary.canonicalize().unwrap_or(primary)
+        self.first().canonicalize().unwrap_or_else(|_| self.first().to_owned())
     }
 
     fn text(&self) -> Vec<u8> {
@@ -204,15 +204,28 @@ impl Disks {
         &self.all
     }
 
-    /// Returns the paths of the active disks, followed by those of the draining disks.
+    /// Returns the path of the primary data directory, as the list stores it.
+    #[must_use]
+    pub fn first(&self) -> &Path {
+        self.all.first().map_or_else(|| Path::new(""), |disk| &disk.dir)
+    }
+
+    /// Returns the list in which `dir` is the primary data directory, with a version that is higher by `step`.
+    pub(super) fn with_first(&self, dir: &Path, step: u64) -> Self {
+        let mut all = self.all.clone();
+        all.sort_by_key(|disk| disk.dir != dir);
+        Self { version: self.version + step, all }
+    }
+
+    /// Returns the path of the primary, followed by those of the other active disks and of the draining disks.
     #[must_use]
     pub fn dirs(&self) -> Vec<PathBuf> {
-        let used = self.all.iter().filter(|disk| disk.is_active());
-        used.chain(self.all.iter().filter(|disk| disk.is_draining)).map(|disk| disk.dir.clone()).collect()
+        let (active, draining): (Vec<_>, Vec<_>) = self.secondaries().partition(|disk| disk.is_active());
+        self.all.first().into_iter().chain(active).chain(draining).map(|disk| disk.dir.clone()).collect()
     }
 
     /// Returns all disks except the primary and removed disks.
-    pub fn secondaries(&self) -> impl Iterator<Item = &Disk> {
+    pub fn secondaries(&self) -> impl Iterator<Item = &Disk> + Clone {
         self.all.iter().skip(1).filter(|disk| !disk.is_removed())
     }
 
@@ -290,9 +303,10 @@ pub fn clear(dir: &Path, primary: &Path) -> io::Result<()> {
     if Disks::read_secondary(dir)?.and_then(is_owned) != Some(true) {
         return Ok(());
     }
-    ["shards", "meta", "meta.damaged"]
-        .iter()
-        .try_for_each(|name| ignore_not_found(fs::remove_dir_all(dir.join(name))))?;
+    let names = ["shards", "meta", "meta.damaged", identity::FILE, disk_probe::FILE];
+    // These are left if the directory was once the primary.
+    let former = [OLD_REPLICA, LOCK, "ram", "log", "backups", "index.damaged"];
+    names.iter().chain(&former).try_for_each(|name| identity::remove_entry(&dir.join(name)))?;
     [PRIMARY_LINK, MARKER].iter().try_for_each(|name| ignore_not_found(fs::remove_file(dir.join(name))))?;
     fs::File::open(dir)?.sync_all()
 }

@@ -19,13 +19,14 @@ pub fn saved_leader_addr(state: &Path) -> Option<SocketAddr> {
 
 /// The file that stores the cluster's node addresses, one per line. A mount-only machine asks these nodes
 /// where the leader is. It needs this file because it has no `nodes.toml`.
-const NODES_FILE: &str = "nodes-at";
+pub(super) const NODES_FILE: &str = "nodes-at";
 
 /// Saves the addresses of the cluster's nodes, if they have changed.
 ///
 /// # Errors
 /// If the file cannot be written.
 pub(crate) fn save_node_addrs(state: &Path, nodes: &[(NodeId, SocketAddr)]) -> io::Result<()> {
+    let state = &super::first_dir::current(state);
     if saved_node_addrs(state) == nodes {
         return Ok(());
     }

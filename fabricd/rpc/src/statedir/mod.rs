@@ -13,6 +13,7 @@ pub(crate) mod agent_command;
 pub mod backups;
 pub mod cluster_files;
 pub mod disks;
+pub mod first_dir;
 pub(crate) mod hint_files;
 pub(crate) mod joined;
 pub mod local_nodes;

@@ -10,8 +10,7 @@ use std::time::Instant;
 
 use kos_replication::{ReplicaDb, SyncMarker};
 use kos_store::disk_queue::DISK_WRITE_TIMEOUT;
-use kos_store::probe;
-use kos_types::{Error, Kind, Result, ignore_not_found, lock, scaled_timeout};
+use kos_types::{Error, Kind, Result, disk_probe, ignore_not_found, lock, scaled_timeout};
 use rocksdb::{DB, ErrorKind};
 
 use super::{MetadataStore, MetadataStoreInner, io};
@@ -112,7 +111,7 @@ impl Primary {
     pub(super) fn examine(&self, error: Error) -> Error {
         if matches!(self.handle, DbHandle::Replicated(_))
             && error.kind() == Kind::Io
-            && self.dir.parent().is_some_and(|replica_dir| probe::check(replica_dir).is_err())
+            && self.dir.parent().is_some_and(|replica_dir| disk_probe::check(replica_dir).is_err())
         {
             self.has_failed_disk.store(true, Ordering::SeqCst);
         }

@@ -14,7 +14,7 @@ impl Machine {
     }
 
     /// Returns the entry for `dir` from `kos disk --json`, or null if there is none.
-    fn disk_status(&self, dir: &str) -> Value {
+    pub(super) fn disk_status(&self, dir: &str) -> Value {
         let output: Value = serde_json::from_str(&self.kos(&["disk", "--json"])).expect("json");
         let found = output["disks"].as_array().and_then(|all| all.iter().find(|disk| disk["dir"] == dir));
         found.cloned().unwrap_or_default()

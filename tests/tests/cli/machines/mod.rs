@@ -15,6 +15,7 @@ mod crashes;
 mod disks;
 mod doctor;
 mod exclusion;
+mod failed_disks;
 mod failover;
 mod first_join;
 mod full_disks;
@@ -263,8 +264,10 @@ impl Machine {
 impl Drop for Machine {
     fn drop(&mut self) {
         if thread::panicking() {
-            for log in ["log/fabricd.log", "log/mount.log", "first/log/fabricd.log"] {
-                let text = fs::read(self.root().join("var/lib/kosfs").join(log)).unwrap_or_default();
+            let own = ["log/fabricd.log", "log/mount.log", "first/log/fabricd.log"]
+                .map(|log| format!("var/lib/kosfs/{log}"));
+            for log in own.into_iter().chain(["two/kosfs/log/fabricd.log".to_owned()]) {
+                let text = fs::read(self.root().join(&log)).unwrap_or_default();
                 eprintln!(
                     "{log} of machine {}:\n{}",
                     self.namespace_holder.id(),

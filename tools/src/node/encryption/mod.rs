@@ -12,6 +12,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use kos_rpc::first_dir;
 use kos_types::make_dir;
 
 use self::directory::{EncryptedDir, find_locked};
@@ -82,15 +83,28 @@ impl Unlocker {
 /// Unlocks all data directories of a node.
 pub(crate) fn unlock_node(place: &DataDirArgs) -> Outcome<()> {
     let (given, mut unlocker) = (DataDir::all(place)?, Unlocker::default());
-    for dir in &given {
-        unlocker.unlock(find_locked(&dir.path)?)?;
+    let redirected =
+        given.first().and_then(|named| first_dir::redirect(&named.path)).map(|redirect| redirect.to);
+    for path in given.iter().map(|dir| &dir.path).chain(&redirected) {
+        match find_locked(path) {
+            Err(_) if first_dir::has_failed(path) => {}
+            dir => unlocker.unlock(dir?)?,
+        }
     }
     if is_off() {
         return Ok(());
     }
-    let node = DataDir::primary(place)?;
-    unlocker.unlock(find_locked(&node.path)?)?;
-    for path in additional_disks(&node)? {
+    // If the first data directory is lost, the directories on the command line lead to the others.
+    let node = DataDir::primary(place).ok().filter(|node| !first_dir::has_failed(&node.path));
+    if let Some(node) = &node {
+        unlocker.unlock(find_locked(&node.path)?)?;
+    }
+    let mut others = node.as_ref().map(additional_disks).transpose()?.unwrap_or_default();
+    if others.is_empty() {
+        let listed = given.iter().filter_map(|dir| dir.primary_and_disks().ok()??.1);
+        others.extend(listed.flat_map(|disks| disks.dirs()));
+    }
+    for path in others {
         match find_locked(&path) {
             Ok(dir) => unlocker.unlock(dir)?,
             // A node can start without a failed disk.

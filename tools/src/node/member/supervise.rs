@@ -59,6 +59,7 @@ impl LocalMembership {
     pub(crate) fn supervise(&self, data_dir: &DataDir) -> Outcome {
         notify_systemd("READY=1");
         while self.is_mounted()? {
+            let data_dir = &data_dir.current()?;
             if let Err(failure) = self.repair(data_dir) {
                 if !self.is_mounted()? {
                     // `kos down` locks an encrypted directory, which makes a concurrent check fail.

@@ -8,10 +8,11 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use kos_types::limits::BLOCK_BYTES;
-use kos_types::{Error, Kind, Result, ignore_not_found};
 use rustix::fs::{Advice, fadvise};
 use rustix::io::Errno;
+
+use crate::limits::BLOCK_BYTES;
+use crate::{Error, Kind, Result, ignore_not_found};
 
 /// The file that a probe writes. It stays, so that later probes need no free space.
 pub const FILE: &str = "probe";
@@ -42,7 +43,8 @@ fn write_and_read(path: &Path) -> io::Result<()> {
 
 /// Whether an error can come only from the disk or its filesystem. A lack of space, memory, descriptors or
 /// permissions says nothing about the disk.
-fn blames_disk(error: &io::Error) -> bool {
+#[must_use]
+pub fn blames_disk(error: &io::Error) -> bool {
     const UNRELATED: [Errno; 9] = [
         Errno::NOSPC,
         Errno::DQUOT,

@@ -1,0 +1,241 @@
+//! Makes another data directory the first one. Every step can be repeated after a crash.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use kos_types::state_files::{LEARNER_MARKER, METADATA_DIR, RAFT_STATE_FILE};
+use kos_types::{disk_probe, ignore_not_found};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::mount::{UnmountFlags, mount_bind, unmount};
+
+use super::identity::{self, remove_entry};
+use super::survey::{Survey, on_each};
+use super::{is_lost, redirects};
+use crate::statedir::cluster_files::{JOINED, MARKER, REPLICA_DIR};
+use crate::statedir::disks::{Disks, LIST, LOCK, PRIMARY_LINK};
+use crate::statedir::local_nodes;
+
+/// The metadata replica that was found in a former first data directory when its disk returned.
+pub const OLD_REPLICA: &str = "first.old";
+/// The mount point of the memory tier.
+const RAM: &str = "ram";
+/// The files that describe a running daemon.
+const RUNTIME_FILES: [&str; 3] = ["run.json", "status.json", "kos.sock"];
+/// The amount by which a move raises the list's version. The lost directory may hold changes of the list that no
+/// other directory has received.
+const VERSION_STEP: u64 = 1000;
+/// How long a directory may take to answer a probe, or to store its copy of the list.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// If the first data directory is lost, moves to the working directory with the newest copy of the identity.
+pub(super) fn replace_lost(survey: &mut Survey) -> io::Result<()> {
+    let lost = survey.list.first().to_owned();
+    if survey.list.secondaries().next().is_none() || !is_lost(&lost) {
+        return Ok(());
+    }
+    let others =
+        survey.list.secondaries().map(|disk| disk.dir.clone()).filter(|dir| survey.found.contains_key(dir));
+    // A standalone node of release 0.3.0 has no copy of its identity, but can continue from a metadata mirror.
+    let usable = on_each(others, WRITE_TIMEOUT, |dir| {
+        let copied = dir.join(identity::FILE).metadata().and_then(|file| file.modified()).ok();
+        ((copied.is_some() || dir.join(METADATA_DIR).exists()) && disk_probe::check(dir).is_ok())
+            .then_some(copied)
+    })?;
+    let is_active = |dir: &Path| survey.list.find(dir).is_some_and(|disk| disk.is_active());
+    let best = usable.iter().rev().max_by_key(|(dir, copied)| (copied.is_some(), is_active(dir), **copied));
+    let Some((to, _)) = best else { return Ok(()) };
+
+    let guard = File::open(to)?;
+    guard.lock()?;
+    if let Some(list) = Disks::read(to)?.filter(|list| list.version() > survey.list.version()) {
+        // Another process has just made this move.
+        survey.list = list;
+        return Ok(());
+    }
+    identity::install(to)?;
+    let mut former = redirects::former_dirs(to);
+    former.retain(|dir| dir != to && *dir != lost);
+    former.push(lost.clone());
+    survey.list = commit(&survey.list, to, &former)?;
+    kos_types::log!(
+        "kosfs: {} is missing or has failed, so {} is now the first data directory",
+        lost.display(),
+        to.display()
+    );
+    Ok(())
+}
+
+/// Moves the files of a stopped node from its first data directory to the data directory `to`.
+///
+/// # Errors
+/// If the files cannot be copied. The first data directory is then unchanged.
+pub fn move_to(list: &Disks, to: &Path) -> io::Result<()> {
+    let from = list.first();
+    if !local_nodes::list(from)?.is_empty() {
+        return Err(io::Error::other("the first data directory contains the additional nodes of --nodes"));
+    }
+    // A standalone node keeps a metadata mirror on each disk, whereas a member has only one shard index.
+    let is_member = from.join(JOINED).try_exists()?;
+    let stays = |name: &str| {
+        [
+            MARKER,
+            LIST,
+            PRIMARY_LINK,
+            LOCK,
+            RAM,
+            identity::FILE,
+            disk_probe::FILE,
+            OLD_REPLICA,
+            "shards",
+            "lost+found",
+        ]
+        .contains(&name)
+            || RUNTIME_FILES.contains(&name)
+            || name == METADATA_DIR && !is_member
+    };
+    let mut names =
+        fs::read_dir(from)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
+    names.retain(|name| !name.to_str().is_some_and(stays));
+    let discard = || {
+        let databases = [REPLICA_DIR, METADATA_DIR].into_iter().filter(|_| is_member);
+        databases
+            .map(|name| to.join(name))
+            .try_for_each(|path| remove_entry(&path))
+            .and_then(|()| identity::remove(to))
+    };
+    discard()?;
+    let copied = names.iter().try_for_each(|name| copy(&from.join(name), &to.join(name)));
+    if let Err(e) = copied.and_then(|()| Ok(rustix::fs::syncfs(File::open(to)?)?)) {
+        return discard().and(Err(e));
+    }
+    let mut former = redirects::former_dirs(from);
+    former.retain(|dir| dir != to);
+    former.extend(list.find(from).filter(|disk| disk.is_draining).map(|disk| disk.dir.clone()));
+    let list = commit(list, to, &former)?;
+    redirects::remove(to)?;
+    names.iter().try_for_each(|name| remove_entry(&from.join(name)))?;
+    demote(&list, from)
+}
+
+/// Puts a move into effect, and returns the new list. `former` lists the paths to redirect.
+fn commit(before: &Disks, to: &Path, former: &[PathBuf]) -> io::Result<Disks> {
+    let list = before.with_first(to, VERSION_STEP);
+    // The memory tier may hold the only copy of recently closed files.
+    if is_mount_point(&before.first().join(RAM)) && !is_mount_point(&to.join(RAM)) {
+        fs::create_dir_all(to.join(RAM))?;
+        if let Err(e) = mount_bind(before.first().join(RAM), to.join(RAM)) {
+            kos_types::log!(
+                "kosfs: cannot keep the memory tier: {e}; unsynced files may be reported as lost"
+            );
+        }
+    }
+    redirects::write(&list, former)?;
+    list.write()?;
+    ignore_not_found(fs::remove_file(to.join(PRIMARY_LINK)))?;
+    // `kos up` updates a directory that misses this write.
+    let (others, own) =
+        (list.secondaries().map(|disk| disk.dir.clone()).filter(|dir| dir != before.first()), list.clone());
+    on_each(others, WRITE_TIMEOUT, move |dir| own.write_secondary(dir).ok())?;
+    Ok(list)
+}
+
+/// Finishes the latest move while the node is stopped. The node can start even if a step fails.
+pub(super) fn complete(Survey { list, found }: &Survey) {
+    let first = list.first();
+    let report = |dir: &Path, outcome: io::Result<()>| {
+        if let Err(e) = outcome {
+            kos_types::log!(
+                "kosfs: cannot complete the change of the first data directory in {}: {e}",
+                dir.display()
+            );
+        }
+    };
+    if let Some(own) = found.get(first).filter(|own| own.claims_first) {
+        report(first, if own.list.version() < list.version() { list.write() } else { Ok(()) });
+        report(first, remove_if_present(&first.join(PRIMARY_LINK)).and_then(|()| redirects::remove(first)));
+    }
+    for disk in list.secondaries() {
+        if found.get(&disk.dir).is_some_and(|one| one.claims_first) && !super::has_failed(&disk.dir) {
+            report(&disk.dir, demote(list, &disk.dir));
+        }
+    }
+    for dir in
+        redirects::former_dirs(first).iter().filter(|dir| list.secondaries().any(|disk| disk.dir == **dir))
+    {
+        report(dir, release_memory_tier(dir));
+    }
+}
+
+/// Unlike `remove_file`, this does not wait for a frozen filesystem if the file is missing.
+fn remove_if_present(path: &Path) -> io::Result<()> {
+    if path.try_exists()? { fs::remove_file(path) } else { Ok(()) }
+}
+
+/// Turns a former first data directory into an additional one.
+fn demote(list: &Disks, dir: &Path) -> io::Result<()> {
+    let (first, replica) = (list.first(), dir.join(REPLICA_DIR));
+    if replica.try_exists()? {
+        restore_replica(&replica, first)?;
+        remove_entry(&dir.join(OLD_REPLICA))?;
+        fs::rename(&replica, dir.join(OLD_REPLICA))?;
+    }
+    if first.join(JOINED).try_exists()? {
+        // The node has a newer shard index.
+        remove_entry(&dir.join(METADATA_DIR))?;
+    }
+    release_memory_tier(dir)?;
+    identity::remove(dir)?;
+    RUNTIME_FILES.iter().try_for_each(|name| remove_entry(&dir.join(name)))?;
+    list.write_secondary(dir)?;
+    remove_entry(&dir.join(LIST))?;
+    File::open(dir)?.sync_all()
+}
+
+/// Goes back to the replica and the Raft state from before a move, if the node has taken no part in Raft since. That
+/// lets a cluster continue after the first disks of most machines were unavailable at once.
+fn restore_replica(replica: &Path, first: &Path) -> io::Result<()> {
+    let (own, draft) = (first.join(REPLICA_DIR), first.join("first.new"));
+    let is_unused = fs::read(own.join(LEARNER_MARKER)).is_ok_and(|progress| progress.is_empty());
+    if is_unused && replica.join(RAFT_STATE_FILE).try_exists()? {
+        remove_entry(&draft)?;
+        copy(replica, &draft)?;
+        rustix::fs::syncfs(File::open(first)?)?;
+        renameat_with(CWD, &draft, CWD, &own, RenameFlags::EXCHANGE)?;
+        File::open(first)?.sync_all()?;
+    }
+    remove_entry(&draft)
+}
+
+fn is_mount_point(dir: &Path) -> bool {
+    let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
+    device(dir).is_some() && device(dir) != dir.parent().and_then(device)
+}
+
+fn release_memory_tier(dir: &Path) -> io::Result<()> {
+    let ram = dir.join(RAM);
+    if is_mount_point(&ram) { Ok(unmount(&ram, UnmountFlags::DETACH)?) } else { Ok(()) }
+}
+
+/// Copies a file or a directory tree with its owners, permissions and times. Sockets are left out.
+fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    let found = from.symlink_metadata()?;
+    if found.is_symlink() {
+        return remove_entry(to).and_then(|()| std::os::unix::fs::symlink(fs::read_link(from)?, to));
+    } else if found.is_dir() {
+        fs::create_dir_all(to)?;
+        fs::set_permissions(to, found.permissions())?;
+        for entry in fs::read_dir(from)? {
+            let name = entry?.file_name();
+            copy(&from.join(&name), &to.join(&name))?;
+        }
+    } else if found.is_file() {
+        fs::copy(from, to)?;
+    } else {
+        return Ok(());
+    }
+    std::os::unix::fs::chown(to, Some(found.uid()), Some(found.gid()))?;
+    File::open(to)?.set_modified(found.modified()?)
+}
