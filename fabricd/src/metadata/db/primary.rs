@@ -73,7 +73,8 @@ impl Primary {
     }
 
     pub(super) fn of_replica(tables: Arc<ReplicaDb>) -> Result<Self> {
-        Self::new(&tables.dir().to_owned(), DbHandle::Replicated(tables))
+        let dir = tables.dir().to_owned();
+        Self::new(&dir, DbHandle::Replicated(tables))
     }
 
     fn new(dir: &Path, handle: DbHandle) -> Result<Self> {
