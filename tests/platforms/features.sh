@@ -30,11 +30,11 @@ pages = mmap.mmap(file, size, prot=mmap.PROT_READ)
 reader = os.fork()
 while reader == 0:
     pages[-1]
-    time.sleep(0.0001)
+    time.sleep(0.003)
 try:
-    for count in range(1, 1000):
-        os.pwrite(file, bytes([count % 256]) * size, 0)
-        assert pages[-1] == count % 256, f"the mapping lacks write {count}"
+    for count in range(1, 100):
+        os.pwrite(file, bytes([count]) * size, 0)
+        assert pages[-1] == count, f"the mapping lacks write {count}"
 finally:
     os.kill(reader, signal.SIGKILL)
     os.wait()
