@@ -229,13 +229,13 @@ def only_disk_of_the_leader_dies(files: FileSteps) -> None:
     events.disk_dies(files, files.site.leading(), FIRST_DISK, is_busy=True, outage_seconds=5)
 
 
-@case(equal(3, disks=2), is_default=False)
+@case(equal(3, disks=2))
 def first_disk_of_the_leader_dies(files: FileSteps) -> None:
     write_files(files)
     events.disk_dies(files, files.site.leading(), FIRST_DISK, is_busy=True, outage_seconds=5)
 
 
-@case(equal(1, disks=3), is_default=False)
+@case(equal(1, disks=3))
 def first_of_three_disks_dies(files: FileSteps) -> None:
     write_files(files)
     events.disk_dies(files, 1, FIRST_DISK, is_busy=True, outage_seconds=5)
@@ -247,12 +247,12 @@ def drain_first_disk(files: FileSteps, machine: int) -> None:
     files.site.reboot(machine)
 
 
-@case(equal(1, disks=3), is_default=False)
+@case(equal(1, disks=3))
 def first_of_three_disks_is_drained(files: FileSteps) -> None:
     drain_first_disk(files, 1)
 
 
-@case(equal(3, disks=2), is_default=False)
+@case(equal(3, disks=2))
 def first_disk_of_the_leader_is_drained(files: FileSteps) -> None:
     drain_first_disk(files, files.site.leading())
 

@@ -72,12 +72,12 @@ def await_listing(site: Site, machine: int, disk: str) -> None:
 
 def join_again(site: Site, machine: int) -> None:
     """Gives a machine a new disk in place of its only one, and makes it a new member."""
-    site.power_off(machine)
+    site.expect(machine, "kos down")
     site.all.remove(machine)
     site.forget(machine)
     site.drained.discard(machine)
     ((disk, size),) = site.disks[machine].items()
-    site.boot(machine)
+    site.unmount_disk(machine, disk)
     site.install_disk(machine, disk, size)
     site.admit(machine)
 
