@@ -17,6 +17,7 @@ from machines import HERE
 
 # The health must report a dead disk within 15 seconds. The test allows more, because the host may be busy.
 DETECTION_DEADLINE_SECONDS = 4 * 15
+RESCUE_ATTEMPTS_MAX = 5
 # The directory at the second site that receives the mirror.
 COPY = "/kos/mem/copy"
 
@@ -125,11 +126,20 @@ class Oracle:
                     self.rescue_tree(left, snapshot, dict(tree.rescuable(len(domains))))
 
     def rescue_tree(self, directories: list[str], snapshot: str, promised: dict[str, File]) -> None:
-        with self.rescue_target() as target:
-            done = require_rescue(directories, target, snapshot)
-            found = rescued_files(target)
-            if wrong := [path for path, file in promised.items() if found.get(path) != file.data]:
+        """A healthy node moves shards between its disks, and a rescue misses a shard that moves after its scan."""
+        for attempt in range(1, RESCUE_ATTEMPTS_MAX + 1):
+            before = shard_files(directories)
+            with self.rescue_target() as target:
+                done = require_rescue(directories, target, snapshot)
+                found = rescued_files(target)
+            wrong = [path for path, file in promised.items() if found.get(path) != file.data]
+            if not wrong:
+                return
+            after = shard_files(directories)
+            changed = sorted({path for path, *_ in before ^ after})
+            if not changed or attempt == RESCUE_ATTEMPTS_MAX:
                 raise Failure(f"`{' '.join(done.args)}` does not return {wrong}: {done.stdout}{done.stderr}")
+            print(f"        a rescue missed {wrong} while {changed} changed, and is repeated", flush=True)
 
     def repeat_rescue(self, first: list[str]) -> dict[str, bytes]:
         """Rescues from some directories, which may lack metadata, and then from all into the same place."""
@@ -182,3 +192,11 @@ def require_rescue(directories: list[str], target: Path, snapshot: str = "") -> 
 def rescued_files(target: Path) -> dict[str, bytes]:
     top = target / "mem"
     return {str(path.relative_to(top)): path.read_bytes() for path in top.glob("*/*") if path.is_file()}
+
+
+def shard_files(directories: list[str]) -> set[tuple[str, ...]]:
+    """Returns the path, the allocated size and the modification time of each file that holds shards."""
+    command = ["find", *(f"{path}shards" for path in directories), "-type", "f", "-printf", r"%p %b %T@\n"]
+    # A file can vanish during the search, which then differs from the previous one, as it should.
+    listed = subprocess.run(command, check=False, capture_output=True, text=True).stdout if directories else ""
+    return {tuple(line.split()) for line in listed.splitlines()}
