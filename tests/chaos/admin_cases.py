@@ -22,7 +22,7 @@ Sequence = Callable[[FileSteps], None]
 class Case(NamedTuple):
     run: Sequence
     shape: Shape
-    # A case that shows a known fault runs only on request.
+    # Otherwise the case runs only if it is named.
     is_default: bool
 
 
