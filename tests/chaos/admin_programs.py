@@ -42,8 +42,12 @@ def keep_busy() -> None:
         for old in list(files)[: None if is_last else -10]:
             with old.open("rb") as file:
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-                if file.read() != files.pop(old):
-                    sys.exit(f"{old.absolute()} has wrong contents")
+                found, written = file.read(), files.pop(old)
+            if found != written:
+                sys.exit(
+                    f"{old.absolute()} has wrong contents: {len(found)} of {len(written)} bytes, of which"
+                    f" {found.count(0)} are zeros; a second read matches: {old.read_bytes() == written}"
+                )
             old.unlink()
         if is_last:
             return
