@@ -23,10 +23,10 @@ MACHINES_MAX = 5
 # The weight of each event in the draw. An event of weight 0 shows a known fault, and is used only on request.
 EVENTS = {
     "disk_dies": 4,
-    "first_disk_dies": 0,
+    "first_disk_dies": 4,
     "only_disk_dies": 3,
     "disk_is_drained": 2,
-    "first_disk_is_drained": 0,
+    "first_disk_is_drained": 1,
     "pool_fills": 2,
     "pool_fills_unevenly": 0,
     "large_file_is_truncated": 1,
