@@ -4,8 +4,8 @@
 //! Such a machine has a marker file, and returns in two steps. The marker is empty during the first step, and holds
 //! the term during the second.
 //!
-//! 1. The machine takes no part in Raft. It asks enough voters for their term that every past quorum includes one
-//!    of them.
+//! 1. The machine takes no part in Raft. It asks the other members for their terms, until every past quorum includes
+//!    one that has answered.
 //! 2. It follows only a leader of at least that term, and votes again once it holds all committed entries.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 use kos_types::state_files::LEARNER_MARKER;
 use kos_types::{Error, Kind, NodeId, Result, atomic_file, ignore_not_found, lock};
 use openraft::raft::{VoteRequest, VoteResponse};
+use openraft::{EmptyNode, Membership};
 use tokio::task::spawn_blocking;
 
 use crate::RaftTransport;
@@ -97,21 +98,23 @@ impl Learner {
         }
     }
 
-    /// Carries out the first step, and returns when the machine may vote. `voter_sets` is the stored membership.
+    /// Carries out the first step, and returns when the machine may vote.
     pub(crate) async fn run(
         self: Arc<Self>,
-        (own, voter_sets): (NodeId, Vec<BTreeSet<u64>>),
+        (own, members): (NodeId, Membership<u64, EmptyNode>),
         transport: Arc<dyn RaftTransport>,
         log: RaftLog,
     ) {
         let (began, own) = (Instant::now(), u64::from(own.0));
+        // Any member may have become a voter since the membership was stored.
         let others: BTreeSet<_> =
-            voter_sets.iter().flatten().copied().filter(|voter| *voter != own).collect();
+            members.nodes().map(|(node, _)| *node).filter(|node| *node != own).collect();
         while *lock(&self.step) == Step::Asking {
             let has_waited = began.elapsed() >= ELECTION_END;
             let terms = ask(&transport, own, &others).await;
             let answered = terms.keys().copied().collect();
-            let is_covered = voter_sets.iter().all(|voters| covers_every_quorum(voters, own, &answered));
+            let is_covered =
+                members.get_joint_config().iter().all(|voters| covers_every_quorum(voters, own, &answered));
             if !others.is_empty() && answered == others || has_waited && is_covered {
                 let term = terms.into_values().max().unwrap_or(0);
                 match atomic_file::write(&self.dir, LEARNER_MARKER, term.to_string()) {
@@ -129,8 +132,8 @@ impl Learner {
     }
 }
 
-/// Returns the term of each of `voters` that answers. A pre-vote request changes nothing at its receiver.
-async fn ask(transport: &Arc<dyn RaftTransport>, own: u64, voters: &BTreeSet<u64>) -> BTreeMap<u64, u64> {
+/// Returns the term of each of `members` that answers. A pre-vote request changes nothing at its receiver.
+async fn ask(transport: &Arc<dyn RaftTransport>, own: u64, members: &BTreeSet<u64>) -> BTreeMap<u64, u64> {
     let start = |&voter: &u64| {
         let transport = Arc::clone(transport);
         let call = move || {
@@ -139,7 +142,7 @@ async fn ask(transport: &Arc<dyn RaftTransport>, own: u64, voters: &BTreeSet<u64
         };
         (voter, spawn_blocking(call))
     };
-    let (calls, mut terms): (Vec<_>, _) = (voters.iter().map(start).collect(), BTreeMap::new());
+    let (calls, mut terms): (Vec<_>, _) = (members.iter().map(start).collect(), BTreeMap::new());
     for (voter, call) in calls {
         if let Ok(Ok(response)) = call.await {
             terms.insert(voter, response.vote.leader_id.term);

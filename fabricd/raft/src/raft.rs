@@ -491,10 +491,9 @@ async fn open(
         .map_err(failed)?;
     tokio::spawn(report_events(core.clone(), events));
     // The metrics do not show the stored membership yet.
-    let voters = core
-        .with_raft_state(|state| state.membership_state.effective().membership().get_joint_config().clone());
-    let (own, learned) =
-        (core.clone(), learner.run((node_id, voters.await.map_err(failed)?), transport, log.clone()));
+    let members = core.with_raft_state(|state| state.membership_state.effective().membership().clone());
+    let members = members.await.map_err(failed)?;
+    let (own, learned) = (core.clone(), learner.run((node_id, members), transport, log.clone()));
     tokio::spawn(async move {
         learned.await;
         enable_elections(own, node_id, log).await;

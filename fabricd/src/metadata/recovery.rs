@@ -93,8 +93,8 @@ pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Re
             return Ok(());
         }
         let position = RaftPosition::read(replica.dir)?;
-        if is_learner(replica.dir) && position.voters == [replica.node_id].into() {
-            return replace_lost_vote(replica, cluster_state, &peers);
+        if is_learner(replica.dir) {
+            return prepare_learner(replica, cluster_state, &peers);
         }
         if let Some(peer) =
             peers.iter().find(|peer| peer.proves_rollback(replica.node_id, cluster_state, &position))
@@ -150,22 +150,42 @@ pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Re
     ignore_not_found(fs::remove_file(dir.join(FORCE_TAKEOVER_MARKER))).map_err(failed)
 }
 
-/// Restarts the cluster after its only voter, this machine, has lost its first data directory. No leader can be elected
-/// otherwise. Only a replica that was in sync may be used without the administrator's consent.
-fn replace_lost_vote(
+/// Prepares a machine that has lost its first data directory. It normally waits for a leader. If it was the only voter,
+/// no leader can be elected, so it restarts the cluster.
+fn prepare_learner(
     replica: &OfflineReplica<'_>,
-    cluster_state: &ClusterState,
+    stored: &ClusterState,
     peers: &[ReplicaSummary],
 ) -> Result<()> {
-    let in_sync = peers.iter().filter(|peer| peer.is_in_sync() && cluster_state.in_sync.contains(&peer.node));
-    let Some(source) = newest(in_sync) else {
-        let why = "this machine has lost its metadata replica, and no machine with an up-to-date replica answers; \
-                   start the other machine and run `kos up` here, or run `kos recover`";
-        return Err(Error::new(Kind::NotFound, why));
+    let Some(source) = source_for_only_voter(replica.node_id, stored, peers) else {
+        kos_types::log!(
+            "fabricd: waiting for a leader to update this machine; if none can be elected, run `kos recover`"
+        );
+        return Ok(());
     };
-    let own = replica.summary(cluster_state.clone())?;
+    let own = replica.summary(stored.clone())?;
     fetch(replica, &own, source)?;
     commit(replica, &own, source, peers)
+}
+
+/// Returns the replica from which `own` may restart the cluster without the administrator's consent. The `stored` state
+/// may be outdated, so every other machine must confirm that `own` is the only voter and that the replica is in sync.
+fn source_for_only_voter<'a>(
+    own: NodeId,
+    stored: &ClusterState,
+    peers: &'a [ReplicaSummary],
+) -> Option<&'a ReplicaSummary> {
+    let states = || peers.iter().map(|peer| &peer.cluster_state).chain([stored]);
+    let confirms = |node: NodeId| {
+        peers.iter().any(|peer| {
+            peer.node == node && peer.cluster_state.id == stored.id && peer.position.voters == [own].into()
+        })
+    };
+    let is_confirmed =
+        states().flat_map(ClusterState::current_machines).all(|(node, _)| node == own || confirms(node));
+    newest(
+        peers.iter().filter(|peer| is_confirmed && states().all(|state| state.in_sync.contains(&peer.node))),
+    )
 }
 
 /// Whether the last attempt to open the machine's replica found damage.
@@ -342,6 +362,27 @@ mod tests {
             is_damaged: false,
             cluster_files: Vec::new(),
         }
+    }
+
+    #[test]
+    fn only_voter_restarts_the_cluster_only_if_all_other_machines_confirm() {
+        let mut stored = summary(1, 0).cluster_state;
+        let machine = stored.machines[&NodeId(1)].clone();
+        stored.machines.extend([2, 3].map(|node| (NodeId(node), machine.clone())));
+        stored.in_sync = [1, 2].map(NodeId).into();
+        let peer = |node: u16, voters: &[u16]| {
+            let mut peer = ReplicaSummary { cluster_state: stored.clone(), ..summary(node, 9) };
+            peer.position.voters = voters.iter().copied().map(NodeId).collect();
+            peer
+        };
+        let source =
+            |peers: &[ReplicaSummary]| source_for_only_voter(NodeId(1), &stored, peers).map(|one| one.node);
+        assert_eq!(source(&[peer(3, &[1]), peer(2, &[1])]), Some(NodeId(2)));
+        assert_eq!(source(&[peer(2, &[1])]), None, "the silent machine may have become a voter");
+        assert_eq!(source(&[peer(2, &[1]), peer(3, &[1, 2, 3])]), None, "the others can elect a leader");
+        let mut informed = peer(3, &[1]);
+        informed.cluster_state.in_sync.remove(&NodeId(2));
+        assert_eq!(source(&[peer(2, &[1]), informed]), None, "the replica has fallen behind");
     }
 
     #[test]
