@@ -494,13 +494,12 @@ impl SandboxFactory {
                 }
                 let host_port = task.service.as_ref().filter(|_| task.network).map(|service| service.port);
                 proxy.map_or(Ok(()), |listener| netns_proxy::spawn_helper(listener, host_port))?;
-                init::serve(programs, &bell, &mut error_writer)
+                // `serve` closes the descriptors that other variables own, so those variables must not be dropped.
+                let served = init::serve(programs, &bell, &mut error_writer);
+                exit_child(served.unwrap_or_else(|e| cannot_start(&mut error_writer, &e)))
             }
         });
-        done.unwrap_or_else(|e| {
-            program::report_failure(&mut error_writer, &format!("cannot start: {e}"));
-            program::CANNOT_RUN
-        })
+        done.unwrap_or_else(|e| cannot_start(&mut error_writer, &e))
     }
 
     /// Returns whether the job's cgroup has the given controller. If it does, the cgroup enforces the limit
@@ -666,6 +665,12 @@ fn fork(namespaces: libc::c_int) -> io::Result<Option<Pid>> {
     }
     let pid = i32::try_from(pid).ok().and_then(|pid| Pid::from_raw(pid.max(0)));
     pid.map(Some).ok_or_else(io::Error::last_os_error)
+}
+
+/// Reports that a task cannot start, and returns its exit status.
+fn cannot_start(error_writer: &mut File, why: &io::Error) -> i32 {
+    program::report_failure(error_writer, &format!("cannot start: {why}"));
+    program::CANNOT_RUN
 }
 
 /// Exits a forked child without running the exit handlers that it inherited from the parent.
