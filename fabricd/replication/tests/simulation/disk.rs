@@ -34,7 +34,8 @@ pub(crate) fn options() -> Options {
     options.set_manifest_preallocation_size(4 << 10);
     options.set_max_file_opening_threads(1);
     options.set_keep_log_file_num(1);
-    options
+    // A simulated crash closes the database, which must not save anything that a real crash would lose.
+    options.get_options_from_string("avoid_flush_during_shutdown=true").expect("a known option")
 }
 
 pub(crate) struct Disk(TempDir);
