@@ -331,7 +331,7 @@ fn late_joiner_gets_replica_and_vote() {
     let machine = ClusterMachine {
         key: String::new(),
         state: MachineRole::Member,
-        about: MachineDetails { speaks: 2, ..MachineDetails::default() },
+        about: MachineDetails { speaks: 3, ..MachineDetails::default() },
     };
     let joins = ClusterEntry::Machine { node: NodeId(3), machine };
     assert_eq!(machines[0].replica().propose(&joins, LIMIT), Ok(()));

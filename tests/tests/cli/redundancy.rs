@@ -135,7 +135,8 @@ fn full_data_dir_leaves_stripes_uneven_until_space_is_free() {
     wait_for("the count", || count(&status(&env), "under_spread_stripes") > 0);
     assert_eq!(env.health(), Some(4));
     assert_eq!(count(&status(&env), "under_replicated_stripes"), 0);
-    mount_remount(&env.data_dirs[2], MountFlags::empty(), c"size=64m").expect("remount");
+    // The metadata mirror reserves 64 MiB of the disk.
+    mount_remount(&env.data_dirs[2], MountFlags::empty(), c"size=128m").expect("remount");
     wait_for("an even spread", || env.health() == Some(0));
     assert!(env.read("file") == data);
     env.kos(&["down"], 0);
