@@ -83,18 +83,19 @@ impl DaemonView {
         text + &self.failed_disk_metrics() + &gpus::metrics(&self.state) + &self.node.prometheus_metrics()
     }
 
-    /// Renders one series for each disk that accepts no shards.
+    /// Renders one series for each disk of a standalone node, or for each disk of a cluster that accepts no shards.
     fn failed_disk_metrics(&self) -> String {
-        let own = self.node.disks().into_iter().filter(|disk| disk.why.is_some());
-        let mut failed: Vec<_> = own.map(|disk| (1, super::host(), disk.dir)).collect();
+        let own = self.node.disks().into_iter();
+        let mut disks: Vec<_> = own.map(|disk| (1, super::host(), disk.dir, disk.why.is_some())).collect();
         for one in self.nodes_with_failed_disks() {
-            failed.extend(one.failed_disks.into_iter().map(|dir| (one.id.0, one.host.clone(), dir)));
+            disks.extend(one.failed_disks.into_iter().map(|dir| (one.id.0, one.host.clone(), dir, true)));
         }
         let mut text =
-            if failed.is_empty() { String::new() } else { metric_header("kos_disk_failed", "gauge") };
-        for (node, host, dir) in failed {
-            let (host, dir) = (label(&host), label(&dir));
-            let _ = writeln!(text, "kos_disk_failed{{node=\"{node}\",host=\"{host}\",dir=\"{dir}\"}} 1");
+            if disks.is_empty() { String::new() } else { metric_header("kos_disk_failed", "gauge") };
+        for (node, host, dir, has_failed) in disks {
+            let (host, dir, value) = (label(&host), label(&dir), u8::from(has_failed));
+            let _ =
+                writeln!(text, "kos_disk_failed{{node=\"{node}\",host=\"{host}\",dir=\"{dir}\"}} {value}");
         }
         text
     }
