@@ -88,7 +88,7 @@ impl HintWriter {
             drop(unwritten);
             let written = [
                 leader.map(|addr| save_leader_addr(&self.state, addr)),
-                nodes.map(|all| save_node_addrs(&self.state, &all)),
+                nodes.map(|all| save_node_addrs(&crate::first_dir::current(&self.state), &all)),
             ];
             written.iter().flatten().filter_map(|written| written.as_ref().err()).for_each(failed);
         }

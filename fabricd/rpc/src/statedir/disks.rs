@@ -15,7 +15,6 @@ use kos_types::limits::SHARD_DIRS_MAX;
 use kos_types::{atomic_file, disk_probe, ignore_not_found};
 
 use crate::statedir::cluster_files::MARKER;
-use crate::statedir::first_dir::{OLD_REPLICA, identity};
 
 /// The lock file in the primary data directory. It is held while starting or stopping the node, or changing
 /// the disk list.
@@ -24,6 +23,10 @@ pub const LOCK: &str = "up.lock";
 pub const LIST: &str = "states";
 /// The file in each secondary data directory that stores the primary's path and a duplicate of the disk list.
 pub const PRIMARY_LINK: &str = "first-state";
+/// The file in each secondary data directory that holds a copy of the node's identity.
+pub(super) const IDENTITY_COPY: &str = "first-files";
+/// The metadata replica that was found in a former primary data directory when its disk returned.
+pub(super) const OLD_REPLICA: &str = "first.old";
 /// The number of shard directories on a node that has only one disk. With the default erasure code, each
 /// shard of a stripe then gets its own directory.
 const SINGLE_DISK_SHARD_DIRS: usize = 6;
@@ -303,12 +306,18 @@ pub fn clear(dir: &Path, primary: &Path) -> io::Result<()> {
     if Disks::read_secondary(dir)?.and_then(is_owned) != Some(true) {
         return Ok(());
     }
-    let names = ["shards", "meta", "meta.damaged", identity::FILE, disk_probe::FILE];
+    let names = ["shards", "meta", "meta.damaged", IDENTITY_COPY, disk_probe::FILE];
     // These are left if the directory was once the primary.
     let former = [OLD_REPLICA, LOCK, "ram", "log", "backups", "index.damaged"];
-    names.iter().chain(&former).try_for_each(|name| identity::remove_entry(&dir.join(name)))?;
+    names.iter().chain(&former).try_for_each(|name| remove_entry(&dir.join(name)))?;
     [PRIMARY_LINK, MARKER].iter().try_for_each(|name| ignore_not_found(fs::remove_file(dir.join(name))))?;
     fs::File::open(dir)?.sync_all()
+}
+
+/// Deletes a file or a directory tree, if it exists.
+pub(super) fn remove_entry(path: &Path) -> io::Result<()> {
+    let is_dir = path.symlink_metadata().is_ok_and(|found| found.is_dir());
+    ignore_not_found(if is_dir { fs::remove_dir_all(path) } else { fs::remove_file(path) })
 }
 
 fn read(file: &Path) -> io::Result<Option<Vec<u8>>> {

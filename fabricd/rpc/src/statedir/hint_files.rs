@@ -26,7 +26,6 @@ pub(super) const NODES_FILE: &str = "nodes-at";
 /// # Errors
 /// If the file cannot be written.
 pub(crate) fn save_node_addrs(state: &Path, nodes: &[(NodeId, SocketAddr)]) -> io::Result<()> {
-    let state = &super::first_dir::current(state);
     if saved_node_addrs(state) == nodes {
         return Ok(());
     }

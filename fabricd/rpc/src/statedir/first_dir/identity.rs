@@ -10,11 +10,8 @@ use kos_types::{atomic_file, ignore_not_found};
 use super::redirects::FORMER_DIRS;
 use crate::protocol::message::{decode, encode};
 use crate::statedir::cluster_files::{self, DRAINED, JOINED, REPLACED, REPLICA_DIR};
-use crate::statedir::disks::{LIST, PRIMARY_LINK};
+use crate::statedir::disks::{IDENTITY_COPY, LIST, PRIMARY_LINK, remove_entry};
 use crate::statedir::{hint_files, local_nodes, members, tls_files};
-
-/// The file that holds the copy.
-pub const FILE: &str = "first-files";
 
 /// The files and directories of a first data directory that make up the node's identity.
 const ENTRIES: [&str; 18] = [
@@ -71,7 +68,7 @@ pub fn refresh(first: &Path, other: &Path) -> io::Result<()> {
     }
     // The additional nodes of `kos up --nodes` are inside the first directory, so nothing can replace it.
     if !local_nodes::list(first)?.is_empty() {
-        return ignore_not_found(fs::remove_file(other.join(FILE)));
+        return ignore_not_found(fs::remove_file(other.join(IDENTITY_COPY)));
     }
     let mut files = Files::new();
     let mut names = ENTRIES
@@ -83,16 +80,16 @@ pub fn refresh(first: &Path, other: &Path) -> io::Result<()> {
     names.try_for_each(|name| collect(first, name, &mut files))?;
     fs::metadata(first.join(LIST))?;
     let packed = encode(&files).map_err(io::Error::other)?;
-    if fs::read(other.join(FILE)).is_ok_and(|stored| stored == packed) {
+    if fs::read(other.join(IDENTITY_COPY)).is_ok_and(|stored| stored == packed) {
         return Ok(());
     }
-    atomic_file::write(other, FILE, packed)
+    atomic_file::write(other, IDENTITY_COPY, packed)
 }
 
 /// Unpacks the copy in `dir`, if there is one. A cluster member becomes a learner, because the copy of its Raft state
 /// may lack its latest vote.
 pub(super) fn install(dir: &Path) -> io::Result<()> {
-    let files: Files = match fs::read(dir.join(FILE)) {
+    let files: Files = match fs::read(dir.join(IDENTITY_COPY)) {
         Ok(packed) => decode(&packed).map_err(io::Error::other)?,
         Err(e) => return ignore_not_found(Err(e)),
     };
@@ -107,10 +104,4 @@ pub(super) fn install(dir: &Path) -> io::Result<()> {
 /// Deletes the identity from a directory that is not the first data directory.
 pub(super) fn remove(dir: &Path) -> io::Result<()> {
     ENTRIES.iter().try_for_each(|name| remove_entry(&dir.join(name)))
-}
-
-/// Deletes a file or a directory tree, if it exists.
-pub(crate) fn remove_entry(path: &Path) -> io::Result<()> {
-    let is_dir = path.symlink_metadata().is_ok_and(|found| found.is_dir());
-    ignore_not_found(if is_dir { fs::remove_dir_all(path) } else { fs::remove_file(path) })
 }

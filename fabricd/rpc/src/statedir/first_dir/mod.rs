@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 
 use kos_types::disk_probe;
 
-pub use self::moves::{OLD_REPLICA, move_to};
+pub use self::moves::move_to;
 pub use self::redirects::{Redirect, current, current_file, forget_redirects, former_dirs, redirect};
 use self::survey::Survey;
 use crate::statedir::cluster_files::MARKER;

@@ -11,15 +11,12 @@ use kos_types::{disk_probe, ignore_not_found};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
 
-use super::identity::{self, remove_entry};
 use super::survey::{Survey, on_each};
-use super::{is_lost, redirects};
+use super::{identity, is_lost, redirects};
 use crate::statedir::cluster_files::{JOINED, MARKER, REPLICA_DIR};
-use crate::statedir::disks::{Disks, LIST, LOCK, PRIMARY_LINK};
+use crate::statedir::disks::{Disks, IDENTITY_COPY, LIST, LOCK, OLD_REPLICA, PRIMARY_LINK, remove_entry};
 use crate::statedir::local_nodes;
 
-/// The metadata replica that was found in a former first data directory when its disk returned.
-pub const OLD_REPLICA: &str = "first.old";
 /// The mount point of the memory tier.
 const RAM: &str = "ram";
 /// The files that describe a running daemon.
@@ -40,7 +37,7 @@ pub(super) fn replace_lost(survey: &mut Survey) -> io::Result<()> {
         survey.list.secondaries().map(|disk| disk.dir.clone()).filter(|dir| survey.found.contains_key(dir));
     // A standalone node of release 0.3.0 has no copy of its identity, but can continue from a metadata mirror.
     let usable = on_each(others, WRITE_TIMEOUT, |dir| {
-        let copied = dir.join(identity::FILE).metadata().and_then(|file| file.modified()).ok();
+        let copied = dir.join(IDENTITY_COPY).metadata().and_then(|file| file.modified()).ok();
         ((copied.is_some() || dir.join(METADATA_DIR).exists()) && disk_probe::check(dir).is_ok())
             .then_some(copied)
     })?;
@@ -86,7 +83,7 @@ pub fn move_to(list: &Disks, to: &Path) -> io::Result<()> {
             PRIMARY_LINK,
             LOCK,
             RAM,
-            identity::FILE,
+            IDENTITY_COPY,
             disk_probe::FILE,
             OLD_REPLICA,
             "shards",

@@ -5,7 +5,7 @@ use kos_types::state_files::LEARNER_MARKER;
 
 use super::*;
 use crate::statedir::cluster_files::JOINED;
-use crate::statedir::disks::Disks;
+use crate::statedir::disks::{Disks, IDENTITY_COPY, OLD_REPLICA};
 
 /// A cluster member with three data directories.
 struct Member {
@@ -88,7 +88,7 @@ fn node_survives_the_loss_of_two_first_directories() {
 fn missing_first_directory_does_not_erase_the_copy() {
     let member = Member::new();
     member.unmount(&member.dirs[0]);
-    let copy = || fs::read(member.dirs[1].join(identity::FILE)).expect("a copy");
+    let copy = || fs::read(member.dirs[1].join(IDENTITY_COPY)).expect("a copy");
     let before = copy();
     assert!(identity::refresh(&member.dirs[0], &member.dirs[1]).is_err());
     assert_eq!(copy(), before);
