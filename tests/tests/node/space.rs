@@ -242,6 +242,8 @@ fn mmap_writes_on_full_pool_are_kept_and_reported() {
     const LEN: usize = 60 * MIB;
     let daemon = Daemon::on_disk(300 * MIB as u64);
     let mem = daemon.mem();
+    // Compressed, the mapped file could fit into the space that the last refused write has left.
+    rustix::fs::setxattr(&mem, "user.kos.compress", b"none", XattrFlags::empty()).expect("a policy");
     let mut file = File::create(mem.join("big")).expect("create");
     assert_eq!(fill(&mut file, 1000, &Rng::new(6).bytes(MIB)).1, libc::ENOSPC);
     file.sync_all().expect("fsync");
