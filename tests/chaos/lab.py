@@ -39,7 +39,7 @@ def equal(machines: int, disks: int = 1, traits: tuple[str, ...] = ()) -> Shape:
 
 
 def draw(rng: random.Random, machines: int | None, required: Collection[str]) -> Shape:
-    """Draws a shape that has the `required` traits. Only a request gives more than five machines, which are slow."""
+    """Returns a random shape with the `required` traits. It has more than five machines only on request."""
     count = rng.choice((3, 4, 5) if "racks" in required else (1, 1, 2, 3, 3, 3, 4, 5))
     traits = tuple(trait for trait, chance in TRAITS.items() if rng.random() < chance or trait in required)
     sizes = (tuple(rng.choices(DISK_SIZES_MIB, k=rng.randint(1, DISKS_MAX))) for _ in range(machines or count))

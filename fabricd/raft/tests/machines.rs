@@ -186,7 +186,7 @@ fn machine_with_an_outdated_state_helps_nobody_until_it_has_caught_up() {
     let [holder, forgetful] = [(old + 1) % 3, (old + 2) % 3];
     let dir = machines[forgetful].dir.path().to_owned();
     let copy = std::fs::read(dir.join(RAFT_STATE_FILE)).expect("the state");
-    // Two machines elect a leader and commit an entry. One of them then forgets its vote and that entry.
+    // Two machines elect a leader and commit an entry. One voter then forgets its vote and that entry.
     lock(&switch.cut_off).insert(machines[old].node);
     let next = leader(&mut machines, Some(old));
     assert_eq!(token(&machines[next], "acknowledged"), Ok(()));

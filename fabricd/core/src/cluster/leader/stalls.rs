@@ -9,7 +9,7 @@ use kos_types::NodeId;
 use super::{LeaderStateMachine, ReplicationChannel};
 use crate::cluster::{REPLICA_STALL_TIMEOUT, ReplicaStateMachine};
 
-/// What has happened since a follower last made progress. Any progress resets it.
+/// The stall of a follower since it last made progress. Any progress resets it.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct Stall {
     /// The time since which the follower has been reachable and behind, or since its last resync was requested.
