@@ -5,6 +5,8 @@
 pub const METADATA_DIR: &str = "meta";
 /// The file in the replica directory that stores the cluster state agreed through Raft.
 pub const RAFT_STATE_FILE: &str = "raft.json";
+/// The file to which a new Raft state is written first. If it is complete, it is at least as new as the state file.
+pub const RAFT_STATE_DRAFT: &str = "raft.json.next";
 /// The name of the file that holds this machine's copy of the cluster's member list and certificates. The
 /// contents are those that a leader sent most recently. The file is in the metadata replica's directory.
 pub const CLUSTER_FILES: &str = "site";
@@ -22,3 +24,8 @@ pub const NEW_CLUSTER: &str = "new-cluster";
 /// A marker file in the replica directory, which says that the Raft state may lack this machine's latest vote. The
 /// machine does not vote while the file exists.
 pub const LEARNER_MARKER: &str = "learner";
+/// The prefix of a directory inside the replica directory. It holds the replica directory of a former first data
+/// directory whose disk has returned, until the next start has examined it.
+pub const RETURNED_PREFIX: &str = "returned-";
+/// The name of such a directory while it is copied or deleted.
+pub const RETURNED_DRAFT: &str = "returned-draft";

@@ -23,7 +23,7 @@ use rustix::io::Errno;
 
 use crate::checksum::{self, Checksum};
 
-pub(crate) const DRAFT: &str = "raft.json.next";
+pub(crate) const DRAFT: &str = kos_types::state_files::RAFT_STATE_DRAFT;
 const SPARE: &str = "raft.json.spare";
 /// The state can grow by this many bytes while the disk is full.
 const GROWTH_BYTES: usize = 256 << 10;

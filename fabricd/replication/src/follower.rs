@@ -24,7 +24,7 @@ use crate::{Lineage, ReplicaDb, SyncMarker, offline, resync, set_aside};
 /// The name of the file that is used to detect a reboot. The kernel's boot ID is written to this file when
 /// the replica is known to be up to date. If the boot ID later differs, the machine has rebooted, and the
 /// replica may have lost unsynced changes.
-const BOOT_ID_FILE: &str = "sure-since";
+pub(crate) const BOOT_ID_FILE: &str = "sure-since";
 /// The text that replaces the boot ID in `BOOT_ID_FILE` at a clean shutdown. It shows that all changes are on
 /// disk, so a reboot cannot have lost any.
 const CLEAN_SHUTDOWN: &[u8] = b"ended\n";

@@ -27,6 +27,7 @@ mod peer_queues;
 mod replica;
 mod replica_db;
 mod resync;
+mod returned;
 pub mod set_aside;
 mod summary;
 mod sync_marker;

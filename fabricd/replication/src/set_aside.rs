@@ -175,6 +175,16 @@ pub fn replica(dir: &Path, from: &Path, reason: &str) -> io::Result<PathBuf> {
     Ok(path)
 }
 
+/// Moves all items from the directory `from` to `to`. Their retention starts again.
+pub(crate) fn move_all(from: &Path, to: &Path) -> io::Result<()> {
+    for item in list(from)? {
+        let kind = if is_replica(&item.path) { METADATA_DIR } else { SHARDS };
+        kos_types::ignore_not_found(fs::remove_file(item.path.join(WARNED)))?;
+        fs::rename(&item.path, unused_path(to, kind))?;
+    }
+    Ok(())
+}
+
 /// Returns a directory in which to keep unreferenced shards for `kos rescue`. The newest existing directory
 /// is reused if it is less than a day old and is not about to be deleted. Otherwise a new directory is
 /// created.

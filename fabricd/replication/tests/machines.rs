@@ -528,3 +528,44 @@ fn recovery_gets_the_leaders_files_and_sets_aside_a_replica_of_a_reused_term() {
         assert_eq!(set_aside::list(dir.path()).expect("lists").len(), kept);
     }
 }
+
+#[test]
+fn returned_replica_is_used_deleted_or_set_aside() {
+    let switch = Arc::default();
+    let machines = cluster(1, &switch);
+    let (dir, network) =
+        (tempfile::tempdir().expect("a directory"), TestTransport { own: NodeId(2), switch });
+    let returned = dir.path().join("returned-3");
+    let (options, cluster_state) =
+        (options(), machines[0].replica().cluster_state().expect("a cluster state"));
+    let replica =
+        OfflineReplica { node_id: NodeId(2), dir: dir.path(), options: &options, network: &network };
+    let come_back = || {
+        let old = OfflineReplica { dir: &returned, ..replica };
+        old.adopt(NodeId(1), &old.summary((*cluster_state).clone()).expect("reads")).expect("downloads");
+    };
+    let absorb = || {
+        replica.absorb_returned().expect("absorbs");
+        assert!(!returned.exists());
+        (
+            replica.summary((*cluster_state).clone()).expect("reads").last,
+            set_aside::list(dir.path()).expect("lists"),
+        )
+    };
+    come_back();
+    let (last, kept) = absorb();
+    assert!(last.number > 0 && kept.is_empty(), "the machine had no other replica");
+    come_back();
+    assert_eq!(absorb(), (last, Vec::new()), "the machine's replica has the same changes");
+
+    come_back();
+    let undone = rocksdb::DB::open(&options, returned.join("meta")).expect("opens");
+    // The key `u` holds the lineage, which a recovery changes.
+    undone.put(b"only", b"copy").and_then(|()| undone.put(b"u", [9; 16])).expect("writes");
+    drop(undone);
+    set_aside::shard_dir(&returned).expect("creates");
+    let (after, kept) = absorb();
+    assert_eq!((after, kept.len()), (last, 2));
+    let path = &kept.iter().find(|item| set_aside::is_replica(&item.path)).expect("a replica").path;
+    assert_eq!(rocksdb::DB::open(&options, path).and_then(|db| db.get(b"only")), Ok(Some(b"copy".to_vec())));
+}

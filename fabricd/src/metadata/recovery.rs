@@ -80,6 +80,7 @@ fn with_replica<T>(
 pub(super) fn prepare(state: &Path, identity: &Identity, addr: SocketAddr) -> Result<()> {
     let dir = state.join(cluster_files::REPLICA_DIR);
     let prepared = with_replica(state, identity, |replica, cluster_state| {
+        replica.absorb_returned()?;
         let peers = replica.survey(cluster_state)?;
         let records = peers.iter().map(|peer| &peer.cluster_state).chain([cluster_state]);
         let elsewhere = records

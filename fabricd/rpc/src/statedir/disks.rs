@@ -25,8 +25,6 @@ pub const LIST: &str = "states";
 pub const PRIMARY_LINK: &str = "first-state";
 /// The file in each secondary data directory that holds a copy of the node's identity.
 pub(super) const IDENTITY_COPY: &str = "first-files";
-/// The metadata replica that was found in a former primary data directory when its disk returned.
-pub(super) const OLD_REPLICA: &str = "first.old";
 /// The number of shard directories on a node that has only one disk. With the default erasure code, each
 /// shard of a stripe then gets its own directory.
 const SINGLE_DISK_SHARD_DIRS: usize = 6;
@@ -308,7 +306,7 @@ pub fn clear(dir: &Path, primary: &Path) -> io::Result<()> {
     }
     let names = ["shards", "meta", "meta.damaged", IDENTITY_COPY, disk_probe::FILE];
     // These are left if the directory was once the primary.
-    let former = [OLD_REPLICA, LOCK, "ram", "log", "backups", "index.damaged"];
+    let former = [LOCK, "ram", "log", "backups", "index.damaged"];
     names.iter().chain(&former).try_for_each(|name| remove_entry(&dir.join(name)))?;
     [PRIMARY_LINK, MARKER].iter().try_for_each(|name| ignore_not_found(fs::remove_file(dir.join(name))))?;
     fs::File::open(dir)?.sync_all()

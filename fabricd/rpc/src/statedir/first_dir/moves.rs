@@ -6,15 +6,17 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kos_types::state_files::{LEARNER_MARKER, METADATA_DIR, RAFT_STATE_FILE};
-use kos_types::{disk_probe, ignore_not_found};
-use rustix::fs::{CWD, RenameFlags, renameat_with};
+use kos_types::state_files::{
+    CLUSTER_FILES, LEARNER_MARKER, METADATA_DIR, RAFT_STATE_DRAFT, RAFT_STATE_FILE, RETURNED_DRAFT,
+    RETURNED_PREFIX,
+};
+use kos_types::{atomic_file, disk_probe, ignore_not_found};
 use rustix::mount::{UnmountFlags, mount_bind, unmount};
 
 use super::survey::{Survey, on_each};
 use super::{identity, is_lost, redirects};
 use crate::statedir::cluster_files::{JOINED, MARKER, REPLICA_DIR};
-use crate::statedir::disks::{Disks, IDENTITY_COPY, LIST, LOCK, OLD_REPLICA, PRIMARY_LINK, remove_entry};
+use crate::statedir::disks::{Disks, IDENTITY_COPY, LIST, LOCK, PRIMARY_LINK, remove_entry};
 use crate::statedir::local_nodes;
 
 /// The mount point of the memory tier.
@@ -77,19 +79,8 @@ pub fn move_to(list: &Disks, to: &Path) -> io::Result<()> {
     // A standalone node keeps a metadata mirror on each disk, whereas a member has only one shard index.
     let is_member = from.join(JOINED).try_exists()?;
     let stays = |name: &str| {
-        [
-            MARKER,
-            LIST,
-            PRIMARY_LINK,
-            LOCK,
-            RAM,
-            IDENTITY_COPY,
-            disk_probe::FILE,
-            OLD_REPLICA,
-            "shards",
-            "lost+found",
-        ]
-        .contains(&name)
+        [MARKER, LIST, PRIMARY_LINK, LOCK, RAM, IDENTITY_COPY, disk_probe::FILE, "shards", "lost+found"]
+            .contains(&name)
             || RUNTIME_FILES.contains(&name)
             || name == METADATA_DIR && !is_member
     };
@@ -175,9 +166,8 @@ fn remove_if_present(path: &Path) -> io::Result<()> {
 fn demote(list: &Disks, dir: &Path) -> io::Result<()> {
     let (first, replica) = (list.first(), dir.join(REPLICA_DIR));
     if replica.try_exists()? {
-        restore_replica(&replica, first)?;
-        remove_entry(&dir.join(OLD_REPLICA))?;
-        fs::rename(&replica, dir.join(OLD_REPLICA))?;
+        hand_over_replica(dir, first)?;
+        remove_entry(&replica)?;
     }
     if first.join(JOINED).try_exists()? {
         // The node has a newer shard index.
@@ -191,19 +181,42 @@ fn demote(list: &Disks, dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Goes back to the replica and the Raft state from before a move, if the node has taken no part in Raft since. That
-/// lets a cluster continue after the first disks of most machines were unavailable at once.
-fn restore_replica(replica: &Path, first: &Path) -> io::Result<()> {
-    let (own, draft) = (first.join(REPLICA_DIR), first.join("first.new"));
-    let is_unused = fs::read(own.join(LEARNER_MARKER)).is_ok_and(|progress| progress.is_empty());
-    if is_unused && replica.join(RAFT_STATE_FILE).try_exists()? {
+/// Copies the replica directory of the former first directory `dir` to `first`, where the daemon examines it.
+fn hand_over_replica(dir: &Path, first: &Path) -> io::Result<()> {
+    let (replica, own) = (dir.join(REPLICA_DIR), first.join(REPLICA_DIR));
+    let version = Disks::read(dir)?.map_or(0, |list| list.version());
+    let (draft, returned) = (own.join(RETURNED_DRAFT), own.join(format!("{RETURNED_PREFIX}{version}")));
+    if !returned.try_exists()? {
         remove_entry(&draft)?;
-        copy(replica, &draft)?;
-        rustix::fs::syncfs(File::open(first)?)?;
-        renameat_with(CWD, &draft, CWD, &own, RenameFlags::EXCHANGE)?;
-        File::open(first)?.sync_all()?;
+        let copied = copy(&replica, &draft).and_then(|()| Ok(rustix::fs::syncfs(File::open(first)?)?));
+        copied.or_else(|e| remove_entry(&draft).and(Err(e)))?;
+        fs::rename(&draft, &returned)?;
+        File::open(&own)?.sync_all()?;
     }
-    remove_entry(&draft)
+    // An earlier first directory lacks the votes that the node has cast in later ones.
+    if redirects::former_dirs(first).last().is_some_and(|last| last == dir) {
+        restore_raft_state(&returned, &own)?;
+    }
+    Ok(())
+}
+
+/// Goes back to the Raft state from before a move, if the node has taken no part in Raft since. That lets a cluster
+/// continue after the first disks of most machines were unavailable at once.
+fn restore_raft_state(returned: &Path, own: &Path) -> io::Result<()> {
+    let is_unused = fs::read(own.join(LEARNER_MARKER)).is_ok_and(|progress| progress.is_empty());
+    let is_complete =
+        returned.join(RAFT_STATE_FILE).try_exists()? && !returned.join(LEARNER_MARKER).try_exists()?;
+    if !is_unused || !is_complete {
+        return Ok(());
+    }
+    remove_entry(&own.join(RAFT_STATE_DRAFT))?;
+    for name in [RAFT_STATE_FILE, RAFT_STATE_DRAFT, CLUSTER_FILES] {
+        ignore_not_found(
+            fs::read(returned.join(name)).and_then(|bytes| atomic_file::write(own, name, bytes)),
+        )?;
+    }
+    fs::remove_file(own.join(LEARNER_MARKER))?;
+    File::open(own)?.sync_all()
 }
 
 fn is_mount_point(dir: &Path) -> bool {

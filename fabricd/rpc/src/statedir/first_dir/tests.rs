@@ -5,7 +5,7 @@ use kos_types::state_files::LEARNER_MARKER;
 
 use super::*;
 use crate::statedir::cluster_files::JOINED;
-use crate::statedir::disks::{Disks, IDENTITY_COPY, OLD_REPLICA};
+use crate::statedir::disks::{Disks, IDENTITY_COPY};
 
 /// A cluster member with three data directories.
 struct Member {
@@ -98,15 +98,33 @@ fn missing_first_directory_does_not_erase_the_copy() {
 fn returning_raft_state_is_used_only_if_the_learner_never_answered() {
     for (progress, is_restored) in [("", true), ("7", false)] {
         let member = Member::new();
+        fs::write(member.dirs[0].join("first/raft.json"), "voted").expect("writes");
         let first = member.lose_first();
+        atomic_file::write(&first.join("first/meta"), "newer", "").expect("writes");
         fs::write(first.join("first").join(LEARNER_MARKER), progress).expect("writes");
         Member::mount(&member.dirs[0]);
         assert_eq!(settle(&member.dirs[..1]).expect("settles"), first);
-        assert_eq!(first.join("first/meta/table").exists(), is_restored);
+        assert_eq!(fs::read(first.join("first/raft.json")).expect("reads") == b"voted", is_restored);
         assert_eq!(first.join("first").join(LEARNER_MARKER).exists(), !is_restored);
-        assert!(member.dirs[0].join(OLD_REPLICA).join("meta/table").exists());
+        assert!(
+            first.join("first/meta/newer").exists() && first.join("first/returned-0/meta/table").exists()
+        );
+        assert!(!member.dirs[0].join("first").exists());
         assert_eq!(Disks::read(&member.dirs[0]).expect("reads"), None);
     }
+}
+
+#[test]
+fn raft_state_from_before_two_moves_is_not_used() {
+    let member = Member::new();
+    let second = member.lose_first();
+    let third = member.dirs[1..].iter().find(|dir| **dir != second).expect("a directory");
+    identity::refresh(&second, third).expect("copies");
+    member.unmount(&second);
+    assert_eq!(fail_over(&second, &member.dirs).expect("moves").as_ref(), Some(third));
+    Member::mount(&member.dirs[0]);
+    assert_eq!(settle(&member.dirs).expect("settles"), *third);
+    assert!(third.join("first").join(LEARNER_MARKER).exists() && third.join("first/returned-0").exists());
 }
 
 #[test]
