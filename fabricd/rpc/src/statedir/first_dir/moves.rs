@@ -21,6 +21,8 @@ use crate::statedir::local_nodes;
 
 /// The mount point of the memory tier.
 const RAM: &str = "ram";
+/// Marks a memory tier that a move had to leave behind, and that only the administrator may unmount.
+const STRANDED: &str = "KOSFS-STRANDED";
 /// The files that describe a running daemon.
 const RUNTIME_FILES: [&str; 3] = ["run.json", "status.json", "kos.sock"];
 /// The amount by which a move raises the list's version. The lost directory may hold changes of the list that no
@@ -55,6 +57,17 @@ pub(super) fn replace_lost(survey: &mut Survey) -> io::Result<()> {
         return Ok(());
     }
     identity::install(to)?;
+    if let Err(e) = share_memory_tier(&lost, to) {
+        let ram = lost.join(RAM);
+        kos_types::log!(
+            "kosfs: cannot continue with the memory tier: {e}; unsynced files may be reported as lost, and their data \
+             stays in {}",
+            ram.display()
+        );
+        if let Err(e) = File::create(ram.join(STRANDED)) {
+            kos_types::log!("kosfs: cannot protect {} from being unmounted: {e}", ram.display());
+        }
+    }
     let mut former = redirects::former_dirs(to);
     former.retain(|dir| dir != to && *dir != lost);
     former.push(lost.clone());
@@ -96,7 +109,10 @@ pub fn move_to(list: &Disks, to: &Path) -> io::Result<()> {
     };
     discard()?;
     let copied = names.iter().try_for_each(|name| copy(&from.join(name), &to.join(name)));
-    if let Err(e) = copied.and_then(|()| Ok(rustix::fs::syncfs(File::open(to)?)?)) {
+    if let Err(e) = copied
+        .and_then(|()| Ok(rustix::fs::syncfs(File::open(to)?)?))
+        .and_then(|()| share_memory_tier(from, to))
+    {
         return discard().and(Err(e));
     }
     let mut former = redirects::former_dirs(from);
@@ -111,15 +127,6 @@ pub fn move_to(list: &Disks, to: &Path) -> io::Result<()> {
 /// Puts a move into effect, and returns the new list. `former` lists the paths to redirect.
 fn commit(before: &Disks, to: &Path, former: &[PathBuf]) -> io::Result<Disks> {
     let list = before.with_first(to, VERSION_STEP);
-    // The memory tier may hold the only copy of recently closed files.
-    if is_mount_point(&before.first().join(RAM)) && !is_mount_point(&to.join(RAM)) {
-        fs::create_dir_all(to.join(RAM))?;
-        if let Err(e) = mount_bind(before.first().join(RAM), to.join(RAM)) {
-            kos_types::log!(
-                "kosfs: cannot keep the memory tier: {e}; unsynced files may be reported as lost"
-            );
-        }
-    }
     redirects::write(&list, former)?;
     list.write()?;
     ignore_not_found(fs::remove_file(to.join(PRIMARY_LINK)))?;
@@ -219,14 +226,39 @@ fn restore_raft_state(returned: &Path, own: &Path) -> io::Result<()> {
     File::open(own)?.sync_all()
 }
 
-fn is_mount_point(dir: &Path) -> bool {
+/// Returns the device of the memory tier in the data directory `dir`, if one is mounted.
+fn memory_tier(dir: &Path) -> Option<u64> {
     let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
-    device(dir).is_some() && device(dir) != dir.parent().and_then(device)
+    device(&dir.join(RAM)).filter(|ram| Some(*ram) != device(dir))
+}
+
+/// Mounts the memory tier of `from` in `to` as well, because it may hold the only copy of recently closed files.
+fn share_memory_tier(from: &Path, to: &Path) -> io::Result<()> {
+    match (memory_tier(from), memory_tier(to)) {
+        (Some(_), None) => {
+            fs::create_dir_all(to.join(RAM))?;
+            Ok(mount_bind(from.join(RAM), to.join(RAM))?)
+        }
+        (Some(own), Some(other)) if own != other => {
+            Err(io::Error::other(format!("another filesystem is mounted at {}", to.join(RAM).display())))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn release_memory_tier(dir: &Path) -> io::Result<()> {
     let ram = dir.join(RAM);
-    if is_mount_point(&ram) { Ok(unmount(&ram, UnmountFlags::DETACH)?) } else { Ok(()) }
+    if memory_tier(dir).is_none() {
+        return Ok(());
+    }
+    if ram.join(STRANDED).try_exists()? {
+        kos_types::log!(
+            "kosfs: {} may hold unsynced files; read them with `kos rescue`, then unmount it",
+            ram.display()
+        );
+        return Ok(());
+    }
+    Ok(unmount(&ram, UnmountFlags::DETACH)?)
 }
 
 /// Copies a file or a directory tree with its owners, permissions and times. Sockets are left out.

@@ -158,3 +158,39 @@ fn planned_move_keeps_the_replica_and_the_vote() {
         assert_eq!(Disks::read_secondary(dir).expect("reads").map(|(first, _)| first).as_ref(), Some(to));
     }
 }
+
+/// A tmpfs in place of a data directory's memory tier.
+struct MemoryTier(PathBuf);
+
+impl MemoryTier {
+    fn mount(dir: &Path, file: &str) -> Self {
+        let ram = dir.join("ram");
+        fs::create_dir(&ram).expect("creates");
+        rustix::mount::mount("kosfs-ram", &ram, "tmpfs", rustix::mount::MountFlags::empty(), None)
+            .expect("mounts");
+        fs::write(ram.join(file), "").expect("writes");
+        Self(ram)
+    }
+}
+
+impl Drop for MemoryTier {
+    fn drop(&mut self) {
+        rustix::mount::unmount(&self.0, rustix::mount::UnmountFlags::DETACH)
+            .expect("the tier is still mounted");
+    }
+}
+
+#[test]
+fn memory_tier_that_cannot_follow_a_move_stays_mounted() {
+    let member = Member::new();
+    let ([from, to, _], list) = (&member.dirs, Disks::initial(&member.dirs));
+    let tier = MemoryTier::mount(from, "unsynced");
+    let _others: Vec<_> = member.dirs[1..].iter().map(|dir| MemoryTier::mount(dir, "other")).collect();
+    assert!(move_to(&list, to).is_err_and(|e| e.to_string().contains("another filesystem")));
+    assert_eq!(settle(&member.dirs).expect("settles"), *from);
+
+    fs::remove_file(from.join(LIST)).expect("loses the directory");
+    assert!(fail_over(from, &member.dirs[1..]).expect("moves").is_some());
+    assert_ne!(settle(&member.dirs).expect("settles"), *from);
+    assert!(tier.0.join("unsynced").exists());
+}
