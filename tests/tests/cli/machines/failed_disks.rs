@@ -140,6 +140,26 @@ fn failure_of_the_leaders_only_disk_causes_no_error_elsewhere() {
 }
 
 #[test]
+fn down_without_a_disk_fails_if_writes_cannot_be_flushed() {
+    let machines: Vec<_> = (0..3).map(|_| Machine::boot()).collect();
+    machines[0].attach_ext4(FIRST);
+    let (machines, _switch) = form_cluster(machines);
+    let writer = "import os, time; os.write(os.open('/kos/mem/open', os.O_WRONLY | os.O_CREAT), b'first')
+open('/var/lib/opened', 'w')
+while not os.path.exists('/var/lib/go'): time.sleep(0.05)
+os.write(3, b'second'); open('/var/lib/written', 'w'); time.sleep(600)";
+    machines[0].expect(&["sh", "-c", "python3 -c \"$0\" </dev/null >/dev/null 2>&1 &", writer]);
+    let has = |name: &str| machines[0].root().join("var/lib").join(name).exists();
+    wait_for("the open file", || has("opened"));
+    machines[0].break_disk(FIRST);
+    machines[1..].iter().for_each(Machine::kill);
+    machines[0].expect(&["touch", "/var/lib/go"]);
+    wait_for("the buffered write", || has("written"));
+    let (code, output) = machines[0].try_kos(&["down"]);
+    assert!(code == Some(1) && output.contains("may be lost"), "{code:?}: {output}");
+}
+
+#[test]
 fn standalone_node_survives_its_first_disk_with_closed_files_and_jobs() {
     let data = Rng::new(4).bytes(LEN);
     let machine = standalone_with_data(&data);

@@ -8,7 +8,7 @@ use crate::cli::{Exit, Failure, Outcome, print_line};
 use crate::node::data_dir::DataDir;
 use crate::node::memory_tier::unmount_memory_tier;
 use crate::node::standalone::stop::STOP_TIMEOUT;
-use crate::node::{console, gpu_memory};
+use crate::node::{console, gpu_memory, member};
 use crate::process::daemon;
 use crate::process::mount_servers::MountServer;
 
@@ -28,7 +28,9 @@ pub(super) fn run(node: &DataDir) -> Outcome<Option<Exit>> {
         daemon::stop_agents(node).map_err(failed)?;
     }
     // A member's mount flushes its writes to the other machines.
+    let mut is_flushed = !is_standalone;
     for mount in &mounts {
+        is_flushed &= is_standalone || member::mount::flush(&mount.dir)?.1;
         mount.terminate().map_err(failed)?;
         if !mount.await_exit(STOP_TIMEOUT).map_err(failed)? {
             return Err(Failure::new(format!("the mount process of {} has not exited", mount.dir.display())));
@@ -46,7 +48,7 @@ pub(super) fn run(node: &DataDir) -> Outcome<Option<Exit>> {
     }
     let what =
         format!("stopped the node, whose data directory {} is missing or has failed", node.path.display());
-    if is_standalone {
+    if !is_flushed {
         // The memory tier stays, because it may hold the only copy of recently closed files.
         return Err(Failure::new(format!("{what}; data that was not synced may be lost")));
     }

@@ -15,7 +15,7 @@ mod leaderless;
 mod local;
 pub(crate) mod local_metadata;
 pub(crate) mod membership;
-mod mount;
+pub(crate) mod mount;
 pub(crate) mod recover;
 pub(crate) mod rejoin;
 pub(crate) mod start;

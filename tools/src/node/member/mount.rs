@@ -36,6 +36,20 @@ fn mount_program() -> Outcome<PathBuf> {
     found.ok_or_else(|| Failure::new("mount.kosfs is missing; install it: make install"))
 }
 
+/// Flushes a member's mount. Returns its answer, and whether no write remains that an unmount would lose.
+pub(crate) fn flush(mount: &Path) -> Outcome<(ProbeOutcome, bool)> {
+    let failed = |error| Failure::io("flush", mount, &error);
+    let flushed = probe::fsync(mount, FLUSH_TIMEOUT, |_waited| ()).map_err(failed)?;
+    let is_complete = match flushed {
+        // `ENOTCONN` means that the mount's process had died before this command.
+        ProbeOutcome::Fuse | ProbeOutcome::Other | ProbeOutcome::Error(Errno::NOTCONN) => true,
+        // Without a leader, the flush times out even if there is nothing to flush.
+        ProbeOutcome::TimedOut => probe::is_clean(mount, PROBE_TIMEOUT).map_err(failed)?,
+        ProbeOutcome::Error(_) => false,
+    };
+    Ok((flushed, is_complete))
+}
+
 impl LocalMembership {
     /// Mounts the filesystem unless it is mounted.
     pub(crate) fn start_mount(&self, data_dir: &DataDir) -> Outcome<()> {
@@ -115,12 +129,8 @@ impl LocalMembership {
         let failed = |error| Failure::io("stop the mount at", &self.mount, &error);
         let mut servers = MountServer::all(data_dir).map_err(failed)?;
         servers.retain(|server| server.dir == self.mount);
-        let flushed = probe::fsync(&self.mount, FLUSH_TIMEOUT, |_waited| ());
-        let flushed = flushed.map_err(|error| Failure::io("flush", &self.mount, &error))?;
-        // Without a leader, the flush times out even if there is nothing to flush.
-        let is_clean = flushed == ProbeOutcome::TimedOut
-            && probe::is_clean(&self.mount, PROBE_TIMEOUT).map_err(failed)?;
-        if is_clean {
+        let (flushed, is_complete) = flush(&self.mount)?;
+        if is_complete && flushed == ProbeOutcome::TimedOut {
             self.force_unmount()?;
         } else {
             self.unmount(data_dir, &servers, flushed)?;
@@ -143,12 +153,7 @@ impl LocalMembership {
                 ));
             }
         }
-        // `ENOTCONN` means that the mount's process had died before this command.
-        Ok(is_clean
-            || matches!(
-                flushed,
-                ProbeOutcome::Fuse | ProbeOutcome::Other | ProbeOutcome::Error(Errno::NOTCONN)
-            ))
+        Ok(is_complete)
     }
 
     fn unmount(&self, data_dir: &DataDir, servers: &[MountServer], flushed: ProbeOutcome) -> Outcome<()> {
