@@ -496,6 +496,10 @@ impl ReplicaInner {
     /// Handles a new cluster state. If the committed entry names a leader, this machine starts or stops
     /// leading accordingly. The leader state machine is then told which replicas exist and which are in sync.
     fn on_cluster_state(&self, entry: Option<ClusterEntry>, cluster_state: &ClusterState) {
+        if matches!(entry, Some(ClusterEntry::InSync { .. })) && self.raft().voters() == [self.node_id].into()
+        {
+            (self.copy_raft_state)(&self.dir);
+        }
         let mut state = lock(&self.state);
         let is_own = |state: &ReplicationState, term: u64| {
             state.leader.as_ref().is_some_and(|leader| leader.term() == term)

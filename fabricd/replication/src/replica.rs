@@ -55,6 +55,9 @@ pub struct ReplicaConfig {
     /// machine was the most recent leader, because a leader stores the files unpacked. A follower already
     /// stores them as an archive.
     pub pack_cluster_files: fn(&Path) -> io::Result<Vec<u8>>,
+    /// A function that copies the Raft state in a directory to the machine's other disks. A leader that is the only
+    /// voter calls it before it acts on a new in-sync set, because no other machine need know that set.
+    pub copy_raft_state: fn(&Path),
 }
 
 impl fmt::Debug for ReplicaConfig {
@@ -111,6 +114,7 @@ pub(crate) struct ReplicaInner {
     pub(crate) options: Options,
     pub(crate) network: Arc<dyn ReplicationTransport>,
     pub(crate) pack_cluster_files: fn(&Path) -> io::Result<Vec<u8>>,
+    pub(crate) copy_raft_state: fn(&Path),
     pub(crate) shards_only: BTreeSet<NodeId>,
     raft: OnceLock<Raft>,
     pub(crate) replica_db: RwLock<Option<Arc<ReplicaDb>>>,
@@ -173,6 +177,7 @@ impl Replica {
             bootstraps,
             shards_only,
             pack_cluster_files,
+            copy_raft_state,
         } = config;
         let tables = ReplicaDb::open(&resync::recover_db_dir(&dir)?, &options)?;
         let (roles, role_changes) = channel();
@@ -181,6 +186,7 @@ impl Replica {
             options,
             network,
             pack_cluster_files,
+            copy_raft_state,
             shards_only,
             raft: OnceLock::new(),
             replica_db: RwLock::new(Some(Arc::new(tables))),

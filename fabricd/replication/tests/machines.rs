@@ -115,6 +115,10 @@ impl TestMachine {
                 bootstraps: false,
                 shards_only: [].into(),
                 pack_cluster_files: |_| Ok(b"packed".to_vec()),
+                copy_raft_state: |dir| {
+                    let state = std::fs::read(dir.join("raft.json")).expect("reads");
+                    kos_types::atomic_file::write(&dir.join("copy"), "raft.json", state).expect("writes");
+                },
             };
             started = Some(Replica::start(config));
             !matches!(&started, Some(Err(e)) if e.to_string().contains("lock hold by current process"))
@@ -478,6 +482,7 @@ fn first_replica_survives_a_restart_before_its_first_term() {
         bootstraps: true,
         shards_only: [].into(),
         pack_cluster_files: |_| Ok(Vec::new()),
+        copy_raft_state: |_| {},
     };
     drop(Replica::start(config).expect("starts"));
     let mut machine = TestMachine { node: NodeId::FIRST, dir, replica: None, roles: None, leader_term: None };
@@ -568,4 +573,14 @@ fn returned_replica_is_used_deleted_or_set_aside() {
     assert_eq!((after, kept.len()), (last, 2));
     let path = &kept.iter().find(|item| set_aside::is_replica(&item.path)).expect("a replica").path;
     assert_eq!(rocksdb::DB::open(&options, path).and_then(|db| db.get(b"only")), Ok(Some(b"copy".to_vec())));
+}
+
+#[test]
+fn only_voter_copies_its_state_before_it_continues_alone() {
+    let switch = Arc::default();
+    let machines = cluster(2, &switch);
+    lock(&switch.cut_off).insert(machines[1].node);
+    wait("a change without the follower", || machines[0].write_key(1000).is_ok());
+    let copy = kos_replication::read_cluster_state(&machines[0].dir.path().join("copy"));
+    assert_eq!(copy.expect("reads").expect("a state").in_sync, [NodeId::FIRST].into());
 }

@@ -296,6 +296,7 @@ pub(crate) fn start(
             shards_only: local_nodes::on_shared_devices(state)
                 .map_err(|e| Error::io("cannot list the nodes of this machine", &e))?,
             pack_cluster_files: cluster_files::pack_for_replicas,
+            copy_raft_state: crate::local::first_dir::copy_raft_state,
         })
     };
     let (member, roles) = match open() {

@@ -61,6 +61,7 @@ impl Process {
                 bootstraps: false,
                 shards_only: [].into(),
                 pack_cluster_files: |_| Ok(Vec::new()),
+                copy_raft_state: |_| {},
             })
         };
         let (member, roles) = open().or_else(|e| if replica.is_damaged() { open() } else { Err(e) })?;

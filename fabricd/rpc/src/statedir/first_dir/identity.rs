@@ -2,15 +2,17 @@
 
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use kos_types::state_files::{CLUSTER_FILES, LEARNER_MARKER, NEW_CLUSTER, RAFT_STATE_FILE};
 use kos_types::{atomic_file, ignore_not_found};
 
 use super::redirects::FORMER_DIRS;
+use super::survey::on_each;
 use crate::protocol::message::{decode, encode};
 use crate::statedir::cluster_files::{self, DRAINED, JOINED, REPLACED, REPLICA_DIR};
-use crate::statedir::disks::{IDENTITY_COPY, LIST, PRIMARY_LINK, remove_entry};
+use crate::statedir::disks::{Disks, IDENTITY_COPY, LIST, PRIMARY_LINK, remove_entry};
 use crate::statedir::{hint_files, local_nodes, members, tls_files};
 
 /// The files and directories of a first data directory that make up the node's identity.
@@ -34,6 +36,9 @@ const ENTRIES: [&str; 18] = [
     "made-mount-dir",
     "closed-mount-dir",
 ];
+
+/// How long [`refresh_all`] waits for a disk.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Each file's path below the data directory, and its contents.
 type Files = Vec<(String, Vec<u8>)>;
@@ -70,6 +75,9 @@ pub fn refresh(first: &Path, other: &Path) -> io::Result<()> {
     if !local_nodes::list(first)?.is_empty() {
         return ignore_not_found(fs::remove_file(other.join(IDENTITY_COPY)));
     }
+    // Without the lock, a slow caller could overwrite a newer copy.
+    let guard = fs::File::open(other.join(cluster_files::MARKER))?;
+    guard.lock()?;
     let mut files = Files::new();
     let mut names = ENTRIES
         .map(str::to_owned)
@@ -84,6 +92,19 @@ pub fn refresh(first: &Path, other: &Path) -> io::Result<()> {
         return Ok(());
     }
     atomic_file::write(other, IDENTITY_COPY, packed)
+}
+
+/// Brings the copies in all other data directories up to date. Returns the directories that fail or do not answer.
+///
+/// # Errors
+/// If the disk list cannot be read.
+pub fn refresh_all(first: &Path) -> io::Result<Vec<PathBuf>> {
+    let list = Disks::read(first)?;
+    let mut others: Vec<_> = list.iter().flat_map(Disks::secondaries).map(|disk| disk.dir.clone()).collect();
+    let first = first.to_owned();
+    let done = on_each(others.clone(), REFRESH_TIMEOUT, move |other| refresh(&first, other).ok())?;
+    others.retain(|dir| !done.contains_key(dir));
+    Ok(others)
 }
 
 /// Unpacks the copy in `dir`, if there is one. A cluster member becomes a learner, because the copy of its Raft state
