@@ -174,10 +174,11 @@ fn adjust(data_dir: &Path, space: &DiskSpace, before: &DiskSpace) -> io::Result<
     if space.shortage() > 0 && delete_old_logs(data_dir, space.shortage())? {
         return Ok(());
     }
-    let ballast = data_dir.join(METADATA_DIR).join(BALLAST);
+    // A standalone node's database becomes the replica when a cluster forms, and takes the ballast with it.
+    let [ballast, moved] = databases(data_dir).map(|dir| dir.join(BALLAST));
     match space.ballast_change(before) {
         Some(BallastChange::Release) => {
-            ignore_not_found(fs::remove_file(&ballast))?;
+            [ballast, moved].iter().try_for_each(|file| ignore_not_found(fs::remove_file(file)))?;
             kos_types::log!(
                 "fabricd: the disk of {} is full, so the metadata uses its ballast",
                 data_dir.display()
@@ -210,4 +211,33 @@ fn delete_old_logs(data_dir: &Path, mut bytes: u64) -> io::Result<bool> {
         }
     }
     Ok(!logs.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Creates a data directory with an index, and with these sparse files in its replica.
+    fn data_dir(files: &[(&str, u64)]) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().expect("a directory");
+        let [own, replica] = databases(dir.path());
+        fs::create_dir_all(replica.join(LOG_ARCHIVE)).expect("creates");
+        kos_types::atomic_file::write(&own, "CURRENT", "").expect("writes");
+        for (age, (name, len)) in (0..).zip(files) {
+            let file = File::create(replica.join(name)).expect("creates");
+            let modified = std::time::UNIX_EPOCH + Duration::from_secs(age);
+            file.set_len(*len).and_then(|()| file.set_modified(modified)).expect("writes");
+        }
+        dir
+    }
+
+    #[test]
+    fn ballast_in_the_replica_is_released() {
+        let dir = data_dir(&[(BALLAST, 9)]);
+        let measured = || measure(dir.path()).expect("measures").expect("a database").1;
+        let full = DiskSpace { free: 0, ..measured() };
+        assert_eq!(full.ballast, 9);
+        adjust(dir.path(), &full, &full).expect("releases");
+        assert_eq!(measured().ballast, 0);
+    }
 }
