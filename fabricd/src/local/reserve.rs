@@ -8,7 +8,7 @@
 mod plan;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -133,8 +133,8 @@ fn databases(data_dir: &Path) -> [PathBuf; 2] {
     [data_dir.join(METADATA_DIR), data_dir.join(REPLICA_DIR).join(METADATA_DIR)]
 }
 
-/// Lists the files in `dir` with their sizes. A missing directory is empty, and RocksDB may delete a file at any time.
-fn files(dir: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
+/// Lists the files in `dir` with their attributes. A missing directory is empty, and RocksDB may delete a file at any time.
+fn files(dir: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
     let entries = match fs::read_dir(dir) {
         Err(e) if e.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
@@ -142,7 +142,7 @@ fn files(dir: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
     let mut found = Vec::new();
     for entry in entries {
         match entry.and_then(|entry| Ok((entry.path(), entry.metadata()?))) {
-            Ok((path, file)) if file.is_file() => found.push((path, file.len())),
+            Ok((path, file)) if file.is_file() => found.push((path, file)),
             Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
             _ => {}
         }
@@ -153,20 +153,39 @@ fn files(dir: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
 /// Returns the device and the space of a data directory's disk, or `None` if the directory holds no database.
 fn measure(data_dir: &Path) -> io::Result<Option<(u64, DiskSpace)>> {
     let [own, replica] = databases(data_dir);
-    let found = [files(&own)?, files(&replica)?].concat();
-    if !found.iter().any(|(path, _)| *path == own.join("CURRENT")) {
+    let found = [files(&own)?, files(&replica)?];
+    if !found[0].iter().any(|(path, _)| path.ends_with("CURRENT")) {
         return Ok(None);
     }
     let (ballast, others): (Vec<_>, Vec<_>) =
-        found.into_iter().partition(|(path, _)| path.ends_with(BALLAST));
-    let disk = statvfs(data_dir)?;
+        found.iter().flatten().partition(|(path, _)| path.ends_with(BALLAST));
+    let (disk, unfinished) = (statvfs(data_dir)?, found.iter().map(|files| unfinished_bytes(files)).sum());
     let space = DiskSpace {
         total: disk.f_blocks.saturating_mul(disk.f_frsize),
         free: disk.f_bavail.saturating_mul(disk.f_frsize),
-        metadata: others.iter().map(|(_, len)| len).sum(),
-        ballast: ballast.iter().map(|(_, len)| len).sum(),
+        metadata: others.iter().map(|(_, file)| file.len()).sum::<u64>() - unfinished,
+        unfinished,
+        old_logs: old_logs(data_dir)?.iter().map(|(_, file)| file.len()).sum(),
+        ballast: ballast.iter().map(|(_, file)| file.len()).sum(),
     };
     Ok(Some((fs::metadata(data_dir)?.dev(), space)))
+}
+
+/// Returns the size of the tables that a flush or compaction is writing. They are newer than the manifest, which
+/// records each finished one.
+fn unfinished_bytes(database: &[(PathBuf, Metadata)]) -> u64 {
+    let changed = |file: &Metadata| (file.mtime(), file.mtime_nsec());
+    let is_manifest =
+        |path: &Path| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"MANIFEST"));
+    let recorded = database.iter().filter(|(path, _)| is_manifest(path)).map(|(_, file)| changed(file)).max();
+    let tables =
+        database.iter().filter(|(path, _)| path.extension().is_some_and(|extension| extension == "sst"));
+    tables.filter(|(_, file)| recorded.is_some_and(|at| changed(file) > at)).map(|(_, file)| file.len()).sum()
+}
+
+fn old_logs(data_dir: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
+    let [own, replica] = databases(data_dir).map(|dir| files(&dir.join(LOG_ARCHIVE)));
+    Ok([own?, replica?].concat())
 }
 
 /// Gives the metadata space if it is short: first that of the old logs, and then that of the ballast.
@@ -200,14 +219,13 @@ fn adjust(data_dir: &Path, space: &DiskSpace, before: &DiskSpace) -> io::Result<
 /// Deletes the oldest archived logs until `bytes` are freed. Returns whether there were any. A replica or mirror that
 /// would have needed them is copied whole instead.
 fn delete_old_logs(data_dir: &Path, mut bytes: u64) -> io::Result<bool> {
-    let [own, replica] = databases(data_dir).map(|dir| files(&dir.join(LOG_ARCHIVE)));
-    let mut logs = [own?, replica?].concat();
+    let mut logs = old_logs(data_dir)?;
     // The names are numbers, which a longer name exceeds.
     logs.sort_by_key(|(path, _)| (path.as_os_str().len(), path.clone()));
-    for (path, len) in &logs {
+    for (path, file) in &logs {
         if bytes > 0 {
             ignore_not_found(fs::remove_file(path))?;
-            bytes = bytes.saturating_sub(*len);
+            bytes = bytes.saturating_sub(file.len());
         }
     }
     Ok(!logs.is_empty())
@@ -229,6 +247,19 @@ mod tests {
             file.set_len(*len).and_then(|()| file.set_modified(modified)).expect("writes");
         }
         dir
+    }
+
+    #[test]
+    fn running_compaction_and_old_logs_do_not_count_as_metadata() {
+        let dir = data_dir(&[
+            ("1.sst", 100),
+            ("MANIFEST-2", 1),
+            ("3.sst", 70),
+            ("4.log", 10),
+            ("archive/0.log", 5),
+        ]);
+        let (_, space) = measure(dir.path()).expect("measures").expect("a database");
+        assert_eq!((space.metadata, space.unfinished, space.old_logs), (111, 70, 5));
     }
 
     #[test]

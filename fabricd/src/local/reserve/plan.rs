@@ -5,6 +5,8 @@ const MIB: u64 = 1 << 20;
 pub(crate) const RESERVE_BYTES_MIN: u64 = 64 * MIB;
 /// The most that one compaction writes before it deletes its input.
 const COMPACTION_BYTES_MAX: u64 = 2048 * MIB;
+/// Shards do not displace this much of the archived logs, so that a follower on a full pool can still catch up.
+const KEPT_LOG_BYTES: u64 = 64 * MIB;
 /// RocksDB resumes after `ENOSPC` only if a memtable fits. It then writes that memtable, and allocates a new log.
 const BALLAST_BYTES: u64 = 96 * MIB;
 /// A smaller disk cannot spare the space for a ballast.
@@ -19,8 +21,12 @@ const RELEASE_BELOW: u64 = 40 * MIB;
 pub(super) struct DiskSpace {
     pub(super) total: u64,
     pub(super) free: u64,
-    /// The size of the databases, without their archived logs.
+    /// The size of the databases, without the next two.
     pub(super) metadata: u64,
+    /// What running compactions have written so far.
+    pub(super) unfinished: u64,
+    /// The archived logs, which can be deleted at any time.
+    pub(super) old_logs: u64,
     pub(super) ballast: u64,
 }
 
@@ -34,7 +40,12 @@ impl DiskSpace {
     /// Returns the free space needed to delete every record while a snapshot keeps a copy, and to compact the result.
     fn needed(&self) -> u64 {
         let needed = RESERVE_BYTES_MIN + self.metadata + self.metadata.min(COMPACTION_BYTES_MAX);
-        needed.min(self.total / 2).max(RESERVE_BYTES_MIN)
+        needed.min(self.total / 2).saturating_sub(self.unfinished).max(RESERVE_BYTES_MIN)
+    }
+
+    /// Returns the space that the databases occupy.
+    const fn own(&self) -> u64 {
+        self.metadata + self.unfinished + self.old_logs
     }
 
     const fn missing_ballast(&self) -> u64 {
@@ -43,7 +54,8 @@ impl DiskSpace {
 
     /// Returns the bytes that shards must leave free. Shards must not take the space of a missing ballast.
     pub(super) fn reserve(&self) -> u64 {
-        self.needed() + self.missing_ballast()
+        let spare_logs = self.old_logs.saturating_sub(KEPT_LOG_BYTES);
+        self.needed().saturating_sub(spare_logs).max(RESERVE_BYTES_MIN) + self.missing_ballast()
     }
 
     /// Returns by how many bytes the free space falls short of what the metadata needs.
@@ -59,7 +71,7 @@ impl DiskSpace {
     /// Returns what to do with the ballast. `before` is the previous measurement.
     pub(super) fn ballast_change(&self, before: &Self) -> Option<BallastChange> {
         // Software that is still filling the disk would take the released space too.
-        let is_being_filled = self.free + self.metadata + MIB < before.free + before.metadata;
+        let is_being_filled = self.free + self.own() + MIB < before.free + before.own();
         if self.free < RELEASE_BELOW {
             return (self.ballast > 0 && !is_being_filled).then_some(BallastChange::Release);
         }
@@ -74,7 +86,14 @@ mod tests {
 
     /// Returns the space on a disk of 1 TiB, from sizes in MiB.
     const fn space(free: u64, metadata: u64, ballast: u64) -> DiskSpace {
-        DiskSpace { total: 1 << 40, free: free * MIB, metadata: metadata * MIB, ballast: ballast * MIB }
+        DiskSpace {
+            total: 1 << 40,
+            free: free * MIB,
+            metadata: metadata * MIB,
+            unfinished: 0,
+            old_logs: 0,
+            ballast: ballast * MIB,
+        }
     }
 
     #[test]
@@ -83,6 +102,14 @@ mod tests {
         assert_eq!(reserves, [64, 264, 12_112, 1 << 19]);
         assert_eq!(space(0, 0, 0).reserve() / MIB, 160);
         assert_eq!(DiskSpace { total: 256 * MIB, ..space(0, 0, 0) }.reserve() / MIB, 64);
+    }
+
+    #[test]
+    fn compactions_and_spare_logs_leave_the_space_for_shards_unchanged() {
+        let for_shards = |space: DiskSpace| (space.free - space.reserve()) / MIB;
+        assert_eq!(for_shards(space(500, 200, 96)), 36);
+        assert_eq!(for_shards(DiskSpace { unfinished: 150 * MIB, ..space(350, 200, 96) }), 36);
+        assert_eq!(for_shards(DiskSpace { old_logs: 164 * MIB, ..space(400, 200, 96) }), 36);
     }
 
     #[test]
