@@ -546,8 +546,8 @@ fn returned_replica_is_used_deleted_or_set_aside() {
     let replica =
         OfflineReplica { node_id: NodeId(2), dir: dir.path(), options: &options, network: &network };
     let come_back = || {
-        let old = OfflineReplica { dir: &returned, ..replica };
-        old.adopt(NodeId(1), &old.summary((*cluster_state).clone()).expect("reads")).expect("downloads");
+        let source = replica.survey(&cluster_state).expect("asks").remove(0);
+        OfflineReplica { dir: &returned, ..replica }.adopt(NodeId(1), &source).expect("downloads");
     };
     let absorb = || {
         replica.absorb_returned().expect("absorbs");
