@@ -41,7 +41,8 @@ pub(crate) fn parse() -> Outcome<Args> {
         Args::command().error(ErrorKind::ArgumentConflict, why).exit();
     }
     let settings = if unset.is_empty() { Settings::new() } else { read()? };
-    let selects_data_dir = settings.iter().any(|(key, _)| key == "state" && unset.contains(key));
+    let configured = settings.iter().find(|(key, _)| key == "state").and_then(|(_, dirs)| dirs.first());
+    let configured = configured.map(std::path::PathBuf::from);
     let mut command = Args::command();
     for (key, values) in settings {
         let Some((name, _)) = typed.subcommand().filter(|_| unset.contains(&key)) else { continue };
@@ -55,12 +56,13 @@ pub(crate) fn parse() -> Outcome<Args> {
     }
     let mut args = Args::from_arg_matches(&command.get_matches_from(words))
         .map_err(|error| Failure::new(error.to_string()))?;
-    match &mut args.command {
-        commands::Command::Up(up) => up.place.is_configured = selects_data_dir,
-        commands::Command::Init(init) => init.up.place.is_configured = selects_data_dir,
-        commands::Command::Join(join) => join.place.is_configured = selects_data_dir,
-        _ => {}
-    }
+    let place = match &mut args.command {
+        commands::Command::Up(up) => &mut up.place,
+        commands::Command::Init(init) => &mut init.up.place,
+        commands::Command::Join(join) => &mut join.place,
+        _ => return Ok(args),
+    };
+    place.is_configured = configured.is_some_and(|dir| place.states.first() == Some(&dir));
     Ok(args)
 }
 

@@ -13,7 +13,7 @@ pub(crate) struct DataDirArgs {
     /// Data directory of the node. For a node with several disks, repeat the option; the first directory identifies the node
     #[arg(long = "state", value_name = "DIR", env = "KOS_STATE", default_value = "/var/lib/kosfs")]
     pub(crate) states: Vec<PathBuf>,
-    /// Whether the configuration file has selected the directories.
+    /// Whether the configuration file names the first directory.
     #[arg(skip)]
     pub(crate) is_configured: bool,
 }

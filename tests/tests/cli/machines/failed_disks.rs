@@ -234,3 +234,16 @@ fn first_disk_of_a_standalone_node_can_be_drained() {
     machine.kos(&["up"]);
     assert!(machine.read("old") == data);
 }
+
+#[test]
+fn configured_directory_is_recorded_although_the_command_names_it_too() {
+    let machine = Machine::boot();
+    machine.attach_ext4("/two");
+    machine.expect(&["sh", "-c", &format!("echo 'state = \"{SECOND}\"' >/etc/kosfs.toml")]);
+    let program = kos_tests::binary("kos");
+    let start = ["env", "KOS_CONFIG=/etc/kosfs.toml", program.to_str().expect("a path")];
+    machine.expect(&[&start[..], &["up", "--state", SECOND, "--tier-ram", "64M"]].concat());
+    machine.expect(&[&start[..], &["down"]].concat());
+    wait_for("the unmount", || machine.run(&["umount", "/two"]).0 == Some(0));
+    assert!(machine.run(&[&start[..], &["up"]].concat()).1.contains("is empty now"));
+}
