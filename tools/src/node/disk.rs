@@ -226,10 +226,14 @@ fn is_vacant(dir: &DataDir, node: &DataDir) -> Outcome<bool> {
     Ok(is_its && !dir.has_node() && ["shards", "meta"].iter().all(|name| !dir.path.join(name).exists()))
 }
 
+/// Returns the device that holds `dir`, or that would hold it if it were created.
+pub(super) fn device_number(dir: &Path) -> Option<u64> {
+    dir.ancestors().find_map(|dir| Some(dir.metadata().ok()?.dev()))
+}
+
 /// Warns if `dir` is on the same disk as another data directory, because both would be lost together.
 fn warn_if_same_disk(states: &[DataDir], dir: &Path) {
-    let device = |dir: &Path| dir.ancestors().find_map(|dir| Some(dir.metadata().ok()?.dev()));
-    if let Some(other) = states.iter().find(|state| device(&state.path) == device(dir)) {
+    if let Some(other) = states.iter().find(|state| device_number(&state.path) == device_number(dir)) {
         let (dir, other) = (dir.display(), other.path.display());
         print_error(format_args!(
             "{dir} is on the same disk as {other}; if that disk fails, both directories are lost"

@@ -1,9 +1,12 @@
 //! Chooses the first data directory when `kos up` starts a node. `kos_rpc::first_dir` carries out the moves.
 
+use std::path::Path;
+
 use kos_rpc::{Disks, first_dir};
 
 use crate::cli::{Failure, Outcome, print_error, print_line};
 use crate::node::data_dir::{DataDir, DataDirCondition};
+use crate::node::disk::device_number;
 use crate::node::member::membership::LocalMembership;
 use crate::node::{encryption, fstab};
 use crate::process::daemon;
@@ -64,7 +67,14 @@ fn choose_target(named: &DataDir, first: &DataDir, disks: &Disks) -> Outcome<Opt
         // A member's Raft state must not be written below the mount point of a disk that may return. A standalone
         // node has mirrors that reveal the newest metadata.
         let is_new = matches!(named.condition(), Ok(DataDirCondition::Missing | DataDirCondition::Empty));
-        if is_new && LocalMembership::load(first)?.is_none() && fstab::unmounted(&named.path)?.is_none() {
+        // An empty directory on the root filesystem is probably the mount point of a disk that is still missing.
+        let is_mount_point = device_number(&named.path) == device_number(Path::new("/"))
+            && device_number(&named.path) != device_number(&first.path);
+        if is_new
+            && !is_mount_point
+            && LocalMembership::load(first)?.is_none()
+            && fstab::unmounted(&named.path)?.is_none()
+        {
             encryption::prepare(&named.path)?;
             named.create()?;
             disks

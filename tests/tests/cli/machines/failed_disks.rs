@@ -247,3 +247,23 @@ fn configured_directory_is_recorded_although_the_command_names_it_too() {
     wait_for("the unmount", || machine.run(&["umount", "/two"]).0 == Some(0));
     assert!(machine.run(&[&start[..], &["up"]].concat()).1.contains("is empty now"));
 }
+
+#[test]
+fn node_does_not_return_to_the_mount_point_of_its_missing_disk() {
+    let (data, machine) = (Rng::new(8).bytes(LEN), Machine::boot());
+    ["/one", "/two"].iter().for_each(|dir| machine.attach_ext4(dir));
+    let kos = |words: &[&str]| machine.kos(&[words, &["--state", "/one/kosfs"]].concat());
+    machine.kos(&["up", "--state", "/one/kosfs", "--state", SECOND, "--tier-ram", "64M"]);
+    machine.write("old", &data);
+    machine.break_disk("/one");
+    wait_for("the move", || machine.has_left_first_disk());
+    machine.write("new", b"");
+    kos(&["down"]);
+    machine.expect(&["umount", "-l", "/one"]);
+    kos(&["up"]);
+    assert_eq!(machine.expect(&["ls", "/one"]), "");
+    machine.attach_ext4("/one");
+    kos(&["disk", "replace", "/one/kosfs"]);
+    machine.await_health();
+    assert!(machine.read("old") == data);
+}
