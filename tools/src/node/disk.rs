@@ -273,8 +273,11 @@ fn drain(node: &DataDir, mut disks: Disks, dir: &Path) -> Outcome {
 
 /// Checks that the node can do without `dir`.
 fn check_drainable(node: &DataDir, disks: &Disks, dir: &Path) -> Outcome<()> {
-    let why = if !disks.all().iter().any(|disk| disk.is_active() && disk.dir != dir) {
-        "the node has no other disk; add one first: kos disk add DIR"
+    let reported = reported_disks(node).unwrap_or_default();
+    let has_failed = |dir: &Path| find(&reported, dir).is_some_and(|disk| disk["state"] == "failed");
+    let why = if !disks.all().iter().any(|disk| disk.is_active() && disk.dir != dir && !has_failed(&disk.dir))
+    {
+        "the node has no other disk that works; add one first: kos disk add DIR"
     } else if dir == node.path && !nodes::local_dirs(node)?.is_empty() {
         "it contains the additional nodes of `kos up --nodes`"
     } else {

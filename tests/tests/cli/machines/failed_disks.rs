@@ -85,6 +85,8 @@ fn idle_disk_that_fails_is_named_and_its_shards_are_rebuilt() {
     wait_for("the disk in the health", || witness.health().contains(&format!("{}:{SECOND}", owner.name())));
     let series = format!("kos_disk_failed{{node=\"1\",host=\"{}\",dir=\"{SECOND}\"}} 1", owner.name());
     assert!(witness.expect(&["cat", "/kos/sys/metrics"]).contains(&series));
+    wait_for("the failure in `kos disk`", || owner.disk_status(SECOND)["state"] == "failed");
+    assert!(owner.try_kos(&["disk", "drain", FIRST]).1.contains("no other disk that works"));
     owner.replace_disk("/two", SECOND);
     witness.await_health();
     other.kill();
