@@ -246,7 +246,10 @@ impl MetadataServer {
     /// Whether a stripe that depends on one machine or disk can only be due to a code that a user has chosen.
     #[must_use]
     pub fn exposes_only_chosen_codes(&self) -> bool {
-        self.state.stripes.failure_domains().total() > 1 && self.protection_problem().is_none()
+        let stripes = &self.state.stripes;
+        stripes.failure_domains().total() > 1
+            && !stripes.pool.is_capacity_reduced()
+            && self.protection_problem().is_none()
     }
 
     /// Starts, continues or ends a run of the checker.

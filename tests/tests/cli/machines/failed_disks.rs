@@ -189,6 +189,10 @@ fn standalone_node_survives_its_first_disk_with_closed_files_and_jobs() {
     machine.await_health();
     machine.break_disk("/two");
     assert!(machine.read("old") == data && machine.read("closed") == data);
+    wait_for("the rebuild", || {
+        machine.health().starts_with("degraded") && !machine.health().contains("stripes")
+    });
+    assert!(!machine.try_kos(&["status"]).1.contains("user.kos.ec"));
 }
 
 #[test]
