@@ -25,7 +25,8 @@ pub(crate) fn run(args: &cli::Rescue) -> Outcome {
     encryption::unlock_paths(&args.states)?;
     for given in &args.states {
         let data_dir = DataDir::resolve(given).map_err(|error| Failure::io("find", given, &error))?;
-        std::fs::read_dir(&data_dir.path).map_err(|error| Failure::io("read", &data_dir.path, &error))?;
+        // A path below /proc/PID/root resolves to a directory of another mount namespace.
+        std::fs::read_dir(given).map_err(|error| Failure::io("read", given, &error))?;
         if to.path.starts_with(&data_dir.path) {
             return Err(Failure::new(
                 "--to is inside a data directory, which `kos rescue` never changes; choose another destination",
