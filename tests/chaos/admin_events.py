@@ -127,16 +127,25 @@ def full_pool(files: FileSteps, is_even: bool = True) -> Iterator[list[int]]:
         site.occupy(machine, disk, FILL_FREE_MIB * (1 if is_even or machine != site.active()[0] else 3), "filler")
     # Deleted data and snapshots can still free space.
     mib_max = 4 * FILL_FREE_MIB * len(disks) + 1024
-    yield list(map(int, site.expect(files.machine, f"{PROGRAM} fill {mib_max}", BULK_SECONDS).split()))
+    synced = list(map(int, site.expect(files.machine, f"{PROGRAM} fill {mib_max}", BULK_SECONDS).split()))
+    yield synced
     files.shell("rm -r fill; sync log")
 
     def can_write() -> bool:
         script = "cd /kos/mem && head -c 1M /dev/urandom >again && sync again && rm again && sync log"
         return not site.on(files.machine, script).returncode
 
-    wait_until(can_write, lambda: f"nothing can be written after the pool was emptied: {site.health()}")
+    def await_write() -> None:
+        wait_until(can_write, lambda: f"nothing can be written after the pool was emptied: {site.health()}")
+
+    # The reserves can take all that is left of a single disk. No file fits then, so the deletion frees nothing.
+    if synced:
+        await_write()
+    elif "full" not in (health := site.health()) and not can_write():
+        raise Failure(f"nothing can be written, but the health is: {health}")
     for machine, disk in disks:
         site.expect(machine, f"rm -f {disk}/filler")
+    await_write()
 
 
 def pool_fills(files: FileSteps) -> None:

@@ -118,7 +118,10 @@ impl Fabric for MetadataServer {
 
     fn bytes_free(&self) -> Result<u64> {
         let (_, free) = self.state.stripes.space()?;
-        Ok(free.saturating_add(self.automatic_snapshot_bytes() + self.evictable_disk_bytes()))
+        let credit = self.state.stripes.user_bytes(self.state.reservations.session_credit());
+        Ok(free
+            .saturating_add(self.automatic_snapshot_bytes() + self.evictable_disk_bytes())
+            .saturating_sub(credit))
     }
 }
 

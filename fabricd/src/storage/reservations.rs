@@ -52,6 +52,8 @@ struct ReservationTable {
     /// is the same total for unpinned files in memory. Their data may overflow to disk.
     disk: u64,
     memory: u64,
+    /// The part of `disk` that is set aside for sessions.
+    credit: u64,
     /// The total bytes reserved for pinned files, measured after erasure coding. Pinned files must fit in
     /// memory.
     pinned: u64,
@@ -141,8 +143,15 @@ impl Reservations {
     /// Reserves a fixed amount of disk space for one session, so that its small writes need no reservations
     /// of their own. If `is_granted` is false, releases that space instead.
     pub(crate) fn set_session_credit(&self, is_granted: bool) {
-        let disk = &mut self.state().disk;
-        *disk = if is_granted { *disk + SESSION_CREDIT_SPACE } else { *disk - SESSION_CREDIT_SPACE };
+        let ReservationTable { disk, credit, .. } = &mut *self.state();
+        for sum in [disk, credit] {
+            *sum = if is_granted { *sum + SESSION_CREDIT_SPACE } else { *sum - SESSION_CREDIT_SPACE };
+        }
+    }
+
+    /// Returns the disk space that is set aside for all sessions, and that no other write can use.
+    pub(crate) fn session_credit(&self) -> u64 {
+        self.state().credit
     }
 
     /// Returns an upper bound on how much a quota account's usage will grow when all buffered writes are
