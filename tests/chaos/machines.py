@@ -151,11 +151,15 @@ class Machines:
             return {}
         return status
 
+    def active(self) -> list[int]:
+        """The machines that are not drained."""
+        return self.all
+
     def is_well(self, machine: int) -> bool:
         status = self.status(machine)
         up = [node for node in status.get("nodes", []) if node["state"] == "up"]
         is_behind = any(node.get("copy") == "behind" for node in up)
-        return status.get("health") == "ok" and len(up) >= len(self.all) and not is_behind
+        return status.get("health") == "ok" and len(up) >= len(self.active()) and not is_behind
 
     def are_well(self) -> bool:
         return all(map(self.is_well, self.all))
