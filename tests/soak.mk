@@ -70,6 +70,7 @@ soak-failover:
 	@$(STEP) membership $(MACHINES) tests/chaos/membership.py
 
 soak-administration:
+	@$(STEP) alerts $(MACHINES) tests/chaos/alerts.py
 	@$(STEP) administration-1 $(ADMINISTRATION) --s3 --minutes 30
 	@$(STEP) administration-2 $(ADMINISTRATION) --encrypt --minutes 30
 
