@@ -22,16 +22,14 @@ Sequence = Callable[[FileSteps], None]
 class Case(NamedTuple):
     run: Sequence
     shape: Shape
-    # Otherwise the case runs only if it is named.
-    is_default: bool
 
 
 CASES: dict[str, Case] = {}
 
 
-def case(shape: Shape, is_default: bool = True) -> Callable[[Sequence], Sequence]:
+def case(shape: Shape) -> Callable[[Sequence], Sequence]:
     def register(function: Sequence) -> Sequence:
-        CASES[function.__name__] = Case(function, shape, is_default)
+        CASES[function.__name__] = Case(function, shape)
         return function
 
     return register
@@ -274,12 +272,13 @@ def leader_fails_after_a_large_removal(files: FileSteps) -> None:
     fail_leader_after(files, events.large_tree_is_removed)
 
 
-@case(equal(3), is_default=False)
+@case(equal(3))
 def small_files_are_deleted_from_a_full_pool(files: FileSteps) -> None:
     """The snapshot keeps the files, so their deletion needs more space than a fixed reserve for metadata has."""
     site = files.site
     site.expect(1, f"{events.PROGRAM} make_small_files 40; kos snap create before", events.BULK_SECONDS)
-    with events.full_pool(files):
+    # Files must fill the pool up to the reserve, which is about 500 MiB for this much metadata.
+    with events.full_pool(files, free_mib=700):
         site.expect(1, "rm -r /kos/mem/small", events.BULK_SECONDS // 3)
         files.delete_snapshot("before")
 

@@ -115,7 +115,7 @@ def disk_is_drained(files: FileSteps, machine: int, disk: str) -> None:
 
 
 @contextmanager
-def full_pool(files: FileSteps, is_even: bool = True) -> Iterator[list[int]]:
+def full_pool(files: FileSteps, is_even: bool = True, free_mib: int = FILL_FREE_MIB) -> Iterator[list[int]]:
     """Fills the pool with files, provides the numbers of the synced ones, and deletes the files afterwards.
 
     Other software first takes most of each disk, so that little data fills the pool. Unless `is_even` is set, the first
@@ -124,9 +124,9 @@ def full_pool(files: FileSteps, is_even: bool = True) -> Iterator[list[int]]:
     site = files.site
     disks = [(machine, disk) for machine in site.all for disk in site.disks[machine]]
     for machine, disk in disks:
-        site.occupy(machine, disk, FILL_FREE_MIB * (1 if is_even or machine != site.active()[0] else 3), "filler")
+        site.occupy(machine, disk, free_mib * (1 if is_even or machine != site.active()[0] else 3), "filler")
     # Deleted data and snapshots can still free space.
-    mib_max = 4 * FILL_FREE_MIB * len(disks) + 1024
+    mib_max = 4 * free_mib * len(disks) + 1024
     synced = list(map(int, site.expect(files.machine, f"{PROGRAM} fill {mib_max}", BULK_SECONDS).split()))
     yield synced
     files.shell("rm -r fill; sync log")

@@ -90,8 +90,7 @@ def main() -> None:
         )
         results = [run_seed(seed, args) for seed in seeds]
     else:
-        default_cases = [name for name, case in CASES.items() if case.is_default]
-        results = [run_case(name, args) for name in args.cases or default_cases]
+        results = [run_case(name, args) for name in args.cases or CASES]
     print(f"administration: {sum(results)} of {len(results)} runs passed")
     sys.exit(not all(results))
 
