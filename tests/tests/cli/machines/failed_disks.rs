@@ -273,3 +273,22 @@ fn node_does_not_return_to_the_mount_point_of_its_missing_disk() {
     machine.await_health();
     assert!(machine.read("old") == data);
 }
+
+#[test]
+fn only_voter_leads_again_when_its_first_disk_returns() {
+    let data = Rng::new(9).bytes(LEN);
+    let (machines, _switch) = cluster_with_data(2, &data);
+    let [leader, other] = &machines[..] else { panic!("two") };
+    other.shut_down();
+    leader.write("new", &data[5..]);
+    let device = leader.expect(&["findmnt", "-no", "SOURCE", FIRST]);
+    let image = leader.expect(&["losetup", "-nO", "BACK-FILE", device.trim()]);
+    let image = format!("/var/lib/{}", image.trim().rsplit('/').next().expect("a name"));
+    leader.break_disk(FIRST);
+    wait_for("the move", || leader.has_left_first_disk());
+    leader.reboot();
+    wait_for("the unmount", || leader.run(&["umount", FIRST]).0 == Some(0));
+    leader.expect(&["mount", "-o", "loop", &image, FIRST]);
+    leader.kos(&["up"]);
+    assert!(leader.read("old") == data && leader.read("new") == data[5..]);
+}

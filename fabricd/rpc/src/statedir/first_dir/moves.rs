@@ -15,9 +15,9 @@ use rustix::mount::{UnmountFlags, mount_bind, unmount};
 
 use super::survey::{Survey, on_each};
 use super::{identity, is_lost, redirects};
-use crate::statedir::cluster_files::{JOINED, MARKER, REPLICA_DIR};
+use crate::statedir::cluster_files::{JOINED, MARKER, REPLICA_DIR, pack_for_replicas};
 use crate::statedir::disks::{Disks, IDENTITY_COPY, LIST, LOCK, PRIMARY_LINK, remove_entry};
-use crate::statedir::local_nodes;
+use crate::statedir::{local_nodes, members};
 
 /// The mount point of the memory tier.
 const RAM: &str = "ram";
@@ -200,6 +200,12 @@ fn hand_over_replica(dir: &Path, first: &Path) -> io::Result<()> {
         fs::rename(&draft, &returned)?;
         File::open(&own)?.sync_all()?;
     }
+    // The identity of a leader has no cluster files, because a leader keeps them unpacked. Without them, this machine
+    // could not lead again until another one has sent them.
+    if !own.join(CLUSTER_FILES).try_exists()? && !own.join(members::FILE).try_exists()? {
+        let packed = fs::read(returned.join(CLUSTER_FILES)).or_else(|_| pack_for_replicas(&returned));
+        ignore_not_found(packed.and_then(|packed| atomic_file::write(&own, CLUSTER_FILES, packed)))?;
+    }
     // An earlier first directory lacks the votes that the node has cast in later ones.
     if redirects::former_dirs(first).last().is_some_and(|last| last == dir) {
         restore_raft_state(&returned, &own)?;
@@ -217,7 +223,7 @@ fn restore_raft_state(returned: &Path, own: &Path) -> io::Result<()> {
         return Ok(());
     }
     remove_entry(&own.join(RAFT_STATE_DRAFT))?;
-    for name in [RAFT_STATE_FILE, RAFT_STATE_DRAFT, CLUSTER_FILES] {
+    for name in [RAFT_STATE_FILE, RAFT_STATE_DRAFT] {
         ignore_not_found(
             fs::read(returned.join(name)).and_then(|bytes| atomic_file::write(own, name, bytes)),
         )?;
