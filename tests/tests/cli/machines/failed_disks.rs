@@ -59,8 +59,8 @@ fn cluster_with_data(count: usize, data: &[u8]) -> (Vec<Machine>, Machine) {
     machines[0].attach_ext4("/two");
     let (machines, switch) = form_cluster(machines);
     machines[0].kos(&["disk", "add", SECOND]);
+    assert!(machines[0].root().join("two/kosfs/first-files").exists());
     machines[0].write("old", data);
-    wait_for("the copy of the identity", || machines[0].root().join("two/kosfs/first-files").exists());
     machines[0].await_health();
     (machines, switch)
 }
