@@ -50,6 +50,8 @@ class Oracle:
             if any(file.may_be_lost for file in self.model.by_path().values()):
                 self.delete_permitted_losses()
             return False
+        if not self.site.have_joined():
+            return False
         findings = self.findings()
         # A drained leader hands over at any time, which ends a check.
         if self.site.health() != "ok" or any("the leader has changed" in finding["detail"] for finding in findings):

@@ -152,6 +152,11 @@ class Site(Machines):
         self.all.append(machine)
         self.is_cluster = True
 
+    def have_joined(self) -> bool:
+        """Whether Raft has reached every machine. A new member restarts its daemon once before that."""
+        has_voted = """grep -qs '"vote":{' /disk*/kosfs/first/raft.json"""
+        return not self.is_cluster or not any(self.on(machine, has_voted).returncode for machine in self.active())
+
     def set_drained(self, machine: int, is_drained: bool) -> None:
         self.expect(self.active()[0], f"kos {'drain' if is_drained else 'undrain'} machine{machine}")
         self.drained = self.drained | {machine} if is_drained else self.drained - {machine}
