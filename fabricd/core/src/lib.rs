@@ -14,6 +14,7 @@
 //! - `job` has the job lifecycle and the scheduler.
 //! - `lease` keeps the caches of mounts coherent.
 //! - `cluster` has the rules for replication and failover.
+//! - `placement` decides where shards belong.
 //! - `sealed_cache` decides which nodes cache sealed files.
 #![no_std]
 extern crate alloc;
@@ -40,6 +41,7 @@ pub mod keys;
 pub mod lease;
 mod metadata_store;
 mod namespace;
+pub mod placement;
 pub mod policy;
 pub mod promises;
 pub mod quota;

@@ -35,6 +35,7 @@ mod ops;
 mod overlay;
 mod placement;
 mod policy;
+mod pool;
 mod quotas;
 mod ranks;
 mod recode;
