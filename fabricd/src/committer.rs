@@ -353,7 +353,7 @@ impl NodeState {
             self.evict_from_memory(Share::NONE, coded(policy, data.len() as u64))?;
             evictions += 1;
         }
-        Ok(self.stripes.protect(id, data, || self.ids.next(|| self.open_batch())))
+        self.stripes.protect(id, data, || self.ids.next(|| self.open_batch()))
     }
 
     /// Allocates an ID for a stripe that a mount encodes itself, and chooses the node for each shard.

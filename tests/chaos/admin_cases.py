@@ -289,6 +289,44 @@ def automatic_snapshot(files: FileSteps) -> Path:
     return Path("/kos/snap", files.site.expect(files.machine, "ls /kos/snap").strip())
 
 
+@case(equal(4))
+def machine_with_more_space_takes_no_unsafe_files(files: FileSteps) -> None:
+    events.pool_fills_unevenly(files)
+
+
+@case(equal(5, traits=("racks",)))
+def racks_of_unequal_size_may_fail(files: FileSteps) -> None:
+    for number in range(20):
+        files.write(f"disk/{number}", SIZE // 4).run()
+
+
+def shard_mib(files: FileSteps, machine: int, disk: str) -> int:
+    return int(files.site.expect(machine, f"du -sm {disk}/kosfs/shards").split()[0])
+
+
+@case(equal(6, disks=2))
+def both_disks_of_six_machines_are_used(files: FileSteps) -> None:
+    files.shell("head -c 192M /dev/urandom >large; sync large")
+    for machine in files.site.all:
+        held = [shard_mib(files, machine, disk) for disk in files.site.disks[machine]]
+        if min(held) * 5 < sum(held):
+            raise Failure(f"the disks of machine {machine} hold {held} MiB")
+    files.shell("rm large")
+
+
+@case(Shape(((400,),) * 3))
+def added_machine_receives_old_data(files: FileSteps) -> None:
+    site = files.site
+    for number in range(48):
+        files.write(f"disk/{number}", 4 << 20).run()
+    site.admit(site.new_machine(400))
+
+    def held() -> list[int]:
+        return [shard_mib(files, machine, FIRST_DISK) for machine in site.all]
+
+    wait_until(lambda: held()[-1] >= 50, lambda: f"the machines hold {held()} MiB")
+
+
 @case(equal(1, traits=("aged",)))
 def snapshot_number_is_used_again(files: FileSteps) -> None:
     """The kernel has cached a file of an automatic snapshot, which kosfs has removed for lack of space."""

@@ -28,7 +28,7 @@ EVENTS = {
     "disk_is_drained": 2,
     "first_disk_is_drained": 1,
     "pool_fills": 2,
-    "pool_fills_unevenly": 0,
+    "pool_fills_unevenly": 1,
     "large_file_is_truncated": 1,
     "large_tree_is_removed": 1,
     "many_snapshots": 2,
@@ -102,7 +102,8 @@ class RandomRun:
             (event.__name__, f"machine {files.machine}", partial(event, files))
             for event in (
                 events.pool_fills,
-                events.pool_fills_unevenly,
+                # A standalone node still accepts files that only one of its disks has room for.
+                *[events.pool_fills_unevenly] * (len(site.active()) > 1),
                 events.large_file_is_truncated,
                 events.large_tree_is_removed,
                 events.many_snapshots,

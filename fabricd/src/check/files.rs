@@ -20,7 +20,7 @@ pub(super) fn check(
 ) -> Result<()> {
     let db = node.db.pin();
     let (tables, mut inventory) = (db.frozen(), Inventory::new(node, options));
-    let mut scan = FileScan::new(&tables, options.below.map(Ino), inventory.topology, reporter)?;
+    let mut scan = FileScan::new(&tables, options.below.map(Ino), inventory.topology.clone(), reporter)?;
     let (stripes, extents) = scan.stripes()?;
 
     reporter.begin(

@@ -51,9 +51,15 @@ impl<'a> Inventory<'a> {
         let topology = match pool.nodes().members() {
             0 | 1 => Topology {
                 count: pool.local().map_or(1, |local| local.tiers.layout().dirs().max(1)),
-                has_machines: false,
+                ..Topology::default()
             },
-            count => Topology { count, has_machines: true },
+            count => {
+                let (nodes, machines) = (pool.nodes().all(), pool.nodes().machines());
+                let members = nodes.iter().filter(|node| !node.is_drained());
+                let racks =
+                    members.filter_map(|node| Some((machines.of(node.client.node()).0.into(), node.rack()?)));
+                Topology { count, has_machines: true, racks: racks.collect() }
+            }
         };
         Self { node, options, topology, pages: BTreeMap::new(), silent: BTreeMap::new(), bytes_verified: 0 }
     }
@@ -77,7 +83,8 @@ impl<'a> Inventory<'a> {
                 .stripes
                 .reassess(id, |known| found.bad.iter().fold(known, |mask, index| mask | 1 << index))?;
         }
-        Ok(Some(StripeCondition::new(stripe.policy, found.present.values().map(|shard| self.holder(shard)))))
+        let holders = found.present.values().map(|shard| self.holder(shard));
+        Ok(Some(StripeCondition::new(stripe.policy, holders, &self.topology)))
     }
 
     fn holder(&self, shard: &ShardLocation) -> Holder {

@@ -3,6 +3,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use kos_types::check::FindingKind;
 use kos_types::{Class, Geometry, Policy};
@@ -11,10 +12,12 @@ use kos_types::{Class, Geometry, Policy};
 pub(super) type Holder = Option<usize>;
 
 /// The units that fail independently and are meant to hold shards.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Topology {
     pub(super) count: usize,
     pub(super) has_machines: bool,
+    /// The name of the rack of each machine that has one.
+    pub(super) racks: BTreeMap<usize, Arc<str>>,
 }
 
 /// What the checker found of one stripe.
@@ -25,15 +28,28 @@ pub(super) struct StripeCondition {
     pub(super) shards: u8,
     /// The largest number of holders that can fail in any combination.
     survives: u8,
+    /// Whether any one rack can fail.
+    survives_rack: bool,
 }
 
 impl StripeCondition {
     /// `holders` has one item for each shard that exists.
-    pub(super) fn new(policy: Policy, holders: impl IntoIterator<Item = Holder>) -> Self {
+    pub(super) fn new(
+        policy: Policy,
+        holders: impl IntoIterator<Item = Holder>,
+        topology: &Topology,
+    ) -> Self {
         let mut counts = BTreeMap::<Holder, u8>::new();
         holders.into_iter().for_each(|holder| *counts.entry(holder).or_default() += 1);
         let shards: u8 = counts.values().sum();
         counts.remove(&None);
+        let mut by_rack = BTreeMap::<&str, u8>::new();
+        for (holder, count) in &counts {
+            if let Some(rack) = holder.and_then(|machine| topology.racks.get(&machine)) {
+                *by_rack.entry(rack).or_default() += count;
+            }
+        }
+        let survives_rack = by_rack.values().all(|lost| usize::from(shards - lost) >= policy.geometry.k());
         let mut losses: Vec<u8> = counts.into_values().collect();
         losses.sort_unstable_by_key(|&count| Reverse(count));
         let mut left = shards;
@@ -46,22 +62,34 @@ impl StripeCondition {
             class: policy.class,
             shards,
             survives: fatal.map_or(u8::MAX, |at| at as u8),
+            survives_rack,
         }
     }
 }
 
 impl Topology {
-    pub(super) const fn default_code(self) -> Geometry {
+    pub(super) const fn default_code(&self) -> Geometry {
         if self.count == 2 { Geometry::FOR_TWO_DIRS } else { Geometry::DEFAULT }
     }
 
+    /// Whether a stripe can survive the loss of any rack if no machine holds more than `per_machine` of its shards.
+    fn can_spare_a_rack(&self, code: Geometry, per_machine: usize) -> bool {
+        let mut room = BTreeMap::<&str, usize>::new();
+        self.racks.values().for_each(|rack| *room.entry(rack).or_default() += per_machine);
+        let without_rack = self.count.saturating_sub(self.racks.len()) * per_machine;
+        room.into_values().map(|shards| shards.min(code.m())).sum::<usize>() + without_rack >= code.n()
+    }
+
     /// Compares a stripe with the policy of a file that uses it.
-    pub(super) fn judge(self, stripe: StripeCondition, policy: Policy) -> Option<(FindingKind, String)> {
+    pub(super) fn judge(&self, stripe: StripeCondition, policy: Policy) -> Option<(FindingKind, String)> {
         let (shards, k, n) = (usize::from(stripe.shards), stripe.code.k(), stripe.code.n());
         // A policy promises what its code achieves when no holder has more shards than necessary.
-        let per_holder = policy.geometry.n().div_ceil(self.count);
-        let ideal =
-            StripeCondition::new(policy, (0..policy.geometry.n()).map(|shard| Some(shard / per_holder)));
+        let even = policy.geometry.n().div_ceil(self.count);
+        let across_racks =
+            (even..=policy.geometry.m()).find(|most| self.can_spare_a_rack(policy.geometry, *most));
+        let per_holder = across_racks.unwrap_or(even);
+        let holders = (0..policy.geometry.n()).map(|shard| Some(shard / per_holder));
+        let ideal = StripeCondition::new(policy, holders, &Self::default());
         let unit = if self.has_machines { "machine" } else { "disk" };
         Some(if shards < k {
             (
@@ -74,6 +102,8 @@ impl Topology {
                 more => format!("{} {unit}s", more + 1),
             };
             (FindingKind::Exposed, format!("the loss of {failures} could destroy it"))
+        } else if across_racks.is_some() && !stripe.survives_rack {
+            (FindingKind::Exposed, "the loss of one rack could destroy it".to_owned())
         } else if policy.class == Class::Disk && stripe.class != Class::Disk {
             (FindingKind::Volatile, "a power failure could destroy it".to_owned())
         } else if shards < n {
@@ -95,8 +125,11 @@ mod tests {
 
     /// Judges a stripe against the default policy of `count` machines.
     fn judge(count: usize, stored: Policy, holders: &[usize]) -> Option<FindingKind> {
-        let topology = Topology { count, has_machines: true };
-        let stripe = StripeCondition::new(stored, holders.iter().copied().map(Some));
+        judge_in(&Topology { count, has_machines: true, ..Topology::default() }, stored, holders)
+    }
+
+    fn judge_in(topology: &Topology, stored: Policy, holders: &[usize]) -> Option<FindingKind> {
+        let stripe = StripeCondition::new(stored, holders.iter().copied().map(Some), topology);
         let policy = Policy { geometry: topology.default_code(), ..Policy::default() };
         topology.judge(stripe, policy).map(|(kind, _)| kind)
     }
@@ -116,6 +149,26 @@ mod tests {
         ];
         for (count, holders, verdict) in cases {
             assert_eq!(judge(count, Policy::default(), holders), verdict, "{holders:?} of {count}");
+        }
+    }
+
+    #[test]
+    fn rack_must_be_spared_if_there_are_three() {
+        for (racks, holders, verdict) in [
+            ("aabbc", [0, 1, 2, 3, 4, 4], None),
+            ("aabbc", [0, 0, 1, 2, 3, 4], Some(FindingKind::Exposed)),
+            ("aaabbc", [0, 1, 3, 4, 5, 5], None),
+            ("aaabbc", [0, 1, 2, 3, 4, 5], Some(FindingKind::Exposed)),
+            ("aaabbb", [0, 1, 2, 3, 4, 5], None),
+        ] {
+            let racks: BTreeMap<_, _> =
+                racks.chars().map(|name| name.to_string().into()).enumerate().collect();
+            let topology = Topology { count: racks.len(), has_machines: true, racks };
+            assert_eq!(
+                judge_in(&topology, Policy::default(), &holders),
+                verdict,
+                "{holders:?} in {topology:?}"
+            );
         }
     }
 

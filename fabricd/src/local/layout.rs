@@ -3,13 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kos_core::placement::{BALANCE_START, BALANCE_STOP, fullness};
 use kos_rpc::Disks;
 use kos_store::Disk;
-
-/// Thresholds for the difference in utilization between two disks, in thousandths. Rebalancing starts at
-/// `REBALANCE_START`, and continues until the difference is below `REBALANCE_STOP`.
-const REBALANCE_START: u64 = 100;
-const REBALANCE_STOP: u64 = 30;
 
 /// Describes which of a node's shard directories can fail together, and which are being drained. It is
 /// derived from the node's list of disks.
@@ -61,15 +57,10 @@ impl DiskTopology {
 /// Returns the fullest and the emptiest disk if they differ enough to rebalance. The threshold is lower while
 /// rebalancing is already in progress.
 pub(crate) fn find_imbalance(disks: &[Disk], in_progress: bool) -> Option<(&Disk, &Disk)> {
-    let full = |disk: &&Disk| {
-        let (free, total) = (u128::from(disk.usage.bytes_free), u128::from(disk.usage.bytes_total).max(1));
-        // The cast is safe: free space does not exceed the total, so the quotient is at most 1000.
-        1000_u64.saturating_sub((free * 1000 / total) as u64)
-    };
+    let full = |disk: &&Disk| fullness(disk.usage.bytes_free, disk.usage.bytes_total);
     let works = || disks.iter().filter(|disk| disk.accepts_appends);
     let (from, to) = (works().max_by_key(full)?, works().min_by_key(full)?);
-    (full(&from) - full(&to) >= if in_progress { REBALANCE_STOP } else { REBALANCE_START })
-        .then_some((from, to))
+    (full(&from) - full(&to) >= if in_progress { BALANCE_STOP } else { BALANCE_START }).then_some((from, to))
 }
 
 #[cfg(test)]
@@ -155,7 +146,7 @@ mod tests {
         };
         let disks = [disk(0, 500), disk(1, 300), disk(2, 1000), disk(3, 600)];
         assert_eq!(found(&disks, false), Some((1, 2)));
-        let similar = [disk(0, 500), disk(1, 550)];
+        let similar = [disk(0, 500), disk(1, 540)];
         assert_eq!((found(&similar, false), found(&similar, true)), (None, Some((0, 1))));
         assert_eq!((found(&similar[..1], true), found(&[], true)), (None, None));
         let broken = Disk { accepts_appends: false, ..disk(2, 1000) };

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use kos_core::placement::weighted_order;
 use kos_rpc::Disks;
 use kos_store::{Disk, DiskLatency, Location, Medium, ShardDirStatus, Store, Usage};
 use kos_types::{Error, Kind, Result, lock};
@@ -195,7 +196,7 @@ impl Tiers {
     }
 
     /// Writes a shard to a local shard directory. It chooses the directory with the fewest shards of the same
-    /// stripe. `first` is a round-robin offset that breaks ties.
+    /// stripe, and draws among equally good disks by their free space. `first` is the seed of that draw.
     pub(crate) fn append(
         &self,
         target: TargetTier,
@@ -215,15 +216,15 @@ impl Tiers {
         parts: &[&[u8]],
         allowed: impl Fn(Destination) -> bool,
     ) -> Result<ShardLocation> {
-        let order = |tier| {
+        let order = |tier, disks: &[Disk]| {
             let mut shard_dirs = self.working(tier);
             shard_dirs.retain(|&shard_dir| allowed((tier, shard_dir)));
-            self.sort(&mut shard_dirs, tier, first, siblings);
+            self.sort(&mut shard_dirs, (tier, disks), first, siblings);
             shard_dirs
         };
         let len: usize = parts.iter().map(|part| part.len()).sum();
         if let (true, Some((_, store))) = (self.may_use_memory(target, len as u64)?, &self.ram) {
-            match append(store, &order(TierId::Memory), parts) {
+            match append(store, &order(TierId::Memory, &[]), parts) {
                 Ok((shard_dir, location)) => {
                     return Ok(ShardLocation { tier: TierId::Memory, shard_dir, location });
                 }
@@ -235,8 +236,10 @@ impl Tiers {
         if target == TargetTier::Pinned {
             return Err(Error::new(Kind::NoSpace, "write: the file is pinned, and the memory tier is full"));
         }
-        let disks = self.disks_beyond_reserve()?;
-        let mut shard_dirs = order(TierId::Disk);
+        let mut disks = self.disks_beyond_reserve()?;
+        // A cluster's leader draws the machine from the stripe's ID too, and this draw must not repeat that one.
+        weighted_order(&mut disks, !(first as u64), |disk| disk.usage.bytes_free);
+        let mut shard_dirs = order(TierId::Disk, &disks);
         let is_short = |disk: &&Disk| disk.usage.bytes_free < len as u64;
         let short: Vec<usize> =
             disks.iter().filter(is_short).flat_map(|disk| disk.shard_dirs.clone()).collect();
@@ -255,8 +258,14 @@ impl Tiers {
     }
 
     /// Sorts shard directories by preference for a new shard. It prefers the failure domains with the fewest
-    /// shards of the same stripe. `first` is a round-robin offset that breaks ties.
-    fn sort(&self, shard_dirs: &mut [usize], tier: TierId, first: usize, siblings: &[ShardLocation]) {
+    /// shards of the same stripe, and then follows the order of `disks`. `first` is a round-robin offset that breaks ties.
+    fn sort(
+        &self,
+        shard_dirs: &mut [usize],
+        (tier, disks): (TierId, &[Disk]),
+        first: usize,
+        siblings: &[ShardLocation],
+    ) {
         let layout = self.layout();
         let domain =
             |shard_dir| if tier == TierId::Disk { layout.failure_domain(shard_dir) } else { shard_dir };
@@ -274,7 +283,8 @@ impl Tiers {
             let own = domain(shard_dir);
             let at = domains.iter().position(|domain| *domain == own).unwrap_or(0);
             let turn = (at + domains.len() - first % domains.len()) % domains.len();
-            (held(&|other| domain(other) == own), turn, held(&|other| other == shard_dir))
+            let disk = disks.iter().position(|disk| disk.shard_dirs.contains(&shard_dir));
+            (held(&|other| domain(other) == own), disk, turn, held(&|other| other == shard_dir))
         });
     }
 

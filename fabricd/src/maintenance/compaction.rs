@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use kos_core::placement::tolerates_a_loss;
 use kos_core::record::{ExtentLocation, ExtentRecord, Stripe};
 use kos_core::{MetadataRead, auto_snapshots, keys, read};
 use kos_types::limits::{INLINE_BYTES_MAX, STRIPE_BYTES_MAX};
@@ -24,7 +25,7 @@ use crate::maintenance::compaction_scope::{RewriteConditions, SinceFullPass, Str
 use crate::maintenance::destage::destage;
 use crate::metadata::changed_files::{FileSet, with_descendants};
 use crate::storage::reservations::coded;
-use crate::storage::safety::{has_too_few_disks, is_recoding_urgent, tolerates_a_loss};
+use crate::storage::safety::{has_too_few_disks, is_recoding_urgent};
 use crate::sync::thread::{Stop, Worker};
 
 /// Interval between checks for whether a compaction pass is due.

@@ -57,10 +57,12 @@ use crate::metrics::ServerMetrics;
 use crate::status::NodeOutage;
 use crate::storage::memory_shares::ShareUsage;
 use crate::storage::nodes::RemoteNode;
-use crate::storage::placement_view::PlacementView;
 use crate::storage::pool::Backend;
 use crate::storage::redundancy::Redundancy;
 use crate::sync::thread::Worker;
+
+/// The status warns about a machine from this fullness on.
+const NEARLY_FULL_PERCENT: u64 = 85;
 
 /// The status of a storage node, as the leader sees it.
 #[derive(Debug, Clone)]
@@ -385,15 +387,22 @@ impl MetadataServer {
         }
         let (live, geometry, (all, unavailable)) =
             (pool.placement_view(), pool.geometry(), pool.nodes().counted());
-        let spare = |others| {
-            let shard_dirs = PlacementView { remote_nodes: others, ..PlacementView::default() };
-            geometry.m() / shard_dirs.limit_of_node(geometry)
-        };
-        let whole = spare(all);
+        let spare = |machines: &kos_core::placement::Pool| geometry.m() / machines.limits(geometry).machine;
+        let whole = spare(&all);
         let old = stripes.defects.nodes_spare().map_or(whole, |spare| whole.min(spare.into()));
         // The variable `old` is the number of node failures that the existing stripes could survive if all
         // nodes were up. Each unreachable node already counts as one such failure, so subtract those nodes.
-        Some(old.checked_sub(unavailable)?.min(spare(live.remote_nodes)))
+        Some(old.checked_sub(unavailable)?.min(spare(&live.pool)))
+    }
+
+    /// Returns a node of each machine whose disks are nearly full, with the percentage that is in use.
+    #[must_use]
+    pub fn nearly_full_machines(&self) -> Vec<(NodeId, u64)> {
+        let nodes = self.state.stripes.pool.nodes();
+        let pool = nodes.disk_pool(&nodes.domains());
+        let percentages =
+            pool.machines().iter().map(|machine| (machine.domain.machine, machine.fullness() / 10));
+        percentages.filter(|(_, percent)| *percent >= NEARLY_FULL_PERCENT).collect()
     }
 
     /// Returns the bytes of all memory tiers that cached sealed files occupy.

@@ -228,6 +228,7 @@ impl MetadataServer {
             Some(local) => Self::start_local_workers(&state, local, (disks, mirror_dirs), data_dir)?,
             None => vec![
                 members::start(&state, options.cluster.listen.map(|listen| listen.port()))?,
+                crate::maintenance::balancer::start(Arc::clone(&state))?,
                 remote_memory::start(Arc::clone(&state))?,
                 set_aside::start(Arc::clone(&state))?,
                 panics.start(Arc::clone(&state), node_id)?,

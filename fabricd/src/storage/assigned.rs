@@ -7,10 +7,11 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kos_code::{shard, stripe};
+use kos_core::placement::tolerates_a_loss;
 use kos_core::record;
+use kos_types::limits::STRIPE_BYTES_MAX;
 use kos_types::{Error, Kind, NodeId, Policy, Result, StripeId, lock};
 
-use super::safety::tolerates_a_loss;
 use super::stripes::Stripes;
 use super::writing::PendingStripe;
 use crate::local::location::ShardLocation;
@@ -50,16 +51,16 @@ impl Stripes {
                 "the memory share is full, so the leader writes stripes to disk",
             ));
         }
-        let (order, machines) = nodes.place_stripe(id, policy.geometry.n());
-        // Refuse the direct write if too few nodes currently accept shards. The stripe would then not survive
+        // Refuse the direct write if too few nodes accept shards or have space. The stripe would then not survive
         // a node failure. The mount falls back to writing through the leader, which can switch to the 2+2
         // erasure code.
-        if machines == 0
-            || tolerates_a_loss(policy.geometry, nodes.members())
-                && !tolerates_a_loss(policy.geometry, machines)
-        {
-            return Err(Error::new(Kind::Busy, "too few nodes take shards: stripes go through the leader"));
-        }
+        let code = policy.geometry;
+        let order = nodes
+            .place_stripe(id, policy, shard::stored_len(stripe::shard_len(code, STRIPE_BYTES_MAX)) as u64)
+            .filter(|_| !tolerates_a_loss(code, nodes.members()) || tolerates_a_loss(code, nodes.usable()))
+            .ok_or_else(|| {
+                Error::new(Kind::Busy, "too few nodes take shards: stripes go through the leader")
+            })?;
 
         // Refuse the direct write if a chosen node is slow. The mount would wait a long time for that node,
         // and then write through the leader anyway.
@@ -101,7 +102,13 @@ impl Stripes {
         }
         pending.insert(
             id,
-            PendingStripe { since: Instant::now(), policy: entry.policy, len, locations: delivered },
+            PendingStripe {
+                since: Instant::now(),
+                policy: entry.policy,
+                len,
+                locations: delivered,
+                lacks_space: false,
+            },
         );
         self.counters.stripes_written.fetch_add(1, Ordering::Relaxed);
         self.counters.bytes_written.fetch_add(len, Ordering::Relaxed);

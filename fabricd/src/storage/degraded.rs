@@ -18,55 +18,72 @@ const fn degraded(policy: Policy) -> Policy {
     Policy { geometry: Geometry::FOR_TWO_DIRS, ..policy }
 }
 
+/// Describes a new stripe that the loss of one node would destroy.
+struct Exposure {
+    lacks_space: bool,
+    /// The policy with which the data would survive, if there is one.
+    safer_policy: Option<Policy>,
+}
+
 impl Stripes {
     /// Tries to make an uncommitted stripe survive the loss of one node. If the stripe would not survive
     /// that, its data is written again as a new stripe with the 2+2 erasure code.
     ///
     /// Returns the ID of the stripe to commit. This is the new stripe after a successful rewrite, and the
-    /// original stripe otherwise.
+    /// original stripe otherwise. During an outage, that stripe may remain exposed, and the health says so.
+    ///
+    /// # Errors
+    /// `NoSpace` if only a lack of space exposes the stripe. The stripe is then discarded.
     pub(crate) fn protect(
         &self,
         id: StripeId,
         data: &[u8],
         next_id: impl FnOnce() -> Result<StripeId>,
-    ) -> StripeId {
-        let Some(policy) = self.exposed_policy(id) else { return id };
-        let recode = || {
-            // Rewrite only if there is space to spare. A 2+2 stripe is larger than the space that was
-            // reserved for this write, and must not take space that other writes have reserved.
-            if !self.has_headroom()? {
+    ) -> Result<StripeId> {
+        let Some(exposure) = self.exposure(id) else { return Ok(id) };
+        let recode = |policy| {
+            // A 2+2 stripe is larger than the space that was reserved for this write. During an outage, it must not
+            // take space that other writes have reserved.
+            if !exposure.lacks_space && !self.has_headroom()? {
                 return Err(Error::new(Kind::NoSpace, "less than 5% of the space is free"));
             }
             let new = next_id()?;
-            self.write(new, degraded(policy), data).map(|()| new)
+            self.write(new, policy, data).map(|()| new)
         };
-        match recode() {
-            Ok(new) => {
-                self.abandon(id);
-                new
-            }
-            Err(e) => {
-                kos_types::log!(
-                    "fabricd: stripe {:#x} would not survive the loss of a node, and cannot be written as 2+2: {e}",
-                    id.0
-                );
-                id
-            }
+        let mut best = id;
+        match exposure.safer_policy.map(recode) {
+            Some(Ok(new)) => self.abandon(std::mem::replace(&mut best, new)),
+            Some(Err(e)) if !exposure.lacks_space => kos_types::log!(
+                "fabricd: stripe {:#x} would not survive the loss of a node, and cannot be written as 2+2: {e}",
+                id.0
+            ),
+            Some(Err(_)) | None => {}
         }
+        if self.exposure(best).is_some_and(|exposure| exposure.lacks_space) {
+            self.abandon(best);
+            return Err(Error::new(
+                Kind::NoSpace,
+                "write: too few machines have space to store the data safely",
+            ));
+        }
+        Ok(best)
     }
 
-    /// Checks whether an uncommitted stripe must be rewritten with the 2+2 erasure code in order to survive a
-    /// node failure. If so, returns the stripe's storage policy.
-    fn exposed_policy(&self, id: StripeId) -> Option<Policy> {
+    /// Returns `None` if an uncommitted stripe survives the loss of a node, or is not meant to.
+    fn exposure(&self, id: StripeId) -> Option<Exposure> {
         if self.pool.is_local() {
             return None;
         }
-        let (policy, locations): (_, Vec<_>) = {
+        let (policy, lacks_space, locations): (_, _, Vec<_>) = {
             let pending = self.uncommitted.pending();
             let written = pending.get(&id)?;
-            (written.policy, written.locations.iter().copied().map(Some).collect())
+            (written.policy, written.lacks_space, written.locations.iter().copied().map(Some).collect())
         };
-        safety::needs_degraded_code(policy, &locations, &self.pool.placement_view()).then_some(policy)
+        let live = &self.pool.placement_view();
+        safety::is_needlessly_exposed(policy.geometry, &locations, live).then(|| Exposure {
+            lacks_space,
+            safer_policy: safety::needs_degraded_code(policy, &locations, live).then(|| degraded(policy)),
+        })
     }
 
     /// Whether an uncommitted stripe was written as 2+2 although the writer requested the default erasure

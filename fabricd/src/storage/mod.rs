@@ -13,6 +13,7 @@
 //! - Writing: `reservations`, `writing`, `assigned` and `degraded`.
 //! - Reading and freeing: `stripes` and `decoding`.
 //! - Placement: `pool` holds the backend, which is either `local` or `remote_shards` with `nodes`.
+//! - Even fullness: `balance` for the disks of a standalone node, and `machine_balance` for a cluster.
 //! - Redundancy: `topology`, `redundancy` and `safety` decide; `repair`, `moves`, `reconcile`, `surplus` and `strays` act.
 //! - Policies: `protection` compares a stripe with a policy; `policy_changes` and `recode_queue` apply that.
 //! - Memory: `memory_shares`, `eviction` and `remote_memory`.
@@ -32,6 +33,7 @@ pub(crate) mod decoding;
 mod degraded;
 pub(crate) mod deleted_data;
 pub(crate) mod eviction;
+mod machine_balance;
 mod machines;
 pub(crate) mod memory_shares;
 mod moves;

@@ -167,7 +167,17 @@ impl Stripes {
         let Some(index) = excess(geometry, &good, live) else { return Ok(()) };
         let mut others = good.clone();
         others[usize::from(index)] = None;
-        self.move_shard((id, index), &good, |at| can_place(geometry, &others, live, at), moves, bytes)
+        // If the right machines are full, a shard still leaves a draining node, or one on which the stripe depends.
+        let must_leave = good[usize::from(index)].is_some_and(|shard| {
+            let from = shard.destination();
+            from.0 == TierId::Nodes
+                && (live.is_draining(from) || live.shards_in_domain(&good, from) > geometry.m())
+        });
+        let allowed = |at| {
+            can_place(geometry, &others, live, at)
+                || must_leave && live.shards_in_domain(&others, at) < geometry.m()
+        };
+        self.move_shard((id, index), &good, allowed, moves, bytes)
     }
 
     /// Copies one surviving shard of a lost stripe off a draining disk or node. The shard is still worth keeping,

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use kos_core::placement::Pool;
 use kos_types::{Geometry, NodeId};
 
 use super::machines::Machines;
+use super::nodes::Domains;
 use crate::local::layout::DiskTopology;
 use crate::local::location::{Destination, ShardLocation, TierId};
 
@@ -19,8 +21,9 @@ pub(crate) struct PlacementView {
     pub(crate) has_multiple_disks: bool,
     /// The failure domains and draining directories of the disk tier.
     pub(crate) layout: Arc<DiskTopology>,
-    /// The number of shard nodes that accept shards.
-    pub(crate) remote_nodes: usize,
+    /// The machines that accept shards.
+    pub(crate) pool: Pool,
+    pub(crate) domains: Domains,
     /// The nodes that are being drained, and must not receive shards.
     pub(crate) drained: Vec<NodeId>,
     /// The nodes that are currently unreachable.
@@ -34,8 +37,8 @@ pub(crate) struct PlacementView {
 
 impl PlacementView {
     /// The number of nodes that take shards now, but at least one.
-    pub(crate) const fn nodes(&self) -> usize {
-        if self.remote_nodes == 0 { 1 } else { self.remote_nodes }
+    pub(crate) fn nodes(&self) -> usize {
+        self.pool.machines().len().max(1)
     }
 
     /// Whether a shard is on an unreachable node.
@@ -52,20 +55,28 @@ impl PlacementView {
         }
     }
 
-    /// Returns the maximum number of shards that one stripe may have in a failure domain. The domain is the
-    /// disk or node that contains the given destination. The limit enforces an even spread, so that one
-    /// failure loses as few shards as possible.
-    pub(crate) fn limit(&self, geometry: Geometry, (tier, place): Destination) -> usize {
+    /// Returns by how many shards a stripe would exceed an even spread at a destination, if it had `added` more shards
+    /// there. `good` holds the locations of its intact shards.
+    pub(crate) fn excess_at(
+        &self,
+        geometry: Geometry,
+        good: &[Option<ShardLocation>],
+        (at @ (tier, place), added): (Destination, usize),
+    ) -> usize {
         let places = match tier {
-            _ if self.is_draining((tier, place)) => return 0,
+            _ if self.is_draining(at) => return self.shards_in_domain(good, at) + added,
             TierId::Disk => self.disk,
             TierId::Memory => self.memory,
-            TierId::Nodes => return self.limit_of_node(geometry),
+            TierId::Nodes => {
+                let domain = self.domains.of(NodeId(place as u16));
+                let holders =
+                    self.domains.holders(good.iter().flatten()).chain(std::iter::repeat_n(domain, added));
+                return self.pool.limits(geometry).excess(holders, domain);
+            }
         };
-        // The limit is the number of shards divided by the number of failure domains, rounded up. If no
-        // domain accepts shards, there is no limit (`usize::MAX`), because excess shards could not be moved
-        // anywhere.
-        geometry.n().checked_div(places).map_or(usize::MAX, |_| geometry.n().div_ceil(places))
+        // If no directory accepts shards, there is no limit, because excess shards could not move anywhere.
+        let limit = if places == 0 { usize::MAX } else { geometry.n().div_ceil(places) };
+        (self.shards_in_domain(good, at) + added).saturating_sub(limit)
     }
 
     /// Counts a stripe's shards in the failure domain of the given destination. `good` holds the locations of
@@ -84,9 +95,14 @@ impl PlacementView {
             |shard: &&ShardLocation| shard.tier == tier && domain(shard.shard_dir) == domain(place);
         good.iter().flatten().filter(is_in_domain).count()
     }
+}
 
-    /// Returns how many shards of one stripe a single node may hold when the stripe is spread evenly.
-    pub(crate) const fn limit_of_node(&self, geometry: Geometry) -> usize {
-        geometry.n().div_ceil(self.nodes())
+#[cfg(test)]
+impl PlacementView {
+    /// Returns the view of a cluster in which `working` equal machines accept shards.
+    pub(crate) fn of_machines(working: usize) -> Self {
+        use kos_core::placement::Machine;
+        let machine = |node| Machine { domain: Domains::default().of(NodeId(node)), free: 1, total: 1 };
+        Self { pool: (1..).take(working).map(machine).collect(), ..Self::default() }
     }
 }

@@ -170,14 +170,23 @@ impl Pool {
                     ..PlacementView::default()
                 }
             }
-            Backend::Remote(remote) => PlacementView {
-                remote_nodes: remote.nodes.working(),
-                drained: remote.nodes.drained(),
-                unreachable: remote.nodes.unreachable().into_iter().collect(),
-                members: remote.nodes.members(),
-                machines: remote.nodes.machines(),
-                ..PlacementView::default()
-            },
+            Backend::Remote(remote) => {
+                let (nodes, domains) = (&remote.nodes, remote.nodes.domains());
+                let space = |node: &RemoteNode| {
+                    node.accepts_shards()
+                        .then(|| node.status())
+                        .map(|status| (status.bytes_free, status.bytes_total))
+                };
+                PlacementView {
+                    pool: nodes.pool(&domains, space),
+                    domains,
+                    drained: nodes.drained(),
+                    unreachable: nodes.unreachable().into_iter().collect(),
+                    members: nodes.members(),
+                    machines: nodes.machines(),
+                    ..PlacementView::default()
+                }
+            }
         }
     }
 
@@ -189,9 +198,11 @@ impl Pool {
         if domains == 2 { Geometry::FOR_TWO_DIRS } else { Geometry::DEFAULT }
     }
 
-    /// Returns [`Self::geometry`], or 2+2 while at most two machines of a larger cluster accept shards.
+    /// Returns [`Self::geometry`], or 2+2 while at most two machines of a larger cluster accept shards, or while
+    /// only two have space.
     pub(crate) fn geometry_now(&self) -> Geometry {
-        let is_reduced = self.nodes().spread_width() > 2 && self.nodes().working() <= 2;
+        let nodes = self.nodes();
+        let is_reduced = nodes.spread_width() > 2 && (nodes.working() <= 2 || nodes.with_room() == 2);
         if is_reduced { Geometry::FOR_TWO_DIRS } else { self.geometry() }
     }
 
@@ -202,11 +213,12 @@ impl Pool {
         }
     }
 
-    /// Returns the disk space, excluding the reserve for metadata.
+    /// Returns the disk space that shards can use. It excludes the reserve for metadata, and in a cluster the space that
+    /// only unsafe stripes could use.
     pub(crate) fn usage(&self) -> Result<Usage> {
         match &self.backend {
             Backend::Local(local) => local.tiers.usage(),
-            Backend::Remote(remote) => remote.usage(),
+            Backend::Remote(remote) => remote.usage(self.geometry_now()),
         }
     }
 

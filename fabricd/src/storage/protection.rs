@@ -1,11 +1,11 @@
 //! Decides whether a stripe is as safe as a file's policy promises. Commits, clones, renames, links, policy
 //! changes, rebuilds and moves all rely on [`FailureDomains::shortfall`]. This module does no I/O.
 
+use kos_core::placement::tolerates_a_loss;
 use kos_core::record::Stripe;
 use kos_types::{Geometry, NodeId, Pin, Policy};
 
 use super::machines::Machines;
-use super::safety::tolerates_a_loss;
 use crate::local::location::{Destination, ShardLocation, TierId};
 use crate::storage::placement_view::PlacementView;
 
@@ -119,8 +119,8 @@ mod tests {
 
     use super::*;
 
-    fn cluster(members: usize, remote_nodes: usize) -> PlacementView {
-        PlacementView { members, remote_nodes, ..PlacementView::default() }
+    fn cluster(members: usize, working: usize) -> PlacementView {
+        PlacementView { members, ..PlacementView::of_machines(working) }
     }
 
     fn policy(class: Class, k: u8, m: u8) -> Policy {

@@ -28,7 +28,7 @@ pub(crate) struct Defect {
     pub(crate) spare: i8,
     /// How many more remote nodes can fail, in the worst case, without losing the stripe.
     pub(crate) nodes_spare: u8,
-    /// A disk or node holds more of the stripe's shards than an even spread allows.
+    /// A disk, machine or rack holds more of the stripe's shards than an even spread allows.
     pub(crate) crowded: bool,
     /// True if the stripe would be lost if one particular data directory or node failed. That directory or
     /// node holds more shards than the parity can replace.
@@ -125,10 +125,7 @@ fn is_exposed(geometry: Geometry, good: &[Option<ShardLocation>], live: &Placeme
 /// Returns the index of a shard to move off the most overloaded disk or node, or `None` if the stripe is
 /// evenly spread.
 pub(crate) fn excess(geometry: Geometry, good: &[Option<ShardLocation>], live: &PlacementView) -> Option<u8> {
-    let over = |shard: &ShardLocation| {
-        live.shards_in_domain(good, shard.destination())
-            .saturating_sub(live.limit(geometry, shard.destination()))
-    };
+    let over = |shard: &ShardLocation| live.excess_at(geometry, good, (shard.destination(), 0));
     let all = (0..).zip(good).filter_map(|(index, shard)| Some((over(shard.as_ref()?), index)));
     all.filter(|(over, _)| *over > 0).max().map(|(_, index)| index)
 }
@@ -141,7 +138,7 @@ pub(crate) fn can_place(
     live: &PlacementView,
     at: Destination,
 ) -> bool {
-    live.shards_in_domain(good, at) < live.limit(geometry, at)
+    live.excess_at(geometry, good, (at, 1)) == 0
 }
 
 /// The numbers of stripes with each kind of redundancy problem.
@@ -151,7 +148,7 @@ pub struct Redundancy {
     pub under_replicated: u64,
     /// The under-replicated stripes that have too few intact shards to be read.
     pub lost: u64,
-    /// Stripes with more shards on one disk or node than an even spread allows.
+    /// Stripes with more shards on one disk, machine or rack than an even spread allows.
     pub under_spread: u64,
     /// Stripes that would be lost if a single data directory or node failed. In each of them, one directory
     /// or node holds more shards than the parity can replace.
@@ -422,12 +419,7 @@ mod tests {
     fn two_nodes_with_two_shards_each_may_not_both_fail() {
         let on = |nodes: [u16; 6]| {
             let place = |node| Some(ShardLocation::remote(NodeId(node), (StripeId(1), 0)));
-            assess(
-                Geometry::DEFAULT,
-                &nodes.map(place),
-                0,
-                &PlacementView { remote_nodes: 6, ..PlacementView::default() },
-            )
+            assess(Geometry::DEFAULT, &nodes.map(place), 0, &PlacementView::of_machines(6))
         };
         assert_eq!(on([1, 2, 3, 4, 5, 6]), None);
         let spare = |nodes| on(nodes).expect("two were away when it was written").nodes_spare;
@@ -439,7 +431,7 @@ mod tests {
 
     #[test]
     fn draining_node_is_emptied_shard_by_shard() {
-        let live = &PlacementView { remote_nodes: 4, drained: vec![NodeId(3)], ..PlacementView::default() };
+        let live = &PlacementView { drained: vec![NodeId(3)], ..PlacementView::of_machines(4) };
         let on = |node| ShardLocation::remote(NodeId(node), (StripeId(1), 0));
         let mut good = [1, 2, 3, 3, 4, 5].map(|node| Some(on(node)));
         assert!(assess(Geometry::DEFAULT, &good, 0, live).is_some_and(|defect| defect.crowded));
@@ -455,8 +447,7 @@ mod tests {
 
     #[test]
     fn shards_on_unreachable_node_are_counted_but_not_rebuilt() {
-        let live =
-            PlacementView { remote_nodes: 2, unreachable: vec![NodeId(3)], ..PlacementView::default() };
+        let live = PlacementView { unreachable: vec![NodeId(3)], ..PlacementView::of_machines(2) };
         let good = [1, 2, 3, 1, 2, 3].map(|node| Some(ShardLocation::remote(NodeId(node), (StripeId(1), 0))));
         let defects = Defects::default();
         defects

@@ -65,7 +65,7 @@ impl Stripes {
         bytes: &mut u64,
     ) -> Option<ShardLocation> {
         let nodes = self.pool.nodes();
-        let mut order = nodes.placement_order(shard, intact).into_iter().flatten();
+        let mut order = nodes.placement_order(shard, policy, intact).into_iter();
         let target = order.find(|&node| allowed(RemoteNodes::destination(node)))?;
         let mut sources: Vec<_> = intact.iter().filter_map(|location| nodes.source(location)).collect();
         // Prefer a copy of the shard itself, and then the shards that the target already stores.

@@ -2,20 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use kos_core::placement::Pool;
 use kos_core::{MetadataRead as _, keys, read, record};
 use kos_rpc::ShardName;
 use kos_store::Usage;
-use kos_types::{Error, Kind, NodeId, Policy, Result, StripeId};
+use kos_types::{Error, Geometry, Kind, NodeId, Policy, Result, StripeId};
 
 use super::nodes::{RemoteNode, RemoteNodes};
 use crate::local::location::{Destination, ShardLocation};
 use crate::local::reader::HeaderCache;
-use crate::local::reserve::{self, RESERVE_BYTES_MIN};
 use crate::local::tiers::BytesRead;
 use crate::metadata::db::MetadataStore;
 
@@ -57,8 +56,8 @@ pub(super) fn placed(stripe: &record::Stripe, name: ShardName) -> Option<ShardLo
 pub(crate) struct RemoteShards {
     pub(super) nodes: RemoteNodes,
     db: Arc<MetadataStore>,
-    /// The leader's directory, and the device that holds it.
-    own_disk: (File, u64),
+    /// The leader's directory.
+    own_dir: File,
     pub(super) headers: HeaderCache,
     pub(super) bytes_read: BytesRead,
     pub(super) pinned_reservation: AtomicU64,
@@ -66,10 +65,9 @@ pub(crate) struct RemoteShards {
 
 impl RemoteShards {
     pub(crate) fn new(nodes: RemoteNodes, db: Arc<MetadataStore>, dir: &Path) -> Result<Self> {
-        let own_disk = File::open(dir).and_then(|dir| dir.metadata().map(|about| (dir, about.dev())));
-        let own_disk = own_disk.map_err(|e| Error::io("cannot open the leader's directory", &e))?;
+        let own_dir = File::open(dir).map_err(|e| Error::io("cannot open the leader's directory", &e))?;
         let (headers, bytes_read, pinned_reservation) = Default::default();
-        Ok(Self { nodes, db, own_disk, headers, bytes_read, pinned_reservation })
+        Ok(Self { nodes, db, own_dir, headers, bytes_read, pinned_reservation })
     }
 
     pub(super) fn locate(&self, id: StripeId, index: u8) -> Result<Option<ShardLocation>> {
@@ -85,46 +83,28 @@ impl RemoteShards {
         parts: &[&[u8]],
         allowed: impl Fn(Destination) -> bool,
     ) -> Result<ShardLocation> {
-        let order = self.nodes.placement_order(name, siblings).into_iter().flatten();
+        let order = self.nodes.placement_order(name, policy, siblings).into_iter();
         let refused = Err(Error::new(Kind::NoSpace, "write: no node accepts the shard"));
         order
             .filter(|&node| allowed(RemoteNodes::destination(node)))
             .fold(refused, |sent, node| sent.or_else(|_| self.nodes.put(node, name, policy, parts)?.wait()))
     }
 
-    /// Returns the disk space of all nodes that accept shards. A disk that several nodes share counts once.
-    pub(super) fn usage(&self) -> Result<Usage> {
-        let ((dir, device), members) = (&self.own_disk, self.nodes.all());
-        let disk =
-            rustix::fs::fstatvfs(dir).map_err(|e| Error::io("cannot measure disk usage", &e.into()))?;
-        let measured = Usage {
-            bytes_total: disk.f_blocks.saturating_mul(disk.f_frsize),
-            bytes_free: disk
-                .f_bavail
-                .saturating_mul(disk.f_frsize)
-                .saturating_sub(reserve::bytes_on(*device).unwrap_or(RESERVE_BYTES_MIN)),
+    /// Returns the disk space that stripes can use safely, in bytes of shards with the erasure code `code`.
+    pub(super) fn usage(&self, code: Geometry) -> Result<Usage> {
+        let pool = self.nodes.disk_pool(&self.nodes.domains());
+        if pool.machines().is_empty() {
+            // Writes should wait for the nodes instead of failing with `ENOSPC`.
+            let disk = rustix::fs::fstatvfs(&self.own_dir)
+                .map_err(|e| Error::io("cannot measure disk usage", &e.into()))?;
+            let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
+            return Ok(Usage { bytes_total: bytes(disk.f_blocks), bytes_free: bytes(disk.f_bavail) });
+        }
+        // Once all but two machines are full, the default code becomes 2+2.
+        let coded = |pool: &Pool| {
+            (pool.room(&[code, Geometry::FOR_TWO_DIRS]) / code.k() as u64).saturating_mul(code.n() as u64)
         };
-        let working = members.iter().filter(|node| node.accepts_shards());
-        // The leader measures only the first disk of its machine. If the machine has more, use the report of its
-        // shard node, which is less recent.
-        let own = working
-            .clone()
-            .filter(|node| node.device == Some(*device))
-            .map(|node| node.status())
-            .find(|status| status.bytes_total > measured.bytes_total)
-            .map_or(measured, |status| Usage {
-                bytes_total: status.bytes_total,
-                bytes_free: status.bytes_free,
-            });
-        let mut known = BTreeSet::from([*device]);
-        let others = working.filter(|node| {
-            let device = node.device.or_else(|| self.nodes.local_devices.get(&node.client.node()).copied());
-            device.is_none_or(|device| known.insert(device))
-        });
-        Ok(others.map(|node| node.status()).fold(own, |all, other| Usage {
-            bytes_total: all.bytes_total.saturating_add(other.bytes_total),
-            bytes_free: all.bytes_free.saturating_add(other.bytes_free),
-        }))
+        Ok(Usage { bytes_total: coded(&pool.emptied()), bytes_free: coded(&pool) })
     }
 
     /// Adds up the used and total bytes of memory that the selected nodes last reported.

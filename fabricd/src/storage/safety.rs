@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use kos_core::placement::tolerates_a_loss;
 use kos_types::{Class, Geometry, NodeId, Pin, Placement, Policy};
 
 use super::redundancy::{can_place, excess};
@@ -39,16 +40,29 @@ pub(super) fn decide_surplus(
     let mut reachable: Vec<_> =
         good.iter().map(|location| location.filter(|location| !live.is_unreachable(location))).collect();
     let is_complete = reachable.iter().all(Option::is_some);
-    if is_complete && excess(geometry, good, live).is_none() && !is_needlessly_exposed(geometry, good, live) {
+    let is_safe = is_complete && !is_needlessly_exposed(geometry, good, live);
+    let is_spread = is_safe && excess(geometry, good, live).is_none();
+    // If a full machine keeps the stripe from being spread evenly, the drain must end nevertheless.
+    let is_draining = |shard: &ShardLocation| live.is_draining(shard.destination());
+    if is_safe && is_draining(&surplus) && !good.iter().flatten().any(is_draining) {
         return SurplusDecision::Free;
     }
-    let Some(slot) = reachable.get_mut(usize::from(index)) else { return SurplusDecision::Keep };
+    let Some(slot) = reachable.get_mut(usize::from(index)) else {
+        return if is_spread { SurplusDecision::Free } else { SurplusDecision::Keep };
+    };
     let Some(placed) = slot.take() else { return SurplusDecision::Adopt };
     // A lost stripe never becomes complete, so keeping its moved shards would block the drain.
     if good.iter().flatten().count() < geometry.k() && live.is_draining(surplus.destination()) {
         return SurplusDecision::Free;
     }
     let fits = |location: ShardLocation| can_place(geometry, &reachable, live, location.destination());
+    if is_spread {
+        // A machine that returns after its rebuild keeps its shards, which balancing would otherwise copy back.
+        let domain = |shard: ShardLocation| Some(live.domains.of(shard.as_remote()?.0));
+        let is_emptier =
+            domain(surplus).zip(domain(placed)).is_some_and(|(to, from)| live.pool.is_emptier(to, from));
+        return if is_emptier && fits(surplus) { SurplusDecision::Adopt } else { SurplusDecision::Free };
+    }
     if !fits(placed) && fits(surplus) { SurplusDecision::Adopt } else { SurplusDecision::Keep }
 }
 
@@ -114,11 +128,6 @@ pub(super) fn needs_degraded_code(
     (policy.geometry, policy.pin) == (Geometry::DEFAULT, Pin::None)
         && is_needlessly_exposed(policy.geometry, shards, live)
         && per_machine(shards, live).len() > 1
-}
-
-/// Whether a stripe that is spread evenly over this many nodes survives the loss of any one.
-pub(crate) const fn tolerates_a_loss(geometry: Geometry, nodes: usize) -> bool {
-    nodes * geometry.m() >= geometry.n()
 }
 
 /// Whether to postpone rebuilding a stripe's missing shards. Both of these conditions must hold:

@@ -108,8 +108,9 @@ impl Stripes {
     /// Returns the pool's total and free space. Both are given in bytes of user data, assuming the default
     /// erasure code.
     pub(crate) fn space(&self) -> Result<(u64, u64)> {
-        let usage = self.pool.usage()?;
-        Ok((self.user_bytes(usage.bytes_total), self.user_bytes(usage.bytes_free)))
+        let (usage, code) = (self.pool.usage()?, self.pool.geometry_now());
+        let user_bytes = |coded: u64| coded / code.n() as u64 * code.k() as u64;
+        Ok((user_bytes(usage.bytes_total), user_bytes(usage.bytes_free)))
     }
 
     /// Returns how much user data fits in the given raw space, assuming the default erasure code.

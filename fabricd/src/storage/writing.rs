@@ -31,6 +31,8 @@ pub(super) struct PendingStripe {
     pub(super) policy: Policy,
     pub(super) len: u64,
     pub(super) locations: Vec<ShardLocation>,
+    /// Whether a lack of space has kept a shard from the node where it belongs.
+    pub(super) lacks_space: bool,
 }
 
 /// The stripes that are being written or are waiting for their commit.
@@ -137,12 +139,12 @@ impl Stripes {
             if self.exceeds_share(policy) { Policy { class: Class::Disk, ..policy } } else { policy };
         let locations = sealed.and_then(|sealed| self.append_all(id, stored, &sealed));
         self.buffers.recycle(scratch);
-        let locations = locations.inspect_err(|_| self.uncommitted.end(id))?;
+        let (locations, lacks_space) = locations.inspect_err(|_| self.uncommitted.end(id))?;
         let len = data.len() as u64;
         self.account_written(id, stored, (len, coded.len() as u64), &locations);
         self.uncommitted
             .pending()
-            .insert(id, PendingStripe { since: Instant::now(), policy, len, locations });
+            .insert(id, PendingStripe { since: Instant::now(), policy, len, locations, lacks_space });
         self.counters.stripes_written.fetch_add(1, Ordering::Relaxed);
         self.counters.bytes_written.fetch_add(len, Ordering::Relaxed);
         self.counters.bytes_saved.fetch_add(len - coded.len() as u64, Ordering::Relaxed);
@@ -165,16 +167,17 @@ impl Stripes {
     }
 
     /// Writes all shards of a new stripe. If one shard cannot be written, this frees the shards that were
-    /// already written.
+    /// already written. Also returns [`PendingStripe::lacks_space`].
     fn append_all(
         &self,
         id: StripeId,
         policy: Policy,
         sealed: &[stripe::FramedShard<'_>],
-    ) -> Result<Vec<ShardLocation>> {
+    ) -> Result<(Vec<ShardLocation>, bool)> {
         let pool = &self.pool;
         let target = self.target(policy, sealed.iter().map(|shard| shard.payload.len() as u64).sum())?;
-        let mut sent = if pool.is_local() { Vec::new() } else { self.send_remote_shards(id, policy, sealed) };
+        let (mut sent, lacks_space) =
+            if pool.is_local() { (Vec::new(), false) } else { self.send_remote_shards(id, policy, sealed) };
         sent.resize_with(sealed.len(), || None);
         let mut locations: Vec<ShardLocation> = Vec::with_capacity(sealed.len());
         let mut siblings: Vec<ShardLocation> = sent.iter().flatten().copied().collect();
@@ -197,27 +200,32 @@ impl Stripes {
                 }
             }
         }
-        Ok(locations)
+        Ok((locations, lacks_space))
     }
 
     /// Sends the shards to their nodes in parallel. Returns each shard's location, or `None` if it was not delivered.
+    /// Also returns whether space was lacking.
     fn send_remote_shards(
         &self,
         id: StripeId,
         policy: Policy,
         sealed: &[stripe::FramedShard<'_>],
-    ) -> Vec<Option<ShardLocation>> {
+    ) -> (Vec<Option<ShardLocation>>, bool) {
         let nodes = self.pool.nodes();
-        let (order, _) = nodes.place_stripe(id, sealed.len());
+        let bytes = sealed.first().map_or(0, |shard| shard::stored_len(shard.payload.len()));
+        let Some(order) = nodes.place_stripe(id, policy, bytes as u64) else { return (Vec::new(), true) };
         let put = |(index, (shard, node)): (u8, (&stripe::FramedShard<'_>, &NodeId))| {
-            nodes.put(*node, (id, index), policy, &[&shard.header, shard.payload, &shard.table]).ok()
+            nodes.put(*node, (id, index), policy, &[&shard.header, shard.payload, &shard.table])
         };
         let in_flight: Vec<_> = (0..).zip(sealed.iter().zip(&order)).map(put).collect();
-        let done = |(put, shard): (Option<PendingShardWrite>, &stripe::FramedShard<'_>)| {
-            let location = put?.wait().ok()?;
+        let mut lacks_space = false;
+        let done = |(put, shard): (Result<PendingShardWrite>, &stripe::FramedShard<'_>)| {
+            let location = put.and_then(PendingShardWrite::wait);
+            let location = location.inspect_err(|e| lacks_space |= e.kind() == Kind::NoSpace).ok()?;
             self.pool.cache_written(location, shard).ok().map(|()| location)
         };
-        in_flight.into_iter().zip(sealed).map(done).collect()
+        let sent = in_flight.into_iter().zip(sealed).map(done).collect();
+        (sent, lacks_space)
     }
 
     /// Builds a shard by adding a header and checksums to `payload`, and writes it. Prefers the destination

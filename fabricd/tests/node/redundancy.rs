@@ -226,9 +226,17 @@ fn compaction_does_not_commit_a_stripe_that_lacks_shards() {
 fn draining_node_with_unmounted_disk_is_not_removable() {
     let mut trio = Trio::start();
     let policy = Policy { geometry: Geometry::new(1, 0).expect("a code"), ..Policy::default() };
-    let files = ["a", "b", "c"].map(|name| trio.write(name, policy));
-    assert_eq!(files.iter().map(|&file| shards_on(&trio.stripe(file), 3)).sum::<usize>(), 1);
+    // Write files until node 3 has a shard. Then give node 2 one that it has to move, by writing without node 3.
+    let mut files = Vec::new();
+    let mut write_until_on = |trio: &Trio, node| {
+        wait_for("a shard on the node", || {
+            files.push(trio.write(&files.len().to_string(), policy));
+            files.last().is_some_and(|&file| shards_on(&trio.stripe(file), node) == 1)
+        });
+    };
+    write_until_on(&trio, 3);
     trio.stop_third();
+    write_until_on(&trio, 2);
     let disks = Disks::initial(&[trio.third_state()]);
     let mut places = disks.all()[0].shard_dirs().map(|(_, dir)| dir);
     let has_shards = |place: &PathBuf| {

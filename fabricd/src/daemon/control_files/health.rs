@@ -73,6 +73,20 @@ impl DaemonView {
         nodes.filter(|one| one.is_reachable && !one.is_removable && one.status.failed_dirs > 0)
     }
 
+    /// Returns a warning that names the nearly full machines, if there are any.
+    pub(super) fn nearly_full_remark(&self) -> Option<String> {
+        let nodes = self.node.storage_nodes();
+        let describe = |(id, percent): (NodeId, u64)| {
+            let host = nodes.iter().find(|node| node.id == id).map_or("", |node| &node.host);
+            format!("node {} ({host}, {percent}%)", id.0)
+        };
+        let full: Vec<_> = self.node.nearly_full_machines().into_iter().map(describe).collect();
+        (!full.is_empty()).then(|| {
+            let risk = "without space there, data is spread less safely or cannot be written";
+            format!("the disks of {} are nearly full: {risk}; add a disk or delete files", full.join(", "))
+        })
+    }
+
     pub(crate) fn health_text(&self) -> String {
         let why = self.problems();
         if why.is_empty() { OK.to_owned() } else { format!("degraded: {}\n", why.join("; ")) }
@@ -124,7 +138,8 @@ impl DaemonView {
         why.extend(self.node.panic_problems());
         why.extend(pending);
         if !redundancy.is_full() {
-            why.push(format!("{redundancy}; kosfs repairs them while enough nodes are up"));
+            why.push(format!("{redundancy}; kosfs repairs them while enough nodes are up and have space"));
+            why.extend(self.nearly_full_remark());
         }
         match self.node.bytes_free() {
             Ok(free) if free >= FULL_BYTES => {}

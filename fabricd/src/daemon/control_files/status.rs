@@ -153,6 +153,7 @@ impl DaemonView {
             .into_iter()
             .flatten()
             .chain(self.sessions.unreachable_mounts().iter().map(unresponsive_mount_remark))
+            .chain(self.nearly_full_remark().filter(|_| redundancy.is_full()))
             .chain(exposure_warning(redundancy).filter(|_| self.node.exposes_only_chosen_codes()))
             .collect(),
         }

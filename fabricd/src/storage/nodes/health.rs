@@ -29,6 +29,8 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 const STALL_CLEAR_THRESHOLD: Duration = Duration::from_millis(500);
 /// A node's status is outdated after this time. Its failure detector normally polls it twice a second.
 const POLL_AGE_MAX: Duration = Duration::from_secs(30);
+/// A node with less free space than this can hold up writes.
+const SCARCE_BYTES: u64 = 64 << 20;
 /// How long a read of the metrics waits for a node's counters.
 const TRAFFIC_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -232,8 +234,23 @@ impl RemoteNode {
     /// Returns the node's last reported status, with its free space reduced by the bytes sent since then.
     pub(crate) fn status(&self) -> ShardStatus {
         let status = *lock(&self.status);
-        let bytes_free = status.bytes_free.saturating_sub(self.sent.load(Ordering::Relaxed));
-        ShardStatus { bytes_free, ..status }
+        ShardStatus { bytes_free: self.part_of_free_space(1), ..status }
+    }
+
+    /// Returns the free space of a node that shares its disk among `parts` nodes.
+    pub(super) fn part_of_free_space(&self, parts: u64) -> u64 {
+        (lock(&self.status).bytes_free / parts).saturating_sub(self.sent.load(Ordering::Relaxed))
+    }
+
+    /// Asks a nearly full node for its free space without waiting for the next poll, because a write may be waiting for
+    /// the space that was just freed there.
+    pub(super) fn refresh_scarce_space(&self, limit: Duration) {
+        if self.status().bytes_free < SCARCE_BYTES
+            && let Ok(ShardStatus { bytes_free, .. }) = self.client.status(limit)
+        {
+            // The next poll resets the count of sent bytes.
+            lock(&self.status).bytes_free = bytes_free;
+        }
     }
 
     /// Returns the node's traffic since the previous call. If the node does not answer, a later call returns it.

@@ -27,6 +27,7 @@ use crate::local::location::{Destination, TierId};
 use crate::storage::machines::Machines;
 
 pub(crate) use self::health::RemoteNode;
+pub(crate) use self::placement::Domains;
 pub(crate) use self::requests::PendingShardWrite;
 pub(crate) use self::state::{NodeCondition, NodeHealth, NodeHealthEvent};
 
@@ -57,7 +58,7 @@ pub(crate) struct RemoteNodes {
     /// The cluster's current ID, followed by its earlier IDs. Each recovery gives the cluster a new ID.
     cluster_ids: Vec<u64>,
     /// The devices of the cluster members that share this machine.
-    pub(super) local_devices: BTreeMap<NodeId, u64>,
+    local_devices: BTreeMap<NodeId, u64>,
     /// The number of repair reports in which a node said that mounts are using it.
     busy_reports: AtomicU64,
 }
@@ -188,12 +189,12 @@ impl RemoteNodes {
         set.machines.count(set.nodes.iter().filter(|node| selects(node)).map(|node| node.client.node()))
     }
 
-    /// Returns the number of machines that the cluster still relies on, and how many of those have a
-    /// node that accepts no shards. An unreachable node counts until the leader gives up on it. A drained
-    /// node does not count.
-    pub(crate) fn counted(&self) -> (usize, usize) {
+    /// Returns the machines that the cluster still relies on, and how many of those have a node that accepts no
+    /// shards. An unreachable node counts until the leader gives up on it. A drained node does not count.
+    pub(crate) fn counted(&self) -> (kos_core::placement::Pool, usize) {
         let counts = |node: &RemoteNode| !node.is_written_off() && !node.is_removable();
-        (self.count_machines(counts), self.count_machines(|node| counts(node) && !node.accepts_shards()))
+        let all = self.pool(&self.domains(), |node| counts(node).then_some((0, 0)));
+        (all, self.count_machines(|node| counts(node) && !node.accepts_shards()))
     }
 
     /// The number of machines that currently accept shards.

@@ -135,6 +135,8 @@ impl RemoteNodes {
             if let Err(e) = node.client.free(&shards, limit) {
                 kos_types::log!("fabricd: {e}; the node will free {} shards when it is back", shards.len());
                 node.reconcile_requested.store(true, Ordering::Relaxed);
+            } else {
+                node.refresh_scarce_space(limit);
             }
         }
     }

@@ -15,13 +15,8 @@ fn on(node: u16, index: u8) -> ShardLocation {
 
 fn cluster(members: usize, unreachable: &[u16]) -> PlacementView {
     let unreachable: Vec<_> = unreachable.iter().copied().map(NodeId).collect();
-    PlacementView {
-        remote_nodes: members - unreachable.len(),
-
-        members,
-        unreachable,
-        ..PlacementView::default()
-    }
+    let working = members - unreachable.len();
+    PlacementView { members, unreachable, ..PlacementView::of_machines(working) }
 }
 
 /// Returns the location of each shard, where shard `i` is on `nodes[i]`. Shards on the `lost` nodes are
@@ -84,8 +79,26 @@ fn surplus_is_freed_only_with_full_redundancy() {
 }
 
 #[test]
+fn surplus_stays_on_an_emptier_machine_and_leaves_a_drained_one() {
+    use kos_core::placement::Machine;
+    let decide = |free: [u64; 4]| {
+        let (mut live, good) = (cluster(4, &[]), shards([1, 2, 3, 1, 2, 3], &[]));
+        let machines = live.pool.machines().iter().zip(free);
+        live.pool = machines.map(|(machine, free)| Machine { free, total: 100, ..*machine }).collect();
+        decide_surplus(CODE, &good, (2, on(4, 2)), &live)
+    };
+    assert_eq!(
+        [[50, 50, 30, 60], [50, 50, 60, 30]].map(decide),
+        [SurplusDecision::Adopt, SurplusDecision::Free]
+    );
+    let live = PlacementView { drained: vec![NodeId(7)], ..cluster(6, &[]) };
+    let decision = decide_surplus(CODE, &shards([1, 2, 3, 4, 5, 5], &[]), (5, on(7, 5)), &live);
+    assert_eq!(decision, SurplusDecision::Free, "machine 6 is full, which must not block the drain");
+}
+
+#[test]
 fn moved_shard_of_a_lost_stripe_is_freed_only_on_a_draining_node() {
-    let live = PlacementView { drained: vec![NodeId(4)], remote_nodes: 3, ..cluster(4, &[]) };
+    let live = PlacementView { drained: vec![NodeId(4)], members: 4, ..cluster(3, &[]) };
     let decide = |lost, index, node| {
         decide_surplus(CODE, &shards([1, 2, 3, 1, 2, 3], lost), (index, on(node, index)), &live)
     };
