@@ -195,10 +195,10 @@ fn add(node: &DataDir, mut disks: Disks, mut dir: DataDir, mount: &Path) -> Outc
         )));
     }
     disks.write_secondary(&dir.path).map_err(|error| Failure::io("write to", &dir.path, &error))?;
+    write(&disks, node)?;
     // The disk must be able to replace the first one as soon as it holds shards.
     first_dir::identity::refresh(&node.path, &dir.path)
         .map_err(|error| Failure::io("write to", &dir.path, &error))?;
-    write(&disks, node)?;
     let path = dir.path.display();
     match await_state(node, &dir.path, |state| state.is_some_and(|state| state != "draining"))? {
         Some(disk) if disk["state"] == "up" => {
