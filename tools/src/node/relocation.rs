@@ -75,7 +75,10 @@ fn choose_target(named: &DataDir, first: &DataDir, disks: &Disks) -> Outcome<Opt
             && LocalMembership::load(first)?.is_none()
             && fstab::unmounted(&named.path)?.is_none()
         {
-            encryption::prepare(&named.path)?;
+            if let Err(failure) = encryption::prepare(&named.path) {
+                print_error(format_args!("{}; the node stays in {}", failure.message, first.path.display()));
+                return Ok(None);
+            }
             named.create()?;
             disks
                 .write_secondary(&named.path)
