@@ -80,7 +80,7 @@ fn idle_disk_that_fails_is_named_and_its_shards_are_rebuilt() {
     let data = Rng::new(1).bytes(LEN);
     let (machines, _switch) = cluster_with_data(3, &data);
     let [owner, witness, other] = &machines[..] else { panic!("three") };
-    assert!(owner.disk_status(SECOND)["bytes_shards"].as_u64() > Some(0));
+    wait_for("shards on the disk", || owner.disk_status(SECOND)["bytes_shards"].as_u64() > Some(0));
     owner.break_disk("/two");
     wait_for("the disk in the health", || witness.health().contains(&format!("{}:{SECOND}", owner.name())));
     let series = format!("kos_disk_failed{{node=\"1\",host=\"{}\",dir=\"{SECOND}\"}} 1", owner.name());
