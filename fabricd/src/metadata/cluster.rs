@@ -204,8 +204,8 @@ pub(super) fn new_cluster_id() -> Result<u64> {
 /// The body of the discovery thread, which exchanges addresses with every peer. The stored addresses may be
 /// outdated, because any machine may have received a new address while it was off.
 fn discover_peers(peers: &Weak<PeerConnections>) {
-    let (began, mut contacted) =
-        (Instant::now(), BTreeSet::from_iter(peers.upgrade().map(|peers| peers.own.1)));
+    // A machine that joins again keeps its address, but is a new node that has to be contacted too.
+    let (began, mut contacted) = (Instant::now(), BTreeSet::<(NodeId, SocketAddr)>::new());
     while let Some(peers) = peers.upgrade() {
         let cluster_state = peers.cluster_state();
         for (node, _) in cluster_state.iter().flat_map(|cluster_state| cluster_state.current_machines()) {
@@ -213,10 +213,13 @@ fn discover_peers(peers: &Weak<PeerConnections>) {
             // into the list of addresses to try.
             _ = peers.address(node);
         }
-        let candidates = lock(&peers.addresses).all().map(|(_, addr)| addr).collect::<BTreeSet<_>>();
+        let candidates: Vec<_> = lock(&peers.addresses).all().collect();
         // Also try the leader's address that is saved in the data directory.
-        let all: BTreeSet<_> = candidates.into_iter().chain(saved_leader_addr(&peers.state)).collect();
-        contacted.extend(peers.announce_to(&all.difference(&contacted).copied().collect()));
+        let leader = saved_leader_addr(&peers.state).map(|addr| (NodeId::NONE, addr));
+        let mut pending = Vec::from_iter(candidates.into_iter().chain(leader));
+        pending.retain(|peer| peer.1 != peers.own.1 && !contacted.contains(peer));
+        let answered = peers.announce_to(&pending.iter().map(|(_, addr)| *addr).collect());
+        contacted.extend(pending.into_iter().filter(|(_, addr)| answered.contains(addr)));
         drop(peers);
         thread::sleep(if began.elapsed() < STARTUP_PERIOD {
             DISCOVERY_INTERVAL_FAST
