@@ -125,8 +125,9 @@ fn pages_fit_all_screens_and_report_failures() {
     browser.check_layout("node-lost");
 
     node.kos("root", &["up"]);
-    // Fill the disk completely.
+    // Fill the disk completely. The nodes then release their ballast, so files must take the rest of the space.
     run(Command::new("sh").args(["-c", "cat /dev/zero > state/filler"]).current_dir(node.dir.path()));
+    node.sh("root", "for _ in 1 2 3 4 5; do sleep 1; ! cat /dev/urandom >> mem/filler; done");
     browser.open(&format!("{ADDRESS}/storage"));
     browser
         .wait_until("document.querySelector('.say.bad, .say.worse') && document.querySelector('.bar .look')");
