@@ -73,16 +73,6 @@ pub(crate) fn start<O: ShardOwner>(node: &Arc<O>, first: &Path) -> Result<Worker
     })
 }
 
-/// Copies the identity, which includes the Raft state in `replica`, without waiting for the worker.
-pub(crate) fn copy_raft_state(replica: &Path) {
-    match identity::refresh_all(replica.parent().unwrap_or(replica)) {
-        Ok(missed) => missed
-            .iter()
-            .for_each(|dir| kos_types::log!("fabricd: cannot copy the Raft state to {}", dir.display())),
-        Err(e) => kos_types::log!("fabricd: cannot copy the Raft state to the other disks: {e}"),
-    }
-}
-
 /// Lets another data directory take the place of the failed first one. Returns whether the daemon must restart there.
 pub(crate) fn fail_over(node: &impl ShardOwner, first: &Path) -> bool {
     let all: Vec<_> =

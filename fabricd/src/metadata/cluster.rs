@@ -263,6 +263,16 @@ impl ReplicationTransport for PeerConnections {
     }
 }
 
+/// Copies the node's identity, which includes the Raft state in `replica`, to its other disks at once.
+fn copy_raft_state(replica: &Path) {
+    match kos_rpc::first_dir::identity::refresh_all(replica.parent().unwrap_or(replica)) {
+        Ok(missed) => missed
+            .iter()
+            .for_each(|dir| kos_types::log!("fabricd: cannot copy the Raft state to {}", dir.display())),
+        Err(e) => kos_types::log!("fabricd: cannot copy the Raft state to the other disks: {e}"),
+    }
+}
+
 /// Starts the metadata replica in the data directory `state`, and starts peer discovery. First checks whether
 /// the replica was cloned, rolled back or damaged. `addr` is this machine's advertised address.
 pub(crate) fn start(
@@ -299,7 +309,7 @@ pub(crate) fn start(
             shards_only: local_nodes::on_shared_devices(state)
                 .map_err(|e| Error::io("cannot list the nodes of this machine", &e))?,
             pack_cluster_files: cluster_files::pack_for_replicas,
-            copy_raft_state: crate::local::first_dir::copy_raft_state,
+            copy_raft_state,
         })
     };
     let (member, roles) = match open() {
