@@ -91,7 +91,9 @@ def disk_dies(files: FileSteps, machine: int, disk: str, is_busy: bool, outage_s
         files.model.allow_losses(len(site.domains()), disk_is_lost=True)
         began = time.monotonic()
         site.kill_disk(machine, disk)
-        await_detection(files, machine, disk)
+        # The health does not depend on a drained machine, which may be switched off.
+        if machine not in site.drained:
+            await_detection(files, machine, disk)
         if not is_busy:
             programs.enter_context(busy(site, machine))
         is_only_disk = len(site.disks[machine]) == 1
