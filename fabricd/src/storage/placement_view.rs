@@ -30,6 +30,8 @@ pub(crate) struct PlacementView {
     pub(crate) unreachable: Vec<NodeId>,
     /// The number of nodes that are meant to hold shards, whether they are reachable or not.
     pub(crate) members: usize,
+    /// The number of racks of those nodes. A machine without a rack counts as one.
+    pub(crate) racks: usize,
     /// Records which nodes run on the same machine. The other fields count all nodes of one machine as a
     /// single node.
     pub(crate) machines: Machines,

@@ -179,6 +179,7 @@ impl Pool {
                 };
                 PlacementView {
                     pool: nodes.pool(&domains, space),
+                    racks: nodes.racks(&domains),
                     domains,
                     drained: nodes.drained(),
                     unreachable: nodes.unreachable().into_iter().collect(),

@@ -25,6 +25,8 @@ pub(crate) struct FailureDomains {
     total: usize,
     /// The number of domains that accept shards now.
     usable: usize,
+    /// The number of racks in which the machines stand, or zero if the domains are disks.
+    racks: usize,
     /// `None` if the domains are disks.
     machines: Option<Machines>,
 }
@@ -37,10 +39,15 @@ const fn tolerated_failures(geometry: Geometry, domains: usize) -> usize {
 impl FailureDomains {
     pub(crate) fn of(live: &PlacementView) -> Self {
         if live.members > 1 {
-            return Self { total: live.members, usable: live.nodes(), machines: Some(live.machines.clone()) };
+            return Self {
+                total: live.members,
+                usable: live.nodes(),
+                racks: live.racks,
+                machines: Some(live.machines.clone()),
+            };
         }
         let total = live.layout.dirs().max(1);
-        Self { total, usable: live.disk.min(total), machines: None }
+        Self { total, usable: live.disk.min(total), racks: 0, machines: None }
     }
 
     pub(crate) const fn total(&self) -> usize {
@@ -77,6 +84,9 @@ impl FailureDomains {
         if tolerated_failures(code, self.total) < tolerated_failures(wanted_code, self.total) {
             let default_has_changed = (code, wanted_code) == (Geometry::DEFAULT, self.default_code());
             return Some(if default_has_changed { Shortfall::Exposed } else { Shortfall::Policy });
+        }
+        if tolerates_a_loss(wanted_code, self.racks) && !tolerates_a_loss(code, self.racks) {
+            return Some(Shortfall::Policy);
         }
         let needs_other_code = !self.can_protect(code) && self.can_protect(self.policy_now(wanted).geometry);
         (needs_other_code && self.depends_on_one_machine(stripe)).then_some(Shortfall::Exposed)
@@ -148,6 +158,15 @@ mod tests {
             assert_eq!(domains.shortfall(&stripe, Policy::default()), expected, "{stored:?}");
             assert_eq!(domains.shortfall(&stripe, policy(Class::Scratch, 4, 0)), None, "{stored:?}");
         }
+    }
+
+    #[test]
+    fn a_code_that_is_too_wide_for_the_racks_falls_short() {
+        let judge = |racks| {
+            FailureDomains::of(&PlacementView { racks, ..cluster(5, 5) })
+                .shortfall(&stripe(policy(Class::Disk, 8, 2), &[1, 2, 3, 4, 5].repeat(2)), Policy::default())
+        };
+        assert_eq!([2, 3, 5].map(judge), [None, Some(Shortfall::Policy), None]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Describes the nodes to `kos_core::placement`, and turns the machines that it chooses back into nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kos_core::placement::{Domain, Machine, Pool};
@@ -77,6 +77,13 @@ impl RemoteNodes {
         self.pool(domains, |node| {
             node.accepts_shards().then(|| node.status().ram_total).map(|bytes| (bytes, bytes))
         })
+    }
+
+    /// Returns the number of racks with a node that is meant to hold shards.
+    pub(crate) fn racks(&self, domains: &Domains) -> usize {
+        let all = self.all();
+        let members = all.iter().filter(|node| !node.is_drained());
+        members.map(|node| domains.of(node.client.node()).rack).collect::<BTreeSet<_>>().len()
     }
 
     /// Returns the number of machines that accept shards and have a working disk.
