@@ -92,6 +92,8 @@ pub(crate) struct NodeState {
     pub(crate) backup: AtomicBool,
     /// The health of the metadata store.
     pub(crate) metadata: Arc<MetadataHealth>,
+    /// Whether the metadata's disk has had enough space at some time in this term.
+    pub(crate) has_had_space: AtomicBool,
 }
 
 /// A group of commands is closed when its changes reach this size, so that followers can receive and write it quickly.
@@ -194,7 +196,7 @@ impl NodeState {
                 // A retried command that was already applied returns its stored reply and has no changes.
                 let changed = !applied.changes.is_empty();
                 if changed && only_adds(&command.op) {
-                    reserve::check_growth(&self.db.dir())?;
+                    self.check_growth()?;
                 }
                 let changes = applied.changes.iter().chain(own.iter().map(|(key, value)| (key, value)));
                 bytes +=
@@ -231,6 +233,23 @@ impl NodeState {
             Ok(reply)
         };
         ran.into_iter().map(end).collect()
+    }
+
+    /// Checks that the metadata may grow. If only this machine's disk has filled up, passes the leadership on instead of
+    /// failing. A leader that has never had space in its term stays, so that full machines do not take turns.
+    fn check_growth(&self) -> Result<()> {
+        let Err(e) = reserve::check_growth(&self.db.dir()) else {
+            self.has_had_space.store(true, Ordering::Relaxed);
+            return Ok(());
+        };
+        let has_space = |node: &NodeId| {
+            let node = self.stripes.pool.nodes().find(*node);
+            node.is_ok_and(|node| !node.is_local && node.accepts_shards() && node.status().bytes_free > 0)
+        };
+        let may_resign = self.has_had_space.load(Ordering::Relaxed)
+            && self.db.cluster_state().is_some_and(|cluster| cluster.in_sync.iter().any(has_space));
+        self.db.leadership().filter(|lead| may_resign && lead.can_fail_over()).ok_or(e)?.resign();
+        Ok(())
     }
 
     /// Whether no machine can run the previous release any more.

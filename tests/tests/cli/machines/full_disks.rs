@@ -63,3 +63,20 @@ fn replicas_resume_after_other_software_has_filled_their_disks() {
     first.expect(&["rm", "-rf", "/kos/mem/small"]);
     assert_eq!(node_pids(&machines), pids);
 }
+
+#[test]
+fn leader_whose_disk_fills_passes_the_leadership_on() {
+    let (machines, _switch) = cluster_with_disks("400M");
+    wait_for("good health", || machines[1].run(&["grep", "-qx", "ok", "/kos/sys/health"]).0 == Some(0));
+    assert!(machines[0].is_leader());
+    machines[0].expect(&[
+        "sh",
+        "-ec",
+        "fallocate -l $(($(df --output=avail -k /var/lib | tail -n 1) - 20000))K /var/lib/foreign",
+    ]);
+    let mut names = 0..;
+    wait_for("another leader", || {
+        machines[1].write(&format!("{:?}", names.next()), b"small");
+        machines[1..].iter().any(Machine::is_leader)
+    });
+}
