@@ -57,7 +57,7 @@ fn ccache_on_two_machines_shares_results_through_a_full_cache() {
 
 #[test]
 fn files_of_a_lost_leader_become_misses_and_are_removed() {
-    const FILES: u64 = 9;
+    const FILES: u64 = 36;
     let (machines, _switch) = cluster(3);
     let (lost, reader) = (&machines[0], &machines[1]);
     create_cache(reader, "bytes=32M");
@@ -104,7 +104,8 @@ fn open_file_becomes_a_miss(lost: usize) {
     create_cache(reader, "bytes=32M");
     let path = |key: u64| reader.root().join(format!("kos/mem/cache/{key}"));
     let is_miss = |key| File::open(path(key)).is_err_and(|e| e.kind() == ErrorKind::NotFound);
-    let keys = 0..9;
+    // Each file is on one randomly chosen machine.
+    let keys = 0..36;
     keys.clone().for_each(|key| reader.write(&format!("cache/{key}"), &Rng::new(key).bytes(300_000)));
     let open_files: Vec<_> = keys.clone().map(|key| File::open(path(key)).expect("a cache hit")).collect();
     lost.kill();
