@@ -182,6 +182,12 @@ pub(crate) fn move_all(from: &Path, to: &Path) -> io::Result<()> {
         kos_types::ignore_not_found(fs::remove_file(item.path.join(WARNED)))?;
         fs::rename(&item.path, unused_path(to, kind))?;
     }
+    // `list` omits what earlier releases have set aside, which is kept permanently.
+    for entry in fs::read_dir(from)?.collect::<io::Result<Vec<_>>>()? {
+        if let Some((kind, _)) = entry.file_name().to_str().and_then(|name| name.split_once(INFIX)) {
+            fs::rename(entry.path(), unused_path(to, kind))?;
+        }
+    }
     Ok(())
 }
 
@@ -237,6 +243,16 @@ impl SetAsideItem {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn item_of_an_earlier_release_moves_too_and_stays_permanent() {
+        let [from, to] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        atomic_file::write(&from.path().join("meta.before-5"), "table", "").expect("writes");
+        move_all(from.path(), to.path()).expect("moves");
+        let moved = fs::read_dir(to.path()).expect("lists").next().expect("an item").expect("reads").path();
+        assert!(is_replica(&moved) && moved.join("table").exists());
+        assert_eq!(list(to.path()).expect("lists"), []);
+    }
 
     #[test]
     fn item_expires_only_after_a_warning() {
