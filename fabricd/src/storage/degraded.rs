@@ -53,7 +53,7 @@ impl Stripes {
         let mut best = id;
         match exposure.safer_policy.map(recode) {
             Some(Ok(new)) => self.abandon(std::mem::replace(&mut best, new)),
-            Some(Err(e)) if !exposure.lacks_space => kos_types::log!(
+            Some(Err(e)) if !exposure.lacks_space || e.kind() != Kind::NoSpace => kos_types::log!(
                 "fabricd: stripe {:#x} would not survive the loss of a node, and cannot be written as 2+2: {e}",
                 id.0
             ),
