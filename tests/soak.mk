@@ -12,7 +12,7 @@ SOAK_DEPS += slirp4netns# lets the machines of a test reach the Hugging Face Hub
 # These tests need a mount on the Unix socket. The leader keeps the unnamed files of a remote mount for an hour.
 LOCAL_TESTS := passthrough:: fstab killed_mounts_unnamed_files
 
-SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale page-cache files topology leaders-1 leaders-2 leaders-3 failover chaos administration overload versions old-releases parent tools clients team upstream daily rdma smartd debian-kernel vms arm64 kubelet boot one-mount fsx fio two-mounts nodes nodes-fsx nodes-fsx-aligned nodes-fio nodes-two-mounts nodes-lose)
+SOAK_PARTS := $(addprefix soak-,fuzz seeds power scale size page-cache files topology leaders-1 leaders-2 leaders-3 failover chaos administration overload versions old-releases parent tools clients team upstream daily rdma smartd debian-kernel vms arm64 kubelet boot one-mount fsx fio two-mounts nodes nodes-fsx nodes-fsx-aligned nodes-fio nodes-two-mounts nodes-lose)
 .PHONY: soak-setup $(SOAK_PARTS)
 
 soak:
@@ -47,6 +47,9 @@ soak-scale:
 	@$(STEP) remote env KOS_REMOTE=1 $(TEST) --test socket -- $(addprefix --skip ,$(LOCAL_TESTS))
 	@$(STEP) datasets $(TEST) --test socket -- --ignored datasets::
 	@$(STEP) changes env KOS_STEPS=20000 $(TEST) --test socket random
+
+soak-size:
+	@$(STEP) size $(MACHINES) benches/cluster/size.py
 
 soak-page-cache:
 	@$(STEP) page-cache env KOS_RUNS=200 KOS_CACHED_MIB=4096 $(TEST) --test socket --test-threads 1 page_cache::

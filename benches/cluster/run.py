@@ -20,7 +20,7 @@ import large_files
 import nfs
 import peers
 import small_files
-from testbed import BenchmarkError, Options, three_machines
+from testbed import MACHINES, BenchmarkError, Options, machines
 
 # Each benchmark's entry point, and the programs that it needs.
 BENCHMARKS = {
@@ -101,7 +101,7 @@ def main() -> None:
         signal.signal(number, lambda received, _: sys.exit(128 + received))
     try:
         check_requirements(programs + [program for name in options.peers for program in peers.PEERS[name].programs])
-        with three_machines() as testbed:
+        with machines(len(MACHINES)) as testbed:
             print(f"## {benchmark} (rounds: {options.rounds}, scale: {options.scale:g})\n", flush=True)
             run(testbed, options)
     except (BenchmarkError, subprocess.CalledProcessError) as error:

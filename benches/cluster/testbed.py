@@ -83,11 +83,11 @@ class Testbed:
 
 
 @contextmanager
-def three_machines() -> Iterator[Testbed]:
+def machines(count: int) -> Iterator[Testbed]:
     """Boots the machines, and removes them with all their files afterwards."""
     testbed = Testbed(Path(tempfile.mkdtemp(prefix="kos-bench-")))
     try:
-        testbed.call("machines", len(MACHINES))
+        testbed.call("machines", count)
         yield testbed
     finally:
         testbed.call("end")

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use kos_core::upstream::LinkRecord;
 use kos_core::{MetadataRead, Overlay, backlog, keys, read, truncation};
 use kos_store::fault;
+use kos_types::admin::AdminOp;
 use kos_types::limits::{INLINE_BYTES_MAX, INLINE_COMMIT_MAX};
 use kos_types::upstream::UpstreamOp;
 use kos_types::{
@@ -35,6 +36,8 @@ use crate::storage::cache_coordinator::CacheCoordinator;
 use crate::storage::cache_dirs::CacheDirState;
 use crate::storage::eviction::ManagedMemory;
 use crate::storage::policy_changes::PolicyGuard;
+use crate::storage::ranges::RangeCache;
+use crate::storage::rebuild_progress::RebuildProgress;
 use crate::storage::reservations::{Reservations, coded};
 use crate::storage::snapshots::AutoSnapshotState;
 use crate::storage::stripes::{StripeIdAllocator, Stripes};
@@ -80,6 +83,8 @@ pub(crate) struct NodeState {
     /// Set to request a cleanup of old metadata versions. Such versions are kept for snapshots, and can be
     /// deleted once no snapshot needs them.
     pub(crate) prune: AtomicBool,
+    /// The key at which the running cleanup continues.
+    pub(crate) prune_cursor: Mutex<Option<Vec<u8>>>,
     /// Unlinked files whose deletion is incomplete and must be continued.
     pub(crate) partly_deleted: Mutex<Vec<Ino>>,
     /// The start time of the rebuild in progress, and the number of stripes that it has processed.
@@ -210,8 +215,10 @@ impl NodeState {
         let changes = tables.into_changes();
         let jobs = ChangedJobs::records_in(&changes);
         let files = ChangedFiles::affected_by(&changes);
+        let ranges = RangeCache::affected_by(&changes);
         let written =
             if changes.is_empty() { Ok(()) } else { self.db.write_by(by, db::join(changes, index)) };
+        self.stripes.ranges.invalidate(ranges);
         if let Err(e) = &written {
             kos_types::log!("fabricd: cannot commit a batch of {} operations: {e}", ran.len());
             // The failed write may or may not have taken effect, so invalidate the caches.
@@ -293,6 +300,9 @@ impl NodeState {
         if matches!(op, Op::DropSnapshot { .. } | Op::TakeDueSnapshot) {
             self.prune.store(true, Ordering::Relaxed);
         }
+        if matches!(op, Op::Admin(AdminOp::SetRepair(_))) {
+            self.update_repair_settings();
+        }
         if let Op::Reap { ino } = op {
             self.sealed_caches.forget(*ino);
             // A file that has a name again, such as a linked `O_TMPFILE` file, exists too but must not be queued.
@@ -319,6 +329,8 @@ impl NodeState {
     pub(crate) fn after_late_commit(&self) {
         self.cache_dirs.request_reload();
         self.upstreams.request_reload();
+        self.stripes.ranges.invalidate_all();
+        self.update_repair_settings();
         self.stripes.recoding.add_all();
         self.changed_files.mark_all();
         self.policies.invalidate_all();
@@ -327,6 +339,17 @@ impl NodeState {
         self.changed_jobs.mark_all();
         self.changed_jobs_for_index.mark_all();
         self.jobs_changed.increase();
+    }
+
+    pub(crate) fn rebuild_progress(&self) -> Option<RebuildProgress> {
+        let (began, done) = (*lock(&self.rebuilding))?;
+        Some(RebuildProgress { elapsed: began.elapsed(), done, left: self.stripes.defects.backlog().1 })
+    }
+
+    fn update_repair_settings(&self) {
+        if let Err(e) = self.stripes.load_repair_settings() {
+            kos_types::log!("fabricd: cannot read sys/repair: {e}; keeping the previous settings");
+        }
     }
 
     /// Reads the memory tier's quotas from the metadata, and applies them to the tier. Each quota limits one

@@ -173,6 +173,13 @@ pub fn disks(shard_dirs: Vec<ShardDirUsage>) -> String {
     text
 }
 
+/// Counts the data directories in the output of [`disks`].
+pub(crate) fn count_disks(text: &str) -> usize {
+    let dirs = text.lines().filter_map(|line| line.strip_prefix("dir "));
+    std::collections::BTreeSet::from_iter(dirs.map(|dir| crate::local::tiers::data_dir_of(dir.as_ref())))
+        .len()
+}
+
 /// Returns the data directories that accept no shards, according to the output of [`disks`].
 pub(crate) fn failed_disks(text: &str) -> std::collections::BTreeSet<String> {
     let failed = text.split("\n\n").filter(|place| !place.ends_with("\nfailed no"));

@@ -60,7 +60,8 @@ pub struct ControlFile {
 pub type QueryControl = Box<dyn Fn(&str) -> Vec<u8> + Send + Sync>;
 
 /// The control files that hold settings. Users can edit them like regular text files.
-pub const SETTINGS: [&str; 3] = ["sched/policy", "sched/quotas", "sys/snapshots"];
+pub const SETTINGS: [&str; 4] =
+    ["sched/policy", "sched/quotas", "sys/snapshots", kos_types::admin::REPAIR_FILE];
 
 /// A handler that executes the commands written to a control file. It receives two arguments:
 /// - The data of one write(2). The data is empty if the file was truncated instead.

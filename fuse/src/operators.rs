@@ -46,6 +46,8 @@ impl OperatorGroup {
 /// Whether operators may use a writable control file. `sys/check` and `sys/audit` name other users' files, and
 /// `sched/policy` chooses the registry whose images other users' jobs run.
 fn is_delegated(path: &str) -> bool {
-    matches!(path, COMMANDS_FILE | "sys/snapshots" | "sys/upgrade" | "sched/quotas")
-        || path.starts_with("nodes/") && path.ends_with("/ctl")
+    matches!(
+        path,
+        COMMANDS_FILE | kos_types::admin::REPAIR_FILE | "sys/snapshots" | "sys/upgrade" | "sched/quotas"
+    ) || path.starts_with("nodes/") && path.ends_with("/ctl")
 }

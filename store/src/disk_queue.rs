@@ -14,11 +14,12 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use kos_types::sizing::Sizing;
 use kos_types::{Error, Kind, Result, scaled_timeout};
 
 use crate::latency::{DiskLatency, DiskLatencyRecorder};
 pub use crate::limits::{DISK_SYNC_TIMEOUT, DISK_WRITE_TIMEOUT};
-use crate::limits::{QUEUE_DEPTH_MAX, READERS, SLOW_THRESHOLD, SYNCERS, WRITERS};
+use crate::limits::{QUEUE_DEPTH_MAX, SLOW_THRESHOLD, SYNCERS};
 use crate::lock;
 
 type IoTask = Box<dyn FnOnce() + Send>;
@@ -97,8 +98,8 @@ impl DiskQueues {
             stall: Arc::clone(&stall),
         };
         Self {
-            reads: queue("reader", READERS),
-            writes: queue("writer", WRITERS),
+            reads: queue("reader", Sizing::local().disk_readers),
+            writes: queue("writer", Sizing::local().disk_writers),
             syncs: queue("syncer", SYNCERS),
             stall,
             inline_io: AtomicU64::new(0),
@@ -393,7 +394,7 @@ mod tests {
         for (n, submitted) in (0..).zip(submitted) {
             assert_eq!(submitted.wait_for(LONG), Ok(n * n));
         }
-        assert!(lock(&queues.writes.shared.state).threads <= WRITERS);
+        assert!(lock(&queues.writes.shared.state).threads <= Sizing::local().disk_writers);
         assert_eq!((queues.check(), queues.stall_count(), queues.stalled_since()), (Ok(()), 0, None));
     }
 
@@ -402,7 +403,7 @@ mod tests {
         static LATE: AtomicUsize = AtomicUsize::new(0);
         let queues = DiskQueues::new("0");
         // Half of these requests block the reader threads, and the other half stay queued.
-        let (ends, submitted): (Vec<_>, Vec<_>) = (0..2 * READERS)
+        let (ends, submitted): (Vec<_>, Vec<_>) = (0..2 * Sizing::local().disk_readers)
             .map(|_| {
                 let (end, hangs) = mpsc::channel::<()>();
                 let request = move || hangs.recv().is_ok();
@@ -430,7 +431,11 @@ mod tests {
             thread::sleep(SHORT);
         }
         assert_eq!((queues.stalled_since(), queues.is_slow()), (None, false));
-        assert_eq!(LATE.load(Ordering::SeqCst), READERS, "queued requests are skipped after a timeout");
+        assert_eq!(
+            LATE.load(Ordering::SeqCst),
+            Sizing::local().disk_readers,
+            "queued requests are skipped after a timeout"
+        );
     }
 
     #[test]

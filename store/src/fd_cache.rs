@@ -47,9 +47,10 @@ impl FdCache {
             return Ok(file);
         }
         if all.files.len() >= self.max {
-            // A linear scan of a few hundred entries is cheap compared with the open(2) above.
-            let oldest = all.files.iter().min_by_key(|(_, entry)| entry.used).map(|(&segment, _)| segment);
-            oldest.map(|segment| all.files.remove(&segment));
+            // Close the oldest eighth at once, so that the scan is rare even with thousands of files.
+            let mut ages: Vec<_> = all.files.values().map(|entry| entry.used).collect();
+            let newest_closed = *ages.select_nth_unstable(self.max / 8).1;
+            all.files.retain(|_, entry| entry.used > newest_closed);
         }
         let used = all.clock;
         all.files.insert(segment, CachedFd { used, file: Arc::clone(&file) });

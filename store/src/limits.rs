@@ -4,6 +4,8 @@ use std::time::Duration;
 
 pub(crate) use kos_types::limits::SHARD_DIRS_MAX;
 use kos_types::limits::{BLOCK_BYTES, STRIPE_BYTES_MAX};
+use kos_types::sizing::Sizing;
+use rustix::process::{Resource, getrlimit};
 
 /// Maximum size of a segment file. Each new segment costs a directory fsync, and at this size that cost is
 /// negligible. A segment is still small enough to rewrite in about a second.
@@ -11,10 +13,6 @@ pub(crate) const SEGMENT_BYTES: u64 = 256 << 20;
 /// Freed ranges in memory are reused only from this size on. Smaller shards rarely have equal lengths.
 pub(crate) const SPARE_BYTES_MIN: u64 = 256 << 10;
 
-/// Maximum number of segment files open for reading: a quarter of the customary limit of 1024 descriptors.
-/// The number is divided equally among the shard directories. Each directory has a separate cache, which
-/// avoids lock contention between them.
-pub(crate) const READ_FDS_MAX: usize = 256;
 /// Maximum number of unsynced segments per shard directory. Each one holds a file descriptor. Above this
 /// limit, an append syncs first, so that a caller that never syncs cannot exhaust the descriptors.
 pub(crate) const UNSYNCED_SEGMENTS_MAX: usize = 8;
@@ -35,11 +33,6 @@ pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The disk counts as slow if a request is still running after this time. Data in the page cache is normally
 /// read on the caller's thread. While the disk is slow, even those reads go through the I/O threads.
 pub(crate) const SLOW_THRESHOLD: Duration = Duration::from_millis(200);
-/// Reader threads per shard directory, about as many concurrent reads as one disk handles well.
-pub(crate) const READERS: usize = 4;
-/// Threads per shard directory for appends and frees. Two are enough, because appends only copy into the page
-/// cache.
-pub(crate) const WRITERS: usize = 2;
 /// The number of sync threads per shard directory. One thread runs the current sync, and the other waits to
 /// run the next. More threads would not help, because the next sync covers all waiting requests.
 pub(crate) const SYNCERS: usize = 2;
@@ -55,4 +48,9 @@ const _: () = assert!(SEGMENT_BYTES.is_multiple_of(BLOCK_BYTES as u64));
 // The largest possible shard must fit in one segment. Such a shard holds a whole stripe, plus a header and a
 // checksum table.
 const _: () = assert!(SEGMENT_BYTES > 2 * STRIPE_BYTES_MAX as u64);
-const _: () = assert!(READ_FDS_MAX / SHARD_DIRS_MAX >= 1);
+
+/// Returns the maximum number of segment files that are open for reading. The number is divided equally among the
+/// shard directories. Each directory has a separate cache, which avoids lock contention between them.
+pub(crate) fn read_fds_max() -> usize {
+    Sizing::segment_descriptors(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX))
+}

@@ -15,8 +15,8 @@ use crate::buffer_pool::BufferPool;
 use crate::disk_queue::{DiskQueues, PendingIo};
 use crate::latency::DiskLatency;
 use crate::limits::{
-    BUFFER_BYTES_MAX, BUFFERS, DISK_SYNC_TIMEOUT, DISK_WRITE_TIMEOUT, OPEN_TIMEOUT, READ_FDS_MAX,
-    READ_TIMEOUT, SEGMENT_BYTES, SHARD_DIRS_MAX, SPARE_BYTES_MIN,
+    BUFFER_BYTES_MAX, BUFFERS, DISK_SYNC_TIMEOUT, DISK_WRITE_TIMEOUT, OPEN_TIMEOUT, READ_TIMEOUT,
+    SEGMENT_BYTES, SHARD_DIRS_MAX, SPARE_BYTES_MIN, read_fds_max,
 };
 use crate::segment_log::{SegmentLog, SegmentUsage};
 use crate::shard_dir::{ClaimedShardDir, Medium, OpeningShardDir, ShardDir};
@@ -97,18 +97,18 @@ impl Store {
         live: impl IntoIterator<Item = (usize, Location)>,
         medium: Medium,
     ) -> Result<Self> {
-        Self::open_sized(dirs, live, medium, SEGMENT_BYTES)
+        Self::open_sized(dirs, live, medium, (SEGMENT_BYTES, read_fds_max()))
     }
 
-    /// Like [`Self::open`], but lets the caller choose the size of segment files.
+    /// Like [`Self::open`], but lets the caller choose the size of segment files, and how many are kept open.
     pub(crate) fn open_sized(
         dirs: &[PathBuf],
         live: impl IntoIterator<Item = (usize, Location)>,
         medium: Medium,
-        segment_bytes: u64,
+        sizes: (u64, usize),
     ) -> Result<Self> {
         let dirs: Vec<_> = dirs.iter().cloned().enumerate().collect();
-        Self::open_all(&dirs, live, &[], &BTreeMap::new(), medium, segment_bytes)
+        Self::open_all(&dirs, live, &[], &BTreeMap::new(), medium, sizes)
     }
 
     /// Opens a store. The caller gives each shard directory a number. A directory must keep its number for as
@@ -140,7 +140,7 @@ impl Store {
         refused: &BTreeMap<usize, Error>,
         medium: Medium,
     ) -> Result<Self> {
-        Self::open_all(dirs, live, retaining, refused, medium, SEGMENT_BYTES)
+        Self::open_all(dirs, live, retaining, refused, medium, (SEGMENT_BYTES, read_fds_max()))
     }
 
     fn open_all(
@@ -149,7 +149,7 @@ impl Store {
         retaining: &[usize],
         refused: &BTreeMap<usize, Error>,
         medium: Medium,
-        segment_bytes: u64,
+        (segment_bytes, all_fds_max): (u64, usize),
     ) -> Result<Self> {
         if dirs.is_empty() || dirs.len() > SHARD_DIRS_MAX {
             return Err(Error::new(
@@ -172,7 +172,7 @@ impl Store {
             };
             claim.entry(location.segment).or_default().push((location.offset, location.len));
         }
-        let fds_max = READ_FDS_MAX / dirs.len();
+        let fds_max = all_fds_max / dirs.len();
         // Open all directories in parallel with one deadline, so that the timeouts of hung disks do not add
         // up.
         let until = Instant::now() + scaled_timeout(OPEN_TIMEOUT);
@@ -210,7 +210,7 @@ impl Store {
             ));
         }
         let begun = OpeningShardDir::begin(dir, number, false, self.medium);
-        let share = (self.segment_bytes, READ_FDS_MAX / SHARD_DIRS_MAX);
+        let share = (self.segment_bytes, read_fds_max() / SHARD_DIRS_MAX);
         let shard_dir =
             begun.wait(Instant::now() + scaled_timeout(OPEN_TIMEOUT))?.open(BTreeMap::new(), false, share);
         self.shard_dirs.write().unwrap_or_else(PoisonError::into_inner).insert(number, Arc::new(shard_dir));

@@ -327,6 +327,80 @@ def added_machine_receives_old_data(files: FileSteps) -> None:
     wait_until(lambda: held()[-1] >= 50, lambda: f"the machines hold {held()} MiB")
 
 
+@case(Shape(((1024, 1024), (1024,))))
+def lone_member_with_two_disks_is_degraded(files: FileSteps) -> None:
+    """The oracle requires the warning from both the health and the checker."""
+    write_files(files)
+    files.site.set_drained(2, True)
+
+
+@case(Shape(((4096, 1024, 1024),)))
+def disk_with_more_space_takes_no_unsafe_files(files: FileSteps) -> None:
+    site = files.site
+    for disk, mib in zip(site.disks[1], (1000, 40, 40), strict=True):
+        site.occupy(1, disk, mib, "filler")
+    offered = int(site.expect(1, "df --output=avail -m /kos | tail -n 1"))
+    written = 4 * len(site.expect(1, f"{events.PROGRAM} fill 1000", events.BULK_SECONDS).split())
+    if abs(written - offered) > 8 or not 64 <= written <= 80:
+        raise Failure(f"df offered {offered} MiB, and {written} MiB were written")
+    if findings := Oracle(files).findings():
+        raise Failure(f"the full node has unsafe files: {findings}")
+    site.expect(1, "rm -r /kos/mem/fill /disk*/filler")
+
+
+def moved_shards(files: FileSteps) -> int:
+    names = "kos_shards_(repaired|moved)_total"
+    return sum(map(int, files.site.expect(1, f"sed -En 's/^{names} //p' /kos/sys/metrics").split()))
+
+
+def await_remark(files: FileSteps, words: str) -> None:
+    """Waits for a remark in the status of a leader that has finished its checks, and has nothing left to repair."""
+
+    def remarks() -> str:
+        return "; ".join(files.site.status(1).get("remarks", []))
+
+    wait_until(lambda: words in (text := remarks()) and "check" not in text and "repairing" not in text, remarks)
+
+
+@case(equal(7))
+def rebuild_waits_for_a_machine_that_is_expected_back(files: FileSteps) -> None:
+    site = files.site
+    write_files(files)
+    files.shell("""printf 'delay_after_stop = "1h"\\ndelay_after_crash = "1h"\\n' >/kos/sys/repair""")
+    before = moved_shards(files)
+    site.expect(7, "kos down")
+    await_remark(files, "was stopped")
+    site.start_node(7)
+    wait_until(site.are_well, site.health)
+    site.power_off(7)
+    await_remark(files, "may be rebooting")
+    time.sleep(2)
+    if moved_shards(files) != before:
+        raise Failure("shards were rebuilt although every stripe could lose another machine")
+    files.shell("echo 'delay_after_crash = 10' >/kos/sys/repair")
+    wait_until(lambda: site.status(1).get("under_replicated_stripes") == 0, site.health)
+    site.power_on(7)
+
+
+@case(equal(4))
+def only_a_crash_starts_an_early_rebuild_of_critical_stripes(files: FileSteps) -> None:
+    """The leader stops, so its successor must know that it has not crashed."""
+    site = files.site
+    write_files(files)
+    files.shell("""printf 'delay_after_stop = "1h"\\ndelay_after_crash = "1h"\\n' >/kos/sys/repair""")
+    site.expect(1, "kos down")
+    wait_until(lambda: "was stopped" in str(site.status(2).get("remarks")), lambda: site.health(2))
+    time.sleep(2)
+    if not site.status(2)["under_replicated_stripes"]:
+        raise Failure("the shards of a stopped machine were rebuilt")
+    site.start_node(1)
+    wait_until(site.are_well, site.health)
+    site.power_off(1)
+    wait_until(lambda: "may be rebooting" in str(site.status(2).get("remarks")), lambda: site.health(2))
+    wait_until(lambda: site.status(2).get("under_replicated_stripes") == 0, lambda: site.health(2))
+    site.power_on(1)
+
+
 @case(equal(1, traits=("aged",)))
 def snapshot_number_is_used_again(files: FileSteps) -> None:
     """The kernel has cached a file of an automatic snapshot, which kosfs has removed for lack of space."""

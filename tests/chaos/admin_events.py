@@ -124,6 +124,10 @@ def full_pool(files: FileSteps, is_even: bool = True, free_mib: int = FILL_FREE_
     machine keeps much more space than the others.
     """
     site = files.site
+    # After a power cut, deleted files are kept for a minute. Freeing the large ones writes so much metadata that its
+    # reserve would take all the space that is left here.
+    used = "sed -n 's/^bytes_used //p' /kos/sys/usage"
+    wait_until(lambda: int(site.expect(files.machine, used)) < 16 << 30, lambda: "large files are not freed")
     disks = [(machine, disk) for machine in site.all for disk in site.disks[machine]]
     for machine, disk in disks:
         site.occupy(machine, disk, free_mib * (1 if is_even or machine != site.active()[0] else 3), "filler")

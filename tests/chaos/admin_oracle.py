@@ -3,6 +3,7 @@
 import hashlib
 import json
 import os
+import re
 import subprocess
 import tempfile
 import time
@@ -12,7 +13,7 @@ from pathlib import Path
 
 from admin_files import FileSteps
 from admin_model import CACHE, File, directory_of
-from admin_site import DEADLINE_SECONDS, SECOND_SITE, Failure, wait_until
+from admin_site import DEADLINE_SECONDS, LONE_MEMBER, SECOND_SITE, Failure, wait_until
 from machines import HERE
 
 # The health must report a dead disk within 15 seconds. The test allows more, because the host may be busy.
@@ -56,7 +57,10 @@ class Oracle:
         # A drained leader hands over at any time, which ends a check.
         if self.site.health() != "ok" or any("the leader has changed" in finding["detail"] for finding in findings):
             return False
-        if findings:
+        warnings = [finding for finding in findings if re.fullmatch(LONE_MEMBER, finding["detail"])]
+        if not self.site.old and bool(warnings) != self.site.has_lone_member():
+            raise Failure(f"kos check misjudges the disks of a lone member: {findings}")
+        if findings != warnings:
             raise Failure(f"the health is ok, but kos check finds: {findings}")
         return True
 

@@ -102,8 +102,7 @@ class RandomRun:
             (event.__name__, f"machine {files.machine}", partial(event, files))
             for event in (
                 events.pool_fills,
-                # A standalone node still accepts files that only one of its disks has room for.
-                *[events.pool_fills_unevenly] * (len(site.active()) > 1),
+                events.pool_fills_unevenly,
                 events.large_file_is_truncated,
                 events.large_tree_is_removed,
                 events.many_snapshots,

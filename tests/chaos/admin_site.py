@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import re
 import shlex
 import shutil
 import subprocess
@@ -9,7 +10,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from machines import HERE, MEMORY, Machines, shut_down
+from machines import HERE, MEMORY, Machines, Status, shut_down
 
 OPTIONS = f"--tier-ram {MEMORY} --cpus 1 --web off"
 DEADLINE_SECONDS = 150
@@ -20,6 +21,7 @@ STATE = f"{FIRST_DISK}/kosfs"
 DISK_MIB = 3072
 # This machine is the second site. It is a standalone node, and never a member of the cluster.
 SECOND_SITE = 200
+LONE_MEMBER = r"node \d+ is the only machine left in its cluster, [^;]*; join another machine"
 
 
 class Failure(Exception):
@@ -110,9 +112,20 @@ class Site(Machines):
         """Returns a machine that a fault of `victim` spares, or `victim` if it is the only machine."""
         return next((machine for machine in (*self.active(), *self.all) if machine != victim), victim)
 
+    def has_lone_member(self) -> bool:
+        """Whether a cluster has shrunk to one machine with several disks, for which its health stays degraded."""
+        return self.is_cluster and len(self.active()) == 1 and len(self.disks[self.active()[0]]) > 1
+
     def health(self, machine: int | None = None) -> str:
+        """Returns the health. The expected warning about a lone member counts as `ok`, and its absence does not."""
         done = self.on(machine or self.active()[0], "timeout -s KILL 20 cat /kos/sys/health")
-        return (done.stdout + done.stderr).strip()
+        health = (done.stdout + done.stderr).strip()
+        if self.has_lone_member() and health == "ok" and not self.old:
+            return "ok, although one machine with several disks is left"
+        return "ok" if self.has_lone_member() and re.fullmatch(f"degraded: {LONE_MEMBER}", health) else health
+
+    def is_healthy(self, machine: int, status: Status) -> bool:
+        return self.health(machine) == "ok" if self.has_lone_member() else super().is_healthy(machine, status)
 
     def new_machine(self, first_disk_mib: int = DISK_MIB, number: int | None = None) -> int:
         machine = number or next(self.machine_numbers)

@@ -155,11 +155,14 @@ class Machines:
         """The machines that are not drained."""
         return self.all
 
+    def is_healthy(self, _machine: int, status: Status) -> bool:
+        return status.get("health") == "ok"
+
     def is_well(self, machine: int) -> bool:
         status = self.status(machine)
         up = [node for node in status.get("nodes", []) if node["state"] == "up"]
         is_behind = any(node.get("copy") == "behind" for node in up)
-        return status.get("health") == "ok" and len(up) >= len(self.active()) and not is_behind
+        return self.is_healthy(machine, status) and len(up) >= len(self.active()) and not is_behind
 
     def are_well(self) -> bool:
         return all(map(self.is_well, self.all))

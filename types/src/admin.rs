@@ -6,6 +6,8 @@ pub const AUDIT_FILE: &str = "sys/audit";
 pub const SYSLOG_FILE: &str = "sys/syslog";
 /// The control file that holds the ID of the operator group.
 pub const OPERATORS_FILE: &str = "sys/operators";
+/// The settings file for the delays and rates of repairs.
+pub const REPAIR_FILE: &str = "sys/repair";
 /// The control file through which operators cancel jobs and change quotas.
 pub const COMMANDS_FILE: &str = "sys/admin";
 /// The contents of [`COMMANDS_FILE`].
@@ -20,7 +22,7 @@ pub const RECORDS_MAX: usize = 4000;
 /// The maximum size of a stored record. The whole log must fit into one network message.
 pub const RECORD_BYTES_MAX: usize = 1000;
 
-/// A change to the audit log or to a setting that only root may change.
+/// A change to the audit log or to a setting that only administrators may change.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum AdminOp {
@@ -30,4 +32,6 @@ pub enum AdminOp {
     SetSyslog(Option<String>),
     /// Sets the ID of the operator group.
     SetOperators(Option<u32>),
+    /// Sets the text of [`REPAIR_FILE`].
+    SetRepair(String),
 }

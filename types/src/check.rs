@@ -12,6 +12,10 @@ pub struct CheckOptions {
     pub deep: bool,
     /// Whether to queue repairs.
     pub repair: bool,
+    /// Whether a deep check skips reading the stripes that an interrupted one has found intact. Release 0.3.0 rejects
+    /// this field.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub resume: bool,
 }
 
 /// A write to the control file. The client chooses the `id`. Repeating a request is harmless.
@@ -42,7 +46,7 @@ pub enum FindingKind {
     Metadata,
     /// A metadata replica differs or cannot be read.
     Replica,
-    /// A node did not list its shards.
+    /// A node did not list its shards, or all files depend on each of its disks.
     Node,
 }
 

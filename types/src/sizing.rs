@@ -38,6 +38,16 @@ pub struct Sizing {
     pub read_leases: usize,
     /// The leases that a leader grants to one mount. A mount must be able to list them in one message.
     pub session_leases: usize,
+    /// The threads with which a mount flushes batches of small files.
+    pub batch_flushers: usize,
+    /// The concurrent reads of one shard directory. An NVMe drive needs dozens to reach its rate.
+    pub disk_readers: usize,
+    /// The concurrent appends and frees of one shard directory. Appends only copy into the page cache.
+    pub disk_writers: usize,
+    /// The concurrent flushes and compactions of one metadata database.
+    pub database_jobs: usize,
+    /// The threads that write the memory tier to disk when a node stops.
+    pub evacuation_threads: usize,
 }
 
 impl Sizing {
@@ -70,13 +80,36 @@ impl Sizing {
             read_leases: (memory_bytes / (2 * MIB)).clamp(16_384, READ_LEASES_MAX) - 1024,
             session_leases: (memory_bytes / (MIB / 2)).clamp(65_536, 130_000),
             located_stripes: (memory_bytes / (4 * MIB)).clamp(8 << 10, 256 << 10),
+            batch_flushers: (cores / 4).clamp(4, 16),
+            disk_readers: (cores / 2).clamp(4, 64),
+            disk_writers: (cores / 8).clamp(2, 8),
+            database_jobs: (cores / 8).clamp(2, 16),
+            evacuation_threads: (cores / 2).clamp(2, 16),
         }
+    }
+
+    /// Returns how many segment files a store keeps open for reading, given the process's limit of open files. The
+    /// upper bound covers 16 TiB of shards.
+    #[must_use]
+    pub fn segment_descriptors(open_files_max: u64) -> usize {
+        (open_files_max / 8).clamp(256, 64 << 10) as usize
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn disks_and_databases_get_more_threads_on_a_large_machine() {
+        let threads = |cores| {
+            let of = Sizing::of(cores, 512 << 30);
+            [of.batch_flushers, of.disk_readers, of.disk_writers, of.database_jobs, of.evacuation_threads]
+        };
+        assert_eq!([1, 32, 128].map(threads), [[4, 4, 2, 2, 2], [8, 16, 4, 4, 16], [16, 64, 8, 16, 16]]);
+        assert_eq!(threads(4096), threads(128));
+        assert_eq!([1024, 65_536, u64::MAX].map(Sizing::segment_descriptors), [256, 8192, 65_536]);
+    }
 
     #[test]
     fn parallelism_grows_with_the_machine_and_fits_its_buffers() {

@@ -5,6 +5,7 @@ use alloc::string::{String, ToString};
 use kos_types::admin::{AdminOp, RECORD_BYTES_MAX, RECORDS_MAX};
 use kos_types::{Error, Kind, Result};
 
+use crate::repair::RepairSettings;
 use crate::txn::Txn;
 use crate::{MetadataRead, keys, read};
 
@@ -17,6 +18,17 @@ pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &AdminOp) -> Result
         AdminOp::Append { id, line } => return append(txn, *id, line),
         AdminOp::SetSyslog(path) => (keys::SYSLOG, path.clone()),
         AdminOp::SetOperators(gid) => (keys::OPERATORS, gid.map(|gid| gid.to_string())),
+        AdminOp::SetRepair(text) => {
+            RepairSettings::default().with(text)?;
+            // A leader of the previous release would ignore the settings.
+            if !(txn.is_upgraded)() {
+                return Err(Error::new(
+                    Kind::Unsupported,
+                    "sys/repair cannot be changed until the upgrade is finished",
+                ));
+            }
+            (keys::REPAIR, Some(text.clone()))
+        }
     };
     match value {
         Some(value) => txn.tables.put(key.to_vec(), value.into_bytes()),

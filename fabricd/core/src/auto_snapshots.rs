@@ -24,12 +24,9 @@ const RETAINED_MAX: usize = 500;
 /// The time from a filesystem's creation to its first automatic snapshot. This applies only to the default
 /// schedule.
 const FIRST_SNAPSHOT_AGE_SECS: i64 = 3600;
-/// The number of records to fetch at a time from the history table. That table keeps old versions of metadata
-/// records for snapshots.
-const SCAN_BATCH: usize = 1024;
-/// The maximum number of stripes tracked while measuring the space that snapshots use. Further stripes are
-/// left out of the result.
-pub(crate) const STRIPES_MAX: usize = 1 << 20;
+/// The maximum number of shared stripes whose references are counted at once while measuring the space that snapshots
+/// use. Further shared stripes are left out of the result.
+const SHARED_STRIPES_MAX: usize = 1 << 20;
 
 /// One line of the snapshot schedule. `secs` is the interval between snapshots: an hour, a day or a week.
 /// `keep` is the number of snapshots to retain.
@@ -186,76 +183,67 @@ pub(crate) fn take_due<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<Reply> {
     Ok(Reply::Snapshot(taken))
 }
 
-/// The data that would be freed by deleting automatic snapshots.
-///
-/// Both fields are lists of tuples, and each tuple describes one piece of data. A tuple starts with a count
-/// N. The data is freed once the N oldest automatic snapshots are deleted.
-#[derive(Debug, Default)]
-pub struct ReclaimableSpace {
-    /// The stripes that would be freed. Each tuple starts with the number of automatic snapshots, oldest
-    /// first, that must be deleted to free the stripe.
-    pub stripes: Vec<(usize, StripeId, Stripe)>,
-    /// The amounts of inline data (file contents stored in the metadata) that would be freed, in bytes.
-    pub inline: Vec<(usize, u64)>,
+/// Data that only the old extents of snapshots refer to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OldData {
+    /// This many bytes of file contents that are stored in the metadata.
+    Inline(u64),
+    Stripe(StripeId, Stripe),
 }
 
-/// Finds the data that would be freed by deleting automatic snapshots. This is data that nothing else
-/// references. The function scans the old extent records that are kept for snapshots.
+/// Calls `visit` for the data that deleting automatic snapshots would free. Its first argument is the number of those
+/// snapshots, oldest first, that must be deleted to free the data.
 ///
 /// # Errors
-/// `Io` if the metadata cannot be read.
-pub fn reclaimable_space<T: MetadataRead>(tables: &T) -> Result<ReclaimableSpace> {
+/// `Io` if the metadata cannot be read, or an error of `visit`.
+pub fn for_each_reclaimable<T: MetadataRead>(
+    tables: &T,
+    mut visit: impl FnMut(usize, OldData) -> Result<()>,
+) -> Result<()> {
     let [automatic, manual] = all(tables)?;
-    let mut found = ReclaimableSpace::default();
     if automatic.is_empty() {
-        return Ok(found);
+        return Ok(());
     }
-    let mut inline = BTreeMap::<usize, u64>::new();
-    // Maps each stripe to two numbers: how many old extent records reference it, and how many snapshots must
-    // be deleted to remove all of those records.
-    let mut refs = BTreeMap::<StripeId, (u32, usize)>::new();
-    for_each_history_extent(tables, |live_range, location| {
-        let shows = |record: &SnapshotRecord| live_range.contains(&record.seq);
-        if manual.iter().any(shows) {
-            return;
-        }
-        let after = automatic.iter().rposition(shows).map_or(0, |at| at + 1);
-        match location {
-            ExtentLocation::Inline(bytes) => *inline.entry(after).or_default() += bytes.len() as u64,
-            ExtentLocation::Stripe(id, _) if refs.len() < STRIPES_MAX || refs.contains_key(&id) => {
-                let (count, last) = refs.entry(id).or_default();
-                (*count, *last) = (*count + 1, after.max(*last));
-            }
-            ExtentLocation::Stripe(..) => {}
-        }
-    })?;
-    found.inline = inline.into_iter().collect();
-    for (id, (count, after)) in refs {
-        if let Some(stripe) = read::stripe(tables, id)?.filter(|stripe| stripe.refs == count) {
-            found.stripes.push((after, id, stripe));
-        }
-    }
-    Ok(found)
+    let deletions_needed = |lifetime: Range<Seq>| {
+        let shows = |record: &SnapshotRecord| lifetime.contains(&record.seq);
+        (!manual.iter().any(shows)).then(|| automatic.iter().rposition(shows).map_or(0, |at| at + 1))
+    };
+    for_each_old_data(
+        tables,
+        deletions_needed,
+        |one, other| Some(one?.max(other?)),
+        |after, data| after.map_or(Ok(()), |after| visit(after, data)),
+    )
 }
 
-/// Calls `visit` for each overwritten or deleted extent that is still kept for snapshots. `visit` receives
-/// two arguments:
+/// Calls `visit` for the data that no live file refers to, but overwritten or deleted extents still do.
 ///
-/// - when the extent was part of its file, as a range of command sequence numbers;
-/// - where the extent's data is stored.
-pub(crate) fn for_each_history_extent<T: MetadataRead>(
+/// `classify` receives the sequence numbers during which such an extent was part of its file. `visit` receives its
+/// result, which `merge` combines if several extents share a stripe.
+pub(crate) fn for_each_old_data<T: MetadataRead, C: Copy>(
     tables: &T,
-    mut visit: impl FnMut(Range<Seq>, ExtentLocation),
+    classify: impl Fn(Range<Seq>) -> C,
+    merge: impl Fn(C, C) -> C,
+    mut visit: impl FnMut(C, OldData) -> Result<()>,
 ) -> Result<()> {
-    let (mut from, end) = ([keys::HISTORY, keys::EXTENTS].concat(), keys::prefix_end(keys::EXTENTS));
-    let end = [keys::HISTORY, &end].concat();
-    loop {
-        let page = tables.scan(&from, &end, SCAN_BATCH)?;
-        let Some((last, _)) = page.last() else { return Ok(()) };
-        from = last.clone();
-        from.push(0);
-        for (key, value) in page {
-            visit(birth(&value)?..keys::death(&key), ExtentRecord::decode(&value)?.location);
+    // The stripes of which only some references have been seen.
+    let mut shared = BTreeMap::<StripeId, (u32, C)>::new();
+    for record in read::records(tables, &[keys::HISTORY, keys::EXTENTS].concat()) {
+        let (key, value) = record?;
+        let own = classify(birth(&value)?..keys::death(&key));
+        match ExtentRecord::decode(&value)?.location {
+            ExtentLocation::Inline(bytes) => visit(own, OldData::Inline(bytes.len() as u64))?,
+            ExtentLocation::Stripe(id, _) => {
+                let Some(stripe) = read::stripe(tables, id)? else { continue };
+                let (refs, class) =
+                    shared.remove(&id).map_or((1, own), |(refs, known)| (refs + 1, merge(known, own)));
+                if refs == stripe.refs {
+                    visit(class, OldData::Stripe(id, stripe))?;
+                } else if shared.len() < SHARED_STRIPES_MAX {
+                    shared.insert(id, (refs, class));
+                }
+            }
         }
     }
+    Ok(())
 }

@@ -16,7 +16,7 @@ use kos_types::{Error, Kind, Result, Seq, Snapshot, VIEWS};
 use crate::cache_dir;
 use crate::record::{ExtentRecord, SnapshotRecord, birth};
 use crate::txn::Txn;
-use crate::{MetadataRead, extents, keys};
+use crate::{MetadataRead, Pair, extents, keys};
 
 /// Preserves the records that this command overwrites or deletes, if they are part of a snapshot. The old
 /// values are copied to the history table.
@@ -86,25 +86,42 @@ pub(crate) fn discard<T: MetadataRead>(txn: &mut Txn<'_, T>, name: &[u8]) -> Res
     Ok(())
 }
 
-/// Deletes old record versions that no snapshot needs any more. Examines up to `max` records of the history
-/// table, starting at key `from`. Returns the key at which to continue, or `None` at the end.
-pub(crate) fn prune<T: MetadataRead>(txn: &mut Txn<'_, T>, from: &[u8], max: u32) -> Result<Option<Vec<u8>>> {
-    let snapshot_seqs: Vec<Seq> = records(&txn.tables)?.into_iter().map(|(_, record)| record.seq).collect();
+/// One page of the history table.
+#[derive(Debug)]
+pub struct HistoryPage {
+    /// The old record versions that no snapshot needs any more.
+    pub unneeded: Vec<Pair>,
+    /// The key at which the next page starts, or `None` at the end.
+    pub next: Option<Vec<u8>>,
+}
+
+/// Examines up to `max` records of the history table, starting at key `from`, or at the beginning if that is empty.
+///
+/// # Errors
+/// `Io` if the metadata cannot be read; `Invalid` if `from` is not a key of that table.
+pub fn history_page<T: MetadataRead>(tables: &T, from: &[u8], max: u32) -> Result<HistoryPage> {
+    let snapshot_seqs: Vec<Seq> = records(tables)?.into_iter().map(|(_, record)| record.seq).collect();
     let from = if from.is_empty() { keys::HISTORY } else { from };
     if !from.starts_with(keys::HISTORY) {
         return Err(Error::new(Kind::Invalid, "prune: the start key is not a history key"));
     }
-    let page = txn.tables.scan(from, &keys::prefix_end(keys::HISTORY), max as usize)?;
-    let next = page.last().filter(|_| page.len() == max as usize).map(|(key, _)| {
-        let mut next = key.clone();
-        next.push(0);
-        next
-    });
+    let page = tables.scan(from, &keys::prefix_end(keys::HISTORY), max as usize)?;
+    let next =
+        page.last().filter(|_| page.len() == max as usize).map(|(key, _)| [key.as_slice(), &[0]].concat());
+    let mut unneeded = Vec::new();
     for (key, value) in page {
-        let (birth, death) = (birth(&value)?, keys::death(&key));
-        if snapshot_seqs.iter().any(|&seq| birth <= seq && seq < death) {
-            continue;
+        let lifetime = birth(&value)?..keys::death(&key);
+        if !snapshot_seqs.iter().any(|seq| lifetime.contains(seq)) {
+            unneeded.push((key, value));
         }
+    }
+    Ok(HistoryPage { unneeded, next })
+}
+
+/// Deletes the unneeded records of one [`history_page`]. Returns the key at which to continue, or `None` at the end.
+pub(crate) fn prune<T: MetadataRead>(txn: &mut Txn<'_, T>, from: &[u8], max: u32) -> Result<Option<Vec<u8>>> {
+    let HistoryPage { unneeded, next } = history_page(&txn.tables, from, max)?;
+    for (key, value) in unneeded {
         if keys::is_extent(keys::original_key(&key)) {
             extents::drop_ref(txn, &ExtentRecord::decode(&value)?)?;
         }

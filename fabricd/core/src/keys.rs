@@ -343,6 +343,9 @@ pub const OPERATORS: &[u8] = b"Yg";
 /// The key of the syslog socket's path.
 pub const SYSLOG: &[u8] = b"Yy";
 
+/// The text of `sys/repair`.
+pub const REPAIR: &[u8] = b"Yr";
+
 /// The key prefix of the index of cache directories.
 pub const CACHE_DIRS: &[u8] = b"Yc";
 

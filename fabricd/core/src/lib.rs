@@ -49,6 +49,7 @@ mod quotas;
 pub mod read;
 mod read_ahead;
 pub mod record;
+pub mod repair;
 pub mod rights;
 pub mod sealed_cache;
 mod session;
@@ -62,7 +63,7 @@ pub mod upstream;
 mod usage;
 
 pub use apply::{Applied, apply, apply_in_cluster, initialise, initialise_for};
-pub use history::snapshots;
+pub use history::{HistoryPage, history_page, snapshots};
 pub use metadata_store::{Changes, InMemoryMetadata, MetadataRead, Overlay, Pair};
 pub use quotas::shares;
 pub use session::outcome_of_fenced;

@@ -5,6 +5,7 @@ use alloc::format;
 use kos_types::Result;
 
 use crate::job::sched::{NEEDS_END, NEEDS_RESOURCES, Quotas, SchedulingPolicy};
+use crate::repair::RepairSettings;
 use crate::{MetadataRead, auto_snapshots, bounded_toml, keys};
 
 /// The parse errors to ignore while a file is only partly written. Each error is recognised by a substring of
@@ -44,6 +45,15 @@ pub fn check_snapshots(start: &str) -> Result<()> {
     let (lines, rest) = split_last_line(start);
     let may_continue = ["hourly ", "daily ", "weekly "].iter().any(|word| word.starts_with(rest));
     auto_snapshots::check_rules(if may_continue { lines } else { start })
+}
+
+/// Validates a partly written `sys/repair`.
+///
+/// # Errors
+/// `Invalid`, with the invalid line.
+pub fn check_repair(start: &str) -> Result<()> {
+    // An unfinished number can be too small.
+    check_toml(split_last_line(start).0, |text| RepairSettings::default().with(text).map(drop))
 }
 
 /// Splits `text` into its complete lines and the unterminated rest.

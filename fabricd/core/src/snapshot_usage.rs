@@ -3,12 +3,12 @@
 use alloc::collections::BTreeMap;
 use alloc::vec;
 use alloc::vec::Vec;
+use core::ops::Range;
 
-use kos_types::{Result, StripeId, Time};
+use kos_types::{Result, Seq, Time};
 
-use crate::auto_snapshots::{self, STRIPES_MAX};
-use crate::record::ExtentLocation;
-use crate::{MetadataRead, read};
+use crate::MetadataRead;
+use crate::auto_snapshots::{self, OldData};
 
 /// The space that one snapshot uses, in bytes of file data.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,30 +41,23 @@ pub fn usage_by_snapshot<T: MetadataRead>(tables: &T) -> Result<(Vec<SnapshotUsa
     // Byte totals, grouped by which snapshots contain the data. The key `(first, end)` stands for the
     // snapshots `all[first..end]`.
     let mut spans = BTreeMap::<(usize, usize), u64>::new();
-    let mut stripes = BTreeMap::<StripeId, (u32, Option<(usize, usize)>)>::new();
-    auto_snapshots::for_each_history_extent(tables, |live_range, location| {
+    // An extent that is in no snapshot, and is only waiting to be deleted, has no span.
+    let span = |lifetime: Range<Seq>| {
         let [first, end] =
-            [live_range.start, live_range.end].map(|seq| all.partition_point(|(one, _)| one.seq < seq));
-        // `span` is the range of snapshots that contain the extent. It is `None` for an extent that is in no
-        // snapshot and is only waiting to be deleted.
-        let span = (first < end).then_some((first, end));
-        match location {
-            ExtentLocation::Inline(bytes) => {
-                span.into_iter().for_each(|span| *spans.entry(span).or_default() += bytes.len() as u64)
-            }
-            ExtentLocation::Stripe(id, _) if stripes.len() < STRIPES_MAX || stripes.contains_key(&id) => {
-                let (refs, known) = stripes.entry(id).or_default();
-                *refs += 1;
-                *known = known.iter().copied().chain(span).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
-            }
-            ExtentLocation::Stripe(..) => {}
-        }
+            [lifetime.start, lifetime.end].map(|seq| all.partition_point(|(one, _)| one.seq < seq));
+        (first < end).then_some((first, end))
+    };
+    let merge = |one: Option<(usize, usize)>, other| {
+        one.into_iter().chain(other).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))
+    };
+    auto_snapshots::for_each_old_data(tables, span, merge, |span, data| {
+        let bytes = match data {
+            OldData::Inline(bytes) => bytes,
+            OldData::Stripe(_, stripe) => stripe.len,
+        };
+        span.into_iter().for_each(|span| *spans.entry(span).or_default() += bytes);
+        Ok(())
     })?;
-    for (id, (refs, span)) in stripes {
-        if let (Some(span), Some(stripe)) = (span, read::stripe(tables, id)?.filter(|one| one.refs == refs)) {
-            *spans.entry(span).or_default() += stripe.len;
-        }
-    }
     let mut shown = vec![0; all.len()];
     for (&(first, end), bytes) in &spans {
         shown[first..end].iter_mut().for_each(|sum| *sum += bytes);

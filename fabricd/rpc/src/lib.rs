@@ -44,6 +44,7 @@ pub use peer::message::{
     TierMove, TierTraffic,
 };
 pub use peer::server::{ShardIo, ShardServer, ShardStore, serve_shards};
+pub use peer::stripe_range::{ShardDigest, StripeRange};
 pub use peer::transport_requests::peer_transports;
 pub use protocol::agent_connection::{AgentConnection, AgentResponse, AgentSendQueue};
 pub use protocol::leases::{LeaseHandler, LeaseOutbox};

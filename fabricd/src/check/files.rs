@@ -1,39 +1,46 @@
 //! Finds the files, live or in snapshots, whose stripes do not keep the promise of their policies.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use kos_core::promises::{Promises, StripedExtent};
 use kos_core::{MetadataRead, SnapshotView, keys, read};
 use kos_types::check::{CheckOptions, CheckSummary, Finding, FindingKind};
 use kos_types::{FileKind, Ino, Policy, Result, StripeId};
+use roaring::RoaringTreemap;
 
 use super::inventory::Inventory;
 use super::reporter::Reporter;
 use super::verdict::{StripeCondition, Topology};
 use crate::committer::NodeState;
 
+/// The stripes whose shards a deep check reads together.
+const BATCH_STRIPES: usize = 64;
+
 pub(super) fn check(
     node: &NodeState,
     options: CheckOptions,
+    verified: &mut RoaringTreemap,
     reporter: &Reporter<'_>,
     summary: &mut CheckSummary,
 ) -> Result<()> {
     let db = node.db.pin();
-    let (tables, mut inventory) = (db.frozen(), Inventory::new(node, options));
+    let (tables, mut inventory) = (db.frozen(), Inventory::new(node, options, verified));
     let mut scan = FileScan::new(&tables, options.below.map(Ino), inventory.topology.clone(), reporter)?;
     let (stripes, extents) = scan.stripes()?;
 
-    reporter.begin(
-        if options.deep { "reading the stripes" } else { "locating the stripes" },
-        stripes.len() as u64,
-    );
-    for id in stripes {
-        // The check of the metadata reports a missing record.
-        let Some(stripe) = read::stripe(&tables, id)? else { continue };
-        let Some(condition) = inventory.examine(id, &stripe)? else { continue };
-        scan.conditions.push((id, condition));
-        summary.stripes += 1;
-        summary.shards += u64::from(condition.shards);
+    reporter.begin(if options.deep { "reading the stripes" } else { "locating the stripes" }, stripes.len());
+    let mut ids = stripes.iter().map(StripeId).peekable();
+    while ids.peek().is_some() {
+        let mut batch = Vec::new();
+        for id in ids.by_ref().take(BATCH_STRIPES) {
+            // The check of the metadata reports a missing record.
+            batch.extend(read::stripe(&tables, id)?.map(|stripe| (id, stripe)));
+        }
+        for (id, condition) in inventory.examine(&batch)? {
+            scan.conditions.entry(condition).or_default().insert(id.0);
+            summary.stripes += 1;
+            summary.shards += u64::from(condition.shards);
+        }
         reporter.progress(summary.stripes)?;
     }
     summary.bytes_verified = inventory.bytes_verified;
@@ -75,8 +82,8 @@ struct FileScan<'a, T> {
     below: Option<Ino>,
     /// The key prefix of the extents that may belong to the checked files.
     prefix: Vec<u8>,
-    /// The examined stripes, in ascending order.
-    conditions: Vec<(StripeId, StripeCondition)>,
+    /// The examined stripes, by their condition.
+    conditions: HashMap<StripeCondition, RoaringTreemap>,
 }
 
 impl<'a, T: MetadataRead> FileScan<'a, T> {
@@ -107,7 +114,7 @@ impl<'a, T: MetadataRead> FileScan<'a, T> {
             snapshot_names,
             below,
             prefix,
-            conditions: Vec::new(),
+            conditions: HashMap::new(),
         })
     }
 
@@ -129,13 +136,13 @@ impl<'a, T: MetadataRead> FileScan<'a, T> {
     }
 
     /// Returns the stripes of the checked files, and the number of scanned extents.
-    fn stripes(&mut self) -> Result<(BTreeSet<StripeId>, u64)> {
+    fn stripes(&mut self) -> Result<(RoaringTreemap, u64)> {
         self.reporter.begin("finding the files' extents", 0);
-        let (mut stripes, mut count) = (BTreeSet::new(), 0);
+        let (mut stripes, mut count) = (RoaringTreemap::new(), 0);
         for extent in extents(self.tables, &self.prefix) {
             let extent = extent?;
-            if !stripes.contains(&extent.stripe) && !self.policies(&extent)?.is_empty() {
-                stripes.insert(extent.stripe);
+            if !stripes.contains(extent.stripe.0) && !self.policies(&extent)?.is_empty() {
+                stripes.insert(extent.stripe.0);
             }
             count += 1;
             self.reporter.progress(count)?;
@@ -145,12 +152,13 @@ impl<'a, T: MetadataRead> FileScan<'a, T> {
 
     /// Returns each view in which the extent is less safe than promised, with the verdict.
     fn verdicts(&mut self, extent: &StripedExtent) -> Result<Vec<(u64, (FindingKind, String))>> {
-        let Ok(at) = self.conditions.binary_search_by_key(&extent.stripe, |&(id, _)| id) else {
+        let Some((&condition, _)) = self.conditions.iter().find(|(_, ids)| ids.contains(extent.stripe.0))
+        else {
             return Ok(Vec::new());
         };
         let policies = self.policies(extent)?.into_iter();
         Ok(policies
-            .filter_map(|(view, policy)| Some((view, self.topology.judge(self.conditions[at].1, policy)?)))
+            .filter_map(|(view, policy)| Some((view, self.topology.judge(condition, policy)?)))
             .collect())
     }
 

@@ -8,6 +8,7 @@ use kos_core::record::Stripe;
 use kos_rpc::ShardName;
 use kos_types::check::CheckOptions;
 use kos_types::{Error, Kind, NodeId, Result, StripeId, map_unordered};
+use roaring::RoaringTreemap;
 
 use super::verdict::{Holder, StripeCondition, Topology};
 use crate::committer::NodeState;
@@ -17,6 +18,8 @@ use crate::local::location::{ShardLocation, TierId};
 const PAGE: usize = 8192;
 /// A page that is larger than any stripe.
 const ONE_STRIPE: usize = 32;
+/// A deep check reads at least this many shards at once.
+const THREADS_MIN: usize = 6;
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Part of a node's sorted list of shards.
@@ -43,10 +46,12 @@ pub(super) struct Inventory<'a> {
     /// The nodes that failed to list their shards. They are not asked again.
     pub(super) silent: BTreeMap<NodeId, Error>,
     pub(super) bytes_verified: u64,
+    /// The stripes whose shards have all been read and found intact.
+    verified: &'a mut RoaringTreemap,
 }
 
 impl<'a> Inventory<'a> {
-    pub(super) fn new(node: &'a NodeState, options: CheckOptions) -> Self {
+    pub(super) fn new(node: &'a NodeState, options: CheckOptions, verified: &'a mut RoaringTreemap) -> Self {
         let pool = &node.stripes.pool;
         let topology = match pool.nodes().members() {
             0 | 1 => Topology {
@@ -61,20 +66,77 @@ impl<'a> Inventory<'a> {
                 Topology { count, has_machines: true, racks: racks.collect() }
             }
         };
-        Self { node, options, topology, pages: BTreeMap::new(), silent: BTreeMap::new(), bytes_verified: 0 }
+        Self {
+            node,
+            options,
+            topology,
+            pages: BTreeMap::new(),
+            silent: BTreeMap::new(),
+            bytes_verified: 0,
+            verified,
+        }
     }
 
-    /// Returns the condition of a stripe, or `None` if the stripe has been deleted. Stripes must be examined in
-    /// ascending order.
-    pub(super) fn examine(&mut self, id: StripeId, stripe: &Stripe) -> Result<Option<StripeCondition>> {
-        let mut found = self.find(id, stripe, false)?;
+    /// Returns the condition of each of these stripes that still exists. Stripes must be examined in ascending order.
+    pub(super) fn examine(
+        &mut self,
+        stripes: &[(StripeId, Stripe)],
+    ) -> Result<Vec<(StripeId, StripeCondition)>> {
+        let mut found = Vec::new();
+        for (id, stripe) in stripes {
+            found.push((*id, self.find(*id, stripe, false)?));
+        }
+        self.verify(&mut found);
+        let mut conditions = Vec::new();
+        for ((id, found), (_, stripe)) in found.into_iter().zip(stripes) {
+            conditions.extend(self.conclude(id, stripe, found)?.map(|condition| (id, condition)));
+        }
+        Ok(conditions)
+    }
+
+    /// In a deep check, reads the present shards of these stripes in parallel, and moves those that fail out of `present`.
+    fn verify(&self, found: &mut [(StripeId, FoundShards)]) {
+        let stripes = &self.node.stripes;
+        let unread = found
+            .iter()
+            .enumerate()
+            .filter(|(_, (id, _))| self.options.deep && !self.verified.contains(id.0));
+        let shards: Vec<_> = unread
+            .flat_map(|(at, (id, found))| found.present.keys().map(move |&index| (at, *id, index)))
+            .collect();
+        let verify = |&(at, id, index): &(usize, StripeId, u8)| (at, index, stripes.verify_shard(id, index));
+        for (at, index, verified) in map_unordered(&shards, stripes.repair_threads().max(THREADS_MIN), verify)
+        {
+            let (_, found) = &mut found[at];
+            match verified {
+                Ok(bytes) => found.bytes_verified += bytes,
+                Err(e) => {
+                    found.present.remove(&index);
+                    found.bad.extend((e.kind() != Kind::TimedOut).then_some(index));
+                }
+            }
+        }
+    }
+
+    /// Returns the condition of a stripe, or `None` if the stripe has been deleted.
+    fn conclude(
+        &mut self,
+        id: StripeId,
+        stripe: &Stripe,
+        mut found: FoundShards,
+    ) -> Result<Option<StripeCondition>> {
         if found.present.len() < stripe.policy.geometry.n() {
             // Shards may have moved since the record and the lists were read.
             let Some(current) = read::stripe(&*self.node.db, id)? else { return Ok(None) };
-            found = self.find(id, &current, true)?;
+            let mut again = [(id, self.find(id, &current, true)?)];
+            self.verify(&mut again);
+            [(_, found)] = again;
             if read::stripe(&*self.node.db, id)?.is_none() {
                 return Ok(None);
             }
+        }
+        if self.options.deep && found.present.len() == stripe.policy.geometry.n() {
+            self.verified.insert(id.0);
         }
         self.bytes_verified += found.bytes_verified;
         // The health must not stay `ok` once damage is known, so every check records what it finds.
@@ -110,20 +172,6 @@ impl<'a> Inventory<'a> {
             };
             found.present.extend((is_present == Some(true)).then_some((index, location)));
             found.bad.extend((is_present == Some(false)).then_some(index));
-        }
-        if self.options.deep && !found.present.is_empty() {
-            let indexes: Vec<u8> = found.present.keys().copied().collect();
-            for (index, verified) in
-                map_unordered(&indexes, indexes.len(), |&index| (index, stripes.verify_shard(id, index)))
-            {
-                match verified {
-                    Ok(bytes) => found.bytes_verified += bytes,
-                    Err(e) => {
-                        found.present.remove(&index);
-                        found.bad.extend((e.kind() != Kind::TimedOut).then_some(index));
-                    }
-                }
-            }
         }
         Ok(found)
     }

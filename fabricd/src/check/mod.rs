@@ -16,6 +16,7 @@ use kos_core::{MetadataRead, read};
 use kos_replication::Digest;
 use kos_types::check::{CheckOptions, CheckRequest, CheckStatus, CheckSummary, Finding, FindingKind};
 use kos_types::{Error, Ino, Kind, Result, lock};
+use roaring::RoaringTreemap;
 
 use self::reporter::{Mailbox, Reporter};
 use crate::committer::NodeState;
@@ -27,11 +28,15 @@ const REPLICAS_FOR_FAILOVER: usize = 3;
 
 /// Runs one check at a time.
 #[derive(Default)]
-pub(crate) struct CheckService(Mutex<Option<(Arc<Mailbox>, Worker)>>);
+pub(crate) struct CheckService {
+    running: Mutex<Option<(Arc<Mailbox>, Worker)>>,
+    /// The stripes that the latest deep check has found intact, unless it is complete.
+    verified: Arc<Mutex<RoaringTreemap>>,
+}
 
 impl CheckService {
     pub(crate) fn execute(&self, node: &Arc<NodeState>, request: &CheckRequest) -> Result<()> {
-        let mut running = lock(&self.0);
+        let mut running = lock(&self.running);
         let mailbox = running.as_ref().map(|(mailbox, _)| Arc::clone(mailbox));
         match (request, mailbox) {
             (&CheckRequest::Start { id, .. }, Some(mailbox)) if mailbox.id == id => {}
@@ -41,7 +46,8 @@ impl CheckService {
             (&CheckRequest::Start { id, options }, _) => {
                 *running = None;
                 let mailbox = Arc::new(Mailbox::new(id));
-                let (node, own) = (Arc::clone(node), Arc::clone(&mailbox));
+                let (node, own, verified) =
+                    (Arc::clone(node), Arc::clone(&mailbox), Arc::clone(&self.verified));
                 let mut has_started = false;
                 let worker = Worker::start("checker", move |stop| {
                     let reporter = Reporter::new(&own, stop);
@@ -49,7 +55,7 @@ impl CheckService {
                     reporter.finish(if std::mem::replace(&mut has_started, true) {
                         Err(Error::new(Kind::Io, "the check panicked; see the leader's log"))
                     } else {
-                        run(&node, options, &reporter)
+                        run(&node, options, &mut lock(&verified), &reporter)
                     });
                 })?;
                 *running = Some((mailbox, worker));
@@ -65,13 +71,24 @@ impl CheckService {
     }
 
     pub(crate) fn status(&self) -> CheckStatus {
-        lock(&self.0).as_ref().map(|(mailbox, _)| mailbox.status()).unwrap_or_default()
+        lock(&self.running).as_ref().map(|(mailbox, _)| mailbox.status()).unwrap_or_default()
     }
 }
 
-fn run(node: &NodeState, options: CheckOptions, reporter: &Reporter<'_>) -> Result<CheckSummary> {
+fn run(
+    node: &NodeState,
+    options: CheckOptions,
+    verified: &mut RoaringTreemap,
+    reporter: &Reporter<'_>,
+) -> Result<CheckSummary> {
+    if options.deep && !options.resume {
+        verified.clear();
+    }
     let mut summary = CheckSummary::default();
     if options.below.is_none() {
+        if let Some(detail) = node.stripes.pool.nodes().lone_member_problem() {
+            reporter.report(Finding { kind: FindingKind::Node, path: None, inode: None, detail })?;
+        }
         compare_copies(node, reporter, &mut summary)?;
         let db = node.db.pin();
         let tables = db.frozen();
@@ -79,8 +96,11 @@ fn run(node: &NodeState, options: CheckOptions, reporter: &Reporter<'_>) -> Resu
         reporter.begin("checking the metadata", summary.inodes);
         consistency::check(&tables, &mut MetadataFindings { tables: &tables, reporter })?;
     }
-    files::check(node, options, reporter, &mut summary)?;
+    files::check(node, options, verified, reporter, &mut summary)?;
     node.db.confirm_leadership()?;
+    if options.deep {
+        verified.clear();
+    }
     Ok(summary)
 }
 

@@ -21,7 +21,7 @@ pub(super) struct Topology {
 }
 
 /// What the checker found of one stripe.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct StripeCondition {
     code: Geometry,
     class: Class,

@@ -173,6 +173,9 @@ fn run_cluster_node(args: Args, data_dir: &Path) -> Result<()> {
     // here, because this process has no mount.
     let restarts = end == StopReason::Unmounted;
     let is_excluded = store.must_rejoin() || restarts;
+    if end == StopReason::Signal {
+        store.announce_stop();
+    }
     store.stop_replica();
     let replica =
         Arc::into_inner(replica).ok_or_else(|| Error::new(Kind::Busy, "close: the metadata is in use"))?;

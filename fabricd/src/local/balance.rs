@@ -13,8 +13,9 @@ use crate::sync::thread::{Stop, Worker};
 const PERIOD: Duration = Duration::from_secs(10);
 /// Pause after a pass that failed or could not move any shard.
 const IDLE_PAUSE: Duration = Duration::from_mins(10);
-/// Limit on the bytes read and written per second. It is low because rebalancing is never urgent.
-const BYTES_PER_SEC: u64 = 64 << 20;
+/// After each batch, the rebalancer pauses for this many times as long as the batch took. Its rate thus follows the
+/// disks, and programs have them to themselves most of the time.
+const PAUSE_FACTOR: u32 = 2;
 
 pub(crate) fn start(node: Arc<impl ShardOwner>) -> Result<Worker> {
     Worker::start("balancer", move |stop| {
@@ -41,8 +42,7 @@ fn pass(node: &impl ShardOwner, stop: &Stop) -> Result<bool> {
         let begun = Instant::now();
         let progress = node.rebalance((&from, &to), last)?;
         (moved, last) = (moved + progress.bytes, progress.last);
-        let wait = Duration::from_secs_f64(progress.bytes as f64 / BYTES_PER_SEC as f64);
-        if last.is_none() || !stop.sleep(wait.saturating_sub(begun.elapsed())) {
+        if last.is_none() || !stop.sleep(begun.elapsed() * PAUSE_FACTOR) {
             return Ok(moved > 0);
         }
     }

@@ -37,6 +37,20 @@ impl TierId {
     ];
 }
 
+/// Merges the locations that are adjacent on a disk, so that one hole frees them all.
+pub(crate) fn coalesce(mut locations: Vec<ShardLocation>) -> Vec<ShardLocation> {
+    let start =
+        |at: &ShardLocation| (at.tier == TierId::Disk, at.shard_dir, at.location.segment, at.location.offset);
+    locations.sort_unstable_by_key(start);
+    locations.dedup_by(|next, first| {
+        let end = (true, first.shard_dir, first.location.segment, first.location.offset + first.location.len);
+        let is_adjacent = first.tier == TierId::Disk && start(next) == end;
+        first.location.len += if is_adjacent { next.location.len } else { 0 };
+        is_adjacent
+    });
+    locations
+}
+
 /// A place where shards can be stored, as `(tier, number)`. The number identifies a shard directory for a
 /// local tier, and a node for `TierId::Nodes`.
 pub(crate) type Destination = (TierId, usize);
@@ -149,4 +163,24 @@ impl ShardLocation {
 /// stripe ID, which spreads the load over the directories.
 pub(crate) fn placement_rotation((id, index): ShardName) -> usize {
     (id.0 as usize).wrapping_add(usize::from(index))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_adjacent_ranges_of_one_segment_on_disk_are_merged() {
+        let at = |(tier, segment, offset, len)| ShardLocation {
+            tier,
+            shard_dir: 0,
+            location: Location { segment, offset, len },
+        };
+        let (disk, memory) = (TierId::Disk, TierId::Memory);
+        let apart =
+            [(memory, 1, 0, 4), (memory, 1, 4, 4), (disk, 1, 0, 12), (disk, 1, 16, 4), (disk, 2, 20, 4)];
+        let given =
+            [(disk, 1, 8, 4), apart[4], apart[1], (disk, 1, 0, 4), apart[3], (disk, 1, 4, 4), apart[0]];
+        assert_eq!(coalesce(given.map(at).into()), apart.map(at));
+    }
 }

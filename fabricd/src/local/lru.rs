@@ -1,7 +1,7 @@
 //! Tracks when each stripe in the memory tier was last used, and which stripes on disk should be promoted
 //! back to memory.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Mutex, MutexGuard};
 
 use kos_types::{StripeId, lock};
@@ -15,6 +15,8 @@ struct StripeLruState {
     /// The stripes in memory that may be spilled to disk. Each value says when the stripe was last used, as a
     /// reading of the `tick` counter.
     used: HashMap<StripeId, u64>,
+    /// The same stripes, by the time of their last use.
+    by_age: BTreeMap<u64, StripeId>,
     tick: u64,
     /// Stripes that are pinned to memory but still have shards on disk. They are waiting to be moved into
     /// memory.
@@ -24,14 +26,32 @@ struct StripeLruState {
 }
 
 impl StripeLruState {
-    fn tick(&mut self) -> u64 {
+    fn insert(&mut self, id: StripeId) {
         self.tick += 1;
-        self.tick
+        if let Some(before) = self.used.insert(id, self.tick) {
+            self.by_age.remove(&before);
+        }
+        self.by_age.insert(self.tick, id);
+    }
+
+    /// Makes a stripe the most recently used. Returns false if it is not listed.
+    fn touch(&mut self, id: StripeId) -> bool {
+        let is_listed = self.used.contains_key(&id);
+        if is_listed {
+            self.insert(id);
+        }
+        is_listed
+    }
+
+    fn remove(&mut self, id: StripeId) {
+        if let Some(tick) = self.used.remove(&id) {
+            self.by_age.remove(&tick);
+        }
     }
 }
 
-/// The LRU list of the memory tier. It needs about 40 bytes per stripe. With the default erasure code, a
-/// stripe occupies at least 48 KiB. The list's overhead is therefore less than 0.1% of the tier.
+/// The LRU list of the memory tier. It needs about 70 bytes per stripe. With the default erasure code, a
+/// stripe occupies at least 48 KiB. The list's overhead is therefore less than 0.2% of the tier.
 #[derive(Default)]
 pub(crate) struct Lru(Mutex<StripeLruState>);
 
@@ -42,19 +62,14 @@ impl Lru {
 
     /// Records that the stripe is now in memory, as the most recently used.
     pub(crate) fn insert(&self, id: StripeId) {
-        let mut state = self.state();
-        let tick = state.tick();
-        state.used.insert(id, tick);
+        self.state().insert(id);
     }
 
     /// Records a read. A stripe in memory becomes the most recently used, and a stripe on disk is queued for
     /// promotion.
     pub(crate) fn touch(&self, id: StripeId) {
         let mut state = self.state();
-        let tick = state.tick();
-        if let Some(last) = state.used.get_mut(&id) {
-            *last = tick;
-        } else if state.hot.len() < HOT_MAX {
+        if !state.touch(id) && state.hot.len() < HOT_MAX {
             state.hot.insert(id);
         }
     }
@@ -66,10 +81,7 @@ impl Lru {
     pub(crate) fn touch_in_memory(&self, id: StripeId) {
         // Reads never wait for this lock. A stripe that is read often is recorded at one of its next reads.
         let Some(mut state) = kos_types::try_lock(&self.0) else { return };
-        let tick = state.tick();
-        if let Some(last) = state.used.get_mut(&id) {
-            *last = tick;
-        }
+        state.touch(id);
     }
 
     /// Records a read of a stripe that other nodes store. The stripe is always queued for promotion, because
@@ -85,11 +97,10 @@ impl Lru {
     /// Records whether a stripe may be spilled, without changing when it was last used.
     pub(crate) fn set_spillable(&self, id: StripeId, is_spillable: bool) {
         let mut state = self.state();
-        let tick = state.tick();
-        if is_spillable {
-            state.used.entry(id).or_insert(tick);
-        } else {
-            state.used.remove(&id);
+        if !is_spillable {
+            state.remove(id);
+        } else if !state.used.contains_key(&id) {
+            state.insert(id);
         }
     }
 
@@ -102,7 +113,7 @@ impl Lru {
     /// Forgets a stripe that was spilled or deleted.
     pub(crate) fn remove(&self, id: StripeId) {
         let mut state = self.state();
-        state.used.remove(&id);
+        state.remove(id);
         state.pinned.remove(&id);
         state.hot.remove(&id);
     }
@@ -111,10 +122,8 @@ impl Lru {
     /// stripes are considered.
     pub(crate) fn oldest(&self, max: usize, of: Option<&[StripeId]>) -> Vec<StripeId> {
         let state = self.state();
-        let mut all: Vec<(u64, StripeId)> = match of {
-            None => state.used.iter().map(|(&id, &tick)| (tick, id)).collect(),
-            Some(ids) => ids.iter().filter_map(|id| Some((*state.used.get(id)?, *id))).collect(),
-        };
+        let Some(ids) = of else { return state.by_age.values().take(max).copied().collect() };
+        let mut all: Vec<_> = ids.iter().filter_map(|id| Some((*state.used.get(id)?, *id))).collect();
         drop(state);
         if all.len() > max {
             all.select_nth_unstable(max);

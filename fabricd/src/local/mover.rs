@@ -5,7 +5,8 @@
 //! with `Stripes::commit_moves`, which also maintains the stripe records and the repair queue.
 
 use kos_store::fault;
-use kos_types::{Error, Kind, Result, StripeId};
+use kos_types::sizing::Sizing;
+use kos_types::{Error, Kind, Result, StripeId, map_unordered};
 
 use super::location::{Destination, ShardLocation, TargetTier, TierId};
 use super::shards::{self, ShardIndexEntry, Shards};
@@ -14,6 +15,8 @@ use crate::local::reader::ShardReader as _;
 
 /// When shards are moved to disk, a sync runs each time this many bytes have been written.
 const MOVE_BYTES: u64 = 64 << 20;
+/// The fewest stripes for which a stopping node starts a further thread, which needs syncs of its own.
+const EVACUATED_STRIPES_MIN: usize = 64;
 
 /// A shard move that is not committed yet. The new copy has been written, but the shard index does not point
 /// to it.
@@ -159,13 +162,21 @@ impl Shards {
     /// after a clean shutdown loses nothing.
     pub(crate) fn evacuate_memory(&mut self) -> Result<()> {
         fault::at(fault::MOVE).map_err(|e| Error::io("move to disk", &e))?;
-        let plan = MovePlan {
-            to: TargetTier::Disk,
-            selects: &|at| at.tier == TierId::Memory,
-            allows: &|_| true,
-            on_damage: &|shard, read| self.may_copy_damaged(shard, read?, TargetTier::Disk),
+        let index = shards::partly_in_memory(&self.db)?;
+        let (stripes, threads) =
+            (Vec::from_iter(index.chunk_by(|a, b| a.0 == b.0)), Sizing::local().evacuation_threads);
+        let evacuate = |part: &&[&[ShardIndexEntry]]| {
+            let plan = MovePlan {
+                to: TargetTier::Disk,
+                selects: &|at| at.tier == TierId::Memory,
+                allows: &|_| true,
+                on_damage: &|shard, read| self.may_copy_damaged(shard, read?, TargetTier::Disk),
+            };
+            self.move_local(&part.concat(), &plan, || (), &mut Vec::new())
         };
-        self.move_local(&shards::all(&self.db)?, &plan, || (), &mut Vec::new())?;
+        let parts =
+            Vec::from_iter(stripes.chunks(stripes.len().div_ceil(threads).max(EVACUATED_STRIPES_MIN)));
+        map_unordered(&parts, threads, evacuate).into_iter().collect::<Result<()>>()?;
         self.db.sync_now()?;
         self.tiers.close_ram()
     }

@@ -4,10 +4,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 
 use kos_core::{MetadataRead, keys};
-use kos_rpc::ShardName;
+use kos_rpc::{ShardName, StripeRange};
 use kos_types::{Error, Kind, Result, StripeId};
 
-use super::location::{ShardLocation, TierId};
+use super::location::{ShardLocation, TierId, coalesce};
 use super::reader::{HeaderCache, MOVES_MAX, ShardReader};
 use super::tiers::{Tiers, VolatileStorage};
 use crate::events::EventLog;
@@ -93,6 +93,32 @@ pub(crate) fn all(db: &MetadataStore) -> Result<Vec<ShardIndexEntry>> {
         Ok(())
     })?;
     Ok(live)
+}
+
+/// Returns all index entries of the stripes that have a shard in memory, sorted by stripe ID.
+pub(crate) fn partly_in_memory(db: &MetadataStore) -> Result<Vec<ShardIndexEntry>> {
+    let mut found: Vec<ShardIndexEntry> = Vec::new();
+    let drop_last_if_on_disk = |found: &mut Vec<ShardIndexEntry>| {
+        let last = found.chunk_by(|a, b| a.0 == b.0).next_back().unwrap_or_default();
+        if last.iter().all(|shard| shard.2.tier != TierId::Memory) {
+            found.truncate(found.len() - last.len());
+        }
+    };
+    db.each(&[TABLE], |key, value| {
+        let shard = decode_entry(key, value)?;
+        if found.last().is_some_and(|last| last.0 != shard.0) {
+            drop_last_if_on_disk(&mut found);
+        }
+        found.push(shard);
+        Ok(())
+    })?;
+    drop_last_if_on_disk(&mut found);
+    Ok(found)
+}
+
+/// Returns the index entries of one range of stripe IDs.
+pub(crate) fn in_range(db: &MetadataStore, range: StripeRange) -> Result<Vec<ShardIndexEntry>> {
+    db.decode_all(key(range.first(), 0), key(range.last(), u8::MAX), decode_entry)
 }
 
 /// Durably deletes the given entries from the shard index.
@@ -212,7 +238,7 @@ impl Shards {
 
     /// Frees shards, and logs any failure.
     pub(crate) fn free_local(&self, locations: &[ShardLocation]) {
-        for location in locations {
+        for location in &coalesce(locations.to_vec()) {
             if let Err(e) = self.tiers.free(location) {
                 kos_types::log!("fabricd: cannot free a shard: {e}; the next start reclaims its space");
             }

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use kos_core::placement::weighted_order;
+use kos_core::placement::{Domain, Machine, Pool, weighted_order};
 use kos_rpc::Disks;
 use kos_store::{Disk, DiskLatency, Location, Medium, ShardDirStatus, Store, Usage};
-use kos_types::{Error, Kind, Result, lock};
+use kos_types::{Error, Kind, NodeId, Result, lock};
 
 use super::layout::{DiskTopology, find_imbalance};
 use super::location::{Destination, ShardLocation, TargetTier, TierId};
@@ -377,6 +377,27 @@ impl Tiers {
     /// Returns the space on this node's disks, excluding the reserve for metadata.
     pub(crate) fn usage(&self) -> Result<Usage> {
         Ok(Usage::of(&self.disks_beyond_reserve()?))
+    }
+
+    /// Describes the working data directories to `kos_core::placement`, each as one machine that is identified by its
+    /// failure domain. Returns `None` unless there are several. Directories that share a disk each get a part of it.
+    pub(crate) fn disk_pool(&self) -> Result<Option<Pool>> {
+        let layout = self.layout();
+        if layout.dirs() < 2 {
+            return Ok(None);
+        }
+        let (working, mut machines) = (self.working(TierId::Disk), Vec::new());
+        for Disk { shard_dirs, usage, .. } in self.disks_beyond_reserve()? {
+            let usable = shard_dirs.iter().filter(|dir| working.contains(dir));
+            let domains = BTreeSet::from_iter(usable.map(|&dir| NodeId(layout.failure_domain(dir) as u16)));
+            let parts = domains.len() as u64;
+            machines.extend(domains.into_iter().map(|id| Machine {
+                domain: Domain { rack: id, machine: id },
+                free: usage.bytes_free / parts,
+                total: usage.bytes_total / parts,
+            }));
+        }
+        Ok((machines.len() > 1).then(|| machines.into_iter().collect()))
     }
 
     /// Returns the used and total bytes of the local memory tier.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use kos_core::placement::{BALANCE_START, BALANCE_STOP};
 use kos_types::{Result, StripeId};
 
-use super::pace::{Pace, Rates};
+use super::pace::Pace;
 use crate::committer::NodeState;
 use crate::sync::thread::{Stop, Worker};
 
@@ -17,8 +17,6 @@ const PERIOD: Duration = Duration::from_secs(5);
 /// can keep unequal machines from ever becoming equally full.
 const IDLE_FACTOR: u32 = 100;
 const SETTLING_TIME: Duration = Duration::from_millis(600);
-/// Limits on the shard bytes that are read and written per second. They are below those of a rebuild.
-const RATES: Rates = Rates { idle: 256 << 20, busy: 32 << 20, total_min: 64 << 20 };
 
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     Worker::start("machine-balancer", move |stop| {
@@ -62,21 +60,18 @@ fn imbalance(node: &NodeState) -> Option<u64> {
 /// Moves shards of the stripes from `next` on, while that is useful. Returns the bytes that were read and written.
 fn pass(node: &NodeState, stop: &Stop, next: &mut StripeId) -> Result<u64> {
     let (stripes, mut bytes) = (&node.stripes, 0);
-    let mut pace = Pace::new(RATES, stripes.foreground_activity());
+    let mut pace = Pace::new(stripes, |settings| settings.rate_max);
     while imbalance(node).is_some_and(|found| found >= BALANCE_STOP) {
         let began = Instant::now();
         let step = stripes.balance_machines(*next, node)?;
         node.counters.rebuild_bytes.fetch_add(step.bytes, Ordering::Relaxed);
         (bytes, *next) = (bytes + step.bytes, step.next.unwrap_or(StripeId(0)));
-        let wait = pace.time_for(
-            step.bytes,
-            stripes.repair_machines(),
-            stripes.foreground_activity(),
-            Instant::now(),
-        );
         // The next step must see the space that this one has freed, which the nodes report twice a second.
-        let settling = if step.bytes > 0 { SETTLING_TIME } else { Duration::ZERO };
-        if step.next.is_none() || !stop.sleep(wait.saturating_sub(began.elapsed()).max(settling)) {
+        let settled = Instant::now() + if step.bytes > 0 { SETTLING_TIME } else { Duration::ZERO };
+        if step.next.is_none()
+            || !pace.rest(stripes, stop, began, step.bytes)
+            || !stop.sleep(settled.saturating_duration_since(Instant::now()))
+        {
             break;
         }
     }

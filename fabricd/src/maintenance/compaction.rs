@@ -20,7 +20,7 @@ use kos_core::{MetadataRead, auto_snapshots, keys, read};
 use kos_types::limits::{INLINE_BYTES_MAX, STRIPE_BYTES_MAX};
 use kos_types::{Error, ExtentPut, Ino, Kind, Op, Origin, Pin, Policy, Result, Seq, StripeId};
 
-use crate::committer::NodeState;
+use crate::committer::{NodeState, now};
 use crate::maintenance::compaction_scope::{RewriteConditions, SinceFullPass, StripeUsage};
 use crate::maintenance::destage::destage;
 use crate::metadata::changed_files::{FileSet, with_descendants};
@@ -44,10 +44,18 @@ const SMALL_BYTES: u64 = 256 << 10;
 const EXTENTS_MAX: usize = 1024;
 /// Pause after each batch of scanned extents.
 const PAUSE: Duration = Duration::from_millis(5);
+/// The metadata key of the last full pass's end, in Unix seconds, and of its number of extents. It cannot collide with
+/// the keys of `kos_core`, which start with capital letters.
+const FULL_PASS_KEY: &[u8] = b"c";
 
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
+    let mut since_full = last_full_pass(&node)?;
+    if since_full.is_some() {
+        // Track the changed files from now on.
+        node.changed_files.take();
+    }
     Worker::start("compactor", move |stop| {
-        let (mut ended, mut since_full) = (Instant::now(), None::<SinceFullPass>);
+        let mut ended = Instant::now();
         while stop.sleep(PERIOD) {
             let is_requested = node.compact.swap(false, Ordering::Relaxed);
             let interval = if node.changed_files.is_half_full() { PASS_INTERVAL_MIN } else { PASS_INTERVAL };
@@ -89,11 +97,26 @@ fn next_pass(
         if is_requested { BYTES_PER_SEC_MANUAL } else { BYTES_PER_SEC },
         files,
     )?;
+    // If a full pass is interrupted, the next leader must repeat it.
+    if pass.files.is_none() && node.db.get(FULL_PASS_KEY)?.is_some() {
+        node.db.write([(FULL_PASS_KEY.to_vec(), None)])?;
+    }
     let is_complete = pass.run()?;
     if pass.files.is_none() {
         *since_full = Some(SinceFullPass::new(Instant::now(), pass.examined.get(), conditions));
+        let record = [now().secs.cast_unsigned(), pass.examined.get()].map(u64::to_be_bytes).concat();
+        if is_complete {
+            node.db.write([(FULL_PASS_KEY.to_vec(), Some(record))])?;
+        }
     }
     Ok(is_complete)
+}
+
+/// Returns the last full pass from before this server's start, unless it has to be repeated.
+fn last_full_pass(node: &NodeState) -> Result<Option<SinceFullPass>> {
+    let Some(record) = node.db.get(FULL_PASS_KEY)? else { return Ok(None) };
+    let age = Duration::from_secs(now().secs.cast_unsigned().abs_diff(keys::field(&record, 0)));
+    Ok(SinceFullPass::inherited(Instant::now(), age, keys::field(&record, 8), current_conditions(node)?))
 }
 
 fn current_conditions(node: &NodeState) -> Result<RewriteConditions> {

@@ -32,7 +32,8 @@ pub(super) struct RewriteConditions {
 
 /// The size of the last pass over all files, and the changes since then.
 pub(super) struct SinceFullPass {
-    ended: Instant,
+    /// When a single change justifies the next full pass.
+    due: Instant,
     /// The number of extents that the pass examined.
     extents: u64,
     conditions: RewriteConditions,
@@ -40,8 +41,20 @@ pub(super) struct SinceFullPass {
 }
 
 impl SinceFullPass {
-    pub(super) const fn new(ended: Instant, extents: u64, conditions: RewriteConditions) -> Self {
-        Self { ended, extents, conditions, changed_files: 0 }
+    pub(super) fn new(ended: Instant, extents: u64, conditions: RewriteConditions) -> Self {
+        Self { due: ended + FULL_PASS_INTERVAL, extents, conditions, changed_files: 0 }
+    }
+
+    /// Continues from a full pass of an earlier leader, which ended `age` ago. Returns `None` if a new full pass is cheap
+    /// or due. The changes since then are unknown, so they wait for the next weekly pass.
+    pub(super) fn inherited(
+        now: Instant,
+        age: Duration,
+        extents: u64,
+        conditions: RewriteConditions,
+    ) -> Option<Self> {
+        let left = FULL_PASS_INTERVAL.checked_sub(age).filter(|_| extents > EXTENTS_CHEAP)?;
+        Some(Self { due: now + left, extents, conditions, changed_files: 1 })
     }
 
     /// Records further changes, and returns whether the next pass must examine all files.
@@ -58,8 +71,7 @@ impl SinceFullPass {
         // A new snapshot makes no rewrite necessary, but deleting it does.
         self.conditions.snapshot = self.conditions.snapshot.max(conditions.snapshot);
         let is_affordable = self.extents <= EXTENTS_CHEAP + EXTENTS_PER_CHANGE * self.changed_files;
-        self.conditions != conditions
-            || self.changed_files > 0 && (is_affordable || now >= self.ended + FULL_PASS_INTERVAL)
+        self.conditions != conditions || self.changed_files > 0 && (is_affordable || now >= self.due)
     }
 }
 
@@ -111,6 +123,15 @@ mod tests {
         assert!(!since.needs_full_pass(1, USUAL, now) && since.needs_full_pass(0, USUAL, later));
         assert_eq!((1..100).find(|_| since.needs_full_pass(100_000, USUAL, now)), Some(63));
         assert!(SinceFullPass::new(now, 1000, USUAL).needs_full_pass(1, USUAL, now), "a small filesystem");
+    }
+
+    #[test]
+    fn new_leader_of_a_large_filesystem_keeps_the_weekly_rhythm() {
+        let (now, age) = (Instant::now(), FULL_PASS_INTERVAL / 2);
+        let mut since = SinceFullPass::inherited(now, age, 100_000_000, USUAL).expect("no pass is due");
+        assert!(!since.needs_full_pass(0, USUAL, now) && since.needs_full_pass(0, USUAL, now + age));
+        assert!(SinceFullPass::inherited(now, age, 1000, USUAL).is_none());
+        assert!(SinceFullPass::inherited(now, 3 * age, 100_000_000, USUAL).is_none());
     }
 
     #[test]

@@ -11,6 +11,7 @@ use kos_types::Result;
 
 use crate::committer::NodeState;
 use crate::storage::nodes::{NodeHealthEvent, RemoteNode};
+use crate::storage::rebuild_delay::RebuildHold;
 use crate::sync::thread::Worker;
 
 /// The pause between two polls of a node.
@@ -34,11 +35,22 @@ pub(super) fn start(
             match event {
                 NodeHealthEvent::None => {}
                 // Ignore the loss of a fully drained node, because it is expected to be switched off.
-                NodeHealthEvent::Unreachable | NodeHealthEvent::Out if node.is_removable() => {}
+                NodeHealthEvent::Unreachable if node.is_removable() => {}
                 NodeHealthEvent::Returned => log_event("is reachable"),
                 NodeHealthEvent::Unreachable => log_event("does not answer"),
-                NodeHealthEvent::Out => {
+            }
+            match state.stripes.age_outage(&node).filter(|_| !node.is_removable()) {
+                None => {}
+                Some(RebuildHold::None) => {
                     log_event("is still unreachable: rebuilding its shards on other nodes where possible");
+                }
+                Some(RebuildHold::UnlessCritical) => {
+                    log_event(
+                        "is still unreachable: rebuilding only the stripes that one more failure would destroy",
+                    );
+                }
+                Some(RebuildHold::All) => {
+                    log_event("is still stopped: waiting for it instead of rebuilding its shards")
                 }
             }
             let is_disk_stalled = node.is_disk_stalled();

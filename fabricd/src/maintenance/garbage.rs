@@ -21,6 +21,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 const COMMIT_SECS_MAX: u64 = 120;
 /// Maximum number of stripes that one metadata command frees.
 const STRIPES_MAX: usize = 1024;
+/// The number of stripes that a write to a full pool frees before it continues. That is at least 200 MB.
+const STRIPES_FOR_WRITE: u64 = 4096;
 /// Maximum number of old record versions that one `Op::Prune` examines.
 const RECORDS_MAX: u32 = 1024;
 
@@ -64,43 +66,64 @@ fn reap(node: &NodeState) -> Result<()> {
     }
 }
 
-/// Deletes old versions of metadata records that no snapshot references. Does nothing unless the `node.prune`
-/// flag is set. The flag is set at startup and whenever a snapshot is deleted.
+/// Deletes old versions of metadata records that no snapshot references.
 pub(crate) fn prune(node: &NodeState) -> Result<()> {
-    // Take the lock before checking the `prune` flag. If another thread has cleared the flag and is still
-    // pruning, this call then waits for that thread to finish.
+    while prune_page(node)? {}
+    Ok(())
+}
+
+/// Prunes one page of the history, and returns false if no pass is running or due. A pass is due while `node.prune` is
+/// set, which happens at startup and whenever a snapshot is deleted.
+fn prune_page(node: &NodeState) -> Result<bool> {
     let _one_at_a_time = node.gc_lock.acquire(|| node.db.check())?;
-    if !node.prune.swap(false, Ordering::Relaxed) {
-        return Ok(());
+    let mut cursor = lock(&node.prune_cursor);
+    if cursor.is_none() && node.prune.swap(false, Ordering::Relaxed) {
+        *cursor = Some(Vec::new());
     }
-    let mut from = Vec::new();
-    loop {
-        match node.propose(Op::Prune { from, max: RECORDS_MAX }).and_then(Reply::into_pruned) {
-            Ok(Some(next)) => from = next,
-            Ok(None) => return Ok(()),
-            Err(e) => {
-                node.prune.store(true, Ordering::Relaxed);
-                return Err(e);
-            }
-        }
-    }
+    let Some(from) = cursor.clone() else { return Ok(false) };
+    // Most pages have nothing to delete, and must not hold up the committer.
+    let page = kos_core::history_page(&*node.db, &from, RECORDS_MAX)?;
+    *cursor = if page.unneeded.is_empty() {
+        page.next
+    } else {
+        node.propose(Op::Prune { from, max: RECORDS_MAX }).and_then(Reply::into_pruned)?
+    };
+    Ok(true)
 }
 
 /// Frees the stripes that lost their last reference during a period. `when` gives the period's start
 /// (inclusive) and end (exclusive) in Unix seconds.
-pub(crate) fn collect(node: &NodeState, when: (u64, u64)) -> Result<()> {
+pub(crate) fn collect(node: &NodeState, mut when: (u64, u64)) -> Result<()> {
+    while collect_batch(node, &mut when)? {}
+    Ok(())
+}
+
+/// Frees one batch of stripes, and advances the start of the period. Returns false if there were none.
+fn collect_batch(node: &NodeState, when: &mut (u64, u64)) -> Result<bool> {
     let _one_at_a_time = node.gc_lock.acquire(|| node.db.check())?;
-    loop {
-        let dead = read::garbage(&*node.db, when, STRIPES_MAX)?;
-        if dead.is_empty() {
-            return Ok(());
+    let dead = read::garbage(&*node.db, *when, STRIPES_MAX)?;
+    let Some(&(newest, ..)) = dead.last() else { return Ok(false) };
+    // Make the commits that dropped these stripes durable before freeing the shards. Otherwise a power
+    // failure could bring back extents whose data is gone.
+    node.sync()?;
+    let stripes = dead.iter().map(|&(since, id, _)| (since, id)).collect();
+    node.stripes.collect(&dead, |index| {
+        node.propose_with(Origin::default(), Op::Collected { stripes }, index).map(drop)
+    })?;
+    when.0 = newest;
+    Ok(true)
+}
+
+/// Prunes and collects for a write that waits for space. Returns true if it has stopped early, because that write has
+/// enough. The collector's thread then frees the rest.
+pub(crate) fn free_for_write(node: &NodeState) -> Result<bool> {
+    let freed = || node.counters.stripes_freed.load(Ordering::Relaxed);
+    let enough = freed() + STRIPES_FOR_WRITE;
+    while collect_batch(node, &mut (0, u64::MAX))? || prune_page(node)? {
+        if freed() >= enough {
+            return Ok(true);
         }
-        // Make the commits that dropped these stripes durable before freeing the shards. Otherwise a power
-        // failure could bring back extents whose data is gone.
-        node.sync()?;
-        let stripes = dead.iter().map(|&(since, id, _)| (since, id)).collect();
-        node.stripes.collect(&dead, |index| {
-            node.propose_with(Origin::default(), Op::Collected { stripes }, index).map(drop)
-        })?;
     }
+    // The collector's thread may have pruned the last page meanwhile.
+    collect(node, (0, u64::MAX)).map(|()| false)
 }

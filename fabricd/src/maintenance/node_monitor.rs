@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use kos_rpc::ShardName;
+use kos_rpc::StripeRange;
 use kos_types::Result;
 
 use super::failure_detector;
 use crate::committer::NodeState;
 use crate::storage::nodes::{NodeHealth, RemoteNode};
+use crate::storage::reconcile::Reconciliation;
 use crate::sync::thread::{Stop, Worker};
 
 /// The timeout for sending the leader's address to a node.
@@ -27,7 +28,9 @@ const DRAIN_RECONCILE_PAUSE: Duration = Duration::from_secs(5);
 
 /// While a node drains, the leader repeatedly scans for stripes that still have shards on the node. To limit
 /// the cost, the leader pauses after each scan. The pause lasts this many times as long as the scan took.
+/// The same applies to a step of the cleanup of unreferenced shards that has achieved nothing.
 const SEARCH_PAUSE_TIMES: u32 = 10;
+const CLEANUP_PAUSE_MAX: Duration = Duration::from_secs(20);
 
 /// Owns the failure detector and the monitor of one node. The fields are dropped in order: closing the channel wakes an
 /// idle monitor, and the detector stops last, so that it can abort the monitor's request to a stalled node.
@@ -76,9 +79,12 @@ struct NodeMonitor<'a> {
     must_reconcile: bool,
     reconciled_at: Instant,
     started: Instant,
-    /// Shards on this node that may be orphans. The metadata does not reference them, but it is not yet safe
-    /// to free them. They are checked again in each round.
-    undecided: Vec<ShardName>,
+    /// The ranges in which this node may have unreferenced shards, and that the current cleanup has yet to examine.
+    unexamined: BTreeSet<StripeRange>,
+    /// The ranges with unreferenced shards that could not be freed yet. The next cleanup examines them again.
+    undecided: BTreeSet<StripeRange>,
+    /// The earliest time of the cleanup's next step.
+    cleanup_at: Instant,
     /// The earliest time of the next scan for stripes that reference the draining node.
     search_at: Instant,
     /// The time of the last "spilling" event, and the bytes that the node had spilled by then.
@@ -97,7 +103,9 @@ impl<'a> NodeMonitor<'a> {
             must_reconcile: true,
             reconciled_at: Instant::now(),
             started: Instant::now(),
-            undecided: Vec::new(),
+            unexamined: BTreeSet::new(),
+            undecided: BTreeSet::new(),
+            cleanup_at: Instant::now(),
             search_at: Instant::now(),
             spill_event: None,
         }
@@ -112,9 +120,11 @@ impl<'a> NodeMonitor<'a> {
         let before = std::mem::replace(&mut self.health, self.node.health());
         let has_returned = self.health.has_returned_since(before);
         self.knows_leader &= !has_returned;
-        self.must_reconcile |= self.node.take_reconcile_request()
-            || has_returned
-            || self.reconciled_at.elapsed() > RECONCILE_INTERVAL;
+        self.undecided.append(&mut self.node.take_reconcile_requests());
+        if self.unexamined.is_empty() {
+            self.unexamined.append(&mut self.undecided);
+        }
+        self.must_reconcile |= has_returned || self.reconciled_at.elapsed() > RECONCILE_INTERVAL;
     }
 
     fn report_spilling(&mut self) {
@@ -152,20 +162,27 @@ impl<'a> NodeMonitor<'a> {
     /// Reconciles the node's shards with the metadata if necessary: frees unreferenced shards and records
     /// missing ones.
     fn reconcile(&mut self, stop: &Stop) {
-        if !self.must_reconcile && self.undecided.is_empty() || !self.may_command() {
+        let began = Instant::now();
+        let is_cleanup_due = !self.unexamined.is_empty() && began >= self.cleanup_at;
+        if !(self.must_reconcile || is_cleanup_due) || !self.may_command() {
             return;
         }
         let (state, node) = (self.state, self.node);
         let should_continue = || !stop.is_set() && node.is_reachable();
+        let reconciliation = Reconciliation::new(&state.stripes, node, state);
         let outcome = if self.must_reconcile {
-            state.stripes.reconcile(node, state.ids.newest(), state, should_continue)
+            self.unexamined.clear();
+            reconciliation.compare_all(state.ids.newest(), should_continue)
         } else {
-            state.stripes.reconcile_undecided(node, &self.undecided, state)
+            reconciliation.clean_up_ranges(&mut self.unexamined)
         };
         match outcome {
-            Ok(outcome) => {
+            Ok(mut outcome) => {
                 if self.must_reconcile {
                     (self.must_reconcile, self.reconciled_at) = (!should_continue(), Instant::now());
+                } else if outcome.freed + outcome.adopted == 0 {
+                    self.cleanup_at =
+                        Instant::now() + (began.elapsed() * SEARCH_PAUSE_TIMES).min(CLEANUP_PAUSE_MAX);
                 }
                 if !self.must_reconcile {
                     node.mark_listed(self.health);
@@ -173,9 +190,13 @@ impl<'a> NodeMonitor<'a> {
                 if outcome.freed + outcome.missing > 0 {
                     self.log_event(&format!("freed {} shards and lacks {}", outcome.freed, outcome.missing));
                 }
-                self.undecided = outcome.undecided;
+                self.undecided.append(&mut outcome.undecided);
             }
-            Err(e) => kos_types::log!("fabricd: {}: cannot check its shards: {e}; retrying", self.node),
+            Err(e) => {
+                // The ranges that were examined before the error may not be settled.
+                self.must_reconcile = true;
+                kos_types::log!("fabricd: {}: cannot check its shards: {e}; retrying", self.node);
+            }
         }
     }
 
@@ -234,6 +255,7 @@ impl<'a> NodeMonitor<'a> {
         let (_, queued_repairs) = self.state.stripes.defects.backlog();
         queued_repairs == 0
             && !self.must_reconcile
+            && self.unexamined.is_empty()
             && self.undecided.is_empty()
             && self.reconciled_at.elapsed() >= DRAIN_RECONCILE_PAUSE
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use kos_types::{Result, lock};
 
-use super::pace::{Pace, Rates};
+use super::pace::Pace;
 use crate::committer::NodeState;
 use crate::storage::deleted_data;
 use crate::storage::redundancy::Redundancy;
@@ -19,8 +19,6 @@ const PERIOD: Duration = Duration::from_millis(500);
 const RETRY: Duration = Duration::from_secs(10);
 /// Maximum number of stripes that are repaired between two syncs, for each machine.
 const STRIPES_MAX: usize = 64;
-/// Limits on the shard bytes that are read and written per second.
-const RATES: Rates = Rates { idle: 512 << 20, busy: 32 << 20, total_min: 128 << 20 };
 
 pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
     Worker::start("rebuilder", move |stop| {
@@ -59,7 +57,7 @@ fn round(node: &NodeState, stop: &Stop, reported: &mut Redundancy) {
     let defects = &node.stripes.defects;
     let mut failure = None;
     let mut before = None;
-    let mut pace = Pace::new(RATES, node.stripes.foreground_activity());
+    let mut pace = Pace::new(&node.stripes, |settings| settings.rate_max);
     loop {
         // Do not repair while the metadata store rejects writes. The rebuilt shards could not be recorded, so
         // every attempt would leak them.
@@ -83,9 +81,8 @@ fn round(node: &NodeState, stop: &Stop, reported: &mut Redundancy) {
         node.counters.rebuild_bytes.fetch_add(healed.bytes, Ordering::Relaxed);
         node.counters.rebuilds_failed.fetch_add(healed.failed.len() as u64, Ordering::Relaxed);
         failure = failure.or_else(|| healed.failed.into_iter().next());
-        lock(&node.rebuilding).get_or_insert((start, 0)).1 += ids.len() as u64;
-        let wait = pace.time_for(healed.bytes, machines, node.stripes.foreground_activity(), Instant::now());
-        if !stop.sleep(wait.saturating_sub(start.elapsed())) {
+        lock(&node.rebuilding).get_or_insert((start, 0)).1 += healed.stripes;
+        if !pace.rest(&node.stripes, stop, start, healed.bytes) {
             return;
         }
     }

@@ -10,11 +10,13 @@ use kos_core::policy::DEPTH_MAX;
 use kos_core::promises::{Promises, StripedExtent, chosen_codes};
 use kos_core::record::Stripe;
 use kos_core::{keys, read};
-use kos_types::{Error, FileKind, Ino, Kind, Op, Origin, Pin, Policy, Recode, Result};
+use kos_types::{Error, FileKind, Ino, Kind, Op, Origin, Pin, Policy, Recode, Result, StripeId};
+use roaring::RoaringTreemap;
 
 use crate::committer::NodeState;
 use crate::metadata::changed_files::with_descendants;
 use crate::storage::protection::{FailureDomains, Shortfall};
+use crate::storage::range_summary::StripeKind;
 use crate::storage::recode_queue::RecodeScope;
 use crate::sync::thread::{Stop, Worker};
 
@@ -80,24 +82,41 @@ impl RecodePass<'_> {
         if !scope.all_policies && !scope.all_stripes {
             return Ok(());
         }
-        // Most filesystems have no stripe that falls short of any code in use. A sequential read of the
-        // stripe records shows that, and saves resolving the policy of every file.
+        // Most filesystems have no stripe that falls short of any code in use. The summaries of the
+        // stripes show that, which saves resolving the policy of every file.
         let (default, mut codes) = (Policy::default(), chosen_codes(db)?);
         codes.push(domains.default_code());
-        let is_candidate = |stripe: &Stripe| {
-            let class = if scope.all_policies { default.class } else { stripe.policy.class };
-            (scope.all_policies || stripe.policy.geometry.m() > 0)
+        let may_fall_short = |kind: StripeKind| {
+            let class = if scope.all_policies { default.class } else { kind.policy.class };
+            (scope.all_policies || kind.policy.geometry.m() > 0)
                 && codes.iter().any(|&geometry| {
-                    domains.shortfall(stripe, Policy { class, geometry, ..default }).is_some()
+                    domains
+                        .shortfall_of(kind.policy, Policy { class, geometry, ..default }, || {
+                            kind.may_be_exposed
+                        })
+                        .is_some()
                 })
         };
-        for record in read::records(db, keys::STRIPES) {
-            self.check_stop()?;
-            if is_candidate(&Stripe::decode(&record?.1)?) {
-                return self.scan([keys::EXTENTS.to_vec()], is_candidate);
-            }
+        let mut candidates = RoaringTreemap::new();
+        self.node.stripes.for_each_range_with(
+            may_fall_short,
+            || self.check_stop(),
+            |records| {
+                let found = records.iter().filter(|(_, stripe)| {
+                    may_fall_short(StripeKind {
+                        policy: stripe.policy,
+                        may_be_exposed: domains.depends_on_one_machine(stripe),
+                    })
+                });
+                candidates.extend(found.map(|(id, _)| id.0));
+                Ok(())
+            },
+        )?;
+        if candidates.is_empty() {
+            Ok(())
+        } else {
+            self.scan([keys::EXTENTS.to_vec()], |id| candidates.contains(id.0))
         }
-        Ok(())
     }
 
     fn check_stop(&self) -> Result<()> {
@@ -108,7 +127,7 @@ impl RecodePass<'_> {
     fn scan(
         &mut self,
         prefixes: impl IntoIterator<Item = Vec<u8>>,
-        is_candidate: impl Fn(&Stripe) -> bool,
+        is_candidate: impl Fn(StripeId) -> bool,
     ) -> Result<()> {
         let db = &*self.node.db;
         let mut promises = Promises::new(db, self.domains.default_code())?;
@@ -120,8 +139,12 @@ impl RecodePass<'_> {
             {
                 self.check_stop()?;
                 let (key, value) = record?;
-                let Some(extent) = StripedExtent::decode(&key, &value)? else { continue };
-                let Some(stripe) = read::stripe(db, extent.stripe)?.filter(&is_candidate) else { continue };
+                let Some(extent) =
+                    StripedExtent::decode(&key, &value)?.filter(|extent| is_candidate(extent.stripe))
+                else {
+                    continue;
+                };
+                let Some(stripe) = read::stripe(db, extent.stripe)? else { continue };
                 let policies = match promises.of(&extent) {
                     // A snapshot was deleted.
                     Err(e) if e.kind() == Kind::Stale => {
@@ -190,7 +213,11 @@ fn recode(
         node.stripes.recoding.note_recoded(stripe.len);
         Ok(())
     };
-    let earlier = node.stripes.replacements.get(old).filter(|&new| !node.stripes.defects.lacks_shards(new));
+    let earlier = node
+        .stripes
+        .replacements
+        .get(old)
+        .filter(|&new| node.stripes.has_all_shards(new).is_ok_and(|has_all| has_all));
     let record = earlier.map(|new| read::stripe(&*node.db, new)).transpose()?.flatten();
     let done = match earlier.zip(record).filter(|(_, record)| domains.shortfall(record, wanted).is_none()) {
         Some((new, record)) => replace((new, record.policy, record.len), false),

@@ -5,10 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use kos_core::record::Stripe;
-use kos_core::{MetadataRead as _, keys, read};
+use kos_core::read;
 use kos_rpc::TierMove;
-use kos_types::{Class, Pin, Result, Share, StripeId};
+use kos_types::{Class, Error, Kind, Pin, Policy, Result, Share, StripeId};
 
 use crate::committer::NodeState;
 use crate::local::memory_pressure::LOW_WATERMARK;
@@ -113,30 +112,33 @@ fn survey_all(node: &NodeState, stop: &Stop) -> Result<bool> {
     Ok(is_complete)
 }
 
-/// Scans all stripe records. For each page of them, `act` receives the pinned stripes, and the other stripes that
+/// Finds the stripes that may be in memory. For each page of them, `act` receives the pinned stripes, and the other stripes that
 /// count towards a share while they are in memory.
 fn scan_stripes(
     node: &NodeState,
     stop: &Stop,
     mut act: impl FnMut(&[StripeId], &[StripeId]) -> Result<()>,
 ) -> Result<()> {
-    let (mut from, end) = (keys::STRIPES.to_vec(), keys::prefix_end(keys::STRIPES));
-    while !stop.is_set() {
-        let page = node.db.scan(&from, &end, STRIPES_MAX)?;
-        let Some((last, _)) = page.last() else { break };
-        from = [last.as_slice(), &[0]].concat();
-        let (mut pinned, mut in_shares) = (Vec::new(), Vec::new());
-        for (key, value) in &page {
-            let (id, policy) = (StripeId(keys::field(key, 1)), Stripe::decode(value)?.policy);
-            match (policy.class, policy.pin) {
-                (Class::Disk, _) => {}
-                (_, Pin::Ram) => pinned.push(id),
-                _ => in_shares.extend((policy.share != Share::NONE).then_some(id)),
-            }
-        }
-        act(&pinned, &in_shares)?;
-    }
-    Ok(())
+    let is_pinned = |policy: Policy| policy.class != Class::Disk && policy.pin == Pin::Ram;
+    let is_in_share =
+        |policy: Policy| policy.class != Class::Disk && !is_pinned(policy) && policy.share != Share::NONE;
+    let check_stop =
+        || if stop.is_set() { Err(Error::new(Kind::Interrupted, "the server is stopping")) } else { Ok(()) };
+    let scanned = node.stripes.for_each_range_with(
+        |kind| is_pinned(kind.policy) || is_in_share(kind.policy),
+        check_stop,
+        |records| {
+            records.chunks(STRIPES_MAX).try_for_each(|page| {
+                let ids = |selects: &dyn Fn(Policy) -> bool| {
+                    Vec::from_iter(
+                        page.iter().filter(|(_, stripe)| selects(stripe.policy)).map(|(id, _)| *id),
+                    )
+                };
+                check_stop().and_then(|()| act(&ids(&is_pinned), &ids(&is_in_share)))
+            })
+        },
+    );
+    if stop.is_set() { Ok(()) } else { scanned }
 }
 
 /// Moves stripes into memory as far as there is room. Returns false if any of them stays on disk.
@@ -156,7 +158,7 @@ fn promote(node: &NodeState, ids: &[StripeId], pin: Pin, stop: &Stop) -> Result<
                 && (pin == Pin::Ram || fits(pool.shares.usage(stripe.policy.share)));
             // Leave a stripe on disk if it is missing shards. In memory, it could lose further shards when a
             // node reboots.
-            if bytes.disk == 0 || has_room && !stripes.defects.lacks_shards(id) {
+            if bytes.disk == 0 || has_room && stripes.has_all_shards(id)? {
                 moving.push(id);
                 planned += bytes.disk;
             } else {

@@ -9,7 +9,7 @@ use kos_core::{MetadataRead, keys, record};
 use kos_types::map_unordered;
 use kos_types::{Result, StripeId};
 
-use super::pace::{Pace, Rates};
+use super::pace::{Pace, RateLimit};
 use crate::committer::{NodeState, now};
 use crate::sync::thread::{Stop, Worker};
 
@@ -17,10 +17,6 @@ use crate::sync::thread::{Stop, Worker};
 const PERIOD: Duration = Duration::from_millis(500);
 /// Seconds from the start of one scheduled scrub pass to the start of the next.
 const PASS_SECS: u64 = 7 * 24 * 3600;
-/// The read rates of a scheduled pass. In a week, an idle machine reads 40 TB and a busy one 10 TB.
-const RATES: Rates = Rates { idle: 64 << 20, busy: 16 << 20, total_min: 32 << 20 };
-/// The read rates of a manually requested pass.
-const RATES_MANUAL: Rates = Rates { idle: 256 << 20, busy: 64 << 20, total_min: 256 << 20 };
 /// Number of stripes that are scrubbed between two checkpoints of the progress.
 const STRIPES_MAX: usize = 64;
 /// The metadata key of the scrub checkpoint. It cannot collide with the keys of `kos_core`, which start with
@@ -79,8 +75,9 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
 /// Continues a pass until it completes, the worker is stopped, or a new pass is requested.
 fn run(node: &NodeState, stop: &Stop, pass: &mut ScrubPass, is_manual: bool) -> Result<()> {
     let found = node.counters.scrub_bad.load(Ordering::Relaxed);
-    let mut pace =
-        Pace::new(if is_manual { RATES_MANUAL } else { RATES }, node.stripes.foreground_activity());
+    let limit: RateLimit =
+        if is_manual { |settings| settings.rate_max } else { |settings| settings.scrub_rate };
+    let mut pace = Pace::new(&node.stripes, limit);
     while let Some(next) = pass.next {
         let stripes = node.db.scan(&keys::stripe(next), &keys::prefix_end(keys::STRIPES), STRIPES_MAX)?;
         for group in stripes.chunks(node.stripes.repair_threads()) {
@@ -90,13 +87,7 @@ fn run(node: &NodeState, stop: &Stop, pass: &mut ScrubPass, is_manual: bool) -> 
                     .scrub(StripeId(keys::field(key, 1)), record::Stripe::decode(value)?.policy.geometry)
             });
             let bytes = scrubbed.into_iter().sum::<Result<u64>>()?;
-            let pause = pace.time_for(
-                bytes,
-                node.stripes.repair_machines(),
-                node.stripes.foreground_activity(),
-                Instant::now(),
-            );
-            if !stop.sleep(pause.saturating_sub(start.elapsed())) {
+            if !pace.rest(&node.stripes, stop, start, bytes) {
                 return Ok(());
             }
             pass.next = group.last().map(|(key, _)| StripeId(keys::field(key, 1) + 1));
@@ -106,6 +97,8 @@ fn run(node: &NodeState, stop: &Stop, pass: &mut ScrubPass, is_manual: bool) -> 
         }
         if stripes.is_empty() {
             pass.next = None;
+            // Once a week, the comparisons with the nodes start again from the records themselves.
+            node.stripes.ranges.invalidate_all();
             node.counters.scrub_passes.fetch_add(1, Ordering::Relaxed);
             let found = node.counters.scrub_bad.load(Ordering::Relaxed) - found;
             node.events.add("scrubbed", &format!("all shards were checked; {found} of them were damaged"));

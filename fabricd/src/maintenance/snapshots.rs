@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use kos_core::auto_snapshots::OldData;
 use kos_core::record::Stripe;
 use kos_core::{auto_snapshots, read};
 use kos_types::{Kind, Op, Pin, Reply, Result, StripeId, lock};
@@ -114,20 +115,24 @@ fn maintain_free_space(node: &NodeState) -> Result<()> {
 /// the result, key `n` maps to the bytes that the `n`th deletion frees. With `Pin::Ram`, only data that is
 /// pinned in memory counts.
 fn reclaimable_bytes(node: &NodeState, pin: Pin) -> Result<BTreeMap<usize, u64>> {
-    let held = auto_snapshots::reclaimable_space(&*node.db)?;
-    let inline = held.inline.into_iter().filter(|_| pin == Pin::None);
-    let mut freed: BTreeMap<usize, u64> = inline.collect();
-    for (after, id, stripe) in held.stripes {
-        if pin == Pin::None || stripe.policy.pin == pin {
-            *freed.entry(after).or_default() += stored_bytes(node, id, &stripe)?;
-        }
-    }
+    let mut freed = BTreeMap::new();
+    auto_snapshots::for_each_reclaimable(&*node.db, |after, data| {
+        let bytes = match data {
+            OldData::Inline(bytes) if pin == Pin::None => bytes,
+            OldData::Stripe(id, stripe) if [Pin::None, stripe.policy.pin].contains(&pin) => {
+                stored_bytes(node, id, &stripe)?
+            }
+            _ => return Ok(()),
+        };
+        *freed.entry(after).or_default() += bytes;
+        Ok(())
+    })?;
     Ok(freed)
 }
 
-/// Estimates the total size of a stripe's shards, assuming that remote shards are as large as the local ones.
+/// Returns the total size of a stripe's shards. In a cluster, this is an estimate that ignores compression.
 fn stored_bytes(node: &NodeState, id: StripeId, stripe: &Stripe) -> Result<u64> {
-    let local = shards::of_stripe(&node.db, id)?;
+    let local = if node.stripes.pool.is_local() { shards::of_stripe(&node.db, id)? } else { Vec::new() };
     let bytes: u64 = local.iter().map(|(.., location)| location.location.len).sum();
     let each = bytes.checked_div(local.len() as u64);
     Ok(each.map_or_else(|| coded(stripe.policy, stripe.len), |each| each * stripe.policy.geometry.n() as u64))
@@ -142,6 +147,12 @@ pub(crate) fn reclaim_space(node: &NodeState, pin: Pin, bytes: u64) -> Result<bo
     if *nothing_at == Some(seq) {
         return Ok(false);
     }
+    // Free the data that is already deleted before giving up a snapshot. That may be enough for the write.
+    let freed = || node.counters.stripes_freed.load(Ordering::Relaxed);
+    let before = freed();
+    if garbage::free_for_write(node)? && pin == Pin::None {
+        return Ok(true);
+    }
     let (mut sum, mut count) = (0, 0);
     for (after, held) in reclaimable_bytes(node, pin)? {
         if sum >= bytes {
@@ -153,7 +164,7 @@ pub(crate) fn reclaim_space(node: &NodeState, pin: Pin, bytes: u64) -> Result<bo
         // Remember that nothing can be freed at this commit, so that later calls return early. Do not do so
         // if only pinned data was counted, because the snapshots may still hold disk space.
         *nothing_at = (pin == Pin::None).then_some(seq);
-        return Ok(false);
+        return Ok(freed() > before);
     }
     for name in auto_snapshots::names(&*node.db)?.into_iter().take(count) {
         let message = format!("{} was deleted to free space", String::from_utf8_lossy(&name));
@@ -163,9 +174,9 @@ pub(crate) fn reclaim_space(node: &NodeState, pin: Pin, bytes: u64) -> Result<bo
             dropped => dropped.map(|_| node.events.add("snapshot", &message))?,
         }
     }
-    garbage::prune(node)?;
-    garbage::collect(node, (0, u64::MAX))?;
-    let left = reclaimable_bytes(node, Pin::None)?.values().sum();
-    node.snapshots.reclaimable_bytes.store(left, Ordering::Relaxed);
+    if !garbage::free_for_write(node)? {
+        let left = reclaimable_bytes(node, Pin::None)?.values().sum();
+        node.snapshots.reclaimable_bytes.store(left, Ordering::Relaxed);
+    }
     Ok(true)
 }

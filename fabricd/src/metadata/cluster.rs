@@ -24,7 +24,7 @@ use kos_rpc::{
     local_hostname, local_nodes, saved_leader_addr,
 };
 use kos_types::state_files::NEW_CLUSTER;
-use kos_types::{Error, Kind, NodeId, Result, lock};
+use kos_types::{Error, Kind, NodeId, Result, lock, map_unordered};
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use super::addresses::PeerAddresses;
@@ -36,6 +36,8 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timeout for exchanging addresses with one peer.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a stopping node waits for a peer to take note of that.
+const ANNOUNCE_STOP_TIMEOUT: Duration = Duration::from_millis(500);
 /// The intervals between attempts to contact peers that have not responded yet. The fast interval applies for
 /// `STARTUP_PERIOD` after startup, and the slow one afterwards. Speed matters at first, because after a full
 /// restart the cluster cannot work until its machines have found each other.
@@ -118,6 +120,20 @@ impl PeerConnections {
     /// machine must then join the cluster again.
     pub(crate) fn is_excluded(&self) -> bool {
         self.is_excluded.load(Ordering::SeqCst)
+    }
+
+    /// Tells all other machines that this node is stopping. One that misses this takes the stop for a crash, which only
+    /// makes a rebuild start sooner.
+    pub(crate) fn announce_stop(&self) {
+        let Some(cluster_state) = self.cluster_state() else { return };
+        let others: Vec<_> = cluster_state
+            .current_machines()
+            .map(|(node, _)| node)
+            .filter(|node| *node != self.own.0)
+            .collect();
+        map_unordered(&others, others.len(), |&node| {
+            _ = self.client(node).and_then(|peer| peer.announce_stop(self.own.0, ANNOUNCE_STOP_TIMEOUT));
+        });
     }
 
     /// Exchanges announcements with the machines at `addresses` in parallel. Returns the addresses that
@@ -303,7 +319,7 @@ pub(crate) fn start(
         Replica::start(ReplicaConfig {
             node_id: own,
             dir: dir.clone(),
-            options: replica_options(),
+            options: replica_options(state),
             network,
             bootstraps: begins,
             shards_only: local_nodes::on_shared_devices(state)

@@ -1,5 +1,8 @@
 //! The RocksDB options for the metadata store, its mirrors and its replicas.
 
+use std::path::Path;
+
+use kos_types::sizing::Sizing;
 use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, Options};
 use rustix::process::{Resource, getrlimit};
 
@@ -23,7 +26,11 @@ const MIRROR_LOG_SECONDS: u64 = 60;
 /// The age and size limits for the old write-ahead logs that a replica keeps. A lagging follower catches up
 /// from these logs. If they do not reach back far enough, the follower needs a full resync.
 const REPLICA_LOG_SECONDS: u64 = 2 * 3600;
-const REPLICA_LOG_MIB: u64 = 512;
+const REPLICA_LOG_MIB_MIN: u64 = 512;
+const REPLICA_LOG_MIB_MAX: u64 = 32 << 10;
+/// Within those bounds, the logs may take the size of their disk divided by this number. A larger filesystem takes
+/// longer to resync, and the logs must cover that time.
+const REPLICA_LOG_DIVISOR: u64 = 1000;
 /// A database may keep the process's limit of open files, divided by this number, open as SST files, within
 /// the bounds below. The upper bound is enough for 1 TiB of metadata.
 const FILES_DIVISOR: u64 = 32;
@@ -53,12 +60,19 @@ pub(super) fn mirror_options() -> Options {
 }
 
 /// Returns the options for a cluster replica, which retains logs so that a follower can catch up after an
-/// outage.
-pub(super) fn replica_options() -> Options {
+/// outage. `data_dir` is on the replica's disk.
+pub(super) fn replica_options(data_dir: &Path) -> Options {
+    // If the disk cannot be measured, opening the replica reports why.
+    let disk_bytes =
+        rustix::fs::statvfs(data_dir).map_or(0, |disk| disk.f_blocks.saturating_mul(disk.f_frsize));
     let mut options = options();
     options.set_wal_ttl_seconds(REPLICA_LOG_SECONDS);
-    options.set_wal_size_limit_mb(REPLICA_LOG_MIB);
+    options.set_wal_size_limit_mb(replica_log_mib(disk_bytes));
     options
+}
+
+fn replica_log_mib(disk_bytes: u64) -> u64 {
+    ((disk_bytes / REPLICA_LOG_DIVISOR) >> 20).clamp(REPLICA_LOG_MIB_MIN, REPLICA_LOG_MIB_MAX)
 }
 
 fn options_with(cache_bytes: usize) -> Options {
@@ -76,7 +90,7 @@ fn options_with(cache_bytes: usize) -> Options {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / FILES_DIVISOR;
     options.set_max_open_files(files.clamp(FILES_MIN, FILES_MAX) as i32);
     options.set_keep_log_file_num(4);
-    options.set_max_background_jobs(2);
+    options.set_max_background_jobs(Sizing::local().database_jobs as i32);
     options.add_compact_on_deletion_collector_factory(DELETIONS_WINDOW, DELETIONS_WINDOW / 2, 0.5);
     let mut blocks = BlockBasedOptions::default();
     blocks.set_block_cache(&Cache::new_lru_cache(cache_bytes));
@@ -100,7 +114,7 @@ mod tests {
     #[test]
     fn table_files_are_not_compressed() {
         let value = [b'x'; 2000];
-        for options in [options(), mirror_options(), replica_options()] {
+        for options in [options(), mirror_options(), replica_options(Path::new("/"))] {
             let dir = tempfile::tempdir().expect("a directory");
             let db = rocksdb::DB::open(&options, dir.path()).expect("opens");
             let assert_plain = || {
@@ -123,6 +137,11 @@ mod tests {
             db.compact_range::<&[u8], &[u8]>(None, None);
             assert_plain();
         }
+    }
+
+    #[test]
+    fn retained_logs_follow_the_size_of_the_disk() {
+        assert_eq!([1, 8000, 1 << 20].map(|gib| replica_log_mib(gib << 30)), [512, 8192, 32 << 10]);
     }
 
     #[test]

@@ -66,7 +66,7 @@ fn with_replica<T>(
     let Some(cluster_state) = read_cluster_state(&dir)? else { return Ok(None) };
     let network = StoredPeers { cluster_state: cluster_state.clone(), identity: Identity::load(state)? };
     act(
-        &OfflineReplica { node_id: own, dir: &dir, options: &replica_options(), network: &network },
+        &OfflineReplica { node_id: own, dir: &dir, options: &replica_options(state), network: &network },
         &cluster_state,
     )
     .map(Some)

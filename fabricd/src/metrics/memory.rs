@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use kos_core::keys;
 use kos_core::record::Stripe;
 use kos_types::{Class, Kind, Pin, Result, Share, StripeId};
 
@@ -31,18 +30,17 @@ pub(super) struct ShareBytes {
 
 pub(super) type BytesByShare = BTreeMap<Share, ShareBytes>;
 
-/// Sums the bytes of each share (a named part of the memory tier) by scanning all stripes and all cached
-/// sealed files.
+/// Sums the bytes of each share (a named part of the memory tier) from the stripes that may be in memory
+/// and all cached sealed files.
 pub(super) fn stored(node: &NodeState) -> Result<BytesByShare> {
     let (mut all, is_standalone) = (BytesByShare::new(), node.stripes.pool.is_local());
-    node.db.each(keys::STRIPES, |key, value| {
-        let Stripe { policy, len, .. } = Stripe::decode(value)?;
+    let mut add = |&(id, Stripe { policy, len, .. }): &(StripeId, Stripe)| {
         if policy.class == Class::Disk {
             return Ok(());
         }
         let (sums, mut bytes) = (all.entry(policy.share).or_default(), 0);
         if is_standalone {
-            for (.., shard) in shards::of_stripe(&node.db, StripeId(keys::field(key, 1)))? {
+            for (.., shard) in shards::of_stripe(&node.db, id)? {
                 *(if shard.tier == TierId::Memory { &mut sums.used } else { &mut sums.spilled }) +=
                     shard.location.len;
                 bytes += shard.location.len;
@@ -53,7 +51,12 @@ pub(super) fn stored(node: &NodeState) -> Result<BytesByShare> {
         sums.stored += bytes;
         sums.pinned += if policy.pin == Pin::Ram { bytes } else { 0 };
         Ok(())
-    })?;
+    };
+    node.stripes.for_each_range_with(
+        |kind| kind.policy.class != Class::Disk,
+        || Ok(()),
+        |records| records.iter().try_for_each(&mut add),
+    )?;
     for (attr, _, bytes) in sealed_cache::cache_entries(node)? {
         match node.policies.of(&*node.db, attr.ino) {
             Err(e) if e.kind() == Kind::Stale => {}

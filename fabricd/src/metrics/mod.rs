@@ -35,6 +35,7 @@ use self::table::{TextCell, TsvTable};
 use crate::committer::{NodeState, now};
 use crate::jobs::schedule::RunningTasks;
 use crate::jobs::workers::Workers;
+use crate::storage::rebuild_progress::RebuildProgress;
 use crate::sync::thread::{Stop, Worker};
 
 pub use self::help::metric_header;
@@ -127,13 +128,13 @@ impl ServerMetrics {
         for (spare, count) in by_spare.iter().enumerate().filter(|&(spare, &count)| spare < 2 || count > 0) {
             let _ = writeln!(text, "kos_stripes_by_spare{{shards=\"{spare}\"}} {count}");
         }
-        let rebuilding = *lock(&node.rebuilding);
+        let progress = node.rebuild_progress();
         for (name, value) in [
             ("kos_rebuild_stripes_left", Some(left)),
-            ("kos_rebuild_stripes_done", rebuilding.map(|(_, done)| done)),
+            ("kos_rebuild_stripes_done", progress.map(|progress| progress.done)),
             (
                 "kos_rebuild_seconds_left",
-                rebuilding.and_then(|(began, done)| seconds_left(began.elapsed(), done, left)),
+                progress.and_then(RebuildProgress::time_left).map(|time| time.as_secs()),
             ),
         ] {
             text.extend(value.map(|value| format!("{}{name} {value}\n", metric_header(name, "gauge"))));
@@ -177,22 +178,5 @@ impl ServerMetrics {
         let mut index = lock(&self.index);
         index.catch_up(&*node.db, &node.changed_jobs_for_index, || true)?;
         index.find(&*node.db, filter, &reasons)
-    }
-}
-
-/// Estimates the remaining time of a rebuild from its rate so far. Returns `None` until some work is done.
-fn seconds_left(took: Duration, done: u64, left: u64) -> Option<u64> {
-    (took.as_millis() as u64).saturating_mul(left).checked_div(done).map(|ms| ms.div_ceil(1000))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rebuild_estimate_extrapolates_current_rate() {
-        let left = [(0, 900), (300, 900), (1000, 1), (300, 0)];
-        let left = left.map(|(done, left)| seconds_left(Duration::from_secs(20), done, left));
-        assert_eq!(left, [None, Some(60), Some(1), Some(0)]);
     }
 }

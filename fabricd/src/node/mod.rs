@@ -24,6 +24,7 @@ mod fabric;
 mod jobs;
 mod metrics;
 mod open;
+mod repair;
 mod sealed_cache;
 mod shard_io;
 mod snapshots;

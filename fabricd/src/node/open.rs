@@ -36,11 +36,11 @@ use crate::metadata::staged::StagedBytes;
 use crate::metadata::{self, MetadataMonitor};
 use crate::metrics::ServerMetrics;
 use crate::options::NodeOptions;
+use crate::storage::assessment;
 use crate::storage::cache_coordinator::CacheCoordinator;
 use crate::storage::cache_dirs::CacheDirState;
 use crate::storage::nodes::RemoteNodes;
 use crate::storage::pool::{Backend, Pool};
-use crate::storage::reconcile;
 use crate::storage::remote_shards::RemoteShards;
 use crate::storage::reservations::Reservations;
 use crate::storage::snapshots::AutoSnapshotState;
@@ -148,7 +148,7 @@ impl MetadataServer {
                 shards::delete_entries(&db, &index)?;
             }
             let nodes = Self::connect_nodes(options, data_dir, &db, elected)?;
-            let unassessed = (!reconcile::begin_startup_check(&db, &nodes)?).then(Vec::new);
+            let unassessed = (!assessment::begin_startup_check(&db, &nodes)?).then(Vec::new);
             (Backend::Remote(Box::new(RemoteShards::new(nodes, Arc::clone(&db), data_dir)?)), unassessed)
         } else {
             let (local, mut index) = Shards::open(&db, index, &disks, (data_dir, options.ram_bytes), events)?;
@@ -164,7 +164,7 @@ impl MetadataServer {
         let geometry = pool.geometry();
         let state = NodeState {
             sealed_caches: CacheCoordinator::new(cache.transpose()?, options.cluster.listen.is_some()),
-            stripes: Stripes::new(pool, Arc::clone(&db), Arc::clone(&counters), Arc::clone(events)),
+            stripes: Stripes::new(pool, Arc::clone(&db), Arc::clone(&counters), Arc::clone(events))?,
             has_had_space: crate::local::reserve::check_growth(&db.dir()).is_ok().into(),
             db,
             counters,
@@ -188,6 +188,7 @@ impl MetadataServer {
             // Request a cleanup of the old metadata versions that no snapshot needs any more. The last
             // shutdown may have interrupted such a cleanup.
             prune: AtomicBool::new(true),
+            prune_cursor: Mutex::default(),
             partly_deleted: Mutex::default(),
             rebuilding: Mutex::default(),
             compact: AtomicBool::new(false),

@@ -23,7 +23,7 @@ use crate::local::shards::{self, ShardIndexEntry, Shards, Stray};
 use crate::sync::thread::Stop;
 
 /// Shards are moved between disks in batches. These constants limit how many index entries a batch scans and
-/// how many bytes it moves. Requests to write or free shards must wait while a batch runs.
+/// how many bytes it moves.
 const SHARDS_MAX: usize = 1024;
 const BYTES_MAX: u64 = 16 << 20;
 /// The worker moves shards for this long at a time. It then checks whether the list of disks has changed.
@@ -137,7 +137,6 @@ impl ShardNodeState {
     ) -> Result<RebalanceProgress> {
         let is_moved =
             |location: &ShardLocation| location.tier == TierId::Disk && from.contains(&location.shard_dir);
-        let exclusive = self.move_lock.write().unwrap_or_else(PoisonError::into_inner);
         let (mut batch, mut bytes, mut last) = (Vec::new(), 0, None);
         let is_list_changed = Cell::new(false);
         let list_unreadable = |(id, index, location): ShardIndexEntry| {
@@ -169,7 +168,9 @@ impl ShardNodeState {
             },
         };
         let mut replaced = Vec::new();
-        let moved = self.shards.move_local(&batch, &plan, || (), &mut replaced);
+        // Requests to write or free shards wait only while the index is updated.
+        let exclude = || self.move_lock.write().unwrap_or_else(PoisonError::into_inner);
+        let moved = self.shards.move_local(&batch, &plan, exclude, &mut replaced);
         let left: HashSet<_> = replaced.iter().collect();
         for &(id, index, _) in batch.iter().filter(|shard| left.contains(&shard.2)) {
             is_list_changed.set(self.unreadable.remove((id, index)) | is_list_changed.get());
@@ -180,7 +181,6 @@ impl ShardNodeState {
             // shards, so the leader rebuilds them.
             self.generation.fetch_add(1, Ordering::Relaxed);
         }
-        drop(exclusive);
         let bytes = replaced.iter().map(|old| 2 * old.location.len).sum();
         self.free_replaced(replaced).and(moved).map(|()| RebalanceProgress { bytes, last })
     }

@@ -10,17 +10,16 @@ use kos_rpc::TierTraffic;
 use kos_rpc::backups::{self, BackupChunk};
 use kos_rpc::{
     LegacyReplicaState, MachinePart, PeerAnnouncement, RemovalEpoch, RepairReport, RepairTask,
-    SealedCacheAssignment, SealedCacheStatus, ShardIo, ShardName, ShardStatus, ShardStore, TierBytes,
-    TierMove, rack, save_leader_addr, saved_leader_addr,
+    SealedCacheAssignment, SealedCacheStatus, ShardDigest, ShardIo, ShardName, ShardStatus, ShardStore,
+    StripeRange, TierBytes, TierMove, rack, save_leader_addr, saved_leader_addr,
 };
 use kos_store::fault;
-use kos_types::{Class, Error, Kind, Pin, Result, Seal, StripeId, lock};
+use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal, StripeId, lock};
 
 use super::state::ShardNodeState;
 use super::{leader_check, spill};
 use crate::gpus;
-use crate::local::location::placement_rotation;
-use crate::local::location::{ShardLocation, TargetTier, TierId};
+use crate::local::location::{ShardLocation, TargetTier, TierId, coalesce, placement_rotation};
 use crate::local::memory_pressure;
 use crate::local::reader::ShardReader as _;
 use crate::local::shards::{self, ShardIndexEntry};
@@ -64,6 +63,14 @@ impl ShardNodeState {
         }
         let siblings: Vec<ShardLocation> = self.siblings(name)?.into_iter().map(|shard| shard.2).collect();
         tiers.append(target, rotation, &siblings, &[bytes])
+    }
+
+    /// Leaves out the shards that are missing, unreadable or on a stalled disk, so that the leader rebuilds them.
+    fn usable<'a>(&'a self, entries: &'a [ShardIndexEntry]) -> impl Iterator<Item = ShardName> + 'a {
+        let is_usable = |shard: &&ShardIndexEntry| {
+            self.shards.tiers.holds(&shard.2) && !self.unreadable.contains((shard.0, shard.1))
+        };
+        entries.iter().filter(is_usable).map(|shard| (shard.0, shard.1))
     }
 
     /// Returns the other shards of the same stripe that this node stores.
@@ -188,7 +195,7 @@ impl ShardStore for ShardNodeState {
                 self.lru.remove(name.0);
             }
         }
-        locations.iter().try_for_each(|location| self.free_deleted(location))
+        coalesce(locations).iter().try_for_each(|location| self.free_deleted(location))
     }
 
     fn set_aside(&self, shards: &[ShardName]) -> Result<()> {
@@ -211,14 +218,23 @@ impl ShardStore for ShardNodeState {
             let page = shards::after(&self.db, last.or(after), max - found.len())?;
             let Some(&(id, index, _)) = page.last() else { break };
             last = Some((id, index));
-            // Leave out shards that are missing, unreadable or on a stalled disk, so that the leader rebuilds
-            // them.
-            let is_there = |shard: &&ShardIndexEntry| {
-                self.shards.tiers.holds(&shard.2) && !self.unreadable.contains((shard.0, shard.1))
-            };
-            found.extend(page.iter().filter(is_there).map(|shard| (shard.0, shard.1)));
+            found.extend(self.usable(&page));
         }
         Ok(found)
+    }
+
+    fn digest(&self, from: StripeRange) -> Result<Option<(StripeRange, ShardDigest)>> {
+        let Some((id, ..)) = shards::after(&self.db, from.listing_start(), 1)?.pop() else { return Ok(None) };
+        let range = StripeRange::of(id);
+        Ok(Some((range, self.usable(&shards::in_range(&self.db, range)?).collect())))
+    }
+
+    fn note_stop(&self, node: NodeId) {
+        self.stopped_peers.note_stop(node);
+    }
+
+    fn has_stopped(&self, node: NodeId) -> bool {
+        self.stopped_peers.contains(node)
     }
 
     fn repair(&self, task: RepairTask) -> Result<RepairReport> {
@@ -298,6 +314,9 @@ impl ShardStore for ShardNodeState {
     }
 
     fn exchange_peers(&self, peer: &PeerAnnouncement) -> Result<PeerAnnouncement> {
+        if let Some(&(sender, _)) = peer.machines.first() {
+            self.stopped_peers.note_start(sender);
+        }
         self.replica_and_peers().map(|(_, peers)| peers.exchange_announcement(peer)).inspect_err(|_| {
             // This machine has no Raft replica yet, so it could not answer the peer's announcement. Still,
             // record whether the announcement contains a cluster ID. An ID means that the cluster has

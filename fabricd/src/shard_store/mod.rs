@@ -31,6 +31,7 @@ mod spare_memory;
 mod spill;
 mod split;
 mod state;
+mod stopped_peers;
 mod strays;
 mod unreadable;
 
@@ -127,6 +128,7 @@ impl ShardNode {
             generation: AtomicU64::new(generation),
             dir_conditions: Mutex::new(conditions),
             member: RwLock::default(),
+            stopped_peers: stopped_peers::StoppedPeers::default(),
             is_met: AtomicBool::new(false),
             has_moved: AtomicBool::new(false),
             state: first.clone(),
@@ -258,6 +260,12 @@ impl ShardNode {
     #[must_use]
     pub fn address(&self, node: NodeId) -> Option<SocketAddr> {
         self.inner.peer_connections()?.address(node)
+    }
+
+    /// Tells the other machines that this node is stopping cleanly, so that they wait longer before they rebuild its
+    /// shards.
+    pub fn announce_stop(&self) {
+        self.inner.peer_connections().inspect(|peers| peers.announce_stop());
     }
 
     /// Stops serving requests and releases the metadata replica, so that the replica can shut down.

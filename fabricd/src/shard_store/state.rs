@@ -11,6 +11,7 @@ use kos_types::{Error, Kind, Result, lock};
 use super::disks;
 use super::in_flight::InFlightWrites;
 use super::repair::NodeRepairs;
+use super::stopped_peers::StoppedPeers;
 use super::unreadable::UnreadableShards;
 use crate::events::EventLog;
 use crate::local::hung_disks::DirCondition;
@@ -58,6 +59,7 @@ pub(super) struct ShardNodeState {
     pub(super) dir_conditions: Mutex<Vec<DirCondition>>,
     /// This machine's metadata replica and its peer connections, once replication has started.
     pub(super) member: RwLock<Option<(Arc<Replica>, Arc<PeerConnections>)>>,
+    pub(super) stopped_peers: StoppedPeers,
     /// True if this machine has learned from a peer that the cluster has switched to Raft. It is set only
     /// while this machine has no Raft replica of its own.
     pub(super) is_met: AtomicBool,

@@ -233,7 +233,7 @@ impl Stripes {
             let what = format!("{name} cannot set some shards aside, so they stay in place: {e}");
             self.events.add("set-aside", &what);
         }
-        outcome.undecided.extend(doubtful);
+        outcome.postpone(&doubtful);
         Ok(())
     }
 }

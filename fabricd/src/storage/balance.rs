@@ -7,7 +7,6 @@ use kos_types::Result;
 
 use super::StorageLog;
 use super::redundancy::can_place;
-use super::repair::REPAIR_BATCH_BYTES;
 use super::stripes::Stripes;
 use crate::local::location::TierId;
 use crate::local::mover::ShardMove;
@@ -34,7 +33,7 @@ impl Stripes {
             (Vec::new(), Vec::new(), RebalanceProgress { bytes: 0, last: None });
         let live = &self.pool.placement_view();
         for (id, index, location) in shards::after(&self.db, after, SHARDS_MAX)? {
-            if progress.bytes >= REPAIR_BATCH_BYTES {
+            if progress.bytes >= self.repair_batch_bytes() {
                 break;
             }
             progress.last = Some((id, index));

@@ -8,7 +8,6 @@ use kos_types::{Class, Geometry, NodeId, Result, StripeId, map_unordered};
 
 use super::StorageLog;
 use super::redundancy::can_place;
-use super::repair::REPAIR_BATCH_BYTES;
 use super::stripes::Stripes;
 use crate::local::mover::ShardMove;
 
@@ -58,12 +57,12 @@ impl Stripes {
     /// Returns the shards to move with their destinations, and the stripe with which to continue.
     fn plan_balance(&self, first: StripeId) -> Result<(Vec<PlannedMove>, Option<StripeId>)> {
         let (nodes, machines) = (self.pool.nodes(), self.repair_machines());
-        let domains = nodes.domains();
+        let (domains, bytes_max) = (nodes.domains(), self.repair_batch_bytes());
         let (mut pool, mut planned, mut bytes, mut next) = (nodes.disk_pool(&domains), Vec::new(), 0, None);
         for (key, value) in
             self.db.scan(&keys::stripe(first), &keys::prefix_end(keys::STRIPES), SCANNED_MAX)?
         {
-            if planned.len() >= MOVED_MAX * machines || bytes >= REPAIR_BATCH_BYTES * machines as u64 {
+            if planned.len() >= MOVED_MAX * machines || bytes >= bytes_max {
                 break;
             }
             let (id, record) = (StripeId(keys::field(&key, 1)), record::Stripe::decode(&value)?);

@@ -14,7 +14,9 @@
 //! - Reading and freeing: `stripes` and `decoding`.
 //! - Placement: `pool` holds the backend, which is either `local` or `remote_shards` with `nodes`.
 //! - Even fullness: `balance` for the disks of a standalone node, and `machine_balance` for a cluster.
-//! - Redundancy: `topology`, `redundancy` and `safety` decide; `repair`, `moves`, `reconcile`, `surplus` and `strays` act.
+//! - Redundancy: `topology`, `redundancy`, `safety` and `rebuild_delay` decide; `assessment` fills the table in
+//!   `defects`; `repair`, `moves`, `reconcile`, `surplus` and `strays` act.
+//! - Summaries that save reading all stripe records: `range_summary` and `ranges`.
 //! - Policies: `protection` compares a stripe with a policy; `policy_changes` and `recode_queue` apply that.
 //! - Memory: `memory_shares`, `eviction` and `remote_memory`.
 //! - Caching of sealed files: `cache_coordinator` decides, and `local::sealed_cache` holds the copies.
@@ -24,12 +26,14 @@ use kos_types::{NodeId, Result, StripeId};
 pub(crate) use crate::local::shards::IndexChanges;
 
 pub(crate) mod abandoned;
+pub(crate) mod assessment;
 pub(crate) mod assigned;
 pub(crate) mod availability;
 pub(crate) mod balance;
 pub(crate) mod cache_coordinator;
 pub(crate) mod cache_dirs;
 pub(crate) mod decoding;
+mod defects;
 mod degraded;
 pub(crate) mod deleted_data;
 pub(crate) mod eviction;
@@ -43,7 +47,10 @@ pub(crate) mod placement_view;
 pub(crate) mod policy_changes;
 pub(crate) mod pool;
 pub(crate) mod protection;
-mod rebuild_delay;
+pub(crate) mod range_summary;
+pub(crate) mod ranges;
+pub(crate) mod rebuild_delay;
+pub(crate) mod rebuild_progress;
 pub(crate) mod recode_queue;
 pub(crate) mod reconcile;
 pub(crate) mod redundancy;

@@ -91,7 +91,7 @@ impl Stripes {
     fn free_later(&self, one: &ShardMove, took_effect: bool) {
         let Some(unused) = (if took_effect { one.old } else { Some(one.new) }) else { return };
         match unused.as_remote() {
-            Some((node, _)) => self.pool.nodes().request_reconcile(node),
+            Some((node, _)) => self.pool.nodes().request_reconcile(node, one.id),
             None => self
                 .pool
                 .local()

@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
-use kos_core::placement::Pool;
+use kos_core::placement::{Pool, tolerated_losses};
+use kos_store::Usage;
 use kos_types::{Geometry, NodeId};
 
 use super::machines::Machines;
 use super::nodes::Domains;
+use super::rebuild_delay::RebuildHold;
 use crate::local::layout::DiskTopology;
 use crate::local::location::{Destination, ShardLocation, TierId};
 
@@ -28,6 +30,8 @@ pub(crate) struct PlacementView {
     pub(crate) drained: Vec<NodeId>,
     /// The nodes that are currently unreachable.
     pub(crate) unreachable: Vec<NodeId>,
+    /// The unreachable nodes whose shards count as missing, and which of those shards wait for them.
+    pub(crate) out: Vec<(NodeId, RebuildHold)>,
     /// The number of nodes that are meant to hold shards, whether they are reachable or not.
     pub(crate) members: usize,
     /// The number of racks of those nodes. A machine without a rack counts as one.
@@ -46,6 +50,29 @@ impl PlacementView {
     /// Whether a shard is on an unreachable node.
     pub(crate) fn is_unreachable(&self, shard: &ShardLocation) -> bool {
         shard.as_remote().is_some_and(|(node, _)| self.unreachable.contains(&node))
+    }
+
+    pub(crate) fn is_out(&self, node: NodeId) -> bool {
+        self.out.iter().any(|(other, _)| *other == node)
+    }
+
+    /// Returns the machine or disk whose failure destroys a shard. A standalone node's memory and its only disk do not
+    /// count, because no placement could spare them.
+    pub(crate) fn failure_domain(&self, shard: &ShardLocation) -> Option<usize> {
+        match shard.tier {
+            TierId::Disk => self.has_multiple_disks.then(|| self.layout.failure_domain(shard.shard_dir)),
+            TierId::Memory => None,
+            TierId::Nodes => Some(self.machines.of(NodeId(shard.shard_dir as u16)).0.into()),
+        }
+    }
+
+    /// Returns how many machines or disks can fail before a stripe with these shards is lost, or `None` if it is lost.
+    pub(crate) fn tolerated_losses<'a>(
+        &self,
+        geometry: Geometry,
+        shards: impl Iterator<Item = &'a ShardLocation>,
+    ) -> Option<u8> {
+        tolerated_losses(geometry.k(), shards.map(|shard| self.failure_domain(shard)))
     }
 
     /// Whether all shards must leave this disk or node.
@@ -99,12 +126,19 @@ impl PlacementView {
     }
 }
 
+/// Returns the space that stripes with the `codes` can use safely, in bytes of shards with the erasure code `unit`.
+pub(super) fn safe_usage(pool: &Pool, unit: Geometry, codes: &[Geometry]) -> Usage {
+    let coded = |pool: &Pool| (pool.room(codes) / unit.k() as u64).saturating_mul(unit.n() as u64);
+    Usage { bytes_total: coded(&pool.emptied()), bytes_free: coded(pool) }
+}
+
 #[cfg(test)]
 impl PlacementView {
-    /// Returns the view of a cluster in which `working` equal machines accept shards.
+    /// Returns the view of a cluster of eight equal machines, of which the first `working` accept shards.
     pub(crate) fn of_machines(working: usize) -> Self {
         use kos_core::placement::Machine;
         let machine = |node| Machine { domain: Domains::default().of(NodeId(node)), free: 1, total: 1 };
-        Self { pool: (1..).take(working).map(machine).collect(), ..Self::default() }
+        let domains = (1..=8).map(|node| (NodeId(node), machine(node).domain)).collect();
+        Self { pool: (1..).take(working).map(machine).collect(), domains, ..Self::default() }
     }
 }

@@ -13,7 +13,7 @@ use kos_types::{Error, Geometry, Kind, Policy, Result, Share, StripeId};
 use super::memory_shares::MemoryShares;
 use super::nodes::{RemoteNode, RemoteNodes};
 use super::pinned_memory::PinnedMemory;
-use super::placement_view::PlacementView;
+use super::placement_view::{PlacementView, safe_usage};
 use super::remote_shards::{RemoteShards, placed};
 use crate::local::location::{Destination, ShardLocation, TargetTier, TierId, placement_rotation};
 use crate::local::reader::{HeaderCache, ShardReader};
@@ -183,6 +183,7 @@ impl Pool {
                     domains,
                     drained: nodes.drained(),
                     unreachable: nodes.unreachable().into_iter().collect(),
+                    out: nodes.out(),
                     members: nodes.members(),
                     machines: nodes.machines(),
                     ..PlacementView::default()
@@ -214,11 +215,14 @@ impl Pool {
         }
     }
 
-    /// Returns the disk space that shards can use. It excludes the reserve for metadata, and in a cluster the space that
+    /// Returns the disk space that shards can use. It excludes the reserve for metadata, and the space that
     /// only unsafe stripes could use.
     pub(crate) fn usage(&self) -> Result<Usage> {
         match &self.backend {
-            Backend::Local(local) => local.tiers.usage(),
+            Backend::Local(local) => match local.tiers.disk_pool()? {
+                Some(disks) => Ok(safe_usage(&disks, self.geometry(), &[self.geometry()])),
+                None => local.tiers.usage(),
+            },
             Backend::Remote(remote) => remote.usage(self.geometry_now()),
         }
     }

@@ -1,7 +1,7 @@
 //! Decides whether a stripe is as safe as a file's policy promises. Commits, clones, renames, links, policy
 //! changes, rebuilds and moves all rely on [`FailureDomains::shortfall`]. This module does no I/O.
 
-use kos_core::placement::tolerates_a_loss;
+use kos_core::placement::{tolerated_losses, tolerates_a_loss};
 use kos_core::record::Stripe;
 use kos_types::{Geometry, NodeId, Pin, Policy};
 
@@ -77,8 +77,18 @@ impl FailureDomains {
     /// Returns why `stripe` does not meet the policy `wanted`, or `None` if it does. `wanted` must have been
     /// resolved with [`Self::default_code`].
     pub(crate) fn shortfall(&self, stripe: &Stripe, wanted: Policy) -> Option<Shortfall> {
-        let (code, wanted_code) = (stripe.policy.geometry, wanted.geometry);
-        if wanted.class.is_safer_than(stripe.policy.class) || wanted_code.m() > code.m() {
+        self.shortfall_of(stripe.policy, wanted, || self.depends_on_one_machine(stripe))
+    }
+
+    /// Like [`Self::shortfall`], for any stripe with the policy `stored`.
+    pub(crate) fn shortfall_of(
+        &self,
+        stored: Policy,
+        wanted: Policy,
+        depends_on_one_machine: impl FnOnce() -> bool,
+    ) -> Option<Shortfall> {
+        let (code, wanted_code) = (stored.geometry, wanted.geometry);
+        if wanted.class.is_safer_than(stored.class) || wanted_code.m() > code.m() {
             return Some(Shortfall::Policy);
         }
         if tolerated_failures(code, self.total) < tolerated_failures(wanted_code, self.total) {
@@ -89,16 +99,15 @@ impl FailureDomains {
             return Some(Shortfall::Policy);
         }
         let needs_other_code = !self.can_protect(code) && self.can_protect(self.policy_now(wanted).geometry);
-        (needs_other_code && self.depends_on_one_machine(stripe)).then_some(Shortfall::Exposed)
+        (needs_other_code && depends_on_one_machine()).then_some(Shortfall::Exposed)
     }
 
     /// Whether the loss of one machine would destroy the stripe even after all unreachable machines have returned.
-    fn depends_on_one_machine(&self, stripe: &Stripe) -> bool {
+    pub(crate) fn depends_on_one_machine(&self, stripe: &Stripe) -> bool {
         let Some(machines) = &self.machines else { return false };
         let nodes = (0..).take(stripe.policy.geometry.n()).map(|shard| stripe.placement.node(shard));
-        let holders = nodes.filter(|&node| node != NodeId::NONE).map(|node| machines.of(node));
-        let survivors = |lost| holders.clone().filter(|&other| other != lost).count();
-        holders.clone().any(|lost| survivors(lost) < stripe.policy.geometry.k())
+        let holders = nodes.filter(|&node| node != NodeId::NONE).map(|node| Some(machines.of(node)));
+        tolerated_losses(stripe.policy.geometry.k(), holders) < Some(1)
     }
 
     /// Whether a move may add a shard at `to`. `others` lists the stripe's other shards.

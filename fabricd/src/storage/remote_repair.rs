@@ -3,29 +3,60 @@
 
 use std::sync::atomic::Ordering;
 
+use kos_core::repair::RepairSettings;
+use kos_core::{admin, keys};
 use kos_rpc::{RepairTask, ShardName};
-use kos_types::{Kind, Policy, Result, StripeId};
+use kos_types::{Kind, Policy, Result, StripeId, lock};
 
-use super::nodes::RemoteNodes;
+use super::nodes::{RemoteNode, RemoteNodes};
+use super::rebuild_delay::RebuildHold;
 use super::stripes::Stripes;
 use crate::local::location::{Destination, ShardLocation};
 use crate::local::reader::ShardReader as _;
 
 /// The maximum number of stripes that are repaired or scrubbed at once. Each occupies a thread of the leader.
-const REPAIR_THREADS_MAX: usize = 64;
+const REPAIR_THREADS_MAX: usize = 128;
+/// The most shard bytes that one batch of repairs reads and writes, for each machine.
+const BATCH_BYTES_MAX: u64 = 256 << 20;
 
 impl Stripes {
+    pub(crate) fn repair_settings(&self) -> RepairSettings {
+        *lock(&self.settings)
+    }
+
+    pub(crate) fn load_repair_settings(&self) -> Result<()> {
+        let loaded =
+            self.delays.defaults.with(&admin::setting(&*self.db, keys::REPAIR)?.unwrap_or_default())?;
+        *lock(&self.settings) = loaded;
+        Ok(())
+    }
+
+    /// Applies the rebuild delays to a node that may be unreachable. Returns the new hold if its shards have just begun to
+    /// count as missing, or if the hold has changed.
+    pub(crate) fn age_outage(&self, node: &RemoteNode) -> Option<RebuildHold> {
+        let silence = node.silence()?;
+        let has_stopped = self.pool.nodes().has_announced_stop(node);
+        node.mark_out(self.delays.judge(&self.repair_settings(), silence, has_stopped)?)
+    }
+
+    /// The shard bytes that are read and written between two syncs. A low rate limit gets small batches, so that the
+    /// traffic does not come in long bursts.
+    pub(super) fn repair_batch_bytes(&self) -> u64 {
+        BATCH_BYTES_MAX.min(self.repair_settings().rate_max.unwrap_or(u64::MAX))
+            * self.repair_machines() as u64
+    }
+
     /// The number of machines that share the work of a rebuild or scrub.
     pub(crate) fn repair_machines(&self) -> usize {
         self.pool.nodes().working().max(1)
     }
 
-    /// The number of stripes to repair or scrub at once. With two for each machine, a machine can compute
-    /// one shard while it waits for the sources of another.
+    /// The number of stripes to repair or scrub at once. The machines are drawn at random, so each needs
+    /// several on average to keep its link busy.
     pub(crate) fn repair_threads(&self) -> usize {
         match self.repair_machines() {
             1 => 1,
-            machines => (2 * machines).min(REPAIR_THREADS_MAX),
+            machines => (4 * machines).min(REPAIR_THREADS_MAX),
         }
     }
 
@@ -82,7 +113,7 @@ impl Stripes {
             Err(e) => {
                 // After a timeout, the node may have stored a shard that nothing will refer to.
                 if e.kind() == Kind::TimedOut {
-                    nodes.request_reconcile(target);
+                    nodes.request_reconcile(target, shard.0);
                 }
                 None
             }

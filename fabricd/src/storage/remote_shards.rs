@@ -6,13 +6,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use kos_core::placement::Pool;
 use kos_core::{MetadataRead as _, keys, read, record};
 use kos_rpc::ShardName;
 use kos_store::Usage;
 use kos_types::{Error, Geometry, Kind, NodeId, Policy, Result, StripeId};
 
 use super::nodes::{RemoteNode, RemoteNodes};
+use super::placement_view::safe_usage;
 use crate::local::location::{Destination, ShardLocation};
 use crate::local::reader::HeaderCache;
 use crate::local::tiers::BytesRead;
@@ -101,10 +101,7 @@ impl RemoteShards {
             return Ok(Usage { bytes_total: bytes(disk.f_blocks), bytes_free: bytes(disk.f_bavail) });
         }
         // Once all but two machines are full, the default code becomes 2+2.
-        let coded = |pool: &Pool| {
-            (pool.room(&[code, Geometry::FOR_TWO_DIRS]) / code.k() as u64).saturating_mul(code.n() as u64)
-        };
-        Ok(Usage { bytes_total: coded(&pool.emptied()), bytes_free: coded(&pool) })
+        Ok(safe_usage(&pool, code, &[code, Geometry::FOR_TWO_DIRS]))
     }
 
     /// Adds up the used and total bytes of memory that the selected nodes last reported.

@@ -1,6 +1,7 @@
 //! Finds missing and damaged shards, and rebuilds them in the background or during a read.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use kos_code::{shard, stripe};
 use kos_core::{keys, read, record};
@@ -14,15 +15,17 @@ use crate::local::mover::ShardMove;
 use crate::local::reader::ShardReader as _;
 use crate::local::shards::ShardIndexEntry;
 
-/// Limits the size of one repair batch. [`Stripes::repair_batch`] syncs once it has read and written this
-/// many bytes of shards for each machine.
-pub(super) const REPAIR_BATCH_BYTES: u64 = 64 << 20;
+/// A batch of repairs starts no further stripe after this time, so that programs do not share slow links with it for
+/// long.
+const BATCH_TIME_MAX: Duration = Duration::from_secs(4);
 
 /// The outcome of repairing a batch of stripes.
 #[derive(Default)]
 pub(crate) struct RepairOutcome {
     /// Bytes read and written.
     pub(crate) bytes: u64,
+    /// The number of stripes that were examined.
+    pub(crate) stripes: u64,
     /// The stripes that could not be repaired, each with its error.
     pub(crate) failed: Vec<(StripeId, Error)>,
 }
@@ -141,6 +144,16 @@ impl Stripes {
         let good = |location: &ShardLocation, index| damaged >> index & 1 == 0 && self.pool.holds(location);
         let location = |index| Ok(self.pool.locate(id, index)?.filter(|location| good(location, index)));
         (0..).take(geometry.n()).map(location).collect()
+    }
+
+    /// Whether a stripe exists, and none of its shards is missing, damaged or unreachable.
+    pub(crate) fn has_all_shards(&self, id: StripeId) -> Result<bool> {
+        let Some(record) = read::stripe(&*self.db, id)? else { return Ok(false) };
+        let (good, live) = (
+            self.intact_locations(id, record.policy.geometry, self.defects.damaged(id))?,
+            self.pool.placement_view(),
+        );
+        Ok(good.iter().all(|shard| shard.is_some_and(|shard| !live.is_unreachable(&shard))))
     }
 
     /// Verifies every shard of a stripe, and queues damaged shards for rebuilding. Returns the bytes read.
@@ -277,9 +290,9 @@ impl Stripes {
     ///
     /// If a stripe cannot be improved now, it is taken off the repair queue and retried later.
     pub(crate) fn repair_batch(&self, ids: &[StripeId], log: &dyn StorageLog) -> RepairOutcome {
-        let (total, bytes_max) = (AtomicU64::new(0), REPAIR_BATCH_BYTES * self.repair_machines() as u64);
+        let (total, bytes_max, began) = (AtomicU64::new(0), self.repair_batch_bytes(), Instant::now());
         let prepared = map_unordered(ids, self.repair_threads(), |&id| {
-            if total.load(Ordering::Relaxed) >= bytes_max {
+            if total.load(Ordering::Relaxed) >= bytes_max || began.elapsed() > BATCH_TIME_MAX {
                 return None;
             }
             if !self.repairing().insert(id) {
@@ -295,10 +308,11 @@ impl Stripes {
             }
             Some((id, moves, result))
         });
-        let mut outcome = RepairOutcome { bytes: total.into_inner(), failed: Vec::new() };
+        let mut outcome = RepairOutcome { bytes: total.into_inner(), ..RepairOutcome::default() };
         let (mut moves, mut locked) = (Vec::new(), Vec::new());
         for (id, own_moves, result) in prepared.into_iter().flatten() {
             locked.push(id);
+            outcome.stripes += 1;
             moves.extend(own_moves);
             outcome.failed.extend(result.err().map(|e| (id, e)));
         }

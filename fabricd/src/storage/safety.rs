@@ -9,8 +9,9 @@ use std::collections::BTreeMap;
 use kos_core::placement::tolerates_a_loss;
 use kos_types::{Class, Geometry, NodeId, Pin, Placement, Policy};
 
+use super::rebuild_delay::RebuildHold;
 use super::redundancy::{can_place, excess};
-use crate::local::location::{ShardLocation, TierId};
+use crate::local::location::ShardLocation;
 use crate::storage::placement_view::PlacementView;
 
 /// What to do with a surplus shard. That is an extra copy of a shard, which the stripe's metadata does not
@@ -73,10 +74,8 @@ pub(super) fn is_needlessly_exposed(
     shards: &[Option<ShardLocation>],
     live: &PlacementView,
 ) -> bool {
-    let reachable: Vec<_> =
-        shards.iter().map(|location| location.filter(|location| !live.is_unreachable(location))).collect();
-    let most = per_machine(&reachable, live).into_values().max().unwrap_or(0);
-    tolerates_a_loss(geometry, live.members) && reachable.iter().flatten().count() - most < geometry.k()
+    let reachable = shards.iter().flatten().filter(|shard| !live.is_unreachable(shard));
+    tolerates_a_loss(geometry, live.members) && live.tolerated_losses(geometry, reachable) < Some(1)
 }
 
 /// Whether this is a standalone node with enough disks for a stripe to survive the loss of one disk. Disks
@@ -92,9 +91,8 @@ pub(super) fn depends_on_one_disk(
     shards: &[Option<ShardLocation>],
     live: &PlacementView,
 ) -> bool {
-    let on_disk = shards.iter().flatten().filter(|shard| shard.tier == TierId::Disk);
-    let most = on_disk.map(|shard| live.shards_in_domain(shards, shard.destination())).max().unwrap_or(0);
-    should_survive_disk_loss(geometry, live) && shards.iter().flatten().count() - most < geometry.k()
+    should_survive_disk_loss(geometry, live)
+        && live.tolerated_losses(geometry, shards.iter().flatten()) < Some(1)
 }
 
 /// Whether a standalone node has too few working disks left to protect a new stripe. Such a stripe could not
@@ -128,6 +126,26 @@ pub(super) fn needs_degraded_code(
     (policy.geometry, policy.pin) == (Geometry::DEFAULT, Pin::None)
         && is_needlessly_exposed(policy.geometry, shards, live)
         && per_machine(shards, live).len() > 1
+}
+
+/// Whether all missing shards of a readable stripe are on nodes for which the rebuild still waits.
+pub(super) fn is_rebuild_held(
+    geometry: Geometry,
+    placement: &Placement,
+    good: &[Option<ShardLocation>],
+    live: &PlacementView,
+) -> bool {
+    let hold = |node| {
+        let found = live.out.iter().find(|(other, _)| *other == node && !live.drained.contains(&node));
+        found.map_or(RebuildHold::None, |(_, hold)| *hold)
+    };
+    let missing = (0..).zip(good).filter(|(_, location)| location.is_none());
+    let reachable = good.iter().flatten().filter(|shard| !live.is_unreachable(shard));
+    match missing.map(|(index, _)| hold(placement.node(index))).min() {
+        None | Some(RebuildHold::None) => false,
+        Some(RebuildHold::UnlessCritical) => live.tolerated_losses(geometry, reachable) > Some(0),
+        Some(RebuildHold::All) => good.iter().flatten().count() >= geometry.k(),
+    }
 }
 
 /// Whether to postpone rebuilding a stripe's missing shards. Both of these conditions must hold:

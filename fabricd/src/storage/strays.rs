@@ -71,12 +71,12 @@ impl Stripes {
             }
             return Ok(SurplusDecision::Free);
         };
-        let mut decision = self.decide_surplus(location, name, &stripe)?;
+        let mut decision = self.decide_surplus(location, name, &stripe, &self.pool.placement_view())?;
         if decision == SurplusDecision::Keep && is_new {
             // Check the stripe for damage that no read has found yet, and then decide again. This extra copy
             // may be able to replace a damaged shard.
             self.confirm_shards(name, &self.intact_locations(name.0, stripe.policy.geometry, 0)?)?;
-            decision = self.decide_surplus(location, name, &stripe)?;
+            decision = self.decide_surplus(location, name, &stripe, &self.pool.placement_view())?;
         }
         let blocks_drain = location.tier == TierId::Disk && local.tiers.is_draining(location.shard_dir);
         Ok(match decision {
@@ -118,7 +118,8 @@ mod tests {
             Arc::clone(&db),
             Arc::default(),
             events,
-        );
+        )
+        .expect("opens");
         let (id, copy) = (StripeId(1), || {
             local.tiers.append(TargetTier::Disk, 0, &[], &[&[1; BLOCK_BYTES]]).expect("appends")
         });

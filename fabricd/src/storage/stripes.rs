@@ -9,16 +9,19 @@ use std::time::{Duration, Instant};
 
 use kos_code::compress::Layout;
 use kos_code::stripe;
+use kos_core::repair::RepairSettings;
 use kos_core::{read, record};
 use kos_store::{BufferPool, fault};
 use kos_types::limits::BLOCK_BYTES;
 use kos_types::{Cache, Class, Error, Geometry, Ino, Kind, NodeId, Pin, Policy, Result, StripeId, lock};
 
 use super::IndexChanges;
+use super::defects::Defects;
 use super::pool::Pool;
 use super::protection::FailureDomains;
+use super::ranges::RangeCache;
+use super::rebuild_delay::RebuildDelays;
 use super::recode_queue::RecodeQueue;
-use super::redundancy::Defects;
 use super::topology::Topology;
 use super::writing::UncommittedStripes;
 use crate::counters::Counters;
@@ -59,6 +62,10 @@ pub(crate) struct Stripes {
     /// stops a repair from adding an index entry for a stripe that is being freed.
     repairing: Mutex<HashSet<StripeId>>,
     pub(crate) defects: Defects,
+    pub(crate) ranges: RangeCache,
+    pub(super) delays: RebuildDelays,
+    /// A copy of `sys/repair`, so that the failure detectors never wait for the metadata.
+    pub(super) settings: Mutex<RepairSettings>,
     /// The topology from which the last complete assessment of all stripes started.
     pub(super) assessed: Mutex<Option<Topology>>,
     pub(crate) recoding: RecodeQueue,
@@ -81,8 +88,12 @@ impl Stripes {
         db: Arc<MetadataStore>,
         counters: Arc<Counters>,
         events: Arc<EventLog>,
-    ) -> Self {
-        Self {
+    ) -> Result<Self> {
+        let delays = RebuildDelays::from_environment()?;
+        let stripes = Self {
+            ranges: RangeCache::default(),
+            delays,
+            settings: Mutex::new(delays.defaults),
             pool,
             db,
             cache: Cache::new(CACHED),
@@ -98,7 +109,8 @@ impl Stripes {
             lru: Lru::default(),
             counters,
             events,
-        }
+        };
+        stripes.load_repair_settings().map(|()| stripes)
     }
 
     pub(crate) fn failure_domains(&self) -> FailureDomains {

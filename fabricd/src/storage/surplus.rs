@@ -5,18 +5,71 @@
 //! back into use. This module verifies the copy that the stripe will depend on, and then carries out the
 //! decision.
 
+use std::time::Instant;
+
 use kos_core::record;
 use kos_rpc::ShardName;
 use kos_types::{Kind, NodeId, Result};
 
 use super::StorageLog;
+use super::placement_view::PlacementView;
 use super::safety::{self, SurplusDecision};
 use super::stripes::Stripes;
 use crate::local::location::ShardLocation;
 use crate::local::mover::ShardMove;
 use crate::local::reader::ShardReader as _;
 
+/// What is done with a surplus shard, after the copies that matter have been verified.
+pub(super) enum SurplusAction {
+    Free,
+    /// Commit this change, which points the stripe's record at the surplus shard.
+    Adopt(ShardMove),
+    Postpone,
+}
+
 impl Stripes {
+    /// Decides on shards of one stripe that `holder` has listed although the metadata did not reference them there. The
+    /// caller must have locked the stripe. No shard is verified after the `deadline`.
+    pub(super) fn plan_surplus(
+        &self,
+        holder: NodeId,
+        shards: &[ShardName],
+        deadline: Instant,
+    ) -> Result<Vec<(ShardName, SurplusAction)>> {
+        let mut actions = Vec::new();
+        for &name in shards {
+            // The adoption of another shard of the stripe could change the decision.
+            let must_wait = Instant::now() > deadline
+                || actions.iter().any(|(_, action)| matches!(action, SurplusAction::Adopt(_)));
+            let action = match kos_core::read::stripe(&*self.db, name.0)? {
+                None => SurplusAction::Free,
+                Some(stripe) if stripe.placement.node(name.1) == holder => continue,
+                Some(_) if must_wait => SurplusAction::Postpone,
+                Some(stripe) => self.plan_one(holder, name, &stripe)?,
+            };
+            actions.push((name, action));
+        }
+        Ok(actions)
+    }
+
+    fn plan_one(&self, holder: NodeId, name: ShardName, stripe: &record::Stripe) -> Result<SurplusAction> {
+        let ((id, index), new, mut live) =
+            (name, ShardLocation::remote(holder, name), self.pool.placement_view());
+        let mut decision = self.decide_surplus(new, name, stripe, &live)?;
+        // A copy on a slow node is not adopted. It must be synced before the metadata refers to it, and the stripe cannot
+        // be rebuilt during that sync.
+        if decision == SurplusDecision::Adopt && !self.pool.nodes().find(holder)?.is_straggler() {
+            if self.pool.is_intact_at(name, new, stripe) {
+                let old = self.pool.locate(id, index)?;
+                return Ok(SurplusAction::Adopt(ShardMove { id, index, old, new, is_repair: false }));
+            }
+            // A damaged copy is not worth keeping only because its machine is emptier.
+            live.pool = live.pool.emptied();
+            decision = self.decide_surplus(new, name, stripe, &live)?;
+        }
+        Ok(if decision == SurplusDecision::Free { SurplusAction::Free } else { SurplusAction::Postpone })
+    }
+
     /// Decides whether to free, use or keep an extra copy of a shard at `location`. The stripe's metadata
     /// does not reference this copy.
     ///
@@ -26,11 +79,12 @@ impl Stripes {
         location: ShardLocation,
         name: ShardName,
         stripe: &record::Stripe,
+        live: &PlacementView,
     ) -> Result<SurplusDecision> {
         let ((id, index), geometry) = (name, stripe.policy.geometry);
         let good = self.intact_locations(id, geometry, self.defects.damaged(id))?;
         let surplus = (index, location);
-        Ok(match safety::decide_surplus(geometry, &good, surplus, &self.pool.placement_view()) {
+        Ok(match safety::decide_surplus(geometry, &good, surplus, live) {
             SurplusDecision::Free if !self.confirm_shards(name, &good)? => SurplusDecision::Keep,
             decision => decision,
         })
@@ -63,23 +117,6 @@ impl Stripes {
         Ok(true)
     }
 
-    /// Prepares to put an extra copy of a shard back into use. Returns a change that points the stripe's
-    /// metadata at the copy on the given node. Returns `None` if that copy is damaged or the node is slow.
-    pub(super) fn adoption(
-        &self,
-        node: NodeId,
-        name: ShardName,
-        stripe: &record::Stripe,
-    ) -> Result<Option<ShardMove>> {
-        let ((id, index), new) = (name, ShardLocation::remote(node, name));
-        // Do not put an extra copy of a shard into use if its node is slow. The copy must be synced before the
-        // metadata refers to it, and the stripe cannot be rebuilt during that sync.
-        if self.pool.nodes().find(node)?.is_straggler() || !self.pool.is_intact_at(name, new, stripe) {
-            return Ok(None);
-        }
-        Ok(Some(ShardMove { id, index, old: self.pool.locate(id, index)?, new, is_repair: false }))
-    }
-
     /// Puts extra copies of shards back into use, by committing their locations to the metadata. Also logs an
     /// event.
     pub(super) fn adopt(&self, moves: Vec<ShardMove>, log: &dyn StorageLog) -> Result<()> {
@@ -101,9 +138,10 @@ impl Stripes {
             && let Some(stripe) = kos_core::read::stripe(&*self.db, name.0)?
             && (stripe.placement.node(name.1) == node
                 || !self.pool.holds(&location)
-                || self.decide_surplus(location, name, &stripe)? != SurplusDecision::Free)
+                || self.decide_surplus(location, name, &stripe, &self.pool.placement_view())?
+                    != SurplusDecision::Free)
         {
-            self.pool.nodes().request_reconcile(node);
+            self.pool.nodes().request_reconcile(node, name.0);
         } else {
             self.pool.free(&[location]);
         }

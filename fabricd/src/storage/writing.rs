@@ -19,7 +19,7 @@ use super::safety;
 use super::stripes::Stripes;
 use crate::local::location::{ShardLocation, TargetTier, TierId};
 use crate::local::reader::ShardReader as _;
-use crate::local::shards;
+use crate::local::shards::{self, Shards};
 use crate::storage::placement_view::PlacementView;
 
 /// A stripe that is not committed within this time is discarded.
@@ -176,8 +176,13 @@ impl Stripes {
     ) -> Result<(Vec<ShardLocation>, bool)> {
         let pool = &self.pool;
         let target = self.target(policy, sealed.iter().map(|shard| shard.payload.len() as u64).sum())?;
-        let (mut sent, lacks_space) =
-            if pool.is_local() { (Vec::new(), false) } else { self.send_remote_shards(id, policy, sealed) };
+        let (mut sent, lacks_space) = match pool.local() {
+            Some(local) if target == TargetTier::Disk => {
+                (self.write_to_disks(local, id, policy, sealed)?, false)
+            }
+            Some(_) => (Vec::new(), false),
+            None => self.send_remote_shards(id, policy, sealed),
+        };
         sent.resize_with(sealed.len(), || None);
         let mut locations: Vec<ShardLocation> = Vec::with_capacity(sealed.len());
         let mut siblings: Vec<ShardLocation> = sent.iter().flatten().copied().collect();
@@ -201,6 +206,43 @@ impl Stripes {
             }
         }
         Ok((locations, lacks_space))
+    }
+
+    /// Writes the shards to the disks that the placement chooses, if a standalone node has several. Returns each shard's
+    /// location, or `None` if its disk has failed.
+    ///
+    /// # Errors
+    /// `NoSpace` if the stripe could survive the loss of a disk, but too few disks have space for that.
+    fn write_to_disks(
+        &self,
+        local: &Shards,
+        id: StripeId,
+        policy: Policy,
+        sealed: &[stripe::FramedShard<'_>],
+    ) -> Result<Vec<Option<ShardLocation>>> {
+        let (Some(disks), layout) = (local.tiers.disk_pool()?, local.tiers.layout()) else {
+            return Ok(Vec::new());
+        };
+        let bytes = sealed.first().map_or(0, |shard| shard::stored_len(shard.payload.len()));
+        let full = || Error::new(Kind::NoSpace, "write: too few disks have space to store the data safely");
+        let chosen = disks.place(policy.geometry, bytes as u64, id.0).ok_or_else(full)?;
+        let (mut written, mut siblings) = (Vec::new(), Vec::new());
+        for (index, (shard, disk)) in (0..).zip(sealed.iter().zip(chosen)) {
+            let is_chosen = |(_, dir)| layout.failure_domain(dir) == usize::from(disk.machine.0);
+            let parts = [&shard.header, shard.payload, &shard.table];
+            match self.pool.append((id, index), policy, TargetTier::Disk, &siblings, &parts, is_chosen) {
+                // Another write has taken the space.
+                Err(e) if e.kind() == Kind::NoSpace => {
+                    self.pool.free(&siblings);
+                    return Err(e);
+                }
+                location => {
+                    siblings.extend(location.iter());
+                    written.push(location.ok());
+                }
+            }
+        }
+        Ok(written)
     }
 
     /// Sends the shards to their nodes in parallel. Returns each shard's location, or `None` if it was not delivered.
@@ -317,7 +359,7 @@ impl Stripes {
         // whether to use or free them.
         for location in out {
             match location.as_remote() {
-                Some((node, _)) => self.pool.nodes().request_reconcile(node),
+                Some((node, (id, _))) => self.pool.nodes().request_reconcile(node, id),
                 None => self.pool.free(&[location]),
             }
         }

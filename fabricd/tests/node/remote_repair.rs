@@ -10,7 +10,7 @@ use fabricd::{MetadataServer, ShardNode};
 use kos_rpc::{
     CertificateAuthority, Identity, MemberEntry, MemberList, RepairTask, ShardClient, ShardName, ShardSource,
 };
-use kos_types::fabric::Stripes as _;
+use kos_types::fabric::{Files as _, Stripes as _};
 use kos_types::{Class, ExtentPut, Fabric as _, Geometry, NodeId, Op, Pin, Policy, StripeId};
 use tempfile::TempDir;
 
@@ -78,6 +78,14 @@ impl Cluster {
             wait_for("full redundancy", || self.leader.redundancy().is_full());
             counters.shards_repaired.load(Ordering::Relaxed) >= shards as u64
         });
+    }
+
+    /// Replaces the leader, whose successor compares all nodes' shards with the metadata.
+    fn with_new_leader(self) -> Self {
+        let state = self.dir.path().join("2/leader");
+        self.leader.close().expect("closes");
+        let leader = MetadataServer::open(&options(&state, MemberList::load(&state).expect("the members")));
+        Self { leader: leader.expect("opens"), ..self }
     }
 
     fn assert_readable(&self, stripes: &[StripeId]) {
@@ -183,4 +191,43 @@ fn new_leader_of_many_stripes_finds_their_defects_in_the_background() {
     wait_for("the check", || leader.pending_check().is_none());
     assert!(on_last_node > 0 && leader.redundancy().under_replicated >= on_last_node);
     wait_for("the exact count", || leader.redundancy().under_replicated == on_last_node);
+}
+
+#[test]
+fn comparison_finds_missing_and_orphaned_shards_in_any_range() {
+    let mut cluster = Cluster::start();
+    // Each leader takes its stripe IDs from another range.
+    let mut stripes = cluster.write(2);
+    cluster = cluster.with_new_leader();
+    stripes.push(stripe_id(&cluster.leader, write(&cluster.leader, "later", Policy::default())));
+    cluster = cluster.with_new_leader();
+    let orphan = cluster.leader.write_stripe(Policy::default(), &data()).expect("writes");
+    let lost = cluster.shards(1).into_iter().filter(|(id, _)| [stripes[0], stripes[2]].contains(id));
+    let lost: Vec<_> = lost.collect();
+    cluster.clients[1].free(&lost, TIMEOUT).expect("loses shards");
+
+    let cluster = cluster.with_new_leader();
+    wait_for("the repair and the cleanup", || {
+        let all: Vec<_> = (0..4).flat_map(|nth| cluster.shards(nth)).collect();
+        all.len() == 6 * stripes.len()
+            && all.iter().all(|(id, _)| *id != orphan)
+            && cluster.leader.redundancy().is_full()
+    });
+    wait_for("the count", || {
+        cluster.leader.counters().shards_repaired.load(Ordering::Relaxed) == lost.len() as u64
+    });
+    cluster.assert_readable(&stripes);
+}
+
+#[test]
+fn counts_follow_a_deletion_while_a_node_is_unreachable() {
+    let mut cluster = Cluster::start();
+    cluster.write(3);
+    cluster.stores.truncate(3);
+    wait_for("the outage", || cluster.leader.redundancy().under_replicated == 3);
+    let file = cluster.leader.lookup(kos_types::ROOT, b"0").expect("exists").ino;
+    let set = kos_types::SetAttr { size: Some(kos_types::SetSize { size: 0 }), ..Default::default() };
+    cluster.leader.propose(Op::SetAttr { ino: file, set }).expect("truncates");
+    cluster.leader.collect().expect("collects");
+    wait_for("the new count", || cluster.leader.redundancy().under_replicated == 2);
 }

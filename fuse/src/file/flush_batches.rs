@@ -12,9 +12,6 @@ const BATCH_BYTES: usize = 16 << 20;
 
 const BATCH_FILES: usize = 1024;
 
-/// Number of threads that flush batches of files in parallel.
-const FLUSHERS: usize = 4;
-
 impl<F: Fabric> FileTable<F> {
     /// Flushes `files`, which must be sorted by inode, and returns the files that failed.
     ///
@@ -96,10 +93,11 @@ impl<F: Fabric> FileTable<F> {
         let (mut due, idle): (Vec<_>, Vec<_>) = all.into_iter().partition(|(_, file)| wanted(file));
         due.sort_unstable_by_key(|(ino, _)| *ino);
         let batches = batches(&due);
-        let errors = kos_types::map_unordered(&batches, FLUSHERS, |batch| {
-            let failed = self.flush_batch(batch.iter().map(|(_, file)| &**file));
-            failed.into_iter().find(|(file, _)| reports_error(file)).map(|(_, e)| e)
-        });
+        let errors =
+            kos_types::map_unordered(&batches, kos_types::sizing::Sizing::local().batch_flushers, |batch| {
+                let failed = self.flush_batch(batch.iter().map(|(_, file)| &**file));
+                failed.into_iter().find(|(file, _)| reports_error(file)).map(|(_, e)| e)
+            });
         drop(batches);
         for (ino, file) in due.into_iter().chain(idle) {
             drop(file);

@@ -6,7 +6,6 @@ use kos_types::Kind;
 
 use super::*;
 use crate::SegmentUsage;
-use crate::limits::READ_FDS_MAX;
 
 #[test]
 fn appended_data_is_readable_after_reopen() {
@@ -177,7 +176,8 @@ fn more_segments_than_open_files_are_all_read() {
     for _ in 0..2 {
         (0..).zip(&all).for_each(|(seed, &location)| assert_contents(&store, 0, location, seed));
     }
-    assert_eq!(store.log(0).expect("works").read_fds(), READ_FDS_MAX);
+    let open = store.log(0).expect("works").read_fds();
+    assert!((READ_FDS_MAX * 7 / 8..=READ_FDS_MAX).contains(&open), "{open} files are open");
 }
 
 #[test]

@@ -42,7 +42,7 @@ impl Drop for Tmpfs {
 fn a_full_disk_takes_no_more_and_loses_nothing() {
     let Some(disk) = Tmpfs::new("256k") else { return };
     let dirs = [disk.0.path().to_path_buf()];
-    let store = Store::open_sized(&dirs, [], Medium::Disk, 1 << 20).expect("opens");
+    let store = Store::open_sized(&dirs, [], Medium::Disk, (1 << 20, READ_FDS_MAX)).expect("opens");
     let mut live = Vec::new();
     let full = loop {
         match store.append(0, &[&bytes(live.len() as u64, 4)]) {
@@ -76,11 +76,12 @@ fn a_full_disk_takes_no_more_and_loses_nothing() {
 fn a_read_only_disk_is_still_read() {
     let Some(disk) = Tmpfs::new("256k") else { return };
     let dirs = [disk.0.path().join("place")];
-    let store = Store::open_sized(&dirs, [], Medium::Disk, SMALL).expect("opens");
+    let store = Store::open_sized(&dirs, [], Medium::Disk, (SMALL, READ_FDS_MAX)).expect("opens");
     let location = put(&store, 0, 1, 1);
     drop(store);
     disk.set_read_only();
-    let store = Store::open_sized(&dirs, [(0, location)], Medium::Disk, SMALL).expect("opens");
+    let store =
+        Store::open_sized(&dirs, [(0, location)], Medium::Disk, (SMALL, READ_FDS_MAX)).expect("opens");
     assert_contents(&store, 0, location, 1);
     assert_eq!(kind(store.append(0, &[&[0; BLOCK]])), Some(Kind::Io));
 }
@@ -89,9 +90,9 @@ fn a_read_only_disk_is_still_read() {
 fn error_of_a_read_only_disk_fails_the_probe_until_the_disk_recovers() {
     let Some(disk) = Tmpfs::new("256k") else { return };
     let dirs = [disk.0.path().join("place")];
-    drop(Store::open_sized(&dirs, [], Medium::Disk, SMALL).expect("opens"));
+    drop(Store::open_sized(&dirs, [], Medium::Disk, (SMALL, READ_FDS_MAX)).expect("opens"));
     disk.set_read_only();
-    let store = Store::open_sized(&dirs, [], Medium::Disk, SMALL).expect("opens");
+    let store = Store::open_sized(&dirs, [], Medium::Disk, (SMALL, READ_FDS_MAX)).expect("opens");
     assert!(store.is_writable(0));
     assert_eq!(kind(store.append(0, &[&[0; BLOCK]])), Some(Kind::Io));
     assert!(store.probe_failure(0).is_some() && !store.is_writable(0));
@@ -103,7 +104,8 @@ fn error_of_a_read_only_disk_fails_the_probe_until_the_disk_recovers() {
 #[test]
 fn closed_directory_can_be_unmounted_and_is_read_until_then() {
     let Some(disk) = Tmpfs::new("256k") else { return };
-    let store = Store::open_sized(&[disk.0.path().join("place")], [], Medium::Disk, SMALL).expect("opens");
+    let store = Store::open_sized(&[disk.0.path().join("place")], [], Medium::Disk, (SMALL, READ_FDS_MAX))
+        .expect("opens");
     let location = put(&store, 0, 1, 1);
     assert_contents(&store, 0, location, 1);
     store.close_failed(0, &Error::new(Kind::Io, "the disk has failed"));

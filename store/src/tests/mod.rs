@@ -19,6 +19,7 @@ use crate::{Location, Medium, Store, segment};
 const BLOCK: usize = 4096;
 /// A segment size so small that a few shards fill a segment.
 const SMALL: u64 = 8 * BLOCK as u64;
+const READ_FDS_MAX: usize = 256;
 
 /// Temporary shard directories, which are deleted on drop.
 struct Dirs {
@@ -34,7 +35,8 @@ impl Dirs {
     }
 
     fn open(&self, live: &[(usize, Location)]) -> Store {
-        Store::open_sized(&self.dirs, live.iter().copied(), Medium::Disk, SMALL).expect("opens")
+        Store::open_sized(&self.dirs, live.iter().copied(), Medium::Disk, (SMALL, READ_FDS_MAX))
+            .expect("opens")
     }
 
     fn dir(&self, shard_dir: usize) -> &Path {

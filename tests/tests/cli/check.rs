@@ -95,6 +95,25 @@ fn check_lists_every_lost_file() {
         .map(|name| format!("lost /mem/{name}"))
         .collect();
     assert_eq!(check(&env, "", &["--deep"]), expected);
+
+    // A check whose findings nobody confirms cannot end, so it is certain to be interrupted.
+    env.write_synced("intact", &Rng::new(2).bytes(8 << 20));
+    let control = env.mount().join("sys/check");
+    fs::write(&control, r#"{"start":{"id":1,"options":{"deep":true,"repair":false}}}"#).expect("starts");
+    wait_for("the findings", || {
+        fs::read_to_string(&control).expect("reads").contains("listing the affected")
+    });
+    fs::write(&control, r#"{"end":{"id":1}}"#).expect("ends");
+    let resume = || {
+        let mut command = env.command();
+        command.args(["check", "--json", "--deep", "--resume"]).arg(env.mount());
+        let (code, output) = run(command);
+        let summary: Value = serde_json::from_str(output.lines().last().expect("a summary")).expect("JSON");
+        assert_eq!(findings((code, output)).len(), expected.len());
+        summary["checked"]["bytes_verified"].as_u64().expect("a count")
+    };
+    let [resumed, repeated] = [resume(), resume()];
+    assert!(resumed < 8 << 20 && repeated > 8 << 20, "{resumed} and {repeated} bytes were read");
 }
 
 #[test]

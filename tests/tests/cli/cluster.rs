@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use kos_tests::{Rng, binary, copy_binary, faulty_daemon, repository, send_signal, wait_for};
+use kos_tests::{Rng, binary, repository, send_signal, wait_for};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
@@ -602,16 +602,9 @@ fn start_fails_if_another_program_has_the_port_of_a_node() {
 #[test]
 fn shards_of_node_that_stays_down_are_rebuilt() {
     let env = TestEnv::with_own_network(&["state"]);
-    // Use the fault-injection build of the daemon, which supports `KOS_HASTE`. The daemon normally waits one
-    // minute before it rebuilds the shards of an unreachable node. `KOS_HASTE=6` shortens that wait to ten
-    // seconds.
-    for name in ["kos", "mount-kosfs"] {
-        copy_binary(name, &env.root.path().join(name));
-    }
-    fs::copy(faulty_daemon(), env.root.path().join("fabricd")).expect("copies");
     let kos = |args: &[&str], code| {
-        let mut command = Command::new(env.root.path().join("kos"));
-        command.args(args).arg("--state").arg(env.state()).env("KOS_HASTE", "6");
+        let mut command = Command::new(binary("kos"));
+        command.args(args).arg("--state").arg(env.state()).env("KOS_TEST_REBUILD_DELAY", "10");
         expect(command, code)
     };
     let mount = env.mount();

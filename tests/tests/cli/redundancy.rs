@@ -126,7 +126,8 @@ fn lost_stripes_are_reported_until_deleted() {
 
 #[test]
 fn full_data_dir_leaves_stripes_uneven_until_space_is_free() {
-    let env = TestEnv::with_data_dirs(&["one", "two", "small"]);
+    // The five other directories can hold a stripe safely, but only with two shards in one of them.
+    let env = TestEnv::with_data_dirs(&["one", "two", "small", "four", "five", "six"]);
     fs::create_dir(&env.data_dirs[2]).expect("mkdir");
     mount("tmpfs", &env.data_dirs[2], "tmpfs", MountFlags::empty(), Some(c"size=1m")).expect("tmpfs");
     let data = Rng::new(35).bytes(LEN);

@@ -26,6 +26,13 @@ fn settings_are_appended_to_and_written_in_pieces() {
     let policy = read("sched/policy");
     assert!(policy.contains("\"fair\"") && policy.contains("\"pack\""), "{policy}");
 
+    assert!(bash(
+        "echo 'busy_percent = 25' >sys/repair; printf 'rate_max = \"1G\"\\n' | dd of=sys/repair bs=1 oflag=append conv=notrunc"
+    ));
+    assert!(!bash("echo 'busy_percent = 0' >sys/repair"));
+    let repair = read("sys/repair");
+    assert!(repair.contains("busy_percent = 25\nrate_max = \"1024M\"\nscrub_rate = \"48M\"\n"), "{repair}");
+
     let presets = read("sched/quotas");
     assert!(bash("printf '[users.7]\\ncpus = 1\\n' | dd of=sched/quotas bs=1 oflag=append conv=notrunc"));
     assert_eq!(read("sched/quotas"), presets + "[users.7]\ncpus = 1\n");

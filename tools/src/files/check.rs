@@ -26,6 +26,10 @@ pub(crate) struct Check {
     /// Also read every shard and verify its checksums, to find corrupted data
     #[arg(long)]
     deep: bool,
+    /// Continue an interrupted deep check: do not read the data again that it found intact. After a restart or
+    /// a change of the leader, all data is read
+    #[arg(long, requires = "deep")]
+    resume: bool,
     /// Start background repairs of the files that lack protection. The command does not wait for the repairs, and
     /// cannot repair lost data or metadata
     #[arg(long)]
@@ -48,8 +52,10 @@ pub(crate) fn run(args: &Check) -> Outcome {
             found.path.display()
         )));
     }
-    let check =
-        RunningCheck::start(&found.mount, CheckOptions { below, deep: args.deep, repair: args.repair })?;
+    let check = RunningCheck::start(
+        &found.mount,
+        CheckOptions { below, deep: args.deep, repair: args.repair, resume: args.resume },
+    )?;
     let (problems, summary) = check.follow(|finding| print_finding(finding, &found.mount, args.json))?;
     if args.json {
         print_line(json!({ "problems": problems, "checked": summary }));

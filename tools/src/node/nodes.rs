@@ -142,9 +142,9 @@ pub(crate) fn start(nodes: Vec<(MemberEntry, DataDir)>, tier_ram: u64) -> Outcom
         let child = netns::run_inside(member.addr, || spawn(&args, std::slice::from_ref(&data_dir), log))?;
         starting.push((member, data_dir, log_end, child));
     }
-    let (start_time, mut started) = (Instant::now(), Vec::new());
+    let mut started = Vec::new();
     for (member, data_dir, log_end, mut child) in starting {
-        await_start(&member, &data_dir, log_end, &mut child, start_time)?;
+        await_start(&member, &data_dir, log_end, &mut child)?;
         started.push(member.id.to_string());
     }
     if !started.is_empty() {
@@ -153,20 +153,15 @@ pub(crate) fn start(nodes: Vec<(MemberEntry, DataDir)>, tier_ram: u64) -> Outcom
     Ok(())
 }
 
-fn await_start(
-    member: &MemberEntry,
-    data_dir: &DataDir,
-    log_end: u64,
-    child: &mut Child,
-    start_time: Instant,
-) -> Outcome<()> {
+fn await_start(member: &MemberEntry, data_dir: &DataDir, log_end: u64, child: &mut Child) -> Outcome<()> {
+    let mut deadline = ProgressDeadline::new(START_TIMEOUT);
     // A successful connection is no proof, because another program may have taken the node's port.
     while TcpStream::connect_timeout(&member.addr, CONNECT_TIMEOUT).is_err()
         || !DaemonProcess::find_store(data_dir)?
             .is_some_and(|node| ports::is_listener(node.pid.cast_unsigned(), member.addr.port()))
     {
         let ended = !matches!(child.try_wait(), Ok(None));
-        if ended || start_time.elapsed() > START_TIMEOUT {
+        if ended || deadline.has_expired(|| Some(DaemonProcess::find_store(data_dir).ok()??.pid)) {
             let what = if ended { "ended" } else { "does not answer" };
             let (id, log, tail) = (member.id, data_dir.log_file(), data_dir.log_tail(log_end));
             return Err(Failure::new(format!(
@@ -174,6 +169,7 @@ fn await_start(
                 log.display()
             )));
         }
+        deadline.report(format_args!("node {} to start", member.id));
         std::thread::sleep(POLL);
     }
     Ok(())
@@ -252,6 +248,7 @@ fn signal_and_wait(nodes: &[(u16, DataDir, DaemonProcess)], how: Signal) -> Outc
                     log.display()
                 )));
             }
+            deadline.report(format_args!("node {id} to stop"));
             std::thread::sleep(POLL);
         }
     }

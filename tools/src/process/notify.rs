@@ -16,6 +16,7 @@ pub(crate) const SOCKET: &str = "NOTIFY_SOCKET";
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between checks of the daemon's disk I/O counters.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum disk I/O, in bytes, that counts as progress. Smaller amounts may be just log output.
 const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 
@@ -42,11 +43,8 @@ pub(crate) fn send(message: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// A timeout for starting or stopping the daemon.
-///
-/// Under systemd, an expired timeout gets the daemon killed. The timeout is therefore extended for as long as
-/// the daemon does disk I/O. Outside systemd the timeout is fixed, because the user can repeat the command to
-/// keep waiting.
+/// A timeout for starting or stopping the daemon. It is extended for as long as the daemon does disk I/O, because
+/// loading a large index or saving a large memory tier takes minutes. systemd is asked to wait as long.
 #[derive(Debug)]
 pub(crate) struct ProgressDeadline {
     limit: Duration,
@@ -54,18 +52,19 @@ pub(crate) struct ProgressDeadline {
     last_progress: Instant,
     bytes: u64,
     last_check: Instant,
+    last_report: Instant,
 }
 
 impl ProgressDeadline {
     pub(crate) fn new(limit: Duration) -> Self {
         let now = Instant::now();
-        Self { limit, last_progress: now, bytes: 0, last_check: now }
+        Self { limit, last_progress: now, bytes: 0, last_check: now, last_report: now }
     }
 
     /// Returns whether the timeout has expired. The callback `process` returns the PID of the process to
-    /// watch. Under systemd, disk I/O by that process extends the timeout.
+    /// watch. Disk I/O by that process extends the timeout.
     pub(crate) fn has_expired(&mut self, process: impl FnOnce() -> Option<i32>) -> bool {
-        if socket().is_some() && self.last_check.elapsed() > CHECK_INTERVAL {
+        if self.last_check.elapsed() > CHECK_INTERVAL {
             self.last_check = Instant::now();
             let io = process().map(|pid| std::fs::read_to_string(format!("/proc/{pid}/io")));
             self.record_io(disk_io_bytes(&io.and_then(Result::ok).unwrap_or_default()));
@@ -75,6 +74,17 @@ impl ProgressDeadline {
             }
         }
         self.last_progress.elapsed() > self.limit
+    }
+
+    /// Says at intervals what the command waits for, and how much disk I/O the process has done.
+    pub(crate) fn report(&mut self, awaited: impl std::fmt::Display) {
+        if self.last_report.elapsed() >= REPORT_INTERVAL {
+            self.last_report = Instant::now();
+            cli::print_line(format_args!(
+                "waiting for {awaited} ({} MiB read and written)",
+                self.bytes >> 20
+            ));
+        }
     }
 
     fn record_io(&mut self, bytes: u64) {

@@ -4,6 +4,7 @@
 //! health and `df` all ask it:
 //!
 //! - how many shards of a stripe a machine and a rack may hold (this module);
+//! - which failures a stripe survives (`survival`);
 //! - how much more fits (`capacity`);
 //! - where a new stripe or a single shard goes (`choice`);
 //! - which shard should move to even out the machines (`balance`).
@@ -14,13 +15,16 @@
 mod balance;
 mod capacity;
 mod choice;
+mod survival;
 
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use kos_types::{Geometry, NodeId};
 
 pub use self::balance::{BALANCE_START, BALANCE_STOP, fullness};
 pub use self::choice::weighted_order;
+pub use self::survival::tolerated_losses;
 
 /// Identifies a machine and its rack, each by its lowest-numbered node. A machine without a rack is its own rack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +39,14 @@ pub struct Machine {
     pub domain: Domain,
     pub free: u64,
     pub total: u64,
+}
+
+/// The nodes that are meant to hold shards, whether they are reachable or not.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Membership {
+    /// The machine and rack of each node that is not drained.
+    pub domains: BTreeMap<NodeId, Domain>,
+    pub pool: Pool,
 }
 
 /// The most shards of one stripe that a machine and a rack may hold.

@@ -128,8 +128,16 @@ fn reclaimable_space_names_the_snapshot_that_frees_it() {
     assert!(take_if_due(&mut fs, MONDAY + HOUR));
     drop_file(&mut fs, "c", files[2]);
     let held = |fs: &Fs| {
-        let held = auto_snapshots::reclaimable_space(&fs.tables).expect("held");
-        (held.stripes.iter().map(|(after, id, _)| (*after, id.0)).collect::<Vec<_>>(), held.inline)
+        let (mut stripes, mut inline) = (Vec::new(), Vec::new());
+        let note = |after, data| {
+            match data {
+                auto_snapshots::OldData::Stripe(id, _) => stripes.push((after, id.0)),
+                auto_snapshots::OldData::Inline(bytes) => inline.push((after, bytes)),
+            }
+            Ok(())
+        };
+        auto_snapshots::for_each_reclaimable(&fs.tables, note).expect("held");
+        (stripes, inline)
     };
     assert_eq!(held(&fs), (vec![(1, 2), (2, 3)], vec![(1, 6)]));
     // Data that a manual snapshot references is not reclaimable.

@@ -25,6 +25,7 @@ use crate::auth::identity::Identity;
 use crate::auth::tls::TlsConnector;
 use crate::discovery::hosts::is_valid_hostname;
 use crate::limits::{SHARDS_PER_MESSAGE_MAX, frame_deadline};
+use crate::peer::stripe_range::{ShardDigest, StripeRange};
 use crate::protocol::message::encode;
 use crate::statedir::backups::BackupChunk;
 use crate::transport::frame;
@@ -320,6 +321,36 @@ impl ShardClient {
         // The limit is far below `u32::MAX`, so the cast is safe.
         let max = max.min(SHARDS_PER_MESSAGE_MAX) as u32;
         self.send_request(&ShardRequest::List { after, max }, &[], timeout)?.shards()
+    }
+
+    /// Finds the first range from `from` on in which the node has shards, and returns their digest.
+    ///
+    /// # Errors
+    /// `TimedOut`, `Io`, or a rejection from an older version.
+    pub fn digest(&self, from: StripeRange, timeout: Duration) -> Result<Option<(StripeRange, ShardDigest)>> {
+        match self.send_request(&ShardRequest::Digest(from), &[], timeout)?.response(&mut [])? {
+            ShardResponse::Digest(found) => Ok(found),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Tells the node that the node `own` is stopping cleanly.
+    ///
+    /// # Errors
+    /// `TimedOut`, or a rejection from an older version.
+    pub fn announce_stop(&self, own: NodeId, timeout: Duration) -> Result<()> {
+        self.send_request(&ShardRequest::AnnounceStop(own), &[], timeout)?.done()
+    }
+
+    /// Asks the node whether the node `other` has announced a stop, and has not started since.
+    ///
+    /// # Errors
+    /// `TimedOut`, or a rejection from an older version.
+    pub fn has_stopped(&self, other: NodeId, timeout: Duration) -> Result<bool> {
+        match self.send_request(&ShardRequest::HasStopped(other), &[], timeout)?.response(&mut [])? {
+            ShardResponse::HasStopped(has_stopped) => Ok(has_stopped),
+            other => Err(unexpected(&other)),
+        }
     }
 
     /// Returns the node's capacity and health.

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use kos_types::{Class, Kind, NodeId, Pin, Seal, StripeId};
 use serde::{Deserialize, Serialize};
 
+use super::stripe_range::{ShardDigest, StripeRange};
 use crate::statedir::backups::BackupChunk;
 use crate::transport::rdma::QueuePairAddress;
 
@@ -84,6 +85,13 @@ pub(crate) enum ShardRequest {
     UseRdma(Result<QueuePairAddress, String>),
     /// Reads this many zeros, to test or measure the connection.
     Zeros(u32),
+    /// Finds the first range from this one on in which the node has shards, and returns the digest of what `List` would
+    /// return for it. Release 0.3.0 rejects this request and the next two.
+    Digest(StripeRange),
+    /// Announces that this other node is stopping cleanly.
+    AnnounceStop(NodeId),
+    /// Asks whether this other node has announced a stop, and has not started since.
+    HasStopped(NodeId),
 }
 
 /// Work on one shard that a node does for the leader, so that the data does not pass through the leader.
@@ -285,6 +293,8 @@ pub(crate) enum ShardResponse {
     Traffic(TierTraffic),
     /// The node's queue pair, which carries all later messages.
     Rdma(QueuePairAddress),
+    Digest(Option<(StripeRange, ShardDigest)>),
+    HasStopped(bool),
 }
 
 /// The capacity and health of a storage node.

@@ -12,6 +12,7 @@ pub(crate) mod fence;
 pub(crate) mod message;
 pub(crate) mod server;
 pub(crate) mod shard_transport;
+pub(crate) mod stripe_range;
 #[cfg(test)]
 mod tests;
 pub(crate) mod transport_requests;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use kos_code::shard::{self, HEADER_BYTES};
 use kos_types::limits::{BLOCK_BYTES, STRIPE_BYTES_MAX};
-use kos_types::{Class, Error, Kind, Pin, Result, Seal, StripeId, lock};
+use kos_types::{Class, Error, Kind, NodeId, Pin, Result, Seal, StripeId, lock};
 use rustix::net::shutdown;
 
 use super::fence::RemovalFence;
@@ -30,6 +30,7 @@ use crate::limits::{
     BATCHED_READ_BYTES_MAX, DATA_BYTES_MAX, FRAME_DEADLINE, SHARD_CONNECTIONS_MAX,
     SHARD_CONNECTIONS_RESERVED, SHARDS_PER_MESSAGE_MAX, SMALL_BYTES_MAX, frame_deadline,
 };
+use crate::peer::stripe_range::{ShardDigest, StripeRange};
 use crate::protocol::message::{decode, encode};
 use crate::server::listener_dispatch::ListenerDispatch;
 use crate::statedir::backups::BackupChunk;
@@ -130,6 +131,23 @@ pub trait ShardStore: ShardIo {
     /// # Errors
     /// `Io`.
     fn list(&self, after: Option<ShardName>, max: usize) -> Result<Vec<ShardName>>;
+
+    /// Finds the first range from `from` on in which this node has shards, and returns the digest of those that
+    /// [`Self::list`] would return.
+    ///
+    /// # Errors
+    /// `Unsupported` or `Io`.
+    fn digest(&self, _from: StripeRange) -> Result<Option<(StripeRange, ShardDigest)>> {
+        Err(Error::new(Kind::Unsupported, "this node has no digests"))
+    }
+
+    /// Records that another node is stopping cleanly.
+    fn note_stop(&self, _node: NodeId) {}
+
+    /// Whether another node has announced a stop, and has not started since.
+    fn has_stopped(&self, _node: NodeId) -> bool {
+        false
+    }
 
     /// Returns the node's capacity and health.
     ///
@@ -551,6 +569,12 @@ fn handle_node_request<H: ShardStore>(
         ShardRequest::List { after, max } => {
             ShardResponse::Shards(store.list(after, (max as usize).min(SHARDS_PER_MESSAGE_MAX))?)
         }
+        ShardRequest::Digest(from) => ShardResponse::Digest(store.digest(from)?),
+        ShardRequest::AnnounceStop(node) => {
+            store.note_stop(node);
+            ShardResponse::Done
+        }
+        ShardRequest::HasStopped(node) => ShardResponse::HasStopped(store.has_stopped(node)),
         ShardRequest::Status => ShardResponse::Status(store.status()?),
         ShardRequest::Traffic => ShardResponse::Traffic(store.traffic()),
         ShardRequest::OldestWriteAge => {

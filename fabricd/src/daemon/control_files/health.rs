@@ -133,6 +133,7 @@ impl DaemonView {
         why.extend(self.failed_disks_remarks());
         why.extend(self.leader_handle.as_ref().and_then(|leader| leader.redundancy_problem()));
         why.extend(self.node.protection_problem());
+        why.extend(self.node.lone_member_problem());
         why.extend(self.workers.gpu_remarks(|out| out.fault.is_some()));
         why.extend(self.node.export_problem());
         why.extend(self.node.panic_problems());

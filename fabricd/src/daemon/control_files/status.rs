@@ -145,6 +145,7 @@ impl DaemonView {
             usage: self.space().ok(),
             remarks: [
                 problems,
+                self.node.repair_remarks(),
                 self.draining_disk_remarks(),
                 self.workers.gpu_remarks(|out| out.fault.is_none()),
                 drain_remarks(&drained_nodes).collect(),

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::sync::Arc;
 
-use kos_core::settings::check_snapshots;
+use kos_core::settings::{check_repair, check_snapshots};
 use kos_fuse::ControlFile;
 use kos_kernels::gpu_memory;
 use kos_types::{Fabric, Result};
@@ -23,6 +23,12 @@ impl DaemonView {
             check_start: check_snapshots,
             set: MetadataServer::schedule_snapshots,
         };
+        let repair = Setting {
+            name: "repair",
+            stored: MetadataServer::stored_repair_settings,
+            check_start: check_repair,
+            set: MetadataServer::set_repair_settings,
+        };
         vec![
             file("sys/health".into(), Self::health_text),
             file("sys/status".into(), |view| json_line(&view.status())),
@@ -35,6 +41,10 @@ impl DaemonView {
             ControlFile {
                 write: Some(snapshots.writer(&self.node)),
                 ..file("sys/snapshots".into(), |view| view.node.snapshot_rules())
+            },
+            ControlFile {
+                write: Some(repair.writer(&self.node)),
+                ..file(kos_types::admin::REPAIR_FILE.into(), |view| view.node.repair_settings())
             },
             ControlFile {
                 write: Some(self.upgrade_writer()),

@@ -108,6 +108,31 @@ impl MetadataStore {
         }
     }
 
+    /// Decodes all records with `from <= key < to`. Unlike `scan`, it copies no record, and does not evict the blocks that
+    /// applications are using.
+    pub(crate) fn decode_all<T: Send + 'static>(
+        &self,
+        from: Vec<u8>,
+        to: Vec<u8>,
+        decode: fn(&[u8], &[u8]) -> Result<T>,
+    ) -> Result<Vec<T>> {
+        self.read_from_disk("metadata: scan", move |db| {
+            let mut options = ReadOptions::default();
+            options.set_iterate_upper_bound(to.clone());
+            options.fill_cache(false);
+            let (mut iter, mut decoded) = (db.raw_iterator_opt(options), Vec::new());
+            iter.seek(&from);
+            while let Some((key, value)) = iter.item() {
+                match decode(key, value) {
+                    Ok(item) => decoded.push(item),
+                    Err(e) => return Ok(Err(e)),
+                }
+                iter.next();
+            }
+            iter.status().map(|()| Ok(decoded))
+        })?
+    }
+
     /// Calls `f` for every record of a consistent snapshot, unaffected by concurrent writes.
     pub(crate) fn each_in_snapshot(&self, f: impl FnMut(&[u8], &[u8]) -> Result<()>) -> Result<()> {
         let (pinned, mut options) = (self.pin(), ReadOptions::default());

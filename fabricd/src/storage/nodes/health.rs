@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{fmt, fs};
@@ -10,13 +10,13 @@ use std::{fmt, fs};
 use kos_rpc::TierTraffic;
 use kos_rpc::{
     ClusterTerm, Identity, MachinePart, MemberEntry, PeerAnnouncement, PendingShardResponse, ShardClient,
-    ShardStatus, is_valid_rack,
+    ShardStatus, StripeRange, is_valid_rack,
 };
-use kos_types::{Error, Kind, NodeId, Result, crash_guard, lock};
+use kos_types::{Error, Kind, NodeId, Result, StripeId, crash_guard, lock};
 
 use super::state::{Liveness, NodeHealth, NodeHealthEvent};
 use crate::status::NodeOutage;
-use crate::storage::rebuild_delay;
+use crate::storage::rebuild_delay::RebuildHold;
 
 /// A node counts as stalled once one of its shard writes has been running for this long. A stalled node gets
 /// no new shards.
@@ -60,9 +60,8 @@ pub(crate) struct RemoteNode {
     /// True if the node was last seen in a cluster that was recovered separately from this one.
     pub(crate) is_rival: AtomicBool,
     health: Mutex<NodeHealth>,
-    /// True if the leader should compare this node's shards with the metadata. It is set when the node may be
-    /// storing shards that should have been freed.
-    pub(super) reconcile_requested: AtomicBool,
+    /// The ranges in which the node may be storing shards that should have been freed.
+    reconcile_requests: Mutex<BTreeSet<StripeRange>>,
     /// When a sync last gave up waiting for the node.
     pub(super) straggled_at: Mutex<Option<Instant>>,
     /// Whether the node's metadata replica is lagging behind the leader.
@@ -70,8 +69,10 @@ pub(crate) struct RemoteNode {
     /// When the node last responded to a status poll. Until its first response, this is the time at which the
     /// leader started.
     pub(super) last_response: Mutex<Instant>,
-    /// The node's shards are rebuilt elsewhere after it has been unreachable for this long.
-    rebuild_delay: Duration,
+    /// Whether the node is known to have announced its current outage.
+    pub(super) has_stopped: AtomicBool,
+    /// How much longer the rebuild of the node's shards waits, as of the last poll.
+    hold_left: Mutex<Duration>,
     outage: Mutex<Option<NodeOutage>>,
     transports: Mutex<Option<BTreeMap<String, String>>>,
     /// Set once the node has answered that it uses only TCP, which cannot change until it restarts.
@@ -81,6 +82,8 @@ pub(crate) struct RemoteNode {
     status: Mutex<ShardStatus>,
     /// The data directories that accept no shards, as the node last described them.
     failed_disks: Mutex<BTreeSet<String>>,
+    /// The number of the node's data directories, as of its last start or change of disks.
+    disk_count: AtomicUsize,
     /// The node's counters at the last call of `poll_traffic`.
     traffic: Mutex<TierTraffic>,
     /// The host name of the node's machine. Empty until the node has reported it.
@@ -116,17 +119,19 @@ impl RemoteNode {
             cluster_ids: cluster_ids.to_vec(),
             is_rival: AtomicBool::new(false),
             health: Mutex::default(),
-            reconcile_requested: AtomicBool::new(false),
+            reconcile_requests: Mutex::default(),
             straggled_at: Mutex::default(),
             is_lagging: AtomicBool::new(false),
             last_response: Mutex::new(Instant::now()),
-            rebuild_delay: rebuild_delay::configured()?,
+            has_stopped: AtomicBool::new(false),
+            hold_left: Mutex::default(),
             outage: Mutex::default(),
             transports: Mutex::default(),
             uses_only_tcp: AtomicBool::new(false),
             read_latency_micros: AtomicU64::new(0),
             status: Mutex::default(),
             failed_disks: Mutex::default(),
+            disk_count: AtomicUsize::new(0),
             traffic: Mutex::default(),
             host: Mutex::default(),
             version: Mutex::default(),
@@ -165,14 +170,32 @@ impl RemoteNode {
     /// Closes the connections to this node, so that no request keeps waiting for it. Called when the node has
     /// left the cluster or has a new address.
     pub(super) fn disconnect(&self) {
-        lock(&self.health).on_silence(false);
+        lock(&self.health).on_silence();
         self.client.close_connections();
     }
 
-    /// Returns whether a comparison of this node's shards with the metadata has been requested, and clears
-    /// the request.
-    pub(crate) fn take_reconcile_request(&self) -> bool {
-        self.reconcile_requested.swap(false, Ordering::Relaxed)
+    pub(super) fn request_reconcile(&self, id: StripeId) {
+        lock(&self.reconcile_requests).insert(StripeRange::of(id));
+    }
+
+    pub(crate) fn take_reconcile_requests(&self) -> BTreeSet<StripeRange> {
+        std::mem::take(&mut lock(&self.reconcile_requests))
+    }
+
+    /// Returns the time since the last response of a node that is unreachable.
+    pub(crate) fn silence(&self) -> Option<Duration> {
+        (!self.is_reachable()).then(|| lock(&self.last_response).elapsed())
+    }
+
+    /// Makes the shards of an unreachable node count as missing. Returns the hold if that is news.
+    pub(crate) fn mark_out(&self, (hold, left): (RebuildHold, Duration)) -> Option<RebuildHold> {
+        *lock(&self.hold_left) = left;
+        lock(&self.health).on_overdue(hold).then_some(hold)
+    }
+
+    /// Says which of the node's missing shards are not rebuilt yet, and for how much longer.
+    pub(crate) fn rebuild_hold(&self) -> (RebuildHold, Duration) {
+        (self.health().hold().unwrap_or_default(), *lock(&self.hold_left))
     }
 
     /// Starts draining the node, or cancels the drain if `drains` is false.
@@ -333,8 +356,7 @@ impl RemoteNode {
     /// Records a failed poll, and aborts the requests that are waiting for the node.
     fn mark_unreachable(&self, cause: &Error) -> NodeHealthEvent {
         self.record_outage(cause);
-        let is_overdue = lock(&self.last_response).elapsed() >= self.rebuild_delay;
-        let event = lock(&self.health).on_silence(is_overdue);
+        let event = lock(&self.health).on_silence();
         self.client.close_connections();
         event
     }
@@ -345,6 +367,7 @@ impl RemoteNode {
             Ok(status) => {
                 *lock(&self.last_response) = Instant::now();
                 *lock(&self.outage) = None;
+                self.has_stopped.store(false, Ordering::Relaxed);
                 self.sent.fetch_sub(sent, Ordering::Relaxed);
                 self.note_restart(status);
                 let before = std::mem::replace(&mut *lock(&self.status), status);
@@ -365,6 +388,12 @@ impl RemoteNode {
                 }
                 if let Ok(rack) = self.client.describe(MachinePart::Rack, SHORT_TIMEOUT) {
                     *lock(&self.rack) = Some(rack).filter(|rack| is_valid_rack(rack)).map(Arc::from);
+                }
+                // Only the leader's machine can be the last one of its cluster.
+                if self.is_local
+                    && let Ok(disks) = self.client.describe(MachinePart::Disks, SHORT_TIMEOUT)
+                {
+                    self.disk_count.store(crate::machine::count_disks(&disks), Ordering::Relaxed);
                 }
                 // If this node crashed as the leader, its clients are about to send the same request here.
                 if let Ok(crashes) = self.client.describe(MachinePart::Crashes, SHORT_TIMEOUT) {
@@ -388,6 +417,10 @@ impl RemoteNode {
         {
             *lock(&self.failed_disks) = crate::machine::failed_disks(&text);
         }
+    }
+
+    pub(super) fn disk_count(&self) -> usize {
+        self.disk_count.load(Ordering::Relaxed)
     }
 
     pub(crate) fn failed_disks(&self) -> BTreeSet<String> {

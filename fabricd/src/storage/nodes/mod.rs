@@ -1,9 +1,8 @@
 //! The leader's view of the nodes that store shards. This module tracks their health, chooses nodes for
 //! new shards, and sends requests to them.
 //!
-//! Reads and writes bypass an unreachable node immediately. The node's shards are not rebuilt at once,
-//! however, because it may come back. After a waiting period (the *rebuild delay*), the node is marked *out*,
-//! and its shards count as missing.
+//! Reads and writes bypass an unreachable node immediately. After a minute, the node is marked *out*, and its shards
+//! count as missing. `rebuild_delay` decides when they are rebuilt, because the node may still come back.
 
 mod health;
 mod placement;
@@ -20,11 +19,12 @@ use std::thread;
 use std::time::Duration;
 
 use kos_rpc::{ClusterTerm, Identity, MachinePart, MemberEntry};
-use kos_types::{Class, Error, Kind, NodeId, Result, lock};
+use kos_types::{Class, Error, Kind, NodeId, Result, StripeId, lock};
 
 use self::health::SHORT_TIMEOUT;
 use crate::local::location::{Destination, TierId};
 use crate::storage::machines::Machines;
+use crate::storage::rebuild_delay::RebuildHold;
 
 pub(crate) use self::health::RemoteNode;
 pub(crate) use self::placement::Domains;
@@ -207,11 +207,46 @@ impl RemoteNodes {
         self.count_machines(|node| !node.is_drained())
     }
 
-    /// Schedules a reconciliation of the node's shards with the metadata.
-    pub(crate) fn request_reconcile(&self, node: NodeId) {
+    /// Warns if the cluster has only one machine left, and that has several disks. A standalone node would survive the
+    /// loss of one of them, but a member keeps its metadata on one disk and relies on other machines.
+    pub(crate) fn lone_member_problem(&self) -> Option<String> {
+        let all = self.all();
+        let [only] = Vec::from_iter(all.iter().filter(|node| !node.is_drained()))[..] else { return None };
+        (only.disk_count() > 1).then(|| {
+            format!(
+                "node {} is the only machine left in its cluster, so the loss of any one of its {} disks can destroy \
+                 all files; join another machine",
+                only.client.node().0,
+                only.disk_count()
+            )
+        })
+    }
+
+    /// Schedules a check of whether the node has unreferenced shards of this stripe.
+    pub(crate) fn request_reconcile(&self, node: NodeId, id: StripeId) {
         if let Ok(node) = self.find(node) {
-            node.reconcile_requested.store(true, Ordering::Relaxed);
+            node.request_reconcile(id);
         }
+    }
+
+    /// Returns the nodes whose shards count as missing, and which of those shards wait for them.
+    pub(crate) fn out(&self) -> Vec<(NodeId, RebuildHold)> {
+        self.all().iter().filter_map(|node| Some((node.client.node(), node.health().hold()?))).collect()
+    }
+
+    /// Whether an unreachable node has announced its stop. Every other node has heard that, so this asks the nearest.
+    pub(crate) fn has_announced_stop(&self, node: &RemoteNode) -> bool {
+        let ask = || {
+            let all = self.all();
+            let nearest = all.iter().filter(|other| other.is_reachable()).min_by_key(|other| !other.is_local);
+            // Without an answer, the stop counts as a crash, which only makes the rebuild start sooner.
+            nearest.is_some_and(|other| {
+                other.client.has_stopped(node.client.node(), FIRST_POLL_TIMEOUT) == Ok(true)
+            })
+        };
+        let has_stopped = node.has_stopped.load(Ordering::Relaxed) || !node.is_out() && ask();
+        node.has_stopped.store(has_stopped, Ordering::Relaxed);
+        has_stopped
     }
 
     /// Whether a read should wait for the given node. This is always true for a reachable node.

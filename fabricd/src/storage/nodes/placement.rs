@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use kos_core::placement::{Domain, Machine, Pool};
+use kos_core::placement::{Domain, Machine, Membership, Pool};
 use kos_rpc::{ShardName, ShardStatus};
 use kos_types::limits::STRIPE_BYTES_MAX;
 use kos_types::{Class, NodeId, Pin, Policy, StripeId};
@@ -15,7 +15,18 @@ use crate::local::location::ShardLocation;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Domains(BTreeMap<NodeId, Domain>);
 
+impl FromIterator<(NodeId, Domain)> for Domains {
+    fn from_iter<I: IntoIterator<Item = (NodeId, Domain)>>(nodes: I) -> Self {
+        Self(nodes.into_iter().collect())
+    }
+}
+
 impl Domains {
+    /// Whether the node is a member.
+    pub(crate) fn contains(&self, node: NodeId) -> bool {
+        self.0.contains_key(&node)
+    }
+
     pub(crate) fn of(&self, node: NodeId) -> Domain {
         self.0.get(&node).copied().unwrap_or(Domain { rack: node, machine: node })
     }
@@ -45,6 +56,13 @@ impl RemoteNodes {
             domains.0.insert(id, Domain { rack, machine });
         }
         domains
+    }
+
+    pub(crate) fn membership(&self) -> Arc<Membership> {
+        let (Domains(mut domains), drained) = (self.domains(), self.drained());
+        domains.retain(|node, _| !drained.contains(node));
+        let pool = domains.values().map(|&domain| Machine { domain, free: 0, total: 0 }).collect();
+        Arc::new(Membership { domains, pool })
     }
 
     /// Returns the machines of the nodes for which `space` returns the free and the total bytes.

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kos_rpc::{PendingShardResponse, ShardName, TierBytes, TierMove};
-use kos_types::{Error, Kind, NodeId, Policy, Result, StripeId, lock};
+use kos_types::{Error, Kind, NodeId, Policy, Result, StripeId, lock, map_unordered};
 
 use super::RemoteNodes;
 use super::health::{CHECK_INTERVAL, RemoteNode, SHORT_TIMEOUT, SLOW_MAX};
@@ -129,16 +129,16 @@ impl RemoteNodes {
         for (node, name) in locations.iter().filter_map(ShardLocation::as_remote) {
             shards.entry(node).or_default().push(name);
         }
-        for (node, shards) in shards {
-            let Ok(node) = self.find_reachable(node) else { continue };
+        map_unordered(&Vec::from_iter(shards), usize::MAX, |(node, shards)| {
+            let Ok(node) = self.find_reachable(*node) else { return };
             let limit = if node.is_straggler() { CHECK_INTERVAL } else { SHORT_TIMEOUT };
-            if let Err(e) = node.client.free(&shards, limit) {
+            if let Err(e) = node.client.free(shards, limit) {
                 kos_types::log!("fabricd: {e}; the node will free {} shards when it is back", shards.len());
-                node.reconcile_requested.store(true, Ordering::Relaxed);
+                shards.iter().for_each(|&(id, _)| node.request_reconcile(id));
             } else {
                 node.refresh_scarce_space(limit);
             }
-        }
+        });
     }
 
     /// Keeps old removal requests that are still in transit from deleting these shards. After this call, the

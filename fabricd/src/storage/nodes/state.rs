@@ -1,6 +1,8 @@
 //! The health of a storage node as the leader sees it, and the transitions between its states. This module
 //! does no I/O.
 
+use crate::storage::rebuild_delay::RebuildHold;
+
 /// Whether a node responds. During an outage, the node passes through the states in this order. A response
 /// returns it to `Up` from any of them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -9,7 +11,7 @@ pub(super) enum Liveness {
     /// The node does not respond. It may just be restarting, so its shards are not rebuilt yet.
     #[default]
     Down,
-    /// The outage has lasted longer than the rebuild delay, so the node's shards count as missing.
+    /// The outage has lasted for so long that the node's shards count as missing.
     Out,
     /// The redundancy of every stripe has been rechecked without the node. Nothing waits for it any more.
     WrittenOff,
@@ -35,8 +37,6 @@ pub(crate) enum NodeHealthEvent {
     Returned,
     /// The node has become unreachable.
     Unreachable,
-    /// The node has been unreachable for so long that its shards must be rebuilt.
-    Out,
 }
 
 /// The part of a node's health on which the redundancy of stripes depends.
@@ -44,6 +44,7 @@ pub(crate) enum NodeHealthEvent {
 pub(crate) struct NodeCondition {
     returns: u64,
     liveness: Liveness,
+    hold: Option<RebuildHold>,
     is_drained: bool,
 }
 
@@ -56,6 +57,8 @@ pub(crate) struct NodeHealth {
     /// How often the node or its disk has returned to service.
     returns: u64,
     liveness: Liveness,
+    /// Which shards wait for the node while they count as missing.
+    hold: RebuildHold,
     drain: Drain,
     /// A shard write on the node has timed out, and may still be blocked on its disk.
     is_disk_stalled: bool,
@@ -77,7 +80,12 @@ impl NodeHealth {
     pub(crate) fn condition(self) -> NodeCondition {
         // Writing a node off is the result of an assessment, and needs no further one.
         let liveness = if self.liveness == Liveness::WrittenOff { Liveness::Out } else { self.liveness };
-        NodeCondition { returns: self.returns, liveness, is_drained: self.is_drained() }
+        NodeCondition { returns: self.returns, liveness, hold: self.hold(), is_drained: self.is_drained() }
+    }
+
+    /// Says which of the node's shards wait for it, or returns `None` if they do not count as missing.
+    pub(super) fn hold(self) -> Option<RebuildHold> {
+        matches!(self.liveness, Liveness::Out | Liveness::WrittenOff).then_some(self.hold)
     }
 
     pub(super) const fn is_disk_stalled(self) -> bool {
@@ -108,20 +116,31 @@ impl NodeHealth {
     /// Records that the node responds after an outage or a restart. It may have lost shards, or may bring back
     /// shards that the leader puts into use again.
     pub(super) const fn on_return(&mut self) -> NodeHealthEvent {
-        (self.liveness, self.is_unreferenced) = (Liveness::Up, false);
+        (self.liveness, self.hold, self.is_unreferenced) = (Liveness::Up, RebuildHold::None, false);
         self.returns += 1;
         NodeHealthEvent::Returned
     }
 
-    /// Records a failed poll. `is_overdue` says that the rebuild delay has passed since the last response.
-    pub(super) const fn on_silence(&mut self, is_overdue: bool) -> NodeHealthEvent {
-        let (next, event) = match self.liveness {
-            Liveness::Up | Liveness::Down if is_overdue => (Liveness::Out, NodeHealthEvent::Out),
-            Liveness::Up => (Liveness::Down, NodeHealthEvent::Unreachable),
-            unchanged => (unchanged, NodeHealthEvent::None),
-        };
-        self.liveness = next;
-        event
+    /// Records a failed poll.
+    pub(super) fn on_silence(&mut self) -> NodeHealthEvent {
+        if self.liveness != Liveness::Up {
+            return NodeHealthEvent::None;
+        }
+        self.liveness = Liveness::Down;
+        NodeHealthEvent::Unreachable
+    }
+
+    /// Records that the shards of an unreachable node count as missing. Returns whether that or the hold is new.
+    pub(super) fn on_overdue(&mut self, hold: RebuildHold) -> bool {
+        let before = self.hold();
+        if self.liveness == Liveness::Down {
+            self.liveness = Liveness::Out;
+        }
+        // A node that was written off without a delay holds no shards.
+        if !self.is_unreferenced || self.liveness == Liveness::Out {
+            self.hold = hold;
+        }
+        self.hold() != before
     }
 
     /// Records that a shard write is stuck. The disk is blamed only if the node itself responds.
@@ -181,6 +200,11 @@ mod tests {
         NodeHealth { liveness: Liveness::Up, ..NodeHealth::default() }
     }
 
+    fn time_out(node: &mut NodeHealth) {
+        node.on_silence();
+        node.on_overdue(RebuildHold::None);
+    }
+
     #[test]
     fn condition_follows_drains_and_outages_but_not_their_results() {
         let mut node = up();
@@ -188,7 +212,7 @@ mod tests {
         let drained = node.condition();
         node.on_listing(node, true);
         assert!(drained != up().condition() && drained == node.condition());
-        node.on_silence(true);
+        time_out(&mut node);
         let out = node.condition();
         node.on_reassessed(node);
         assert!(out != drained && out == node.condition());
@@ -197,15 +221,19 @@ mod tests {
     #[test]
     fn each_stage_of_an_outage_is_reported_once() {
         let mut node = up();
-        for (is_overdue, event, reassessed) in [
-            (false, NodeHealthEvent::Unreachable, Liveness::Down),
-            (false, NodeHealthEvent::None, Liveness::Down),
-            (true, NodeHealthEvent::Out, Liveness::WrittenOff),
-            (true, NodeHealthEvent::None, Liveness::WrittenOff),
-        ] {
-            assert_eq!(node.on_silence(is_overdue), event);
+        assert!(!node.on_overdue(RebuildHold::All), "the node has returned meanwhile");
+        assert_eq!(
+            [(); 2].map(|()| node.on_silence()),
+            [NodeHealthEvent::Unreachable, NodeHealthEvent::None]
+        );
+        node.on_reassessed(node);
+        assert_eq!(node.liveness(), Liveness::Down);
+        for (hold, is_new) in [(RebuildHold::All, true), (RebuildHold::All, false), (RebuildHold::None, true)]
+        {
+            let before = node.condition();
+            assert_eq!((node.on_overdue(hold), node.condition() != before), (is_new, is_new));
             node.on_reassessed(node);
-            assert_eq!(node.liveness(), reassessed);
+            assert_eq!((node.on_silence(), node.liveness()), (NodeHealthEvent::None, Liveness::WrittenOff));
         }
         node.on_return();
         assert!(node.accepts_shards() && node.is_unlisted());
@@ -215,7 +243,7 @@ mod tests {
     fn stalled_disk_outlasts_an_outage_and_is_checked_when_it_recovers() {
         let mut node = up();
         node.on_stuck_write();
-        node.on_silence(false);
+        node.on_silence();
         node.on_return();
         node.on_listed(node);
         assert!(!node.accepts_shards());
@@ -267,16 +295,16 @@ mod tests {
     #[test]
     fn node_is_written_off_only_if_it_was_out_during_the_whole_scan() {
         let mut node = up();
-        node.on_silence(false);
+        node.on_silence();
         let down = node;
         assert_ne!(down.condition(), up().condition());
-        node.on_silence(true);
+        time_out(&mut node);
         node.on_reassessed(down);
         assert!(node.liveness() == Liveness::Out && node.condition() != down.condition());
 
         let first_outage = node;
         node.on_return();
-        node.on_silence(true);
+        time_out(&mut node);
         node.on_reassessed(first_outage);
         assert!(node.liveness() == Liveness::Out && node.condition() != first_outage.condition());
     }

@@ -15,13 +15,15 @@ use crate::node::data_dir::{DataDir, DataDirCondition};
 use crate::node::encryption;
 use crate::node::member::local_metadata::uses_raft;
 use crate::node::member::membership::LocalMembership;
+use crate::process::daemon::DaemonProcess;
+use crate::process::notify::ProgressDeadline;
 use kos_rpc::cluster_files::{CLUSTER_FILES, REPLICA_DIR};
 use kos_rpc::{Address, CertificateAuthority, Identity};
 use kos_types::state_files::{FORCE_TAKEOVER_MARKER, LEADER_MARKER};
 use serde_json::Value;
 use std::fs::File;
 use std::io::{self, IsTerminal as _};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The number of attempts to reach the leader, so that one lost packet does not make it appear dead.
 const TRIES: usize = 3;
@@ -136,9 +138,10 @@ fn confirm(replicas: &[survey::SurveyedReplica]) -> Outcome<String> {
 /// Polls until the callback `has_started` returns true. On a timeout, fails with the message given in
 /// `missing`, followed by the last lines of the node's log.
 fn await_start(data_dir: &DataDir, missing: &str, has_started: impl Fn() -> Outcome<bool>) -> Outcome<()> {
-    let started = Instant::now();
+    let mut deadline = ProgressDeadline::new(START_TIMEOUT);
     while !has_started()? {
-        if started.elapsed() > START_TIMEOUT {
+        deadline.report("the node to start");
+        if deadline.has_expired(|| Some(DaemonProcess::find_store(data_dir).ok()??.pid)) {
             let (log, tail) = (data_dir.log_file(), data_dir.log_tail(0));
             return Err(Failure::new(format!("{missing}; the log {} ends with:{tail}", log.display())));
         }

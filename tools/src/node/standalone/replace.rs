@@ -10,6 +10,7 @@ use crate::node::nodes;
 use crate::node::upgrade::not_running;
 use crate::process::daemon::{self, DaemonProcess, RunFile};
 use crate::process::launch::daemon_binary;
+use crate::process::notify::ProgressDeadline;
 use kos_rpc::MemberEntry;
 use kos_types::NodeId;
 use rustix::process::Signal;
@@ -182,7 +183,8 @@ enum Replacement {
 fn await_new_daemon(node: &DataDir, daemon: &DaemonProcess, old: &RunFile) -> io::Result<Replacement> {
     let start = Instant::now();
     let mut next_report = PROGRESS;
-    while start.elapsed() < REPLACE_TIMEOUT && daemon.is_running(node) {
+    let mut deadline = ProgressDeadline::new(REPLACE_TIMEOUT);
+    while !deadline.has_expired(|| Some(DaemonProcess::find(node).ok()??.pid)) && daemon.is_running(node) {
         let current = node.run_file()?;
         if current
             .as_ref()
