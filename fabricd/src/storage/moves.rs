@@ -213,10 +213,9 @@ impl Stripes {
         let (live, mut others) = (self.pool.placement_view(), good.to_vec());
         others[usize::from(index)] = None;
         let domains = FailureDomains::of(&live);
-        let is_recoding_done = self.recoding.is_done_for(&domains);
-        let allowed = |to| {
-            allowed(to) && domains.may_move(record.policy.geometry, &others, (&live, to), is_recoding_done)
-        };
+        let recoding = self.recoding.state_for(&domains);
+        let allowed =
+            |to| allowed(to) && domains.may_move(record.policy.geometry, &others, (&live, to), recoding);
         if !self.pool.has_destination(record.policy.into(), allowed) {
             return Ok(());
         }

@@ -18,6 +18,16 @@ pub(crate) enum Shortfall {
     Exposed,
 }
 
+/// How far the recoder has come with the current failure domains.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RecodingState {
+    Running,
+    /// The latest pass has failed, for example because one of two machines is full.
+    Failing,
+    /// All stripes have been examined, and recoded where necessary.
+    Done,
+}
+
 /// The units that fail independently: the machines of a cluster, or the disks of a standalone node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct FailureDomains {
@@ -113,21 +123,22 @@ impl FailureDomains {
     /// Whether a move may add a shard at `to`. `others` lists the stripe's other shards.
     ///
     /// A move must not make the stripe depend on one more domain. The exception is a code that cannot survive
-    /// a loss on these domains. Once `is_recoding_done`, only files whose owners chose that code still use it.
+    /// a loss on these domains. Once recoding is done, only files whose owners chose that code still use it. Until then
+    /// such stripes stay where they are, unless the recoder fails: harmless moves may free the space that it needs.
     pub(super) fn may_move(
         &self,
         geometry: Geometry,
         others: &[Option<ShardLocation>],
         (live, to): (&PlacementView, Destination),
-        is_recoding_done: bool,
+        recoding: RecodingState,
     ) -> bool {
         let domain_tier = if self.machines.is_some() { TierId::Nodes } else { TierId::Disk };
         if self.total == 1 || geometry.m() == 0 || to.0 != domain_tier {
             true
-        } else if tolerates_a_loss(geometry, self.total) {
+        } else if tolerates_a_loss(geometry, self.total) || recoding == RecodingState::Failing {
             live.shards_in_domain(others, to) != geometry.m()
         } else {
-            is_recoding_done
+            recoding == RecodingState::Done
         }
     }
 }
@@ -201,17 +212,20 @@ mod tests {
     #[test]
     fn no_move_makes_a_stripe_depend_on_one_machine() {
         let others = [1, 1, 2, 2, 3].map(|node| Some(ShardLocation::remote(NodeId(node), (StripeId(1), 0))));
-        let may_move = |live: PlacementView, node, is_recoding_done| {
+        let may_move = |live: PlacementView, node, recoding| {
             FailureDomains::of(&live).may_move(
                 Geometry::DEFAULT,
                 &others,
                 (&live, (TierId::Nodes, node)),
-                is_recoding_done,
+                recoding,
             )
         };
-        assert!(may_move(cluster(3, 3), 4, false));
-        assert!(!may_move(cluster(3, 2), 1, true));
-        assert!(!may_move(cluster(2, 2), 1, false));
-        assert!(may_move(cluster(2, 2), 1, true));
+        assert!(may_move(cluster(3, 3), 4, RecodingState::Running));
+        assert!(!may_move(cluster(3, 2), 1, RecodingState::Done));
+        assert!(!may_move(cluster(2, 2), 1, RecodingState::Running));
+        assert!(may_move(cluster(2, 2), 1, RecodingState::Done));
+        assert!(!may_move(cluster(2, 2), 1, RecodingState::Failing));
+        assert!(!may_move(cluster(2, 2), 3, RecodingState::Running));
+        assert!(may_move(cluster(2, 2), 3, RecodingState::Failing));
     }
 }

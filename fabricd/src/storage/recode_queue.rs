@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use kos_types::{Error, Ino, RecodingProgress, lock};
 
-use super::protection::FailureDomains;
+use super::protection::{FailureDomains, RecodingState};
 
 /// The maximum number of queued inodes. Beyond it, all files are examined.
 const INODES_MAX: usize = 256 << 10;
@@ -117,10 +117,17 @@ impl RecodeQueue {
         self.any(RecodeScope::has_policy_changes)
     }
 
-    /// Whether all stripes have been examined, and recoded where necessary, for these failure domains.
-    pub(crate) fn is_done_for(&self, domains: &FailureDomains) -> bool {
+    pub(crate) fn state_for(&self, domains: &FailureDomains) -> RecodingState {
         let state = self.state();
-        state.domains == *domains && state.waiting.is_empty() && state.running.is_empty()
+        if state.domains != *domains {
+            RecodingState::Running
+        } else if state.waiting.is_empty() && state.running.is_empty() {
+            RecodingState::Done
+        } else if state.progress.error.is_some() {
+            RecodingState::Failing
+        } else {
+            RecodingState::Running
+        }
     }
 
     /// Starts a pass if one is due.
@@ -204,11 +211,12 @@ mod tests {
         let scope = queue.begin(&domains, now).expect("the file is queued");
         queue.end(Some((Error::new(Kind::NoSpace, "the disks are full"), scope)), now);
         assert!(queue.problem(&domains, now).is_some_and(|why| why.contains("the disks are full")));
+        assert_eq!(queue.state_for(&domains), RecodingState::Failing);
         assert!(queue.progress().completed == 1 && queue.begin(&domains, now).is_none());
 
         assert_eq!(queue.begin(&domains, now + RETRY).expect("a retry").inodes, [Ino(7)].into());
         queue.end(None, now + RETRY);
-        assert!(queue.is_done_for(&domains) && queue.problem(&domains, now).is_none());
+        assert!(queue.state_for(&domains) == RecodingState::Done && queue.problem(&domains, now).is_none());
         assert_eq!(queue.progress().completed, 2);
     }
 }
