@@ -13,6 +13,7 @@ use kos_core::{keys, read};
 use kos_types::{Error, FileKind, Ino, Kind, Op, Origin, Pin, Policy, Recode, Result, StripeId};
 use roaring::RoaringTreemap;
 
+use super::pace::Pace;
 use crate::committer::NodeState;
 use crate::metadata::changed_files::with_descendants;
 use crate::storage::protection::{FailureDomains, Shortfall};
@@ -48,7 +49,8 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
 fn run_pass(node: &NodeState, stop: &Stop) {
     let (queue, domains) = (&node.stripes.recoding, node.stripes.failure_domains());
     let Some(scope) = queue.begin(&domains, Instant::now()) else { return };
-    let mut pass = RecodePass { node, stop, domains, recoded: 0, failed: None };
+    let pace = Pace::new(&node.stripes, |settings| settings.rate_max);
+    let mut pass = RecodePass { node, stop, pace, domains, recoded: 0, failed: None };
     let scanned = pass.run(&scope);
     let synced = if pass.recoded > 0 { node.sync() } else { Ok(()) };
     if pass.recoded > 0 {
@@ -65,6 +67,7 @@ fn run_pass(node: &NodeState, stop: &Stop) {
 struct RecodePass<'a> {
     node: &'a NodeState,
     stop: &'a Stop,
+    pace: Pace,
     domains: FailureDomains,
     /// The number of extents that now refer to a new stripe.
     recoded: u64,
@@ -169,8 +172,16 @@ impl RecodePass<'_> {
             return Err(Error::new(Kind::Busy, "the machines or disks have just changed"));
         }
         self.node.stripes.recoding.note_found();
+        let began = Instant::now();
         match recode(self.node, &self.domains, (extent, stripe), (wanted, shortfall)) {
-            Ok(()) => self.recoded += 1,
+            Ok(()) => {
+                self.recoded += 1;
+                // A program may wait in fsync(2) for a change of policy, so that work is not paced.
+                if shortfall == Shortfall::Exposed {
+                    let written = stripe.len * wanted.geometry.n() as u64 / wanted.geometry.k() as u64;
+                    self.pace.rest(&self.node.stripes, self.stop, began, stripe.len + written);
+                }
+            }
             Err(e) => {
                 let (_, again) = self.failed.get_or_insert_with(|| (e, RecodeScope::default()));
                 match shortfall {
