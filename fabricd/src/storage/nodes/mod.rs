@@ -189,12 +189,12 @@ impl RemoteNodes {
         set.machines.count(set.nodes.iter().filter(|node| selects(node)).map(|node| node.client.node()))
     }
 
-    /// Returns the machines that the cluster still relies on, and how many of those have a node that accepts no
-    /// shards. An unreachable node counts until the leader gives up on it. A drained node does not count.
+    /// Returns the machines that the cluster still relies on, and how many of those have a node whose shards cannot be
+    /// read. An unreachable node counts until the leader gives up on it, and a draining node until it is empty.
     pub(crate) fn counted(&self) -> (kos_core::placement::Pool, usize) {
         let counts = |node: &RemoteNode| !node.is_written_off() && !node.is_removable();
         let all = self.pool(&self.domains(), |node| counts(node).then_some((0, 0)));
-        (all, self.count_machines(|node| counts(node) && !node.accepts_shards()))
+        (all, self.count_machines(|node| counts(node) && (!node.is_reachable() || node.is_disk_stalled())))
     }
 
     /// The number of machines that currently accept shards.
