@@ -78,7 +78,9 @@ impl RunningCheck {
         loop {
             match check.send(&CheckRequest::Start { id: check.id, options }) {
                 Ok(()) => return Ok(check),
-                Err(error) if error.kind() == ErrorKind::ResourceBusy => waiting.update(0, 0),
+                Err(error) if matches!(error.kind(), ErrorKind::ResourceBusy | ErrorKind::WouldBlock) => {
+                    waiting.update(0, 0)
+                }
                 Err(error) if error.kind() == ErrorKind::NotFound => {
                     return Err(Failure::new(
                         "kos check needs a mount of the whole filesystem, and a leader that is newer than release 0.2.0",
