@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 const POLL: Duration = Duration::from_millis(500);
 /// How long a mount may take to show the directory of a node that has just joined.
 const NEW_NODE_DELAY: Duration = Duration::from_secs(35);
+/// After this time without progress, `kos drain` says what can hold a drain up.
+const STALL_TIME: Duration = Duration::from_secs(20);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Drain {
@@ -80,6 +82,7 @@ fn await_drained(mount: &Path, node: &Node, timeout: Option<Duration>) -> Outcom
     let (start, name) = (Instant::now(), node.name());
     let mut progress = Progress::new(format!("draining {name}"), Unit::Items("stripes"));
     let (mut stripes_max, mut reported_jobs, mut reported_loss) = (0, false, false);
+    let (mut last_change, mut reported_stall) = ((0, start), false);
     loop {
         let (own, cluster) = (read_status(&node.dir)?, cluster_status(mount)?);
         let is_empty = field(&own, "may_go") == Some("yes")
@@ -113,7 +116,20 @@ fn await_drained(mount: &Path, node: &Node, timeout: Option<Duration>) -> Outcom
         }
         let stripes = count("under_spread_stripes") + count("under_replicated_stripes");
         stripes_max = stripes_max.max(stripes);
-        progress.update(stripes_max - stripes, stripes_max);
+        if stripes != last_change.0 {
+            (last_change, reported_stall) = ((stripes, Instant::now()), false);
+        }
+        if is_empty || stripes == 0 || last_change.1.elapsed() < STALL_TIME {
+            progress.update(stripes_max - stripes, stripes_max);
+        } else if !std::mem::replace(&mut reported_stall, true) {
+            progress.clear();
+            print_line(format_args!(
+                "the drain of {name} has not advanced for {} s, with {stripes} stripes left. It waits if the other \
+                 machines have no space for them, or if one is down: see `kos status`. Add a machine or a disk, \
+                 delete files, or run `kos undrain {name}`",
+                STALL_TIME.as_secs()
+            ));
+        }
         sleep(POLL);
     }
 }

@@ -43,7 +43,8 @@ fn join_cluster(args: &cli::Join) -> Outcome {
     if let Some(joined) = LocalMembership::load(&data_dir)? {
         if args.token.is_some() {
             return Err(Failure::new(format!(
-                "{dir} already belongs to a cluster; to mount that cluster, run: kos up"
+                "{dir} already belongs to a cluster; to mount that cluster, run `kos up`. If this machine was removed from \
+                 it, run `kos down --wipe` first, which deletes the data directory"
             )));
         }
         let _lock = data_dir.lock()?;

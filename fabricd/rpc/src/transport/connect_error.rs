@@ -28,7 +28,8 @@ impl ConnectError {
     pub(crate) fn from_network_error(e: &io::Error) -> Self {
         if e.kind() == ErrorKind::InvalidData {
             let what = format!(
-                "this machine and the server are not in the same cluster ({e}); run `kos join` to join it"
+                "this machine and the server are not in the same cluster ({e}); run `kos join` to join it. \
+                 A machine that was removed from the cluster needs `kos down --wipe` first"
             );
             return Self::Permanent(Error::new(Kind::NotPermitted, what));
         }
