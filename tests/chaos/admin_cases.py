@@ -327,6 +327,16 @@ def added_machine_receives_old_data(files: FileSteps) -> None:
     wait_until(lambda: held()[-1] >= 50, lambda: f"the machines hold {held()} MiB")
 
 
+@case(Shape(((400,),)))
+def full_machine_is_recoded_onto_a_second_one(files: FileSteps) -> None:
+    """The first machine has no room for new stripes until shards have moved to the second."""
+    site = files.site
+    site.expect(1, f"{events.PROGRAM} fill 1000", events.BULK_SECONDS)
+    site.admit(site.new_machine(400))
+    wait_until(lambda: "health ok" in site.expect(1, "cat /kos/sys/status"), lambda: site.expect(1, "kos status || true"))
+    site.expect(1, "rm -r /kos/mem/fill")
+
+
 @case(Shape(((1024, 1024), (1024,))))
 def lone_member_with_two_disks_is_degraded(files: FileSteps) -> None:
     """The oracle requires the warning from both the health and the checker."""
@@ -337,7 +347,8 @@ def lone_member_with_two_disks_is_degraded(files: FileSteps) -> None:
 @case(Shape(((4096, 1024, 1024),)))
 def disk_with_more_space_takes_no_unsafe_files(files: FileSteps) -> None:
     site = files.site
-    for disk, mib in zip(site.disks[1], (1000, 40, 40), strict=True):
+    # Each disk keeps 64 MiB for the metadata.
+    for disk, mib in zip(site.disks[1], (1000, 104, 104), strict=True):
         site.occupy(1, disk, mib, "filler")
     offered = int(site.expect(1, "df --output=avail -m /kos | tail -n 1"))
     written = 4 * len(site.expect(1, f"{events.PROGRAM} fill 1000", events.BULK_SECONDS).split())
