@@ -155,6 +155,7 @@ soak-upstream:
 	@$(STEP) upstream $(MACHINES) tests/upstream/run.py --soak
 
 soak-daily:
+	@tools/conda.sh apptainer lightning
 	@$(STEP) daily $(MACHINES) tests/daily/run.py --soak
 
 soak-boot: dist

@@ -29,7 +29,7 @@ FULL_DEPS += googletest# an example: a real C++ project to compile
 FULL_DEPS += python3-cloudpickle# sends the functions of a notebook to jobs
 FULL_DEPS += ccache# shares a cache directory between two machines
 FULL_DEPS += python3-botocore# fills the buckets of the upstream tests
-# Installing docker-registry or openssh-server would start a service on this host, so tests/daily only unpacks them.
+# Installing docker-registry, openssh-server, slapd, nslcd or sssd would start a service on this host, so tests/daily only unpacks them.
 FULL_DEPS += skopeo openssl# download images from a registry with TLS
 FULL_DEPS += openssh-client openssh-sftp-server libwrap0# `kos ssh`, and the dependencies of sshd
 FULL_DEPS += qemu-system-x86 busybox-static kmod# boot another kernel

@@ -6,10 +6,9 @@
 use crate::source::MountAccess;
 use kos_core::job::sched;
 use kos_view::status::{StatusFields, unix_seconds};
-use kos_view::{uid_of, users};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::fmt::Write as _;
 use std::io;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -272,8 +271,8 @@ fn find_by(
     table: impl FnOnce() -> io::Result<JobListing>,
 ) -> io::Result<JobSearchPage> {
     let Some(states) = filter.states() else { return Ok(JobSearchPage::default()) };
-    let users = if filter.user.is_empty() { HashMap::new() } else { users() };
-    let uid = uid_of(&filter.user, &users);
+    let uid =
+        if filter.user.is_empty() { None } else { kos_types::accounts::uid_of(&filter.user)?.map(u64::from) };
     if uid.is_none() && !filter.user.is_empty() {
         return Ok(JobSearchPage::default());
     }

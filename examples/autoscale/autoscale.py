@@ -24,7 +24,7 @@ def main() -> None:
     add("hosts", nargs="+", metavar="HOST", help="the machines that this script may start and stop")
     add("--start", required=True, type=shlex.split, metavar="COMMAND", help="creates a machine")
     add("--stop", required=True, type=shlex.split, metavar="COMMAND", help="deletes a machine")
-    add("--jobs-per-machine", type=int, default=1, metavar="N", help="waiting jobs for each new machine (default: 1)")
+    add("--jobs-per-machine", type=int, default=1, metavar="N", help="waiting tasks for each new machine (default: 1)")
     add("--count-unfit", action="store_true", help="also count jobs that fit on no running machine")
     add("--idle", type=float, default=300, metavar="SECONDS", help="idle time before a stop (default: 300)")
     add("--timeout", type=float, default=600, metavar="SECONDS", help="limit for a command or a join (default: 600)")
@@ -81,9 +81,10 @@ def host_of(worker: str) -> str:
 
 
 def waiting_jobs(count_unfit: bool) -> int:
-    """Counts the jobs that wait for resources. More machines cannot help a job that waits for a quota or a job."""
+    """Counts the tasks that wait for resources. More machines cannot help a task that waits for a quota or a job."""
     counts = dict(line.split(" = ") for line in (MOUNT / "sched/counts").read_text().splitlines())
-    return int(counts["why_room"]) + int(counts["why_turn"]) + (int(counts["why_never"]) if count_unfit else 0)
+    kinds = ("room", "turn", "never") if count_unfit else ("room", "turn")
+    return sum(int(counts[f"tasks_why_{kind}"]) for kind in kinds)
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@
 
 mod drained;
 mod health;
+mod nvml;
 mod opencl_cpu;
 mod sysfs;
 mod timed_query;
@@ -15,7 +16,6 @@ use std::fs;
 use std::path::Path;
 
 use kos_kernels::{Gpu, GpuVendor};
-use nvml_wrapper::Nvml;
 use nvml_wrapper::error::NvmlError;
 
 use crate::machine::{self, names};
@@ -88,7 +88,7 @@ pub fn find() -> Vec<Gpu> {
 /// Lists the GPUs that respond to NVML. Each GPU's flag is true if it is partitioned with Multi-Instance GPU
 /// (MIG) mode.
 fn query_nvml() -> Result<Vec<(Gpu, bool)>, NvmlError> {
-    let library = Nvml::init()?;
+    let library = nvml::session()?;
     let gpu = |index| -> Result<_, NvmlError> {
         let device = library.device_by_index(index)?;
         let gpu = Gpu {

@@ -133,15 +133,10 @@ pub fn share_lines(shares: Vec<ShareUsage>) -> String {
 /// The device a directory is on, as mount(8) shows it.
 fn device(dir: &Path) -> io::Result<String> {
     let dev = fs::metadata(dir)?.dev();
-    let number = format!("{}:{}", major(dev), minor(dev));
-    let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-    // Each `mountinfo` line has these fields: ID, parent ID, major:minor, root, mount point, options,
-    // optional fields, `-`, filesystem type and source.
-    let source = mounts.lines().find_map(|line| {
-        let (mount, filesystem) = line.split_once(" - ")?;
-        (mount.split(' ').nth(2)? == number).then(|| filesystem.split(' ').nth(1).map(str::to_owned))?
-    });
-    Ok(source.unwrap_or(number))
+    let (major, minor) = (major(dev), minor(dev));
+    let mount = kos_types::mounts::all()?.into_iter().find(|mount| mount.device == (major, minor));
+    Ok(mount
+        .map_or_else(|| format!("{major}:{minor}"), |mount| kos_types::printable(&mount.source).into_owned()))
 }
 
 /// Renders the `disks` file, with one paragraph for each shard directory.

@@ -24,9 +24,10 @@ mod program;
 mod sandbox;
 mod settings;
 mod signed;
+mod site;
 mod usage;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use kos_types::{Result, Usage};
 use serde::{Deserialize, Serialize};
@@ -38,6 +39,7 @@ pub use live_usage::{GpuSample, LiveUsage, RunningAttempts};
 pub use native::NativeExecutor;
 pub use settings::HardwareSettings;
 pub use signed::SignedCode;
+pub use site::{Alias, DiskTmp, Site, StartDir};
 
 /// If a job has this environment variable, its value is replaced with the isolation mechanisms that the machine lacks.
 /// `kos doctor` uses it.
@@ -138,6 +140,8 @@ pub struct Task {
     /// Set if the task's program or image must be signed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signed: Option<SignedCode>,
+    #[serde(default)]
+    pub site: Site,
 }
 
 /// The details needed to connect to a service instance and to check its health.
@@ -172,11 +176,20 @@ pub struct Image {
     /// Directories of the mount to show in the image: the source, the target, and whether the job may write there.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mounts: Vec<(PathBuf, PathBuf, bool)>,
+    /// If set, the image's variables override the task's, except for these. Otherwise the task's override the image's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub overrides_except: Option<Vec<String>>,
 }
 
 impl Task {
     pub(crate) fn is_fetcher(&self) -> bool {
         self.argv.first().is_some_and(|program| program == FETCHER)
+    }
+
+    /// Whether the task's home directory is one that kosfs has made for its user.
+    pub(crate) fn is_substitute_home(&self, dir: &Path) -> bool {
+        let mount = self.home.ancestors().nth(2);
+        mount.is_some_and(|mount| dir == mount.join("home").join(self.uid.to_string()))
     }
 
     /// Returns whether `reads` or `writes` restricts the task's access to the mount.

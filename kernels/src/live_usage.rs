@@ -102,7 +102,7 @@ impl ProcStat {
     fn all() -> HashMap<u32, Self> {
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-        let stat = |pid| fs::read_to_string(format!("/proc/{pid}/stat")).ok();
+        let stat = |pid| kos_types::procfs::read(format!("/proc/{pid}/stat")).ok();
         pids.filter_map(|pid| Some((pid, Self::of(&stat(pid)?)?))).collect()
     }
 }

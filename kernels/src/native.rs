@@ -1,14 +1,15 @@
 //! The executor that runs programs on the local machine through a launcher process.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
+use std::sync::mpsc::{self, SyncSender};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -16,6 +17,7 @@ use std::time::{Duration, Instant};
 use kos_types::{Error, Kind, Result, lock};
 
 use crate::launch::{LauncherEvent, LauncherRequest};
+use crate::sandbox::disk_tmp;
 use crate::{Attempt, AttemptCommand, Executor, ExecutorEvent, RunningAttempts, Task};
 
 /// How long to wait for the launcher to kill its attempts and exit. It normally needs far less time.
@@ -28,6 +30,8 @@ pub struct NativeExecutor {
     reader: Option<JoinHandle<()>>,
     attempts: RunningAttempts,
     gpus: Arc<Mutex<AssignedGpus>>,
+    /// Each value of `tmp_dir` that a task has had.
+    tmp_dirs: Arc<Mutex<BTreeSet<PathBuf>>>,
 }
 
 /// Maps each attempt that uses GPUs to the minor device numbers of those GPUs.
@@ -64,7 +68,14 @@ impl NativeExecutor {
         let running = attempts.clone();
         let gpus = Arc::new(Mutex::default());
         let assigned = Arc::clone(&gpus);
+        let tmp_dirs = Arc::default();
+        let sweeper = start_sweeper(Arc::clone(&tmp_dirs)).map_err(failed)?;
         let reader = move || {
+            let report = |event| {
+                // If the channel is full, a sweep is due already.
+                let _ = sweeper.try_send(());
+                report(event);
+            };
             if let Some(events) = events {
                 read_events(events, &running, &assigned, &report);
             }
@@ -72,7 +83,7 @@ impl NativeExecutor {
         };
         let reader = thread::Builder::new().name("launcher".into()).spawn(reader);
         let reader = Some(reader.map_err(|e| Error::io("cannot start the launcher's reader thread", &e))?);
-        Ok(Self { launcher, requests: Mutex::new(Some(requests)), reader, attempts, gpus })
+        Ok(Self { launcher, requests: Mutex::new(Some(requests)), reader, attempts, gpus, tmp_dirs })
     }
 
     /// Returns the minor device numbers of each attempt's GPUs. An ended attempt stays listed until the
@@ -135,6 +146,21 @@ impl NativeExecutor {
     }
 }
 
+/// Starts the thread that removes the temporary directories of ended attempts after each message. It may take long, so
+/// the launcher cannot do it.
+fn start_sweeper(dirs: Arc<Mutex<BTreeSet<PathBuf>>>) -> io::Result<SyncSender<()>> {
+    let (sender, requests) = mpsc::sync_channel(1);
+    let sweep = move || {
+        for dir in requests.iter().flat_map(|()| lock(&dirs).clone()) {
+            if let Err(e) = disk_tmp::sweep(&dir) {
+                kos_types::log!("kos-kernels: cannot clean up {}: {e}", dir.display());
+                lock(&dirs).remove(&dir);
+            }
+        }
+    };
+    thread::Builder::new().name("tmp-sweeper".into()).spawn(sweep).map(|_| sender)
+}
+
 fn launcher_exited() -> Error {
     Error::new(Kind::Io, "the launcher has exited")
 }
@@ -166,6 +192,7 @@ fn read_events(
 
 impl Executor for NativeExecutor {
     fn start(&self, task: &Task) -> Result<()> {
+        lock(&self.tmp_dirs).extend(task.site.tmp.iter().map(|tmp| tmp.dir.clone()));
         self.send(&LauncherRequest::Start(Box::new(task.clone())))
     }
 

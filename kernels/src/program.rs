@@ -8,11 +8,12 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 
+use kos_types::resource_limits;
 use rustix::fs::{FileType, Mode, OFlags};
 use rustix::process::{Resource, Rlimit, Signal};
 
 use crate::sandbox::{SandboxFactory, unblock_signals};
-use crate::{Task, home, signed};
+use crate::{Sandbox, Task, home, signed};
 
 /// The exit status for a program that cannot be executed. Like `NOT_FOUND`, it follows the shell's
 /// convention.
@@ -82,8 +83,10 @@ fn missing_interpreter(program: &Path) -> Option<String> {
 fn prepare_process(task: &Task, sandboxes: &SandboxFactory, is_full: bool) -> io::Result<()> {
     default_signals()?;
     rustix::process::setsid()?;
-    limit(Resource::Core, 0)?;
-    limit(Resource::Nofile, FILES_MAX)?;
+    // In the host sandbox, the job may raise these limits again, as a login may.
+    let default_limit = if task.sandbox == Sandbox::Host { soft_limit } else { limit };
+    default_limit(Resource::Core, 0)?;
+    default_limit(Resource::Nofile, FILES_MAX)?;
     // Let a task with RDMA devices lock all of its memory, because RDMA needs locked buffers. Other tasks may
     // lock only as much as the launcher's soft limit allows.
     let locked_bytes = if task.devices.is_empty() {
@@ -91,7 +94,7 @@ fn prepare_process(task: &Task, sandboxes: &SandboxFactory, is_full: bool) -> io
     } else {
         task.mem_bytes
     };
-    limit(Resource::Memlock, locked_bytes.unwrap_or(libc::RLIM_INFINITY))?;
+    default_limit(Resource::Memlock, locked_bytes.unwrap_or(libc::RLIM_INFINITY))?;
     if let Some(bytes) = task.mem_bytes.filter(|_| !sandboxes.has_controller("memory", is_full)) {
         // For `kos-upstream`, which transfers data from and to buckets, limit only the writable memory. Its
         // threads reserve far more address space than they use.
@@ -108,12 +111,10 @@ fn prepare_process(task: &Task, sandboxes: &SandboxFactory, is_full: bool) -> io
     })?;
     rustix::stdio::dup2_stdout(append_to(&task.stdout)?)?;
     rustix::stdio::dup2_stderr(append_to(&task.stderr)?)?;
-    // If the job runs in a container image, do not fill its home with links to the user's real home. The real
-    // home is looked up in `/etc/passwd`, and the image's copy of that file does not list this machine's
-    // users.
+    // An image does not show the user's real home, so links to it would be useless.
     let user_home = user_home.filter(|_| task.image.is_none());
     if let Some((home, created)) = user_home
-        && let Err(e) = created.and_then(|()| home::link(home, task.uid))
+        && let Err(e) = created.and_then(|()| home::link(home, task))
     {
         // Only warn, because most jobs do not need the home directory.
         eprintln!("kosfs: {}: {e}", home.display());
@@ -122,7 +123,8 @@ fn prepare_process(task: &Task, sandboxes: &SandboxFactory, is_full: bool) -> io
         write_hosts(&task.home.join("hosts"), &task.hosts)?;
     }
     rustix::process::umask(Mode::from_raw_mode(task.umask.unwrap_or(0o022)));
-    rules.restrict()
+    rules.restrict()?;
+    task.site.limits.iter().try_for_each(|(name, value)| resource_limits::apply(name, *value))
 }
 
 /// Writes the host list of a distributed job. All tasks of the job write the same bytes to the same file. The
@@ -164,6 +166,12 @@ pub(crate) fn limit(resource: Resource, max: u64) -> io::Result<()> {
     let now = rustix::process::getrlimit(resource);
     let max = now.maximum.map_or(max, |own| own.min(max));
     Ok(rustix::process::setrlimit(resource, Rlimit { current: Some(max), maximum: Some(max) })?)
+}
+
+fn soft_limit(resource: Resource, max: u64) -> io::Result<()> {
+    let maximum = rustix::process::getrlimit(resource).maximum;
+    let current = Some(maximum.map_or(max, |own| own.min(max)));
+    Ok(rustix::process::setrlimit(resource, Rlimit { current, maximum })?)
 }
 
 /// Returns a shell-style exit status, and an explanation if a signal killed the process.

@@ -1,10 +1,11 @@
 //! The sandbox, which isolates a job's processes from the rest of the machine.
 //!
-//! Every sandbox runs the program as the user who submitted it. It also restricts file access with Landlock,
-//! and filters system calls with seccomp. There are two kinds:
-//! - The *light* sandbox adds only a Unix session, which identifies the job's processes.
+//! Every sandbox runs the program as the user who submitted it. There are three kinds:
+//! - The *light* sandbox restricts file access with Landlock, and filters system calls with seccomp. A Unix session
+//!   identifies the job's processes.
 //! - The *full* sandbox adds namespaces, cgroups and an init process. It can use a container image. It can
 //!   also be set up before its task arrives, and is then called a *spare*.
+//! - The *host* sandbox has only the cgroups and the init process.
 //!
 //! If the machine lacks one of these mechanisms, that is logged once at startup, and the others still apply.
 //!
@@ -15,11 +16,16 @@
     reason = "no safe wrapper forks into namespaces, or exits without running exit handlers"
 )]
 
+mod accounts;
+mod bind_mount;
 mod binds;
 mod cgroups;
+mod config;
+pub(crate) mod disk_tmp;
 mod empty_dirs;
 pub(crate) mod entrance;
 mod gpu_driver;
+mod host_mounts;
 mod hosts;
 mod image;
 mod init;
@@ -27,7 +33,9 @@ mod landlock;
 mod mounts;
 mod netns_proxy;
 mod networks;
+mod paths;
 mod port_owner;
+mod process;
 mod pulled;
 mod readonly;
 mod root;
@@ -38,28 +46,30 @@ mod spares;
 mod users;
 mod write_scope;
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{DirBuilder, File};
 use std::io::{self, Write};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use kos_types::mounts::{Filesystem, OWN_TABLE};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
-use rustix::io::Errno;
 use rustix::pipe::{PipeFlags, pipe_with};
-use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions, kill_process, pidfd_open, waitpid};
+use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions, pidfd_open, waitpid};
 
 use crate::image::ImageConfig;
-use crate::{AttemptCommand, FETCHER, KERNEL, Sandbox, Task, gpu_memory, program};
-use cgroups::{JobCgroup, LauncherCgroups};
+use crate::{AttemptCommand, FETCHER, KERNEL, Sandbox, Task, program};
+use cgroups::LauncherCgroups;
 use networks::{NetworkNamespace, NetworkNamespacePool};
+use process::SandboxResources;
 use slurm_commands::SlurmCommands;
 use spares::{SPARES_MAX, SPARES_PER_KIND, SpareKind, SpareSandbox};
 
+pub use config::SandboxConfig;
 pub(crate) use init::unblock_signals;
+pub(crate) use process::SandboxProcess;
 
 /// The namespaces that are created for each full sandbox. No network namespace is created here, because a
 /// sandbox either uses the host's network or joins a namespace from a pool.
@@ -74,93 +84,6 @@ const NOW: Timespec = Timespec { tv_sec: 0, tv_nsec: 0 };
 /// How long to wait for an unused, prepared sandbox to exit after it is killed. It is idle, so it normally
 /// needs far less time.
 const SPARE_EXIT_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
-
-/// The node's paths that the launcher needs to build sandboxes.
-#[derive(Debug)]
-pub struct SandboxConfig {
-    /// The mount point of kosfs.
-    pub mount: PathBuf,
-    /// The directories to hide from jobs, which are the node's data directories.
-    pub hidden: Vec<PathBuf>,
-    /// Whether the directory `/kos` exists. If it does, sandboxes can bind-mount kosfs there, in addition to
-    /// the actual mount point.
-    has_kos_dir: bool,
-    pub(crate) slurm_commands: SlurmCommands,
-    /// The usable Landlock ABI version, or 0.
-    landlock_version: usize,
-    /// The isolation mechanisms that this machine lacks, separated by spaces.
-    pub(crate) missing: String,
-}
-
-impl SandboxConfig {
-    /// Creates the configuration from the node's mount point and the directories to hide.
-    #[must_use]
-    pub const fn new(mount: PathBuf, hidden: Vec<PathBuf>) -> Self {
-        Self {
-            mount,
-            hidden,
-            has_kos_dir: false,
-            slurm_commands: SlurmCommands::NONE,
-            landlock_version: 0,
-            missing: String::new(),
-        }
-    }
-
-    /// Returns the socket path of the node's GPU memory service, if the socket exists.
-    pub(crate) fn gpu_memory(&self) -> Option<PathBuf> {
-        // The first hidden directory is the node's main data directory.
-        let socket = gpu_memory::socket(self.hidden.first()?).ok()?;
-        socket.exists().then_some(socket)
-    }
-
-    /// Converts a path from a task's settings (`reads`, `writes` or `image`) to a path relative to the kosfs
-    /// mount. The given path may start with the mount point or with `/kos`.
-    fn mount_path(&self, path: &Path) -> io::Result<MountRelativePath> {
-        let below = self.relative_path(path)?.to_owned();
-        let mount = rustix::fs::open(&self.mount, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
-        Ok(MountRelativePath {
-            relative_path: below,
-            mount: with_context(&self.mount.display().to_string(), mount)?,
-        })
-    }
-
-    pub(crate) fn relative_path<'a>(&self, path: &'a Path) -> io::Result<&'a Path> {
-        path.strip_prefix(&self.mount).or_else(|_| path.strip_prefix(mounts::KOS)).map_err(|_| {
-            let (path, mount) = (path.display(), self.mount.display());
-            io::Error::other(format!("{path}: paths in `reads`, `writes` and `image` must be under {mount}"))
-        })
-    }
-}
-
-/// A path relative to the kosfs mount. It is opened in a separate step, so that the lookup can run with the
-/// permissions of the job's submitter.
-struct MountRelativePath {
-    relative_path: PathBuf,
-    mount: OwnedFd,
-}
-
-impl MountRelativePath {
-    /// Opens the path with `O_PATH`. Symbolic links are followed only if their target is within the mount.
-    fn open(&self, sandbox_config: &SandboxConfig) -> io::Result<OwnedFd> {
-        let path = sandbox_config.mount.join(&self.relative_path);
-        let inside = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
-        let found = match self.open_at(&self.relative_path, inside) {
-            // The path left the mount, for example through an absolute link. Accept it if it finally resolves
-            // to a file within the mount.
-            Err(Errno::XDEV) => {
-                let path = with_context(&path.display().to_string(), fs::canonicalize(&path))?;
-                self.open_at(sandbox_config.relative_path(&path)?, inside | ResolveFlags::NO_SYMLINKS)
-            }
-            found => found,
-        };
-        with_context(&path.display().to_string(), found)
-    }
-
-    fn open_at(&self, below: &Path, how: ResolveFlags) -> rustix::io::Result<OwnedFd> {
-        let below = if below.as_os_str().is_empty() { Path::new(".") } else { below };
-        openat2(&self.mount, below, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), how)
-    }
-}
 
 /// Creates sandboxes with the isolation mechanisms that this machine supports.
 #[derive(Debug)]
@@ -205,7 +128,7 @@ impl SandboxFactory {
         let groups = groups.unwrap_or_default();
         // Create `/kos` as a mount point for sandboxes. It is never removed, because other jobs may be using
         // it. It is read-only, so that nothing stores files in it outside a sandbox.
-        let made = DirBuilder::new().mode(0o555).create(mounts::KOS);
+        let made = DirBuilder::new().mode(0o555).create(config::KOS);
         sandbox_config.has_kos_dir =
             made.map_or_else(|e| e.kind() == io::ErrorKind::AlreadyExists, |()| true);
         let is_root = rustix::process::geteuid().is_root();
@@ -219,7 +142,7 @@ impl SandboxFactory {
             )
         };
         let namespaces = namespaces
-            .and_then(|()| try_in_child(NAMESPACES, || mounts::set_up(&sandbox_config, None, None)));
+            .and_then(|()| try_in_child(NAMESPACES, || mounts::set_up(&sandbox_config, None, None, None)));
         let landlock = landlock::version();
         let missing = groups.missing();
         if !missing.is_empty() {
@@ -243,7 +166,7 @@ impl SandboxFactory {
         lacking.extend((!missing.is_empty()).then_some("cgroups"));
         sandbox_config.missing = lacking.join(" ");
         let kernel = kernel_program();
-        let mounts = File::open("/proc/self/mountinfo")?;
+        let mounts = File::open(OWN_TABLE)?;
         let (spares, networks, common) = (Vec::new(), NetworkNamespacePool::default(), [None, None]);
         Ok(Self {
             config: sandbox_config,
@@ -290,28 +213,18 @@ impl SandboxFactory {
             }
             self.discard_spare(spare);
         }
-        if task.sandbox == Sandbox::Full && self.has_namespaces {
+        if task.sandbox != Sandbox::Light && self.has_namespaces {
             return self.start_full(task, None);
         }
-        if task.image.is_some() {
-            return Err(io::Error::other(
-                "an image needs the full sandbox, but this machine does not allow namespaces",
-            ));
-        }
-        if task.service.is_some() {
-            return Err(io::Error::other(
-                "a service needs the full sandbox, but this machine does not allow namespaces",
-            ));
-        }
-        if !task.local_ranks.is_empty() {
-            return Err(io::Error::other(
-                "`per_node` needs the full sandbox, but this machine does not allow namespaces",
-            ));
-        }
-        if !task.empty_dirs.is_empty() {
-            return Err(io::Error::other(
-                "an emptyDir volume needs the full sandbox, but this machine does not allow namespaces",
-            ));
+        let needs = [
+            (task.sandbox == Sandbox::Host, "the host sandbox needs namespaces"),
+            (task.image.is_some(), "an image needs the full sandbox"),
+            (task.service.is_some(), "a service needs the full sandbox"),
+            (!task.local_ranks.is_empty(), "`per_node` needs the full sandbox"),
+            (!task.empty_dirs.is_empty(), "an emptyDir volume needs the full sandbox"),
+        ];
+        if let Some((_, what)) = needs.into_iter().find(|(applies, _)| *applies) {
+            return Err(io::Error::other(format!("{what}, but this machine does not allow namespaces")));
         }
         self.refresh_shared_rules(task)?;
         self.fork_sandbox(task, SandboxResources::Light, None)
@@ -333,7 +246,11 @@ impl SandboxFactory {
         resources: SandboxResources,
         task_reader: Option<File>,
     ) -> io::Result<SandboxProcess> {
-        let namespaces = if matches!(resources, SandboxResources::Full { .. }) { NAMESPACES } else { 0 };
+        let namespaces = match resources {
+            SandboxResources::Light => 0,
+            _ if task.sandbox == Sandbox::Host => NAMESPACES & !libc::CLONE_NEWIPC,
+            _ => NAMESPACES,
+        };
         let (why, error_writer) = pipe_with(PipeFlags::CLOEXEC)?;
         match fork(namespaces)? {
             Some(pid) => Ok(SandboxProcess {
@@ -456,50 +373,65 @@ impl SandboxFactory {
         task_reader: Option<File>,
         mut error_writer: File,
     ) -> i32 {
-        let done = die_with_launcher(&error_writer).and_then(|()| match resources {
-            SandboxResources::Light => Ok(program::run(task, self, false, None, &mut error_writer)),
-            SandboxResources::Full { group, network } => {
-                group.enter()?;
-                let proxy = with_context(
-                    "set up the service's port forwarding",
-                    task.service.as_ref().map(netns_proxy::open).transpose(),
-                )?;
-
-                // Open the image before access is restricted, because it may have to be downloaded and unpacked.
-                let image = task.image.as_ref().map(|image| image::open(self, task, image)).transpose()?;
-                network.as_ref().map_or(Ok(()), |network| with_context("network", network.enter()))?;
-                if task.has_path_restrictions() {
-                    write_scope::restrict(&self.config, task)?;
+        let run = || {
+            die_with_launcher(&error_writer)?;
+            let local = paths::localize(task, &self.config, &Filesystem::at(&self.config.mount)?)?;
+            // Switching to the submitter's filesystem IDs has cleared the parent-death signal.
+            die_with_launcher(&error_writer)?;
+            match resources {
+                SandboxResources::Light => Ok(program::run(&local, self, false, None, &mut error_writer)),
+                SandboxResources::Full { group, network } => {
+                    group.enter()?;
+                    self.run_init(&local, network.as_ref(), task_reader, &mut error_writer)
                 }
-                mounts::set_up(&self.config, Some(task), image.as_ref())?;
-                let config = image.map(|image| image.config);
-                // Set the parent-death signal again, because switching to the submitter's filesystem IDs
-                // cleared it.
-                die_with_launcher(&error_writer)?;
-                let (mut programs, bell) =
-                    (Vec::new(), rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC)?);
-                for rank in 0..task.local_ranks.len().max(1) {
-                    let Some(program) = fork(0)? else {
-                        let task = task_reader.map_or_else(|| Ok(task.clone()), spares::receive)?;
-                        let task = task_for_process(task, rank, config.as_ref())?;
-                        return Ok(program::run(
-                            &task,
-                            self,
-                            true,
-                            (rank == 0).then_some(&bell),
-                            &mut error_writer,
-                        ));
-                    };
-                    programs.push(program);
-                }
-                let host_port = task.service.as_ref().filter(|_| task.network).map(|service| service.port);
-                proxy.map_or(Ok(()), |listener| netns_proxy::spawn_helper(listener, host_port))?;
-                // `serve` closes the descriptors that other variables own, so those variables must not be dropped.
-                let served = init::serve(programs, &bell, &mut error_writer);
-                exit_child(served.unwrap_or_else(|e| cannot_start(&mut error_writer, &e)))
             }
-        });
-        done.unwrap_or_else(|e| cannot_start(&mut error_writer, &e))
+        };
+        run().unwrap_or_else(|e| cannot_start(&mut error_writer, &e))
+    }
+
+    /// Completes a sandbox that has namespaces, starts its programs and becomes its init process. Returns only in a
+    /// program's process that could not be executed, or after an error.
+    fn run_init(
+        &self,
+        task: &Task,
+        network: Option<&NetworkNamespace>,
+        task_reader: Option<File>,
+        error_writer: &mut File,
+    ) -> io::Result<i32> {
+        let proxy = with_context(
+            "set up the service's port forwarding",
+            task.service.as_ref().map(netns_proxy::open).transpose(),
+        )?;
+        // Open the image before access is restricted, because it may have to be downloaded and unpacked.
+        let image = task.image.as_ref().map(|image| image::open(self, task, image)).transpose()?;
+        network.map_or(Ok(()), |network| with_context("network", network.enter()))?;
+        if task.has_path_restrictions() {
+            write_scope::restrict(&self.config, task)?;
+        }
+        let tmp = task.site.tmp.as_ref().map(|tmp| disk_tmp::create(tmp, task.attempt)).transpose()?;
+        if task.sandbox == Sandbox::Host {
+            host_mounts::set_up(task, tmp.as_ref())?;
+        } else {
+            mounts::set_up(&self.config, Some(task), image.as_ref(), tmp.as_ref())?;
+        }
+        let config = image.map(|image| image.config);
+        die_with_launcher(error_writer)?;
+        let (mut programs, bell) =
+            (Vec::new(), rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC)?);
+        for rank in 0..task.local_ranks.len().max(1) {
+            let Some(program) = fork(0)? else {
+                let task =
+                    task_reader.map_or_else(|| Ok(task.clone()), |reader| spares::receive(reader, task))?;
+                let task = task_for_process(task, rank, config.as_ref())?;
+                return Ok(program::run(&task, self, true, (rank == 0).then_some(&bell), error_writer));
+            };
+            programs.push(program);
+        }
+        let host_port = task.service.as_ref().filter(|_| task.network).map(|service| service.port);
+        proxy.map_or(Ok(()), |listener| netns_proxy::spawn_helper(listener, host_port))?;
+        // `serve` closes the descriptors that other variables own, so those variables must not be dropped.
+        let served = init::serve(programs, &bell, tmp.as_ref(), error_writer);
+        exit_child(served.unwrap_or_else(|e| cannot_start(error_writer, &e)))
     }
 
     /// Returns whether the job's cgroup has the given controller. If it does, the cgroup enforces the limit
@@ -511,6 +443,9 @@ impl SandboxFactory {
     /// Switches to the submitting user. Returns the Landlock and seccomp restrictions, which the caller must
     /// still apply.
     pub(crate) fn become_submitter(&self, task: &Task, is_full: bool) -> io::Result<Restrictions> {
+        if task.sandbox == Sandbox::Host {
+            return users::switch_user(task).map(|()| Restrictions { files: None, denials: None });
+        }
         let files = if self.uses_landlock(task) { Some(self.files(task, is_full)?) } else { None };
         if files.is_none() && task.has_path_restrictions() {
             return Err(io::Error::other(
@@ -519,7 +454,7 @@ impl SandboxFactory {
         }
         users::become_submitter(task)?;
         let denials = seccomp::ExtraDenials { sessions: !is_full, network: !is_full && !task.network };
-        Ok(Restrictions { files, denials })
+        Ok(Restrictions { files, denials: Some(denials) })
     }
 }
 
@@ -539,104 +474,17 @@ fn task_for_process(mut task: Task, rank: usize, image: Option<&ImageConfig>) ->
 /// The Landlock and seccomp restrictions to apply just before the job's program is executed.
 pub(crate) struct Restrictions {
     files: Option<Rc<landlock::LandlockRuleset>>,
-    denials: seccomp::ExtraDenials,
+    /// `None` if the job is not restricted at all.
+    denials: Option<seccomp::ExtraDenials>,
 }
 
 impl Restrictions {
     pub(crate) fn restrict(self) -> io::Result<()> {
+        let Some(denials) = self.denials else { return Ok(()) };
         rustix::thread::set_no_new_privs(true)?;
         self.files.map_or(Ok(()), |files| with_context("Landlock", files.restrict()))?;
-        with_context("seccomp", seccomp::install(self.denials))
+        with_context("seccomp", seccomp::install(denials))
     }
-}
-
-/// The kind of sandbox in which an attempt runs, with the resources that the sandbox holds.
-#[derive(Debug)]
-enum SandboxResources {
-    Light,
-    Full { group: JobCgroup, network: Option<NetworkNamespace> },
-}
-
-/// The process at the root of an attempt's process tree. The attempt ends when this process exits.
-#[derive(Debug)]
-pub(crate) struct SandboxProcess {
-    pub(crate) pid: Pid,
-    resources: SandboxResources,
-    /// A pidfd that becomes readable when the process exits.
-    pub(crate) pidfd: OwnedFd,
-    /// The pipe through which the process reports why the program could not start, or which signal killed it.
-    pub(crate) error_pipe: File,
-}
-
-impl SandboxProcess {
-    /// Suspends, resumes, signals or terminates the attempt.
-    pub(crate) fn stop(&self, how: AttemptCommand) {
-        let pid = self.pid;
-        match (&self.resources, how) {
-            (SandboxResources::Light, AttemptCommand::Freeze) => session::signal(pid, Signal::STOP),
-            (SandboxResources::Light, AttemptCommand::Thaw) => session::signal(pid, Signal::CONT),
-            (SandboxResources::Light, AttemptCommand::Tell(number)) => {
-                if let Some(sent) = Signal::from_named_raw(number) {
-                    signal(pid, sent);
-                }
-            }
-            (SandboxResources::Full { .. }, AttemptCommand::Tell(number)) => {
-                init::signal_program(pid, number)
-            }
-            (SandboxResources::Light, AttemptCommand::Ask) => session::terminate(pid),
-            (SandboxResources::Light, AttemptCommand::Force) => session::kill(pid),
-            (SandboxResources::Full { group, .. }, AttemptCommand::Freeze) => {
-                if !group.freeze(true) {
-                    signal(pid, init::FREEZE);
-                }
-            }
-            (SandboxResources::Full { group, .. }, AttemptCommand::Thaw) => {
-                group.freeze(false);
-                signal(pid, init::THAW);
-            }
-            (SandboxResources::Full { group, .. }, AttemptCommand::Ask) => {
-                group.freeze(false);
-                signal(pid, Signal::TERM);
-            }
-            // Killing the init process also kills every other process in its PID namespace.
-            (SandboxResources::Full { .. }, AttemptCommand::Force) => signal(pid, Signal::KILL),
-        }
-    }
-
-    /// Kills all remaining processes of the attempt. `others` is the number of other sandboxes that the
-    /// launcher has, including those that are still waiting for a task.
-    pub(crate) fn kill_remaining(&self, others: usize) -> io::Result<()> {
-        match self.resources {
-            SandboxResources::Light => session::kill_remaining(self.pid, others),
-            SandboxResources::Full { .. } => {
-                self.stop(AttemptCommand::Force);
-                Ok(())
-            }
-        }
-    }
-
-    /// Returns an eventfd that becomes readable when the attempt runs out of memory. It exists only with
-    /// cgroup v1.
-    pub(crate) fn oom_event(&self) -> Option<BorrowedFd<'_>> {
-        match &self.resources {
-            SandboxResources::Full { group, .. } => group.oom_event.as_ref().map(AsFd::as_fd),
-            SandboxResources::Light => None,
-        }
-    }
-
-    /// Returns the attempt's peak memory usage, if a cgroup measures it, and whether the attempt ran out of
-    /// memory.
-    pub(crate) fn memory(&self) -> (Option<u64>, bool) {
-        match &self.resources {
-            SandboxResources::Full { group, .. } => (group.mem_peak_bytes(), group.was_oom()),
-            SandboxResources::Light => (None, false),
-        }
-    }
-}
-
-fn signal(pid: Pid, signal: Signal) {
-    // Ignore errors, because the process may have exited already.
-    let _ = kill_process(pid, signal);
 }
 
 /// Finds out whether `attempt` succeeds, in a child process with the given new namespaces.

@@ -1,5 +1,5 @@
 #!/usr/bin/python3
-"""Tests daily work with jobs end to end: images by name, SSH, moving jobs, and machines that only run jobs.
+"""Tests daily work with jobs end to end: batch scripts in a lab, images, SSH, moving jobs, and job-only machines.
 
 The tests run on machines made of namespaces, and need root and the programs in $CARGO_TARGET_DIR/release.
 """
@@ -16,9 +16,11 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parent.parent / "upstream"))
 
-from cluster import MEMBERS, Cluster, private_network
-from registry import Registry, serve_registry
-from scenario import TESTS, Scenario, Test, prepare_machine, unpack_servers
+from cluster import MEMBERS, private_network
+from directory import serve_directory
+from lab import mount_shared_directories, prepare_machine, unpack_servers
+from registry import serve_registry
+from scenario import TESTS, Scenario, Test
 
 
 def main() -> None:
@@ -46,25 +48,33 @@ def main() -> None:
 
 def run_all(tests: list[Test]) -> list[bool]:
     with unpack_servers() as servers, private_network() as cluster:
-        cluster.start(cpus=2)
-        with serve_registry(cluster.directory / "registry", servers) as registry, ThreadPoolExecutor() as pool:
+        registry_server = serve_registry(cluster.directory / "registry", servers)
+        directory_server = serve_directory(cluster.directory / "directory", servers)
+        with registry_server as registry, directory_server, ThreadPoolExecutor() as pool:
+            # A process reads the name service's settings only once, so kosfs starts afterwards.
+            cluster.control("machines", len(MEMBERS))
             for machine in MEMBERS:
                 prepare_machine(cluster, machine, servers, registry)
-            futures = [pool.submit(run_test, test, cluster, registry) for test in tests if test.background]
-            results = [run_test(test, cluster, registry) for test in tests if not test.background]
+            cluster.start(cpus=2)
+            mount_shared_directories(cluster)
+
+            def run(test: Test) -> bool:
+                return run_test(test, Scenario(test.name, cluster, registry))
+
+            futures = [pool.submit(run, test) for test in tests if test.background]
+            results = [run(test) for test in tests if not test.background]
             return results + [future.result() for future in futures]
 
 
-def run_test(test: Test, cluster: Cluster, registry: Registry) -> bool:
+def run_test(test: Test, scenario: Scenario) -> bool:
     """Runs one test, prints its result, and returns False if it failed."""
     started, details = time.monotonic(), ""
-    scenario = Scenario(test.name, cluster, registry)
     with scenario.cleanup:
         try:
             test.body(scenario)
         except Exception:
             files = " ".join(f"/kos/jobs/{job}/{{why,stdout,stderr}}" for job in scenario.jobs[-3:])
-            state = cluster.attempt(1, f"kos ps; tail -n 8 /kos/sys/events {files}", seconds=20)[1]
+            state = scenario.cluster.attempt(1, f"kos ps; tail -n 8 /kos/sys/events {files}", seconds=20)[1]
             details = f"{traceback.format_exc()}{state}\n\n"
     result = "FAILED" if details else "ok"
     print(f"{test.name}: {result} ({time.monotonic() - started:.1f} s)\n{details}", end="", flush=True)

@@ -1,25 +1,21 @@
-"""Registers the tests, prepares the machines, and runs commands as the users ann and bob."""
+"""Registers the tests, and runs commands as the users."""
 
 import re
 import shlex
-import shutil
-import subprocess
-import tempfile
 import textwrap
 import tomllib
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from case import equal
-from cluster import OTHER_USER, ROOT, USER, Cluster, wait_until
+from cluster import ROOT, USER, Cluster, wait_until
+from directory import NAMES
 from registry import Registry
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-NAMES = {ROOT: "root", USER: "ann", OTHER_USER: "bob"}
-SERVERS = {"docker-registry": "/usr/bin/docker-registry", "openssh-server": "/usr/sbin/sshd"}
 # The exit status of `timeout`.
 TIMED_OUT = 124
 
@@ -35,7 +31,8 @@ class Scenario:
         cluster.run(1, f"mkdir -m 1777 {self.directory}")
 
     def in_session(self, script: str, uid: int) -> str:
-        return f"export USER={NAMES[uid]} HOME=/home/{NAMES[uid]} PATH=$PATH:/kos/bin; cd {self.directory}\n{script}"
+        variables = f"export USER={NAMES[uid]} HOME=/home/{NAMES[uid]} PATH=$PATH:/kos/mem/bin"
+        return f"{variables}; cd {self.directory}\n{script}"
 
     def run(self, script: str, uid: int = USER, on: int = 1) -> str:
         return self.cluster.run(on, self.in_session(script, uid), uid)
@@ -92,29 +89,6 @@ def guide(page: str, heading: str) -> list[str]:
     section = (REPOSITORY / "docs" / page).read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
     blocks = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
     return [textwrap.dedent(block).strip().replace("sudo ", "") for block in blocks]
-
-
-@contextmanager
-def unpack_servers() -> Iterator[Path]:
-    """Unpacks the server packages that the host lacks. Installing them would start their services on the host."""
-    with tempfile.TemporaryDirectory() as name:
-        directory = Path(name)
-        (directory / "usr").mkdir()
-        for package, program in SERVERS.items():
-            if not Path(program).exists():
-                subprocess.run(["apt-get", "download", "-qq", package], cwd=directory, check=True)
-                subprocess.run(["dpkg", "--extract", *directory.glob(f"{package}_*.deb"), directory], check=True)
-        yield directory
-
-
-def prepare_machine(cluster: Cluster, machine: int, servers: Path, registry: Registry) -> None:
-    """Gives a machine the unpacked servers, the registry's certificate and the users' accounts."""
-    shutil.copytree(servers / "usr", cluster.tree(machine) / "srv/usr", symlinks=True)
-    shutil.copy(registry.certificate, cluster.tree(machine) / "srv/registry.pem")
-    cluster.run(machine, "cp -rn /srv/usr /; cp /srv/registry.pem /etc/ssl/certs; mkdir /home/root")
-    cluster.run(machine, "echo 127.0.0.1 localhost > /etc/hosts")
-    for uid in USER, OTHER_USER:
-        cluster.run(machine, f"useradd --create-home --user-group --uid {uid} --shell /bin/bash {NAMES[uid]}")
 
 
 Body = Callable[[Scenario], None]

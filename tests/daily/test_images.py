@@ -5,8 +5,9 @@ import json
 
 from case import contains, equal
 from cluster import MEMBERS, OTHER_USER, USER, wait_until
+from directory import NAMES
 from registry import PASSWORD, Relay
-from scenario import NAMES, Scenario, guide, test
+from scenario import Scenario, guide, test
 
 VERSION = "cat /etc/os-release"
 PROGRESS = r"downloading the image: [1-9]\d* MB"

@@ -5,7 +5,6 @@
 //! gives up early.
 
 use std::cell::Cell;
-use std::fs;
 use std::time::Duration;
 
 /// The minimum time that a request waits for the leader, even if the calling program has been killed. It is
@@ -56,7 +55,7 @@ pub fn is_killed(thread: u32) -> bool {
     // Also check for a thread that is already exiting. By the time a killed thread closes its files, the
     // signal is no longer pending.
     let is_exiting =
-        || fs::read_to_string(format!("/proc/{thread}/stat")).is_ok_and(|stat| exits_by_signal(&stat));
+        || crate::procfs::read(format!("/proc/{thread}/stat")).is_ok_and(|stat| exits_by_signal(&stat));
     thread != 0 && (is_pending() || is_exiting())
 }
 
@@ -64,7 +63,7 @@ pub fn is_killed(thread: u32) -> bool {
 /// field name, such as `SigPnd`.
 #[must_use]
 pub fn signal_masks(thread: u32) -> Option<impl Fn(&str) -> u64> {
-    let status = fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
+    let status = crate::procfs::read(format!("/proc/{thread}/status")).ok()?;
     Some(move |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         line.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
@@ -89,7 +88,7 @@ mod tests {
     /// process.
     fn was_killed(mut child: Child) -> bool {
         let (stat, began) = (format!("/proc/{}/stat", child.id()), Instant::now());
-        while !fs::read_to_string(&stat).expect("its state").contains(") Z ") {
+        while !std::fs::read_to_string(&stat).expect("its state").contains(") Z ") {
             assert!(began.elapsed() < Duration::from_secs(60), "the child did not exit");
             std::thread::sleep(Duration::from_millis(5));
         }

@@ -1,6 +1,7 @@
 //! The records of jobs and tasks, and the operations that change them.
 
 use std::fmt;
+use std::path::{Component, Path};
 
 use crate::{Ino, Time};
 
@@ -37,6 +38,20 @@ pub const KERNELS: Ino = Ino(15);
 /// The directory `/kos/home`, which provides home directories for jobs. Jobs cannot write to the user's real
 /// home directory. Each user who has run a job gets a subdirectory here, named by uid.
 pub const HOMES: Ino = Ino(16);
+
+/// Whether a job can start in a directory, which is given relative to the filesystem's root. It must be in `mem/` or
+/// `home/`, or below a job's directory. Any file written to `jobs/` itself would be submitted, and the remaining
+/// directories are read-only.
+#[must_use]
+pub fn is_working_dir(place: &Path) -> bool {
+    let parts: Vec<_> = place.iter().take(3).filter_map(|name| name.to_str()).collect();
+    place.components().all(|part| matches!(part, Component::Normal(_)))
+        && match parts[..] {
+            ["mem" | "home", ..] => true,
+            ["jobs", id, _] => id.parse::<u64>().is_ok(),
+            _ => false,
+        }
+}
 
 /// Number of a job, counted from 1 and never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -144,6 +159,8 @@ pub enum Sandbox {
     /// Like `Light`, and adds a private process list, /tmp, network and resource limits. Falls back to
     /// `Light` on a machine that does not permit these.
     Full,
+    /// Keeps the resource limits, the GPUs and the private process list, and otherwise behaves like a login.
+    Host,
 }
 
 /// The resources consumed by one or more task attempts.

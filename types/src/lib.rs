@@ -6,10 +6,11 @@
 //! not change.
 //!
 //! The crate depends on no other kosfs crate and contains no filesystem logic. Only a few small helpers
-//! perform I/O, such as [`log!`], [`linux_since`], [`make_dir`], [`caller`], [`FailureTimeout`] and
-//! [`atomic_file`].
+//! perform I/O, such as [`log!`], [`linux_since`], [`make_dir`], [`caller`], [`FailureTimeout`],
+//! [`atomic_file`], [`mounts`] and [`accounts`].
 #![cfg_attr(not(test), deny(clippy::print_stderr))]
 
+pub mod accounts;
 pub mod admin;
 pub mod atomic_file;
 mod attr;
@@ -38,6 +39,7 @@ mod lock;
 mod log;
 mod losses;
 mod memory_limit;
+pub mod mounts;
 mod mutex;
 mod overload;
 mod parallel;
@@ -45,7 +47,9 @@ mod partitioned;
 mod placement;
 mod policy;
 mod priority;
+pub mod procfs;
 pub mod release;
+pub mod resource_limits;
 pub mod sizing;
 pub mod state_files;
 mod text;
@@ -75,7 +79,7 @@ pub use histogram::Histogram;
 pub use ids::{Ino, ROOT, Seal, Seq, SessionId, StripeId, VIEWS, set_snapshot_numbers, snapshot_numbers};
 pub use job::{
     EndCause, HOMES, JOB_ID_XATTR, JOBS, JOBS_BY_NAME, JOBS_REJECTED, JOBS_VIEWS, Job, JobId, JobOp,
-    JobState, JobTask, KERNELS, Sandbox, Submitter, TaskCounts, Usage, displaced_link_name,
+    JobState, JobTask, KERNELS, Sandbox, Submitter, TaskCounts, Usage, displaced_link_name, is_working_dir,
 };
 #[doc(hidden)]
 pub use linux::lacks_linux;

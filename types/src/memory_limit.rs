@@ -32,7 +32,7 @@ fn processor_memory(nodes: &Path) -> Option<u64> {
 /// limit among the process's cgroup and that cgroup's ancestors.
 fn cgroup_memory_limit() -> Option<u64> {
     const GROUPS: &str = "/sys/fs/cgroup";
-    let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
+    let groups = crate::procfs::read("/proc/self/cgroup").ok()?;
     let own = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
     let own = Path::new(GROUPS).join(own);
     let above = own.ancestors().take_while(|group| group.starts_with(GROUPS));

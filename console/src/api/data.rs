@@ -7,10 +7,8 @@ use crate::jobs::{JobFilter, JobListing, find, now};
 use crate::response::{HttpError, HttpResponse, HttpResult};
 use crate::source::{MountAccess, bytes};
 use kos_view::status::StatusFields;
-use kos_view::users;
 use serde::Serialize;
 use serde_json::{Map, Value};
-use std::collections::HashMap;
 use std::io::{self, Seek, SeekFrom};
 use utoipa::ToSchema;
 
@@ -40,8 +38,8 @@ fn fields(lines: &KeyValues) -> Fields {
     lines.all().keys().filter_map(|key| Some((key.clone(), value(lines.get(key)?)))).collect()
 }
 
-fn with_user(mut job: StatusFields, users: &HashMap<String, String>) -> Fields {
-    let user = users.get(&job.display("uid")).cloned();
+fn with_user(mut job: StatusFields) -> Fields {
+    let user = job.display("uid").parse().ok().and_then(kos_types::accounts::user_name);
     job.0.insert("user".to_owned(), user.into());
     job.0
 }
@@ -58,11 +56,8 @@ pub(crate) struct Jobs {
 
 impl Jobs {
     pub(super) fn of(source: &MountAccess, filter: &JobFilter) -> io::Result<Self> {
-        let (found, users) = (find(source, filter)?, users());
-        Ok(Self {
-            jobs: found.jobs.into_iter().map(|job| with_user(job, &users)).collect(),
-            next: found.next,
-        })
+        let found = find(source, filter)?;
+        Ok(Self { jobs: found.jobs.into_iter().map(with_user).collect(), next: found.next })
     }
 }
 
@@ -97,7 +92,7 @@ impl Job {
         let status = StatusFields::parse(&text("status")?);
         Ok(Self {
             running: running_rows(source, &status).into_iter().map(non_null_fields).collect(),
-            status: with_user(status, &users()),
+            status: with_user(status),
             why: text("why")?.trim_end().to_owned(),
             nodes: text("nodes")?.lines().map(str::to_owned).collect(),
             metrics: non_null_fields(StatusFields::parse(&text("metrics")?)),
@@ -256,7 +251,7 @@ impl Export {
                     .map(|text| (file.to_owned(), non_null_fields(StatusFields::parse(&text)).into())),
             );
         }
-        let (JobListing { jobs, is_truncated: is_cut }, users) = (JobListing::of(source)?, users());
+        let JobListing { jobs, is_truncated: is_cut } = JobListing::of(source)?;
         let next = jobs.last().filter(|_| is_cut).map(|job| job.count("id"));
         let mut events = events::all(source)?;
         let events_omitted = events.len().saturating_sub(EVENTS_MAX);
@@ -266,7 +261,7 @@ impl Export {
             status: status(source)?,
             nodes: Node::all(source)?,
             devices: Device::all(source)?,
-            jobs: Jobs { jobs: jobs.into_iter().map(|job| with_user(job, &users)).collect(), next },
+            jobs: Jobs { jobs: jobs.into_iter().map(with_user).collect(), next },
             events,
             events_omitted,
             files,

@@ -2,7 +2,6 @@
 //! They never access the kosfs mount, because an access would keep the mount busy.
 
 use std::fs;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -43,12 +42,5 @@ fn is_mount_server(process: &Path) -> bool {
 }
 
 fn is_mounted(mount: &Path) -> bool {
-    // Escape the path in the same way as `/proc/self/mountinfo`.
-    let escape = |&byte: &u8| match byte {
-        b' ' | b'\t' | b'\n' | b'\\' => format!("\\{byte:03o}").into_bytes(),
-        _ => vec![byte],
-    };
-    let point: Vec<u8> = mount.as_os_str().as_bytes().iter().flat_map(escape).collect();
-    let is_it = |line: &[u8]| line.split(|&byte| byte == b' ').nth(4) == Some(&point);
-    fs::read("/proc/self/mountinfo").map_or(true, |table| table.split(|&byte| byte == b'\n').any(is_it))
+    kos_types::mounts::all().map_or(true, |table| table.iter().any(|entry| entry.point == mount))
 }

@@ -13,8 +13,8 @@ use crate::metrics::Chart;
 use crate::response::{HttpError, HttpResult};
 use crate::source::MountAccess;
 use askama::Template;
+use kos_types::accounts::show_user;
 use kos_view::status::{StatusFields, format_span};
-use kos_view::users;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -189,7 +189,7 @@ fn restarts(job: &JobDetails) -> Option<String> {
 fn timeline(job: &JobDetails, state: &str) -> String {
     let status = &job.status;
     let uid = status.display("uid");
-    let user = users().remove(&uid).unwrap_or(uid);
+    let user = show_user(&uid);
     let ran = format_span(status.seconds(SystemTime::now()));
     let at = match (state, &job.nodes[..]) {
         (_, []) => String::new(),

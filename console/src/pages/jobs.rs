@@ -9,9 +9,8 @@ use crate::metrics::integer;
 use crate::source::MountAccess;
 use askama::Template;
 use askama::filters::urlencode;
+use kos_types::accounts::show_user;
 use kos_view::status::{StatusFields, format_span};
-use kos_view::users;
-use std::collections::HashMap;
 use std::io;
 use std::time::SystemTime;
 
@@ -61,7 +60,7 @@ pub(crate) struct JobRow {
 }
 
 impl JobRow {
-    pub(super) fn new(job: &StatusFields, users: &HashMap<String, String>) -> Self {
+    pub(super) fn new(job: &StatusFields) -> Self {
         let (uid, state) = (job.display("uid"), job.display("state"));
         let (sign, class) = sign(&state);
         let tasks = job.count("tasks");
@@ -69,7 +68,7 @@ impl JobRow {
         Self {
             id: job.count("id"),
             name: truncated(&job.display("name"), NAME_MAX),
-            user: users.get(&uid).cloned().unwrap_or(uid),
+            user: show_user(&uid),
             sign,
             class,
             bar: is_array.then(|| bar(job)),
@@ -161,7 +160,7 @@ fn href(wanted: &JobFilter, state: &str, after: Option<u64>) -> String {
 impl JobsPage {
     pub(crate) fn of(source: &MountAccess, wanted: JobFilter) -> io::Result<Self> {
         let (cluster, counts) = (ClusterStatus::of(source)?, JobCounts::of(source)?);
-        let (found, users) = (find(source, &wanted.by_group())?, users());
+        let found = find(source, &wanted.by_group())?;
         let more = if counts.is_truncated { "+" } else { "" };
         let chip = |view: &'static str, word, number: Option<u64>| FilterChip {
             href: href(&wanted, view, None),
@@ -172,7 +171,7 @@ impl JobsPage {
         let views = GROUPS.iter().zip(["Running", "Queued", "Failed", "Cancelled", "Done"]).zip(counts.views);
         let views = views.map(|(((view, _), word), number)| chip(view, word, Some(number)));
         let private = source.uid.map(|_| chip(PRIVATE, "Private", None));
-        let mut rows: Vec<_> = found.jobs.iter().map(|job| JobRow::new(job, &users)).collect();
+        let mut rows: Vec<_> = found.jobs.iter().map(JobRow::new).collect();
         add_running_details(source, &mut rows);
         let mut frame = PageFrame::new(source, &cluster, "/jobs", "Jobs");
         if wanted.state != PRIVATE {

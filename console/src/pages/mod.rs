@@ -21,7 +21,7 @@ use crate::response::{HttpError, HttpResponse, HttpResult};
 use crate::source::MountAccess;
 use askama::Template;
 use axum::http::StatusCode;
-use kos_view::users;
+use kos_types::accounts::show_user;
 use serde::{Deserialize, Serialize};
 use std::io;
 
@@ -93,7 +93,7 @@ impl PageFrame {
         title: impl Into<String>,
     ) -> Self {
         let mount = source.mount.display().to_string();
-        let user = source.uid.map(|uid| uid.to_string()).map(|uid| users().remove(&uid).unwrap_or(uid));
+        let user = source.uid.map(|uid| uid.to_string()).map(|uid| show_user(&uid));
         Self { title: title.into(), at, mount, how: cluster.health_summary(), user, notes: Vec::new() }
     }
 

@@ -11,7 +11,6 @@ use crate::metrics::{Chart, MetricSamples, integer};
 use crate::source::MountAccess;
 use askama::Template;
 use kos_view::status::{StatusFields, format_span};
-use kos_view::users;
 use std::fmt::Write as _;
 use std::io;
 
@@ -96,7 +95,7 @@ pub(crate) struct EventRow {
 
 impl OverviewPage {
     pub(crate) fn of(source: &MountAccess) -> io::Result<Self> {
-        let (cluster, users) = (ClusterStatus::of(source)?, users());
+        let cluster = ClusterStatus::of(source)?;
         let machines = MachineResources::all(source, &cluster.nodes);
         let cells = machines.iter().map(|(node, machine)| NodeCell {
             name: node.name(),
@@ -126,7 +125,7 @@ impl OverviewPage {
             charts: Chart::all(source),
             services,
             counts: counts(&jobs),
-            waiting: queued.iter().map(|job| JobRow::new(job, &users)).collect(),
+            waiting: queued.iter().map(JobRow::new).collect(),
             nodes,
             events: last_events(source)?,
             remarks: remarks(&cluster),

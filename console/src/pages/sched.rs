@@ -7,8 +7,8 @@ use crate::cluster::ClusterStatus;
 use crate::jobs::{JobCounts, queue_times, waiting};
 use crate::source::MountAccess;
 use askama::Template;
+use kos_types::accounts::show_user;
 use kos_view::status::{StatusFields, format_span};
-use kos_view::users;
 use std::io;
 
 const WAITING_MAX: usize = 20;
@@ -46,7 +46,7 @@ pub(crate) struct QueueTimeBucket {
 impl SchedPage {
     pub(crate) fn of(source: &MountAccess) -> io::Result<Self> {
         let cluster = ClusterStatus::of(source)?;
-        let (metrics, users) = (StatusFields::parse(&source.read("sched/metrics")?), users());
+        let metrics = StatusFields::parse(&source.read("sched/metrics")?);
         let waits = queue_times(source)?;
         let policy = metrics.display("policy");
         let sentence = match (percentile(&waits, 50), percentile(&waits, 95)) {
@@ -67,7 +67,7 @@ impl SchedPage {
         let usage = accounts.iter().filter(|account| account.display("month") == month).take(USERS_MAX).map(
             |account| {
                 let uid = account.display("uid");
-                let user = users.get(&uid).cloned().unwrap_or(uid);
+                let user = show_user(&uid);
                 let [tasks, cores, gpus, gib] =
                     ["tasks", "core_hours", "gpu_hours", "gib_hours"].map(|key| account.display(key));
                 [user, tasks, cores, gpus, gib]
@@ -83,7 +83,7 @@ impl SchedPage {
             sentence,
             more: format!("{of}The scheduling policy is {policy}."),
             steps: steps(&waits),
-            waiting: queued.iter().map(|job| JobRow::new(job, &users)).collect(),
+            waiting: queued.iter().map(JobRow::new).collect(),
             statistics: statistics(&metrics),
             usage: usage.collect(),
             month,

@@ -7,9 +7,9 @@ use crate::jobs::since;
 use crate::metrics::{CallLatency, MetricSamples, integer, number};
 use crate::source::MountAccess;
 use askama::Template;
+use kos_types::accounts::show_user;
 use kos_view::status::{StatusFields, format_span};
-use kos_view::users;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::io;
 
 const QUOTAS_MAX: usize = 20;
@@ -143,8 +143,8 @@ impl StoragePage {
         let mut disks: Vec<_> =
             names.iter().flat_map(|name| disks(name, &source.read_node_file(name, "disks"))).collect();
         disks.sort_by_key(|disk| (disk.failed.is_empty(), std::cmp::Reverse(disk.thousandths)));
-        let (metrics, users) = (MetricSamples::of(source), users());
-        let mut quotas = quotas(&source.read("sys/usage")?, &users);
+        let metrics = MetricSamples::of(source);
+        let mut quotas = quotas(&source.read("sys/usage")?);
         let [disks_more, quotas_more] =
             [disks.len().saturating_sub(DISKS_MAX), quotas.len().saturating_sub(QUOTAS_MAX)];
         disks.truncate(DISKS_MAX);
@@ -182,7 +182,7 @@ impl StoragePage {
             upstreams: upstreams.iter().take(ROWS_MAX).map(UpstreamRow::of).collect(),
             upstreams_more: upstreams.len().saturating_sub(ROWS_MAX),
             calls: metrics.calls(),
-            slow: slowest.iter().map(|call| slow(call, &users)).collect(),
+            slow: slowest.iter().map(slow).collect(),
             quotas,
             quotas_more,
             remarks: remarks(&cluster),
@@ -289,16 +289,10 @@ fn caches(rows: &[StatusFields]) -> Vec<(LimitedUsage, [String; 5])> {
     caches
 }
 
-fn slow(call: &StatusFields, users: &HashMap<String, String>) -> [String; 5] {
+fn slow(call: &StatusFields) -> [String; 5] {
     let (uid, took) = (call.display("uid"), number(call, "seconds").map(duration).unwrap_or_default());
     let ago = format!("{} ago", format_span(since(call.count("time"))));
-    [
-        took,
-        call.display("call"),
-        truncated(&call.display("host"), 40),
-        users.get(&uid).cloned().unwrap_or(uid),
-        ago,
-    ]
+    [took, call.display("call"), truncated(&call.display("host"), 40), show_user(&uid), ago]
 }
 
 /// Returns the cluster-wide usage of each share, fullest first. A share is a named portion of the RAM that
@@ -373,7 +367,7 @@ fn data_dir_of(shard_dir: &str) -> String {
 
 /// Parses the usage of users and directory trees from `sys/usage`, fullest quota first. The lines have the
 /// form `user N bytes N inodes N` or `tree PATH …`, and include `bytes_max N` if there is a limit.
-fn quotas(text: &str, users: &HashMap<String, String>) -> Vec<LimitedUsage> {
+fn quotas(text: &str) -> Vec<LimitedUsage> {
     let quota = |line: &str| {
         let (kind, rest) = line.split_once(' ').filter(|(kind, _)| ["user", "tree"].contains(kind))?;
         // Split at the last occurrence, because a path may itself contain the word `bytes`.
@@ -382,7 +376,7 @@ fn quotas(text: &str, users: &HashMap<String, String>) -> Vec<LimitedUsage> {
         let most = words.windows(2).find(|pair| pair[0] == "bytes_max").and_then(|pair| pair[1].parse().ok());
         let decoded = serde_json::from_str::<String>(name).ok();
         let name = decoded.as_deref().unwrap_or(name);
-        let name = if kind == "user" { users.get(name).map_or(name, String::as_str) } else { name };
+        let name = if kind == "user" { &show_user(name) } else { name };
         Some(LimitedUsage { name: truncated(name, 80), used: words.first()?.parse().ok()?, most })
     };
     let mut quotas: Vec<_> = text.lines().filter_map(quota).collect();
@@ -397,7 +391,7 @@ mod tests {
     #[test]
     fn quotas_are_read_with_any_path() {
         let text = "bytes_total 9\nuser 0 bytes 5 inodes 1\ntree /mem/a bytes b bytes 90 inodes 2 bytes_max 100 inodes_max 5\n";
-        let quotas = quotas(text, &HashMap::from([("0".to_owned(), "root".to_owned())]));
+        let quotas = quotas(text);
         let rows: Vec<_> = quotas.iter().map(|quota| (&*quota.name, quota.text())).collect();
         assert_eq!(rows, [("/mem/a bytes b", "90 B of 100 B".to_owned()), ("root", "5 B".to_owned())]);
     }

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use kos_kernels::{Gpu, GpuVendor};
+use nvml_wrapper::Device;
 use nvml_wrapper::bitmasks::device::ThrottleReasons;
 use nvml_wrapper::enum_wrappers::device::{EccCounter, MemoryError};
 use nvml_wrapper::enums::device::SampleValue;
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::structs::device::FieldId;
 use nvml_wrapper::sys_exports::field_id::{NVML_FI_DEV_REMAPPED_FAILURE, NVML_FI_DEV_REMAPPED_PENDING};
-use nvml_wrapper::{Device, Nvml};
 
 use super::timed_query::TimedQuery;
 
@@ -86,7 +86,7 @@ fn fault(minor: u32, readings: Option<&Readings>) -> Option<&'static str> {
 }
 
 fn query_nvml() -> Result<Readings, NvmlError> {
-    let (library, mut readings) = (Nvml::init()?, Readings::new());
+    let (library, mut readings) = (super::nvml::session()?, Readings::new());
     for index in 0..library.device_count()? {
         match library
             .device_by_index(index)

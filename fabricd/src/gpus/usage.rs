@@ -1,6 +1,5 @@
 //! Reports the current usage of this machine's GPUs. The figures come from NVIDIA's management library, NVML,
-//! and from `fabricd gpu-memory`, the process that holds files in GPU memory. NVML is closed after each
-//! query, because an open handle would prevent a GPU reset.
+//! and from `fabricd gpu-memory`, the process that holds files in GPU memory.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -12,10 +11,10 @@ use std::sync::Mutex;
 use kos_kernels::GpuSample;
 use kos_kernels::gpu_memory::{self, socket};
 use kos_types::lock;
-use nvml_wrapper::enum_wrappers::device::{EccCounter, MemoryError, TemperatureSensor};
-use nvml_wrapper::enums::device::UsedGpuMemory;
+use nvml_wrapper::Device;
+use nvml_wrapper::enum_wrappers::device::{EccCounter, MemoryError, Sampling, TemperatureSensor};
+use nvml_wrapper::enums::device::{SampleValue, UsedGpuMemory};
 use nvml_wrapper::error::NvmlError;
-use nvml_wrapper::{Device, Nvml};
 
 use super::timed_query::{QUERY_TIMEOUT, TimedQuery};
 
@@ -59,7 +58,7 @@ fn add(all: &mut UsageByGpu, gpu: gpu_memory::GpuMemoryStatus) {
 }
 
 fn query_nvml() -> Result<UsageByGpu, NvmlError> {
-    let library = Nvml::init()?;
+    let library = super::nvml::session()?;
     // Skip a GPU that does not respond, so that the others are still reported.
     let devices = (0..library.device_count()?).filter_map(|index| library.device_by_index(index).ok());
     Ok(devices.filter_map(|device| Some((device.minor_number().ok()?, device_usage(&device)))).collect())
@@ -71,13 +70,11 @@ pub fn samples() -> BTreeMap<u32, GpuSample> {
     static QUERY: Mutex<TimedQuery<Result<BTreeMap<u32, GpuSample>, NvmlError>>> =
         Mutex::new(TimedQuery::new());
     let query = || {
-        let library = Nvml::init()?;
+        let library = super::nvml::session()?;
         let sample = |index| {
             let device = library.device_by_index(index).ok()?;
-            let (percent, mem_bytes) = (
-                device.utilization_rates().ok()?.gpu.into(),
-                device.memory_info().map_or(0, |memory| memory.used),
-            );
+            let (percent, mem_bytes) =
+                (recent_percent(&device)?, device.memory_info().map_or(0, |memory| memory.used));
             Some((
                 device.minor_number().ok()?,
                 GpuSample {
@@ -91,6 +88,26 @@ pub fn samples() -> BTreeMap<u32, GpuSample> {
         Ok((0..library.device_count()?).filter_map(sample).collect())
     };
     lock(&QUERY).run(query).and_then(Result::ok).unwrap_or_default()
+}
+
+/// Returns a GPU's mean utilization since the previous call, rounded up. The current utilization covers at most a second,
+/// so it misses short bursts. It is used only if the driver has no new samples.
+fn recent_percent(device: &Device<'_>) -> Option<u64> {
+    static LAST_SEEN: Mutex<BTreeMap<u32, u64>> = Mutex::new(BTreeMap::new());
+    let minor = device.minor_number().ok()?;
+    let seen = lock(&LAST_SEEN).get(&minor).copied();
+    let samples = device.samples(Sampling::GpuUtilization, seen).unwrap_or_default();
+    let Some(newest) = samples.iter().map(|sample| sample.timestamp).max() else {
+        return Some(device.utilization_rates().ok()?.gpu.into());
+    };
+    lock(&LAST_SEEN).insert(minor, newest);
+    let percents = samples.iter().map(|sample| match sample.value {
+        SampleValue::U32(percent) => percent.into(),
+        SampleValue::U64(percent) => percent,
+        SampleValue::I64(percent) => percent.unsigned_abs(),
+        SampleValue::F64(percent) => percent.ceil() as u64,
+    });
+    Some(percents.map(|percent| percent.min(100)).sum::<u64>().div_ceil(samples.len() as u64))
 }
 
 fn device_usage(device: &Device<'_>) -> GpuUsageReport {

@@ -35,8 +35,11 @@ pub const FETCHERS: &str = "fetchers";
 pub const REGISTRIES: &str = "registries";
 /// The capability to verify the signatures of programs and images.
 pub const SIGNATURES: &str = "signatures";
+/// The capability to apply `Task::site` and the `host` sandbox.
+pub const SITE: &str = "site";
 /// The optional capabilities that an agent of this version announces when it registers.
-pub const FEATURES: [&str; 6] = [SLURM_STEPS, REGISTRIES, EMPTY_DIRS, PUBLIC_ADDRESSES, FETCHERS, SIGNATURES];
+pub const FEATURES: [&str; 7] =
+    [SITE, SLURM_STEPS, REGISTRIES, EMPTY_DIRS, PUBLIC_ADDRESSES, FETCHERS, SIGNATURES];
 
 /// The interval at which an agent renews its lease.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);

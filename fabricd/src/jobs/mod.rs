@@ -24,6 +24,7 @@ mod routes;
 mod runner;
 pub(crate) mod schedule;
 mod services;
+mod site;
 mod slurm;
 pub(crate) mod slurm_scripts;
 mod task;

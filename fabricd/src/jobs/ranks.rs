@@ -56,10 +56,18 @@ impl Ranks {
     }
 
     /// Sets the variables for a multi-node Slurm script, which starts its own tasks with `srun`.
-    pub(super) fn script_variables(&self, slurm: &Slurm, dir: &Path, mut set: impl FnMut(&str, String)) {
+    pub(super) fn script_variables(
+        &self,
+        slurm: &Slurm,
+        counts_tasks: bool,
+        dir: &Path,
+        mut set: impl FnMut(&str, String),
+    ) {
         let count = self.members.len();
         set("KOS_STEPS", dir.join(format!("steps-{}", self.attempt)).to_string_lossy().into_owned());
-        set("SLURM_NTASKS_PER_NODE", slurm.tasks_per_node().to_string());
+        if counts_tasks {
+            set("SLURM_NTASKS_PER_NODE", slurm.tasks_per_node().to_string());
+        }
         let (most, more) = (slurm.tasks_per_node(), slurm.ntasks() % slurm.nodes());
         let each = if more == 0 {
             format!("{most}(x{count})")

@@ -275,10 +275,11 @@ impl RunnerState {
         let now_ms = self.now_ms();
         for (id, assigned) in &mut self.runs {
             let (entry, run) = (self.active.jobs.get(&id.0), &mut assigned.run);
-            // Apply the job's current time limit if it is lower, because `scontrol update` can shorten it
-            // while the job runs.
-            run.limit_ms =
-                run.limit_ms.into_iter().chain(entry.and_then(|entry| entry.request.limit_ms)).min();
+            // `scontrol update` can change the time limit, and with it the time of the signal that warns of it.
+            if let Some(entry) = entry {
+                run.limit_ms = entry.request.limit_ms;
+                run.checkpoint_ms = run.checkpoint_ms.and_then(|_| entry.checkpoint_ms());
+            }
             let is_cancelled = entry.is_some_and(|entry| entry.cancelled.contains_key(&id.1))
                 && !self.moves.is_in_grace(attempt(run), now_ms)
                 || self.watch.stopped.contains_key(&attempt(run));

@@ -95,6 +95,8 @@ pub(super) enum Delay {
     Fetch(FetchedBytes),
     /// The job copies files from or to external storage, and no connected worker supports such jobs.
     NoWorker,
+    /// The name service has not answered the lookup of the job's user.
+    Account,
 }
 
 impl Delay {
@@ -108,6 +110,7 @@ impl Delay {
                 format!("its last attempt failed; the next one begins in {left}")
             }
             Self::Fetch(bytes) => bytes.reason(),
+            Self::Account => "its user's account is being looked up in the leader's name service".to_owned(),
             Self::NoWorker => "no node has a job agent that can run a fetcher".to_owned(),
         }
     }
@@ -269,6 +272,19 @@ impl Schedule {
             waiting.map(|task| task.request.job).chain(self.delayed.keys().copied()).collect();
         let reason = |job| self.why_known(job).and_then(|line| Some((job, why_kind(&line)?, line)));
         jobs.into_iter().filter_map(reason).collect()
+    }
+
+    /// Returns a remark for each current reservation that names no connected node.
+    pub(crate) fn reservation_remarks(&self) -> Vec<String> {
+        let current =
+            self.policy.reservations.iter().filter(|reservation| reservation.until_ms > self.now_ms);
+        let named = current.filter_map(|reservation| Some((&reservation.name, reservation.node.as_ref()?)));
+        named
+            .filter(|(_, node)| !self.nodes.iter().any(|own| sched::is_named(own, node)))
+            .map(|(name, node)| {
+                format!("the reservation {name:?} has no effect: no running machine is named {node:?}")
+            })
+            .collect()
     }
 
     /// Returns the tasks that were running in the last round, grouped by job and worker.

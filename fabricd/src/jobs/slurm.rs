@@ -9,7 +9,7 @@ use kos_kernels::Attempt;
 use kos_types::{Job, Time};
 
 use super::slurm_scripts::SLURM_COMMANDS;
-use crate::jobs::agent_protocol::AgentInfo;
+use crate::jobs::agent_protocol::{AgentInfo, SITE};
 
 /// A bash wrapper that runs a program and copies its stdout and stderr to files. Its arguments are:
 ///
@@ -67,6 +67,12 @@ pub(super) struct SlurmAttempt<'a> {
 }
 
 impl SlurmAttempt<'_> {
+    /// Whether the script is told its number of tasks. Lightning starts its own processes only if it is not. The `srun`
+    /// of release 0.3.0 always needs the number.
+    pub(super) fn counts_tasks(&self) -> bool {
+        self.options.asks_for_tasks() || !self.worker.features.iter().any(|feature| feature == SITE)
+    }
+
     /// Sets the environment variables that Slurm provides to every batch script.
     pub(super) fn variables(&self, spec: &Spec, mut set: impl FnMut(&str, String)) {
         let Self { options, job, attempt, .. } = self;
@@ -76,7 +82,10 @@ impl SlurmAttempt<'_> {
         let (ntasks, cpus) = (options.ntasks(), options.tasks_per_node() * options.cpus_per_task);
         all(&["SLURM_JOB_ID", "SLURM_JOBID"], &job.task_job_id(attempt.task).0);
         all(&["SLURM_JOB_NAME"], &String::from_utf8_lossy(&job.name));
-        all(&["SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NTASKS_PER_NODE", "SLURM_TASKS_PER_NODE"], &ntasks);
+        if self.counts_tasks() {
+            all(&["SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NTASKS_PER_NODE"], &ntasks);
+        }
+        all(&["SLURM_TASKS_PER_NODE"], &ntasks);
         all(&["SLURM_CPUS_PER_TASK"], &options.cpus_per_task);
         all(&["SLURM_CPUS_ON_NODE"], &cpus);
         let repeats = if options.nodes() > 1 { format!("(x{})", options.nodes()) } else { String::new() };

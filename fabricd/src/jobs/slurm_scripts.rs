@@ -1,8 +1,8 @@
 //! The script behind the Slurm commands in the mount's `bin` directory.
 
 /// The commands in the mount's `bin` directory.
-pub const SLURM_COMMANDS: [&str; 8] =
-    ["srun", "salloc", "sbatch", "squeue", "sacct", "scancel", "sinfo", "scontrol"];
+pub const SLURM_COMMANDS: [&str; 10] =
+    ["srun", "salloc", "sbatch", "squeue", "sacct", "scancel", "sinfo", "scontrol", "sstat", "seff"];
 
 /// Passes a command to `kos`. In a container image, `KOS_LOADER` is the path of the host's dynamic loader, and the
 /// host's libraries are in the same directory. Without `KOS_SRUN`, a `kos` of release 0.2.0 would run this script again.

@@ -2,17 +2,17 @@
 //! resource limits.
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use kos_core::job::Variables;
+use kos_core::job::isolation::Isolation;
 use kos_core::job::spec::{self, Array, Spec, expand};
 use kos_kernels::{Attempt, FETCHER, Image, KERNEL, ServiceEndpoint, SignedCode, Task};
 use kos_rpc::limits::MESSAGE_BYTES_MAX;
-use kos_types::{Error, Job, Kind, Result, Time};
+use kos_types::{Error, Job, Kind, Result, Sandbox, Time};
 
 use super::ranks::Ranks;
+use super::site;
 use super::slurm::{SlurmAttempt, output_wrapper};
 use super::user::JobUser;
 use crate::jobs::agent_protocol::{AgentInfo, SIGNATURES};
@@ -58,25 +58,22 @@ pub(super) fn build_task(
     job: &Job,
     attempt: Attempt,
     mut spec: Spec,
-    (worker, now): (&AgentInfo, Time),
+    (worker, isolation, now): (&AgentInfo, &Isolation, Time),
     submitter_env: Variables,
     ranks: Option<&Ranks>,
 ) -> Result<Task> {
     let mount = &worker.mount;
     let dir = mount.join("jobs").join(job.id.0.to_string());
-    let is_restricted = !(spec.reads.is_empty() && spec.writes.is_empty());
-    let work = dir.join("work");
-    let user = JobUser::lookup(job.submitter.uid, mount);
-    // A job that declares `reads` or `writes` paths is restricted: it cannot access the rest of the mount.
-    // Such a job uses its work directory as its home directory.
-    let (user_home, is_made) = if is_restricted { (work.clone(), false) } else { home(&user, &spec, mount) };
-    // Slurm scripts expect to start in the directory from which they were submitted.
-    let submitted = Path::new(OsStr::from_bytes(&job.submitter.cwd));
-    let uses_submit_dir = spec.slurm.is_some()
-        && spec.actor.is_none()
-        && !is_restricted
-        && submitted.strip_prefix(mount).is_ok_and(is_working_dir);
-    let start_dir = if uses_submit_dir { submitted } else { &work };
+    let (is_restricted, work, sandbox) =
+        (spec.is_restricted(), dir.join("work"), isolation.sandbox_of(&spec)?);
+    let user = match JobUser::lookup(&job.submitter) {
+        // A fetcher needs no account, and must not depend on the name service.
+        Err(_) if spec.upstream.is_some() => JobUser::unknown(job.submitter.uid),
+        user => user.map_err(|e| Error::io("look up the job's user", &e))?,
+    };
+    let site = site::site(job, &spec, &user, isolation, mount);
+    let (user_home, is_made) = home(&user, &spec, mount).unwrap_or_else(|| (work.clone(), false));
+    let start_dir = site::start_dir(job, &spec, mount, &work);
     let slurm = spec.slurm.as_ref();
     let slurm =
         slurm.map(|options| SlurmAttempt { options, job, attempt, user: &user.name, worker, start_dir, now });
@@ -88,30 +85,10 @@ pub(super) fn build_task(
     let env = environment(&mut spec, submitter_env, system)?;
     let local_ranks = ranks.map(|ranks| local_ranks(&spec, ranks, attempt.task)).unwrap_or_default();
     let wrapper = output_wrapper(&spec, attempt, job, (&dir, &worker.name, &user.name));
-    let working_dir = spec.kubernetes.as_ref().and_then(|options| options.working_dir.as_deref());
-    let cwd = start_dir.join(
-        spec.slurm
-            .as_ref()
-            .and_then(|slurm| slurm.container.workdir.as_deref().or(slurm.chdir.as_deref()))
-            .or(working_dir)
-            .unwrap_or(""),
-    );
+    let cwd = start_dir.join(site::requested_dir(&spec));
     let empty_dirs = spec.kubernetes.iter().flat_map(|options| &options.empty_dirs);
     let is_program = spec.kernel.is_none() && !spec.is_wasm;
-    let image = spec.image.as_ref().map(|path| Image {
-        path: path.into(),
-        mounts: spec
-            .slurm
-            .iter()
-            .flat_map(|slurm| &slurm.container.mounts)
-            .map(|(source, target, is_writable)| (source.into(), target.into(), *is_writable))
-            .collect(),
-        home: user.home(mount).0,
-        program_at: spec.command.as_ref().is_some_and(Vec::is_empty).then_some(wrapper.len()),
-        // Choose where the program starts inside the container. If the job's specification has a `command`
-        // field, it starts in the image's working directory. If the job is a script, it starts in `work/`.
-        begins_there: spec.command.is_some() && working_dir.is_none(),
-    });
+    let image = image(&spec, user.home(mount).0, wrapper.len());
     let begins_steps = attempt.task > 0 && spec.ranks.as_ref().is_some_and(|ranks| ranks.has_steps);
     let feeder = if spec.is_replaceable() { REPLACEABLE_ACTOR_WRAPPER } else { ACTOR_WRAPPER };
     let argv = spec::kernel_argv(KERNEL, &spec).unwrap_or_else(|| {
@@ -144,13 +121,14 @@ pub(super) fn build_task(
         home: dir,
         user_home: Some(user_home).filter(|_| is_made && is_program),
         umask: spec.umask,
-        sandbox: spec.sandbox,
+        sandbox,
+        site,
         cpu_milli: spec.cpus.map(|cpus| cpus.saturating_mul(1000)),
         mem_bytes: spec.mem_bytes,
         pids: Some(spec.pids.unwrap_or_else(|| DEFAULT_PIDS_MAX * spec.per_node.unwrap_or(1))),
         reads: spec.reads.into_iter().map(PathBuf::from).chain(kernels).chain(programs).collect(),
         writes,
-        network: spec.network,
+        network: spec.network || sandbox == Sandbox::Host,
         gpu_count: spec.gpus,
         gpu_share: None,
         devices: Vec::new(),
@@ -165,6 +143,26 @@ pub(super) fn build_task(
             health: options.health,
             health_timeout_secs: Some(options.health_timeout_secs),
             door: String::new(),
+        }),
+    })
+}
+
+/// Describes a job's container image. `wrapper_len` is the number of words before the job's own command line.
+fn image(spec: &Spec, home: PathBuf, wrapper_len: usize) -> Option<Image> {
+    let pyxis = spec.slurm.as_ref().map(|slurm| &slurm.container).filter(|pyxis| pyxis.is_used);
+    let mounts = pyxis.iter().flat_map(|pyxis| &pyxis.mounts);
+    Some(Image {
+        path: spec.image.as_ref()?.into(),
+        mounts: mounts
+            .map(|(source, target, is_writable)| (source.into(), target.into(), *is_writable))
+            .collect(),
+        home,
+        program_at: spec.command.as_ref().is_some_and(Vec::is_empty).then_some(wrapper_len),
+        // A job with a `command` starts in the image's working directory, and a script where it would without an image.
+        begins_there: spec.command.is_some()
+            && spec.kubernetes.as_ref().is_none_or(|pod| pod.working_dir.is_none()),
+        overrides_except: pyxis.map(|pyxis| {
+            spec.env.iter().map(|(name, _)| name).chain(&pyxis.kept_variables).cloned().collect()
         }),
     })
 }
@@ -189,12 +187,15 @@ pub(super) fn require_signature(mut task: Task, spec: &Spec, worker: &AgentInfo)
     check_size(task)
 }
 
-/// Returns the home directory for a job that may access the whole mount, and whether the launcher must create
-/// that directory.
-fn home(user: &JobUser, spec: &Spec, mount: &Path) -> (PathBuf, bool) {
+/// Returns a job's home directory, and whether the launcher must create it. Returns `None` if the job cannot or should
+/// not use its user's home.
+fn home(user: &JobUser, spec: &Spec, mount: &Path) -> Option<(PathBuf, bool)> {
+    if spec.is_restricted() || spec.slurm.as_ref().is_some_and(|slurm| slurm.container.hides_home) {
+        return None;
+    }
     // A job that copies files from or to external storage always looks for its credentials in `home/UID`. The
     // launcher must create that directory, because the user has no permission to.
-    if spec.upstream.is_some() { (user.default_home(mount), true) } else { user.home(mount) }
+    Some(if spec.upstream.is_some() { (user.default_home(mount), true) } else { user.home(mount) })
 }
 
 /// Returns the additional environment variables for each rank (process) that one task of a distributed job
@@ -219,20 +220,6 @@ fn pod_variables(job: &Job, attempt: Attempt, worker: &AgentInfo, hosts: &[Strin
         ("KOS_ADDRESS", address.unwrap_or("127.0.0.1")),
     ]
     .map(|(name, value)| (name.to_owned(), value.to_owned()))
-}
-
-/// Whether a job can use `dir` as its working directory. The path is relative to the mount. It must be in
-/// `mem/` or `home/`, or below a job's directory.
-///
-/// `jobs/` itself is not allowed, because any file written there would be submitted as a job. The remaining
-/// directories are read-only.
-fn is_working_dir(dir: &Path) -> bool {
-    let parts: Vec<_> = dir.iter().take(3).filter_map(OsStr::to_str).collect();
-    match parts[..] {
-        ["mem" | "home", ..] => true,
-        ["jobs", id, _] => id.parse::<u64>().is_ok(),
-        _ => false,
-    }
 }
 
 /// Returns the command prefix that runs a WebAssembly module with access to the given directories.
@@ -330,6 +317,7 @@ fn system_variables(
             }
         }
     }
+    let counts_tasks = slurm.as_ref().is_some_and(SlurmAttempt::counts_tasks);
     if let Some(slurm) = slurm {
         slurm.variables(spec, &mut set);
     }
@@ -344,7 +332,7 @@ fn system_variables(
         };
         let has_steps = spec.ranks.as_ref().is_some_and(|ranks| ranks.has_steps);
         match spec.slurm.as_ref().filter(|_| has_steps) {
-            Some(slurm) => ranks.script_variables(slurm, dir, set),
+            Some(slurm) => ranks.script_variables(slurm, counts_tasks, dir, set),
             None => ranks.variables(job, attempt.task, set),
         }
     }

@@ -127,6 +127,11 @@ pub struct WorkerStatus {
     pub slots: usize,
     /// The number of attempts that the worker is running.
     pub busy: usize,
+    pub memory_bytes: u64,
+    pub gpus: usize,
+    /// The cores and the GPUs that running tasks have reserved, rounded up. Only `sys/status` has them.
+    pub slots_used: u64,
+    pub gpus_used: u64,
 }
 
 #[derive(Default)]
@@ -516,6 +521,10 @@ impl Workers {
                 state,
                 slots: worker.map_or(0, Worker::slots),
                 busy: worker.map_or(0, |worker| worker.busy),
+                memory_bytes: worker.map_or(0, |worker| worker.info.machine.mem_bytes),
+                gpus: worker.map_or(0, |worker| worker.info.machine.gpus.len()),
+                slots_used: 0,
+                gpus_used: 0,
             }
         };
         names.into_iter().map(status).collect()

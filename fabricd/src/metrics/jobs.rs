@@ -25,6 +25,8 @@ struct IndexedJob {
     uid: u32,
     /// The job's name in lower case, for case-insensitive search.
     name: Box<str>,
+    /// The tasks that have not started, or that wait for another attempt.
+    tasks_waiting: u32,
     ended: i64,
     dir: Ino,
     /// Whether the job was visible to all users when its permissions were last checked.
@@ -107,9 +109,20 @@ impl JobIndex {
     fn put<T: MetadataRead>(&mut self, tables: &T, job: &Job) {
         let Job { id, state, dir, .. } = *job;
         let name = String::from_utf8_lossy(&job.name).to_lowercase().into();
+        let tasks_waiting = job.tasks.total.saturating_sub(job.tasks.started) + job.tasks.requeued;
         let (uid, ended) = (job.submitter.uid, job.ended.map_or(0, |ended| ended.secs));
-        self.jobs
-            .insert(id, IndexedJob { state, uid, name, ended, dir, is_public: job::is_public(tables, dir) });
+        self.jobs.insert(
+            id,
+            IndexedJob {
+                state,
+                uid,
+                name,
+                tasks_waiting,
+                ended,
+                dir,
+                is_public: job::is_public(tables, dir),
+            },
+        );
     }
 
     /// Checks whether private jobs have become visible to all users. Each call examines the next batch of up
@@ -166,9 +179,14 @@ impl JobIndex {
     /// waiting jobs by why they are waiting.
     pub(super) fn counts(&self, reasons: &WaitReasons, now: i64) -> String {
         let (mut states, mut kinds) = ([0; JobState::ALL.len()], BTreeMap::<_, u64>::new());
-        let (mut done, mut failed) = (0, 0);
+        let (mut done, mut failed, mut tasks) = (0, 0, BTreeMap::<_, u64>::new());
         for (&id, entry) in &self.jobs {
             states[entry.state as usize] += 1;
+            // An array counts as running from its first task on, while its other tasks may still wait.
+            let of_running = || Some(reason(id, reasons).filter(|_| entry.state == JobState::Running)?.0);
+            if let Some(kind) = entry.kind(id, reasons).or_else(of_running) {
+                *tasks.entry(kind).or_default() += u64::from(entry.tasks_waiting);
+            }
             if let Some(kind) = entry.kind(id, reasons) {
                 *kinds.entry(kind).or_default() += 1;
             } else if entry.state.is_ended() && entry.ended > now - DAY_SECS {
@@ -182,6 +200,9 @@ impl JobIndex {
         let _ = writeln!(text, "done_last_day = {done}\nfailed_last_day = {failed}");
         for kind in WHY_KINDS {
             let _ = writeln!(text, "why_{kind} = {}", kinds.get(kind).unwrap_or(&0));
+        }
+        for kind in WHY_KINDS {
+            let _ = writeln!(text, "tasks_why_{kind} = {}", tasks.get(kind).unwrap_or(&0));
         }
         text
     }

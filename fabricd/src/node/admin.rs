@@ -87,9 +87,12 @@ impl MetadataServer {
         let gid = if group == NONE {
             None
         } else {
-            let gid = group.parse::<u32>().ok().or_else(|| super::jobs::resolve_id("groups", group));
+            let gid = kos_types::accounts::gid_of(group).map_err(|e| Error::io("look up the group", &e))?;
             let unknown = || {
-                Error::new(Kind::Invalid, "expected none, a group ID, or a name in the leader's /etc/group")
+                Error::new(
+                    Kind::Invalid,
+                    "expected none, a group ID, or a group that the leader's machine knows",
+                )
             };
             Some(gid.filter(|&gid| gid != u32::MAX).ok_or_else(unknown)?)
         };

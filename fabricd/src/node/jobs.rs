@@ -1,15 +1,14 @@
 //! The metadata server's interface to the job system: starting the runner, the scheduling policy and quotas,
 //! and job listings.
 
-use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
 use kos_core::job::{self, NOT_YET_SCHEDULED, sched};
-use kos_types::{Job, JobId, JobOp, JobState, Op, Result};
+use kos_types::{Job, JobId, JobOp, JobState, Op, Result, accounts};
 
 use super::MetadataServer;
-use crate::jobs::workers::Workers;
+use crate::jobs::workers::{WorkerStatus, Workers};
 use crate::jobs::{Runner, RunnerOptions};
 
 /// The maximum number of jobs listed in `sched/jobs`.
@@ -175,6 +174,22 @@ impl MetadataServer {
         Ok(text)
     }
 
+    /// Returns the status of the workers, with the resources that their tasks have reserved.
+    pub(crate) fn worker_status(&self, workers: &Workers) -> Vec<WorkerStatus> {
+        let (mut all, running) = (workers.status(), self.state.schedule().running());
+        for worker in &mut all {
+            let own = || running.iter().filter(|tasks| tasks.node == worker.name);
+            let gpu_milli: u64 = own().map(|job| job.tasks * u64::from(job.need.gpu_milli)).sum();
+            worker.slots_used = own().map(|job| job.tasks * u64::from(job.need.cpus)).sum();
+            worker.gpus_used = gpu_milli.div_ceil(sched::WHOLE_GPU.into());
+        }
+        all
+    }
+
+    pub(crate) fn reservation_remarks(&self) -> Vec<String> {
+        self.state.schedule().reservation_remarks()
+    }
+
     /// Renders `sched/metrics`, the scheduler's counters since this process started.
     #[must_use]
     pub fn sched_metrics(&self) -> String {
@@ -188,19 +203,12 @@ fn hours(ms: u64) -> String {
     format!("{}.{:03}", thousandths / 1000, thousandths % 1000)
 }
 
-/// Converts a user or group name from the quotas file to its numeric ID. `table` is `users` or `groups`. Only
-/// `/etc/passwd` and `/etc/group` are searched, so accounts from a directory service must be given by number.
-pub(super) fn resolve_id(table: &str, name: &str) -> Option<u32> {
-    let file = match table {
-        "users" => "/etc/passwd",
-        "groups" => "/etc/group",
+/// Converts a user or group name from the quotas file to its numeric ID. `table` is `users` or `groups`.
+fn resolve_id(table: &str, name: &str) -> Option<u32> {
+    let found = match table {
+        "users" => accounts::uid_of(name),
+        "groups" => accounts::gid_of(name),
         _ => return None,
     };
-    let text = fs::read_to_string(file).ok()?;
-    // In both `/etc/passwd` and `/etc/group`, the name is the first field and the ID is the third.
-    let found = text
-        .lines()
-        .map(|line| line.split(':'))
-        .find_map(|mut fields| (fields.next()? == name).then_some(fields));
-    found?.nth(1)?.parse().ok()
+    found.inspect_err(|e| kos_types::log!("fabricd: cannot look up {name:?}: {e}")).ok()?
 }

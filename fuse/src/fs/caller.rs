@@ -24,7 +24,8 @@ const NOBODY: u32 = 65534;
 /// The variables are read from /proc, which shows their values at the program's start. For these tools, that
 /// is the user's current environment. Shells and interpreters are not listed, because they may have changed
 /// their environment since they started.
-const COPY_TOOLS: &[&str] = &["kos", "sbatch", "cp", "mv", "ln", "install", "rsync", "dd", "tee"];
+const COPY_TOOLS: &[&str] =
+    &["kos", "sbatch", "srun", "salloc", "cp", "mv", "ln", "install", "rsync", "dd", "tee"];
 
 impl Caller {
     /// Returns the caller's user ID. On an ID-mapped mount the kernel omits it, so it is read from /proc.
@@ -35,7 +36,7 @@ impl Caller {
     /// Reads the caller's /proc status, or returns an empty string if the process is not visible. The caller
     /// cannot have exited, because it is waiting for the reply.
     fn status(self) -> String {
-        fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default()
+        kos_types::procfs::read(format!("/proc/{}/status", self.pid)).unwrap_or_default()
     }
 
     /// Returns the caller's identity for a job submission. The job will run under this identity. If the

@@ -5,7 +5,6 @@
 //! mount therefore skips the truncation and turns the writes into appends.
 
 use std::collections::HashMap;
-use std::fs;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,7 +15,7 @@ use crate::arena::{BufferPool, Note};
 
 /// Whether the file `ino` is the standard output or standard error of process `pid`.
 pub(crate) fn is_output(ino: Ino, pid: u32) -> bool {
-    let of = |fd: u32| fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")).unwrap_or_default();
+    let of = |fd: u32| kos_types::procfs::read(format!("/proc/{pid}/fdinfo/{fd}")).unwrap_or_default();
     let number = |line: &str| line.strip_prefix("ino:").and_then(|number| number.trim().parse().ok());
     [1, 2].into_iter().any(|fd| of(fd).lines().find_map(number) == Some(ino.0))
 }

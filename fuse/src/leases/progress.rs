@@ -5,7 +5,6 @@
 //! request.
 
 use std::collections::HashMap;
-use std::fs;
 
 use super::ttls::UnconfirmedReply;
 
@@ -33,7 +32,7 @@ fn ticks_if_runnable(thread: u32) -> Option<u64> {
 
 /// Returns the fields that follow the thread's name, which may contain any character.
 pub(super) fn stat_after_name(thread: u32) -> Option<String> {
-    let stat = fs::read_to_string(format!("/proc/{thread}/task/{thread}/stat")).ok()?;
+    let stat = kos_types::procfs::read(format!("/proc/{thread}/task/{thread}/stat")).ok()?;
     Some(stat.rsplit_once(") ")?.1.to_owned())
 }
 

@@ -58,8 +58,6 @@ pub(super) fn has_open(thread: u32, mut is_wanted: impl FnMut(Ino) -> bool) -> b
 }
 
 fn is_kosfs(thread: u32, mount_id: &str) -> bool {
-    let mounts = fs::read_to_string(format!("/proc/{thread}/mountinfo")).unwrap_or_default();
-    let line = mounts.lines().find(|line| line.split(' ').next() == Some(mount_id));
-    let kind = line.and_then(|line| line.split_once(" - ")?.1.split(' ').next());
-    kind.is_some_and(|kind| kind.ends_with(".kosfs"))
+    let mounts = kos_types::mounts::all_of(thread).unwrap_or_default();
+    mounts.iter().any(|mount| mount_id.parse() == Ok(mount.id) && mount.is_kosfs())
 }

@@ -11,13 +11,13 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use kos_types::mounts::{self, MountEntry};
 use rustix::fs::{AtFlags, OFlags, StatxFlags, XattrFlags, fcntl_getfl, fgetxattr, fsetxattr, statx};
 use rustix::io::Errno;
 
 use super::table::{AllocationSpec, LocalFileId, SealedVersion};
 
 const SEAL: &str = "user.kos.seal";
-const MOUNTS: &str = "/proc/self/mountinfo";
 /// The length in bytes to which a file's path is truncated for status reports.
 const NAME_MAX: usize = 512;
 /// How long to wait for a client to close its writable descriptor of a file. The file cannot be sealed (made
@@ -53,7 +53,7 @@ impl ClientFile {
         // Use only cached attributes, so that an untrusted filesystem receives no request.
         let cached = statx(&file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO)?;
         let device = (cached.stx_dev_major, cached.stx_dev_minor);
-        if !is_own_mount(&fs::read_to_string(MOUNTS)?, device, rustix::process::geteuid().as_raw()) {
+        if !is_own_mount(&mounts::all()?, device, rustix::process::geteuid().as_raw()) {
             return Err(io::Error::other("the file is not on kosfs"));
         }
         Self::inspect(file.into(), device)
@@ -142,17 +142,9 @@ fn printable(name: &Path) -> String {
 
 /// Returns whether a device number belongs to a kosfs mount that `user` created. Checking the filesystem type
 /// is not enough, because any user can mount a FUSE filesystem named kosfs.
-fn is_own_mount(mounts: &str, (major, minor): (u32, u32), user: u32) -> bool {
-    let (device, made_by) = (format!("{major}:{minor}"), format!("user_id={user}"));
-    // The fields of mountinfo are: ID, parent, major:minor, root, mount point, options, optional fields, `-`,
-    // type, source and filesystem options.
-    mounts.lines().any(|line| {
-        let Some((mount, filesystem)) = line.split_once(" - ") else { return false };
-        let mut filesystem = filesystem.split(' ');
-        mount.split(' ').nth(2) == Some(&device)
-            && matches!(filesystem.next(), Some("fuse.kosfs" | "fuseblk.kosfs"))
-            && filesystem.nth(1).is_some_and(|options| options.split(',').any(|option| option == made_by))
-    })
+fn is_own_mount(mounts: &[MountEntry], device: (u32, u32), user: u32) -> bool {
+    let made_by = format!("user_id={user}");
+    mounts.iter().any(|mount| mount.device == device && mount.is_kosfs() && mount.has_option(&made_by))
 }
 
 #[cfg(test)]
@@ -165,6 +157,7 @@ mod tests {
             29 1 7:1 / /a\\040b rw - fuseblk.kosfs n1:7660:/ rw,user_id=0,allow_other\n\
             30 1 0:26 / /home/u/kos rw - fuse.kosfs x rw,user_id=1000,group_id=1000\n\
             31 1 0:27 / /mnt rw - fuse.other x rw,user_id=0\n32 1 0:28 / /tmp rw - tmpfs none rw\n";
+        let mounts = &mounts::parse(mounts.as_bytes());
         let own = |device| is_own_mount(mounts, device, 0);
         assert!(own((0, 25)) && own((7, 1)));
         assert!(!own((0, 26)) && !own((0, 27)) && !own((0, 28)) && !own((0, 2)));

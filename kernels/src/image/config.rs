@@ -1,6 +1,7 @@
 //! Parses an image's `config.json`, which is either an OCI image configuration or the configuration of an OCI
 //! runtime bundle.
 
+use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
@@ -129,15 +130,50 @@ impl ImageConfig {
             task.cwd = Path::new("/").join(&self.dir);
         }
         let pairs = self.env.iter().filter_map(|pair| pair.split_once('='));
+        let mut overridden = Vec::new();
         for (name, value) in pairs {
+            let overrides =
+                image.overrides_except.as_ref().is_some_and(|kept| !kept.iter().any(|own| own == name));
+            overridden.extend(overrides.then_some(name));
             match task.env.iter_mut().rev().find(|(known, _)| known == name) {
                 // Combine the two values of `PATH`, with the image's directories first. The task's
                 // directories are kept because they often exist in the image too.
                 Some((_, path)) if name == PATH => *path = format!("{value}:{path}"),
+                Some((_, known)) if overrides => value.clone_into(known),
                 Some(_) => {}
                 None => task.env.push((name.to_owned(), value.to_owned())),
             }
         }
+        if !overridden.is_empty() {
+            task.env.push((kos_types::image::VARIABLES_OF_IMAGE.to_owned(), overridden.join(",")));
+        }
         Ok(())
     }
+}
+
+/// Returns the JSON configuration of an unpacked SquashFS image. enroot keeps the variables in `/etc/environment`.
+pub(super) fn of_squashfs(root: &Path) -> io::Result<Vec<u8>> {
+    let root = File::open(root)?;
+    let open = |path| match openat2(
+        &root,
+        path,
+        OFlags::RDONLY | OFlags::CLOEXEC,
+        Mode::empty(),
+        ResolveFlags::IN_ROOT,
+    ) {
+        Err(Errno::NOENT | Errno::NOTDIR) => Ok(None),
+        found => found.map(|file| Some(File::from(file))),
+    };
+    if open(sif::EXEC)?.is_some() {
+        return Ok(sif::config());
+    }
+    let text = open("/etc/environment")?.map(super::read_metadata).transpose()?.unwrap_or_default();
+    let variable = |line: &str| {
+        let (name, value) = line.trim().split_once('=').filter(|(name, _)| !name.contains([' ', '#']))?;
+        let unquoted =
+            ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
+        Some(format!("{name}={}", unquoted.unwrap_or(value)))
+    };
+    let env: Vec<_> = String::from_utf8_lossy(&text).lines().filter_map(variable).collect();
+    Ok(serde_json::json!({ "config": { "Env": env } }).to_string().into())
 }

@@ -3,7 +3,7 @@
 //!
 //! The main modules are:
 //! - `archive` and `manifest` read Docker and OCI images.
-//! - `sif` and `squash` read Apptainer images.
+//! - `sif` and `squash` read the images of Apptainer and enroot.
 //! - `layer` extracts an image's files into one directory.
 //! - `config` parses an image's default command and environment.
 
@@ -16,6 +16,7 @@ mod manifest;
 pub(crate) mod registry;
 mod sif;
 mod squash;
+mod tag_check;
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read as _};
@@ -49,6 +50,9 @@ pub(crate) fn unpack(source: &File, dir: &Path) -> io::Result<()> {
     } else if let Some(begin) = sif::root_offset(source)? {
         squash::extract(source, begin, &root, &mut UnpackBudget::default())?;
         sif::config()
+    } else if squash::is_squashfs(source)? {
+        squash::extract(source, 0, &root, &mut UnpackBudget::default())?;
+        config::of_squashfs(&root)?
     } else {
         extract_tar(source, &root)?
     };
@@ -61,6 +65,13 @@ pub(crate) fn unpack(source: &File, dir: &Path) -> io::Result<()> {
         layer::make_file(&root, name)?;
     }
     fs::write(dir.join(CONFIG), config)
+}
+
+/// Returns the paths of the layers in an OCI layout directory, relative to it.
+pub(crate) fn layer_files(layout: &File) -> io::Result<Vec<String>> {
+    let layers =
+        Manifest::read(&Archive::LayoutDir(layout))?.into_iter().flat_map(|manifest| manifest.layers);
+    Ok(layers.map(|layer| layer.name).collect())
 }
 
 /// Extracts the image in a tar file, which may be compressed. Returns the image's configuration.

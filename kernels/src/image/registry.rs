@@ -10,6 +10,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use sha2::{Digest as _, Sha256};
 
 use super::digest::{Digest, hex};
+use super::tag_check;
 use crate::Task;
 
 /// A download fails after this long without new data.
@@ -37,27 +38,38 @@ pub(crate) fn with_digest(address: &str, digest: &str) -> String {
 }
 
 impl Registry<'_> {
-    /// Replaces the tag in an address with the digest that it names now.
-    pub(crate) fn pin(&self, address: &str) -> io::Result<String> {
+    /// Replaces the tag in an address with the digest that it names now. `is_cached` says whether the image with a
+    /// digest has been downloaded.
+    pub(crate) fn pin(&self, address: &str, is_cached: impl Fn(&str) -> bool) -> io::Result<String> {
         if let Some((_, digest)) = address.split_once('@') {
             return Ok(with_digest(address, digest));
+        }
+        if !tag_check::has_redirections(self.home, self.settings_file())
+            && let Some(digest) = tag_check::current_digest(address, || self.command("curl"))
+            && is_cached(&digest)
+        {
+            return Ok(with_digest(address, &digest));
         }
         let manifest = self.run(&["inspect", "--raw", address], self.home, || Ok(0))?;
         Ok(with_digest(address, &format!("sha256:{}", hex(&Sha256::digest(manifest)))))
     }
 
-    /// Creates an OCI layout in the empty directory `dir`. `report` receives the number of bytes so far.
+    /// Creates an OCI layout in `dir`, and reuses the layers that are there. `report` receives the number of bytes so far.
     pub(crate) fn download(
         &self,
         pinned: &str,
         dir: &Path,
         report: impl Fn(u64) -> io::Result<()>,
     ) -> io::Result<()> {
-        let progress = || {
+        let bytes = || -> u64 {
             // skopeo creates and renames these files meanwhile.
             let files =
                 [dir, &dir.join("blobs/sha256")].map(fs::read_dir).into_iter().flatten().flatten().flatten();
-            let bytes = files.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum();
+            files.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
+        };
+        let reused = bytes();
+        let progress = || {
+            let bytes = bytes().saturating_sub(reused);
             report(bytes).map(|()| bytes)
         };
         self.run(
@@ -68,22 +80,36 @@ impl Registry<'_> {
         .map(drop)
     }
 
+    fn settings_file(&self) -> Option<&str> {
+        self.task
+            .env
+            .iter()
+            .rev()
+            .find(|(name, _)| name == "CONTAINERS_REGISTRIES_CONF")
+            .map(|(_, file)| &**file)
+    }
+
+    fn command(&self, program: &str) -> Command {
+        let applies = |name: &str| kos_types::image::DOWNLOAD_VARIABLES.split(',').any(|known| known == name);
+        let mut command = Command::new(program);
+        command.env_clear().envs(self.task.env.iter().filter(|(name, _)| applies(name)).cloned());
+        // The download has more rights than a restricted job, so the job must not choose the program.
+        command
+            .env("PATH", "/usr/local/bin:/usr/bin:/bin")
+            .env("HOME", self.home)
+            .env("XDG_RUNTIME_DIR", self.home);
+        command
+    }
+
     /// Runs skopeo for as long as `progress` keeps changing, and returns its output.
     fn run(&self, args: &[&str], dir: &Path, progress: impl Fn() -> io::Result<u64>) -> io::Result<Vec<u8>> {
         let buffer = || memfd_create("skopeo", MemfdFlags::CLOEXEC).map(File::from);
-        let (mut command, output, errors) = (Command::new("skopeo"), buffer()?, buffer()?);
-        command.env_clear().envs(
-            self.task
-                .env
-                .iter()
-                .filter(|(name, _)| {
-                    kos_types::image::DOWNLOAD_VARIABLES.split(',').any(|known| known == name)
-                })
-                .cloned(),
-        );
-        // The download has more rights than a restricted job, so the job must not choose the program.
-        command.env("PATH", "/usr/local/bin:/usr/bin:/bin");
-        command.env("HOME", self.home).env("XDG_RUNTIME_DIR", self.home).args(args).current_dir(dir);
+        let (mut command, output, errors) = (self.command("skopeo"), buffer()?, buffer()?);
+        // Not every version of skopeo reads the variable itself.
+        command
+            .args(self.settings_file().map(|file| format!("--registries-conf={file}")))
+            .args(args)
+            .current_dir(dir);
         let started =
             command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(errors.try_clone()?).spawn();
         let mut child = started.map_err(|e| {

@@ -1,4 +1,4 @@
-//! Extracts a gzip or zstd SquashFS 4 filesystem, as created by Apptainer. Mounting it instead would
+//! Extracts a SquashFS 4 filesystem, as created by Apptainer and enroot. Mounting it instead would
 //! require root and a loop device, and would expose the Linux kernel to untrusted data.
 
 use std::collections::{HashMap, HashSet};
@@ -16,7 +16,10 @@ use super::compression::ZstdReader;
 use super::layer::{ImageEntry, LayerWriter, UnpackBudget};
 
 const GZIP: u64 = 1;
+const LZO: u64 = 3;
+const LZ4: u64 = 5;
 const ZSTD: u64 = 6;
+const MAGIC: &[u8] = b"hsqs";
 /// The uncompressed size of a SquashFS metadata block.
 const TABLE_BLOCK_BYTES: u64 = 8192;
 const BLOCK_BYTES_MAX: u64 = 1 << 20;
@@ -61,7 +64,7 @@ struct SquashFs<'a> {
     file: &'a File,
     begin: u64,
     block_bytes: u64,
-    /// The ID of the compression algorithm, either `GZIP` or `ZSTD`.
+    /// The ID of the compression algorithm.
     compressor: u64,
     /// The offset of the inode table. The next two fields locate the directory table and the fragment table.
     inodes: u64,
@@ -87,22 +90,28 @@ struct SquashFileReader<'a> {
     fragment: (u64, u64),
 }
 
+pub(super) fn is_squashfs(file: &File) -> io::Result<bool> {
+    // A tar file starts with a name, which could also begin with these letters.
+    let mut head = [0; 32];
+    Ok(file.read_at(&mut head, 0)? == head.len() && head.starts_with(MAGIC) && number(&head[28..]) == 4)
+}
+
 /// Extracts the SquashFS at offset `begin` of `file` into the directory `root`.
 pub(super) fn extract(file: &File, begin: u64, root: &Path, budget: &mut UnpackBudget) -> io::Result<()> {
     let mut head = [0; 96];
     file.read_exact_at(&mut head, begin)?;
     let block_bytes = number(&head[12..16]);
-    if !head.starts_with(b"hsqs")
-        || number(&head[28..30]) != 4
-        || !(1..=BLOCK_BYTES_MAX).contains(&block_bytes)
+    if !head.starts_with(MAGIC) || number(&head[28..30]) != 4 || !(1..=BLOCK_BYTES_MAX).contains(&block_bytes)
     {
         return Err(damaged("the superblock is invalid"));
     }
     let compressor = number(&head[20..22]);
-    if ![GZIP, ZSTD].contains(&compressor) {
+    if ![GZIP, LZO, LZ4, ZSTD].contains(&compressor) {
         let instead =
             "build it without --mksquashfs-args, or convert it with apptainer build --sandbox DIR FILE";
-        return Err(io::Error::other(format!("the image is not compressed with gzip or zstd: {instead}")));
+        return Err(io::Error::other(format!(
+            "the image is not compressed with gzip, LZO, LZ4 or zstd: {instead}"
+        )));
     }
     let [top, inodes, dirs, fragments] = [32, 64, 72, 80].map(|at| number(&head[at..at + 8]));
     let squash = SquashFs { file, begin, block_bytes, compressor, inodes, dirs, fragments };
@@ -241,6 +250,15 @@ impl SquashFs<'_> {
         if size & plain == 0 {
             let packed = std::mem::take(&mut block);
             match self.compressor {
+                LZO | LZ4 => {
+                    block.resize(max as usize, 0);
+                    let len = match self.compressor {
+                        LZO => lzokay::decompress::decompress(&packed, &mut block).ok(),
+                        _ => lz4_flex::block::decompress_into(&packed, &mut block).ok(),
+                    };
+                    block.truncate(len.ok_or_else(|| damaged("a block cannot be decompressed"))?);
+                    block.len()
+                }
                 ZSTD => ZstdReader::new(&packed[..]).take(max + 1).read_to_end(&mut block)?,
                 _ => ZlibDecoder::new(&packed[..]).take(max + 1).read_to_end(&mut block)?,
             };

@@ -262,6 +262,7 @@ fn invalid_archive_reports_reason() {
 fn task_command_overrides_image_default() {
     let image = |program_at, begins_there| crate::Image {
         mounts: Vec::new(),
+        overrides_except: None,
         path: PathBuf::new(),
         home: PathBuf::new(),
         program_at,
@@ -325,6 +326,7 @@ fn task(argv: Vec<String>, env: Vec<(String, String)>) -> crate::Task {
         devices: Vec::new(),
         local_ranks: Vec::new(),
         signed: None,
+        site: crate::Site::default(),
         umask: None,
         gpus: Vec::new(),
         image: None,
@@ -384,6 +386,8 @@ fn an_image_of_apptainer_has_the_files_that_were_packed() {
         &["-b", "4096", "-always-use-fragments"],
         &["-noI", "-noD", "-no-fragments"],
         &["-comp", "zstd", "-b", "8192"],
+        &["-comp", "lz4"],
+        &["-comp", "lzo"],
     ] {
         let root = fixture.unpacked(&sif(&dir, options)).expect("unpacked");
         let mut diff = Command::new("diff");
@@ -394,7 +398,7 @@ fn an_image_of_apptainer_has_the_files_that_were_packed() {
         assert!(diff.args([&dir, &root]).status().expect("diff").success(), "{options:?}");
         assert_eq!(fs::metadata(root.join("noise")).expect("a file").nlink(), 2);
     }
-    assert!(fixture.refused(&sif(&dir, &["-comp", "lz4"])).contains("apptainer build --sandbox"));
+    assert!(fixture.refused(&sif(&dir, &["-comp", "xz"])).contains("apptainer build --sandbox"));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Shows directories of the kosfs mount at other paths in a job's image, for `--container-mounts`.
+//! Shows directories of kosfs, and those that jobs may write to, at other paths in a job's image, for `--container-mounts`.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -7,7 +7,8 @@ use std::path::Path;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 use rustix::mount::{MountFlags, MoveMountFlags, OpenTreeFlags, mount_remount, move_mount, open_tree};
 
-use super::mounts::{KOS, RUN_DIR, SCRATCH};
+use super::config::KOS;
+use super::mounts::{RUN_DIR, SCRATCH};
 use super::users::as_submitter;
 use super::{SandboxConfig, with_context};
 use crate::Task;
@@ -25,12 +26,22 @@ pub(super) fn open<'a>(config: &SandboxConfig, task: &'a Task) -> io::Result<Vec
         let refused = |why: &str| {
             io::Error::other(format!("--container-mounts={}:{}: {why}", source.display(), target.display()))
         };
-        config.relative_path(source).map_err(|_| refused("the source must be on the kosfs mount"))?;
-        let path = config.mount_path(source)?;
-        let at = as_submitter(task, || path.open(config))?;
-        if source == target && *is_writable {
-            continue;
-        }
+        let at = if config.relative_path(source).is_ok() {
+            let path = config.mount_path(source)?;
+            let at = as_submitter(task, || path.open(config))?;
+            if source == target && *is_writable {
+                continue;
+            }
+            at
+        } else if task.site.writable.iter().any(|dir| source.starts_with(dir)) {
+            let flags = OFlags::PATH | OFlags::CLOEXEC;
+            let open = || Ok(openat2(CWD, source, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?);
+            as_submitter(task, open).map_err(|e| refused(&e.to_string()))?
+        } else {
+            return Err(refused(
+                "the source must be on the kosfs mount, or in the list `writable` of sched/policy",
+            ));
+        };
         let mut reserved = [KOS, RUN_DIR, "/proc", "/sys", "/dev", "/etc"]
             .into_iter()
             .chain(SCRATCH)

@@ -11,10 +11,11 @@ use std::rc::Rc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use kos_types::mounts::{self, MountEntry};
+use kos_types::procfs;
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::{FlockOperation, flock, getxattr};
 
-use super::mounts::unescaped;
 use super::with_context;
 use crate::Task;
 
@@ -61,9 +62,8 @@ pub(super) struct LauncherCgroups {
 impl LauncherCgroups {
     /// Creates this launcher's cgroups, and removes the cgroups of dead launchers.
     pub(super) fn set_up() -> io::Result<Self> {
-        let (groups, table) =
-            (fs::read_to_string("/proc/self/cgroup")?, fs::read_to_string("/proc/self/mountinfo")?);
-        let hierarchies: Vec<_> = table.lines().filter_map(|line| Hierarchy::of(line, &groups)).collect();
+        let (groups, table) = (procfs::read("/proc/self/cgroup")?, mounts::all()?);
+        let hierarchies: Vec<_> = table.iter().filter_map(|mount| Hierarchy::of(mount, &groups)).collect();
         let mut own = Vec::new();
         for hierarchy in hierarchies.iter().filter(|hierarchy| !hierarchy.is_unified) {
             // Skip a second mount of the same hierarchy, because a process can be in only one cgroup per
@@ -160,19 +160,15 @@ struct Hierarchy {
 }
 
 impl Hierarchy {
-    /// Parses `mounted`, which is one line of `/proc/self/mountinfo`. `groups` is the contents of
-    /// `/proc/self/cgroup`. Returns `None` unless the line describes a relevant cgroup mount.
-    fn of(mounted: &str, groups: &str) -> Option<Self> {
-        let (mount_fields, kind) = mounted.split_once(" - ")?;
-        let mut kind = kind.split(' ');
-        let is_unified = match kind.next()? {
+    /// `groups` is the contents of `/proc/self/cgroup`. Returns `None` unless `mounted` is a relevant cgroup mount.
+    fn of(mounted: &MountEntry, groups: &str) -> Option<Self> {
+        let is_unified = match &*mounted.fstype {
             "cgroup" => false,
             "cgroup2" => true,
             _ => return None,
         };
-        let options: Vec<_> = kind.nth(1)?.split(',').collect();
         let controllers: Vec<_> =
-            CONTROLLERS.into_iter().filter(|control| !is_unified && options.contains(control)).collect();
+            CONTROLLERS.into_iter().filter(|control| !is_unified && mounted.has_option(control)).collect();
         // Each line has the form `ID:CONTROLLERS:PATH`.
         let mut lines = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
         let (_, path) = lines.find(|(names, _)| {
@@ -182,8 +178,7 @@ impl Hierarchy {
                 controllers.first().is_some_and(|c| names.split(',').any(|name| name == *c))
             }
         })?;
-        let mut mount_fields = mount_fields.split(' ').skip(3);
-        let (root, mount) = (unescaped(mount_fields.next()?), unescaped(mount_fields.next()?));
+        let (root, mount) = (&mounted.root, mounted.point.clone());
         // Make the cgroup's path relative to the root of the cgroup mount. In a container, that mount may
         // expose only a subtree of the hierarchy.
         let below = Path::new(path).strip_prefix(root).unwrap_or_else(|_| Path::new(""));

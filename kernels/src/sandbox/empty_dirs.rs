@@ -6,7 +6,8 @@ use std::{fs, io};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 
-use super::mounts::{SCRATCH, mount_tmpfs};
+use super::bind_mount::mount_tmpfs;
+use super::mounts::SCRATCH;
 use super::users::as_submitter;
 use super::with_context;
 use crate::Task;

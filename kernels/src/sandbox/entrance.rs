@@ -28,7 +28,7 @@ fn serve(task: &Task, config: &SandboxConfig, bell: &OwnedFd) -> io::Result<()> 
     let _standard_streams = [(); 3].map(|()| rustix::io::dup(bell));
     loop {
         rustix::io::retry_on_intr(|| rustix::io::read(bell, &mut [0; 8]))?;
-        let words = super::slurm_commands::command_line();
+        let words = config.slurm_commands.command_line();
         let mut server = Command::new(&words[0]);
         server.args(&words[1..]).args([
             "slurm-command",

@@ -6,22 +6,22 @@
 //!   provide the contents.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use rustix::mount::{MountFlags, mount_bind, mount_remount};
-
-use super::mounts::{HOSTS, RUN_DIR};
+use super::bind_mount::replace_file;
 use super::users::as_submitter;
 use super::with_context;
 use crate::Task;
 
-/// The size limit of a job's `/etc/hosts`, which is also the size of the tmpfs that holds it.
+/// The machine's static table of host names.
+pub(super) const HOSTS: &str = "/etc/hosts";
+/// The size limit of a job's `/etc/hosts`.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// Bind-mounts the task's own `/etc/hosts`, if it needs one.
-pub(super) fn install(task: &Task) -> io::Result<()> {
+/// Bind-mounts the task's own `/etc/hosts`, if it needs one. `staging` is a private directory for the file.
+pub(super) fn install(task: &Task, staging: &Path) -> io::Result<()> {
     // Determine whether the current `/etc/hosts` comes from the container image. It does only if the task has
     // no network access. For a task with network access, the machine's file has already been mounted over the
     // image's.
@@ -39,11 +39,7 @@ pub(super) fn install(task: &Task) -> io::Result<()> {
         add_loopback(&mut text, "localhost");
         add_loopback(&mut text, &rustix::system::uname().nodename().to_string_lossy());
     }
-    let file = Path::new(RUN_DIR).join("hosts");
-    with_context(HOSTS, fs::write(&file, text))?;
-    with_context(HOSTS, mount_bind(&file, HOSTS))?;
-    let flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
-    with_context(HOSTS, mount_remount(HOSTS, flags, ""))
+    replace_file(HOSTS.as_ref(), text.as_bytes(), staging)
 }
 
 /// Returns the host names in one line of a hosts file.

@@ -60,6 +60,7 @@ pub(super) fn open(
             writes: Vec::new(),
             empty_dirs: Vec::new(),
             image: None,
+            site: crate::Site { account: task.site.account.clone(), ..crate::Site::default() },
             ..task.clone()
         };
         let restrict = || sandboxes.become_submitter(&download, false)?.restrict();
@@ -157,7 +158,7 @@ fn run_in_child(
     work: impl FnOnce() -> io::Result<()>,
 ) -> io::Result<()> {
     // An account's real home keeps its owner, who may be someone else.
-    if image.home.ends_with(task.uid.to_string()) || !image.home.try_exists()? {
+    if task.is_substitute_home(&image.home) || !image.home.try_exists()? {
         home::make(&image.home, task)?;
     }
     let (error_reader, error_writer) = pipe_with(PipeFlags::CLOEXEC)?;

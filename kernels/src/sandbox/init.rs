@@ -56,9 +56,17 @@ fn set_of(signals: &[Signal]) -> libc::sigset_t {
 /// Handles signals until all programs have exited or one has failed. After SIGTERM, waits for all of them, so
 /// that each can shut down cleanly.
 ///
+/// `tmp` stays open, because its lock shows that the job's `/tmp` is in use.
+///
 /// Returns 0, or the status of the first failure. For a signal, that is 128 plus the signal's number.
-pub(super) fn serve(mut programs: Vec<Pid>, bell: &OwnedFd, error_writer: &mut File) -> io::Result<i32> {
-    close_others(&mut [error_writer.as_raw_fd(), bell.as_raw_fd()])?;
+pub(super) fn serve(
+    mut programs: Vec<Pid>,
+    bell: &OwnedFd,
+    tmp: Option<&File>,
+    error_writer: &mut File,
+) -> io::Result<i32> {
+    let kept = [error_writer.as_raw_fd(), bell.as_raw_fd()].into_iter().chain(tmp.map(File::as_raw_fd));
+    close_others(&mut Vec::from_iter(kept))?;
     let set = set_of(&SIGNALS);
     let (mut outcome, mut is_terminating) = (ExitStatus::default(), false);
     loop {

@@ -100,6 +100,8 @@ pub(super) fn can_share_rules(task: &Task, sandbox_config: &SandboxConfig) -> bo
     !task.has_path_restrictions()
         && task.gpus.is_empty()
         && task.devices.is_empty()
+        && task.site.writable.is_empty()
+        && task.site.aliases.is_empty()
         && task.home.starts_with(&sandbox_config.mount)
 }
 
@@ -118,7 +120,7 @@ impl LandlockRuleset {
             denied.extend(sandbox_config.hidden.iter().cloned());
         }
         if task.has_path_restrictions() {
-            denied.extend([sandbox_config.mount.clone(), mounts::KOS.into()]);
+            denied.extend([sandbox_config.mount.clone(), super::config::KOS.into()]);
             // Deny all other kosfs mounts too. Skip this for a task in a container image. The only other
             // kosfs mounts that such a task sees are the bind-mounted files of its image, which must stay
             // readable.
@@ -142,8 +144,14 @@ impl LandlockRuleset {
         }
         rules.allow(&task.home, rules.all)?;
         empty_dirs::sources(task).try_for_each(|dir| rules.allow(&dir, rules.all))?;
-        let binds = task.image.iter().flat_map(|image| &image.mounts).map(|(source, ..)| (source, rules.all));
-        let reads = task.reads.iter().map(|path| (path, READ)).chain(binds);
+        let (binds, outside): (Vec<_>, Vec<_>) = (task.image.iter().flat_map(|image| &image.mounts))
+            .partition(|(source, ..)| sandbox_config.relative_path(source).is_ok());
+        outside.iter().try_for_each(|(_, target, _)| rules.allow(target, rules.all))?;
+        let reads = task
+            .reads
+            .iter()
+            .map(|path| (path, READ))
+            .chain(binds.iter().map(|(source, ..)| (source, rules.all)));
         for (path, rights) in reads.chain(task.writes.iter().map(|path| (path, rules.all))) {
             let mount_path = sandbox_config.mount_path(path)?;
             let at = as_submitter(task, || mount_path.open(sandbox_config))?;
@@ -161,6 +169,10 @@ impl LandlockRuleset {
         }
         if !task.has_path_restrictions() {
             rules.allow(&sandbox_config.mount, rules.all)?;
+            // A rule for the filesystem's root does not apply through a mount of a subtree.
+            let aliases = task.site.aliases.iter().map(|alias| &alias.point);
+            let writable = task.site.writable.iter().filter(|_| task.image.is_none());
+            aliases.chain(writable).try_for_each(|dir| rules.allow_except(dir, &denied, rules.all))?;
         }
         Ok(rules)
     }

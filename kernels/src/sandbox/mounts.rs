@@ -3,55 +3,51 @@
 //! The job sees the machine's files read-only, the kosfs mount both at its own path and at `/kos`, and a
 //! private `/tmp` and `/proc`. The node's data directories and the sockets in `/run` are hidden.
 
-use std::ffi::CString;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{CWD, FileType, Mode, OFlags, StatVfsMountFlags, fstat, fstatvfs, open, readlinkat};
+use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, open, openat2, readlinkat};
 use rustix::io::Errno;
 use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, MountPropagationFlags, MoveMountFlags,
-    OpenTreeFlags, UnmountFlags, fsconfig_create, fsmount, fsopen, mount, mount_bind, mount_change,
-    mount_remount, move_mount, open_tree, unmount,
+    FsMountFlags, FsOpenFlags, MountAttrFlags, MountPropagationFlags, MoveMountFlags, UnmountFlags,
+    fsconfig_create, fsmount, fsopen, mount_bind, mount_change, move_mount, unmount,
 };
 
+use super::bind_mount::{DetachedMount, mount_tmpfs, replace_file};
+use super::config::{KOS, SandboxConfig};
+use super::hosts::{self, HOSTS};
 use super::image::OpenedImage;
 use super::users::as_submitter;
-use super::{SandboxConfig, empty_dirs, gpu_driver, hosts, readonly, root, with_context};
-use crate::Task;
+use super::{accounts, empty_dirs, gpu_driver, readonly, root, with_context};
 use crate::gpus::{Gpu, RENDER_DIR};
+use crate::{Sandbox, Task};
 
-/// The path at which jobs can always find kosfs, whatever its actual mount point.
-pub(super) const KOS: &str = "/kos";
-/// The temporary directories. In the full sandbox, they all refer to one tmpfs that is private to the job.
+/// The temporary directories. In the full sandbox, they all refer to one tmpfs that is private to the job, unless
+/// the first two are on a disk.
 pub(super) const SCRATCH: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
 /// This directory is hidden, because a job could use the system services' sockets in it to escape the
 /// sandbox.
 pub(super) const RUN_DIR: &str = "/run";
 /// The DNS configuration file. It may be a symbolic link into `/run`, which the sandbox hides.
 const RESOLVER: &str = "/etc/resolv.conf";
-/// The machine's static table of host names.
-pub(super) const HOSTS: &str = "/etc/hosts";
 /// The host directories that are mounted into every container image.
 const HOST_DIRS: [&str; 2] = ["/dev", "/sys"];
 
 /// Sets up the sandbox's mounts. The calling process must already be in a new mount namespace.
 ///
 /// Without a task, this only tests that the setup is possible. `image` replaces the
-/// machine's root filesystem.
+/// machine's root filesystem, and `tmp` is the directory on a disk that becomes `/tmp`.
 pub(super) fn set_up(
     sandbox_config: &SandboxConfig,
     task: Option<&Task>,
     image: Option<&OpenedImage>,
+    tmp: Option<&File>,
 ) -> io::Result<()> {
-    // Use slave propagation, so that mounts propagate from the host into the sandbox but never back.
-    let slave = MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC;
-    with_context("mounts", mount_change("/", slave))?;
+    stop_propagation()?;
     // Detach all other kosfs mounts from the sandbox. A later unmount on the host may not propagate into this
-    // namespace. The job would then keep that filesystem alive.
+    // namespace. The job would then keep that filesystem alive. Those of this filesystem return as bind mounts.
     for other in kosfs_mount_points()?.iter().filter(|other| **other != sandbox_config.mount) {
         match unmount(other, UnmountFlags::DETACH) {
             // Ignore EINVAL and ENOENT. They mean that another process has just unmounted this mount, and
@@ -65,7 +61,11 @@ pub(super) fn set_up(
     let covered: Vec<_> = covered.chain(SCRATCH.iter().map(Path::new)).collect();
     let is_covered = |path: &Path| covered.iter().any(|dir| path.starts_with(dir));
     let mut preserved = preserved_mounts(sandbox_config, task, is_covered)?;
-    let proc = with_context("/proc", new_procfs())?;
+    let (proc, tmp) = (new_procfs()?, tmp.map(DiskScratch::open).transpose()?);
+    let writable = task.iter().filter(|_| image.is_none()).flat_map(|task| &task.site.writable);
+    let writable = writable.map(|dir| DetachedMount::clone_recursive(dir)).collect::<io::Result<Vec<_>>>()?;
+    let account_files = task.map(|task| accounts::files(task, image.map(|image| &image.root)));
+    let account_files = account_files.transpose()?.unwrap_or_default();
     let binds = task.map(|task| super::binds::open(sandbox_config, task)).transpose()?.unwrap_or_default();
     let volumes = task
         .iter()
@@ -92,7 +92,8 @@ pub(super) fn set_up(
         // mount point would replace that link with a directory.
         let is_etc_linked = readlinkat(&image.root, "etc", Vec::new()).is_ok();
         let hosts = (!is_etc_linked).then_some((Path::new(HOSTS), FileType::RegularFile));
-        let own = own.chain(volumes);
+        let own =
+            own.chain(volumes).chain(account_files.iter().map(|(path, _)| (*path, FileType::RegularFile)));
         root::pivot_to_image(&image.root, task, &own.chain(shown).chain(hosts).collect::<Vec<_>>())?;
         machine.iter().try_for_each(DetachedMount::attach)?;
     } else if let Some(task) = task.filter(|_| volumes.iter().any(|(dir, _)| !dir.exists())) {
@@ -102,10 +103,11 @@ pub(super) fn set_up(
         root::pivot_to_image(&machine, task, &[&own[..], &volumes].concat())?;
     }
     with_context("read-only", readonly::remount_all())?;
+    writable.iter().try_for_each(DetachedMount::attach)?;
     for dir in covered[..covered.len() - SCRATCH.len()].iter().filter(|dir| dir.exists()) {
         // Hide the directory under an empty tmpfs. Mode 711 lets the job reach the mounts that are reattached
         // below it.
-        mount_tmpfs(dir, "mode=711,size=1m")?;
+        mount_tmpfs(dir, "mode=711,size=32m")?;
     }
     let size =
         task.and_then(|task| task.mem_bytes).map_or_else(String::new, |bytes| format!(",size={bytes}"));
@@ -113,24 +115,57 @@ pub(super) fn set_up(
     for dir in SCRATCH[1..].iter().filter(|dir| Path::new(dir).exists()) {
         with_context(dir, mount_bind(SCRATCH[0], *dir))?;
     }
+    tmp.map_or(Ok(()), |tmp| tmp.attach())?;
     task.map_or(Ok(()), empty_dirs::mount_all)?;
     preserved.iter().try_for_each(DetachedMount::attach)?;
-    task.map_or(Ok(()), hosts::install)?;
-    task.map_or(Ok(()), hide_other_render_nodes)?;
-    with_context("/proc", move_mount(&proc, "", CWD, "/proc", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH))?;
+    account_files.iter().try_for_each(|(path, text)| replace_file(path, text, RUN_DIR.as_ref()))?;
+    task.map_or(Ok(()), |task| hosts::install(task, RUN_DIR.as_ref()))?;
+    let has_render_nodes = |task: &&Task| task.gpus.iter().any(|gpu| gpu.render_node().is_some());
+    task.filter(has_render_nodes).map_or(Ok(()), show_only_own_render_nodes)?;
+    attach_procfs(&proc)?;
     task.map_or(Ok(()), |task| binds.iter().try_for_each(|bind| bind.attach(task)))?;
     if task.is_some_and(needs_procfs_protection) { protect_procfs() } else { Ok(()) }
 }
 
+/// Lets mounts propagate from the host into the sandbox, but never back.
+pub(super) fn stop_propagation() -> io::Result<()> {
+    with_context("mounts", mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC))
+}
+
+/// Returns the machine's directories that a task's sandbox replaces with others.
+pub(super) fn replaced<'a>(task: &Task, config: &'a SandboxConfig) -> impl Iterator<Item = &'a Path> {
+    let (own, hidden): (&[&str], &[PathBuf]) = match task.sandbox {
+        Sandbox::Full => (&[SCRATCH[0], SCRATCH[1], SCRATCH[2], RUN_DIR], &config.hidden),
+        Sandbox::Host if task.site.tmp.is_some() => (&[SCRATCH[0], SCRATCH[1]], &[]),
+        Sandbox::Host | Sandbox::Light => (&[], &[]),
+    };
+    own.iter().map(Path::new).chain(hidden.iter().map(PathBuf::as_path))
+}
+
+/// A directory on a disk that becomes `/tmp` and `/var/tmp`.
+pub(super) struct DiskScratch(DetachedMount);
+
+impl DiskScratch {
+    pub(super) fn open(dir: &File) -> io::Result<Self> {
+        DetachedMount::clone_from_fd(SCRATCH[0].into(), dir, true).map(Self)
+    }
+
+    pub(super) fn attach(&self) -> io::Result<()> {
+        self.0.attach()?;
+        if Path::new(SCRATCH[1]).exists() {
+            with_context(SCRATCH[1], mount_bind(SCRATCH[0], SCRATCH[1]))?;
+        }
+        Ok(())
+    }
+}
+
 /// Replaces `/dev/dri` with a directory that contains only the task's own GPUs. AMD's runtime skips a GPU whose
 /// device file is missing, but fails to start if Landlock denies access to the file.
-fn hide_other_render_nodes(task: &Task) -> io::Result<()> {
+pub(super) fn show_only_own_render_nodes(task: &Task) -> io::Result<()> {
     let own = task.gpus.iter().filter_map(Gpu::render_node);
     let own: Vec<_> =
         own.map(|path| DetachedMount::clone_from_path(&path, &path, true)).collect::<io::Result<_>>()?;
-    if !own.is_empty() {
-        mount_tmpfs(RENDER_DIR.as_ref(), "mode=755,size=1m")?;
-    }
+    mount_tmpfs(RENDER_DIR.as_ref(), "mode=755,size=1m")?;
     own.iter().try_for_each(DetachedMount::attach)
 }
 
@@ -155,13 +190,17 @@ fn protect_procfs() -> io::Result<()> {
 
 /// Creates a detached procfs for the new PID namespace. Linux allows this only while the host's `/proc` is
 /// still visible.
-fn new_procfs() -> rustix::io::Result<OwnedFd> {
-    let context = fsopen("proc", FsOpenFlags::FSOPEN_CLOEXEC)?;
-    fsconfig_create(&context)?;
+pub(super) fn new_procfs() -> io::Result<OwnedFd> {
+    let context = with_context("/proc", fsopen("proc", FsOpenFlags::FSOPEN_CLOEXEC))?;
+    with_context("/proc", fsconfig_create(&context))?;
     let flags = MountAttrFlags::MOUNT_ATTR_NOSUID
         | MountAttrFlags::MOUNT_ATTR_NODEV
         | MountAttrFlags::MOUNT_ATTR_NOEXEC;
-    fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, flags)
+    with_context("/proc", fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, flags))
+}
+
+pub(super) fn attach_procfs(proc: &OwnedFd) -> io::Result<()> {
+    with_context("/proc", move_mount(proc, "", CWD, "/proc", MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH))
 }
 
 /// Returns the existing system directories that every full sandbox replaces with a tmpfs. The node's data
@@ -207,6 +246,18 @@ fn preserved_mounts(
             preserved.push(take(&task.home, true)?);
         }
     }
+    for alias in task.iter().flat_map(|task| &task.site.aliases) {
+        // Follow no links, because a user may have replaced a directory since it was mounted.
+        let (flags, path) =
+            (OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, sandbox_config.mount.join(&alias.place));
+        match openat2(CWD, &path, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS) {
+            Err(Errno::NOENT | Errno::LOOP | Errno::NOTDIR | Errno::ACCESS) => {}
+            at => {
+                let at = with_context(&path.display().to_string(), at)?;
+                preserved.push(DetachedMount::clone_from_fd(alias.point.clone(), &at, !alias.is_read_only)?);
+            }
+        }
+    }
     if task.is_some_and(|task| !task.gpus.is_empty())
         && let Some(socket) = sandbox_config.gpu_memory()
         && let Some(dir) =
@@ -235,89 +286,9 @@ fn preserved_mounts(
     Ok(preserved)
 }
 
-pub(super) fn mount_tmpfs(dir: &Path, options: &str) -> io::Result<()> {
-    let options = CString::new(options)?;
-    let flags = MountFlags::NOSUID | MountFlags::NODEV;
-    with_context(&dir.display().to_string(), mount("tmpfs", dir, "tmpfs", flags, Some(&*options)))
-}
-
-/// A bind mount that is not yet attached to any path. It keeps a path visible inside a directory that the
-/// sandbox hides. It is created before that directory is hidden, and attached afterwards.
-struct DetachedMount {
-    path: PathBuf,
-    tree: OwnedFd,
-    is_writable: bool,
-}
-
-impl DetachedMount {
-    /// Creates a detached bind mount of `path`. `shown` is the path at which the job will see it.
-    fn clone_from_path(shown: &Path, path: &Path, is_writable: bool) -> io::Result<Self> {
-        let at = open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
-        Self::clone_from_fd(shown.to_owned(), &with_context(&path.display().to_string(), at)?, is_writable)
-    }
-
-    fn clone_from_fd(path: PathBuf, at: &OwnedFd, is_writable: bool) -> io::Result<Self> {
-        let flags =
-            OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
-        let tree = with_context(&path.display().to_string(), open_tree(at, "", flags))?;
-        Ok(Self { path, tree, is_writable })
-    }
-
-    /// Clones `path` together with all mounts below it. Each mount retains its own read-only flag.
-    fn clone_recursive(path: &Path) -> io::Result<Self> {
-        let flags =
-            OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
-        let tree = with_context(&path.display().to_string(), open_tree(CWD, path, flags))?;
-        Ok(Self { path: path.to_owned(), tree, is_writable: true })
-    }
-
-    fn kind(&self) -> io::Result<FileType> {
-        Ok(FileType::from_raw_mode(fstat(&self.tree)?.st_mode))
-    }
-
-    fn attach(&self) -> io::Result<()> {
-        let name = self.path.display().to_string();
-        if with_context(&name, self.kind())? == FileType::Directory {
-            with_context(&name, fs::create_dir_all(&self.path))?;
-        } else if !self.path.exists() {
-            // Create an empty file as the mount point. An existing file is left alone, because its filesystem
-            // may be read-only by now.
-            with_context(&name, self.path.parent().map_or(Ok(()), fs::create_dir_all))?;
-            with_context(&name, File::options().create(true).append(true).open(&self.path))?;
-        }
-        let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
-        with_context(&name, move_mount(&self.tree, "", CWD, &self.path, flags))?;
-        if self.is_writable {
-            return Ok(());
-        }
-        // Include `nosuid` and `nodev`, and `noexec` if the mount has it. A remount clears every flag that it
-        // omits, and an unprivileged user may not clear these three.
-        let mut flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
-        if with_context(&name, fstatvfs(&self.tree))?.f_flag.contains(StatVfsMountFlags::NOEXEC) {
-            flags |= MountFlags::NOEXEC;
-        }
-        with_context(&name, mount_remount(&self.path, flags, ""))
-    }
-}
-
 /// Returns the mount points of all kosfs mounts. Any of them may expose the same files as the node's own
 /// mount.
 pub(super) fn kosfs_mount_points() -> io::Result<Vec<PathBuf>> {
-    let table = fs::read_to_string("/proc/self/mountinfo")?;
-    let is_kosfs =
-        |line: &&str| [" - fuse.kosfs ", " - fuseblk.kosfs "].iter().any(|kind| line.contains(kind));
-    let lines = table.lines().filter(is_kosfs);
-    Ok(lines.filter_map(|line| line.split(' ').nth(4)).map(unescaped).collect())
-}
-
-/// Decodes a path from `/proc/self/mountinfo`, in which whitespace and backslashes are octal escapes.
-pub(super) fn unescaped(field: &str) -> PathBuf {
-    let mut parts = field.split('\\');
-    let mut path = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        let (code, rest) = part.split_at_checked(3).unwrap_or((part, ""));
-        path.extend(u8::from_str_radix(code, 8));
-        path.extend(rest.as_bytes());
-    }
-    PathBuf::from(std::ffi::OsString::from_vec(path))
+    let table = kos_types::mounts::all()?;
+    Ok(table.into_iter().filter(|mount| mount.is_kosfs()).map(|mount| mount.point).collect())
 }

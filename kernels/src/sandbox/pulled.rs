@@ -1,7 +1,7 @@
 //! A user's private cache of images from registries, which all machines share. This code runs as that user.
 //!
-//! An entry is named after the image's digest. It holds `image`, the unpacked files, and `jobs`, with an empty file for
-//! each job that has used it. Only the holder of `ENTRY.lock` changes an entry.
+//! An entry is named after the image's digest. It holds `image`, the unpacked files; `layers`, which later downloads
+//! reuse; and `jobs`, with an empty file for each job that has used it. Only the holder of `ENTRY.lock` changes an entry.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Read, Write};
@@ -12,12 +12,13 @@ use std::time::Duration;
 use kos_types::{atomic_file, ignore_not_found};
 
 use super::image::{UNPACKED, unpack_once, with_progress};
-use crate::image::OCI_INDEX;
 use crate::image::registry::{Registry, cache_name, with_digest};
+use crate::image::{OCI_INDEX, layer_files};
 use crate::{Image, Task};
 
 /// The file in a job's directory with the digest that all of its tasks and attempts run.
 const PINNED: &str = "image";
+const LAYERS: &str = "layers";
 const ADDRESS_BYTES_MAX: u64 = 8192;
 const UNUSED_MAX: Duration = Duration::from_hours(7 * 24);
 const LOCK_POLL: Duration = Duration::from_millis(200);
@@ -49,13 +50,17 @@ pub(super) fn provide(task: &Task, image: &Image) -> io::Result<()> {
 fn fill_cache(task: &Task, image: &Image, report: impl Fn(&str) -> io::Result<()>) -> io::Result<()> {
     let (registry, cache) = (Registry { task, home: &image.home }, cache(image));
     DirBuilder::new().recursive(true).mode(0o700).create(&cache)?;
-    crate::home::link(&image.home, task.uid)?;
+    if task.is_substitute_home(&image.home) {
+        crate::home::link(&image.home, task)?;
+    }
     locked(&task.home.join(PINNED), true, || {
         if task.home.join(PINNED).try_exists()? {
             return Ok(());
         }
         report("asking the registry for the image's digest")?;
-        atomic_file::write(&task.home, PINNED, registry.pin(&image.path.to_string_lossy())? + "\n")
+        let is_cached =
+            |digest: &str| cache_name(digest).is_ok_and(|name| cache.join(name).join("image").exists());
+        atomic_file::write(&task.home, PINNED, registry.pin(&image.path.to_string_lossy(), is_cached)? + "\n")
     })?;
     let address = pinned(task, image)?;
     let entry = cache.join(cache_name(&address)?);
@@ -76,7 +81,7 @@ fn fill_cache(task: &Task, image: &Image, report: impl Fn(&str) -> io::Result<()
         let (layout, unpacked) = (entry.join("download"), entry.join("image"));
         if !unpacked.try_exists()? {
             ignore_not_found(fs::remove_dir_all(&entry))?;
-            fs::create_dir_all(&layout)?;
+            offer_layers(&cache, &layout)?;
             let done = registry
                 .download(&address, &layout, |bytes| {
                     report(&format!("downloading the image: {} MB", bytes / 1_000_000))
@@ -84,13 +89,41 @@ fn fill_cache(task: &Task, image: &Image, report: impl Fn(&str) -> io::Result<()
                 .and_then(|()| report("unpacking the image"))
                 .and_then(|()| {
                     unpack_once(&File::open(&layout)?, &File::open(layout.join(OCI_INDEX))?, &unpacked)
-                });
+                })
+                .and_then(|()| keep_layers(&layout, &entry.join(LAYERS)));
             done.or_else(|why| fs::remove_dir_all(&entry).and(Err(why)))?;
         }
         ignore_not_found(fs::remove_dir_all(layout))?;
         is_in_use(&entry, task)?;
         fs::write(entry.join("jobs").join(task.attempt.job.to_string()), "")
     })
+}
+
+/// Creates an OCI layout that has the layers of all cached images, so that only the others are downloaded.
+fn offer_layers(cache: &Path, layout: &Path) -> io::Result<()> {
+    let blobs = layout.join("blobs/sha256");
+    fs::create_dir_all(&blobs)?;
+    // Other jobs may be adding and removing entries.
+    let entries = fs::read_dir(cache)?.flatten().flat_map(|entry| fs::read_dir(entry.path().join(LAYERS)));
+    for layer in entries.flatten().flatten() {
+        match fs::hard_link(layer.path(), blobs.join(layer.file_name())) {
+            Err(e) if !matches!(e.kind(), io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound) => {
+                return Err(e);
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Moves the layers of an image that has been verified into `dir`.
+fn keep_layers(layout: &Path, dir: &Path) -> io::Result<()> {
+    fs::create_dir(dir)?;
+    for layer in layer_files(&File::open(layout)?)?.iter().map(|name| layout.join(name)) {
+        // An image can have the same layer twice.
+        ignore_not_found(fs::rename(&layer, dir.join(layer.file_name().unwrap_or_default())))?;
+    }
+    Ok(())
 }
 
 /// Forgets the finished jobs of an entry, and returns whether others remain.

@@ -18,7 +18,8 @@ use rustix::io::Errno;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, UnmountFlags, move_mount, open_tree, unmount};
 use rustix::process::{chdir, pivot_root};
 
-use super::mounts::{SCRATCH, mount_tmpfs};
+use super::bind_mount::mount_tmpfs;
+use super::mounts::SCRATCH;
 use super::users::as_submitter;
 use super::with_context;
 use crate::Task;

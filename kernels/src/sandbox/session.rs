@@ -49,7 +49,7 @@ pub(super) fn kill_remaining(leader: Pid, leaders: usize) -> io::Result<()> {
     // If any of the job's processes survived, the launcher has adopted them. If the launcher has only one
     // child per sandbox, nothing survived. In that case skip the scan of `/proc`, which takes longer than
     // most jobs.
-    let children = fs::read_to_string("/proc/thread-self/children");
+    let children = kos_types::procfs::read("/proc/thread-self/children");
     if children.is_ok_and(|children| children.split_whitespace().count() <= leaders + 1) {
         return Ok(());
     }
@@ -67,7 +67,7 @@ fn members(leader: Pid) -> Vec<(Pid, Option<Pid>)> {
 /// Returns the process group of `pid` if it is a live member of the session. Reaps the process if it is an
 /// orphaned zombie of the session.
 fn group_in(pid: Pid, leader: Pid) -> Option<Option<Pid>> {
-    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
+    let stat = kos_types::procfs::read(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
     // The command name in parentheses may contain any character. It is followed by the state, parent, process
     // group and session.
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();

@@ -16,12 +16,6 @@ const LOADER: &str = "ld.so";
 const LIBRARIES: [&str; 6] =
     ["libc.so.6", "libgcc_s.so.1", "libm.so.6", "libdl.so.2", "libpthread.so.0", "librt.so.1"];
 
-/// Returns the words that start `kos` inside a full sandbox.
-pub(super) fn command_line() -> Vec<PathBuf> {
-    let [loader, program] = [LOADER, PROGRAM].map(|name| Path::new(DIR).join(name));
-    if loader.exists() { vec![loader, "--library-path".into(), DIR.into(), program] } else { vec![program] }
-}
-
 fn is_needed(task: &Task) -> bool {
     task.env.iter().any(|(name, _)| name == "SLURM_CLUSTER_NAME")
 }
@@ -63,16 +57,28 @@ impl SlurmCommands {
         wanted.map(|(name, path)| (Path::new(DIR).join(name), path.as_path())).collect()
     }
 
+    fn mounted(name: &str) -> Option<PathBuf> {
+        Some(Path::new(DIR).join(name)).filter(|path| path.exists())
+    }
+
+    fn program(&self) -> Option<PathBuf> {
+        let installed = || self.0.iter().find(|(name, path)| *name == PROGRAM && path.exists());
+        Self::mounted(PROGRAM).or_else(|| installed().map(|(_, path)| path.clone()))
+    }
+
+    /// Returns the words that start `kos`. Call this inside the sandbox.
+    pub(super) fn command_line(&self) -> Vec<PathBuf> {
+        let loader = Self::mounted(LOADER).map(|loader| [loader, "--library-path".into(), DIR.into()]);
+        loader.into_iter().flatten().chain([self.program().unwrap_or_else(|| PROGRAM.into())]).collect()
+    }
+
     /// Returns the environment variables that tell the Slurm wrapper scripts, in the kosfs mount's `bin`
     /// directory, how to run `kos`. Call this inside the sandbox.
     pub(crate) fn variables(&self, task: &Task) -> Vec<(&'static str, PathBuf)> {
         if !is_needed(task) {
             return Vec::new();
         }
-        let mounted = |name: &str| Some(Path::new(DIR).join(name)).filter(|path| path.exists());
-        let installed = self.0.iter().find(|(name, path)| *name == PROGRAM && path.exists());
-        let program = mounted(PROGRAM).or_else(|| installed.map(|(_, path)| path.clone()));
-        let all = [("KOS_PROGRAM", program), ("KOS_LOADER", mounted(LOADER))];
+        let all = [("KOS_PROGRAM", self.program()), ("KOS_LOADER", Self::mounted(LOADER))];
         all.into_iter().filter_map(|(name, path)| Some((name, path?))).collect()
     }
 }

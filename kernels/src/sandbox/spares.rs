@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::pipe::{PipeFlags, pipe_with};
 
-use super::{SandboxConfig, SandboxProcess, mounts};
-use crate::{Sandbox, Task};
+use super::{SandboxConfig, SandboxProcess, mounts, paths};
+use crate::{Sandbox, Site, Task};
 
 /// The maximum number of sandboxes that are prepared in advance. At most `SPARES_PER_KIND` of them have the
 /// same settings.
@@ -32,6 +32,8 @@ pub(super) struct SpareKind {
     /// The socket of the GPU memory service, if the task has a GPU.
     gpu_memory: Option<PathBuf>,
     protects_procfs: bool,
+    /// What the sandbox's `/etc/passwd` and its further mounts depend on.
+    identity: (u32, Option<PathBuf>, Site),
 }
 
 impl SpareKind {
@@ -45,6 +47,8 @@ impl SpareKind {
             && task.service.is_none()
             && task.empty_dirs.is_empty()
             && task.local_ranks.is_empty()
+            && task.site.start.is_none()
+            && task.site.tmp.is_none()
             && task.gpus.iter().all(|gpu| gpu.render_node().is_none());
         let is_common =
             task.sandbox == Sandbox::Full && !task.network && !task.has_path_restrictions() && is_plain;
@@ -52,7 +56,16 @@ impl SpareKind {
         is_common.then(|| {
             let (covered, gpu_memory) = (mounts::covered(), gpu_memory());
             let protects_procfs = mounts::needs_procfs_protection(task);
-            Self { uid, cpu_milli, mem_bytes, pids, covered, gpu_memory, protects_procfs }
+            Self {
+                uid,
+                cpu_milli,
+                mem_bytes,
+                pids,
+                covered,
+                gpu_memory,
+                protects_procfs,
+                identity: (task.gid, task.user_home.clone(), task.site.clone()),
+            }
         })
     }
 }
@@ -84,8 +97,10 @@ pub(super) fn task_pipe() -> io::Result<(File, File)> {
 
 /// Waits for the launcher to send a task through the pipe `order`. This runs inside a sandbox that was
 /// prepared in advance.
-pub(super) fn receive(order: File) -> io::Result<Task> {
+pub(super) fn receive(order: File, template: &Task) -> io::Result<Task> {
     let mut line = Vec::new();
     BufReader::new(order).read_until(b'\n', &mut line)?;
-    Ok(serde_json::from_slice(&line)?)
+    let mut task = serde_json::from_slice(&line)?;
+    paths::adopt(&mut task, template);
+    Ok(task)
 }

@@ -26,13 +26,10 @@ const RETAINED_CAPABILITIES: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::SETUID)
     .union(CapabilitySet::NET_BIND_SERVICE);
 
-/// Permanently switches to the task's user and groups. A non-root launcher cannot switch users, so this fails
-/// for any task of another user.
+/// Like [`switch_user`], and also drops the capabilities that no job may regain.
 pub(super) fn become_submitter(task: &Task) -> io::Result<()> {
-    let uid = Uid::from_raw(task.uid);
-    let own = rustix::process::geteuid();
-    if !own.is_root() {
-        return if own == uid { Ok(()) } else { Err(rustix::io::Errno::PERM.into()) };
+    if !rustix::process::geteuid().is_root() {
+        return switch_user(task);
     }
     for capability in (0..64).map(|number| CapabilitySet::from_bits_retain(1 << number)) {
         if RETAINED_CAPABILITIES.contains(capability) {
@@ -43,6 +40,16 @@ pub(super) fn become_submitter(task: &Task) -> io::Result<()> {
             Err(rustix::io::Errno::INVAL) => break,
             other => other?,
         }
+    }
+    switch_user(task)
+}
+
+/// Permanently switches to the task's user and groups. A non-root launcher cannot switch users, so this fails
+/// for any task of another user.
+pub(super) fn switch_user(task: &Task) -> io::Result<()> {
+    let (uid, own) = (Uid::from_raw(task.uid), rustix::process::geteuid());
+    if !own.is_root() {
+        return if own == uid { Ok(()) } else { Err(rustix::io::Errno::PERM.into()) };
     }
     let (gid, groups) = (Gid::from_raw(task.gid), task.groups.iter().map(|&gid| Gid::from_raw(gid)));
     set_thread_groups(&groups.collect::<Vec<_>>())?;

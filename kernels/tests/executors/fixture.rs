@@ -113,6 +113,7 @@ impl ExecutorFixture {
             devices: Vec::new(),
             local_ranks: Vec::new(),
             signed: None,
+            site: kos_kernels::Site::default(),
             umask: None,
         }
     }

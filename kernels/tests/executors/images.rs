@@ -26,7 +26,14 @@ fn with_image(fixture: &ExecutorFixture, path: PathBuf, script: &str) -> Task {
     let home = fixture.mount_path("home");
     fs::create_dir_all(&home).expect("directory");
     chown(&home, Some(USER), Some(USER)).expect("chown");
-    let image = Image { path, home, program_at: None, begins_there: true, mounts: Vec::new() };
+    let image = Image {
+        path,
+        home,
+        program_at: None,
+        begins_there: true,
+        mounts: Vec::new(),
+        overrides_except: None,
+    };
     let task = Task { image: Some(image), ..fixture.script("") };
     Task { argv: ["/bin/sh", "-c", script].map(str::to_owned).into(), ..task }
 }

@@ -87,7 +87,7 @@ fn multi_node_script_starts_tasks_on_every_node() {
     let mut daemon = Daemon::with_agents(4);
     let jobs = JobsDir::of(&daemon);
     // No agent has three cores, so both requests must be spread over several agents.
-    for (name, options) in [("nodes", "-N 3"), ("tasks", "-n 3")] {
+    for (name, options, counts) in [("nodes", "-N 3", "3"), ("tasks", "-n 3", "3 3")] {
         let script = format!(
             "#!/bin/bash\n#SBATCH {options}\necho $SLURM_NNODES $SLURM_NTASKS\n\
              srun sh -c 'echo $SLURM_PROCID $SLURM_NODEID $RANK/$WORLD_SIZE' | sort\nsrun -r2 -n1 sh -c 'exit 5'\n"
@@ -100,7 +100,7 @@ fn multi_node_script_starts_tasks_on_every_node() {
             jobs.read(name, "stderr"),
             jobs.read(name, "status")
         );
-        assert_eq!(jobs.read(name, "stdout"), "3 3\n0 0 0/3\n1 1 1/3\n2 2 2/3\n", "{name}");
+        assert_eq!(jobs.read(name, "stdout"), format!("{counts}\n0 0 0/3\n1 1 1/3\n2 2 2/3\n"), "{name}");
     }
     daemon.stop();
 }

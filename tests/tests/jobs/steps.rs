@@ -119,13 +119,14 @@ scontrol update JobId=1 JobName=new TimeLimit=20
 scontrol update JobId=1 JobName=lost TimeLimit=x || squeue -ho '%j %r %l'
 scontrol update JobId=1 StartTime=now
 until [ -e ready ]; do sleep 0.1; done
-scontrol update JobId=1 TimeLimit=30 2>&1 | grep -o 'cannot get more time'
+scontrol update JobId=1 StartTime=now+1hour 2>&1 | grep -o 'cannot get a new start time'
+scontrol update JobId=1 TimeLimit=30; squeue -ho %l
 scontrol update JobId=1 TimeLimit=0:01; kos wait 1; sacct -nPo State
 "#;
     let waits = "it begins after 2099-01-01T00:00:00Z, as requested";
     assert_eq!(
         login(&daemon, script),
-        format!("{waits}\nnew BeginTime 00:20:00\ncannot get more time\nTIMEOUT\n")
+        format!("{waits}\nnew BeginTime 00:20:00\ncannot get a new start time\n00:30:00\nTIMEOUT\n")
     );
     daemon.stop();
 }

@@ -286,8 +286,8 @@ pub(crate) enum Command {
     Ssh(slurm::Ssh),
     /// Install sbatch, squeue and other Slurm-compatible commands
     ///
-    /// The command creates links named sbatch, squeue, sacct, scancel, sinfo, scontrol, salloc and srun in DIR. It
-    /// never replaces the programs of a real Slurm installation.
+    /// The command creates links named sbatch, squeue, sacct, scancel, sinfo, scontrol, salloc, srun, sstat and seff in
+    /// DIR. It never replaces the programs of a real Slurm installation.
     Slurm(slurm::Install),
     /// Run a Slurm-compatible command (internal)
     #[command(hide = true, alias = "slurm-command")]

@@ -3,9 +3,10 @@
 
 use crate::cli::commands::Command;
 use crate::cli::{DataDirArgs, Exit, Failure, Outcome, print_error, print_line};
-use crate::jobs::ps::{uid_of, users};
+use crate::jobs::ps::uid_of;
 use crate::jobs::{MountSelector, table};
 use crate::node::data_dir::DataDir;
+use kos_types::accounts::show_user;
 use kos_types::admin::{AUDIT_FILE, RECORDS_MAX};
 use kos_types::{printable, units, utc};
 use serde_json::Value;
@@ -44,8 +45,8 @@ pub(crate) struct Audit {
 }
 
 pub(crate) fn run(args: &Audit) -> Outcome {
-    let (mount, users) = (args.place.dir()?, users());
-    let uid = args.user.as_deref().map(|user| uid_of(user, &users)).transpose()?;
+    let mount = args.place.dir()?;
+    let uid = args.user.as_deref().map(uid_of).transpose()?;
     let path = mount.join(AUDIT_FILE);
     let log = fs::read_to_string(&path).map_err(|error| match error.kind() {
         ErrorKind::NotFound if mount.join("sys/version").exists() => {
@@ -77,7 +78,7 @@ pub(crate) fn run(args: &Audit) -> Outcome {
     }
     let row = |record: &Value| {
         ["time", "uid", "login_uid", "machine", "result", "action"].map(|key| match &record[key] {
-            Value::Number(uid) => users.get(&uid.to_string()).cloned().unwrap_or_else(|| uid.to_string()),
+            Value::Number(uid) => show_user(&uid.to_string()),
             _ => printable(text(record, key)).into_owned(),
         })
     };

@@ -24,7 +24,7 @@ pub(crate) mod warm;
 use self::deep_path::DeepPath;
 use crate::cli::{Failure, Outcome};
 use crate::files::snapshot_paths::is_missing;
-use crate::process::mounts;
+use kos_types::mounts::{self, Filesystem};
 use rustix::fs::{getxattr, listxattr};
 use rustix::io::Errno;
 use serde_json::Value;
@@ -46,15 +46,30 @@ pub(crate) struct Located {
 /// would accept kosfs's extended attributes, but they would have no effect.
 pub(crate) fn locate(given: &Path) -> Outcome<Located> {
     let path = given.canonicalize().map_err(|error| Failure::io("access", given, &error))?;
-    let table = mounts::table().map_err(|error| Failure::io("find the mount of", given, &error))?;
-    let around = table.into_iter().filter(|mount| path.starts_with(&mount.point));
-    match around.max_by_key(|mount| mount.point.as_os_str().len()) {
-        Some(mount) if mount.is_kosfs() => Ok(Located { path, mount: mount.point }),
+    let failed = |error| Failure::io("find the mount of", given, &error);
+    if let Some(found) = in_whole_mount(&path).map_err(failed)? {
+        return Ok(found);
+    }
+    match mounts::containing(&mounts::table().map_err(failed)?, &path) {
+        Some(mount) if mount.is_kosfs() => Ok(Located { path, mount: mount.point.clone() }),
         _ => Err(Failure::new(format!(
             "{} is not on kosfs; use a path under a kosfs mount, such as /kos/mem",
             given.display()
         ))),
     }
+}
+
+/// Translates a path without symbolic links to a mount of the whole filesystem, which also has the snapshots and the
+/// control files.
+fn in_whole_mount(path: &Path) -> std::io::Result<Option<Located>> {
+    Ok(Filesystem::containing(path)?.and_then(|filesystem| {
+        let mount = filesystem.main().to_owned();
+        let path = mount.iter().chain(&filesystem.place(path)?).collect::<PathBuf>();
+        // The user may be able to enter a subtree only through its own mount.
+        let is_hidden =
+            path.symlink_metadata().is_err_and(|e| e.kind() == std::io::ErrorKind::PermissionDenied);
+        (!is_hidden).then_some(Located { path, mount })
+    }))
 }
 
 /// Returns the value of an extended attribute, or `None` if the attribute has no value.

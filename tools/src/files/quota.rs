@@ -4,8 +4,9 @@
 use crate::cli::progress::size;
 use crate::cli::{Exit, Failure, Outcome, parse_size, print_line, sudo_command};
 use crate::files::{attribute, locate};
-use crate::jobs::ps::{uid_of, users};
+use crate::jobs::ps::uid_of;
 use crate::jobs::{MountSelector, table};
+use kos_types::accounts::show_user;
 use rustix::fs::{XattrFlags, removexattr, setxattr};
 use rustix::io::Errno;
 use serde_json::{Value, json};
@@ -59,7 +60,7 @@ pub(crate) struct Account {
 pub(crate) fn run(args: &Quota) -> Outcome {
     let (mount, owner) = match (&args.dir, &args.user) {
         (Some(dir), _) => locate(dir).map(|found| (found.mount, Some(Owner::Directory(found.path))))?,
-        (None, Some(user)) => (args.place.dir()?, Some(Owner::User(uid_of(user, &users())?))),
+        (None, Some(user)) => (args.place.dir()?, Some(Owner::User(uid_of(user)?))),
         (None, None) => (args.place.dir()?, None),
     };
     if let Some(owner) = owner.as_ref().filter(|_| args.remove || args.bytes.or(args.inodes).is_some()) {
@@ -87,11 +88,10 @@ pub(crate) fn run(args: &Quota) -> Outcome {
         print_line(format_args!("{:#}", accounts.iter().map(Account::json).collect::<Value>()));
         return Ok(Exit::Done);
     }
-    let users = users();
     let row = |account: &Account| {
         let name = match &account.owner {
             Owner::User(uid) => {
-                format!("user {}", users.get(&uid.to_string()).cloned().unwrap_or_else(|| uid.to_string()))
+                format!("user {}", show_user(&uid.to_string()))
             }
             Owner::Directory(path) => path.display().to_string(),
         };

@@ -1,8 +1,8 @@
 //! Finds where a file's older versions are located in snapshots, given the file's path on the mount. The file
 //! itself may have been deleted.
 
+use super::{Located, in_whole_mount};
 use crate::cli::{Failure, Outcome, shell_quote};
-use crate::process::mounts::{self, MountEntry};
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io;
@@ -33,19 +33,16 @@ impl VersionedPath {
     pub(crate) fn resolve(path: &Path) -> Outcome<Self> {
         let failed = |error| Failure::io("find", path, &error);
         let absolute = resolve_parents(path).map_err(failed)?;
-        let table = mounts::table().map_err(failed)?;
-        let around = table.iter().filter(|mount| absolute.starts_with(&mount.point));
-        let mount = around.max_by_key(|mount| mount.point.as_os_str().len()).filter(|mount| mount.is_kosfs());
-        let parts = mount.and_then(|MountEntry { point, .. }| {
-            let relative = absolute.strip_prefix(point.join(TREE)).ok()?.to_owned();
-            Some((relative, point.join(SNAPSHOTS)))
+        let parts = in_whole_mount(&absolute).map_err(failed)?.and_then(|Located { path, mount }| {
+            let relative = path.strip_prefix(mount.join(TREE)).ok()?.to_owned();
+            Some((path, relative, mount.join(SNAPSHOTS)))
         });
-        let Some((relative, snapshots)) = parts.filter(|(_, snapshots)| snapshots.is_dir()) else {
+        let Some((path, relative, snapshots)) = parts.filter(|(.., snapshots)| snapshots.is_dir()) else {
             let what =
                 "has no snapshots: they cover only the mem directory of a full kosfs mount, such as /kos/mem";
             return Err(Failure::new(format!("{} {what}", absolute.display())));
         };
-        Ok(Self { path: absolute, relative, snapshots })
+        Ok(Self { path, relative, snapshots })
     }
 
     /// All snapshots, the newest first.

@@ -1,6 +1,7 @@
 //! `kos submit --here`: starts a command in the submitter's current directory instead of the job's work directory.
 
 use crate::cli::{Failure, Outcome, print_error};
+use kos_types::mounts::Filesystem;
 use std::path::Path;
 
 /// A shell script that changes to the directory `$1` and runs the remaining arguments. `$1` is relative to
@@ -12,7 +13,8 @@ pub(super) fn wrap(mount: &Path, command: &[String]) -> Outcome<Vec<String>> {
     let current = std::env::current_dir().map_err(|error| Failure::io("access", Path::new("."), &error))?;
     let mount = mount.canonicalize().map_err(|error| Failure::io("access", mount, &error))?;
     let refused = |why: &str| Failure::new(format!("cannot start the job in {}: {why}", current.display()));
-    let Ok(relative) = current.strip_prefix(&mount) else {
+    let filesystem = Filesystem::at(&mount).map_err(|error| Failure::io("access", &mount, &error))?;
+    let Some(relative) = filesystem.place(&current) else {
         let shared = mount.join("mem");
         return Err(refused(&format!("it is not on the kosfs mount; work under {}", shared.display())));
     };

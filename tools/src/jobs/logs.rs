@@ -3,10 +3,10 @@
 use super::args::Logs;
 use super::find::{JobRef, find_task};
 use super::merge;
-use super::ps::users;
 use super::tree::{JobHandle, JobsDir};
 use crate::cli::{Exit, Failure, Outcome, print_error};
 use kos_core::job::spec::file_pattern::{PatternValues, fill};
+use kos_types::accounts::show_user;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
@@ -75,7 +75,7 @@ pub(super) fn task_output_path(job: &JobHandle, task: u32, errors: bool) -> Outc
     let file = if errors { spec.error.or(spec.output) } else { spec.output };
     let status = job.status()?;
     let [name, node, uid] = ["name", "node", "uid"].map(|key| status.display(key));
-    let user = users().remove(&uid).unwrap_or(uid);
+    let user = show_user(&uid);
     let first = status.count("first_task_id");
     let of = |task, number| {
         let id = if first > 0 { first + task } else { job.id };

@@ -243,9 +243,10 @@ const SECTIONS: &[(&str, &[JobOption])] = &[
             },
             JobOption {
                 key: "sandbox",
-                value: "full|light",
+                value: "full|light|host",
                 help: "Isolation level. The light sandbox starts faster, but shares the machine's processes \
-                       and /tmp and does not enforce `--cpus` or `--pids` [default: full]",
+                       and /tmp and does not enforce `--cpus` or `--pids`. The host sandbox behaves like a login, \
+                       if the administrator allows it [default: full, unless sched/policy chooses host]",
             },
         ],
     ),

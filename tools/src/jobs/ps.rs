@@ -9,9 +9,9 @@ use super::table;
 use super::tree::{JobHandle, JobsDir};
 use crate::cli::progress::terminal_width;
 use crate::cli::{Exit, Failure, Outcome, print_error, print_line};
+use kos_types::accounts::show_user;
 use kos_types::{JOBS_VIEWS, JobState};
 use kos_view::status::{StatusFields, format_span};
-pub(crate) use kos_view::{names, users};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{self, ErrorKind};
@@ -48,8 +48,8 @@ impl PsFilter<'_> {
 }
 
 pub(super) fn run(args: &Ps) -> Outcome {
-    let (tree, users) = (JobsDir::open(&args.place)?, users());
-    let uid = args.user.as_ref().map(|user| uid_of(user, &users)).transpose()?;
+    let tree = JobsDir::open(&args.place)?;
+    let uid = args.user.as_ref().map(|user| uid_of(user)).transpose()?;
     let filter = PsFilter { states: &args.is, uid, name: args.name.as_deref() };
     let all = args.all || args.is.iter().any(|state| state.is_ended());
     let (mut jobs, left_out) = if filter.is_all() {
@@ -87,13 +87,11 @@ pub(super) fn run(args: &Ps) -> Outcome {
         let jobs: Value = jobs.into_iter().map(|job| Value::Object(job.0)).collect();
         print_line(format_args!("{jobs:#}"));
     } else if args.gpus {
-        let rows: Vec<_> = iter::once(GPU_HEAD.map(str::to_owned))
-            .chain(jobs.iter().map(|job| gpu_row(job, &users)))
-            .collect();
+        let rows: Vec<_> = iter::once(GPU_HEAD.map(str::to_owned)).chain(jobs.iter().map(gpu_row)).collect();
         print_line(table::render(&rows, terminal_width(&io::stdout())));
     } else {
         let now = SystemTime::now();
-        let rows = jobs.iter().map(|job| row(job, &users, now));
+        let rows = jobs.iter().map(|job| row(job, now));
         let rows: Vec<_> = iter::once(HEAD.map(str::to_owned)).chain(rows).collect();
         print_line(table::render(&rows, terminal_width(&io::stdout())));
     }
@@ -225,16 +223,16 @@ fn read_status(tree: &JobsDir, job: &JobHandle, view: &str) -> Outcome<Option<St
     Ok(Some(status))
 }
 
-fn row(job: &StatusFields, users: &HashMap<String, String>, now: SystemTime) -> [String; HEAD.len()] {
+fn row(job: &StatusFields, now: SystemTime) -> [String; HEAD.len()] {
     let [id, name, uid, state, node, exit, why] =
         ["id", "name", "uid", "state", "node", "exit", "why"].map(|key| job.display(key));
-    let user = users.get(&uid).cloned().unwrap_or(uid);
+    let user = show_user(&uid);
     let tasks = format!("{}/{}", job.count("tasks_done"), job.count("tasks"));
     [id, name, user, state, tasks, format_span(job.seconds(now)), node, exit, why]
 }
 
-fn gpu_row(job: &StatusFields, users: &HashMap<String, String>) -> [String; GPU_HEAD.len()] {
-    let [id, name, user, state, _, time, ..] = row(job, users, SystemTime::now());
+fn gpu_row(job: &StatusFields) -> [String; GPU_HEAD.len()] {
+    let [id, name, user, state, _, time, ..] = row(job, SystemTime::now());
     let scaled = |key: &str, unit: u32| {
         job.0
             .get(key)
@@ -254,7 +252,8 @@ fn gpu_row(job: &StatusFields, users: &HashMap<String, String>) -> [String; GPU_
 }
 
 /// Resolves a user name or numeric user ID to a UID.
-pub(crate) fn uid_of(user: &str, users: &HashMap<String, String>) -> Outcome<u64> {
+pub(crate) fn uid_of(user: &str) -> Outcome<u64> {
     let none = || Failure::new(format!("{user}: no such user on this machine; use the numeric user ID"));
-    kos_view::uid_of(user, users).ok_or_else(none)
+    let found = kos_types::accounts::uid_of(user).map_err(|e| Failure::new(format!("{user}: {e}")))?;
+    found.map(u64::from).ok_or_else(none)
 }

@@ -42,7 +42,9 @@ pub(super) fn run(args: &Submit) -> Outcome {
         match job {
             Ok(job) => {
                 print_line(job.id);
-                warn_if_unschedulable(&job);
+                if let Some(why) = why_unschedulable(&job) {
+                    print_error(format_args!("job {} is waiting: {why}", job.id));
+                }
                 jobs.push(job);
             }
             Err(failure) => {
@@ -233,7 +235,7 @@ pub(crate) fn close(file: File) -> io::Result<()> {
 }
 
 /// Waits briefly until the job leaves the state `new` and appears in job listings.
-pub(crate) fn await_listed(job: &JobHandle) {
+fn await_listed(job: &JobHandle) {
     let start = Instant::now();
     while start.elapsed() < LISTED_TIMEOUT
         && job.status().is_ok_and(|status| status.display("state") == "new")
@@ -242,14 +244,12 @@ pub(crate) fn await_listed(job: &JobHandle) {
     }
 }
 
-/// Warns if no node can run the job. The job stays queued, because a suitable node may join later.
-fn warn_if_unschedulable(job: &JobHandle) {
+/// Says why no node can run a new job, if that is so. The job stays queued, because a suitable node may join later.
+pub(crate) fn why_unschedulable(job: &JobHandle) -> Option<String> {
     await_listed(job);
     // Ignore read errors, because the job may already have run and been removed.
     let why = job.read("why").unwrap_or_default();
-    if let Some(why) = why.lines().next().filter(|line| is_unschedulable(line)) {
-        print_error(format_args!("job {} is waiting: {why}", job.id));
-    }
+    why.lines().next().filter(|line| is_unschedulable(line)).map(str::to_owned)
 }
 
 /// Returns the reason why a job file was rejected, if the error from close(2) indicates a rejection.

@@ -2,11 +2,11 @@
 //! the totals, which include removed jobs.
 
 use super::args::Usage;
-use super::ps::names;
 use super::table;
 use super::tree::JobsDir;
 use crate::cli::progress::terminal_width;
 use crate::cli::{Exit, Failure, Outcome, print_line};
+use kos_types::accounts::{show_group, show_user};
 use kos_view::status::StatusFields;
 use serde_json::Value;
 use std::{array, fs, io, iter};
@@ -57,18 +57,13 @@ pub(super) fn run(args: &Usage) -> Outcome {
 
 /// Formats the first `N` columns.
 fn render<const N: usize>(accounts: impl Iterator<Item = StatusFields>) -> String {
-    let (users, groups) = (names("/etc/passwd"), names("/etc/group"));
     let row = |account: StatusFields| {
         let mut row: [String; N] =
             array::from_fn(|at| match (KEYS[at], account.0.get(KEYS[at]).and_then(Value::as_f64)) {
                 ("cost", Some(cost)) => format!("{cost:.2}"),
                 (key, _) => account.display(key),
             });
-        for (at, names) in [(1, &users), (2, &groups)] {
-            if let Some(name) = names.get(&row[at]) {
-                row[at].clone_from(name);
-            }
-        }
+        (row[1], row[2]) = (show_user(&row[1]), show_group(&row[2]));
         row
     };
     let rows: Vec<[String; N]> =

@@ -1,6 +1,5 @@
 //! Keeps `kos upgrade` from starting this release beside a release before 0.3.0.
 
-use std::fs;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
@@ -45,7 +44,7 @@ pub(super) fn refuse(node: &DataDir, mount: Option<&Path>) -> Outcome<()> {
 fn ask(pid: i32, args: &[&str]) -> Outcome<Option<Output>> {
     let is_own = || {
         let real_uid = format!("\nUid:\t{}\t", rustix::process::geteuid().as_raw());
-        fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| status.contains(&real_uid))
+        kos_types::procfs::read(format!("/proc/{pid}/status")).is_ok_and(|status| status.contains(&real_uid))
     };
     let program = Path::new("/proc").join(pid.to_string()).join("exe");
     match is_own().then(|| Command::new(&program).args(args).stdin(Stdio::null()).output()).transpose() {

@@ -106,7 +106,7 @@ impl MountServer {
     /// `SIGUSR1`, so this checks for a handler of that signal. Older versions have no handler, and the signal
     /// would kill them.
     fn supports_upgrade(&self) -> bool {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
+        let status = kos_types::procfs::read(format!("/proc/{}/status", self.pid)).unwrap_or_default();
         let caught = status
             .lines()
             .find_map(|line| u64::from_str_radix(line.strip_prefix("SigCgt:")?.trim(), 16).ok());

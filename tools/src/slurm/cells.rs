@@ -46,22 +46,66 @@ impl ColumnFormat {
     }
 }
 
-/// A piece of a format string: literal text, optionally followed by a field's letter and column format.
-pub(super) type FormatPart<'a> = (&'a str, Option<(char, ColumnFormat)>);
+/// The width of a column of `--Format` that gives none.
+const LONG_WIDTH: usize = 20;
 
-/// Splits a format string such as `%i %.9P` into its pieces.
-pub(super) fn parse_format(format: &str) -> Result<Vec<FormatPart<'_>>, String> {
-    let (mut parts, mut rest) = (Vec::new(), format);
-    while let Some((text, field)) = rest.split_once('%') {
-        let end = field.find(|c: char| c != '.' && !c.is_ascii_digit()).unwrap_or(field.len());
-        let letter = field[end..].chars().next().ok_or_else(|| unsupported_field(' '))?;
-        parts.push((text, Some((letter, ColumnFormat::parse(&field[..end], Alignment::Left)?))));
-        rest = &field[end + letter.len_utf8()..];
-    }
-    parts.push((rest, None));
-    Ok(parts)
+/// Literal text, optionally followed by a field with its heading and its format.
+pub(super) struct Column<F> {
+    text: String,
+    pub(super) field: Option<(F, String, ColumnFormat)>,
 }
 
-pub(super) fn unsupported_field(letter: char) -> String {
-    format!("error: the format field %{letter} is not supported")
+/// Formats one row. `value` receives a field and its heading.
+pub(super) fn line<F: Copy>(columns: &[Column<F>], value: impl Fn(F, &str) -> String) -> String {
+    let cell = |(field, heading, cell): &(F, String, ColumnFormat)| cell.render(&value(*field, heading));
+    columns
+        .iter()
+        .map(|column| column.text.clone() + &column.field.as_ref().map(cell).unwrap_or_default())
+        .collect()
+}
+
+/// Splits the width at the start of `text`, such as `.10`, from the rest.
+fn split_width(text: &str) -> Result<(ColumnFormat, &str), String> {
+    let dot = usize::from(text.starts_with('.'));
+    let end = text[dot..].find(|c: char| !c.is_ascii_digit()).map_or(text.len(), |digits| dot + digits);
+    Ok((ColumnFormat::parse(&text[..end], Alignment::Left)?, &text[end..]))
+}
+
+/// Parses a format such as `%i %.9P`. `find` returns the field and the heading of a letter.
+pub(super) fn parse_short_format<F>(
+    format: &str,
+    find: impl Fn(char) -> Option<(F, String)>,
+) -> Result<Vec<Column<F>>, String> {
+    let (mut columns, mut rest) = (Vec::new(), format);
+    while let Some((text, field)) = rest.split_once('%') {
+        let (cell, field) = split_width(field)?;
+        let letter = field.chars().next().unwrap_or(' ');
+        let (found, heading) =
+            find(letter).ok_or_else(|| format!("error: the format field %{letter} is not supported"))?;
+        columns.push(Column { text: text.to_owned(), field: Some((found, heading, cell)) });
+        rest = &field[letter.len_utf8()..];
+    }
+    columns.push(Column { text: rest.to_owned(), field: None });
+    Ok(columns)
+}
+
+/// Parses a list of `NAME[:[.][WIDTH][SUFFIX]]`, such as `JobID:10,State:|`. `subject` is what the rows describe.
+pub(super) fn parse_long_format<F>(
+    names: &str,
+    subject: &str,
+    find: impl Fn(&str) -> Option<(F, String)>,
+) -> Result<Vec<Column<F>>, String> {
+    let (mut columns, mut suffix) = (Vec::new(), "");
+    for item in names.split(',').filter(|item| !item.trim().is_empty()) {
+        let (name, (cell, own_suffix)) = match item.split_once(':') {
+            Some((name, format)) => (name, split_width(format)?),
+            None => (item, (ColumnFormat { width: Some(LONG_WIDTH), ..ColumnFormat::default() }, "")),
+        };
+        let (field, heading) = find(name.trim())
+            .ok_or_else(|| format!("error: Invalid {subject} format specification: {name}"))?;
+        let text = std::mem::replace(&mut suffix, own_suffix).to_owned();
+        columns.push(Column { text, field: Some((field, heading, cell)) });
+    }
+    columns.push(Column { text: suffix.to_owned(), field: None });
+    Ok(columns)
 }

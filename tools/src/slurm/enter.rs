@@ -26,7 +26,7 @@ pub(super) fn attach(tree: &JobsDir, word: &str) -> SlurmResult<Allocation> {
         interactive.check_running().map_err(|why| format!("error: {why}"))?;
         return Ok(interactive);
     }
-    if job.spec()?.sandbox != Sandbox::Full {
+    if job.spec()?.sandbox == Some(Sandbox::Light) {
         return Err(format!("error: job {id} cannot be entered, because it has the light sandbox").into());
     }
     let (mut since, mut is_requested) = (Instant::now(), false);

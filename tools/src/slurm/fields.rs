@@ -3,9 +3,9 @@
 use super::entries::{Label, SlurmEntry};
 use super::options::PARTITION;
 use super::state::SlurmState;
-use crate::jobs::ps::users;
 use crate::jobs::tree::JobsDir;
-use kos_view::status::unix_seconds;
+use kos_types::accounts::{show_group, show_user};
+use kos_view::status::{StatusFields, unix_seconds};
 use serde_json::Value;
 use std::cell::OnceCell;
 use std::collections::HashMap;
@@ -47,8 +47,17 @@ pub(super) enum Field {
     Gpus,
     Account,
     Qos,
-    /// A Slurm field that kosfs has no equivalent for, such as the comment. It is always empty.
-    Unsupported,
+    Group,
+    /// The cores of each task.
+    TaskCores,
+    Tasks,
+    TmpDisk,
+    /// The requested resources in Slurm's notation, such as `cpu=2,mem=512M,node=1`.
+    Resources,
+    CpuTime,
+    MaxMemory,
+    /// A field that has the same value for every job.
+    Fixed(&'static str),
 }
 
 /// Each field with its `squeue -o` letter, `squeue -O` name, `squeue -o` heading and `sacct` name.
@@ -87,10 +96,37 @@ const FIELDS: &[(Field, char, &str, &str, &str)] = &[
     (Field::Gpus, 'b', "tres-per-node", "TRES_PER_NODE", ""),
     (Field::Account, 'a', "Account", "ACCOUNT", "Account"),
     (Field::Qos, 'q', "QOS", "QOS", "QOS"),
-    (Field::Unsupported, 'k', "Comment", "COMMENT", "Comment"),
-    (Field::Unsupported, 'E', "Dependency", "DEPENDENCY", "WCKey"),
-    (Field::Unsupported, ' ', "", "", "MaxRSS"),
-    (Field::Unsupported, ' ', "", "", "AllocTRES"),
+    (Field::Group, 'g', "GroupName", "GROUP", "Group"),
+    (Field::Cores, ' ', "", "", "ReqCPUS"),
+    (Field::TaskCores, 'c', "MinCpus", "MIN_CPUS", ""),
+    (Field::Tasks, ' ', "NumTasks", "", "NTasks"),
+    (Field::TmpDisk, 'd', "MinTmpDisk", "MIN_TMP_DISK", ""),
+    (Field::Resources, ' ', "tres-alloc", "", "AllocTRES"),
+    (Field::Resources, ' ', "", "", "ReqTRES"),
+    (Field::CpuTime, ' ', "", "", "TotalCPU"),
+    (Field::CpuTime, ' ', "", "", "AveCPU"),
+    (Field::MaxMemory, ' ', "", "", "MaxRSS"),
+    (Field::MaxMemory, ' ', "", "", "AveRSS"),
+    // kosfs has no equivalents of the following fields, or does not report them.
+    (Field::Fixed(""), 'k', "Comment", "COMMENT", "Comment"),
+    (Field::Fixed(""), 'E', "Dependency", "DEPENDENCY", "WCKey"),
+    (Field::Fixed(""), 'n', "ReqNodes", "REQ_NODES", ""),
+    (Field::Fixed(""), 'x', "ExcNodes", "EXC_NODES", ""),
+    (Field::Fixed("(null)"), 'f', "Feature", "FEATURES", ""),
+    (Field::Fixed("(null)"), 'o', "Command", "COMMAND", ""),
+    (Field::Fixed("(null)"), 'v', "Reservation", "RESERVATION", ""),
+    (Field::Fixed("(null)"), 'w', "WCKey", "WCKEY", ""),
+    (Field::Fixed("(null)"), 'W', "Licenses", "LICENSES", ""),
+    (Field::Fixed("(null)"), 'Y', "SchedNodes", "SCHEDNODES", ""),
+    (Field::Fixed("OK"), 'h', "OverSubscribe", "OVER_SUBSCRIBE", ""),
+    (Field::Fixed("*"), 'H', "Sockets", "SOCKETS_PER_NODE", ""),
+    (Field::Fixed("*"), 'I', "Cores", "CORES_PER_SOCKET", ""),
+    (Field::Fixed("*"), 'J', "Threads", "THREADS_PER_CORE", ""),
+    (Field::Fixed("*:*:*"), 'z', "SCT", "S:C:T", ""),
+    (Field::Fixed("N/A"), 'X', "CoreSpec", "CORE_SPEC", ""),
+    (Field::Fixed("0"), 'O', "Contiguous", "CONTIGUOUS", ""),
+    (Field::Fixed("0"), 'Q', "PriorityLong", "PRIORITY", ""),
+    (Field::Fixed("0"), 'y', "Nice", "NICE", ""),
 ];
 
 /// Returns the field and heading for a format letter of `squeue -o`.
@@ -114,8 +150,8 @@ pub(super) fn by_sacct_name(name: &str) -> Option<(Field, &'static str)> {
 /// Formats field values, using lookup tables that all entries share.
 pub(super) struct FieldFormatter<'a> {
     tree: &'a JobsDir,
-    /// User names by UID.
-    users: HashMap<String, String>,
+    /// The rows of `sched/running`, loaded on first use.
+    running: OnceCell<Vec<StatusFields>>,
     /// Host names by node name, loaded on first use.
     hosts: OnceCell<HashMap<String, String>>,
     /// The current time, in seconds since the Unix epoch.
@@ -125,7 +161,7 @@ pub(super) struct FieldFormatter<'a> {
 impl<'a> FieldFormatter<'a> {
     pub(super) fn new(tree: &'a JobsDir) -> Self {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-        Self { tree, users: users(), hosts: OnceCell::new(), now }
+        Self { tree, running: OnceCell::new(), hosts: OnceCell::new(), now }
     }
 
     pub(super) fn value(&self, entry: &SlurmEntry, field: Field) -> String {
@@ -156,10 +192,7 @@ impl<'a> FieldFormatter<'a> {
             Field::ArrayId => job.display("id"),
             Field::Task => entry.task.map_or_else(|| "N/A".to_owned(), |task| task.to_string()),
             Field::Name => job.display("name"),
-            Field::User => {
-                let uid = job.display("uid");
-                self.users.get(&uid).cloned().unwrap_or(uid)
-            }
+            Field::User => show_user(&job.display("uid")),
             Field::Uid => job.display("uid"),
             Field::Gid => job.display("gid"),
             Field::State => entry.state.names().0.to_owned(),
@@ -203,7 +236,24 @@ impl<'a> FieldFormatter<'a> {
                 work_dir
                     .unwrap_or_else(|| self.tree.job(job.count("id")).dir.join("work").display().to_string())
             }
-            Field::Unsupported => String::new(),
+            Field::Group => show_group(&job.display("gid")),
+            Field::TaskCores => spec().slurm.as_ref().map_or(1, |slurm| slurm.cpus_per_task).to_string(),
+            Field::Tasks => spec().slurm.as_ref().map_or(1, |slurm| slurm.ntasks()).to_string(),
+            Field::TmpDisk => spec().slurm.as_ref().map_or(0, |slurm| slurm.tmp_bytes >> 20).to_string(),
+            Field::Resources => {
+                let (cores, machines) = (self.value(entry, Field::Cores), u64::from(machines()));
+                let mem = spec().mem_bytes.map(|bytes| format!(",mem={}M", (bytes >> 20) * machines));
+                let gpus =
+                    (spec().gpus > 0).then(|| format!(",gres/gpu={}", u64::from(spec().gpus) * machines));
+                format!("cpu={cores}{},node={machines}{}", mem.unwrap_or_default(), gpus.unwrap_or_default())
+            }
+            Field::CpuTime => {
+                self.usage(entry).map(|(secs, _)| format_duration(secs as u64)).unwrap_or_default()
+            }
+            Field::MaxMemory => {
+                self.usage(entry).map(|(_, bytes)| format!("{}K", bytes >> 10)).unwrap_or_default()
+            }
+            Field::Fixed(value) => value.to_owned(),
         }
     }
 
@@ -234,8 +284,25 @@ impl<'a> FieldFormatter<'a> {
         vec![self.hosts.get_or_init(|| hosts(self.tree)).get(node).unwrap_or(node).clone()]
     }
 
+    /// Returns the CPU-seconds and the memory that a job has used: the current memory while it runs, and afterwards the
+    /// peak. Returns `None` for steps and array tasks, which are not measured separately.
+    pub(super) fn usage(&self, entry: &SlurmEntry) -> Option<(f64, u64)> {
+        let id =
+            Some(entry.job.status.count("id")).filter(|_| entry.task.is_none() && entry.step.is_none())?;
+        let of = |row: &StatusFields| Some((row.0.get("cpu_seconds")?.as_f64()?, row.count("memory_bytes")));
+        if entry.state.is_ended() {
+            return of(&StatusFields::parse(&self.tree.job(id).read("metrics").ok()?));
+        }
+        let running = self.running.get_or_init(|| {
+            let text = fs::read_to_string(self.tree.dir.join("../sched/running")).unwrap_or_default();
+            StatusFields::rows(&text).collect()
+        });
+        let own = running.iter().filter(|row| row.count("id") == id).filter_map(of);
+        own.reduce(|(secs, bytes), (more, other)| (secs + more, bytes.max(other)))
+    }
+
     /// Returns how many seconds the entry's job has run.
-    fn seconds(&self, entry: &SlurmEntry) -> u64 {
+    pub(super) fn seconds(&self, entry: &SlurmEntry) -> u64 {
         let ended = timestamp(entry, "ended").unwrap_or(self.now);
         timestamp(entry, "started").map_or(0, |from| ended.saturating_sub(from))
     }
@@ -265,7 +332,7 @@ pub(super) fn hosts(tree: &JobsDir) -> HashMap<String, String> {
 }
 
 /// Formats a duration as `[D-]HH:MM:SS`.
-fn format_duration(seconds: u64) -> String {
+pub(super) fn format_duration(seconds: u64) -> String {
     let (days, hours, minutes) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60);
     let days = if days > 0 { format!("{days}-") } else { String::new() };
     format!("{days}{hours:02}:{minutes:02}:{:02}", seconds % 60)

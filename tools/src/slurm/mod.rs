@@ -3,7 +3,7 @@
 //!
 //! Each command has its own module. They share these modules:
 //! - `options`: parses the arguments.
-//! - `entries` and `state`: translate jobs to Slurm's model.
+//! - `entries`, `state` and `workers`: translate jobs and machines to Slurm's model.
 //! - `error`: reports failures.
 //! - `fields` and `cells`: format the output.
 //! - `step` and `interactive`: run job steps, and create the jobs of `srun`, `salloc` and `kos shell`.
@@ -15,12 +15,14 @@ mod error;
 mod fields;
 mod install;
 mod interactive;
+mod landing;
 mod options;
 mod sacct;
 mod salloc;
 mod sbatch;
 mod scancel;
 mod scontrol;
+mod seff;
 mod selection;
 mod shell;
 mod sinfo;
@@ -28,10 +30,12 @@ mod squeue;
 mod srun;
 mod srun_options;
 mod ssh;
+mod sstat;
 mod state;
 mod step;
 mod step_entries;
 mod times;
+mod workers;
 
 pub(crate) use install::{Install, run as install};
 pub(crate) use shell::{Shell, run as shell};
@@ -48,8 +52,10 @@ use std::path::Path;
 const VERSION: &str = "slurm 22.05.8";
 
 /// The Slurm commands that `kos` emulates. The last two do nothing, because kosfs has no Slurm accounts.
-pub(crate) const NAMES: [&str; 10] =
-    ["sbatch", "squeue", "sacct", "scancel", "sinfo", "scontrol", "srun", "salloc", "sacctmgr", "sshare"];
+pub(crate) const NAMES: [&str; 12] = [
+    "sbatch", "squeue", "sacct", "scancel", "sinfo", "scontrol", "srun", "salloc", "sstat", "seff",
+    "sacctmgr", "sshare",
+];
 
 /// An invocation of a Slurm command: its name and arguments.
 #[derive(Debug, clap::Args)]
@@ -93,6 +99,8 @@ pub(crate) fn run(call: &Call) -> Outcome {
         "scancel" => scancel::run(&tree, words).map(|()| Exit::Done),
         "sinfo" => sinfo::run(&tree, words).map(|()| Exit::Done),
         "scontrol" => scontrol::run(&tree, words).map(|()| Exit::Done),
+        "sstat" => sstat::run(&tree, words).map(|()| Exit::Done),
+        "seff" => seff::run(&tree, words).map(|()| Exit::Done),
         "salloc" => salloc::run(&tree, words).map(Exit::Job),
         _ => srun::run(&tree, words).map(Exit::Job),
     });

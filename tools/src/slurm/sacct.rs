@@ -1,10 +1,10 @@
 //! `sacct`: lists jobs, including finished ones. A step is listed only if its ID is given.
 
 use super::cells::{Alignment, ColumnFormat};
-use super::entries::{SlurmFilter, find};
+use super::entries::{SlurmEntry, SlurmFilter, find};
 use super::error::SlurmResult;
 use super::fields::{Field, FieldFormatter, by_sacct_name, timestamp};
-use super::options;
+use super::options::{self, ParsedArgs};
 use super::selection::{resolve_uids, retain_selected};
 use super::state::SlurmState;
 use super::times::parse_time;
@@ -32,7 +32,6 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
         parsed.add_environment(OPTIONS, "SACCT", "FORMAT");
     }
     let usual = if parsed.has("brief") { BRIEF } else { FORMAT };
-    let columns = columns(parsed.value("format").unwrap_or(usual))?;
     let mut users = parsed.list("user");
     users.extend(parsed.list("uid"));
     // Show only the current user's jobs, unless users or job IDs were specified.
@@ -58,6 +57,20 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
         let end = parse_time(end, formatter.now)?;
         entries.retain(|entry| timestamp(entry, "submitted").is_none_or(|submitted| submitted <= end));
     }
+    print_table(&parsed, parsed.value("format").unwrap_or(usual), &entries, |entry, field| match field {
+        Field::Nodes if entry.state == SlurmState::Pending => "None assigned".to_owned(),
+        _ => formatter.value(entry, field),
+    })
+}
+
+/// Prints the columns that `format` lists, in the style that the options choose.
+pub(super) fn print_table(
+    parsed: &ParsedArgs,
+    format: &str,
+    entries: &[SlurmEntry],
+    value: impl Fn(&SlurmEntry, Field) -> String,
+) -> SlurmResult {
+    let columns = columns(format)?;
     let delimiter = parsed.value("delimiter").unwrap_or("|");
     let parsable = parsed.has("parsable") || parsed.has("parsable2");
     let line = |value: &dyn Fn(Field, &'static str) -> String| {
@@ -74,12 +87,7 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
             print_verbatim(line(&|field, name| "-".repeat(width(field, name))));
         }
     }
-    for entry in &entries {
-        print_verbatim(line(&|field, _| match field {
-            Field::Nodes if entry.state == SlurmState::Pending => "None assigned".to_owned(),
-            _ => formatter.value(entry, field),
-        }));
-    }
+    entries.iter().for_each(|entry| print_verbatim(line(&|field, _| value(entry, field))));
     Ok(())
 }
 

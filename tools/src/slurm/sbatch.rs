@@ -2,6 +2,7 @@
 //! as `#SBATCH` lines, so that they override the script's own.
 
 use super::error::{SlurmError, SlurmResult, print_slurm_error};
+use super::landing::Landing;
 use super::options::{self, ParsedArgs};
 use crate::cli::{Exit, Failure, print_line};
 use crate::jobs::tree::JobsDir;
@@ -19,7 +20,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 /// The options that are recognized. Some are unsupported, and are listed so that the job parser can reject
 /// them with a reason.
 pub(super) const OPTIONS: &str = "account=A acctg-freq= array=a batch= begin=b chdir=D clusters=M comment= constraint=C \
-    container-image= container-mounts= container-workdir= contiguous, \
+    container-env= container-image= container-mount-home, container-mounts= container-name= container-readonly, \
+    container-workdir= no-container-entrypoint, no-container-mount-home, no-container-remap-root, contiguous, \
     core-spec=S cores-per-socket= cpu-freq= cpus-per-gpu= cpus-per-task=c deadline= delay-boot= dependency=d distribution=m \
     error=e exclude=x exclusive: export= get-user-env: gpu-bind= gpu-freq= gpus=G gpus-per-node= gpus-per-socket= \
     gpus-per-task= gres= gres-flags= hint= hold,H input=i job-name=J kill-on-invalid-dep= licenses=L mail-type= mail-user= mem= \
@@ -47,14 +49,25 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult<Exit> {
     let mut parsed = options::parse(OPTIONS, words, true)?;
     parsed.add_environment(OPTIONS, "SBATCH", VARIABLES);
     let (name, script, mode) = script(&parsed)?;
-    let text = with_options(&script, &name, &parsed, &mount(tree))?;
+    let landing = Landing::find(&mount(tree))?;
+    let (text, spec) = with_options(&script, &name, &parsed, &landing)?;
+    let warn = |job_dir: &Path| {
+        landing
+            .warnings(&spec, job_dir)
+            .iter()
+            .for_each(|why| print_slurm_error("sbatch", &format!("warning: {why}")));
+    };
     if parsed.has("test-only") {
+        warn(&tree.dir.join("ID"));
         print_slurm_error("sbatch", "the script's options are valid; no job was submitted");
         return Ok(Exit::Done);
     }
     let job = submit::submit(tree, Path::new(&job_file_name(&name)), text.as_bytes(), mode)?;
-    // Wait until the job is listed, so that an immediate `squeue` finds it.
-    submit::await_listed(&job);
+    warn(&job.dir);
+    // This waits until the job is listed, so that an immediate `squeue` finds it.
+    if let Some(why) = submit::why_unschedulable(&job) {
+        print_slurm_error("sbatch", &format!("warning: job {} is waiting: {why}", job.id));
+    }
     if parsed.has("parsable") {
         print_line(job.id);
     } else if !parsed.has("quiet") {
@@ -112,8 +125,13 @@ pub(super) fn mount(tree: &JobsDir) -> PathBuf {
 }
 
 /// Adds the command-line options to the script's header, along with Slurm's defaults for the job name and the
-/// output file.
-fn with_options(script: &str, name: &str, parsed: &ParsedArgs, mount: &Path) -> SlurmResult<String> {
+/// output file. Returns the new script, and what it asks for.
+fn with_options(
+    script: &str,
+    name: &str,
+    parsed: &ParsedArgs,
+    landing: &Landing,
+) -> SlurmResult<(String, Spec)> {
     let mut lines = vec![MARK.to_owned()];
     lines.extend(directives(parsed.except(LOCAL_OPTIONS))?);
     for word in parsed.positional.iter().skip(1) {
@@ -132,15 +150,8 @@ fn with_options(script: &str, name: &str, parsed: &ParsedArgs, mount: &Path) -> 
     if requested.name.is_none() {
         lines.push(directive("job-name=", name)?);
     }
-    let chdir = requested.slurm.as_ref().and_then(|slurm| slurm.chdir.as_deref());
-    let current_dir = std::env::current_dir().unwrap_or_default();
-    let work_dir = chdir.map_or_else(|| current_dir.clone(), |chdir| current_dir.join(chdir));
-    // Put the output files in the working directory only if the job can write there. That directory must be
-    // under the mount's `mem` or `home`, and the job's `reads` and `writes` settings must allow the write.
-    // Otherwise the output stays in the job's directory under `jobs`.
-    let is_unrestricted = requested.reads.is_empty() && requested.writes.is_empty();
-    let may_write = is_unrestricted || requested.writes.iter().any(|dir| work_dir.starts_with(dir));
-    if may_write && ["mem", "home"].iter().any(|dir| work_dir.starts_with(mount.join(dir))) {
+    lines.push(landing.submission(&requested)?.line());
+    if let Some(work_dir) = landing.output_dir(&requested) {
         // Escape `%`, so that the directory's path is not expanded as a filename pattern.
         let dir = work_dir.to_string_lossy().replace('%', "%%");
         for (option, file) in output_files(&requested).into_iter().filter(|(_, file)| !file.starts_with('/'))
@@ -148,7 +159,7 @@ fn with_options(script: &str, name: &str, parsed: &ParsedArgs, mount: &Path) -> 
             lines.push(directive(&format!("{option}="), &format!("{dir}/{file}"))?);
         }
     }
-    Ok(append_to_header(script, &lines))
+    Ok((append_to_header(script, &lines), requested))
 }
 
 /// Warns about the job's Slurm options that kosfs ignores. Partition, account and QOS are not reported,
@@ -243,8 +254,9 @@ mod tests {
     fn text(script: &str, words: &[&str]) -> Result<Spec, String> {
         let words: Vec<_> = words.iter().map(|&word| word.to_owned()).collect();
         let parsed = options::parse(OPTIONS, &words, true)?;
-        let text =
-            with_options(script, "job.sh", &parsed, Path::new("/none")).map_err(|SlurmError(why)| why)?;
+        let with_landing = |landing| with_options(script, "job.sh", &parsed, &landing);
+        let (text, _) =
+            Landing::find(Path::new("/none")).and_then(with_landing).map_err(|SlurmError(why)| why)?;
         assert!(text.contains("\necho\n"), "{text}");
         Ok(spec::parse(text.as_bytes()).expect("a script"))
     }

@@ -4,11 +4,13 @@ use super::entries::{SlurmFilter, find};
 use super::error::SlurmResult;
 use super::fields::{Field, FieldFormatter};
 use super::options::PARTITION;
-use super::{options, sinfo};
+use super::{options, workers};
 use crate::cli::{Failure, print_line};
 use crate::jobs::tree::JobsDir;
 use kos_core::job::spec::expand_hostlist;
-use kos_core::job::spec::{Begin, UPDATE_ATTRIBUTE, apply_update};
+use kos_core::job::spec::{
+    Begin, PRIVILEGED_UPDATE_ATTRIBUTE, UPDATE_ATTRIBUTE, apply_update, time_limit_secs,
+};
 use rustix::fs::{XattrFlags, setxattr};
 use rustix::io::Errno;
 
@@ -37,22 +39,29 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
     let parsed = options::parse(OPTIONS, words, false)?;
     parsed.refuse("help uid version")?;
     let separator = if parsed.has("oneliner") { " " } else { "\n   " };
-    let words: Vec<&str> = parsed.positional.iter().map(String::as_str).collect();
+    let mut words: Vec<&str> = parsed.positional.iter().map(String::as_str).collect();
+    if let ["show", entity, ..] = &mut words[..] {
+        let is_abbreviated = |full: &&str| entity.len() > 1 && full.starts_with(&entity.to_ascii_lowercase());
+        *entity = ["config", "hostnames", "jobs", "nodes", "partitions"]
+            .into_iter()
+            .find(is_abbreviated)
+            .unwrap_or(entity);
+    }
     match words[..] {
         ["update", ref fields @ ..] => update(tree, fields)?,
         ["ping"] => print_line("Slurmctld(primary) is UP"),
         ["show", "config"] => print_line(format_args!("{CONFIG}\nClusterName             = {PARTITION}")),
-        ["show", "hostname" | "hostnames"] => {
+        ["show", "hostnames"] => {
             let list = std::env::var("SLURM_JOB_NODELIST").or_else(|_unset| std::env::var("SLURM_NODELIST"));
             let list =
                 list.map_err(|_unset| "error: no host list was given, and SLURM_JOB_NODELIST is not set")?;
             expand_hostlist(&list)?.iter().for_each(print_line);
         }
-        ["show", "hostname" | "hostnames", list] => expand_hostlist(list)?.iter().for_each(print_line),
-        ["show", "job" | "jobs", ref ids @ ..] => show(tree, ids, separator)?,
-        ["show", "node" | "nodes", ref names @ ..] => show_nodes(tree, &names.join(","), separator)?,
-        ["show", "partition" | "partitions"] => show_partition(tree, PARTITION, separator)?,
-        ["show", "partition" | "partitions", name] => show_partition(tree, name, separator)?,
+        ["show", "hostnames", list] => expand_hostlist(list)?.iter().for_each(print_line),
+        ["show", "jobs", ref ids @ ..] => show(tree, ids, separator)?,
+        ["show", "nodes", ref names @ ..] => show_nodes(tree, &names.join(","), separator)?,
+        ["show", "partitions"] => show_partition(tree, PARTITION, separator)?,
+        ["show", "partitions", name] => show_partition(tree, name, separator)?,
         [command @ ("suspend" | "resume" | "hold" | "release" | "requeue"), ref ids @ ..]
             if !ids.is_empty() =>
         {
@@ -83,15 +92,16 @@ fn show(tree: &JobsDir, ids: &[&str], separator: &str) -> SlurmResult {
 }
 
 fn show_nodes(tree: &JobsDir, list: &str, separator: &str) -> SlurmResult {
-    let (names, workers) = (expand_hostlist(list)?, sinfo::workers(tree)?);
+    let (names, workers) = (expand_hostlist(list)?, workers::all(tree)?);
     if let Some(name) = names.iter().find(|name| !workers.iter().any(|worker| worker.is_named(name))) {
         return Err(format!("Node {name} not found").into());
     }
     for worker in workers.iter().filter(|worker| worker.is_among(&names)) {
-        let sinfo::Worker { name, host, state, cores, busy } = worker;
-        let state = sinfo::long_state(state).to_ascii_uppercase();
-        let fields =
-            format!("NodeName={name} NodeHostName={host} CPUAlloc={busy} CPUTot={cores} State={state}");
+        let workers::Worker { name, host, cores, cores_used, .. } = worker;
+        let (state, mem_mib) = (worker.long_state().to_ascii_uppercase(), worker.mem_bytes >> 20);
+        let fields = format!(
+            "NodeName={name} NodeHostName={host} CPUAlloc={cores_used} CPUTot={cores} State={state} RealMemory={mem_mib}"
+        );
         print_line(fields.replace(' ', separator));
     }
     Ok(())
@@ -100,7 +110,7 @@ fn show_nodes(tree: &JobsDir, list: &str, separator: &str) -> SlurmResult {
 /// Prints a Slurm partition. The output always lists all nodes, because kosfs treats a partition only as a
 /// label on jobs.
 fn show_partition(tree: &JobsDir, name: &str, separator: &str) -> SlurmResult {
-    let workers = sinfo::workers(tree)?;
+    let workers = workers::all(tree)?;
     let nodes = workers.iter().map(|worker| &*worker.name).collect::<Vec<_>>().join(",");
     let (count, cores) = (workers.len(), workers.iter().map(|worker| worker.cores).sum::<u64>());
     let fields = format!(
@@ -112,7 +122,7 @@ fn show_partition(tree: &JobsDir, name: &str, separator: &str) -> SlurmResult {
 
 /// Changes a job's settings. Each word has the form `Field=value`, and one of the fields is `JobId`.
 fn update(tree: &JobsDir, words: &[&str]) -> SlurmResult {
-    let (mut id, mut lines) = (None, String::new());
+    let (mut id, mut lines, mut more_secs) = (None, String::new(), None);
     for word in words {
         let pair = word.split_once('=').filter(|_| !word.contains('\n'));
         let (field, value) = pair.ok_or_else(|| format!("error: {word:?}: expected Field=value"))?;
@@ -120,6 +130,10 @@ fn update(tree: &JobsDir, words: &[&str]) -> SlurmResult {
             "jobid" | "job" => id = value.parse().ok(),
             "nodename" => {
                 return Err("error: use `kos drain` or `kos undrain` to change a node's state".into());
+            }
+            "timelimit" | "timelimit+" if value.starts_with('+') || field.ends_with('+') => {
+                more_secs = time_limit_secs(value.trim_start_matches('+'))
+                    .map_err(|why| format!("error: {field}={why}"))?;
             }
             // Store an absolute time, because a relative time would count from the job's submission.
             "starttime" => {
@@ -133,24 +147,25 @@ fn update(tree: &JobsDir, words: &[&str]) -> SlurmResult {
         }
     }
     let id = id
-        .filter(|_| !lines.is_empty())
+        .filter(|_| !lines.is_empty() || more_secs.is_some())
         .ok_or("error: usage: scontrol update JobId=NUMBER Field=value...")?;
     let job = tree.job(id);
     if job.status()?.has_ended() {
         return Err(format!("error: job {id} has already finished").into());
     }
+    if let Some((more, limit)) = more_secs.zip(job.spec()?.time_secs) {
+        lines += &format!("TimeLimit=0:{}\n", limit + more);
+    }
     // Validate the update before sending it, to get a useful message. The mount would return only an error
     // number.
     apply_update(&mut job.spec()?, lines.as_bytes()).map_err(|e| format!("error: {e}"))?;
-    match setxattr(
-        &job.dir,
-        UPDATE_ATTRIBUTE,
-        (job.stored_update()? + &lines).as_bytes(),
-        XattrFlags::empty(),
-    ) {
-        Err(Errno::PERM) => {
-            Err(format!("error: job {id} has started, so it cannot get more time or a new start time").into())
-        }
+    let text = job.stored_update()? + &lines;
+    let set = |attribute| setxattr(&job.dir, attribute, text.as_bytes(), XattrFlags::empty());
+    match set(UPDATE_ATTRIBUTE).or_else(|e| if e == Errno::PERM { set(PRIVILEGED_UPDATE_ATTRIBUTE) } else { Err(e) }) {
+        Err(Errno::PERM) => Err(format!(
+            "error: job {id} has started, so it cannot get a new start time, and only root can give it more time"
+        )
+        .into()),
         result => Ok(result.map_err(|e| Failure::io("update", &job.dir, &e.into()))?),
     }
 }

@@ -5,7 +5,7 @@ use super::error::SlurmResult;
 use super::fields::FieldFormatter;
 use super::options::{PARTITION, ParsedArgs};
 use crate::cli::Outcome;
-use crate::jobs::ps::{uid_of, users};
+use crate::jobs::ps::uid_of;
 use crate::jobs::tree::JobsDir;
 use kos_core::job::spec::expand_hostlist;
 use rustix::process::geteuid;
@@ -43,8 +43,7 @@ pub(super) fn retain_selected(
 
 /// Resolves user names or numeric IDs to UIDs. If `me` is set, adds the current user.
 pub(super) fn resolve_uids(names: &[&str], me: bool) -> SlurmResult<Vec<u64>> {
-    let users = users();
-    let mut uids = names.iter().map(|name| uid_of(name, &users)).collect::<Outcome<Vec<_>>>()?;
+    let mut uids = names.iter().map(|name| uid_of(name)).collect::<Outcome<Vec<_>>>()?;
     uids.extend(me.then(|| u64::from(geteuid().as_raw())));
     Ok(uids)
 }

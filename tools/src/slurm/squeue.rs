@@ -1,6 +1,6 @@
 //! `squeue`: lists unfinished jobs. With `-t`, it can also list recently finished jobs.
 
-use super::cells::{Alignment, ColumnFormat, FormatPart, parse_format, unsupported_field};
+use super::cells::{self, Column, line};
 use super::entries::{SlurmEntry, SlurmFilter, find};
 use super::error::SlurmResult;
 use super::fields::{Field, FieldFormatter, by_letter, by_name, timestamp};
@@ -18,15 +18,8 @@ const STEP_FORMAT: &str = "%.15i %.8j %.9P %.8u %.9M %N";
 const LONG_FORMAT: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.10l %.6D %R";
 const UNSUPPORTED: &str = "help iterate licenses priority reservation start version";
 const VARIABLES: &str = "ACCOUNT LICENSES NAMES=name PARTITION PRIORITY QOS SORT";
-const WIDTH: usize = 20;
 /// How long a finished job remains visible to `squeue -t`.
 const FINISHED_VISIBLE_SECS: u64 = 3600;
-
-/// Literal text, optionally followed by a field with its heading and column format.
-struct Column {
-    text: String,
-    field: Option<(Field, String, ColumnFormat)>,
-}
 
 pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
     let mut parsed = options::parse(OPTIONS, words, false)?;
@@ -119,42 +112,21 @@ fn sort(entries: &mut [SlurmEntry], keys: &[&str], formatter: &FieldFormatter<'_
     Ok(())
 }
 
-fn line(columns: &[Column], value: impl Fn(Field, &str) -> String) -> String {
-    let cell = |(field, heading, cell): &(Field, String, ColumnFormat)| cell.render(&value(*field, heading));
-    let column = |column: &Column| column.text.clone() + &column.field.as_ref().map(cell).unwrap_or_default();
-    columns.iter().map(column).collect()
+fn parse_short_format(format: &str) -> Result<Vec<Column<Field>>, String> {
+    cells::parse_short_format(format, |letter| {
+        by_letter(letter).map(|(field, heading)| (field, heading.to_owned()))
+    })
 }
 
-/// Parses a `-o` format such as `%i %.9P`.
-fn parse_short_format(format: &str) -> Result<Vec<Column>, String> {
-    let column = |(text, field): FormatPart<'_>| {
-        let named = |(letter, cell)| {
-            let (field, heading) = by_letter(letter).ok_or_else(|| unsupported_field(letter))?;
-            Ok::<_, String>((field, heading.to_owned(), cell))
-        };
-        Ok(Column { text: text.to_owned(), field: field.map(named).transpose()? })
-    };
-    parse_format(format)?.into_iter().map(column).collect()
-}
-
-/// Parses a `-O` format such as `JobArrayID:10,State`. The default column width is 20.
-fn parse_long_format(names: &str) -> Result<Vec<Column>, String> {
-    let one = |name: &str| {
-        let (name, width) = name.split_once(':').unwrap_or((name, ""));
-        let field =
-            by_name(name).ok_or_else(|| format!("error: Invalid job format specification: {name}"))?;
-        let cell = ColumnFormat { width: Some(WIDTH), ..ColumnFormat::default() };
-        let cell = if width.is_empty() { cell } else { ColumnFormat::parse(width, Alignment::Left)? };
-        Ok(Column { text: String::new(), field: Some((field, name.to_ascii_uppercase(), cell)) })
-    };
-    names.split(',').map(str::trim).filter(|name| !name.is_empty()).map(one).collect()
+fn parse_long_format(names: &str) -> Result<Vec<Column<Field>>, String> {
+    cells::parse_long_format(names, "job", |name| Some((by_name(name)?, name.to_ascii_uppercase())))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn headed(columns: Result<Vec<Column>, String>) -> String {
+    fn headed(columns: Result<Vec<Column<Field>>, String>) -> String {
         line(&columns.expect("a format"), |_, heading| heading.to_owned())
     }
 
@@ -168,6 +140,7 @@ mod tests {
     fn long_format_defaults_to_width_20() {
         assert_eq!(headed(parse_long_format("jobid:8,State")), "JOBID   STATE               ");
         assert_eq!(headed(parse_long_format("JobID:.8")), "   JOBID");
+        assert_eq!(headed(parse_long_format("JobID:|,State:3 |,Name:")), "JOBID|STA |NAME");
     }
 
     #[test]
@@ -185,7 +158,7 @@ mod tests {
             parse_short_format("%?").is_err()
                 && parse_short_format("%").is_err()
                 && parse_long_format("x").is_err()
-                && parse_long_format("State:x").is_err()
+                && parse_long_format("State:99999").is_err()
         );
     }
 }

@@ -50,6 +50,11 @@ fn check_container(job: &Allocation, options: &SrunOptions) -> SlurmResult<()> {
     let lines = sbatch::directives(
         options.for_job().filter(|(name, _)| matches!(*name, "container-image" | "container-mounts")),
     )?;
+    if lines.is_empty() && options.parsed.has("container-name") && job.job.spec()?.image.is_none() {
+        return Err(
+            "error: --container-name: the job has no container; add --container-image to its script".into()
+        );
+    }
     if lines.is_empty() {
         return Ok(());
     }
@@ -75,7 +80,7 @@ pub(super) fn run_step(job: &Allocation, options: &SrunOptions) -> SlurmResult<u
         hosts: &job.hosts,
         cores: job.number("KOS_CPUS").unwrap_or(1),
         gpus: job.number("SLURM_GPUS_ON_NODE").unwrap_or(0),
-        tasks: job.number("SLURM_NTASKS").unwrap_or(1),
+        tasks: job.number("SLURM_NTASKS").unwrap_or(job.hosts.len() as u32),
         cpus_per_task: job.number("SLURM_CPUS_PER_TASK").unwrap_or(1),
     };
     let plan = StepPlan::new(shape, &options.request).map_err(|why| format!("error: {why}"))?;
@@ -174,6 +179,7 @@ impl PlacedStep<'_> {
         let (parsed, share) = (&self.options.parsed, &self.record.shares[position]);
         let is_external = self.job.local_node.is_none();
         let mut environment = environment::exported(&parsed.list("export"), is_external);
+        environment::propagate_limits(&mut environment, &self.options.propagated);
         // Do not set the step's and the task's environment variables for an interactive shell. Like a batch
         // script, it gets only those of the job.
         let is_shell = parsed.has("interactive");

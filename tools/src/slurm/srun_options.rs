@@ -5,29 +5,33 @@ use super::step::placement::{GpuRequest, StepRequest};
 use super::step::supervisor::StepLimits;
 use kos_core::job::spec::expand_hostlist;
 use kos_core::job::spec::{file_pattern, time_limit_secs};
+use kos_types::resource_limits;
 use std::time::Duration;
 
 /// The options that apply only to a step.
 const STEP_OPTIONS: &str = "chdir=D disable-status,X distribution=m error=e exact, export= external-launcher, immediate:I \
     input=i interactive, jobid= kill-on-bad-exit:K label,l mpi= open-mode= output=o overcommit,O overlap, preserve-env,E \
-    pty, quiet,Q quit-on-interrupt, relative=r unbuffered,u wait=W whole,";
+    propagate: pty, quiet,Q quit-on-interrupt, relative=r unbuffered,u wait=W whole,";
 /// The options that apply to a step, and also to the job if `srun` has to create one.
-const SHARED_OPTIONS: &str = "container-image= container-mounts= container-workdir= \
+const SHARED_OPTIONS: &str = "container-env= container-image= container-mount-home, container-mounts= container-name= \
+    container-readonly, container-workdir= no-container-entrypoint, no-container-mount-home, no-container-remap-root, \
     cpus-per-task=c exclude=x exclusive: gpus=G gpus-per-node= gpus-per-task= gres= job-name=J \
     nodelist=w nodes=N ntasks=n ntasks-per-node= oversubscribe,s tasks-per-node= time=t";
 /// The options that apply only if `srun` creates a job.
 const JOB_OPTIONS: &str = "account=A begin=b comment= constraint=C cpus-per-gpu= dependency=d hold,H licenses=L mem= \
-    mem-per-cpu= mem-per-gpu= ntasks-per-gpu= partition=p qos=q reservation=";
+    mem-per-cpu= mem-per-gpu= ntasks-per-gpu= partition=p qos=q reservation= tmp=";
 /// The tuning options that kosfs has no equivalent for. They cause a warning.
 const TUNING_OPTIONS: &str = "accel-bind= acctg-freq= contiguous, cores-per-socket= cpu-bind= cpu-freq= gpu-bind= gpu-freq= \
     gres-flags= hint= mem-bind= msg-timeout= network= no-kill:k ntasks-per-core= ntasks-per-socket= priority= profile= \
-    propagate: resv-ports: slurmd-debug= sockets-per-node= threads=T threads-per-core= time-min= tres-bind= tres-per-task= \
+    resv-ports: slurmd-debug= sockets-per-node= threads=T threads-per-core= time-min= tres-bind= tres-per-task= \
     use-min-nodes, verbose,v wckey=";
 
 pub(super) struct SrunOptions {
     pub(super) parsed: ParsedArgs,
     pub(super) request: StepRequest,
     pub(super) limits: StepLimits,
+    /// The names of the resource limits that the tasks get from `srun`.
+    pub(super) propagated: Vec<&'static str>,
     /// `--immediate`: how long to wait for resources.
     pub(super) wait_max: Option<Duration>,
 }
@@ -118,7 +122,10 @@ impl SrunOptions {
                 .filter(|&secs| secs > 0),
             ends_on_failure: parsed.has("kill-on-bad-exit") && option("kill-on-bad-exit", 0)? != Some(0),
         };
-        Ok(Self { wait_max: immediate(&parsed)?, parsed, request, limits })
+        let propagate = parsed.has("propagate").then(|| parsed.value("propagate").unwrap_or_default());
+        let propagated =
+            resource_limits::selected(propagate).map_err(|why| format!("error: --propagate={why}"))?;
+        Ok(Self { wait_max: immediate(&parsed)?, propagated, parsed, request, limits })
     }
 
     /// Returns the command-line options to apply to the job, for when `srun` has to create one.

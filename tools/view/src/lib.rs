@@ -1,9 +1,6 @@
 //! Parses the status files under a kosfs mount, for display by `kos` and the web console.
 //!
 //! The crate depends only on the text of those files, not on the code that generates them. The `status`
-//! module parses job status files and tables. The `names` module maps user and group IDs to names.
+//! module parses job status files and tables.
 
-mod names;
 pub mod status;
-
-pub use names::{names, uid_of, users};

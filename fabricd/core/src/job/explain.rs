@@ -15,6 +15,9 @@ const NAMED_MAX: usize = 8;
 
 /// The explanation for a job that the scheduler has not seen yet.
 pub const NOT_YET_SCHEDULED: &str = "it has just come in and has not been scheduled yet";
+/// The warning for a job that asks for temporary disk space in a cluster that has none.
+pub const TMP_IN_MEMORY: &str = "--tmp has no effect, because the job's /tmp is not on a disk of its own; an \
+    administrator can set tmp_dir in sched/policy";
 /// The categories of reasons why a job waits, as used in job filters.
 pub const WHY_KINDS: [&str; 9] =
     ["never", "quota", "room", "turn", "data", "retry", "after", "suspended", "open"];
@@ -24,7 +27,7 @@ pub const WHY_KINDS: [&str; 9] =
 ///
 /// - Messages that give the job's position in the queue.
 /// - Messages that say that no node can run the job ([`sched::is_unschedulable`]).
-const KIND_BY_PREFIX: [(&str, &str); 8] = [
+const KIND_BY_PREFIX: [(&str, &str); 9] = [
     ("sched/quotas: ", "quota"),
     ("it waits for ", "data"),
     ("its last attempt failed", "retry"),
@@ -33,6 +36,7 @@ const KIND_BY_PREFIX: [(&str, &str); 8] = [
     ("its file is still open", "open"),
     ("it is to be started next", "turn"),
     ("it has just come", "turn"),
+    ("its user's account ", "data"),
 ];
 
 /// Returns the category of a message that explains why a job waits. The categories are listed in
@@ -116,6 +120,11 @@ pub fn spec_warnings<T: MetadataRead>(tables: &T, id: JobId, text: &[u8]) -> Res
     let Ok(spec) = spec::parse(text) else { return Ok(String::new()) };
     let unused = spec.slurm.as_ref().map(|slurm| slurm.ignored.join(", ")).unwrap_or_default();
     let mut unmet = if unused.is_empty() { unused } else { format!("\nignored Slurm options: {unused}") };
+    if spec.slurm.as_ref().is_some_and(|slurm| slurm.tmp_bytes > 0)
+        && read::policy(tables).is_ok_and(|policy| policy.isolation.tmp_dir.is_none())
+    {
+        unmet += &format!("\n{TMP_IN_MEMORY}");
+    }
     if environment(tables, id, &spec)?.is_none() {
         unmet += ENVIRONMENT;
     }

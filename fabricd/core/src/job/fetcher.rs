@@ -159,7 +159,7 @@ mod tests {
                 submit::submit(txn, b"b", &job.submitter, 0o600, text).map(drop),
                 submit::resubmit(txn, open.id, text, b"").map(drop),
                 lifecycle::pause(txn, job.id, true).map(drop),
-                update::update(txn, job.dir, b"TimeLimit=1"),
+                update::update(txn, job.dir, b"TimeLimit=1", true),
             ] {
                 assert!(result.expect_err("refused").step().contains("kosfs manages these jobs"));
             }

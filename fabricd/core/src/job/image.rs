@@ -20,7 +20,11 @@ const IMAGES: &str = "/kos/mem/images";
 /// `Io` if the metadata cannot be read.
 pub fn find_image<T: MetadataRead>(tables: &T, spec: &Spec, user: &Submitter) -> Result<Option<String>> {
     let Some(name) = spec.kubernetes.as_ref().and_then(|asked| asked.image.as_ref()) else {
-        return Ok(spec.image.clone());
+        let absolute = |image: &String| match image.starts_with('.') {
+            true => format!("{}/{image}", String::from_utf8_lossy(&user.cwd)),
+            false => image.clone(),
+        };
+        return Ok(spec.image.as_ref().map(absolute));
     };
     let path = format!("{IMAGES}/{name}");
     if (InputFinder { tables, mount: "/kos", user }).exists(&path)? {

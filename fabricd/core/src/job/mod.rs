@@ -24,6 +24,7 @@ mod fetcher;
 mod filter;
 mod image;
 mod inputs;
+pub mod isolation;
 mod job_limits;
 mod lifecycle;
 pub mod plan;
@@ -48,7 +49,7 @@ pub use accounting::{UsageAccount, UsageTotals, monthly_usage};
 pub use address::{SERVICES_MAX, UNNAMED_MARK, port};
 pub(crate) use dependencies::resolve_backlog;
 pub use environment::{Variables, environment, is_exportable, umask};
-pub use explain::{NOT_YET_SCHEDULED, WHY_KINDS, spec_warnings, state_kind, why, why_kind};
+pub use explain::{NOT_YET_SCHEDULED, TMP_IN_MEMORY, WHY_KINDS, spec_warnings, state_kind, why, why_kind};
 pub(crate) use fetcher::submit_fetcher;
 pub use filter::JobListFilter;
 pub use image::{download_progress, find_image, missing_image_hint};
@@ -106,7 +107,11 @@ pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &JobOp) -> Result<R
         JobOp::ChargeGpus(id, usage) => accounting::charge_gpus(txn, *id, *usage)?,
         JobOp::Quarantine(id) => lifecycle::quarantine(txn, *id)?,
         JobOp::Policy(text) => {
-            sched::SchedulingPolicy::parse(text)?;
+            // A leader of the previous release would drop the whole policy.
+            if !sched::SchedulingPolicy::parse(text)?.isolation.is_default() && !(txn.is_upgraded)() {
+                let what = "writable, tmp_dir and host_sandbox cannot be set until the upgrade is finished";
+                return Err(kos_types::Error::new(kos_types::Kind::Unsupported, what));
+            }
             txn.tables.put(keys::POLICY.to_vec(), text.clone().into_bytes());
             return Ok(Reply::Done);
         }

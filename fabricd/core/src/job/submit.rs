@@ -147,6 +147,9 @@ fn apply_spec<T: MetadataRead>(
     job.pause |= spec.slurm.as_ref().is_some_and(|slurm| slurm.is_held);
     dependencies::register(txn, job, spec)?;
     admission::check_type(txn, spec)?;
+    if spec.sandbox == Some(kos_types::Sandbox::Host) {
+        read::policy(&txn.tables)?.isolation.sandbox_of(spec)?;
+    }
 
     spec.kubernetes.as_ref().map_or(Ok(()), |options| options.identity.check(&job.submitter))?;
     image::check(&txn.tables, spec, &job.submitter)?;

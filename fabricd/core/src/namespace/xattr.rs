@@ -7,7 +7,7 @@ use kos_types::{Error, Ino, Kind, Result, XattrMode, limits};
 use super::cache;
 use super::flags;
 use crate::acl::{self, Acl};
-use crate::job::spec::UPDATE_ATTRIBUTE;
+use crate::job::spec::{PRIVILEGED_UPDATE_ATTRIBUTE, UPDATE_ATTRIBUTE};
 use crate::job::update::update;
 use crate::txn::Txn;
 use crate::{MetadataRead, attributes, keys, policy, quota, read};
@@ -28,8 +28,10 @@ pub(crate) fn set_xattr<T: MetadataRead>(
     if name == FLAGS {
         return flags::set(txn, ino, value);
     }
+    let is_privileged = name == PRIVILEGED_UPDATE_ATTRIBUTE;
+    let name = if is_privileged { UPDATE_ATTRIBUTE } else { name };
     if name == UPDATE_ATTRIBUTE {
-        update(txn, ino, value)?;
+        update(txn, ino, value, is_privileged)?;
     } else {
         attributes::check(name, value)?;
     }
@@ -88,7 +90,7 @@ pub(crate) fn set_xattr<T: MetadataRead>(
 
 pub(crate) fn remove_xattr<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, name: &[u8]) -> Result<()> {
     if name == UPDATE_ATTRIBUTE {
-        update(txn, ino, &[])?;
+        update(txn, ino, &[], false)?;
     }
     read::xattr(&txn.tables, ino, name)?;
     if name == policy::CACHE {

@@ -136,7 +136,7 @@ impl DaemonView {
                 .map(|lead| may_fail > Some(0) && lead.can_fail_over()),
             upgrade: self.upgrade_status(),
             disks: if self.leader_id.is_some() { Vec::new() } else { self.node.disks() },
-            workers: self.workers.status(),
+            workers: self.node.worker_status(&self.workers),
             leader: self.leader_id.map_or(1, |own| own.0.into()),
             leader_pid: pid,
             under_replicated_stripes: redundancy.under_replicated,
@@ -146,6 +146,7 @@ impl DaemonView {
             remarks: [
                 problems,
                 self.node.repair_remarks(),
+                self.node.reservation_remarks(),
                 self.draining_disk_remarks(),
                 self.workers.gpu_remarks(|out| out.fault.is_none()),
                 drain_remarks(&drained_nodes).collect(),

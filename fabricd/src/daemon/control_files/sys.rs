@@ -1,12 +1,13 @@
 //! The control files under `/kos/sys`, which concern the whole filesystem.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
 use kos_core::settings::{check_repair, check_snapshots};
 use kos_fuse::ControlFile;
 use kos_kernels::gpu_memory;
-use kos_types::{Fabric, Result};
+use kos_types::{Fabric, Result, mounts};
 
 use super::super::settings::Setting;
 use super::view::{DaemonView, json_line};
@@ -34,6 +35,7 @@ impl DaemonView {
             file("sys/status".into(), |view| json_line(&view.status())),
             file("sys/version".into(), |_| format!("kosfs {}\n", env!("CARGO_PKG_VERSION"))),
             file("sys/config".into(), Self::config),
+            file(mounts::SOURCES_FILE.into(), Self::sources),
             file(gpu_memory::FILE.into(), Self::gpu_memory),
             file("sys/metrics".into(), Self::metrics),
             file("sys/usage".into(), |view| view.usage().unwrap_or_else(|e| format!("error {e}\n"))),
@@ -68,6 +70,13 @@ impl DaemonView {
             let _ = writeln!(text, "state = {dir:?}");
         }
         text
+    }
+
+    fn sources(&self) -> String {
+        let clients = self.sessions.client_mounts().into_iter().chain(self.sessions.unreachable_mounts());
+        let sources = clients.map(|client| client.source).chain([self.source.clone()]);
+        let servers: BTreeSet<_> = sources.map(|source| mounts::server_of(&source).to_owned()).collect();
+        servers.iter().map(|server| format!("{}\n", kos_types::printable(server))).collect()
     }
 
     fn metrics(&self) -> String {

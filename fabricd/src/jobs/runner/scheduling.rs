@@ -11,9 +11,11 @@ use kos_types::crash_guard::{self, Suspect};
 use kos_types::{Job, JobId, JobOp, JobState, Result, Usage};
 
 use super::{AttemptOutcome, RunnerState, RunningAttempt, TaskKey, attempt, id, run, stop};
+use crate::jobs::agent_protocol::SITE;
 use crate::jobs::ranks::Ranks;
 use crate::jobs::schedule::{Delay, ScheduledTask};
 use crate::jobs::task::{build_task, require_signature};
+use crate::jobs::user::JobUser;
 use crate::jobs::workers::Worker;
 
 /// The exit status of a task that could not be started, following the shell convention.
@@ -22,6 +24,8 @@ const EXIT_CANNOT_RUN: i32 = 126;
 /// In each round, the scheduler sees at most `cores + QUEUE_LOOKAHEAD` queued tasks of each job, where
 /// `cores` is the number of cores in the cluster.
 const QUEUE_LOOKAHEAD: usize = 8;
+/// How often the runner checks whether the name service has answered.
+const ACCOUNT_POLL_MS: u64 = 200;
 
 /// A decision of the scheduler: the task, the action, and the ID of the shared GPU on which the task starts.
 pub(super) type TaskDecision = (TaskKey, SchedAction, Option<u32>);
@@ -55,6 +59,10 @@ impl RunnerState {
         let now_ms = self.now_ms();
         let (ids, mut nodes): (Vec<_>, Vec<_>) = self.workers().views().into_iter().unzip();
         self.describe_gpus(&ids, &mut nodes);
+        if !self.node.schedule().policy.isolation.is_default() {
+            // An agent of the previous release would ignore these settings. It upgrades itself once it is idle.
+            nodes.iter_mut().for_each(|node| node.draining |= !node.labels.iter().any(|label| label == SITE));
+        }
         let mut tasks: Vec<ScheduledTask> = Vec::new();
         let (mut later, mut again_ms) = (BTreeMap::new(), None::<u64>);
         let cores: u32 = nodes.iter().map(|node| node.capacity.cpus).sum();
@@ -112,6 +120,11 @@ impl RunnerState {
                     Delay::Begin { until_ms }
                 };
                 later.insert(job, (Arc::clone(&entry.request), delay));
+            }
+            if !queued.is_empty() && JobUser::lookup(&entry.job.submitter).is_err() {
+                later.insert(job, (Arc::clone(&entry.request), Delay::Account));
+                again_ms = again_ms.into_iter().chain([now_ms + ACCOUNT_POLL_MS]).min();
+                continue;
             }
             if !entry.spec.reads.is_empty() && entry.job.started.is_none() && !queued.is_empty() {
                 let find = || self.inputs.upstream(&entry.job, &entry.spec);
@@ -310,7 +323,8 @@ impl RunnerState {
             return Err(e.clone());
         }
         let submitter_env = job::environment(&*self.node.db, job.id, &entry.spec)?.unwrap_or_default();
-        let target = (&*worker.info, crate::committer::now());
+        let isolation = self.node.schedule().policy.isolation.clone();
+        let target = (&*worker.info, &isolation, crate::committer::now());
         let ranks = entry.spec.ranks.as_ref().map(|_| {
             let parts = || self.runs.range((job.id, 0)..=(job.id, u32::MAX)).map(|(_, part)| part);
             let workers: Vec<_> = parts().filter_map(|part| self.workers().get(part.worker)).collect();

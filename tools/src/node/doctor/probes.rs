@@ -65,6 +65,7 @@ impl Submitted {
             "args": arguments,
             "on": [label],
             "network": true,
+            "sandbox": "full",
             "env": { kos_kernels::MISSING_FEATURES: "" },
             "priority": 1,
             "time": TIMEOUT.as_secs(),

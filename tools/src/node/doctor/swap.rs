@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 
 pub(super) fn check(host: &str) -> Vec<Finding> {
     let warning = |message: String| Finding::new(Level::Warning, "swap", host, message);
-    let swaps = match (settings::key_command(), std::fs::read_to_string("/proc/swaps")) {
+    let swaps = match (settings::key_command(), kos_types::procfs::read("/proc/swaps")) {
         (Ok(None), _) => return Vec::new(),
         (Err(failure), _) => return vec![warning(format!("not checked: {}", failure.message))],
         (_, Ok(swaps)) => swaps,

@@ -20,7 +20,6 @@ use std::time::{Duration, Instant};
 /// How long the systemd service waits for the other machines, which may boot later than this one.
 const CLUSTER_BOOT_TIMEOUT: Duration = Duration::from_secs(300);
 const PAUSE: Duration = Duration::from_secs(5);
-const MOUNTS: &str = "/proc/self/mountinfo";
 /// For each start attempt, `kos up` asks systemd to extend the startup timeout by this much. It is far more
 /// than an attempt needs.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -78,8 +77,8 @@ impl LocalMembership {
 
     /// Sleeps until the next check is due or the filesystem is unmounted.
     fn await_next_check(&self) -> Outcome<()> {
-        let failed = |error| Failure::io("watch", Path::new(MOUNTS), &error);
-        let (started, table) = (Instant::now(), File::open(MOUNTS).map_err(failed)?);
+        let failed = |error| Failure::io("watch", Path::new(kos_types::mounts::OWN_TABLE), &error);
+        let (started, table) = (Instant::now(), File::open(kos_types::mounts::OWN_TABLE).map_err(failed)?);
         while let Some(left) = PAUSE.checked_sub(started.elapsed())
             && self.is_mounted()?
         {

@@ -5,6 +5,8 @@ use super::ledger::StepRecord;
 use super::messages::{Environment, Launch};
 use super::placement::StepPlan;
 use kos_core::job::is_exportable;
+use kos_types::image::VARIABLES_OF_IMAGE;
+use kos_types::resource_limits;
 use std::env;
 use std::ffi::OsStr;
 
@@ -14,6 +16,7 @@ pub(super) const AMD_GPU_LIST: &str = "ROCR_VISIBLE_DEVICES";
 
 /// The variable that names the defaults which a step has added.
 const DEFAULTS: &str = "KOS_STEP_DEFAULTS";
+const LIMIT_PREFIX: &str = "SLURM_RLIMIT_";
 
 /// Returns the environment variables that `srun` passes to its tasks. `items` are the values of `--export`.
 /// `is_external` is true if `srun` runs outside the job.
@@ -32,9 +35,29 @@ pub(crate) fn exported(items: &[&str], is_external: bool) -> Environment {
         .collect()
 }
 
+/// Adds this process's resource limits with these names to a step's environment, from which [`limits`] takes them.
+pub(crate) fn propagate_limits(environment: &mut Environment, names: &[&'static str]) {
+    environment.retain(|name, _| !name.to_string_lossy().starts_with(LIMIT_PREFIX));
+    let limits = resource_limits::current(names).into_iter();
+    environment
+        .extend(limits.map(|(name, max)| (format!("{LIMIT_PREFIX}{name}").into(), max.to_string().into())));
+}
+
+/// Returns each variable that carries a resource limit, with the limit's name and value.
+pub(super) fn limits(environment: &Environment) -> impl Iterator<Item = (&OsStr, String, u64)> {
+    environment.iter().filter_map(|(name, value)| {
+        Some((&**name, name.to_str()?.strip_prefix(LIMIT_PREFIX)?.to_owned(), value.to_str()?.parse().ok()?))
+    })
+}
+
 /// Adapts an environment from another machine to this node. `own` is the job's environment on this node.
 pub(super) fn localize(launch: &mut Launch, own: Environment) {
+    let of_image = own.get(OsStr::new(VARIABLES_OF_IMAGE)).map(|names| names.to_string_lossy().into_owned());
     for (name, mut value) in own {
+        if launch.is_external && of_image.iter().flat_map(|names| names.split(',')).any(|own| name == own) {
+            launch.environment.insert(name, value);
+            continue;
+        }
         let (text, given) = (name.to_string_lossy(), launch.environment.get(&name));
         // Replace a list of GPU UUIDs (`GPU-…`) with this node's list, because a UUID is valid on only one
         // machine. Keep a list of GPU indexes, because only the user can have set it.

@@ -133,7 +133,13 @@ fn command(launch: &Launch, task: &TaskLaunch) -> Command {
         command.env(AMD_GPU_LIST, own.iter().map(u32::to_string).collect::<Vec<_>>().join(","));
     }
     let has_terminal = matches!(task.input, Input::Terminal(_));
+    let mut limits = Vec::new();
+    for (variable, name, max) in super::environment::limits(&launch.environment) {
+        command.env_remove(variable);
+        limits.push((name, max));
+    }
     let prepare = move || {
+        limits.iter().try_for_each(|(name, max)| kos_types::resource_limits::apply(name, *max))?;
         if has_terminal {
             process::setsid()?;
             process::ioctl_tiocsctty(rustix::stdio::stdin())?;

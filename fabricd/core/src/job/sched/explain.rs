@@ -155,7 +155,7 @@ fn explain_unschedulable(item: &SchedTask<'_>, nodes: &[NodeView]) -> String {
                 candidates.join(" or ")
             );
         }
-        let ask = if label.starts_with("node=") {
+        let ask = if label.starts_with("node=") || label.starts_with("host=") {
             "; if that node should be available, run `kos status` on its machine"
         } else {
             ""

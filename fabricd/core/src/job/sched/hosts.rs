@@ -1,4 +1,5 @@
-//! Lets jobs select a node by its machine's host name, if that name is unambiguous.
+//! Lets jobs and reservations select a node by any of its names: its own, its machine's host name, and that host name
+//! without its domain.
 
 use alloc::format;
 use alloc::string::String;
@@ -11,19 +12,39 @@ use super::view::NodeView;
 const NODE: &str = "node=";
 const HOST: &str = "host=";
 
-/// Gives each node the extra label `node=HOST`, so that jobs can select the node by its host name. The label
-/// is left out if it would be ambiguous. That is the case if several nodes share the host name, or if some
-/// node already has that label.
+/// Adds labels so that `node=` and `host=` both accept all names of a node. A name is left out where it would be
+/// ambiguous: `node=` must select one node, and `host=` the nodes of one machine.
 pub fn add_host_aliases(nodes: &mut [NodeView]) {
-    let hosts: Vec<Option<String>> = nodes.iter().map(|node| host(node).map(String::from)).collect();
-    for (at, host) in hosts.iter().enumerate() {
-        let Some(own) = host else { continue };
-        let label = format!("{NODE}{own}");
-        let is_taken = nodes.iter().any(|node| node.labels.contains(&label));
-        if !is_taken && hosts.iter().filter(|other| *other == host).count() == 1 {
-            nodes[at].labels.push(label);
+    let names: Vec<(String, Option<String>)> =
+        nodes.iter().map(|node| (node.name.clone(), host(node).map(String::from))).collect();
+    for (node, (name, host)) in nodes.iter_mut().zip(&names) {
+        let Some(host) = host else { continue };
+        for alias in [host, short(host), name] {
+            let named = || {
+                let is_called = |other: &str| other == alias || short(other) == alias;
+                names
+                    .iter()
+                    .filter(move |(name, host)| name == alias || host.as_deref().is_some_and(is_called))
+            };
+            let is_one_machine = named().all(|(_, other)| other.as_ref() == Some(host));
+            for (prefix, is_clear) in [(NODE, named().count() == 1), (HOST, is_one_machine)] {
+                let label = format!("{prefix}{alias}");
+                if is_clear && !node.labels.contains(&label) {
+                    node.labels.push(label);
+                }
+            }
         }
     }
+}
+
+fn short(host: &str) -> &str {
+    host.split('.').next().unwrap_or(host)
+}
+
+/// Whether `name` is one of a node's names.
+#[must_use]
+pub fn is_named(node: &NodeView, name: &str) -> bool {
+    node.name == name || node.labels.iter().any(|label| label.strip_prefix(HOST) == Some(name))
 }
 
 fn host(node: &NodeView) -> Option<&str> {

@@ -47,7 +47,7 @@ use locality::LocalityState;
 pub use explain::{estimated_remaining_ms, format_estimate, is_unschedulable, reasons, why};
 pub use fair::FairShare;
 pub use gang::min_node_count;
-pub use hosts::add_host_aliases;
+pub use hosts::{add_host_aliases, is_named};
 pub use locality::LocalityLookup;
 pub use memory::SchedulerMemory;
 pub use mlfq::Mlfq;

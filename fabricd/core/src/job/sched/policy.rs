@@ -17,6 +17,7 @@ use super::placement::PlacementStrategy;
 use super::priority::PriorityConfig;
 use super::reserve::CpuReservation;
 use crate::bounded_toml;
+use crate::job::isolation::{self, Isolation};
 use crate::quotas::Quotas;
 use crate::quotas::value::{Millis, ParseResult, boolean, error_at, millis, number, string};
 
@@ -41,6 +42,7 @@ pub struct SchedulingPolicy {
     pub idle_ms: Option<u64>,
     /// The registry of the images that Kubernetes Jobs name.
     pub registry: Option<alloc::string::String>,
+    pub isolation: Isolation,
     /// Cores reserved for particular users.
     pub reservations: Vec<CpuReservation>,
     /// Limits on concurrent resource use. They come from a separate file, not from the policy's text.
@@ -73,6 +75,7 @@ impl Default for SchedulingPolicy {
             listen_ports: Vec::new(),
             idle_ms: None,
             registry: None,
+            isolation: Isolation::default(),
             reservations: Vec::new(),
             quotas: Arc::default(),
         }
@@ -80,7 +83,8 @@ impl Default for SchedulingPolicy {
 }
 
 const ORDERS: &str = "fifo, round-robin, priority, mlfq, fair, gang";
-const KEYS: &str = "policy, placement, backfill, gang_timeout, listen_ports, idle, registry, signed_code, reservation; for round-robin quantum; for mlfq levels, \
+const KEYS: &str = "policy, placement, backfill, gang_timeout, listen_ports, idle, registry, signed_code, writable, \
+     tmp_dir, host_sandbox, reservation; for round-robin quantum; for mlfq levels, \
      quantum, boost, aging; for priority preemptive, aging; for fair half_life, shares";
 
 impl QueueOrder {
@@ -134,6 +138,7 @@ impl SchedulingPolicy {
 fn set(policy: &mut SchedulingPolicy, key: &str, value: &DeValue<'_>) -> ParseResult<()> {
     match (key, &mut policy.order) {
         ("policy", _) => {}
+        _ if isolation::KEYS.contains(&key) => policy.isolation.set(key, value)?,
         ("placement", _) => {
             policy.placement = match string(key, value)? {
                 "spread" => PlacementStrategy::Spread,
@@ -227,6 +232,7 @@ impl fmt::Display for SchedulingPolicy {
         if !self.listen_ports.is_empty() {
             writeln!(f, "listen_ports = {:?}", self.listen_ports)?;
         }
+        write!(f, "{}", self.isolation)?;
         // TOML requires tables to come after all top-level keys.
         if let QueueOrder::Fair(FairShare { shares, .. }) = &self.order
             && !shares.is_empty()

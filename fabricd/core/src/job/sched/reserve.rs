@@ -98,7 +98,7 @@ impl<'a> PlacedReservation<'a> {
     pub(super) fn new(of: &'a CpuReservation, nodes: &[NodeView]) -> Self {
         let mut left = of.cpus.map_or(i64::MAX, i64::from);
         let share = |node: &NodeView| {
-            let applies = of.node.as_ref().is_none_or(|name| *name == node.name);
+            let applies = of.node.as_ref().is_none_or(|name| super::hosts::is_named(node, name));
             let cpus = if applies { left.min(node.capacity.cpus.into()) } else { 0 };
             left -= cpus;
             (cpus, 0)

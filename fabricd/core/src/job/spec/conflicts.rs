@@ -21,7 +21,17 @@ pub(super) fn finalize(spec: &mut Spec, lines: &KeyLines) -> Result<(), SpecErro
     spec.is_wasm = spec.names_wasm();
     let is_plain = spec.kernel.is_none() && !spec.is_wasm;
     let container = spec.slurm.as_ref().map(|slurm| slurm.container.clone()).unwrap_or_default();
+    let is_offline = !spec.network && lines.iter().any(|(key, _)| key == "network");
+    if is_offline {
+        spec.sandbox.get_or_insert(Sandbox::Full);
+    }
     let rules = [
+        (
+            spec.sandbox == Some(Sandbox::Host) && (is_offline || spec.needs_isolation()),
+            "sandbox",
+            "the host sandbox cannot be used with images, services, kernels, WebAssembly, `reads`, `writes` or \
+             network = false",
+        ),
         (
             spec.is_replaceable() && spec.actor.is_none(),
             "replace",
@@ -44,7 +54,7 @@ pub(super) fn finalize(spec: &mut Spec, lines: &KeyLines) -> Result<(), SpecErro
         ),
         (
             container.is_used && spec.image.is_none(),
-            "container-mounts container-workdir",
+            "container-mounts container-workdir container-name container-env",
             "this option needs --container-image",
         ),
         (
@@ -58,7 +68,8 @@ pub(super) fn finalize(spec: &mut Spec, lines: &KeyLines) -> Result<(), SpecErro
             "an actor must be a single task that runs a native program: it cannot use `array`, `kernel` or WebAssembly",
         ),
         (
-            spec.image.is_some() && !(is_plain && spec.actor.is_none() && spec.sandbox == Sandbox::Full),
+            spec.image.is_some()
+                && !(is_plain && spec.actor.is_none() && spec.sandbox != Some(Sandbox::Light)),
             "image",
             "`image` needs a native program in the full sandbox: it cannot be used with kernels, actors or WebAssembly",
         ),

@@ -15,6 +15,10 @@ pub struct Pyxis {
     /// The source, the target, and whether the job may write there.
     pub mounts: Vec<(String, String, bool)>,
     pub workdir: Option<String>,
+    /// `--container-env`: the exported variables that override the image's.
+    pub kept_variables: Vec<String>,
+    /// `--no-container-mount-home`: the job gets no home of its user.
+    pub hides_home: bool,
 }
 
 /// Checks the path or registry address of an image.
@@ -34,7 +38,30 @@ fn absolute(path: &str) -> Result<String, String> {
     is_plain.then(|| path.to_owned()).ok_or_else(|| format!("{path}: expected an absolute path without .."))
 }
 
+/// Converts `[REGISTRY#]NAME[:TAG]` to a registry address.
+fn registry_address(value: &str) -> String {
+    match value.trim_start_matches(REGISTRY_SCHEME).split_once('#') {
+        // Without a dot or a port, the host would be taken for an account on Docker Hub.
+        Some((host, name)) if !host.contains(['.', ':']) && host != "localhost" => {
+            format!("{REGISTRY_SCHEME}{host}:443/{name}")
+        }
+        Some((host, name)) => format!("{REGISTRY_SCHEME}{host}/{name}"),
+        None => format!("{REGISTRY_SCHEME}{}", value.trim_start_matches(REGISTRY_SCHEME)),
+    }
+}
+
 impl Pyxis {
+    /// Sets an option that takes no value. Returns false if `key` is not such an option.
+    pub(super) fn set_flag(&mut self, key: &str) -> bool {
+        match key {
+            "container-mount-home" | "no-container-mount-home" => self.hides_home = key.starts_with("no-"),
+            // These describe what every job in an image does.
+            "no-container-remap-root" | "no-container-entrypoint" | "container-readonly" => {}
+            _ => return false,
+        }
+        true
+    }
+
     pub(super) fn set(
         &mut self,
         job_image: &mut Option<String>,
@@ -43,13 +70,12 @@ impl Pyxis {
     ) -> Result<(), String> {
         self.is_used = true;
         match key {
-            "container-image" if value.starts_with(['/', '.']) => *job_image = Some(absolute(value)?),
-            "container-image" => {
-                *job_image = Some(image(&format!(
-                    "{REGISTRY_SCHEME}{}",
-                    value.trim_start_matches(REGISTRY_SCHEME).replacen('#', "/", 1)
-                ))?)
-            }
+            // A relative path is resolved in the submitter's directory when the job is loaded.
+            "container-image" if value.starts_with(['/', '.']) => *job_image = Some(value.to_owned()),
+            "container-image" => *job_image = Some(image(&registry_address(value))?),
+            // The name only lets steps refer to the container, and all of a job's steps share one.
+            "container-name" => {}
+            "container-env" => self.kept_variables.extend(value.split(',').map(str::to_owned)),
             "container-workdir" => self.workdir = Some(absolute(value)?),
             _ if value.split(',').count() > MOUNTS_MAX => {
                 return Err(format!("…: the limit is {MOUNTS_MAX} mounts"));
@@ -68,4 +94,24 @@ fn mount(text: &str) -> Result<(String, String, bool), String> {
         _ => return Err(format!("{text}: expected SOURCE:TARGET or SOURCE:TARGET:ro")),
     };
     Ok((absolute(source)?, absolute(target)?, is_writable))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn images_are_named_as_in_pyxis() {
+        for (written, image) in [
+            ("nvcr.io\\#nvidia/pytorch:24.01", "docker://nvcr.io/nvidia/pytorch:24.01"),
+            ("'nvcr.io#nvidia/pytorch'", "docker://nvcr.io/nvidia/pytorch"),
+            ("myhost#team/app", "docker://myhost:443/team/app"),
+            ("team/app", "docker://team/app"),
+            ("./app.sqsh --container-name=a --no-container-mount-home", "./app.sqsh"),
+        ] {
+            let spec =
+                super::super::parse(format!("#!/bin/sh\n#SBATCH --container-image {written}\n").as_bytes());
+            assert_eq!(spec.expect(written).image.as_deref(), Some(image));
+        }
+    }
 }

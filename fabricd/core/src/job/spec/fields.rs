@@ -11,6 +11,7 @@ use super::begin::Begin;
 use super::kernel::Kernel;
 use super::pod::Identity;
 use super::slurm_fields::Slurm;
+use super::submission::Submission;
 use crate::job::sched::{Preempt, WHOLE_GPU};
 
 /// The highest value that Linux accepts as a limit on the number of processes.
@@ -85,8 +86,8 @@ pub struct Spec {
     pub writes: Vec<String>,
     /// True if the job has network access.
     pub network: bool,
-    /// How strongly the job is isolated from the host.
-    pub sandbox: Sandbox,
+    /// How strongly the job is isolated from the host, or `None` for the administrator's default.
+    pub sandbox: Option<Sandbox>,
     /// The jobs that this job waits for. Each entry gives the outcome that the other job must have, and that
     /// job's ID or name.
     pub after: Vec<(DependencyKind, String)>,
@@ -126,6 +127,8 @@ pub struct Spec {
     pub slurm: Option<Slurm>,
     /// Kubernetes-specific options, or `None` if the job file is not a Kubernetes Job.
     pub kubernetes: Option<Kubernetes>,
+    /// Set if `sbatch` has submitted the job.
+    pub submission: Option<Submission>,
 }
 
 impl Spec {
@@ -133,6 +136,23 @@ impl Spec {
     pub(super) fn names_wasm(&self) -> bool {
         let program = self.command.as_ref().and_then(|command| command.first());
         program.is_some_and(|program| program.contains('/') && program.ends_with(".wasm"))
+    }
+
+    /// Whether `reads` or `writes` limits the job's access to the mount.
+    #[must_use]
+    pub const fn is_restricted(&self) -> bool {
+        !(self.reads.is_empty() && self.writes.is_empty())
+    }
+
+    /// Whether the job uses something that the `host` sandbox does not provide.
+    pub(crate) const fn needs_isolation(&self) -> bool {
+        self.is_restricted()
+            || self.is_wasm
+            || self.image.is_some()
+            || self.service.is_some()
+            || self.kernel.is_some()
+            || self.upstream.is_some()
+            || self.kubernetes.is_some()
     }
 
     /// Returns true if the job replaces its owner's actor of the same name, and can be replaced in turn.

@@ -61,7 +61,7 @@ impl Default for Spec {
             reads: Vec::new(),
             writes: Vec::new(),
             network: false,
-            sandbox: Sandbox::Full,
+            sandbox: None,
             after: Vec::new(),
             retries: 0,
             backoff_secs: BACKOFF_SECS,
@@ -80,6 +80,7 @@ impl Default for Spec {
             apart: Vec::new(),
             slurm: None,
             kubernetes: None,
+            submission: None,
         }
     }
 }
@@ -179,11 +180,12 @@ pub(super) fn set(spec: &mut Spec, key: &str, item: &SpecItem) -> Result<(), Spe
         "network" => spec.network = item.as_bool()?,
         "pids" => spec.pids = Some(item.as_number(1..=PIDS_MAX)?),
         "sandbox" => {
-            spec.sandbox = match item.as_text()? {
+            spec.sandbox = Some(match item.as_text()? {
                 "full" => Sandbox::Full,
                 "light" => Sandbox::Light,
-                other => return Err(item.error(format!("sandbox={other}: expected full or light"))),
-            }
+                "host" => Sandbox::Host,
+                other => return Err(item.error(format!("sandbox={other}: expected full, light or host"))),
+            })
         }
         "on" => spec.on.extend(item.as_words()?),
         "with" => spec.with.extend(item.as_words()?),

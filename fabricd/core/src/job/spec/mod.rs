@@ -33,6 +33,7 @@ mod script;
 mod service;
 mod slurm;
 mod slurm_fields;
+mod submission;
 mod toml;
 mod tree;
 mod update;
@@ -58,7 +59,8 @@ pub use references::expand;
 pub use service::INSTANCES_MAX;
 pub use slurm::{SLURM_STEPS, time_limit_secs};
 pub use slurm_fields::{Export, Slurm, TimeLimitSignal};
-pub use update::{UPDATE_ATTRIBUTE, apply_update};
+pub use submission::Submission;
+pub use update::{PRIVILEGED_UPDATE_ATTRIBUTE, UPDATE_ATTRIBUTE, apply_update};
 
 use conflicts::KeyLines;
 use error::{SpecError, spec_error};

@@ -28,9 +28,9 @@ pub(super) fn finalize(spec: &mut Spec) -> Result<()> {
     }
     let Some(Ranks { count, has_steps, .. }) = spec.ranks else { return Ok(()) };
     let refused = |why| Err(Error::new(Kind::Invalid, why));
-    if spec.kernel.is_some() || spec.is_wasm || spec.actor.is_some() || spec.sandbox != Sandbox::Full {
+    if spec.kernel.is_some() || spec.is_wasm || spec.actor.is_some() || spec.sandbox == Some(Sandbox::Light) {
         return refused(
-            "`ranks` needs a native program in the full sandbox: it cannot be used with kernels, actors or WebAssembly",
+            "`ranks` needs a native program in the full sandbox or the host sandbox: it cannot be used with kernels, actors or WebAssembly",
         );
     }
     if spec.array != Array::ONE && has_steps {

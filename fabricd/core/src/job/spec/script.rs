@@ -9,6 +9,7 @@ use super::conflicts::KeyLines;
 use super::error::{self, SpecError, spec_error};
 use super::fields::Spec;
 use super::keys::{self, KEYS};
+use super::submission::{self, Submission};
 use super::tree::SpecItem;
 use super::{service, slurm};
 
@@ -31,6 +32,9 @@ pub(super) fn parse(spec: &mut Spec, text: &[u8]) -> Result<KeyLines, SpecError>
         let line = line.trim_ascii();
         if !line.is_empty() && !line.starts_with(b"#") {
             break;
+        }
+        if let Some(words) = line.strip_prefix(submission::PREFIX.as_bytes()) {
+            spec.submission = Some(Submission::parse(&String::from_utf8_lossy(words)));
         }
         let kos_options = line.strip_prefix(b"#KOS").map(|options| (options, false));
         let Some((options, is_slurm)) = kos_options.or_else(|| Some((line.strip_prefix(b"#SBATCH")?, true)))
@@ -93,6 +97,11 @@ fn words(line: &str, is_slurm: bool) -> Result<Vec<String>, String> {
                 if core::mem::take(&mut begun) {
                     words.push(core::mem::take(&mut word));
                 }
+            }
+            // Slurm takes any `#` for the start of a comment, unless a backslash precedes it.
+            '#' if is_slurm && word.ends_with('\\') => {
+                word.pop();
+                word.push(c);
             }
             c => {
                 word.push(c);

@@ -64,7 +64,7 @@ pub(super) fn finalize(spec: &mut Spec, line: usize) -> Result<(), SpecError> {
     let why = if port == 0 {
         "`health` and `copies` apply only to services, as do the other service keys: add the port \
          that the program listens on, such as port = 8000"
-    } else if !is_program || spec.sandbox != Sandbox::Full {
+    } else if !is_program || spec.sandbox == Some(Sandbox::Light) {
         "`port` needs a native program in the full sandbox: it cannot be used with kernels, actors or WebAssembly"
     } else if spec.array != Array::ONE || spec.ranks.is_some() || spec.gang {
         "a service cannot have `array`, `ranks` or `gang`: use copies = COUNT to run several replicas"

@@ -8,6 +8,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use kos_types::resource_limits;
 use kos_types::units::{self, digits};
 
 use super::begin::Begin;
@@ -22,9 +23,9 @@ use super::{array, keys};
 /// The `#SBATCH` options that are accepted but ignored. There are two lists. The options in `IGNORED_OPTIONS`
 /// always take a value. The options in `IGNORED_FLAGS` take an optional value, which must be written as
 /// `--option=value`.
-const IGNORED_OPTIONS: &str = " partition p account A qos q mail-type mail-user comment wckey reservation clusters M priority tmp hint \
+const IGNORED_OPTIONS: &str = " partition p account A qos q mail-type mail-user comment wckey reservation clusters M priority hint \
      distribution m threads-per-core cores-per-socket sockets-per-node ntasks-per-core ntasks-per-socket mincpus mem-bind \
-     cpu-freq acctg-freq profile power switches time-min deadline delay-boot propagate prefer kill-on-invalid-dep \
+     cpu-freq acctg-freq profile power switches time-min deadline delay-boot prefer kill-on-invalid-dep \
      wait-all-nodes core-spec S thread-spec ";
 const IGNORED_FLAGS: &str = " exclusive nice oversubscribe s overcommit O contiguous spread-job use-min-nodes get-user-env parsable \
      verbose v quiet Q ";
@@ -66,6 +67,12 @@ pub(super) fn set(spec: &mut Spec, line: usize, words: &[String], all: &mut Vec<
             slurm.is_held = true;
             continue;
         }
+        if value.is_none() && slurm.container.set_flag(key) {
+            continue;
+        }
+        let value = value.or_else(|| {
+            (key == "propagate" && words.peek().is_none_or(|next| next.starts_with('-'))).then_some("ALL")
+        });
         if is_in(IGNORED_FLAGS) {
             slurm.ignored.push(key.to_owned());
             continue;
@@ -110,6 +117,12 @@ impl Slurm {
             }
             "mem" if digits(value) == Some(0) => spec.mem_bytes = None,
             "mem" => spec.mem_bytes = Some(bytes(value).map_err(error)?),
+            "tmp" if digits(value) == Some(0) => self.tmp_bytes = 0,
+            "tmp" => self.tmp_bytes = bytes(value).map_err(error)?,
+            "propagate" => {
+                resource_limits::selected(Some(value)).map_err(error)?;
+                self.propagate = Some(value.to_owned());
+            }
             "mem-per-cpu" => self.mem_per_cpu = Some(bytes(value).map_err(error)?),
             "cpus-per-task" | "c" => self.cpus_per_task = item.as_number(1..=CPUS_MAX)?,
             "ntasks" | "n" => self.ntasks = Some(item.as_number(1..=CPUS_MAX)?),
@@ -159,9 +172,8 @@ impl Slurm {
             "error" | "e" => keys::set(spec, "error", &item)?,
             "open-mode" if matches!(value, "append" | "truncate") => self.appends = value == "append",
             "chdir" | "D" => self.chdir = Some(item.as_text()?.to_owned()),
-            "container-image" | "container-mounts" | "container-workdir" => {
-                self.container.set(&mut spec.image, key, item.as_text()?).map_err(error)?
-            }
+            "container-image" | "container-mounts" | "container-workdir" | "container-name"
+            | "container-env" => self.container.set(&mut spec.image, key, item.as_text()?).map_err(error)?,
             "export" => self.export = export(spec, line, value)?,
             "signal" => self.signal = Some(warning(&item, value)?),
             _ => {

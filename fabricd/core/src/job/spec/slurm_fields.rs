@@ -32,6 +32,10 @@ pub struct Slurm {
     pub export: Export,
     /// `--signal`: the signal that warns the job before its time limit.
     pub signal: Option<TimeLimitSignal>,
+    /// `--tmp`: the size that the disk of the job's `/tmp` must have, or 0.
+    pub tmp_bytes: u64,
+    /// The value of `--propagate`, which selects the submitter's resource limits.
+    pub propagate: Option<String>,
     /// `--hold`: the job is suspended from the start.
     pub is_held: bool,
     /// `--dependency=singleton`: the job waits for its owner's earlier jobs of the same name.
@@ -89,6 +93,8 @@ impl Default for Slurm {
             appends: false,
             export: Export::All,
             signal: None,
+            tmp_bytes: 0,
+            propagate: None,
             is_held: false,
             is_singleton: false,
             cores_line: None,
@@ -106,6 +112,12 @@ impl Slurm {
     #[must_use]
     pub fn exceeds_tasks_per_node(&self) -> bool {
         self.per_node.is_some_and(|max| self.tasks_per_node() > max)
+    }
+
+    /// Whether the script asks for a number of tasks. Slurm tells it their number only then.
+    #[must_use]
+    pub const fn asks_for_tasks(&self) -> bool {
+        self.ntasks.is_some() || self.per_node.is_some()
     }
 
     /// Returns the total number of processes across all machines.

@@ -16,6 +16,8 @@ use super::{keys, slurm};
 /// The extended attribute, on a job's directory, that stores the settings changed by `scontrol update`. Its
 /// value consists of `Field=value` lines.
 pub const UPDATE_ATTRIBUTE: &[u8] = b"user.kos.update";
+/// Setting this attribute sets [`UPDATE_ATTRIBUTE`], and may give a running job more time. Linux lets only root set it.
+pub const PRIVILEGED_UPDATE_ATTRIBUTE: &[u8] = b"trusted.kos.update";
 
 /// Applies the lines of [`UPDATE_ATTRIBUTE`] to a job's specification.
 ///

@@ -1,0 +1,79 @@
+//! The machines that run jobs, as Slurm's commands describe them.
+
+use std::collections::HashMap;
+use std::fs;
+
+use serde_json::Value;
+
+use super::error::SlurmResult;
+use super::fields::hosts;
+use crate::cli::Failure;
+use crate::jobs::tree::JobsDir;
+
+#[derive(Default)]
+pub(super) struct Worker {
+    pub(super) name: String,
+    pub(super) host: String,
+    /// The short form of the Slurm state.
+    pub(super) state: &'static str,
+    pub(super) cores: u64,
+    pub(super) cores_used: u64,
+    pub(super) mem_bytes: u64,
+    pub(super) gpus: u64,
+    pub(super) gpus_used: u64,
+}
+
+impl Worker {
+    pub(super) fn is_named(&self, name: &str) -> bool {
+        self.name == name || self.host == name || self.host.split('.').next() == Some(name)
+    }
+
+    /// Whether `names` contains one of this worker's names. An empty list matches every worker.
+    pub(super) fn is_among(&self, names: &[String]) -> bool {
+        names.is_empty() || names.iter().any(|name| self.is_named(name))
+    }
+
+    pub(super) fn long_state(&self) -> &'static str {
+        match self.state {
+            "mix" => "mixed",
+            "alloc" => "allocated",
+            "drain" => "drained",
+            other => other,
+        }
+    }
+}
+
+/// Returns the connected workers, and the machines that are down.
+pub(super) fn all(tree: &JobsDir) -> SlurmResult<Vec<Worker>> {
+    let path = tree.dir.join("../sys/status");
+    let text = fs::read_to_string(&path).map_err(|e| Failure::io("read", &path, &e))?;
+    let status: Value = serde_json::from_str(&text).map_err(|e| format!("error: {}: {e}", path.display()))?;
+    let list = |key: &str| status[key].as_array().into_iter().flatten();
+    let hosts = hosts(tree);
+    let mut workers: Vec<_> = list("workers").map(|worker| connected(worker, &hosts)).collect();
+    for node in list("nodes").filter(|node| node["state"] == "down") {
+        let name = format!("node-{}", node["id"]);
+        let host = node["host"].as_str().filter(|host| !host.is_empty()).unwrap_or(&name).to_owned();
+        if !workers.iter().any(|worker| worker.name == name || worker.host == host) {
+            workers.push(Worker { name, host, state: "down", ..Worker::default() });
+        }
+    }
+    Ok(workers)
+}
+
+fn connected(worker: &Value, hosts: &HashMap<String, String>) -> Worker {
+    let number = |key: &str| worker[key].as_u64().unwrap_or(0);
+    // Release 0.3.0 reports only the number of tasks.
+    let (cores, cores_used) = (number("slots"), number("slots_used").max(number("busy")));
+    let state = match worker["state"].as_str() {
+        Some("up") if cores_used == 0 => "idle",
+        Some("up") if cores_used < cores => "mix",
+        Some("up") => "alloc",
+        Some("draining") => "drain",
+        _ => "down",
+    };
+    let name = worker["name"].as_str().unwrap_or_default().to_owned();
+    let (host, [mem_bytes, gpus, gpus_used]) =
+        (hosts.get(&name).unwrap_or(&name).clone(), ["memory_bytes", "gpus", "gpus_used"].map(number));
+    Worker { name, host, state, cores, cores_used, mem_bytes, gpus, gpus_used }
+}

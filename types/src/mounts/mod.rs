@@ -1,0 +1,7 @@
+//! The kernel's mount table, and the places of paths in a kosfs filesystem.
+
+mod filesystem;
+mod table;
+
+pub use filesystem::{Filesystem, SOURCES_FILE, server_of};
+pub use table::{MountEntry, OWN_TABLE, all, all_of, containing, parse, reachable, table, topmost, unescape};
