@@ -15,7 +15,8 @@
 //! - `makes=75`: the architecture that the compiler supports.
 //! - `lost=PATH`: the GPU is unavailable while this file exists.
 //! - `lost_minor=1`: NVML reports that `/dev/nvidia1` has fallen off the bus.
-//! - `faults=DIR`: NVML reports a fault of GPU N while `DIR/lost-N`, `DIR/ecc-N` or `DIR/remap-N` exists.
+//! - `faults=DIR`: NVML reports a fault of GPU N while `DIR/lost-N`, `DIR/ecc-N` or `DIR/remap-N` exists. With
+//!   `DIR/idle-N` its current utilization is 0, and with `DIR/bursts-N` its samples show 50%.
 //! - `hangs=PATH`: initializing NVML blocks while this file exists.
 //! - `creates=PATH`: initializing NVML creates this file, as the real library creates missing device nodes.
 //! - `parts=1`: the GPU is partitioned with MIG.

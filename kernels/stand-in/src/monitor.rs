@@ -143,6 +143,29 @@ extern "C" fn nvmlDeviceGetUtilizationRates(device: *mut c_void, rates: *mut [c_
     SUCCESS
 }
 
+/// Reports a busy and an idle sample for a GPU that works in bursts, and no samples for any other. A sample is a
+/// timestamp and a value.
+#[unsafe(no_mangle)]
+extern "C" fn nvmlDeviceGetSamples(
+    device: *mut c_void,
+    _kind: c_uint,
+    last_seen: c_ulonglong,
+    value_type: *mut c_uint,
+    count: *mut c_uint,
+    samples: *mut [[c_ulonglong; 2]; 2],
+) -> c_int {
+    const UNSIGNED_LONG_LONG: c_uint = 3;
+    if !has_fault("bursts", minor(device)) {
+        return NOT_FOUND;
+    }
+    put(value_type, UNSIGNED_LONG_LONG);
+    put(count, 2);
+    if !samples.is_null() {
+        put(samples, [[last_seen + 1, 100], [last_seen + 2, 0]]);
+    }
+    SUCCESS
+}
+
 #[unsafe(no_mangle)]
 extern "C" fn nvmlDeviceGetPowerUsage(_device: *mut c_void, milliwatts: *mut c_uint) -> c_int {
     put(milliwatts, 100_000);

@@ -42,6 +42,18 @@ grep -c '^reason.*its GPUs were idle for 12 s' $job/status
 }
 
 #[test]
+fn gpu_that_works_between_two_measurements_is_not_idle() {
+    let lines = run(r#"
+touch /mnt/faults/{idle,bursts}-0
+restart
+job=$(start "sleep 25; echo survived" --gpus=1 --idle=12s)
+finish $job
+grep ^gpu_percent $job/metrics
+"#);
+    assert_eq!(lines, ["survived", "gpu_percent = 50"]);
+}
+
+#[test]
 fn default_idle_limit_ends_only_interactive_jobs() {
     let lines = run(r#"
 device nvidia1
