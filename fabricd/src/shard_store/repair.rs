@@ -15,8 +15,8 @@ use kos_types::{Error, Kind, NodeId, Result, StripeId, lock};
 use crate::local::reader::ShardReader as _;
 use crate::local::shards::Shards;
 
-/// The timeout for one read from another node.
-const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for one read from another node. The read can wait behind those of the other rebuilds.
+const READ_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum number of sources of a rebuild. No stripe has more shards.
 const SOURCES_MAX: usize = 20;
 /// The maximum number of nodes to which connections stay open.
@@ -63,11 +63,15 @@ impl NodeRepairs {
         if sources.len() > SOURCES_MAX {
             return Err(Error::new(Kind::Invalid, "rebuild: too many sources"));
         }
-        // Request all payloads before receiving any, so that the nodes read their disks in parallel.
-        let mut requests = Vec::new();
+        // Ask all sources before waiting for any, so that their disks and links work in parallel.
+        let (mut headers, mut requests) = (Vec::new(), Vec::new());
         for source in sources {
-            let (client, name, mut block) = (self.client(source)?, (id, source.index), [0; HEADER_BYTES]);
-            client.read(name, 0, HEADER_BYTES, READ_TIMEOUT)?.bytes(&mut block)?;
+            let (client, name) = (self.client(source)?, (id, source.index));
+            headers.push((client.read(name, 0, HEADER_BYTES, READ_TIMEOUT)?, client, name));
+        }
+        for (request, client, name) in headers {
+            let mut block = [0; HEADER_BYTES];
+            request.bytes(&mut block)?;
             let header = shard::decode_header(&block)?;
             if (header.stripe, header.index) != name {
                 return Err(Error::new(Kind::Io, "shard header: belongs to another shard"));

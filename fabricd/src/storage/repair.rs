@@ -16,8 +16,8 @@ use crate::local::reader::ShardReader as _;
 use crate::local::shards::ShardIndexEntry;
 
 /// A batch of repairs starts no further stripe after this time, so that programs do not share slow links with it for
-/// long.
-const BATCH_TIME_MAX: Duration = Duration::from_secs(4);
+/// long. A shorter time wastes the links, most of which are idle while the last stripes of a batch finish.
+const BATCH_TIME_MAX: Duration = Duration::from_secs(12);
 
 /// The outcome of repairing a batch of stripes.
 #[derive(Default)]
