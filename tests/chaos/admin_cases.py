@@ -333,7 +333,7 @@ def full_machine_is_recoded_onto_a_second_one(files: FileSteps) -> None:
     site = files.site
     site.expect(1, f"{events.PROGRAM} fill 1000", events.BULK_SECONDS)
     site.admit(site.new_machine(400))
-    wait_until(lambda: "health ok" in site.expect(1, "cat /kos/sys/status"), lambda: site.expect(1, "kos status || true"))
+    wait_until(site.are_well, site.health)
     site.expect(1, "rm -r /kos/mem/fill")
 
 
