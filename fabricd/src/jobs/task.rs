@@ -319,6 +319,10 @@ fn system_variables(
     }
     let counts_tasks = slurm.as_ref().is_some_and(SlurmAttempt::counts_tasks);
     if let Some(slurm) = slurm {
+        // Scripts rely on this, as in `cd $TMPDIR` and `rm -r $TMPDIR/*`.
+        if value(&spec.env, "TMPDIR").is_none() {
+            set("TMPDIR", "/tmp".to_owned());
+        }
         slurm.variables(spec, &mut set);
     }
     if let Some(ranks) = ranks {

@@ -135,10 +135,10 @@ fn export_option_controls_inherited_environment() {
         [("SAMPLE", "se ven"), ("OTHER", "1"), ("TMPDIR", "/none"), ("SLURM_NNODES", "9"), ("KOS_CPUS", "9")];
     let print = "echo \"$SAMPLE,$OTHER,$TMPDIR,$SLURM_NNODES,$KOS_CPUS\"";
     for (name, options, wanted) in [
-        ("unasked", "--time=5", "se ven,1,,1,1\n"),
-        ("all", "--export=ALL,OTHER=2", "se ven,2,,1,1\n"),
-        ("named", "--export=SAMPLE", "se ven,,,1,1\n"),
-        ("none", "--export=NONE", ",,,1,1\n"),
+        ("unasked", "--time=5", "se ven,1,/tmp,1,1\n"),
+        ("all", "--export=ALL,OTHER=2", "se ven,2,/tmp,1,1\n"),
+        ("named", "--export=SAMPLE", "se ven,,/tmp,1,1\n"),
+        ("none", "--export=NONE", ",,/tmp,1,1\n"),
     ] {
         fs::write(source.path().join(name), format!("#!/bin/bash\n#SBATCH {options}\n{print}\n"))
             .expect("script");
