@@ -132,13 +132,7 @@ impl ActiveJobs {
         }
         let nodes = nodes();
         let parts = |entry: &&ActiveJob| {
-            let of = |count| {
-                let spread = split_across_machines(&entry.spec, count);
-                let spec = if count == 1 { Some(&entry.spec) } else { spread.as_ref() };
-                spec.filter(|spec| !spec.slurm.as_ref().is_some_and(|slurm| slurm.exceeds_tasks_per_node()))
-                    .map(|spec| request(&entry.job, spec, None, &self.quotas))
-            };
-            Some((entry.job.id, min_node_count(of, &nodes)?))
+            Some((entry.job.id, spread_node_count(&entry.job, &entry.spec, &self.quotas, &nodes)?))
         };
         open.iter().filter_map(parts).collect()
     }
@@ -329,4 +323,15 @@ pub(super) fn request(job: &Job, spec: &Spec, workload: Option<String>, quotas: 
             scatter: is_service,
         },
     }
+}
+
+/// Returns across how many nodes a job must be spread. Returns `None` if it fits on one, or fits in no way.
+pub(super) fn spread_node_count(job: &Job, spec: &Spec, quotas: &Quotas, nodes: &[NodeView]) -> Option<u32> {
+    let of = |count| {
+        let spread = split_across_machines(spec, count);
+        let spec = if count == 1 { Some(spec) } else { spread.as_ref() };
+        spec.filter(|spec| !spec.slurm.as_ref().is_some_and(|slurm| slurm.exceeds_tasks_per_node()))
+            .map(|spec| request(job, spec, None, quotas))
+    };
+    min_node_count(of, nodes)
 }

@@ -12,7 +12,7 @@ use kos_core::job::sched::{
 use kos_core::job::{spec, why_kind};
 use kos_types::{Job, JobId, JobState};
 
-use super::active_jobs::{millis, request};
+use super::active_jobs::{millis, request, spread_node_count};
 use super::hardware;
 use super::upstream_inputs::FetchedBytes;
 use crate::committer::now;
@@ -198,7 +198,30 @@ impl Schedule {
 
     /// Explains why a ready job is not running. `spec` is the text of its specification.
     pub(crate) fn why(&self, job: &Job, spec: &[u8]) -> String {
-        self.why_known(job.id).unwrap_or_else(|| self.why_new(job, spec).unwrap_or_else(next_reason))
+        let why = self.why_known(job.id).or_else(|| self.why_new(job, spec)).unwrap_or_else(next_reason);
+        if matches!(why_kind(&why), Some("turn" | "room")) {
+            self.too_few_nodes(job, spec).unwrap_or(why)
+        } else {
+            why
+        }
+    }
+
+    /// Explains that a batch script asks for more machines than its constraints leave, if that is so.
+    fn too_few_nodes(&self, job: &Job, spec: &[u8]) -> Option<String> {
+        let spec = spec::parse(spec).ok()?;
+        let wanted = spec.slurm.as_ref()?.nodes() as usize;
+        let constraints = request(job, &spec, None, &self.policy.quotas).constraints;
+        let is_allowed = |node: &&NodeView| {
+            let has = |label: &String| node.labels.contains(label);
+            constraints.labels.iter().all(has) && !constraints.avoid.iter().any(has)
+        };
+        let allowed = self.nodes.iter().filter(is_allowed).count();
+        ((1..wanted).contains(&allowed)).then(|| {
+            format!(
+                "no node is left for a part of the job: it needs {wanted}, but only {allowed} are running and match \
+                 its --nodelist, --exclude and --constraint, which apply to all of them"
+            )
+        })
     }
 
     /// Returns the extra status lines for a service: how many instances are healthy, and why the next
@@ -252,6 +275,10 @@ impl Schedule {
         // Return `None` for a job that copies files from or to external storage, because such jobs bypass the
         // queue.
         let spec = spec::parse(spec).ok().filter(|spec| spec.upstream.is_none())?;
+        // The next round changes what such a job needs on each node.
+        if spread_node_count(job, &spec, &self.policy.quotas, &self.nodes).is_some() {
+            return None;
+        }
         let request = request(job, &spec, None, &self.policy.quotas);
         let tasks = if request.gang { job.tasks.total } else { 1 };
         let new = (0..tasks).map(|index| SchedTask {

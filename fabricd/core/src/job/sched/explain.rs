@@ -142,6 +142,19 @@ fn explain_unschedulable(item: &SchedTask<'_>, nodes: &[NodeView]) -> String {
     let Some(largest) = nodes.iter().max_by_key(|node| node.capacity) else {
         return "there is no node".into();
     };
+    // A node's capacity leaves out what paused and ending tasks still hold.
+    let is_held_up = |node: &&NodeView| {
+        let mut whole = node.capacity.amount();
+        for (_, held) in &node.held {
+            whole.0.iter_mut().zip(held.amount().0).for_each(|(sum, part)| *sum = sum.saturating_add(part));
+        }
+        need.fits(&whole) && item.request.constraints.labels.iter().all(|label| node.labels.contains(label))
+    };
+    let shortage =
+        |node: &NodeView| Some((describe_shortage(need, node.capacity.amount())?, node.name.clone()));
+    if let Some((shortage, node)) = nodes.iter().filter(is_held_up).find_map(shortage) {
+        return format!("it is next; {shortage} on {node}, until a paused or ending job has left");
+    }
     if item.request.need.gpu_milli > 0 && nodes.iter().all(|node| node.capacity.gpu_milli == 0) {
         return "it needs a GPU, and no node has one".into();
     }
