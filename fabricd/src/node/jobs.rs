@@ -55,6 +55,13 @@ impl MetadataServer {
         job::policy(&*self.state.db).map_or_else(|e| format!("# {e}\n"), |policy| policy.to_string())
     }
 
+    /// Returns the policy's keys on isolation. Unlike the whole policy, every user may read them.
+    #[must_use]
+    pub fn job_isolation(&self) -> String {
+        job::policy(&*self.state.db)
+            .map_or_else(|e| format!("# {e}\n"), |policy| policy.isolation.to_string())
+    }
+
     /// Returns the scheduling policy's text exactly as the user wrote it.
     ///
     /// # Errors

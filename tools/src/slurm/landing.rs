@@ -1,5 +1,6 @@
 //! Predicts where a batch script will start and what it can write to, so that `sbatch` can say so at once.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
@@ -11,6 +12,7 @@ use kos_types::mounts::Filesystem;
 use kos_types::{is_working_dir, resource_limits};
 
 use super::error::SlurmResult;
+use crate::cli::Failure;
 
 const REMEDY: &str = "an administrator can add it to `writable` in sched/policy, or set host_sandbox there";
 
@@ -23,9 +25,13 @@ pub(super) struct Landing {
 
 impl Landing {
     pub(super) fn find(mount: &Path) -> SlurmResult<Self> {
-        // Without the policy, the job is still submitted, and the warnings assume the defaults.
-        let policy = fs::read_to_string(mount.join("sched/policy")).ok();
-        let policy = policy.and_then(|text| SchedulingPolicy::parse(&text).ok()).unwrap_or_default();
+        let path = mount.join("sched/isolation");
+        let text = match fs::read_to_string(&path) {
+            // A leader of release 0.3.0 has neither the file nor the settings.
+            Err(e) if e.kind() == ErrorKind::NotFound => String::new(),
+            text => text.map_err(|e| Failure::io("read", &path, &e))?,
+        };
+        let policy = SchedulingPolicy::parse(&text).map_err(|e| format!("error: {}: {e}", path.display()))?;
         let current_dir = env::current_dir().unwrap_or_default();
         Ok(Self { filesystem: Filesystem::at(mount)?, isolation: policy.isolation, current_dir })
     }
@@ -80,8 +86,38 @@ impl Landing {
         self.writable(spec, &self.work_dir(spec))
     }
 
+    /// Warns if the script names its home directory, and the job gets a substitute for it.
+    fn home_warning(&self, spec: &Spec, script: &str) -> Option<String> {
+        let home = PathBuf::from(env::var_os("HOME")?);
+        let is_named = ["~/", "$HOME", "${HOME"].iter().any(|name| script.contains(name));
+        (is_named && self.place(&home).is_none() && self.writable(spec, &home).is_none()).then(|| {
+            format!(
+                "the job's HOME is a substitute for {}, which it cannot write to; {REMEDY}",
+                home.display()
+            )
+        })
+    }
+
+    fn output_warnings(&self, spec: &Spec) -> Vec<String> {
+        let dirs =
+            [&spec.output, &spec.error].into_iter().flatten().filter_map(|file| Path::new(file).parent());
+        let is_out_of_reach = |dir: &&Path| {
+            // The name of a directory can contain a pattern such as `%j`.
+            let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or(dir);
+            dir.is_absolute()
+                && !["/dev", "/proc"].iter().any(|own| dir.starts_with(own))
+                && self.place(existing).is_none()
+                && self.writable(spec, dir).is_none()
+        };
+        let mut dirs: Vec<_> = dirs.filter(is_out_of_reach).collect();
+        dirs.dedup();
+        dirs.iter()
+            .map(|dir| format!("the job cannot leave its output in {}; {REMEDY}", dir.display()))
+            .collect()
+    }
+
     /// Says where the job will not do what a Slurm script expects.
-    pub(super) fn warnings(&self, spec: &Spec, job_dir: &Path) -> Vec<String> {
+    pub(super) fn warnings(&self, spec: &Spec, script: &str, job_dir: &Path) -> Vec<String> {
         let (mut warnings, slurm) = (Vec::new(), spec.slurm.clone().unwrap_or_default());
         let (current, work_dir) = (self.current_dir.display(), self.work_dir(spec));
         let is_chosen = slurm.container.workdir.iter().chain(&slurm.chdir).any(|dir| dir.starts_with('/'));
@@ -104,6 +140,9 @@ impl Landing {
                 "{elsewhere}, which it cannot write to; work under {}{remedy}",
                 shared.display()
             ));
+        }
+        if spec.image.is_none() && !spec.is_restricted() {
+            warnings.extend(self.home_warning(spec, script).into_iter().chain(self.output_warnings(spec)));
         }
         warnings.extend(
             (slurm.tmp_bytes > 0 && self.isolation.tmp_dir.is_none()).then(|| TMP_IN_MEMORY.to_owned()),

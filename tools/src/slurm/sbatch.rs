@@ -40,6 +40,8 @@ const LOCAL_OPTIONS: &[&str] = &["parsable", "quiet", "test-only", "verbose", "w
 /// The header line that `sbatch` adds to every script. It gives the job network access, as Slurm does. The
 /// trailing `# sbatch` marks the job for automatic removal.
 pub(super) const MARK: &str = "#KOS --network=yes # sbatch";
+/// Replaces [`MARK`] if the script itself turns the network off.
+const OFFLINE_MARK: &str = "#KOS --network=no # sbatch";
 /// How long finished `sbatch` jobs are kept. Slurm clients never remove their jobs, so `sbatch` removes the
 /// old ones. It does so whenever a new job's ID is a multiple of `CLEANUP_EVERY`.
 const RETENTION_SECS: u64 = 7 * 86_400;
@@ -53,7 +55,7 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult<Exit> {
     let (text, spec) = with_options(&script, &name, &parsed, &landing)?;
     let warn = |job_dir: &Path| {
         landing
-            .warnings(&spec, job_dir)
+            .warnings(&spec, &script, job_dir)
             .iter()
             .for_each(|why| print_slurm_error("sbatch", &format!("warning: {why}")));
     };
@@ -143,6 +145,11 @@ fn with_options(
             .into());
         }
         lines.push(format!("#KOS \"--args={word}\""));
+    }
+    // The last line for a key counts, so this text shows whether the script overrides the default.
+    let with_default = append_to_header(script, &lines[1..]).replacen('\n', &format!("\n{MARK}\n"), 1);
+    if !spec::parse(with_default.as_bytes()).is_ok_and(|spec| spec.network) {
+        OFFLINE_MARK.clone_into(&mut lines[0]);
     }
     let requested =
         spec::parse(append_to_header(script, &lines).as_bytes()).map_err(|e| format!("error: {e}"))?;
@@ -240,7 +247,11 @@ pub(super) fn remove_old_periodically(tree: &JobsDir, new_job: u64) -> SlurmResu
         if !is_old("submitted") {
             break;
         }
-        if is_old("ended") && job.read("spec").is_ok_and(|text| text.lines().any(|line| line == MARK)) {
+        if is_old("ended")
+            && job
+                .read("spec")
+                .is_ok_and(|text| text.lines().any(|line| [MARK, OFFLINE_MARK].contains(&line)))
+        {
             fs::remove_dir_all(&job.dir).map_err(|e| Failure::io("remove", &job.dir, &e))?;
         }
     }
@@ -273,6 +284,13 @@ mod tests {
             (plain.name.as_deref(), plain.slurm.is_some(), plain.output),
             (Some("job.sh"), true, None)
         );
+    }
+
+    #[test]
+    fn script_can_turn_the_network_off() {
+        let script = "#!/bin/sh\n#KOS --network=no\necho\n";
+        assert!(!text(script, &["x.sh"]).expect("good").network);
+        assert!(text(script, &["-N2", "x.sh"]).is_err_and(|why| why.contains("network")));
     }
 
     #[test]

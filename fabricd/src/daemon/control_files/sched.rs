@@ -11,7 +11,7 @@ use crate::MetadataServer;
 
 impl DaemonView {
     /// Returns the scheduler's control files, under `/kos/sched`.
-    pub(super) fn sched_files(self: &Arc<Self>) -> [ControlFile; 6] {
+    pub(super) fn sched_files(self: &Arc<Self>) -> [ControlFile; 7] {
         let file = |name: &str, make: fn(&MetadataServer) -> String, write| ControlFile {
             write,
             ..self.file(format!("sched/{name}"), move |view| make(&view.node))
@@ -31,6 +31,7 @@ impl DaemonView {
         [
             file("policy", MetadataServer::sched_policy, Some(policy.writer(&self.node))),
             file("quotas", MetadataServer::quotas, Some(quotas.writer(&self.node))),
+            file("isolation", MetadataServer::job_isolation, None),
             file("queue", MetadataServer::queue, None),
             file(
                 "jobs",
