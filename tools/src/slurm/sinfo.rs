@@ -14,7 +14,8 @@ const OPTIONS: &str = "all,a clusters=M dead,d exact,e Format=O format=o federat
     version,V";
 const FORMAT: &str = "%9P %5a %.10l %.6D %6t %N";
 const NODE_FORMAT: &str = "%N %.6D %9P %6t";
-const UNSUPPORTED: &str = "help iterate list-reasons long reservation sort summarize version";
+const SUMMARY_FORMAT: &str = "%9P %5a %.10l %.16F %N";
+const UNSUPPORTED: &str = "help iterate list-reasons long reservation sort version";
 
 /// A column. Workers share a row if all columns that describe a single worker have the same values.
 #[derive(Clone, Copy)]
@@ -81,7 +82,11 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
         let found = FIELDS.iter().find(|(letter, name, ..)| is_it(*letter, name));
         found.map(|&(_, _, heading, field)| (field, heading.to_owned()))
     };
-    let usual = if parsed.has("Node") { NODE_FORMAT } else { FORMAT };
+    let usual = match (parsed.has("summarize"), parsed.has("Node")) {
+        (true, _) => SUMMARY_FORMAT,
+        (false, true) => NODE_FORMAT,
+        (false, false) => FORMAT,
+    };
     let columns = match parsed.value("Format") {
         Some(names) => {
             parse_long_format(names, "node", |asked| find(&|_, name| name.eq_ignore_ascii_case(asked)))?

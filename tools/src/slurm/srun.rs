@@ -8,7 +8,7 @@ use super::step::allocation::Allocation;
 use super::step::ledger::{RunningStep, StepRecord};
 use super::step::messages::{Input, Launch, TaskLaunch};
 use super::step::output::{Destination, OutputStyle, StepOutput};
-use super::step::placement::{GpuRequest, JobShape, StepPlan};
+use super::step::placement::{GpuRequest, JobShape, StepPlan, StepRequest};
 use super::step::{environment, server, supervisor, terminal};
 use crate::jobs::tree::JobsDir;
 use kos_core::job::spec::file_pattern::{PatternValues, StepValues, fill_for_step};
@@ -25,7 +25,8 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult<u8> {
         (Some(job), [mode]) if mode == super::ssh::SERVE => return super::ssh::serve(job),
         _ => {}
     }
-    let options = SrunOptions::parse(words)?;
+    let mut options = SrunOptions::parse(words)?;
+    use_host_names(tree, &mut options.request);
     let named = options.parsed.value("jobid").map(str::to_owned).or_else(|| env::var("SLURM_JOB_ID").ok());
     let job = match (current, named) {
         (Some(job), Some(id)) if id.parse() == Ok(job.slurm_id()) => Some(job),
@@ -43,6 +44,20 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult<u8> {
         sbatch::directives([("job-name", Some(step_name(&options)))].into_iter().chain(options.for_job()))?;
     let (is_quiet, wait_max) = (options.parsed.has("quiet"), options.wait_max);
     InteractiveJob { command: "srun", header, is_quiet, wait_max }.run(tree, |job| run_step(job, &options))
+}
+
+/// Replaces the other names of machines with their host names, by which a job knows them.
+fn use_host_names(tree: &JobsDir, request: &mut StepRequest) {
+    if request.required.is_empty() && request.excluded.is_empty() {
+        return;
+    }
+    // A job that declares its files cannot read the list of machines, so only host names work in it.
+    let workers = super::workers::all(tree).unwrap_or_default();
+    for name in request.required.iter_mut().chain(&mut request.excluded) {
+        if let Some(worker) = workers.iter().find(|worker| worker.is_named(name) && !worker.host.is_empty()) {
+            name.clone_from(&worker.host);
+        }
+    }
 }
 
 /// Refuses container options that differ from the job's, because a step runs in the job's sandbox.
