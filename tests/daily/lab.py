@@ -35,9 +35,11 @@ def unpack_servers() -> Iterator[Path]:
             (root / "usr" / link).mkdir(parents=True)
             (root / link).symlink_to(f"usr/{link}")
         if missing:
-            subprocess.run(["apt-get", "download", "-qq", "-o", "APT::Sandbox::User=root", *missing], cwd=root, check=True)
-        unpack = 'for deb in $(ls | grep deb$); do dpkg-deb --fsys-tarfile "$deb" | tar -x --keep-directory-symlink; done'
-        subprocess.run(["bash", "-eo", "pipefail", "-c", unpack], cwd=root, check=True)
+            download = ["apt-get", "download", "-qq", "-o", "APT::Sandbox::User=root", *missing]
+            subprocess.run(download, cwd=root, check=True)
+        unpack = 'dpkg-deb --fsys-tarfile "$0" | tar -x --keep-directory-symlink'
+        for package in list(root.glob("*.deb")):
+            subprocess.run(["bash", "-o", "pipefail", "-c", unpack, package], cwd=root, check=True)
         yield root
 
 
