@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kos_code::shard::{self, HEADER_BYTES, ShardHeader};
 use kos_code::stripe;
@@ -21,22 +21,30 @@ const READ_TIMEOUT: Duration = Duration::from_secs(4);
 const SOURCES_MAX: usize = 20;
 /// The maximum number of nodes to which connections stay open.
 const CLIENTS_MAX: usize = 64;
+/// A node counts as busy for this long after a mount's request.
+const BUSY_AFTER_REQUEST: Duration = Duration::from_secs(2);
 
 pub(super) struct NodeRepairs {
     /// The data directory, which holds this node's certificate.
     state: PathBuf,
     clients: Mutex<BTreeMap<NodeId, Arc<ShardClient>>>,
-    /// True if a mount has sent a request since the last report to the leader.
-    serves_mounts: AtomicBool,
+    started: Instant,
+    /// The node counts as busy until this many milliseconds after `started`.
+    busy_until_ms: AtomicU64,
 }
 
 impl NodeRepairs {
     pub(super) fn new(state: PathBuf) -> Self {
-        Self { state, clients: Mutex::default(), serves_mounts: AtomicBool::new(false) }
+        Self { state, clients: Mutex::default(), started: Instant::now(), busy_until_ms: AtomicU64::new(0) }
     }
 
     pub(super) fn note_mount_request(&self) {
-        self.serves_mounts.store(true, Ordering::Relaxed);
+        let until = self.started.elapsed() + BUSY_AFTER_REQUEST;
+        self.busy_until_ms.store(until.as_millis() as u64, Ordering::Relaxed);
+    }
+
+    fn serves_mounts(&self) -> bool {
+        self.started.elapsed() < Duration::from_millis(self.busy_until_ms.load(Ordering::Relaxed))
     }
 
     pub(super) fn run(
@@ -55,7 +63,7 @@ impl NodeRepairs {
                 bytes.len() as u64
             }
         };
-        Ok(RepairReport { shard_bytes, serves_mounts: self.serves_mounts.swap(false, Ordering::Relaxed) })
+        Ok(RepairReport { shard_bytes, serves_mounts: self.serves_mounts() })
     }
 
     /// Reads shards from their nodes, and returns their headers and verified payloads.
@@ -125,4 +133,19 @@ fn recreate((id, index): ShardName, sources: Vec<(ShardHeader, Vec<u8>)>) -> Res
     let payload = payloads.swap_remove(usize::from(index)).ok_or_else(mismatch)?;
     let (header, table) = shard::frame(id, index, geometry, &layout, &payload)?;
     Ok([&header[..], &payload, &table].concat())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_is_busy_only_shortly_after_a_request_of_a_mount() {
+        let mut repairs = NodeRepairs::new(PathBuf::new());
+        assert!(!repairs.serves_mounts());
+        repairs.note_mount_request();
+        assert!(repairs.serves_mounts());
+        repairs.started -= BUSY_AFTER_REQUEST;
+        assert!(!repairs.serves_mounts());
+    }
 }

@@ -118,7 +118,7 @@ pub struct ShardSource {
 pub struct RepairReport {
     /// The stored size of the shard.
     pub shard_bytes: u64,
-    /// True if a mount has used the node since its previous report. The leader then slows its repairs down.
+    /// True if a mount has used the node in the last few seconds. The leader then slows its repairs down.
     pub serves_mounts: bool,
 }
 
