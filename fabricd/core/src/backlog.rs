@@ -11,7 +11,7 @@ use crate::{MetadataRead, job, keys, quota, truncation};
 /// # Errors
 /// `Io` if the metadata cannot be read.
 pub fn has_work<T: MetadataRead>(tables: &T, table: &[u8]) -> Result<bool> {
-    Ok(!tables.scan(table, &keys::prefix_end(table), 1)?.is_empty())
+    Ok(!tables.scan_prefix(table, 1)?.is_empty())
 }
 
 pub(crate) fn work_off<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<()> {

@@ -83,7 +83,7 @@ impl CacheDir {
 
 /// Returns all cache directories.
 pub fn all<T: MetadataRead>(tables: &T) -> Result<Vec<CacheDir>> {
-    let found = tables.scan(keys::CACHE_DIRS, &keys::prefix_end(keys::CACHE_DIRS), CACHE_DIRS_MAX)?;
+    let found = tables.scan_prefix(keys::CACHE_DIRS, CACHE_DIRS_MAX)?;
     let root = |key| Ino(keys::field(key, keys::CACHE_DIRS.len()));
     found.iter().map(|(key, value)| CacheDir::load(tables, root(key), value)).collect()
 }
@@ -112,7 +112,7 @@ pub fn names<T: MetadataRead>(tables: &T, ino: Ino, max: usize) -> Result<Vec<Ev
         name: key[prefix.len() + 8..].to_vec(),
         ino,
     };
-    Ok(tables.scan(&prefix, &keys::prefix_end(&prefix), max)?.into_iter().map(name).collect())
+    Ok(tables.scan_prefix(&prefix, max)?.into_iter().map(name).collect())
 }
 
 /// Whether snapshots omit this metadata record. They omit the records of inodes below a cache directory, and

@@ -34,16 +34,29 @@ pub trait MetadataRead {
     /// `Io` if the metadata cannot be read.
     fn last(&self, from: &[u8], last: &[u8]) -> Result<Option<Pair>>;
 
+    /// Returns up to `max` pairs whose keys start with `prefix`, in key order.
+    ///
+    /// # Errors
+    /// `Io` if the metadata cannot be read.
+    fn scan_prefix(&self, prefix: &[u8], max: usize) -> Result<Vec<Pair>> {
+        self.scan(prefix, &crate::keys::prefix_end(prefix), max)
+    }
+
+    /// Returns the pair with the highest key that starts with `prefix` and is at most `last`.
+    ///
+    /// # Errors
+    /// `Io` if the metadata cannot be read.
+    fn last_with_prefix(&self, prefix: &[u8], last: &[u8]) -> Result<Option<Pair>> {
+        assert!(last.starts_with(prefix), "the bound lies outside of the prefix");
+        self.last(prefix, last)
+    }
+
     /// Returns the keys that start with `prefix`, in order. A store may know them without reading their values.
     ///
     /// # Errors
     /// `Io` if the metadata cannot be read.
     fn keys(&self, prefix: &[u8]) -> Result<BTreeSet<Vec<u8>>> {
-        Ok(self
-            .scan(prefix, &crate::keys::prefix_end(prefix), usize::MAX)?
-            .into_iter()
-            .map(|(key, _)| key)
-            .collect())
+        Ok(self.scan_prefix(prefix, usize::MAX)?.into_iter().map(|(key, _)| key).collect())
     }
 }
 

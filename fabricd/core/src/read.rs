@@ -103,7 +103,7 @@ pub fn lookup<T: MetadataRead>(tables: &T, parent: Ino, name: &[u8]) -> Result<A
 /// `Io` if the metadata cannot be read.
 pub fn any_parent<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Option<Ino>> {
     let prefix = keys::back_links(ino);
-    let found = tables.scan(&prefix, &keys::prefix_end(&prefix), 1)?;
+    let found = tables.scan_prefix(&prefix, 1)?;
     Ok(found.first().map(|(key, _)| Ino(keys::field(key, prefix.len()))))
 }
 
@@ -147,7 +147,7 @@ pub fn is_below<T: MetadataRead>(tables: &T, ino: Ino, dir: Ino) -> Result<bool>
         return Ok(true);
     }
     let prefix = keys::back_links(ino);
-    let names = tables.scan(&prefix, &keys::prefix_end(&prefix), PATH_NAMES_MAX)?;
+    let names = tables.scan_prefix(&prefix, PATH_NAMES_MAX)?;
     let mut parents: Vec<Ino> = names.iter().map(|(key, _)| Ino(keys::field(key, prefix.len()))).collect();
     parents.dedup();
     if parents.is_empty() {
@@ -174,7 +174,7 @@ pub fn path<T: MetadataRead>(tables: &T, ino: Ino) -> Result<Vec<u8>> {
     let (mut names, mut at) = (Vec::new(), ino);
     while at != ROOT && names.len() < PATH_NAMES_MAX {
         let prefix = keys::back_links(at);
-        let found = tables.scan(&prefix, &keys::prefix_end(&prefix), 1)?;
+        let found = tables.scan_prefix(&prefix, 1)?;
         let Some((key, _)) = found.first() else {
             names.push(b"?".to_vec());
             break;
@@ -248,7 +248,7 @@ pub(crate) fn decode_listing(value: &[u8]) -> Result<(Ino, &[u8])> {
 /// `Io` if the metadata cannot be read.
 pub fn is_empty_dir<T: MetadataRead>(tables: &T, ino: Ino) -> Result<bool> {
     let prefix = keys::listings(ino);
-    Ok(tables.scan(&prefix, &keys::prefix_end(&prefix), 1)?.is_empty())
+    Ok(tables.scan_prefix(&prefix, 1)?.is_empty())
 }
 
 /// Returns the target of a symbolic link.

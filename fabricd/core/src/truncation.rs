@@ -59,7 +59,7 @@ fn remove_dead<T: MetadataRead>(txn: &mut Txn<'_, T>, inode: &mut Inode, from: u
 /// Continues the first truncation in the backlog.
 pub(crate) fn work_off<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<()> {
     let table = keys::BACKLOG_TRUNCATIONS;
-    let Some((key, position)) = txn.tables.scan(table, &keys::prefix_end(table), 1)?.pop() else {
+    let Some((key, position)) = txn.tables.scan_prefix(table, 1)?.pop() else {
         return Ok(());
     };
     let ino = Ino(keys::field(&key, table.len()));

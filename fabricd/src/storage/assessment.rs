@@ -20,9 +20,7 @@ const STARTUP_STRIPES_MAX: usize = 1024;
 /// Decides when a new leader checks the redundancy of its stripes. Returns true if a background thread will do it,
 /// and false if the caller must call [`Stripes::assess_all`].
 pub(crate) fn begin_startup_check(db: &MetadataStore, nodes: &RemoteNodes) -> Result<bool> {
-    let is_deferred =
-        db.scan(keys::STRIPES, &keys::prefix_end(keys::STRIPES), STARTUP_STRIPES_MAX + 1)?.len()
-            > STARTUP_STRIPES_MAX;
+    let is_deferred = db.scan_prefix(keys::STRIPES, STARTUP_STRIPES_MAX + 1)?.len() > STARTUP_STRIPES_MAX;
     if !is_deferred {
         nodes.write_off(&super::remote_shards::unreferenced_nodes(db, nodes.unreachable(), |_| false)?);
     }

@@ -137,9 +137,9 @@ fn decode<const N: usize>(record: &[u8]) -> Result<[u64; N]> {
 /// # Errors
 /// `Io` if the metadata cannot be read.
 pub fn monthly_usage<T: MetadataRead>(tables: &T, max: usize) -> Result<Vec<(UsageAccount, UsageTotals)>> {
-    let (mut found, mut last) = (Vec::new(), keys::prefix_end(keys::JOB_USAGE));
+    let (mut found, mut last) = (Vec::new(), [keys::JOB_USAGE, &[u8::MAX]].concat());
     while found.len() < max
-        && let Some((key, record)) = tables.last(keys::JOB_USAGE, &last)?
+        && let Some((key, record)) = tables.last_with_prefix(keys::JOB_USAGE, &last)?
         && let Some((account, below)) = account(&key)
     {
         let ([attempts, core_ms, gpu_ms, mib_ms], gpus) = decode_account(&record)?;

@@ -42,7 +42,7 @@ fn decode(record: &[u8]) -> Result<u16> {
 /// entries are removed only when the next port is allocated, so that finishing a job never has to update this
 /// table.
 fn all<T: MetadataRead>(tables: &T) -> Result<Vec<(JobId, u16)>> {
-    let found = tables.scan(keys::PORTS, &keys::prefix_end(keys::PORTS), SERVICES_MAX)?;
+    let found = tables.scan_prefix(keys::PORTS, SERVICES_MAX)?;
     found.iter().map(|(key, port)| Ok((JobId(keys::field(key, keys::PORTS.len())), decode(port)?))).collect()
 }
 

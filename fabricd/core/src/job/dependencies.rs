@@ -162,9 +162,7 @@ pub(super) fn resolve_dependents<T: MetadataRead>(
 /// Continues where [`resolve_dependents`] has reached its limit.
 pub(crate) fn resolve_backlog<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<()> {
     let mut ends = Vec::new();
-    for (key, value) in
-        txn.tables.scan(keys::BACKLOG_JOBS, &keys::prefix_end(keys::BACKLOG_JOBS), RESOLVED_MAX)?
-    {
+    for (key, value) in txn.tables.scan_prefix(keys::BACKLOG_JOBS, RESOLVED_MAX)? {
         ends.push((
             JobId(keys::field(&key, keys::BACKLOG_JOBS.len())),
             super::record::state(&mut crate::record::RecordReader(&value))?,

@@ -183,7 +183,7 @@ pub fn active<T: MetadataRead>(tables: &T, after: JobId, max: usize) -> Result<V
 /// `Io` if the metadata cannot be read.
 pub fn of_dir<T: MetadataRead>(tables: &T, dir: Ino) -> Result<Option<JobId>> {
     let prefix = keys::back_link(dir, JOBS, b"");
-    let found = tables.scan(&prefix, &keys::prefix_end(&prefix), 1)?;
+    let found = tables.scan_prefix(&prefix, 1)?;
     let Some((key, _)) = found.first() else { return Ok(None) };
     let Some(id) = id_of(&key[prefix.len()..]) else { return Ok(None) };
     // Check that this inode really is the job's directory. It could also be a job file in `jobs/` whose name

@@ -74,7 +74,7 @@ pub(crate) fn reap<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino) -> Result<()
     }
     let prefix = keys::xattrs(ino);
     loop {
-        let found = txn.tables.scan(&prefix, &keys::prefix_end(&prefix), SCAN_BATCH)?;
+        let found = txn.tables.scan_prefix(&prefix, SCAN_BATCH)?;
         if found.is_empty() {
             break;
         }

@@ -17,7 +17,7 @@ use crate::{MetadataRead, keys, read};
 const ENTRIES_MAX: usize = 1000;
 
 fn is_counting<T: MetadataRead>(txn: &Txn<'_, T>) -> Result<bool> {
-    Ok(!txn.tables.scan(keys::BACKLOG_DIRS, &keys::prefix_end(keys::BACKLOG_DIRS), 1)?.is_empty())
+    Ok(!txn.tables.scan_prefix(keys::BACKLOG_DIRS, 1)?.is_empty())
 }
 
 fn existing<T: MetadataRead>(txn: &Txn<'_, T>, ino: Ino) -> Result<Option<Inode>> {
@@ -35,7 +35,7 @@ fn resume_after<T: MetadataRead>(txn: &mut Txn<'_, T>, dir: Ino, cookie: u64) {
 
 pub(crate) fn count_backlog<T: MetadataRead>(txn: &mut Txn<'_, T>) -> Result<()> {
     let mut left = ENTRIES_MAX;
-    for (key, _) in txn.tables.scan(keys::BACKLOG_DIRS, &keys::prefix_end(keys::BACKLOG_DIRS), ENTRIES_MAX)? {
+    for (key, _) in txn.tables.scan_prefix(keys::BACKLOG_DIRS, ENTRIES_MAX)? {
         // This command may have reset the position since the scan.
         let after = RecordReader(&txn.tables.get(&key)?.unwrap_or_default()).u64()?;
         let ino = Ino(keys::field(&key, keys::BACKLOG_DIRS.len()));

@@ -44,7 +44,7 @@ impl LinkRecord {
 
     /// Returns the records of all directories that are connected to remote storage.
     pub fn all<T: MetadataRead>(tables: &T) -> Result<Vec<Self>> {
-        let found = tables.scan(keys::LINKS, &keys::prefix_end(keys::LINKS), LINKS_MAX)?;
+        let found = tables.scan_prefix(keys::LINKS, LINKS_MAX)?;
         found
             .iter()
             .map(|(key, value)| Self::decode(Ino(keys::field(key, keys::LINKS.len())), value))

@@ -163,7 +163,7 @@ fn walk(
 
 impl MetadataRead for MetadataStore {
     fn keys(&self, prefix: &[u8]) -> Result<std::collections::BTreeSet<Vec<u8>>> {
-        self.inner.prefix_cache.keys(prefix, || self.scan(prefix, &keys::prefix_end(prefix), usize::MAX))
+        self.inner.prefix_cache.keys(prefix, || self.scan_prefix(prefix, usize::MAX))
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
