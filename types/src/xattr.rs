@@ -84,6 +84,13 @@ pub fn is_policy(name: &[u8]) -> bool {
     name.starts_with(b"user.kos.")
 }
 
+/// Whether only root may set or remove this attribute. A memory type can pin files, and pinned files take memory from
+/// all other users.
+#[must_use]
+pub fn needs_root(name: &[u8]) -> bool {
+    matches!(name, PIN | TYPE)
+}
+
 /// Whether only a directory's owner may set or remove this attribute.
 #[must_use]
 pub fn needs_owner(name: &[u8]) -> bool {

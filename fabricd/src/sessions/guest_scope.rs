@@ -113,7 +113,8 @@ impl GuestScope {
 
     fn check_xattr(&self, name: &[u8], sets: bool) -> Result<RequiredAccess> {
         let privileged = name.starts_with(b"trusted.") || sets && name.starts_with(b"security.");
-        if name.starts_with(RESERVED_XATTR_PREFIX) || !self.trusts_root && (privileged || name == xattr::PIN)
+        if name.starts_with(RESERVED_XATTR_PREFIX)
+            || !self.trusts_root && (privileged || xattr::needs_root(name))
         {
             return Err(refused());
         }

@@ -3,8 +3,8 @@
 
 use kos_types::upstream::LinkDirection;
 use kos_types::xattr::{
-    COMPRESS, CONSISTENCY, DURABILITY, EC, HERE, LOSSES, NAMES, NAMES_COMMITTED, PIN, SEAL, TIER, TYPE,
-    needs_owner,
+    COMPRESS, CONSISTENCY, DURABILITY, EC, HERE, LOSSES, NAMES, NAMES_COMMITTED, PIN, SEAL, TIER,
+    needs_owner, needs_root,
 };
 use kos_types::{Error, Fabric, Ino, Kind, Op, Result, XattrMode};
 
@@ -13,17 +13,10 @@ use super::upstream::fetcher_query;
 use super::{Fs, is_privileged};
 use crate::arena::exactly_once;
 
-/// Fails if a user other than root changes an attribute that can pin files in memory. There are two such
-/// attributes: the pin attribute itself, and `user.kos.type`. Some values of `user.kos.type` turn pinning on.
-///
-/// Pinned files take memory from all other users. Root therefore decides where pinning applies, and can limit
-/// it with a quota.
-fn may_pin(name: &[u8], user: u32) -> Result<()> {
-    if matches!(name, PIN | TYPE) && !is_privileged(user) {
-        return Err(Error::new(
-            Kind::NotPermitted,
-            "setxattr: only root can pin files to memory, or set a type that pins them",
-        ));
+/// Fails if a user other than root changes an attribute that is reserved for root.
+fn check_root(name: &[u8], user: u32) -> Result<()> {
+    if needs_root(name) && !is_privileged(user) {
+        return Err(Error::new(Kind::NotPermitted, "only root can change this attribute"));
     }
     Ok(())
 }
@@ -131,7 +124,7 @@ impl<F: Fabric> Fs<F> {
             return self.set_seal(ino, value, mode);
         }
         if value != b"none" {
-            may_pin(name, uid)?;
+            check_root(name, uid)?;
         }
         self.check_owner(ino, name, uid)?;
         let op = Op::SetXattr { ino, name: name.to_vec(), value: value.to_vec(), mode };
@@ -171,7 +164,7 @@ impl<F: Fabric> Fs<F> {
         }
         // Check the permission to pin files in memory. Even removing an attribute can pin a file, because the
         // file then inherits its directory's setting.
-        may_pin(name, uid)?;
+        check_root(name, uid)?;
         self.check_owner(ino, name, uid)?;
         let remove = Op::RemoveXattr { ino, name: name.to_vec() };
         let removed = self.fabric.propose_once(remove, exactly_once::request_id());

@@ -100,10 +100,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         value: Option<&[u8]>,
         context: RequestContext,
     ) -> Option<PendingAction> {
-        let is_recorded = match name {
-            xattr::PIN | xattr::TYPE | xattr::FLAGS => is_privileged(context.uid()),
-            _ => xattr::is_quota(name),
-        };
+        let is_privileged_name = xattr::needs_root(name) || name == xattr::FLAGS;
+        let is_recorded =
+            if is_privileged_name { is_privileged(context.uid()) } else { xattr::is_quota(name) };
         let name = is_recorded.then(|| String::from_utf8_lossy(name))?;
         let text = value.map_or_else(
             || format!("remove {name}"),
