@@ -50,8 +50,7 @@ pub const JOB_SPEC_BYTES_MAX: usize = 1 << 20;
 /// The maximum total size of the environment variables of a submitted job. The limit is generous because HPC
 /// systems use the `module` tool. Its variables and shell functions take up tens of kilobytes.
 pub const JOB_ENV_BYTES_MAX: usize = 256 << 10;
-/// The maximum number of stored jobs, including finished jobs. The limit ensures that job records and job
-/// directories remain a small part of the metadata.
+/// The maximum number of unfinished jobs, which bounds the scheduler's memory. Finished jobs are limited like files.
 pub const JOBS_MAX: u64 = 100_000;
 /// The maximum number of times that a task may lose its worker. Without this limit, a job that crashes its
 /// worker would be retried forever.
@@ -94,3 +93,59 @@ pub const SEAL_BATCH_MAX: usize = 40;
 
 /// The maximum number of rows in `sched/usage`.
 pub const USAGE_ROWS_MAX: usize = 10_000;
+
+/// The use of a limit that all users share.
+#[derive(Debug, Clone, Copy)]
+pub struct SharedLimit {
+    /// The number of items that may exist.
+    pub max: usize,
+    /// The number of items that all users hold together.
+    pub used: usize,
+}
+
+impl SharedLimit {
+    /// A user may hold this many times as many items as remain free. One user can thus take three quarters.
+    const HELD_PER_FREE: usize = 3;
+
+    /// The number of items below which no user is refused.
+    #[must_use]
+    pub const fn free_for_all(max: usize) -> usize {
+        max / (Self::HELD_PER_FREE + 1) * Self::HELD_PER_FREE
+    }
+
+    /// Checks that the user `uid`, who holds `held` items, may add one. `items` names them in the plural.
+    ///
+    /// # Errors
+    /// The reason for the refusal.
+    pub fn admit(self, uid: u32, held: usize, items: &str) -> Result<(), String> {
+        let Self { max, used } = self;
+        if used >= max {
+            return Err(format!("the limit of {max} {items} has been reached"));
+        }
+        if uid != 0 && held >= Self::HELD_PER_FREE * (max - used) {
+            let free = max - used;
+            return Err(format!(
+                "user {uid} has {held} {items}, and the remaining {free} are kept for other users"
+            ));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod shared_limit_tests {
+    use super::SharedLimit;
+
+    #[test]
+    fn each_user_leaves_a_share_and_root_may_take_the_rest() {
+        let mut limit = SharedLimit { max: 256, used: 0 };
+        let held = [1, 2, 3, 0].map(|uid| {
+            let before = limit.used;
+            while limit.admit(uid, limit.used - before, "items").is_ok() {
+                limit.used += 1;
+            }
+            limit.used - before
+        });
+        assert_eq!(held, [SharedLimit::free_for_all(256), 48, 12, 4]);
+    }
+}

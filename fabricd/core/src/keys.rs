@@ -294,6 +294,9 @@ pub fn job_waiter(id: JobId, other: JobId) -> Vec<u8> {
     key(b'J', &[id.0], &[&b"w"[..], &other.0.to_be_bytes()].concat())
 }
 
+/// The key prefix of the index of unfinished jobs.
+pub const ACTIVE_JOBS: &[u8] = b"W";
+
 /// `W|job`: an entry in the index of unfinished jobs.
 #[must_use]
 pub fn job_active(id: JobId) -> Vec<u8> {

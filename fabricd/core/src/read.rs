@@ -166,6 +166,15 @@ pub fn is_below<T: MetadataRead>(tables: &T, ino: Ino, dir: Ino) -> Result<bool>
     Ok(false)
 }
 
+/// Counts the inodes that belong to the user `uid`.
+pub(crate) fn count_owned<T: MetadataRead>(
+    tables: &T,
+    mut inodes: impl Iterator<Item = Ino>,
+    uid: u32,
+) -> Result<usize> {
+    inodes.try_fold(0, |count, ino| Ok(count + usize::from(inode(tables, ino)?.attr.uid == uid)))
+}
+
 /// Returns one path of `ino` from the root, for display. A deleted or unnamed inode appears as `?`.
 ///
 /// # Errors

@@ -26,6 +26,7 @@ impl<F: Fabric> Fs<F> {
         (parent, name): Name<'_>,
         kind: FileKind,
         mode: u32,
+        caller: Caller,
     ) -> Result<u32> {
         if self.job_file((parent, name))?.is_some() {
             return Err(Error::new(Kind::Exists, "create: the name is reserved for a job's control file"));
@@ -33,7 +34,7 @@ impl<F: Fabric> Fs<F> {
         let mode = check_create(parent, kind, mode)?;
         if is_shared_job_dir(parent) {
             check_name(name)?;
-            self.submissions.check_capacity(|ino| self.fabric.attr(ino).is_err())?;
+            self.submissions.check_capacity(caller.uid(), |ino| self.fabric.attr(ino).is_err())?;
         }
         Ok(mode)
     }

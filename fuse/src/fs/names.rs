@@ -75,7 +75,7 @@ impl<F: Fabric> Fs<F> {
             }
             domain => domain.check_stored()?,
         }
-        let mode = self.check_job_create((parent, name), kind, mode)?;
+        let mode = self.check_job_create((parent, name), kind, mode, caller)?;
         let (cred, target, own) = (caller.cred, target.to_vec(), name.to_vec());
         let op = Op::Create { parent, name: own, kind, mode, umask, cred, rdev, target };
         let deferred = if may_defer { self.try_defer((parent, name), &op, is_exclusive)? } else { None };

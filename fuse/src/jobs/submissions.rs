@@ -5,6 +5,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 
+use kos_types::limits::SharedLimit;
 use kos_types::{Error, Ino, JobId, Kind, Result, Submitter, lock};
 
 use super::recent::RecentSubmissions;
@@ -83,26 +84,29 @@ impl PendingSubmissions {
         self.snapshot().iter().any(|(_, submission)| !lock(submission).writers.is_empty())
     }
 
-    /// Fails with `Busy` if the table has no room for another submission.
+    /// Fails with `Busy` if the table has no room for another submission of the user `uid`.
     ///
-    /// If the table is full, this first removes the submissions that another mount has completed. An entry is
+    /// If the table is nearly full, this first removes the submissions that another mount has completed. An entry is
     /// removed if it has no writers and the callback `is_gone` reports that its file is gone.
-    pub(crate) fn check_capacity(&self, is_gone: impl Fn(Ino) -> bool) -> Result<()> {
-        if self.count.load(Ordering::Relaxed) >= SUBMISSIONS_MAX {
-            for (ino, submission) in self.snapshot() {
-                let is_idle = lock(&submission).writers.is_empty();
-                if is_idle && is_gone(ino) {
-                    self.take(ino);
-                }
+    pub(crate) fn check_capacity(&self, uid: u32, is_gone: impl Fn(Ino) -> bool) -> Result<()> {
+        if self.count.load(Ordering::Relaxed) < SharedLimit::free_for_all(SUBMISSIONS_MAX) {
+            return Ok(());
+        }
+        let admit = || {
+            let all = self.snapshot();
+            let held = all.iter().filter(|(_, submission)| lock(submission).submitter.uid == uid).count();
+            SharedLimit { max: SUBMISSIONS_MAX, used: all.len() }.admit(uid, held, "unsubmitted job files")
+        };
+        if admit().is_ok() {
+            return Ok(());
+        }
+        for (ino, submission) in self.snapshot() {
+            let is_idle = lock(&submission).writers.is_empty();
+            if is_idle && is_gone(ino) {
+                self.take(ino);
             }
         }
-        if self.count.load(Ordering::Relaxed) >= SUBMISSIONS_MAX {
-            return Err(Error::new(
-                Kind::Busy,
-                "jobs: too many job files are being submitted at once; try again later",
-            ));
-        }
-        Ok(())
+        admit().map_err(|why| Error::new(Kind::Busy, format!("jobs: {why}; try again later")))
     }
 
     pub(crate) fn begin(&self, ino: Ino, name: &[u8], submitter: Submitter, umask: Option<u32>) {
@@ -220,7 +224,7 @@ mod tests {
         let closing = table.find(Ino(0)).expect("a submission");
         thread::scope(|scope| {
             let guard = lock(&closing);
-            let check = scope.spawn(|| table.check_capacity(|ino| ino == Ino(1)));
+            let check = scope.spawn(|| table.check_capacity(0, |ino| ino == Ino(1)));
             let start = Instant::now();
             // Wait until the capacity check has copied the table and unlocked it. The copy raises the
             // submission's reference count to 3.

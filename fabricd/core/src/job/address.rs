@@ -8,6 +8,7 @@ use alloc::format;
 use alloc::vec::Vec;
 use core::ops::RangeInclusive;
 
+use kos_types::limits::SharedLimit;
 use kos_types::{Error, Job, JobId, Kind, Result};
 
 use super::read;
@@ -64,7 +65,7 @@ fn replaces<T: MetadataRead>(tables: &T, (job, spec): (&Job, &Spec), other: &Job
 /// Assigns a port to a service job. If the job replaces an active version of the service, it gets that
 /// version's port. Otherwise it gets a free port.
 pub(super) fn assign_port<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job, spec: &Spec) -> Result<u16> {
-    let (mut taken, mut inherited) = (Vec::new(), None);
+    let (mut taken, mut inherited, mut held) = (Vec::new(), None, 0);
     for (id, port) in all(&txn.tables)? {
         if !is_active(&txn.tables, id)? {
             txn.tables.delete(keys::job_port(id));
@@ -73,21 +74,21 @@ pub(super) fn assign_port<T: MetadataRead>(txn: &mut Txn<'_, T>, job: &Job, spec
         let other = read::job(&txn.tables, id)?;
         if replaces(&txn.tables, (job, spec), &other)? {
             inherited = Some(port);
+        } else if other.submitter.uid == job.submitter.uid {
+            held += 1;
         }
         taken.push(port);
     }
-    let full = || {
-        let why = format!("the limit of {SERVICES_MAX} services has been reached; cancel a service first");
-        Error::new(Kind::Invalid, why)
-    };
-    if taken.len() >= SERVICES_MAX {
-        return Err(full());
-    }
+    let full = |why: &str| Error::new(Kind::Invalid, format!("{why}; cancel a service first"));
+    // A new version replaces an old one, so it needs no share of its own.
+    let held = if inherited.is_some() { 0 } else { held };
+    let limit = SharedLimit { max: SERVICES_MAX, used: taken.len() };
+    limit.admit(job.submitter.uid, held, "services").map_err(|why| full(&why))?;
     // Start at a time-dependent offset, so that two clusters on one machine are unlikely to pick the same
     // port.
     let from = (txn.now.nanos / 1000) as usize % PORTS.len();
     let mut free = PORTS.skip(from).chain(PORTS).filter(|port| !taken.contains(port));
-    let port = inherited.or_else(|| free.next()).ok_or_else(full)?;
+    let port = inherited.or_else(|| free.next()).ok_or_else(|| full("no port is free"))?;
     txn.tables.put(keys::job_port(job.id), u32::from(port).to_le_bytes().into());
     Ok(port)
 }

@@ -5,6 +5,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use kos_types::limits::{JOBS_MAX, SharedLimit};
 use kos_types::{Error, Job, JobId, JobState, Kind, Result, Submitter};
 
 use super::spec::Spec;
@@ -34,14 +35,34 @@ pub(super) fn update_queued_index<T: MetadataRead>(
     }
 }
 
-/// Rejects a submission if its user or group has reached the limit of queued jobs.
+/// Counts the queued jobs of a user or a group, up to `max`.
+fn count_queued<T: MetadataRead>(tables: &T, (is_group, id): (bool, u32), max: usize) -> Result<usize> {
+    let [from, to] = [0, u64::MAX].map(|job| keys::queued(is_group, id, JobId(job)));
+    Ok(tables.scan(&from, &to, max)?.len())
+}
+
+/// Rejects a submission if the cluster has too many unfinished jobs, or if the user holds too many of them.
+fn check_unfinished<T: MetadataRead>(tables: &T, uid: u32) -> Result<()> {
+    let max = JOBS_MAX as usize;
+    // Counting is slow, and the number of stored jobs is an upper bound.
+    if super::read::counters(tables)?.stored < SharedLimit::free_for_all(max) as u64 {
+        return Ok(());
+    }
+    let used = tables.scan_prefix(keys::ACTIVE_JOBS, max)?.len();
+    let held = count_queued(tables, (false, uid), max)?;
+    SharedLimit { max, used }.admit(uid, held, "unfinished jobs").map_err(|why| {
+        Error::new(Kind::Busy, format!("{why}; cancel some jobs, or try again after some have finished"))
+    })
+}
+
+/// Rejects a submission if the cluster, its user or its group has reached a limit on the number of jobs.
 pub(super) fn admit<T: MetadataRead>(txn: &Txn<'_, T>, submitter: &Submitter) -> Result<()> {
+    check_unfinished(&txn.tables, submitter.uid)?;
     let quotas = quotas(&txn.tables)?;
     let Submitter { uid, gid, .. } = *submitter;
     for (is_group, id, owner) in [(false, uid, QuotaOwner::User(uid)), (true, gid, QuotaOwner::Group(gid))] {
         let Some(limit) = quotas.queued(owner) else { continue };
-        let [from, to] = [0, u64::MAX].map(|job| keys::queued(is_group, id, JobId(job)));
-        if txn.tables.scan(&from, &to, limit as usize)?.len() >= limit as usize {
+        if count_queued(&txn.tables, (is_group, id), limit as usize)? >= limit as usize {
             let whose = if is_group { "group" } else { "user" };
             let why = format!(
                 "{whose} {id} has reached the limit of {limit} waiting jobs in sched/quotas; try again \

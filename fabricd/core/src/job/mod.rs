@@ -79,7 +79,7 @@ pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &JobOp) -> Result<R
         JobOp::Open { resumes } => return open(txn, *resumes).map(|()| Reply::Done),
         JobOp::Submit { file_name: dropped, submitter, mode, text, again } => match again {
             None => {
-                submit::admit(txn, submitter)?;
+                admission::admit(txn, submitter)?;
                 submit::submit(txn, dropped, submitter, *mode, text)?
             }
             Some(id) => match submit::resubmit(txn, *id, text, &submitter.env)? {

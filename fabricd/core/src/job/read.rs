@@ -164,7 +164,7 @@ pub(super) fn newest_matching<T: MetadataRead>(
 pub fn active<T: MetadataRead>(tables: &T, after: JobId, max: usize) -> Result<Vec<Job>> {
     let from = keys::job_active(JobId(after.0.saturating_add(1)));
     let mut out = Vec::new();
-    for (key, _) in tables.scan(&from, &keys::prefix_end(b"W"), max)? {
+    for (key, _) in tables.scan(&from, &keys::prefix_end(keys::ACTIVE_JOBS), max)? {
         // Skip a job that no longer exists. Reads run concurrently with commits, so it may have been removed
         // since its key was scanned.
         match job(tables, JobId(keys::field(&key, 1))) {

@@ -4,10 +4,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use kos_types::{
-    Cred, Error, FileKind, Ino, JOBS, Job, JobId, JobState, Kind, Result, Submitter, TaskCounts, Usage,
-    limits,
-};
+use kos_types::{Cred, FileKind, Ino, JOBS, Job, JobId, JobState, Result, Submitter, TaskCounts, Usage};
 
 use super::read::{self, job};
 use super::record::{JobCounters, decode, encode};
@@ -44,20 +41,8 @@ pub(super) fn put<T: MetadataRead>(txn: &mut Txn<'_, T>, job: Job) -> Result<Job
     Ok(job)
 }
 
-/// Rejects a submission that would exceed the total job limit or the submitter's limit of queued jobs.
-pub(super) fn admit<T: MetadataRead>(txn: &Txn<'_, T>, submitter: &Submitter) -> Result<()> {
-    let JobCounters { stored, .. } = read::counters(&txn.tables)?;
-    if stored >= limits::JOBS_MAX {
-        let what = format!(
-            "the limit of {stored} jobs, including finished jobs, has been reached; remove some with `kos rm`"
-        );
-        return Err(Error::new(Kind::Busy, what));
-    }
-    admission::admit(txn, submitter)
-}
-
 /// Creates a job and its directory from a specification. Does not check the limits on the number of jobs; the
-/// function `admit` does that.
+/// function `admission::admit` does that.
 pub(super) fn submit<T: MetadataRead>(
     txn: &mut Txn<'_, T>,
     dropped: &[u8],

@@ -3,7 +3,7 @@
 use alloc::format;
 
 use kos_types::UPSTREAM;
-use kos_types::limits::CACHE_DIRS_MAX;
+use kos_types::limits::{CACHE_DIRS_MAX, SharedLimit};
 use kos_types::{CACHE_ROOT, Error, EvictedName, FileKind, HOMES, Ino, Kind, ROOT, Result, Time};
 
 use super::unlink::{rmdir, unlink};
@@ -85,10 +85,10 @@ fn check_new_cache<T: MetadataRead>(tables: &T, dir: &Inode) -> Result<()> {
     if !read::is_empty_dir(tables, ino)? {
         return refused(Kind::NotEmpty, "only an empty directory can become a cache");
     }
-    if cache_dir::all(tables)?.len() >= CACHE_DIRS_MAX {
-        return refused(Kind::NoSpace, &format!("there are already {CACHE_DIRS_MAX} cache directories"));
-    }
-    Ok(())
+    let (all, uid) = (cache_dir::all(tables)?, dir.attr.uid);
+    let held = read::count_owned(tables, all.iter().map(|cache| cache.root), uid)?;
+    let limit = SharedLimit { max: CACHE_DIRS_MAX, used: all.len() };
+    limit.admit(uid, held, "cache directories").or_else(|why| refused(Kind::NoSpace, &why))
 }
 
 /// Turns an empty cache directory into an ordinary directory. An upstream directory (a mirror of remote

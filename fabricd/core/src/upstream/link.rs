@@ -4,6 +4,7 @@
 use alloc::format;
 use alloc::string::String;
 
+use kos_types::limits::SharedLimit;
 use kos_types::units;
 use kos_types::upstream::{LINKS_MAX, LinkDirection, LinkOwner, Remote, RemoteAddress};
 use kos_types::{Attr, CACHE_ROOT, EVICTABLE, Error, HOMES, Ino, Kind, ROOT, Result, UPSTREAM, xattr};
@@ -61,12 +62,10 @@ pub(super) fn set<T: MetadataRead>(
         if !read::is_below(&txn.tables, root, ROOT)? && !read::is_below(&txn.tables, root, HOMES)? {
             return Err(Error::new(Kind::Invalid, "the directory must be below mem/ or home/"));
         }
-        if all.len() >= LINKS_MAX {
-            return Err(Error::new(
-                Kind::NoSpace,
-                format!("there are already {LINKS_MAX} upstreams and exports"),
-            ));
-        }
+        let held = all.iter().filter(|link| link.owner.uid == owner.uid).count();
+        SharedLimit { max: LINKS_MAX, used: all.len() }
+            .admit(owner.uid, held, "upstreams and exports")
+            .map_err(|why| Error::new(Kind::NoSpace, why))?;
         if direction == LinkDirection::Upstream {
             namespace::make_upstream_cache(txn, dir)?;
         }

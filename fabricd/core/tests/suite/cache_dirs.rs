@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use kos_core::{MetadataRead, SnapshotView, cache_dir, keys, policy, quota, read};
-use kos_types::limits::CACHE_DIRS_MAX;
+use kos_types::limits::{CACHE_DIRS_MAX, SharedLimit};
 use kos_types::xattr::{CACHE, DURABILITY};
 use kos_types::{
     Class, Cred, EvictedName, ExtentMap, FileKind, Ino, Kind, Op, ROOT, RenameMode, Reply, Result, StripeId,
@@ -48,7 +48,8 @@ fn attribute_is_refused_with_bad_values_and_in_bad_places() {
     );
     assert_eq!(error(fs.run(Op::RemoveXattr { ino: cache, name: CACHE.into() })), Kind::NotEmpty);
 
-    (1..CACHE_DIRS_MAX).for_each(|number| _ = new_cache(&mut fs, &number.to_string()));
+    (1..SharedLimit::free_for_all(CACHE_DIRS_MAX))
+        .for_each(|number| _ = new_cache(&mut fs, &number.to_string()));
     let extra = fs.create(ROOT, "extra", FileKind::Dir);
     assert_eq!(error(fs.set_xattr(extra, CACHE, b"idle=1h")), Kind::NoSpace);
     fs.set_xattr(cache, CACHE, b"idle=1h").expect("new limits");

@@ -384,14 +384,25 @@ fn accepted_job_finishes_despite_exceeded_quota() {
 }
 
 #[test]
-fn jobs_are_bounded() {
+fn unfinished_jobs_are_bounded_and_one_user_leaves_a_share() {
     let mut fs = start();
-    submit(&mut fs, "x", GOOD, None).expect("accepted");
-    let full = [1, limits::JOBS_MAX].iter().flat_map(|v| v.to_le_bytes()).collect();
-    fs.tables.write([(keys::JOBS.to_vec(), Some(full))].into());
-    assert_eq!(submit(&mut fs, "y", GOOD, None).map_err(|e| e.kind()), Err(Kind::Busy));
-    rmdir(&mut fs, JobId(1)).expect("removed");
-    assert_eq!(submit(&mut fs, "y", GOOD, None).map(|job| job.id), Ok(JobId(2)));
+    let first = submit(&mut fs, "x", GOOD, None).expect("accepted");
+    let counters = [10 * limits::JOBS_MAX; 2].iter().flat_map(|v| v.to_le_bytes()).collect();
+    fs.tables.write([(keys::JOBS.to_vec(), Some(counters))].into());
+    submit(&mut fs, "y", GOOD, None).expect("finished jobs do not count");
+    let queue = |fs: &mut Fs, uid, ids: std::ops::Range<u64>, value: Option<Vec<u8>>| {
+        let keys = ids.flat_map(|id| [keys::job_active(JobId(id)), keys::queued(false, uid, JobId(id))]);
+        fs.tables.write(keys.map(|key| (key, value.clone())).collect());
+    };
+    let refusal = |fs: &mut Fs| submit(fs, "z", GOOD, None).map(drop).map_err(|e| e.kind());
+    let (own, most) = (first.submitter.uid, 10..10 + limits::JOBS_MAX * 3 / 4);
+    queue(&mut fs, own, most.clone(), Some(Vec::new()));
+    assert_eq!(refusal(&mut fs), Err(Kind::Busy));
+    queue(&mut fs, own, most.clone(), None);
+    queue(&mut fs, own + 1, most, Some(Vec::new()));
+    assert_eq!(refusal(&mut fs), Ok(()), "another user holds the jobs");
+    queue(&mut fs, 0, 10..10 + limits::JOBS_MAX, Some(Vec::new()));
+    assert_eq!(refusal(&mut fs), Err(Kind::Busy));
 }
 
 #[test]

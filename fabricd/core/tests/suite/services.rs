@@ -61,14 +61,20 @@ fn only_versions_of_one_service_share_a_port() {
     let replaced = run(&mut fs, JobOp::Cancel(first.id)).expect("cancelled");
     assert_eq!(replaced.reason, format!("replaced by job {}", second.id.0));
 
+    let share = kos_types::limits::SharedLimit::free_for_all(SERVICES_MAX);
     let mut ports: Vec<_> =
-        (1..SERVICES_MAX).map(|number| submit_service(&mut fs, &format!("s{number}")).1).collect();
+        (1..share).map(|number| submit_service(&mut fs, &format!("s{number}")).1).collect();
     ports.push(own);
     ports.sort_unstable();
     ports.dedup();
-    assert_eq!(ports.len(), SERVICES_MAX);
+    assert_eq!(ports.len(), share);
     let refused = submit(&mut fs, "more", SERVICE, None).expect_err("too many").to_string();
     assert!(refused.contains("cancel a service"), "{refused}");
+    let submitter = Submitter { uid: 70, ..Submitter::default() };
+    let of_other =
+        JobOp::Submit { file_name: "y".into(), submitter, mode: 0o644, text: SERVICE.into(), again: None };
+    let of_other = run(&mut fs, of_other).expect("another user's share").id;
+    run(&mut fs, JobOp::Withdraw(of_other)).expect("withdrawn");
     assert_eq!(
         run(&mut fs, JobOp::Cancel(second.id)).expect("cancelled").reason,
         "cancelled before it started"
