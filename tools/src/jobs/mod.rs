@@ -31,8 +31,14 @@ pub(crate) use args::{Command, MountSelector};
 use crate::cli::{Exit, Failure, Outcome, print_error, print_line};
 use crate::process::launch;
 use rustix::process::geteuid;
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::process;
+use std::time::{Duration, Instant};
 use tree::{JobHandle, JobsDir};
+
+/// How long `kos cancel --all` keeps cancelling jobs that arrive while it runs.
+const CANCEL_ALL_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The command that cancels a job when it is written to the job's `ctl` file. Append a task's index to cancel
 /// only that task.
@@ -102,11 +108,30 @@ fn send_command(place: &MountSelector, jobs: &[String], command: &str) -> Outcom
 /// error.
 fn cancel_all(place: &MountSelector) -> Outcome {
     let tree = JobsDir::open(place)?;
-    let own = ps::owned_by(&tree, geteuid().as_raw(), false)?;
-    Ok(for_each_job(own.into_iter().map(|id| Ok(tree.job(id))), |job| match job.write_ctl(CANCEL) {
-        Err(_) if !job.dir.exists() => Ok(()),
-        result => result,
-    }))
+    let (mut cancelled, mut exit, start) = (BTreeSet::new(), Exit::Done, Instant::now());
+    // A job can submit further jobs until it has stopped.
+    loop {
+        let mut own = ps::owned_by(&tree, geteuid().as_raw(), false)?;
+        own.retain(|&id| cancelled.insert(id));
+        if own.is_empty() {
+            return Ok(exit);
+        }
+        let cancel = |job: &JobHandle| match job.write_ctl(CANCEL) {
+            Err(_) if !job.dir.exists() => Ok(()),
+            result => result,
+        };
+        // Waiting jobs come first, because each cancelled running job makes room for one of them to start.
+        let running: BTreeSet<u64> = tree.ids("running")?.into_iter().collect();
+        own.sort_by_key(|id| (running.contains(id), Reverse(*id)));
+        if for_each_job(own.into_iter().map(|id| Ok(tree.job(id))), cancel) != Exit::Done {
+            exit = Exit::Failed;
+        }
+        if start.elapsed() > CANCEL_ALL_TIMEOUT {
+            return Err(Failure::new(
+                "new jobs keep arriving; stop the program that submits them, and try again",
+            ));
+        }
+    }
 }
 
 /// Applies `act` to each job, reporting failures without stopping.
