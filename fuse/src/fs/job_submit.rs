@@ -65,7 +65,7 @@ impl<F: Fabric> Fs<F> {
     /// Submission removes the file, but a copy tool may still look it up to set its attributes. For such a
     /// lookup, returns the file's former attributes, so that the tool does not fail. Otherwise returns
     /// `None`.
-    pub(crate) fn job_before_lookup(&self, (parent, name): Name<'_>, thread: u32) -> Option<Attr> {
+    pub(crate) fn job_before_lookup(&self, (parent, name): Name<'_>, caller: Caller) -> Option<Attr> {
         if parent != JOBS {
             return None;
         }
@@ -74,12 +74,41 @@ impl<F: Fabric> Fs<F> {
             return None;
         }
         match self.fabric.lookup(JOBS, name) {
+            Ok(file) if file.uid != caller.uid() && self.is_abandoned(&file) => {
+                self.job_unlinked(JOBS, file.ino);
+                if let Err(e) = self.unlink_internal((JOBS, name)) {
+                    kos_types::log!("kos-fuse: cannot remove the empty job file of user {}: {e}", file.uid);
+                }
+                None
+            }
             Ok(Attr { ino, kind: FileKind::File, uid, gid, .. }) => {
                 self.submissions.note_foreign(ino, name, Submitter { uid, gid, ..Submitter::default() });
                 None
             }
-            Err(e) if e.kind() == Kind::NotFound => self.submissions.recent.lookup_for_setattr(name, thread),
+            Err(e) if e.kind() == Kind::NotFound => {
+                self.submissions.recent.lookup_for_setattr(name, caller.pid)
+            }
             _ => None,
+        }
+    }
+
+    /// Whether a file in `jobs/` was closed without contents, and so only keeps its name from other users. If a program
+    /// on another mount still has the file open, its job is submitted even after the name is removed.
+    fn is_abandoned(&self, file: &Attr) -> bool {
+        file.kind == FileKind::File
+            && crate::file::now().secs - file.ctime.secs > 1
+            && !self.is_open(file.ino)
+            && self.attr(file.ino).is_ok_and(|attr| attr.size == 0)
+    }
+
+    /// Refuses to open another user's job file for writing, because the contents would run as that user.
+    pub(crate) fn check_job_writer(&self, ino: Ino, caller: Caller) -> Result<()> {
+        match self.submissions.submitter_of(ino) {
+            // A file that root has given away is rejected when it is submitted.
+            Some(owner) if owner != caller.uid() && self.fabric.attr(ino)?.uid == owner => {
+                Err(not_permitted("another user is submitting a job under this name"))
+            }
+            _ => Ok(()),
         }
     }
 

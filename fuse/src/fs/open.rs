@@ -4,9 +4,9 @@ use std::sync::atomic::Ordering;
 
 use kos_types::{APPEND_ONLY, Attr, Consistency, Error, Fabric, Ino, Kind, Result};
 
-use super::Fs;
 use super::domain::{InodeDomain, virtual_inode_error};
 use super::handles::{Handle, StoredHandle};
+use super::{Caller, Fs};
 use crate::file::{Caching, IoMode, OpenAccess};
 use crate::kernel_cache::{CacheMode, RegisterBacking};
 
@@ -45,6 +45,12 @@ impl<F: Fabric> Fs<F> {
             InodeDomain::Job(id, file) => Some(self.job_file_open(id, file, flags)?),
         };
         Ok((self.handles.add(Handle::Control(contents)), CacheMode::Direct))
+    }
+
+    /// Checks the rules that the kernel does not know for opening a file for writing.
+    pub(crate) fn check_writer(&self, ino: Ino, caller: Caller) -> Result<()> {
+        self.job_before_open(ino)?;
+        self.check_job_writer(ino, caller)
     }
 
     /// Opens a file that the node stores. The file may have been deleted since its lookup. Returns the

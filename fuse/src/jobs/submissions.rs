@@ -147,6 +147,17 @@ impl PendingSubmissions {
         lock(&self.all).get(&ino).map(|entry| Arc::clone(&entry.submission))
     }
 
+    /// Returns the user as whom the contents of a job file would run, if this mount knows the file.
+    pub(crate) fn submitter_of(&self, ino: Ino) -> Option<u32> {
+        if let Some(submission) = self.find(ino) {
+            return Some(lock(&submission).submitter.uid);
+        }
+        if self.foreign_count.load(Ordering::SeqCst) == 0 {
+            return None;
+        }
+        lock(&self.foreign).iter().find(|(known, ..)| *known == ino).map(|(.., owner)| owner.uid)
+    }
+
     pub(crate) fn take(&self, ino: Ino) -> Option<Arc<Mutex<PendingSubmission>>> {
         let taken = lock(&self.all).remove(&ino)?;
         self.count.fetch_sub(1, Ordering::Relaxed);

@@ -178,6 +178,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             let is_stored = InodeDomain::of(node).is_stored();
             let allowed = leased
                 .and_then(|()| if is_stored { fs.locks.check_process(context.caller.pid) } else { Ok(()) });
+            let writer = is_write_access(flags).then_some(context.caller);
+            let allowed =
+                allowed.and_then(|()| writer.map_or(Ok(()), |writer| fs.check_writer(node, writer)));
             let mut opened = allowed.and_then(|()| fs.open(node, how, &|copy| reply.register(copy)));
             if let (true, Ok((handle, _))) = (flags & libc::O_ACCMODE != libc::O_RDONLY, &opened)
                 && let Some(file) = settings.clone()

@@ -41,7 +41,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         if let Some(link) = self.fs.job_link((dir, name), context.caller) {
             return reply(entry(&self.fs, dir, link));
         }
-        if let Some(job) = self.fs.job_before_lookup((dir, name), context.caller.pid) {
+        if let Some(job) = self.fs.job_before_lookup((dir, name), context.caller) {
             return reply(entry(&self.fs, dir, Ok(job)));
         }
         let sole_mount = self.fs.sole_mount();
