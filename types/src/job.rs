@@ -369,6 +369,14 @@ pub enum JobOp {
 }
 
 impl JobOp {
+    /// Returns the mode that a job inherits from its job file. A job belongs to its submitter's primary group, so that
+    /// group may read the job only if it could read the file. `is_for_own_group` says that the file belongs to that
+    /// group and has no ACL.
+    #[must_use]
+    pub const fn mode_from_file(mode: u32, is_for_own_group: bool) -> u32 {
+        if is_for_own_group || mode & 0o004 != 0 { mode } else { mode & !0o070 }
+    }
+
     const HAS_UMASK: u32 = 1 << 31;
     const UMASK_SHIFT: u32 = 22;
 

@@ -68,6 +68,9 @@ pub const UNFLUSHED: &[u8] = b"user.kos.unflushed";
 /// read-only, exists on the mount's root directory, and needs no leader.
 pub const DIRTY: &[u8] = b"user.kos.dirty";
 
+/// Holds the access control list of an inode.
+pub const ACL: &[u8] = b"system.posix_acl_access";
+
 /// The value of [`SEAL`] on a sealed file.
 pub const SEALED: &[u8] = b"1";
 

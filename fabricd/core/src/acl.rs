@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use kos_types::{Error, Kind, Result};
 
 /// The extended attribute that holds the ACL used for permission checks.
-pub(crate) const ACCESS: &[u8] = b"system.posix_acl_access";
+pub(crate) const ACCESS: &[u8] = kos_types::xattr::ACL;
 /// The extended attribute that stores a directory's default ACL. New files and subdirectories inherit that
 /// ACL.
 pub(crate) const DEFAULT: &[u8] = b"system.posix_acl_default";

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kos_types::{
     Attr, Dirent, Error, Fabric, FileKind, Ino, JOBS, JOBS_BY_NAME, Job, JobId, JobOp, JobState, Kind, Op,
-    RenameMode, Result, Submitter, limits, lock,
+    RenameMode, Result, Submitter, limits, lock, xattr,
 };
 
 use super::{Caller, Fs, Name};
@@ -337,7 +337,14 @@ impl<F: Fabric> Fs<F> {
         again: Option<JobId>,
     ) -> Result<JobId> {
         let attr = self.attr(ino);
-        let mode = attr.as_ref().map_or(0, |attr| attr.mode);
+        let has_no_acl = || self.fabric.xattr(ino, xattr::ACL).is_err_and(|e| e.kind() == Kind::NoAttr);
+        let mode_of = |attr: &Attr| {
+            JobOp::mode_from_file(
+                attr.mode,
+                attr.mode & 0o044 == 0o040 && attr.gid == submitter.gid && has_no_acl(),
+            )
+        };
+        let mode = attr.as_ref().map_or(0, mode_of);
         let submitted = attr.and_then(|attr| {
             check_file(&attr, submitter)?;
             let mut text = vec![0; limits::JOB_SPEC_BYTES_MAX + 1];

@@ -12,7 +12,7 @@ use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::IntoRawFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -59,6 +59,14 @@ pub(super) fn run(args: &Submit) -> Outcome {
     Ok(Exit::Job(status))
 }
 
+/// Returns the mode for a job that is submitted from `file`.
+pub(crate) fn job_mode(file: &File) -> io::Result<u32> {
+    let found = file.metadata()?;
+    let has_acl = rustix::fs::fgetxattr(file, kos_types::xattr::ACL, &mut [0_u8; 0]).is_ok();
+    let is_for_own_group = found.gid() == rustix::process::getegid().as_raw() && !has_acl;
+    Ok(kos_types::JobOp::mode_from_file(found.mode() & 0o777, is_for_own_group))
+}
+
 pub(super) fn submit_file(tree: &JobsDir, path: &Path) -> Outcome<JobHandle> {
     let failed = |e: io::Error| Failure::io("read", path, &e);
     let file = File::open(path).map_err(|e| {
@@ -71,7 +79,7 @@ pub(super) fn submit_file(tree: &JobsDir, path: &Path) -> Outcome<JobHandle> {
         failure.message += hint;
         failure
     })?;
-    let mode = file.metadata().map_err(failed)?.permissions().mode() & 0o777;
+    let mode = job_mode(&file).map_err(failed)?;
     let mut text = Vec::new();
     // Read at most one byte more than the size limit. That is enough for an oversized file to be rejected.
     file.take(JOB_SPEC_BYTES_MAX as u64 + 1).read_to_end(&mut text).map_err(failed)?;

@@ -13,7 +13,6 @@ use kos_view::status::unix_seconds;
 use rustix::process::geteuid;
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Read};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -88,7 +87,7 @@ fn script(parsed: &ParsedArgs) -> SlurmResult<(String, String, u32)> {
             let path = Path::new(path);
             let failed = |e: io::Error| Failure::io("read", path, &e);
             let file = File::open(path).map_err(failed)?;
-            let mode = file.metadata().map_err(failed)?.permissions().mode() & 0o777;
+            let mode = submit::job_mode(&file).map_err(failed)?;
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             (name, read(file).map_err(failed)?, mode)
         }
