@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::String;
 
 use kos_types::image::{PROGRESS_XATTR, REGISTRY_SCHEME};
-use kos_types::{Error, Kind, Result, Submitter};
+use kos_types::{Attr, Error, FileKind, Kind, Result, Submitter};
 
 use super::inputs::InputFinder;
 use super::spec::Spec;
@@ -12,6 +12,23 @@ use crate::MetadataRead;
 
 /// The directory in which container images are stored under their names.
 const IMAGES: &str = "/kos/mem/images";
+
+/// Whether an image below [`IMAGES`] exists, and no other user can have chosen its contents without root's consent.
+fn is_trusted<T: MetadataRead>(tables: &T, path: &str, user: &Submitter) -> Result<bool> {
+    const STICKY: u32 = 0o1000;
+    let finder = InputFinder { tables, mount: "/kos", user };
+    // Root decides who may write to a directory of its own that is not open to everybody.
+    let is_curated =
+        |attr: &Attr| attr.uid == 0 && (attr.mode & 0o002 == 0 || attr.kind == FileKind::Symlink);
+    if finder.resolve_through(IMAGES, is_curated)?.is_some() {
+        return Ok(finder.resolve(path)?.is_some());
+    }
+    let is_own = |attr: &Attr| {
+        let is_open = attr.mode & 0o002 != 0 && attr.mode & STICKY == 0 && attr.kind != FileKind::Symlink;
+        [0, user.uid].contains(&attr.uid) && !is_open
+    };
+    Ok(finder.resolve_through(path, is_own)?.is_some())
+}
 
 /// Returns the path or address of the job's container image. Returns `None` if the job names no image. For a Kubernetes
 /// Job, also returns `None` if the image is not stored in the filesystem and the policy names no registry.
@@ -27,7 +44,7 @@ pub fn find_image<T: MetadataRead>(tables: &T, spec: &Spec, user: &Submitter) ->
         return Ok(spec.image.as_ref().map(absolute));
     };
     let path = format!("{IMAGES}/{name}");
-    if (InputFinder { tables, mount: "/kos", user }).exists(&path)? {
+    if is_trusted(tables, &path, user)? {
         return Ok(Some(path));
     }
     let registry = match super::policy(tables) {
@@ -68,6 +85,12 @@ pub fn missing_image_hint<T: MetadataRead>(
     let Some(name) = spec.kubernetes.as_ref().and_then(|asked| asked.image.as_ref()) else { return Ok(None) };
     if find_image(tables, spec, user)?.is_some() {
         return Ok(None);
+    }
+    if (InputFinder { tables, mount: "/kos", user }).resolve(&format!("{IMAGES}/{name}"))?.is_some() {
+        return Ok(Some(format!(
+            "the image {IMAGES}/{name} is not used, because another user can change it. To share images, root must own \
+             {IMAGES}, and not every user may be able to write to it"
+        )));
     }
     let dir = name.rsplit_once('/').map_or_else(String::new, |(dir, _)| format!("/{dir}"));
     Ok(Some(format!(

@@ -137,17 +137,18 @@ impl<T: MetadataRead> InputFinder<'_, T> {
         Ok(self.resolve(path)?.filter(|attr| attr.is_upstream() && is_readable(attr)).map(|attr| attr.ino))
     }
 
-    /// Returns true if `path` exists and the user can reach it.
-    ///
-    /// # Errors
-    /// `Io` if the metadata cannot be read.
-    pub fn exists(&self, path: &str) -> Result<bool> {
-        Ok(self.resolve(path)?.is_some())
-    }
-
     /// Resolves `path`, following symbolic links. Returns `None` if it is missing, outside the mount, or not
     /// accessible to the user.
-    fn resolve(&self, path: &str) -> Result<Option<Attr>> {
+    pub(super) fn resolve(&self, path: &str) -> Result<Option<Attr>> {
+        self.resolve_through(path, |_| true)
+    }
+
+    /// Like [`Self::resolve`], but also returns `None` unless `accepts` holds for each inode on the way.
+    pub(super) fn resolve_through(
+        &self,
+        path: &str,
+        accepts: impl Fn(&Attr) -> bool,
+    ) -> Result<Option<Attr>> {
         let (mut links, mut names) = (0, VecDeque::new());
         let Some(top) = self.enter(path.as_bytes(), &mut names) else { return Ok(None) };
         let mut at = read::inode(self.tables, top)?.attr;
@@ -161,7 +162,7 @@ impl<T: MetadataRead> InputFinder<'_, T> {
                     .map(|dir| dir.attr),
                 name => read::lookup(self.tables, at.ino, name),
             };
-            let Some(next) = if_found(next)? else { return Ok(None) };
+            let Some(next) = if_found(next)?.filter(&accepts) else { return Ok(None) };
             if next.kind != FileKind::Symlink {
                 at = next;
                 continue;
