@@ -1,9 +1,10 @@
 //! Opens a task's container image with the submitter's permissions. An archive is unpacked into the
 //! submitter's home directory on the mount, and reused by that user's later jobs.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -79,6 +80,7 @@ pub(super) fn open(
         let stat = fstat(&version)?;
         let unpacked = format!("{}-{}.{}", stat.st_ino, stat.st_ctime, stat.st_ctime_nsec);
         let dir = image.home.join(UNPACKED).join(unpacked);
+        with_context(&name, as_submitter(task, || close_cache(&image.home)))?;
         found = match look_up(&dir) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 let reopen = |fd: &OwnedFd| File::open(format!("/proc/self/fd/{}", fd.as_raw_fd()));
@@ -107,6 +109,18 @@ pub(super) fn open(
         }
     }
     with_context(&name, as_submitter(task, || open_dir(&found)))
+}
+
+/// Closes an existing cache of images to other users. Release 0.3.0 created it with the user's umask.
+fn close_cache(home: &Path) -> io::Result<()> {
+    let cache = home.join(UNPACKED);
+    match fs::metadata(&cache) {
+        Ok(found) if found.mode() & 0o077 != 0 => {
+            fs::set_permissions(cache, fs::Permissions::from_mode(0o700))
+        }
+        // The lookup of the image reports any error.
+        _ => Ok(()),
+    }
 }
 
 /// Returns a file from which changes to the image can be detected. For an archive, that is the archive
@@ -206,7 +220,8 @@ pub(super) fn unpack_once(source: &File, version: &File, dir: &Path) -> io::Resu
     let new = dir.with_extension("new");
     // Remove the leftovers of an interrupted unpacking.
     ignore_not_found(fs::remove_dir_all(&new))?;
-    fs::create_dir_all(&new)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(dir.parent().unwrap_or(dir))?;
+    fs::create_dir(&new)?;
     let done = unpack(source, &new)
         // Make the unpacked files durable before the rename. On kosfs, syncing the directory is enough,
         // because that also syncs all previously closed files.
