@@ -54,12 +54,16 @@ fn callback_spec(url: &str, job: &Job) -> String {
         at(job.started),
         at(job.ended),
     );
+    // The URL often holds a secret, and every user can read command lines. curl therefore reads it from a pipe.
+    let escaped = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"");
+    let request = format!("url = \"{}\"\njson = \"{}\"\n", escaped(url), escaped(&body));
     // `--globoff` makes curl treat brackets and braces in the URL literally.
+    let script = "printf %s \"$KOSFS_REQUEST\" | curl --globoff --silent --show-error --fail --proto =http,https \
+                  --location --max-redirs 9 --post301 --post302 --max-time 30 --config -";
     format!(
-        "command = [\"curl\", \"--globoff\", \"--silent\", \"--show-error\", \"--fail\", \"--proto\", \"=http,https\", \"--location\", \"--max-redirs\", \"9\", \
-         \"--post301\", \"--post302\", \"--max-time\", \"30\", \"--json\", {}, {}]\n\
+        "command = [\"sh\", \"-c\", {}]\nenv = {{ KOSFS_REQUEST = {} }}\n\
          network = true\ntime = \"1m\"\nretries = 8\nbackoff = \"10s\"\n",
-        quoted(&body),
-        quoted(url),
+        quoted(script),
+        quoted(&request),
     )
 }

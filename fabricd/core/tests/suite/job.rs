@@ -613,10 +613,10 @@ callback = "http://[::1]:80/x?a=1&b=2""#;
         (JobState::Ready, &b"callback-1"[..], 7)
     );
     let spec = spec::parse(&text(&fs.tables, callback.id).expect("its text")).expect("it is read");
-    let words = spec.command.expect("a command");
-    assert_eq!(words.last().map(String::as_str), Some("http://[::1]:80/x?a=1&b=2"));
-    let body = &words[words.len() - 2];
-    assert!(body.starts_with(r#"{"id":1,"name":"a\"b","state":"failed","exit":3,"#), "{body}");
+    assert!(!spec.command.expect("a command").concat().contains("[::1]"), "command lines are public");
+    let (_, request) = spec.env.first().expect("a variable");
+    let start = r#"json = "{\"id\":1,\"name\":\"a\\\"b\",\"state\":\"failed\",\"exit\":3,"#;
+    assert!(request.starts_with(&format!("url = \"http://[::1]:80/x?a=1&b=2\"\n{start}")), "{request}");
     // Run the callback job to its end. A callback job is submitted automatically when another job ends. Then
     // check that no further job exists. The callback job must not trigger another callback, and neither must
     // a job that asked for none.
