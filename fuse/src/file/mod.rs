@@ -21,6 +21,7 @@ mod flush;
 mod flush_batches;
 mod flusher;
 mod losses;
+mod mapped_quota;
 mod open_file;
 mod opens;
 mod pack;
@@ -90,6 +91,7 @@ pub(crate) struct FileTable<F> {
     /// has changed.
     evictions: AtomicU64,
     read_cache: ReadCache,
+    exceeded_quotas: mapped_quota::ExceededQuotas,
     /// When a read last had to wait for a download from an upstream.
     last_miss: Mutex<Option<std::time::Instant>>,
     /// The number of times that this mount has lost its session with the leader (was *fenced*).
@@ -117,6 +119,7 @@ impl<F: Fabric> FileTable<F> {
             reaping: Mutex::default(),
             evictions: AtomicU64::new(0),
             read_cache: ReadCache::default(),
+            exceeded_quotas: mapped_quota::ExceededQuotas::default(),
             last_miss: None.into(),
             fences: AtomicU64::new(0),
             resolving: TimedLock::default(),

@@ -59,9 +59,15 @@ impl<F: Fabric> FileTable<F> {
 
     /// Buffers pages that the kernel writes back from a memory mapping. The program has already modified the
     /// pages and cannot be given an error. The pages are therefore accepted even beyond space and quota
-    /// limits, as long as memory is available.
-    pub(crate) fn write_mapped(&self, ino: Ino, off: u64, data: &[u8]) -> Result<u64> {
-        let stored = self.buffer_mapped(ino, off, data);
+    /// limits, as long as memory is available. `on_excess` runs when the file begins to exceed a quota.
+    pub(crate) fn write_mapped(
+        &self,
+        ino: Ino,
+        off: u64,
+        data: &[u8],
+        on_excess: impl FnOnce(),
+    ) -> Result<u64> {
+        let stored = self.buffer_mapped(ino, off, data, on_excess);
         self.note_writer(ino, writers::UNKNOWN);
         stored
     }
@@ -83,13 +89,20 @@ impl<F: Fabric> FileTable<F> {
             .is_some_and(|writers| writers.are_others_than(thread))
     }
 
-    fn buffer_mapped(&self, ino: Ino, off: u64, data: &[u8]) -> Result<u64> {
+    fn buffer_mapped(&self, ino: Ino, off: u64, data: &[u8], on_excess: impl FnOnce()) -> Result<u64> {
         let file = self.get_or_insert(ino);
         if !file.is_overcommitted() {
             match self.write(ino, Some(off), data) {
                 // Accept the data beyond the quota, and report no error. The commit will skip the quota
                 // check, so the data is not at risk.
-                Err(e) if e.kind() == Kind::QuotaExceeded => file.overcommit(e, false),
+                Err(e) if e.kind() == Kind::QuotaExceeded => {
+                    file.overcommit(e, false);
+                    // Without the owner, the next write-back begins the checks.
+                    if let Ok(attr) = self.fabric.attr(ino) {
+                        self.exceeded_quotas.add(attr.uid);
+                        on_excess();
+                    }
+                }
                 Err(e) if e.kind() == Kind::NoSpace => file.overcommit(e, true),
                 // The leader is unreachable, so buffer the data without reserving space for it.
                 Err(e)

@@ -10,6 +10,7 @@ use super::{Allocate, Fs, SUID_SGID, is_privileged};
 use crate::arena::exactly_once;
 use crate::control::WriteControl;
 use crate::file::{IoMode, ReadData};
+use crate::leases::{KernelNotification, WHOLE};
 
 const CAPABILITY: &[u8] = b"security.capability";
 
@@ -107,7 +108,10 @@ impl<F: Fabric> Fs<F> {
     /// Buffers dirty pages that the kernel writes back from a memory mapping.
     pub(crate) fn write_mapped(&self, ino: Ino, off: u64, data: &[u8], kill_suidgid: bool) -> Result<u64> {
         InodeDomain::of(ino).check_stored()?;
-        let write = || self.files.write_mapped(ino, off, data);
+        // Cached pages could be written without a page fault, at which the quota is checked.
+        let drop_pages =
+            || self.leases.notify_then(ino, KernelNotification::Invalidate(WHOLE), Box::new(|| ()));
+        let write = || self.files.write_mapped(ino, off, data, drop_pages);
         let stored = self.check_write_back(ino).and_then(|()| self.change_bytes(ino, kill_suidgid, write));
         // The kernel drops the pages even if the write fails, so a failure means lost data.
         stored.inspect_err(|e| {

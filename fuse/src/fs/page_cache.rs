@@ -124,6 +124,9 @@ impl<F: Fabric> Fs<F> {
         F: 'static,
     {
         self.check_page_fault(handle)?;
+        if self.handles.file(handle).is_some_and(|opened| opened.flags & libc::O_ACCMODE == libc::O_RDWR) {
+            self.files.check_mapped_quota(ino, off, out.len() as u64)?;
+        }
         self.files.note_page_fill(ino);
         let is_shared = self.fabric.shared();
         if is_shared {

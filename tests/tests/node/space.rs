@@ -221,11 +221,12 @@ fn is_all_sevens(path: &Path) -> bool {
 
 #[test]
 fn mmap_writes_beyond_quota_are_kept_and_counted() {
-    const LEN: usize = 40 * MIB;
+    // Once this page has been written back, a further one would raise SIGBUS.
+    const LEN: usize = 4096;
     let mut daemon = Daemon::start();
     let dir = daemon.mem().join("dir");
     fs::create_dir(&dir).expect("mkdir");
-    quota(&dir, "trusted.kos.quota", "bytes=10M");
+    quota(&dir, "trusted.kos.quota", "bytes=1K");
     store(&dir.join("mapped"), LEN);
     File::open(daemon.mount()).and_then(|root| root.sync_all()).expect("sync");
     assert!(is_all_sevens(&dir.join("mapped")));
