@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kos_core::upstream::LinkRecord;
+use kos_core::visibility;
 use kos_core::{MetadataRead, Overlay, backlog, keys, read, truncation};
 use kos_store::fault;
 use kos_types::admin::AdminOp;
@@ -423,8 +424,11 @@ impl NodeState {
             message[..message.floor_char_boundary(LINK_ERROR_BYTES_MAX)].replace(char::is_control, " ");
         if self.upstreams.with(link, |state| std::mem::replace(&mut state.error, message.clone())) != message
         {
-            let path = read::path_below_mount(&*self.db, link.root).unwrap_or_default();
-            self.events.add("upstream", &format!("{path}: {message}"));
+            let is_public = link.direction == kos_types::upstream::LinkDirection::Upstream
+                && visibility::may_list(&*self.db, &kos_types::Viewer::ANYBODY, link.root) == Ok(true);
+            let what = if is_public { &message } else { "a transfer has failed (`kos upstream` shows why)" };
+            self.events
+                .add("upstream", &format!("{}: {what}", visibility::public_name(&*self.db, link.root)));
         }
     }
 

@@ -6,7 +6,9 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use kos_types::{Attr, Cred, Error, FileKind, HOMES, Ino, JOBS, KERNELS, Kind, ROOT, Result, Time, lock};
+use kos_types::{
+    Attr, Cred, Error, FileKind, HOMES, Ino, JOBS, KERNELS, Kind, ROOT, Result, Time, Viewer, lock,
+};
 use rustix::process::{getegid, geteuid};
 
 use crate::operators::OperatorGroup;
@@ -53,7 +55,12 @@ pub struct ControlFile {
     /// If the handler is set, every unknown name in the directory resolves to a virtual file. The handler
     /// receives the name and returns that file's contents. Such files do not appear in directory listings.
     pub query: Option<QueryControl>,
+    /// Generates the contents for a user other than root, if the file holds names that not every user may know.
+    pub personal: Option<PersonalControl>,
 }
+
+/// A callback that generates one user's version of a control file.
+pub type PersonalControl = Box<dyn Fn(&Viewer) -> Vec<u8> + Send + Sync>;
 
 /// A callback that answers a query. It receives the query as a file name, and returns the contents of that
 /// virtual file.
@@ -236,6 +243,7 @@ impl ControlTree {
                     live: false,
                     write: None,
                     query: None,
+                    personal: None,
                 })),
             ))
         };
@@ -303,6 +311,11 @@ impl ControlTree {
             ControlNode::Query(file) => Ok((file.read)()),
             ControlNode::Dir(_) => Err(Error::new(Kind::IsDir, "control directory")),
         }
+    }
+
+    /// Returns the contents of a file that depend on the reader, or `None` for other files.
+    pub(crate) fn read_as(&self, ino: Ino, viewer: impl FnOnce() -> Viewer) -> Option<Vec<u8>> {
+        Some(self.file(ino).ok()?.personal.as_ref()?(&viewer()))
     }
 
     pub(crate) fn attr(&self, ino: Ino) -> Result<Attr> {
@@ -374,6 +387,7 @@ mod tests {
             live: false,
             write: None,
             query: None,
+            personal: None,
         };
         let tree = ControlTree::new(
             vec![file("sys/health"), file("sys/metrics"), file("nodes/a/status")],

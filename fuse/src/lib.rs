@@ -44,7 +44,7 @@ mod tests;
 mod waiting;
 
 pub use arena::LAYOUT;
-pub use control::{ControlFile, FIND, QueryControl, SETTINGS, SettingsEdit, WriteControl};
+pub use control::{ControlFile, FIND, PersonalControl, QueryControl, SETTINGS, SettingsEdit, WriteControl};
 pub use jobs::{jobs_table, search_table};
 pub use metrics::take_call_metrics;
 pub use mount::{

@@ -57,6 +57,7 @@ mod timeout_scale;
 pub mod units;
 pub mod unnamed_file;
 pub mod upstream;
+mod viewer;
 pub mod xattr;
 
 pub use atomic_file::ignore_not_found;
@@ -97,3 +98,4 @@ pub use policy::{Class, Compress, Consistency, Geometry, Pin, Policy, RecodingPr
 pub use priority::raise_thread_priority;
 pub use text::{abridged, line_field, plain_text, printable, printable_lines, quoted, utf8_text};
 pub use timeout_scale::{scaled_timeout, set_timeout_divisor};
+pub use viewer::{PERSONAL_FILES, Viewer};

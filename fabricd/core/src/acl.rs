@@ -3,7 +3,7 @@
 
 use alloc::vec::Vec;
 
-use kos_types::{Error, Kind, Result};
+use kos_types::{Error, Kind, Result, Viewer};
 
 /// The extended attribute that holds the ACL used for permission checks.
 pub(crate) const ACCESS: &[u8] = kos_types::xattr::ACL;
@@ -106,6 +106,23 @@ impl Acl {
         self.mode_entries()
             .into_iter()
             .fold(0, |mode, (shift, perm)| mode | u32::from(perm.map_or(0, |p| *p)) << shift)
+    }
+
+    /// Whether the list gives `viewer`, who does not own the inode, all the permissions in `bits`, like Linux's
+    /// `posix_acl_permission`. `gid` is the inode's group.
+    pub(crate) fn permits(&self, viewer: &Viewer, gid: u32, bits: u16) -> bool {
+        let find = |tag| self.0.iter().find(|e| e.tag == tag).map(|e| e.perm);
+        let grants = |e: &AclEntry| e.perm & find(MASK).unwrap_or(7) & bits == bits;
+        if let Some(named) = self.0.iter().find(|e| e.tag == USER && e.id == viewer.uid) {
+            return grants(named);
+        }
+        let is_member = |e: &&AclEntry| match e.tag {
+            GROUP_OBJ => viewer.groups.contains(&gid),
+            GROUP => viewer.groups.contains(&e.id),
+            _ => false,
+        };
+        let mut groups = self.0.iter().filter(is_member).peekable();
+        if groups.peek().is_some() { groups.any(grants) } else { find(OTHER).unwrap_or(0) & bits == bits }
     }
 
     /// Returns true if mode bits alone can express this ACL.

@@ -61,6 +61,7 @@ mod txn;
 
 pub mod upstream;
 mod usage;
+pub mod visibility;
 
 pub use apply::{Applied, apply, apply_in_cluster, initialise, initialise_for};
 pub use history::{HistoryPage, history_page, snapshots};

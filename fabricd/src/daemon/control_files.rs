@@ -39,7 +39,14 @@ impl DaemonView {
         files.extend(agents.flat_map(|name| self.agent_files(name, name)));
         let script = |name| {
             let read = Box::new(|| crate::SLURM_SCRIPT.into());
-            ControlFile { path: format!("bin/{name}"), read, live: false, write: None, query: None }
+            ControlFile {
+                path: format!("bin/{name}"),
+                read,
+                live: false,
+                write: None,
+                query: None,
+                personal: None,
+            }
         };
         files.extend(crate::SLURM_COMMANDS.map(script));
         // New files go last, for the reason below.

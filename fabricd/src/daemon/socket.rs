@@ -68,6 +68,11 @@ impl RpcBackend for SocketHost {
     }
 
     fn control(&self, path: &str) -> Result<Vec<u8>> {
+        if let Some((file, viewer)) = kos_types::Viewer::from_path(path)
+            && let Some(personal) = &self.file(file, &[])?.personal
+        {
+            return Ok(personal(&viewer));
+        }
         let query = || {
             let (dir, name) = path.rsplit_once('/')?;
             let is_in_dir =

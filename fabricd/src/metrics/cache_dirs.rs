@@ -3,7 +3,8 @@
 use std::fmt::Write as _;
 
 use kos_core::cache_dir::{self, CacheDir};
-use kos_types::{Ino, Result, lock};
+use kos_core::{read, visibility};
+use kos_types::{Result, Viewer, lock};
 
 use super::help::metric_header;
 use super::table::{OptionalCell, TextCell, TsvTable};
@@ -37,8 +38,8 @@ fn caches(node: &NodeState) -> Result<Vec<(CacheDir, CacheCounters)>> {
         .collect())
 }
 
-/// Renders `sys/caches`, with one row per cache directory.
-pub(crate) fn table(node: &NodeState, path_of: impl Fn(Ino) -> Option<String>) -> Result<String> {
+/// Renders `sys/caches`, with one row per cache directory that `viewer` may know.
+pub(crate) fn table(node: &NodeState, viewer: &Viewer) -> Result<String> {
     let mut table = TsvTable::new([
         "path",
         "inode",
@@ -56,9 +57,12 @@ pub(crate) fn table(node: &NodeState, path_of: impl Fn(Ino) -> Option<String>) -
         "misses",
     ]);
     for (CacheDir { root, limits, bytes, inodes, .. }, counters) in caches(node)? {
+        if visibility::may_know(&*node.db, viewer, root) != Ok(true) {
+            continue;
+        }
         let [limit, idle, pool, lost] = counters.evicted;
         table.row([
-            &TextCell(&path_of(root).unwrap_or_default()),
+            &TextCell(&read::path_below_mount(&*node.db, root).unwrap_or_default()),
             &root.0,
             &bytes,
             &OptionalCell(limits.bytes),

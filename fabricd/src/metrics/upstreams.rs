@@ -3,8 +3,9 @@
 use std::fmt::Write as _;
 
 use kos_core::upstream::LinkRecord;
+use kos_core::{read, visibility};
 use kos_types::upstream::{LinkDirection, LinkStatus, SyncSummary};
-use kos_types::{Ino, Kind, Result, lock};
+use kos_types::{Kind, Result, Viewer, lock};
 
 use super::help::metric_header;
 use super::table::{OptionalCell, TextCell, TsvTable};
@@ -12,6 +13,7 @@ use crate::committer::NodeState;
 
 struct LinkRow {
     status: LinkStatus,
+    owner: u32,
     totals: SyncSummary,
     opens: u64,
     misses: u64,
@@ -45,6 +47,7 @@ fn rows(node: &NodeState) -> Result<Vec<LinkRow>> {
         rows.push(LinkRow {
             totals: status.synced.unwrap_or_default().1,
             status,
+            owner: link.owner.uid,
             opens,
             misses,
             bytes_fetched,
@@ -54,8 +57,8 @@ fn rows(node: &NodeState) -> Result<Vec<LinkRow>> {
     Ok(rows)
 }
 
-/// Renders `sys/upstreams`, with one row per directory.
-pub(crate) fn table(node: &NodeState, path_of: impl Fn(Ino) -> Option<String>) -> Result<String> {
+/// Renders `sys/upstreams`, with one row per directory that `viewer` may list.
+pub(crate) fn table(node: &NodeState, viewer: &Viewer) -> Result<String> {
     let mut table = TsvTable::new([
         "path",
         "inode",
@@ -73,7 +76,17 @@ pub(crate) fn table(node: &NodeState, path_of: impl Fn(Ino) -> Option<String>) -
         "state",
         "error",
     ]);
-    for LinkRow { status, totals, opens, misses, bytes_fetched, is_fetching } in rows(node)? {
+    for LinkRow { status, owner, totals, opens, misses, bytes_fetched, is_fetching } in rows(node)? {
+        if visibility::may_list(&*node.db, viewer, status.root) != Ok(true) {
+            continue;
+        }
+        // The error of an export can name a file in a closed subdirectory.
+        let hides_error = status.direction == LinkDirection::Export && ![0, owner].contains(&viewer.uid);
+        let error = if hides_error && !status.error.is_empty() {
+            "only the owner sees the cause"
+        } else {
+            &status.error
+        };
         let states =
             [(status.is_syncing, "syncing"), (is_fetching, "fetching"), (!status.error.is_empty(), "failed")];
         let address = match status.remote.strip_prefix('"') {
@@ -81,7 +94,7 @@ pub(crate) fn table(node: &NodeState, path_of: impl Fn(Ino) -> Option<String>) -
             None => status.remote.split_ascii_whitespace().next(),
         };
         table.row([
-            &TextCell(&path_of(status.root).unwrap_or_default()),
+            &TextCell(&read::path_below_mount(&*node.db, status.root).unwrap_or_default()),
             &status.root.0,
             &TextCell(if status.direction == LinkDirection::Upstream { "upstream" } else { "export" }),
             &TextCell(address.unwrap_or_default()),
@@ -95,7 +108,7 @@ pub(crate) fn table(node: &NodeState, path_of: impl Fn(Ino) -> Option<String>) -
             &bytes_fetched,
             &OptionalCell(status.synced.map(|(time, _)| time.secs)),
             &TextCell(states.iter().find(|(holds, _)| *holds).map_or("idle", |(_, word)| word)),
-            &TextCell(&status.error),
+            &TextCell(error),
         ]);
     }
     Ok(table.text())

@@ -1,8 +1,8 @@
 //! Reports the storage usage of users and of directory trees with a quota.
 
 use kos_core::quota::{self, QuotaUsage};
-use kos_core::read;
-use kos_types::Result;
+use kos_core::{read, visibility};
+use kos_types::{Result, Viewer};
 
 use super::MetadataServer;
 
@@ -19,18 +19,22 @@ pub struct AccountUsage {
 }
 
 impl MetadataServer {
-    /// Returns the storage usage of each user, and of each directory tree that has a quota. The result has at
+    /// Returns the storage usage of each user, and of each directory tree that has a quota and that
+    /// `viewer` may know. The result has at
     /// most [`ACCOUNTS_MAX`] entries of each kind.
     ///
     /// # Errors
     /// `Io`.
-    pub fn accounts(&self) -> Result<Vec<AccountUsage>> {
+    pub fn accounts(&self, viewer: &Viewer) -> Result<Vec<AccountUsage>> {
         let db = &*self.state.db;
         let mut out = Vec::new();
         for (uid, usage) in quota::users(db, ACCOUNTS_MAX)? {
             out.push(AccountUsage { name: format!("user {uid}"), usage });
         }
         for (dir, usage) in quota::all_trees(db, ACCOUNTS_MAX)? {
+            if visibility::may_know(db, viewer, dir) != Ok(true) {
+                continue;
+            }
             let path = match read::path_below_mount(db, dir) {
                 Some(path) => path.strip_prefix("/mem").map_or_else(|| format!("/..{path}"), str::to_owned),
                 None => String::from_utf8_lossy(&read::path(db, dir)?).into_owned(),

@@ -72,6 +72,11 @@ impl MetadataServer {
     pub(crate) fn path_below_mount(&self, ino: Ino) -> Option<String> {
         read::path_below_mount(&*self.state.db, ino)
     }
+
+    /// Names an inode in a text that every user can read.
+    pub(crate) fn public_name(&self, ino: Ino) -> String {
+        kos_core::visibility::public_name(&*self.state.db, ino)
+    }
 }
 
 impl Fabric for MetadataServer {

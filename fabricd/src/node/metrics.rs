@@ -79,14 +79,14 @@ impl MetadataServer {
 
     /// Renders `sys/upstreams`, which lists the upstream and export directories.
     #[must_use]
-    pub fn upstream_table(&self) -> String {
-        or_error_comment(metrics::upstreams::table(&self.state, |dir| self.path_below_mount(dir)))
+    pub fn upstream_table(&self, viewer: &kos_types::Viewer) -> String {
+        or_error_comment(metrics::upstreams::table(&self.state, viewer))
     }
 
     /// Renders `sys/caches`, which lists the cache directories.
     #[must_use]
-    pub fn cache_dir_table(&self) -> String {
-        or_error_comment(metrics::cache_dirs::table(&self.state, |dir| self.path_below_mount(dir)))
+    pub fn cache_dir_table(&self, viewer: &kos_types::Viewer) -> String {
+        or_error_comment(metrics::cache_dirs::table(&self.state, viewer))
     }
 
     /// Renders which nodes cache which sealed files in memory.

@@ -270,7 +270,7 @@ impl MetadataServer {
     /// Describes the exports that were working, and whose last pass has failed.
     pub(crate) fn export_problem(&self) -> Option<String> {
         let failed = self.state.upstreams.failed_exports();
-        let first = kos_types::quoted(&self.path_below_mount(*failed.first()?)?);
+        let first = kos_types::quoted(&self.public_name(*failed.first()?));
         let others = if failed.len() > 1 { format!(" and {} more", failed.len() - 1) } else { String::new() };
         Some(format!("uploads from {first}{others} are failing (`kos upstream` shows why)"))
     }

@@ -44,7 +44,7 @@ impl Session {
                 (_, None) => identity.dir,
             },
         );
-        let file = path.clone().unwrap_or_else(|| format!("inode {}", ino.0));
+        let file = self.sessions.node.public_name(ino);
         let reason = &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)];
         self.sessions
             .node

@@ -388,8 +388,7 @@ impl<F: Fabric + 'static> Filesystem for FuserHandler<F> {
     }
 
     fn getxattr(&self, req: &Request, node: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        caller::set(req.pid());
-        value(reply, self.0.getxattr(ino(node), name.as_bytes(), size));
+        value(reply, self.0.getxattr(ino(node), name.as_bytes(), size, context(req)));
     }
 
     fn listxattr(&self, req: &Request, node: INodeNo, size: u32, reply: ReplyXattr) {

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::ffi::OsStringExt;
 
-use kos_types::{Cred, Submitter, limits};
+use kos_types::{Cred, Submitter, Viewer, limits};
 
 /// The identity of the process that made a FUSE request.
 #[derive(Debug, Clone, Copy)]
@@ -52,6 +52,12 @@ impl Caller {
         let cwd = fs::read_link(format!("/proc/{}/cwd", self.pid)).unwrap_or_default();
         let cwd = cwd.into_os_string().into_vec();
         Submitter { uid: cred.uid, gid: cred.gid, groups, cwd, env: self.environment(&status, cred.uid) }
+    }
+
+    pub(crate) fn viewer(self) -> Viewer {
+        let status = self.status();
+        let Cred { uid, gid } = if self.cred.uid == UNKNOWN { fs_credentials(&status) } else { self.cred };
+        Viewer { uid, groups: std::iter::once(gid).chain(ids(&status, "Groups:")).collect() }
     }
 
     /// Returns the umask for a job that this caller submits. Servers such as the console clear their umask because they

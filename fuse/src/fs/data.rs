@@ -60,7 +60,10 @@ impl<F: Fabric> Fs<F> {
     fn contents(&self, ino: Ino) -> Result<Arc<[u8]>> {
         match InodeDomain::of(ino) {
             InodeDomain::Job(id, file) => self.job_file_open(id, file, libc::O_RDONLY),
-            _ => self.control.read(ino).map(Arc::from),
+            // After a restart of the mount, it is unknown who has opened the file.
+            _ => (self.control.read_as(ino, || kos_types::Viewer::ANYBODY))
+                .map_or_else(|| self.control.read(ino), Ok)
+                .map(Arc::from),
         }
     }
 

@@ -47,6 +47,13 @@ impl<F: Fabric> Fs<F> {
         Ok((self.handles.add(Handle::Control(contents)), CacheMode::Direct))
     }
 
+    /// Opens the caller's own version of a control file. Returns `None` if the file is the same for everybody.
+    pub(crate) fn open_personal(&self, ino: Ino, caller: Caller) -> Option<(u64, CacheMode)> {
+        let is_filtered = InodeDomain::of(ino) == InodeDomain::Control && !super::is_privileged(caller.uid());
+        let contents = is_filtered.then(|| self.control.read_as(ino, || caller.viewer()))??;
+        Some((self.handles.add(Handle::Control(Some(contents.into()))), CacheMode::Direct))
+    }
+
     /// Checks the rules that the kernel does not know for opening a file for writing.
     pub(crate) fn check_writer(&self, ino: Ino, caller: Caller) -> Result<()> {
         self.job_before_open(ino)?;

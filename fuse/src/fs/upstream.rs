@@ -74,7 +74,14 @@ impl<F: Fabric> Fs<F> {
         let linked = remote
             .and_then(|remote| self.fabric.upstream(UpstreamRequest::Link { dir, direction, remote, owner }));
         self.leases.names.forget_attr(dir);
-        linked.map(drop).inspect_err(|e| self.report_invalid_xattr(direction.xattr(), e))
+        // The reason may quote the address, and every user can read the event.
+        let hidden =
+            Error::new(Kind::Invalid, "the value was refused; `kos upstream` and `kos export` explain why");
+        linked.map(drop).inspect_err(|e| {
+            let is_public =
+                e.kind() != Kind::Invalid || attr.mode & 0o004 != 0 && is_privileged(caller.uid());
+            self.report_invalid_xattr(direction.xattr(), if is_public { e } else { &hidden });
+        })
     }
 
     pub(crate) fn run_fetcher_command(&self, handle: Ino, command: FetcherCommand) -> Result<()> {

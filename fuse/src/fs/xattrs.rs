@@ -3,10 +3,10 @@
 
 use kos_types::upstream::LinkDirection;
 use kos_types::xattr::{
-    COMPRESS, CONSISTENCY, DURABILITY, EC, HERE, LOSSES, NAMES, NAMES_COMMITTED, PIN, SEAL, TIER,
-    needs_owner, needs_root,
+    COMPRESS, CONSISTENCY, DURABILITY, EC, HERE, NAMES, NAMES_COMMITTED, PIN, SEAL, TIER, needs_owner,
+    needs_root,
 };
-use kos_types::{Error, Fabric, Ino, Kind, Op, Result, XattrMode};
+use kos_types::{Error, Fabric, Ino, Kind, Losses, Op, Result, XattrMode};
 
 use super::domain::InodeDomain;
 use super::upstream::fetcher_query;
@@ -31,10 +31,24 @@ impl<F: Fabric> Fs<F> {
         Ok(())
     }
 
-    pub(crate) fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
-        if ino == crate::control::MOUNT_ROOT && name == LOSSES {
-            return Ok(kos_types::lock(&self.files.losses).report().to_string().into_bytes());
+    /// Returns the files whose buffered writes were discarded. Only root and a file's owner learn its path.
+    pub(crate) fn losses_for(&self, uid: u32) -> Losses {
+        let mut losses = kos_types::lock(&self.files.losses).report();
+        let is_own = |path: &str| {
+            let root = self.attr(crate::control::MOUNT_ROOT);
+            let mut names = path.split('/').filter(|name| !name.is_empty());
+            root.and_then(|root| names.try_fold(root, |dir, name| self.lookup((dir.ino, name.as_bytes()))))
+                .is_ok_and(|file| file.uid == uid)
+        };
+        for loss in &mut losses.latest {
+            if !is_privileged(uid) && loss.path.starts_with('/') && !is_own(&loss.path) {
+                "a file whose path only root can see".clone_into(&mut loss.path);
+            }
         }
+        losses
+    }
+
+    pub(crate) fn xattr(&self, ino: Ino, name: &[u8]) -> Result<Vec<u8>> {
         if ino == crate::control::MOUNT_ROOT && name == kos_types::xattr::UNFLUSHED {
             return Ok(self
                 .files

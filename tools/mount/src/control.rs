@@ -6,10 +6,12 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kos_fuse::{AddControl, ControlFile, FIND, QueryControl, SETTINGS, SettingsEdit, WriteControl};
+use kos_fuse::{
+    AddControl, ControlFile, FIND, PersonalControl, QueryControl, SETTINGS, SettingsEdit, WriteControl,
+};
 use kos_kernels::gpu_memory;
 use kos_rpc::{Client, ControlInfo, cluster_files};
-use kos_types::{Result, lock};
+use kos_types::{Kind, PERSONAL_FILES, Result, Viewer, lock};
 
 /// The interval at which the mount checks for a new leader. On a cluster member, the mount also checks for
 /// new nodes at this interval.
@@ -41,13 +43,24 @@ pub(crate) fn files(client: &Arc<Client>, data_dir: &Path, files: &[ControlInfo]
             // This file describes the local GPUs, so it is not fetched from the leader.
             let data_dir = data_dir.to_owned();
             let read = Box::new(move || gpu_memory::control_file_text(&data_dir).into_bytes());
-            return ControlFile { path: info.path, read, live: info.live, write, query: None };
+            return ControlFile {
+                path: info.path,
+                read,
+                live: info.live,
+                write,
+                query: None,
+                personal: None,
+            };
         }
         let ask = (info.path == FIND).then(|| {
             let client = Arc::clone(client);
             Box::new(move |name: &str| read_control(&client, &FIND.replace("help", name))) as QueryControl
         });
-        ControlFile { path: info.path, read: Box::new(read), live: info.live, write, query: ask }
+        let personal = PERSONAL_FILES.contains(&info.path.as_str()).then(|| {
+            let (client, path) = (Arc::clone(client), info.path.clone());
+            Box::new(move |viewer: &Viewer| read_personal(&client, &path, viewer)) as PersonalControl
+        });
+        ControlFile { path: info.path, read: Box::new(read), live: info.live, write, query: ask, personal }
     };
     files.iter().cloned().map(file).collect()
 }
@@ -64,6 +77,14 @@ fn edit_settings(client: &Client, path: &str, edit: SettingsEdit, bytes: &[u8]) 
 
 fn read_control(client: &Client, path: &str) -> Vec<u8> {
     client.control(path).unwrap_or_else(|e| format!("error {e}\n").into_bytes())
+}
+
+fn read_personal(client: &Client, path: &str, viewer: &Viewer) -> Vec<u8> {
+    match client.control(&viewer.path(path)) {
+        // A leader of release 0.3.0 has one version for all users.
+        Err(e) if e.kind() == Kind::NotFound => read_control(client, path),
+        read => read.unwrap_or_else(|e| format!("error {e}\n").into_bytes()),
+    }
 }
 
 /// Starts a thread that adds new control files to this mount, such as the files of newly joined nodes. The

@@ -233,13 +233,21 @@ impl DaemonView {
         });
         let help = Box::new(|| commands::AGENT_HELP.as_bytes().to_vec());
         [
-            ControlFile { path: path("status"), read: status, live: false, write: None, query: None },
+            ControlFile {
+                path: path("status"),
+                read: status,
+                live: false,
+                write: None,
+                query: None,
+                personal: None,
+            },
             ControlFile {
                 path: path("ctl"),
                 read: help,
                 live: false,
                 write: Some(WriteControl::Commands(ctl)),
                 query: None,
+                personal: None,
             },
         ]
     }

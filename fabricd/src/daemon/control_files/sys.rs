@@ -7,8 +7,9 @@ use std::sync::Arc;
 use kos_core::settings::{check_repair, check_snapshots};
 use kos_fuse::ControlFile;
 use kos_kernels::gpu_memory;
-use kos_types::{Fabric, Result, mounts};
+use kos_types::{Fabric, Result, Viewer, mounts};
 
+use super::super::metrics_files::personal_file;
 use super::super::settings::Setting;
 use super::view::{DaemonView, json_line};
 use crate::{MetadataServer, gpus, metric_header};
@@ -16,6 +17,7 @@ use crate::{MetadataServer, gpus, metric_header};
 impl DaemonView {
     pub(super) fn sys_files(self: &Arc<Self>) -> Vec<ControlFile> {
         let file = |path: String, render: fn(&Self) -> String| self.file(path, render);
+        let view = Arc::clone(self);
         let events = Arc::clone(self.node.events());
         let events = Box::new(move || events.text());
         let snapshots = Setting {
@@ -38,8 +40,17 @@ impl DaemonView {
             file(mounts::SOURCES_FILE.into(), Self::sources),
             file(gpu_memory::FILE.into(), Self::gpu_memory),
             file("sys/metrics".into(), Self::metrics),
-            file("sys/usage".into(), |view| view.usage().unwrap_or_else(|e| format!("error {e}\n"))),
-            ControlFile { path: "sys/events".into(), read: events, live: true, write: None, query: None },
+            personal_file("sys/usage", move |viewer| {
+                view.usage(viewer).unwrap_or_else(|e| format!("error {e}\n"))
+            }),
+            ControlFile {
+                path: "sys/events".into(),
+                read: events,
+                live: true,
+                write: None,
+                query: None,
+                personal: None,
+            },
             ControlFile {
                 write: Some(snapshots.writer(&self.node)),
                 ..file("sys/snapshots".into(), |view| view.node.snapshot_rules())
@@ -119,7 +130,7 @@ impl DaemonView {
         text
     }
 
-    fn usage(&self) -> Result<String> {
+    fn usage(&self, viewer: &Viewer) -> Result<String> {
         let usage = self.node.usage()?;
         let used = usage.bytes_total - usage.bytes_free;
         let (ram_used, ram_total) = self.node.pool_ram_usage()?;
@@ -129,7 +140,7 @@ impl DaemonView {
             usage.bytes_total, usage.bytes_free, usage.inodes_used
         );
         text += &self.node.account_caveats()?;
-        for account in self.node.accounts()? {
+        for account in self.node.accounts(viewer)? {
             let (name, has) = (account.name, account.usage);
             let _ = write!(text, "{name} bytes {} inodes {}", has.bytes, has.inodes);
             for (limit, max) in [("bytes_max", has.bytes_max), ("inodes_max", has.inodes_max)] {

@@ -45,7 +45,7 @@ impl DaemonView {
     ) -> ControlFile {
         let view = Arc::clone(self);
         let read = Box::new(move || render(&view).into_bytes());
-        ControlFile { path, read, live: false, write: None, query: None }
+        ControlFile { path, read, live: false, write: None, query: None, personal: None }
     }
 
     pub(crate) fn cluster_state(&self) -> Option<Arc<ClusterState>> {

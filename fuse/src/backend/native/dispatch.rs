@@ -186,7 +186,7 @@ impl<F: Fabric + 'static> FuseDispatcher<F> {
             Operation::Setxattr { name, value, flags, .. } => {
                 all.setxattr(node, (name, value), flags, context, empty(reply));
             }
-            Operation::Getxattr { name, size } => value(reply, all.getxattr(node, name, size)),
+            Operation::Getxattr { name, size } => value(reply, all.getxattr(node, name, size, context)),
             Operation::Listxattr { size } => value(reply, all.listxattr(node, size)),
             Operation::Removexattr { name } => all.removexattr(node, name, context, empty(reply)),
             Operation::Flush { fh, lock_owner } => reply.done(all.flush(node, fh, lock_owner, context)),

@@ -153,6 +153,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             live,
             write,
             query: None,
+            personal: None,
         }))
     }
 

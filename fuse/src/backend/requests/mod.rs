@@ -181,7 +181,10 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             let writer = is_write_access(flags).then_some(context.caller);
             let allowed =
                 allowed.and_then(|()| writer.map_or(Ok(()), |writer| fs.check_writer(node, writer)));
-            let mut opened = allowed.and_then(|()| fs.open(node, how, &|copy| reply.register(copy)));
+            let mut opened = allowed.and_then(|()| {
+                let personal = writer.is_none().then(|| fs.open_personal(node, context.caller)).flatten();
+                personal.map_or_else(|| fs.open(node, how, &|copy| reply.register(copy)), Ok)
+            });
             if let (true, Ok((handle, _))) = (flags & libc::O_ACCMODE != libc::O_RDONLY, &opened)
                 && let Some(file) = settings.clone()
             {

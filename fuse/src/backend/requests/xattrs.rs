@@ -105,7 +105,16 @@ impl<F: Fabric + 'static> RequestHandler<F> {
     }
 
     /// Handles GETXATTR. `size` is the caller's buffer size, or 0 to request only the length.
-    pub(crate) fn getxattr(&self, node: Ino, name: &[u8], size: u32) -> FuseResult<XattrReply> {
+    pub(crate) fn getxattr(
+        &self,
+        node: Ino,
+        name: &[u8],
+        size: u32,
+        context: RequestContext,
+    ) -> FuseResult<XattrReply> {
+        if node == control::MOUNT_ROOT && name == xattr::LOSSES {
+            return value(size, Ok(self.fs.losses_for(context.uid()).to_string().into_bytes()));
+        }
         // The leader computes some attributes, so a deferred file may have to be sent first.
         let found = self.fs.retry_while_fenced(|| self.fs.xattr(node, name));
         let found = self.fs.if_same_snapshot(node, found);
