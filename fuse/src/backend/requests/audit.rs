@@ -10,7 +10,7 @@ use kos_types::check::CheckStatus;
 use kos_types::{Error, Fabric, Ino, JobId, Kind, Result, abridged, quoted, xattr};
 
 use super::replies::map_errno;
-use super::{FuseResult, ReplyFn, RequestContext, RequestHandler, WriteArgs};
+use super::{FuseResult, ReplyFn, RequestContext, RequestHandler, WriteArgs, settings_changes};
 use crate::control::{ControlFile, SNAP, SettingsEdit, WriteControl};
 use crate::fs::{InodeDomain, Name, is_privileged};
 
@@ -138,11 +138,20 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             let Some(WriteControl::Settings(apply)) = &file.write else {
                 return Err(Error::new(Kind::NotPermitted, "not a settings file"));
             };
+            let old = if edit.appends || edit.only_checks { Vec::new() } else { (file.read)() };
             let result = apply(edit, bytes);
             if !edit.only_checks || result.is_err() {
                 let verb = if edit.appends { "append to" } else { "write" };
-                let text = format!("{verb} {}: {}", file.path, String::from_utf8_lossy(bytes).trim());
-                auditor.record_outcome(&text, None, result.as_ref().err().map(Error::step));
+                let [old, new] = [&old[..], bytes].map(String::from_utf8_lossy);
+                let parts = if result.is_ok() {
+                    settings_changes::describe(&old, &new)
+                } else {
+                    vec![new.trim().into()]
+                };
+                for part in parts {
+                    let text = format!("{verb} {}: {part}", file.path);
+                    auditor.record_outcome(&text, None, result.as_ref().err().map(Error::step));
+                }
             }
             result
         };

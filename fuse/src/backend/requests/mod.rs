@@ -19,6 +19,7 @@ mod readdir;
 mod replies;
 mod resizing;
 mod retrying;
+mod settings_changes;
 mod timeouts;
 mod upstream;
 mod writing;
