@@ -156,7 +156,7 @@ fn explain_unschedulable(item: &SchedTask<'_>, nodes: &[NodeView]) -> String {
         return format!("it is next; {shortage} on {node}, until a paused or ending job has left");
     }
     if item.request.need.gpu_milli > 0 && nodes.iter().all(|node| node.capacity.gpu_milli == 0) {
-        return "it needs a GPU, and no node has one".into();
+        return "it needs a GPU, and no node has one in service".into();
     }
     let is_nowhere = |label: &&String| !nodes.iter().any(|node| node.labels.contains(label));
     if let Some(label) = item.request.constraints.labels.iter().find(is_nowhere) {

@@ -407,7 +407,7 @@ fn explanation_names_shortage_and_estimate() {
     );
     let line = why(&memory, 3).expect("it waits");
     assert_eq!(line, "no node is large enough; needs 9 cpus, 4 are free on n1");
-    assert_eq!(why(&memory, 4).expect("it waits"), "it needs a GPU, and no node has one");
+    assert_eq!(why(&memory, 4).expect("it waits"), "it needs a GPU, and no node has one in service");
     let stuck = |at| is_unschedulable(&why(&memory, at).expect("it waits"));
     assert_eq!([1, 2, 3, 4].map(stuck), [false, false, true, true]);
     assert!(
