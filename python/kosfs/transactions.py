@@ -40,6 +40,7 @@ def transaction(directory: StrPath) -> Iterator[Path]:
         fcntl.flock(lock, fcntl.LOCK_EX)
         cleanup.callback(fcntl.flock, lock, fcntl.LOCK_UN)  # A forked child may keep the descriptor open.
         _refuse_special_directories(directory)
+        _refuse_undeletable_tree(directory)
         draft = directory.with_name(prefix + uuid.uuid4().hex)
         for old in directory.parent.iterdir():
             if re.fullmatch(re.escape(prefix) + "[0-9a-f]{32}", old.name):
@@ -98,6 +99,18 @@ def _refuse_special_directories(directory: Path) -> None:
         for kind in ("upstream", "export", "cache"):
             if _attribute(path, kind):
                 raise ValueError(f"a transaction cannot clone the {kind} directory {path}")
+
+
+def _refuse_undeletable_tree(directory: Path) -> None:
+    """Raises PermissionError if this user could not delete the tree after it has been replaced."""
+    user = os.geteuid()
+    for path in _walk(directory):
+        found = path.lstat()
+        if user in (0, found.st_uid) or not stat.S_ISDIR(found.st_mode):
+            continue
+        protects_entries = found.st_mode & stat.S_ISVTX and any(one.lstat().st_uid != user for one in path.iterdir())
+        if protects_entries or not os.access(path, os.R_OK | os.W_OK | os.X_OK, effective_ids=True):
+            raise PermissionError(errno.EACCES, "a transaction needs permission to delete the whole tree", str(path))
 
 
 def _clone(directory: Path, draft: Path) -> None:
