@@ -35,6 +35,12 @@ pub const NEAR: &[u8] = b"user.kos.near";
 /// Makes a directory a cache, which evicts its least recently used files. The value holds the limits.
 pub const CACHE: &[u8] = b"user.kos.cache";
 
+/// Marks a directory as the copy of a mirror. Its files are stored on disk whatever their own policy, and only root can
+/// change them. Reading the attribute gives `1` anywhere in the tree. Hidden from listxattr(2).
+pub const STANDBY: &[u8] = b"user.kos.standby";
+/// Read-only. It exists on every inode while any directory has [`STANDBY`].
+pub const ANY_STANDBY: &[u8] = b"user.kos.any-standby";
+
 /// Makes a directory show a bucket or a hub repository. Hidden from listxattr(2).
 pub const UPSTREAM: &[u8] = b"user.kos.upstream";
 /// Makes a directory upload its files to a bucket. Hidden from listxattr(2).
@@ -91,7 +97,7 @@ pub fn is_policy(name: &[u8]) -> bool {
 /// all other users.
 #[must_use]
 pub fn needs_root(name: &[u8]) -> bool {
-    matches!(name, PIN | TYPE)
+    matches!(name, PIN | TYPE | STANDBY)
 }
 
 /// Whether only a directory's owner may set or remove this attribute.

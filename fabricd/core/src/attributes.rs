@@ -115,6 +115,8 @@ pub(crate) fn check(name: &[u8], value: &[u8]) -> Result<()> {
         xattr::NAMES => Err(Error::new(Kind::Invalid, "user.kos.names: expected committed or buffered")),
         NEAR => cache_placement(value).map(drop),
         TIER => on_gpu(value).map(drop),
+        xattr::STANDBY if value == b"1" => Ok(()),
+        xattr::STANDBY => Err(Error::new(Kind::Invalid, "user.kos.standby: expected 1")),
         SEAL | TYPE | xattr::CACHE => Ok(()),
         _ if xattr::is_policy(name) => Err(Error::new(
             Kind::Invalid,

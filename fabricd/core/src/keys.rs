@@ -349,6 +349,15 @@ pub const SYSLOG: &[u8] = b"Yy";
 /// The text of `sys/repair`.
 pub const REPAIR: &[u8] = b"Yr";
 
+/// The key prefix of the index of the directories that are the copy of a mirror.
+pub const STANDBY_DIRS: &[u8] = b"Yb";
+
+/// `Yb|dir`: the key that lists a directory with the attribute `user.kos.standby`.
+#[must_use]
+pub fn standby_dir(dir: Ino) -> Vec<u8> {
+    [STANDBY_DIRS, &dir.0.to_be_bytes()].concat()
+}
+
 /// The key prefix of the index of cache directories.
 pub const CACHE_DIRS: &[u8] = b"Yc";
 

@@ -13,7 +13,7 @@ use crate::quotas::{self, MemoryPreset};
 use crate::{MetadataRead, read};
 
 pub use kos_types::xattr::{
-    CACHE, COMPRESS, CONSISTENCY, DURABILITY, EC, NEAR, PIN, SEAL, SEALED, TIER, TYPE,
+    CACHE, COMPRESS, CONSISTENCY, DURABILITY, EC, NEAR, PIN, SEAL, SEALED, STANDBY, TIER, TYPE,
 };
 
 /// The maximum number of ancestor directories that are searched for an inherited setting. No path that fits
@@ -50,6 +50,8 @@ pub struct PolicySettings {
     seal_on_close: Option<bool>,
     on_gpu: Option<bool>,
     consistency: Option<Consistency>,
+    /// Whether the inode is part of the copy of a mirror.
+    pub is_standby: bool,
 }
 
 impl PolicySettings {
@@ -74,6 +76,7 @@ impl PolicySettings {
             seal_on_close: setting(SEAL)?.map(|v| v == ON_CLOSE),
             on_gpu: setting(TIER)?.map(|v| on_gpu(&v)).transpose()?,
             consistency: setting(CONSISTENCY)?.map(|v| consistency(&v)).transpose()?,
+            is_standby: setting(STANDBY)?.is_some(),
         };
         if tables.get(&crate::keys::cache_dir(ino))?.is_none() {
             return Ok(own);
@@ -101,6 +104,7 @@ impl PolicySettings {
             seal_on_close: self.seal_on_close.or(above.seal_on_close),
             on_gpu: self.on_gpu.or(above.on_gpu),
             consistency: self.consistency.or(above.consistency),
+            is_standby: self.is_standby || above.is_standby,
         }
     }
 
@@ -117,7 +121,16 @@ impl PolicySettings {
             }
             (one, other) => (one.or(other), true),
         };
-        Self { class: safer.class, geometry, covers_default, pin: safer.pin, share: safer.share, ..self }
+        let is_standby = self.is_standby || other.is_standby;
+        Self {
+            class: safer.class,
+            geometry,
+            covers_default,
+            pin: safer.pin,
+            share: safer.share,
+            is_standby,
+            ..self
+        }
     }
 
     /// Returns true if every field is set, so that nothing is left to inherit.
@@ -131,6 +144,7 @@ impl PolicySettings {
             && self.seal_on_close.is_some()
             && self.on_gpu.is_some()
             && self.consistency.is_some()
+            && self.is_standby
     }
 
     /// Returns the storage policy. `default` is the erasure code to use if no attribute sets one.
@@ -138,9 +152,10 @@ impl PolicySettings {
     /// # Errors
     /// `Invalid` for an invalid erasure code, which validated attributes cannot produce.
     pub fn policy(self, default: Geometry) -> Result<Policy> {
-        let class = self.class.unwrap_or_default();
+        let class = if self.is_standby { Class::Disk } else { self.class.unwrap_or_default() };
         let geometry = self.geometry.unwrap_or(default);
-        let geometry = if self.covers_default { default.safest(geometry) } else { geometry };
+        let geometry =
+            if self.covers_default || self.is_standby { default.safest(geometry) } else { geometry };
         let geometry = match class {
             Class::Scratch => Geometry::new(u8::try_from(geometry.k()).unwrap_or(1), 0)?,
             Class::Disk | Class::Memory => geometry,

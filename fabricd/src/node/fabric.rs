@@ -8,7 +8,7 @@ use kos_store::fault;
 use kos_types::crash_guard::{self, Suspect};
 use kos_types::fabric;
 use kos_types::limits::GROUP_MAX;
-use kos_types::xattr::{COPIES, LAYOUT, STORED_AS, USAGE};
+use kos_types::xattr::{ANY_STANDBY, COPIES, LAYOUT, STANDBY, STORED_AS, USAGE};
 use kos_types::{
     Attr, Class, Dirent, Error, ExtentMap, Fabric, FileKind, Ino, Job, JobId, JobTask, Kind, Op, Origin, Pin,
     Policy, ROOT, Reply, Result, Seal, SessionId, Share, Sharing, Snapshot, SpaceUsage, StripeId,
@@ -178,6 +178,14 @@ impl fabric::Files for MetadataServer {
         {
             return Ok(format!("{} {}", weak.class, weak.geometry).into_bytes());
         }
+        if matches!(name, STANDBY | ANY_STANDBY) && ino.view() == 0 {
+            let db = &*self.state.db;
+            let is_set = match name {
+                STANDBY => self.state.policies.effective(db, ino)?.is_standby,
+                _ => !kos_core::MetadataRead::scan_prefix(db, kos_core::keys::STANDBY_DIRS, 1)?.is_empty(),
+            };
+            return is_set.then(|| b"1".to_vec()).ok_or_else(|| Error::new(Kind::NoAttr, "xattr"));
+        }
         if name == COPIES && ino.view() == 0 {
             return self.cache_xattr(ino);
         }
@@ -211,7 +219,10 @@ impl fabric::Files for MetadataServer {
             return self.state.policies.of(&*self.state.db, ino);
         }
         let (tables, ino) = self.resolve_view(ino)?;
-        policy::effective_settings(&tables, ino)?.policy(self.state.stripes.pool.geometry())
+        // A stream that is sent from the snapshot of a mirror's copy must carry the files' own policies.
+        let mut settings = policy::effective_settings(&tables, ino)?;
+        settings.is_standby = false;
+        settings.policy(self.state.stripes.pool.geometry())
     }
 
     fn sharing(&self, ino: Ino) -> Result<Sharing> {

@@ -88,7 +88,7 @@ impl PolicyGuard<'_> {
                 }
             }
             (Op::SetXattr { ino, name, .. } | Op::RemoveXattr { ino, name }, _)
-                if matches!(&name[..], xattr::DURABILITY | xattr::EC | xattr::TYPE) =>
+                if matches!(&name[..], xattr::DURABILITY | xattr::EC | xattr::TYPE | xattr::STANDBY) =>
             {
                 self.queue(&read::inode(db, *ino)?.attr, None)?;
             }

@@ -38,6 +38,7 @@ mod removed_dirs;
 mod seal;
 mod seal_batch;
 mod snapshots;
+mod standby;
 mod sync;
 mod upstream;
 mod xattrs;
@@ -123,6 +124,7 @@ pub(crate) struct Fs<F> {
     pub(crate) locks: Arc<MountLocks>,
     pub(crate) interrupts: Arc<InterruptTracker>,
     pub(crate) confined: ConfinedJobs,
+    standby: standby::StandbyAnswers,
     pub(crate) request_pause: Arc<Pause>,
     /// Ensures that every unlinked inode is passed on when a new process takes over the mount.
     ///
@@ -193,6 +195,7 @@ impl<F: Fabric> Fs<F> {
             locks: Arc::new(MountLocks::new(Arc::clone(&signals), &arena, buffers)),
             interrupts: signals,
             confined: ConfinedJobs::default(),
+            standby: standby::StandbyAnswers::default(),
             request_pause: Arc::default(),
             forgetting: RwLock::default(),
             direct_writes: AtomicBool::new(false),

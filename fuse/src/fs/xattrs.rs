@@ -3,8 +3,8 @@
 
 use kos_types::upstream::LinkDirection;
 use kos_types::xattr::{
-    COMPRESS, CONSISTENCY, DURABILITY, EC, HERE, NAMES, NAMES_COMMITTED, PIN, SEAL, TIER, needs_owner,
-    needs_root,
+    COMPRESS, CONSISTENCY, DURABILITY, EC, HERE, NAMES, NAMES_COMMITTED, PIN, SEAL, STANDBY, TIER,
+    needs_owner, needs_root,
 };
 use kos_types::{Error, Fabric, Ino, Kind, Losses, Op, Result, XattrMode};
 
@@ -113,9 +113,9 @@ impl<F: Fabric> Fs<F> {
         if names.iter().any(|name| name == SEAL) && self.fabric.attr(ino)?.sealed {
             names.retain(|name| name != SEAL);
         }
-        // Hide `user.kos.upstream` and `user.kos.export`, so that tools such as cp do not copy them. A copy
+        // Hide the attributes of upstreams, exports and mirrors, so that tools such as cp do not copy them. A copy
         // of the directory would otherwise become read-only, or upload to the same bucket.
-        names.retain(|name| LinkDirection::of_xattr(name).is_none());
+        names.retain(|name| LinkDirection::of_xattr(name).is_none() && name != STANDBY);
         Ok(names)
     }
 
@@ -144,6 +144,9 @@ impl<F: Fabric> Fs<F> {
         let op = Op::SetXattr { ino, name: name.to_vec(), value: value.to_vec(), mode };
         let set = self.fabric.propose_once(op, exactly_once::request_id());
         self.leases.names.forget_attr(ino);
+        if name == STANDBY {
+            self.forget_standby_answers();
+        }
         if name == TIER && set.is_ok() && self.fabric.attr(ino).is_ok_and(|attr| attr.sealed) {
             self.prefetch_to_gpu(ino);
         }

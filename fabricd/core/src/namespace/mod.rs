@@ -110,6 +110,9 @@ fn drop_link<T: MetadataRead>(txn: &mut Txn<'_, T>, mut inode: Inode) -> Result<
         if is_dir && txn.state.has_cache_format && txn.tables.get(&keys::link(inode.attr.ino))?.is_some() {
             txn.tables.delete(keys::link(inode.attr.ino));
         }
+        if is_dir && read::own_xattr(&txn.tables, inode.attr.ino, kos_types::xattr::STANDBY)?.is_some() {
+            txn.tables.delete(keys::standby_dir(inode.attr.ino));
+        }
         if inode.attr.is_cache_root() {
             txn.tables.delete(keys::cache_dir(inode.attr.ino));
         } else if inode.attr.is_evictable() {

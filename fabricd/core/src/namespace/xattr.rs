@@ -1,7 +1,7 @@
 //! Sets and removes extended attributes. Some attributes have a special meaning: they hold an ACL, set a
 //! quota, or seal a file. Sealing makes the file's contents immutable.
 
-use kos_types::xattr::FLAGS;
+use kos_types::xattr::{FLAGS, STANDBY};
 use kos_types::{Error, Ino, Kind, Result, XattrMode, limits};
 
 use super::cache;
@@ -40,6 +40,9 @@ pub(crate) fn set_xattr<T: MetadataRead>(
     }
     if name == policy::CACHE {
         cache::set_limits(txn, ino, value)?;
+    }
+    if name == STANDBY {
+        mark_standby(txn, ino)?;
     }
     if !quota::set(txn, ino, name, Some(value))? && name.starts_with(quota::PREFIX) {
         return Err(Error::new(Kind::Invalid, "trusted.kos.: unknown name"));
@@ -88,6 +91,24 @@ pub(crate) fn set_xattr<T: MetadataRead>(
     Ok(())
 }
 
+fn mark_standby<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino) -> Result<()> {
+    // A machine of the previous release would ignore the attribute.
+    if !(txn.is_upgraded)() {
+        return Err(Error::new(
+            Kind::Unsupported,
+            "user.kos.standby cannot be set until the upgrade is finished",
+        ));
+    }
+    if txn.live_dir(ino)?.attr.is_in_cache_tree() {
+        return Err(Error::new(
+            Kind::Invalid,
+            "user.kos.standby: a cache directory cannot hold the copy of a mirror",
+        ));
+    }
+    txn.tables.put(keys::standby_dir(ino), alloc::vec::Vec::new());
+    Ok(())
+}
+
 pub(crate) fn remove_xattr<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, name: &[u8]) -> Result<()> {
     if name == UPDATE_ATTRIBUTE {
         update(txn, ino, &[], false)?;
@@ -95,6 +116,9 @@ pub(crate) fn remove_xattr<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, name
     read::xattr(&txn.tables, ino, name)?;
     if name == policy::CACHE {
         cache::remove_limits(txn, ino)?;
+    }
+    if name == STANDBY {
+        txn.tables.delete(keys::standby_dir(ino));
     }
     quota::set(txn, ino, name, None)?;
     txn.tables.delete(keys::xattr(ino, name));

@@ -137,11 +137,13 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         self.exactly_once(context)
     }
 
-    /// Checks that the caller may change the inode's attributes. The check fails in two cases:
+    /// Checks that the caller may change the inode's attributes. The check fails in these cases:
+    /// - The inode is part of the copy of a mirror.
     /// - The calling process held a file lock, and the mount has lost that lock.
     /// - The calling process belongs to a sandboxed job, and the job may not write to this inode.
     fn check_attr_change(&self, node: Ino, context: RequestContext) -> Result<(), Error> {
         self.fs.locks.check_process(context.caller.pid)?;
+        self.fs.retry_while_fenced(|| self.fs.check_standby(&[node], context.caller))?;
         self.fs.confined.check(&*self.fs.fabric, node, context.caller.pid)
     }
 

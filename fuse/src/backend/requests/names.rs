@@ -109,6 +109,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let lease = create_leases((dir, context.caller.pid), may_defer);
         retrying_create(&self.fs, dir, lease, reply, move |fs, leased, reply| {
             let (_timeout, _current) = (&timeout, once.enter());
+            let leased = leased.and_then(|()| fs.check_standby(&[dir], context.caller));
             let create = |()| {
                 fs.create_and_open(
                     (dir, &name),
@@ -129,6 +130,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let lease = name_leases((vec![dir], context.caller.pid), Vec::new());
         retrying(&self.fs, lease, reply, move |fs, leased, reply| {
             let (_timeout, _current) = (&timeout, once.enter());
+            let leased = leased.and_then(|()| fs.check_standby(&[dir], context.caller));
             unless_fenced(leased.and_then(|()| fs.unlink((dir, &name))), reply, |reply, done| {
                 reply(map_errno(done))
             })
@@ -141,6 +143,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let lease = name_leases((vec![dir], context.caller.pid), vec![(dir, name.clone())]);
         retrying(&self.fs, lease, reply, move |fs, leased, reply| {
             let (_timeout, _current) = (&timeout, once.enter());
+            let leased = leased.and_then(|()| fs.check_standby(&[dir], context.caller));
             unless_fenced(leased.and_then(|()| fs.rmdir((dir, &name))), reply, |reply, done| {
                 reply(map_errno(done))
             })
@@ -169,6 +172,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let lease = name_leases((vec![old.0, new.0], context.caller.pid), vec![old.clone(), new.clone()]);
         retrying(&self.fs, lease, reply, move |fs, leased, reply| {
             let (_timeout, _current) = (&timeout, once.enter());
+            let leased = leased.and_then(|()| fs.check_standby(&[old.0, new.0], context.caller));
             let rename = |()| fs.rename((old.0, &old.1), (new.0, &new.1), mode, context.caller);
             unless_fenced(leased.and_then(rename), reply, |reply, done| reply(map_errno(done)))
         });
@@ -184,11 +188,14 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let (timeout, once, name) = (self.start_timeout(context), self.exactly_once(context), name.to_vec());
         if let Some(_sole_mount) = self.fs.sole_mount() {
             let _current = once.enter();
-            return reply(entry(&self.fs, dir, self.fs.link(node, (dir, &name), context.caller)));
+            let allowed = self.fs.check_standby(&[node, dir], context.caller);
+            let linked = allowed.and_then(|()| self.fs.link(node, (dir, &name), context.caller));
+            return reply(entry(&self.fs, dir, linked));
         }
         let lease = name_leases((vec![dir], context.caller.pid), Vec::new());
         retrying(&self.fs, lease, reply, move |fs, leased, reply| {
             let (_timeout, _current) = (&timeout, once.enter());
+            let leased = leased.and_then(|()| fs.check_standby(&[node, dir], context.caller));
             let linked = leased.and_then(|()| fs.link(node, (dir, &name), context.caller));
             // Keep the guard `once` alive until the reply is sent. The guard records that this request has
             // already been executed.
@@ -236,6 +243,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let made = Cell::new(None);
         retrying_create(&self.fs, dir, lease, reply, move |fs, leased, reply| {
             let (_timeout, _current) = (&timeout, once.enter());
+            let leased = leased.and_then(|()| fs.check_standby(&[dir], context.caller));
             let make = || {
                 fs.create_and_open(
                     (dir, &name),
@@ -273,7 +281,10 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let current = once.enter();
         let sole_mount = self.fs.sole_mount();
         // No lease on the directory is needed, because an unnamed file adds no directory entry.
-        let made = match self.fs.create_tmpfile(dir, (mode & 0o7777, umask), context.caller) {
+        let allowed = self.fs.retry_while_fenced(|| self.fs.check_standby(&[dir], context.caller));
+        let made = match allowed
+            .and_then(|()| self.fs.create_tmpfile(dir, (mode & 0o7777, umask), context.caller))
+        {
             Ok(made) => made,
             Err(e) => return reply(Err(errno(&e))),
         };

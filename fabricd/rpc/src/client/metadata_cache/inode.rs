@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use kos_types::limits::{LIST_ENTRIES_MAX, XATTR_NAME_BYTES_MAX};
-use kos_types::xattr::{COPIES, LAYOUT, STORED_AS, USAGE};
+use kos_types::xattr::{ANY_STANDBY, COPIES, LAYOUT, STANDBY, STORED_AS, USAGE};
 use kos_types::{Attr, Dirent, Error, Ino, Kind, Result};
 
 use super::extents::CachedExtents;
@@ -17,8 +17,12 @@ pub(super) const UNLEASED_LIFETIME: u64 = 1_000_000;
 /// Returns the inode that a request queries, or `None` if the response can never be cached.
 pub(crate) fn queried_inode(request: &MountRequest) -> Option<Ino> {
     match *request {
-        // Never cache these two extended attributes, because the leader computes them for each request.
-        MountRequest::Xattr(_, ref name) if matches!(&name[..], USAGE | COPIES | LAYOUT | STORED_AS) => None,
+        // Never cache these extended attributes, because the leader computes them for each request.
+        MountRequest::Xattr(_, ref name)
+            if matches!(&name[..], USAGE | COPIES | LAYOUT | STORED_AS | STANDBY | ANY_STANDBY) =>
+        {
+            None
+        }
         MountRequest::Attr(ino)
         | MountRequest::Parent(ino)
         | MountRequest::JobOf(ino)
