@@ -39,6 +39,7 @@ mod lock;
 mod log;
 mod losses;
 mod memory_limit;
+pub mod mirror;
 pub mod mounts;
 mod mutex;
 mod overload;

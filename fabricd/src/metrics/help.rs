@@ -34,6 +34,8 @@ const DESCRIPTIONS: &[(&str, &str)] = &[
     ("kos_gpu_temperature_celsius", "GPU temperature, in degrees Celsius."),
     ("kos_gpu_tier_bytes_total", "Bytes of GPU memory reserved for files."),
     ("kos_gpu_tier_bytes_used", "Bytes of GPU memory that files occupy."),
+    ("kos_mirror_lag_seconds", "Age of the last snapshot that a mirror's second site has confirmed."),
+    ("kos_mirror_missing_files", "Paths that a mirror's copy lacks."),
     ("kos_mount_requests_total", "Requests that client mounts sent to the leader."),
     ("kos_nodes_bytes_read_total", "Bytes of shards read from other nodes."),
     ("kos_place_silences_total", "Times that the disk of a shard directory stopped responding."),

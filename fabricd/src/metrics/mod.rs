@@ -14,6 +14,7 @@ mod call_history;
 mod help;
 mod jobs;
 mod memory;
+pub(crate) mod mirrors;
 mod running;
 mod sealed_cache;
 mod table;

@@ -42,6 +42,13 @@ impl MetadataServer {
         self.metrics.metrics(&self.state)
             + &or_error_comment(metrics::cache_dirs::prometheus(&self.state))
             + &or_error_comment(metrics::upstreams::prometheus(&self.state))
+            + &or_error_comment(metrics::mirrors::prometheus(&self.state, crate::committer::now().secs))
+    }
+
+    /// Describes each mirror that is late or incomplete.
+    pub(crate) fn mirror_problems(&self) -> Vec<String> {
+        metrics::mirrors::problems(&self.state, crate::committer::now().secs)
+            .unwrap_or_else(|e| vec![e.to_string()])
     }
 
     /// Renders a table of the last hour's activity: throughput, p99 latency and the number of busy cores.

@@ -136,6 +136,7 @@ impl DaemonView {
         why.extend(self.node.lone_member_problem());
         why.extend(self.workers.gpu_remarks(|out| out.fault.is_some()));
         why.extend(self.node.export_problem());
+        why.extend(self.node.mirror_problems());
         why.extend(self.node.panic_problems());
         why.extend(pending);
         if !redundancy.is_full() {
