@@ -4,7 +4,7 @@ mod replace;
 
 use crate::cli::progress::{Progress, Unit, size};
 use crate::cli::{Exit, Failure, Outcome, print_error, print_line};
-use crate::files::deep_path::DeepPath;
+use crate::files::beneath;
 use crate::files::snapshot_paths::is_missing;
 use crate::files::{locate, walk_past_errors};
 use kos_types::xattr::{CACHE, COMPRESS, DURABILITY, EC, EXPORT, PIN, UPSTREAM};
@@ -120,7 +120,7 @@ fn candidates(dir: &Path, report: &mut impl FnMut(Failure)) -> Outcome<Vec<Candi
 /// Whether replacing the directory's files could cause evictions, downloads or uploads. An unreadable directory
 /// counts as ordinary, and the walk reports it.
 fn is_special(dir: &Path) -> bool {
-    DeepPath::open(dir).is_ok_and(|dir| {
+    beneath::canonical_entry(dir).is_ok_and(|dir| {
         [CACHE, UPSTREAM, EXPORT].into_iter().any(|name| matches!(value(&dir, name), Ok(Some(_))))
     })
 }

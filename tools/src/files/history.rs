@@ -12,12 +12,12 @@ const HEAD: [&str; 4] = ["SNAPSHOT", "TAKEN", "CHANGED", "SIZE"];
 
 pub(crate) fn run(args: &cli::History) -> Outcome {
     let past = VersionedPath::resolve(&args.path)?;
-    let now = stat_if_exists(&past.path)?;
+    let now = if_exists(&past.path, fs::symlink_metadata(&past.path))?;
     let mut rows = vec![HEAD.map(str::to_owned)];
     rows.extend(now.as_ref().map(|found| row("-".to_owned(), "now".to_owned(), found)));
     let mut newer = now;
     for snapshot in past.snapshots()? {
-        let found = stat_if_exists(&past.in_snapshot(&snapshot.name))?;
+        let found = if_exists(&past.in_snapshot(&snapshot.name), past.find_in(&snapshot.name))?;
         if let Some(found) =
             found.as_ref().filter(|found| !newer.as_ref().is_some_and(|newer| is_same(newer, found)))
         {
@@ -32,8 +32,8 @@ pub(crate) fn run(args: &cli::History) -> Outcome {
     Ok(Exit::Done)
 }
 
-fn stat_if_exists(path: &Path) -> Outcome<Option<Metadata>> {
-    match fs::symlink_metadata(path) {
+fn if_exists(path: &Path, found: std::io::Result<Metadata>) -> Outcome<Option<Metadata>> {
+    match found {
         Err(error) if is_missing(&error) => Ok(None),
         found => found.map(Some).map_err(|error| Failure::io("access", path, &error)),
     }

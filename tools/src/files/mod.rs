@@ -4,9 +4,9 @@
 //! Most submodules implement one command. This module has their shared helpers, which find a path's mount,
 //! read extended attributes and walk directories.
 
+mod beneath;
 pub(crate) mod check;
 pub(crate) mod dedup;
-mod deep_path;
 pub(crate) mod du;
 pub(crate) mod history;
 pub(crate) mod info;
@@ -21,7 +21,6 @@ pub(crate) mod snapshot_paths;
 pub(crate) mod upstream;
 pub(crate) mod warm;
 
-use self::deep_path::DeepPath;
 use crate::cli::{Failure, Outcome};
 use crate::files::snapshot_paths::is_missing;
 use kos_types::mounts::{self, Filesystem};
@@ -115,8 +114,13 @@ fn walk_past_errors(
         if is_missing(&error) { Ok(()) } else { on_error(Failure::io("list", path, &error)) }
     };
     let mut dirs: Vec<PathBuf> = root.is_dir().then(|| top.to_owned()).into_iter().collect();
+    if dirs.is_empty() {
+        return Ok(());
+    }
+    let anchor = beneath::anchor(top).map_err(|error| Failure::io("access", top, &error))?;
     while let Some(dir) = dirs.pop() {
-        let entries = DeepPath::open(&dir).and_then(|short| fs::read_dir(&*short));
+        let resolved = beneath::directory(&anchor, dir.strip_prefix(top).unwrap_or(&dir));
+        let entries = resolved.and_then(|resolved| fs::read_dir(&*resolved));
         for entry in
             entries.map(Some).or_else(|error| failed(&dir, error).map(|()| None))?.into_iter().flatten()
         {

@@ -5,14 +5,15 @@ pub(super) mod reuse;
 
 use crate::cli::progress::{Progress, Unit};
 use crate::cli::{self, Exit, Failure, Outcome, print_error, print_line, shell_quote};
-use crate::files::seal;
-use crate::files::snapshot_paths::{VersionedPath, is_missing};
+use crate::files::snapshot_paths::{VersionedPath, is_missing, resolve_parents};
 use crate::files::walk;
+use crate::files::{beneath, seal};
 use reuse::Survey;
 use rustix::fs::{CWD, RenameFlags, getxattr, renameat_with};
 use rustix::io::Errno;
-use std::fs;
+use std::fs::{self, DirBuilder};
 use std::io::{self, BufRead as _, BufReader};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::UNIX_EPOCH;
@@ -27,7 +28,7 @@ pub(crate) fn run(args: &cli::Restore) -> Outcome {
     let past = VersionedPath::resolve(&args.path)?;
     let snapshot = args.from.clone().map_or_else(|| past.newest(), Ok)?;
     let from = past.in_snapshot(&snapshot);
-    if let Err(error) = fs::symlink_metadata(&from) {
+    if let Err(error) = past.find_in(&snapshot) {
         let advice = format!("kos history {}", shell_quote(past.path.as_os_str()));
         return Err(match is_missing(&error) {
             true => Failure::new(format!(
@@ -41,7 +42,7 @@ pub(crate) fn run(args: &cli::Restore) -> Outcome {
         return restore_missing(&from, &past.path);
     }
     let to = args.to.as_ref().unwrap_or(&past.path);
-    let to = std::path::absolute(to).map_err(|error| Failure::io("restore to", to, &error))?;
+    let to = resolve_parents(to).map_err(|error| Failure::io("restore to", to, &error))?;
     if let Some(before) = restore_path(&from, &to, &Survey::take(&from, &to)?)? {
         print_line(format_args!("renamed the current version to {}", before.display()));
     }
@@ -83,9 +84,38 @@ fn restore_path(from: &Path, to: &Path, survey: &Survey) -> Outcome<Option<PathB
     // Make the temporary name unique by including the time as well as the process ID. An earlier restore may
     // have had the same process ID, and may have left the user's files under its temporary name.
     let nanos = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
-    let part = to.with_file_name(format!(".kos-restore-{}-{nanos}", std::process::id()));
-    copy(from, &part, survey).map_err(|error| discard(&part, to, &error))?;
-    move_into_place(&part, to, |to, flags| renameat_with(CWD, &part, CWD, to, flags))
+    let name = format!(".kos-restore-{}-{nanos}", std::process::id());
+    let resolved = beneath::canonical_entry(to).map_err(|error| restore_failure(to, &error))?;
+    let part = resolved.with_file_name(&name);
+    let discard = |error: &io::Error| discard(&part, to, error);
+    copy_privately(from, &part, survey).map_err(|error| discard(&error))?;
+    move_into_place(&to.with_file_name(&name), to, discard, |to, flags| {
+        renameat_with(CWD, &part, CWD, resolved.with_file_name(to.file_name().unwrap_or_default()), flags)
+    })
+}
+
+/// Copies `from` to `to`. The owner of the parent directory could replace a growing copy with a symbolic link, so root
+/// builds the copy in a directory that nobody else can enter.
+fn copy_privately(from: &Path, to: &Path, survey: &Survey) -> io::Result<()> {
+    if !rustix::process::geteuid().is_root() {
+        return copy(from, to, survey);
+    }
+    let path = to.with_extension("private");
+    DirBuilder::new().mode(0o700).create(&path)?;
+    let dir = beneath::pin(&path)?;
+    let found = dir.metadata()?;
+    if !found.is_dir() || found.uid() != 0 || found.mode() & 0o077 != 0 {
+        return Err(io::Error::other("another program has replaced the temporary directory"));
+    }
+    let draft = beneath::by_descriptor(&dir).join("copy");
+    match copy(from, &draft, survey).and_then(|()| fs::rename(&draft, to)) {
+        Ok(()) => fs::remove_dir(path),
+        Err(error) => {
+            // `error` matters more to the user than a failure to clean up.
+            drop(fs::remove_dir_all(path));
+            Err(error)
+        }
+    }
 }
 
 /// Cleans up after a failed restore. Removes the temporary copy at `part`, and converts `error` into a
@@ -94,6 +124,10 @@ fn discard(part: &Path, to: &Path, error: &io::Error) -> Failure {
     // Ignore a failure to remove the copy, because `error` matters more to the user.
     let is_dir = fs::symlink_metadata(part).is_ok_and(|found| found.is_dir());
     drop(if is_dir { fs::remove_dir_all(part) } else { fs::remove_file(part) });
+    restore_failure(to, error)
+}
+
+fn restore_failure(to: &Path, error: &io::Error) -> Failure {
     match to.parent() {
         Some(dir) if is_missing(error) && !dir.exists() => Failure::new(format!(
             "cannot restore {}: the directory {} does not exist; restore or create it first",
@@ -110,10 +144,11 @@ fn discard(part: &Path, to: &Path, error: &io::Error) -> Failure {
 ///    so the copies share their data with the snapshot.
 fn copy(from: &Path, to: &Path, survey: &Survey) -> io::Result<()> {
     let dir = to.parent().unwrap_or_else(|| Path::new("/"));
-    fs::metadata(dir)?;
     let total = count(from).saturating_sub(survey.link_reusable(from, to)?);
     let mut command = Command::new("cp");
-    command.args(["--archive", "--update", "--verbose", "--no-target-directory", "--"]).arg(from).arg(to);
+    command.args(["--archive", "--update", "--verbose", "--no-target-directory", "--"]).arg(from);
+    // The child process does not inherit the descriptor at which `dir` starts.
+    command.arg(to.file_name().unwrap_or_default()).current_dir(dir);
     let mut child = command.stdout(Stdio::piped()).spawn()?;
     // Measure progress by counting the lines of `cp --verbose`, which prints one for each file or directory.
     let mut lines = BufReader::new(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?).split(b'\n');
@@ -164,15 +199,16 @@ fn copy_seals(from: &Path, to: &Path) -> io::Result<()> {
 fn move_into_place(
     part: &Path,
     to: &Path,
+    discard: impl Fn(&io::Error) -> Failure,
     rename: impl Fn(&Path, RenameFlags) -> Result<(), Errno>,
 ) -> Outcome<Option<PathBuf>> {
     match rename(to, RenameFlags::NOREPLACE) {
         Ok(()) => return Ok(None),
         Err(Errno::EXIST) => {}
-        Err(error) => return Err(discard(part, to, &error.into())),
+        Err(error) => return Err(discard(&error.into())),
     }
     rename(to, RenameFlags::EXCHANGE).map_err(|error| match error {
-        Errno::ACCESS | Errno::PERM | Errno::INVAL | Errno::XDEV => discard(part, to, &error.into()),
+        Errno::ACCESS | Errno::PERM | Errno::INVAL | Errno::XDEV => discard(&error.into()),
         // After any other error, do not delete the temporary path. The rename that swaps it with the
         // destination may have succeeded, with only the reply lost. The temporary path would then hold the
         // user's previous version.
@@ -210,11 +246,16 @@ mod tests {
             let (part, to) = (dir.path().join("part"), dir.path().join("file"));
             fs::write(&part, "restored").and_then(|()| fs::write(&to, "current")).expect("write");
             let calls = Cell::new(0);
-            let moved = move_into_place(&part, &to, |to, flags| {
-                let fails = calls.replace(calls.get() + 1) == failing;
-                let done = (!fails || takes_effect).then(|| renameat_with(CWD, &part, CWD, to, flags));
-                done.filter(|_| !fails).unwrap_or(Err(Errno::IO))
-            });
+            let moved = move_into_place(
+                &part,
+                &to,
+                |error| discard(&part, &to, error),
+                |to, flags| {
+                    let fails = calls.replace(calls.get() + 1) == failing;
+                    let done = (!fails || takes_effect).then(|| renameat_with(CWD, &part, CWD, to, flags));
+                    done.filter(|_| !fails).unwrap_or(Err(Errno::IO))
+                },
+            );
             assert_eq!(moved.is_ok(), failing == 2);
             let mut files = fs::read_dir(dir.path()).expect("lists").flatten();
             assert!(files.any(|file| fs::read(file.path()).expect("reads") == b"current"), "{failing}");

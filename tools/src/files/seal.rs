@@ -3,7 +3,7 @@
 
 use crate::cli::progress::{Progress, Unit};
 use crate::cli::{self, Exit, Outcome, print_error, print_line};
-use crate::files::deep_path::DeepPath;
+use crate::files::beneath::{self, by_descriptor};
 use kos_types::limits::SEAL_BATCH_MAX;
 use kos_types::xattr;
 use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
@@ -42,22 +42,26 @@ impl SealWalker {
         match fs::metadata(path) {
             Ok(kind) if kind.is_dir() && self.recursive => self.walk(path),
             Ok(kind) if kind.is_dir() => self.fail(path, "is a directory; add -r to include the files in it"),
-            Ok(_) => self.change(path),
+            Ok(_) => self.count(path, self.file(path)),
             Err(e) => self.fail(path, &e.to_string()),
         }
     }
 
     /// Processes all files under `top` recursively, skipping symbolic links.
     fn walk(&mut self, top: &Path) {
+        let anchor = match beneath::anchor(top) {
+            Ok(anchor) => anchor,
+            Err(e) => return self.fail(top, &e.to_string()),
+        };
         let mut dirs = vec![top.to_path_buf()];
         while let Some(dir) = dirs.pop() {
-            match DeepPath::open(&dir)
+            match beneath::directory(&anchor, dir.strip_prefix(top).unwrap_or(&dir))
                 .and_then(|short| Ok((fs::read_dir(&*short)?.collect::<io::Result<Vec<_>>>()?, short)))
             {
                 Ok((entries, short)) => {
                     let mut files = Vec::new();
                     entries.iter().for_each(|entry| self.entry((&dir, entry), &mut dirs, &mut files));
-                    self.change_all(&short, &files);
+                    self.change_all((&dir, &short), &files);
                 }
                 Err(e) => self.fail(&dir, &e.to_string()),
             }
@@ -75,12 +79,13 @@ impl SealWalker {
             Ok(_) if self.seals && is_lock_file(&entry.path()) => (),
             Ok(kind) if kind.is_file() => files.push(entry.file_name()),
             Ok(_) => (),
-            Err(e) => self.fail(&entry.path(), &e.to_string()),
+            Err(e) => self.fail(&dir.join(entry.file_name()), &e.to_string()),
         }
     }
 
     /// Seals or unseals files of one directory. A batch that the mount refuses is repeated file by file.
-    fn change_all(&mut self, dir: &Path, files: &[OsString]) {
+    /// Messages call the directory `shown`.
+    fn change_all(&mut self, (shown, dir): (&Path, &Path), files: &[OsString]) {
         // Only kosfs has `user.kos.names`. The flag `REPLACE` keeps another filesystem from storing the list of names.
         let uses_batches = self.seals && getxattr(dir, xattr::NAMES, &mut [0_u8; 16]).is_ok();
         let mut needs_sync = false;
@@ -93,16 +98,21 @@ impl SealWalker {
                 self.done += batch.len() as u64;
                 self.progress.update(self.done, 0);
             } else {
-                batch.iter().for_each(|name| self.change(&dir.join(name)));
+                for name in batch {
+                    // The file may have been replaced by a link since the listing.
+                    let done =
+                        beneath::pin(&dir.join(name)).and_then(|file| self.file(&by_descriptor(&file)));
+                    self.count(&shown.join(name), done);
+                }
             }
         }
         if needs_sync && let Err(e) = File::open(dir).and_then(|dir| dir.sync_all()) {
-            self.fail(dir, &e.to_string());
+            self.fail(shown, &e.to_string());
         }
     }
 
-    fn change(&mut self, path: &Path) {
-        match self.file(path) {
+    fn count(&mut self, path: &Path, done: io::Result<()>) {
+        match done {
             Ok(()) => self.done += 1,
             Err(e) => self.fail(path, &explain(&e)),
         }

@@ -1,7 +1,7 @@
 //! Finds where a file's older versions are located in snapshots, given the file's path on the mount. The file
 //! itself may have been deleted.
 
-use super::{Located, in_whole_mount};
+use super::{Located, beneath, in_whole_mount};
 use crate::cli::{Failure, Outcome, shell_quote};
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -54,7 +54,7 @@ impl VersionedPath {
     pub(crate) fn newest(&self) -> Outcome<OsString> {
         for ListedSnapshot { name, .. } in self.snapshots()? {
             let path = self.in_snapshot(&name);
-            match fs::symlink_metadata(&path) {
+            match self.find_in(&name) {
                 Ok(_) => return Ok(name),
                 Err(error) if is_missing(&error) => {}
                 Err(error) => return Err(Failure::io("access", &path, &error)),
@@ -68,7 +68,14 @@ impl VersionedPath {
         Failure::new(format!("no snapshot contains {path}; check the path, or run `kos snap list`"))
     }
 
-    /// Returns the corresponding path in the snapshot `name`, without checking that it exists.
+    /// Returns the metadata of the path's version in the snapshot `name`. The path counts as missing if a parent
+    /// directory was a symbolic link at that time.
+    pub(crate) fn find_in(&self, name: &OsStr) -> io::Result<fs::Metadata> {
+        let relative = Path::new(name).join(&self.relative);
+        beneath::entry(&beneath::anchor(&self.snapshots)?, &relative)?.symlink_metadata()
+    }
+
+    /// Returns the corresponding path in the snapshot `name`. Check it with [`Self::find_in`] before using it.
     pub(crate) fn in_snapshot(&self, name: &OsString) -> PathBuf {
         self.snapshots.join(name).join(&self.relative)
     }
@@ -115,8 +122,9 @@ pub(crate) fn is_missing(error: &io::Error) -> bool {
 
 /// Makes a path absolute and resolves symbolic links in the parent directories that exist. The last component
 /// is not resolved.
-fn resolve_parents(path: &Path) -> io::Result<PathBuf> {
+pub(super) fn resolve_parents(path: &Path) -> io::Result<PathBuf> {
     let absolute = std::path::absolute(path)?;
+    beneath::check_links(&absolute)?;
     let mut missing = Vec::new();
     let mut dir = absolute.as_path();
     while let (Some(parent), Some(name)) = (dir.parent(), dir.file_name()) {

@@ -1,10 +1,9 @@
 //! Replaces a sealed file with a clone of an identical file. The clone is verified and durable before it takes the
 //! file's name. All steps use descriptors, because other users may rename entries in the meantime.
 
-use crate::files::deep_path::DeepPath;
+use crate::files::beneath::{self, by_descriptor};
 use crate::files::layout::FileLayout;
 use crate::files::restore::reuse::have_same_contents;
-use crate::files::snap::by_descriptor;
 use kos_types::limits::XATTR_VALUE_BYTES_MAX;
 use kos_types::xattr::{SEAL, SEALED, is_policy};
 use rustix::fs::{
@@ -35,7 +34,8 @@ impl SealedFile {
     pub(super) fn open(path: &Path, ino: u64) -> io::Result<Option<Self>> {
         let (parent, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
         let how = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let dir = File::from(open(&*DeepPath::open(parent)?, how | OFlags::DIRECTORY, Mode::empty())?);
+        let dir =
+            File::from(open(&*beneath::canonical_entry(parent)?, how | OFlags::DIRECTORY, Mode::empty())?);
         let path = by_descriptor(&dir).join(name);
         let file = File::from(open(&path, how, Mode::empty())?);
         let found = Self { dir, path, opened: file.metadata()?, file };

@@ -24,8 +24,8 @@ type PathPair = (PathBuf, PathBuf);
 /// How a tree differs from its version in a snapshot.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
-    /// Maps the inode number of a file in the snapshot to the path of an identical live file.
-    reusable: HashMap<u64, PathBuf>,
+    /// Maps the inode number of a file in the snapshot to the path and inode number of an identical live file.
+    reusable: HashMap<u64, (PathBuf, Ino)>,
     /// The entries that are in the snapshot but not in the live tree. For a missing directory, only the
     /// directory itself is listed.
     pub(super) missing: Vec<PathPair>,
@@ -64,7 +64,7 @@ impl Survey {
             self.existing += 1;
             // A current file that cannot be read, perhaps because it is damaged, counts as changed.
             if old.is_file() && is_unchanged((&from, &old), (&to, &new)).unwrap_or(false) {
-                self.reusable.insert(old.ino(), to);
+                self.reusable.insert(old.ino(), (to, Ino(new.ino())));
             } else if old.is_dir() && new.is_dir() {
                 dirs.push((from, to));
             }
@@ -78,7 +78,15 @@ impl Survey {
     /// `from` is the path in the snapshot, and `to` is the path to which it was restored.
     pub(super) fn add_restored(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         each_file(from, to, |_, old, to| {
-            self.reusable.extend((old.nlink() > 1).then(|| (old.ino(), to.to_owned())));
+            if old.nlink() > 1 {
+                let copy = fs::symlink_metadata(to)?;
+                // The owner of the directory may already have replaced the copy.
+                let is_copy =
+                    (copy.uid(), copy.len(), copy.mtime_nsec()) == (old.uid(), old.len(), old.mtime_nsec());
+                if is_copy || !rustix::process::geteuid().is_root() {
+                    self.reusable.insert(old.ino(), (to.to_owned(), Ino(copy.ino())));
+                }
+            }
             Ok(())
         })
     }
@@ -89,10 +97,14 @@ impl Survey {
     pub(super) fn link_reusable(&self, from: &Path, to: &Path) -> io::Result<u64> {
         let mut linked = 0;
         each_file(from, to, |_, old, to| {
-            let Some((current, dir)) = self.reusable.get(&old.ino()).zip(to.parent()) else { return Ok(()) };
+            let Some(((current, ino), dir)) = self.reusable.get(&old.ino()).zip(to.parent()) else {
+                return Ok(());
+            };
             DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
             match rustix::fs::link(current, to) {
-                Ok(()) => linked += 1,
+                Ok(()) if Ino(fs::symlink_metadata(to)?.ino()) == *ino => linked += 1,
+                // The live path has come to name another file since the survey.
+                Ok(()) => fs::remove_file(to)?,
                 // Skip a file that cannot be linked. The caller will copy it instead.
                 Err(Errno::PERM | Errno::XDEV | Errno::MLINK | Errno::NOENT) => {}
                 Err(error) => return Err(error.into()),

@@ -1,11 +1,12 @@
 //! Applies the operations of a snapshot stream to the destination directory. Symbolic links in paths are
 //! never followed, so a stream cannot modify anything outside that directory.
 
-use super::attributes::{self, by_descriptor, grant_owner_access};
+use super::attributes::{self, grant_owner_access};
 use super::bytes;
 use super::stream::StreamOp;
+use crate::files::beneath::{self, Resolved, by_descriptor};
 use kos_types::ignore_not_found;
-use rustix::fs::{CWD, FallocateFlags, FileType, Mode, OFlags, fallocate, mknodat, open, openat};
+use rustix::fs::{CWD, FallocateFlags, FileType, Mode, OFlags, fallocate, mknodat, open};
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -17,16 +18,9 @@ use std::path::{Path, PathBuf};
 /// number is well below the usual limit of 1024 descriptors.
 const UNSYNCED_MAX: usize = 256;
 
-/// A directory entry, addressed through an open descriptor of its parent directory.
-struct ResolvedEntry {
-    _dir: File,
-    dir: PathBuf,
-    path: PathBuf,
-}
-
 /// The file that the stream's data operations currently apply to.
 struct CurrentFile {
-    name: ResolvedEntry,
+    name: Resolved,
     /// A writable descriptor for the file, opened only when the contents have to change. A sealed (immutable)
     /// file must be unsealed before it can be opened for writing. Opening it late lets a file that is only
     /// renamed stay sealed.
@@ -94,25 +88,14 @@ impl ReceiveTarget {
         }
     }
 
-    fn resolve(&self, relative: &[u8]) -> io::Result<ResolvedEntry> {
-        let mut dir = self.top.try_clone()?;
-        let mut names: Vec<&[u8]> = relative.split(|byte| *byte == b'/').collect();
-        if !relative.is_empty() && names.iter().any(|name| matches!(*name, b"" | b"." | b"..")) {
-            return Err(refused("the stream contains a path outside of the directory"));
-        }
-        let last = names.pop().filter(|last| !last.is_empty()).unwrap_or(b".");
-        for name in names {
-            let how = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            dir = openat(&dir, name, how, Mode::empty())?.into();
-        }
-        let path = by_descriptor(&dir);
-        Ok(ResolvedEntry { path: path.join(OsStr::from_bytes(last)), dir: path.join("."), _dir: dir })
+    fn resolve(&self, relative: &[u8]) -> io::Result<Resolved> {
+        beneath::entry(&self.top, Path::new(OsStr::from_bytes(relative)))
     }
 
     /// Resolves a path that is about to be created or removed, and makes its parent directory writable.
-    fn resolve_for_change(&self, relative: &[u8]) -> io::Result<ResolvedEntry> {
+    fn resolve_for_change(&self, relative: &[u8]) -> io::Result<Resolved> {
         let name = self.resolve(relative)?;
-        grant_owner_access(&name.dir).map(|()| name)
+        grant_owner_access(&name.parent()).map(|()| name)
     }
 
     /// Applies one operation with its payload `data`. The last argument is the offset up to which the current
@@ -121,24 +104,22 @@ impl ReceiveTarget {
         match op {
             StreamOp::Hold(path, number) => self.hold(path, *number),
             StreamOp::Remove(path) => ignore_not_found(self.resolve_for_change(path).and_then(|name| {
-                match fs::remove_file(&name.path) {
-                    Err(error) if error.kind() == io::ErrorKind::IsADirectory => fs::remove_dir(&name.path),
+                match fs::remove_file(&*name) {
+                    Err(error) if error.kind() == io::ErrorKind::IsADirectory => fs::remove_dir(&*name),
                     removed => removed,
                 }
             })),
             StreamOp::Place(path, number) => self.place(path, *number),
             StreamOp::Link(path, first) => {
                 let first = self.resolve(first)?;
-                create_or_replace(&self.resolve_for_change(path)?.path, |path| {
-                    fs::hard_link(&first.path, path)
-                })
+                create_or_replace(&self.resolve_for_change(path)?, |path| fs::hard_link(&*first, path))
             }
-            StreamOp::Directory(path) => make_dir(&self.resolve_for_change(path)?.path),
-            StreamOp::Symlink(path, to) => create_or_replace(&self.resolve_for_change(path)?.path, |path| {
+            StreamOp::Directory(path) => make_dir(&self.resolve_for_change(path)?),
+            StreamOp::Symlink(path, to) => create_or_replace(&self.resolve_for_change(path)?, |path| {
                 symlink(OsStr::from_bytes(to), path)
             }),
             StreamOp::Special(path, mode, device) => {
-                create_or_replace(&self.resolve_for_change(path)?.path, |path| {
+                create_or_replace(&self.resolve_for_change(path)?, |path| {
                     Ok(mknodat(CWD, path, FileType::from_raw_mode(*mode), Mode::RUSR | Mode::WUSR, *device)?)
                 })
             }
@@ -154,7 +135,7 @@ impl ReceiveTarget {
                 *len,
             )?),
             StreamOp::Checksum(sum)
-                if bytes::checksum(&open_file(&self.current()?.name.path, OFlags::RDONLY)?)? == *sum =>
+                if bytes::checksum(&open_file(&self.current()?.name, OFlags::RDONLY)?)? == *sum =>
             {
                 Ok(())
             }
@@ -163,7 +144,7 @@ impl ReceiveTarget {
             )),
             StreamOp::Attributes(path, wanted) => {
                 self.current = None;
-                attributes::apply(&self.resolve(path)?.path, wanted)
+                attributes::apply(&self.resolve(path)?, wanted)
             }
             StreamOp::Cleanup => ignore_not_found(fs::remove_dir_all(&self.holding_dir)),
             StreamOp::Barrier | StreamOp::End => Ok(()),
@@ -175,24 +156,24 @@ impl ReceiveTarget {
         if fs::symlink_metadata(&held).is_ok() {
             return Ok(());
         }
-        grant_owner_access(&self.resolve(b"")?.path)?;
+        grant_owner_access(&self.resolve(b"")?)?;
         make_dir(&self.holding_dir)?;
         let name = self.resolve(path)?;
-        if !fs::symlink_metadata(&name.path)?.is_dir() {
-            return fs::hard_link(&name.path, held);
+        if !fs::symlink_metadata(&*name)?.is_dir() {
+            return fs::hard_link(&*name, held);
         }
-        grant_owner_access(&name.dir).and_then(|()| grant_owner_access(&name.path))?;
-        fs::rename(&name.path, held)
+        grant_owner_access(&name.parent()).and_then(|()| grant_owner_access(&name))?;
+        fs::rename(&*name, held)
     }
 
     fn place(&self, path: &[u8], number: u64) -> io::Result<()> {
         let (held, name) = (self.holding_dir.join(number.to_string()), self.resolve_for_change(path)?);
         match fs::symlink_metadata(&held) {
-            Ok(found) if found.is_dir() => fs::rename(held, &name.path),
-            Ok(_) => create_or_replace(&name.path, |path| fs::hard_link(&held, path)),
+            Ok(found) if found.is_dir() => fs::rename(held, &*name),
+            Ok(_) => create_or_replace(&name, |path| fs::hard_link(&held, path)),
             // The directory is no longer in `holding_dir`, but exists at its new path. An interrupted
             // transfer has already moved it, so there is nothing to do.
-            Err(_) if fs::symlink_metadata(&name.path).is_ok_and(|found| found.is_dir()) => Ok(()),
+            Err(_) if fs::symlink_metadata(&*name).is_ok_and(|found| found.is_dir()) => Ok(()),
             Err(error) => Err(error),
         }
     }
@@ -200,12 +181,12 @@ impl ReceiveTarget {
     fn begin_file(&mut self, path: &[u8], size: u64, is_empty: bool) -> io::Result<()> {
         let name = if is_empty { self.resolve_for_change(path)? } else { self.resolve(path)? };
         if is_empty {
-            create_or_replace(&name.path, |path| {
+            create_or_replace(&name, |path| {
                 Ok(mknodat(CWD, path, FileType::RegularFile, Mode::RUSR | Mode::WUSR, 0)?)
             })?;
         }
-        grant_owner_access(&name.path)?;
-        let current_size = fs::symlink_metadata(&name.path)?.len();
+        grant_owner_access(&name)?;
+        let current_size = fs::symlink_metadata(&*name)?.len();
         self.current = Some(CurrentFile { name, writer: None });
         if current_size == size { Ok(()) } else { self.writer()?.set_len(size) }
     }
@@ -219,9 +200,9 @@ impl ReceiveTarget {
         let writer = match current.writer.take() {
             Some(writer) => writer,
             None => {
-                attributes::unseal(&current.name.path)?;
+                attributes::unseal(&current.name)?;
                 let [writer, reader] =
-                    [OFlags::WRONLY, OFlags::RDONLY].map(|how| open_file(&current.name.path, how));
+                    [OFlags::WRONLY, OFlags::RDONLY].map(|how| open_file(&current.name, how));
                 if self.unsynced.len() >= UNSYNCED_MAX {
                     self.sync()?;
                 }

@@ -1,20 +1,20 @@
 //! Reads and applies an inode's owner, mode, timestamps, extended attributes and seal.
 
 use super::stream::{Attributes, Time};
+use crate::files::beneath::{by_descriptor, pin};
 use crate::files::seal::SEAL;
 use kos_types::limits::XATTR_VALUE_BYTES_MAX;
 use kos_types::xattr::{self, NEAR, PIN, SEALED, TIER, TYPE};
 use rustix::fs::{
-    AtFlags, CWD, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags, chownat, lgetxattr, llistxattr,
-    lremovexattr, lsetxattr, open, utimensat,
+    AtFlags, CWD, Gid, Timespec, Timestamps, Uid, XattrFlags, chownat, lgetxattr, llistxattr, lremovexattr,
+    lsetxattr, utimensat,
 };
 use rustix::io::Errno;
 use rustix::process::geteuid;
-use std::fs::{self, File, Metadata, Permissions};
+use std::fs::{self, Metadata, Permissions};
 use std::io;
-use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// The extended attribute in which a destination directory records its state: either the last snapshot that
 /// it received, or the progress of an unfinished transfer.
@@ -82,14 +82,9 @@ pub(crate) fn have_same_attributes(one: (&Path, &Metadata), other: (&Path, &Meta
     Ok(Attributes { atime: other.atime, ..one } == other)
 }
 
-/// Returns a path that refers to this open inode even if it is renamed.
-pub(crate) fn by_descriptor(file: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
-}
-
 /// Changes a mode without following a symbolic link at `path`, which chmod(2) would do.
 fn change_mode(path: &Path, change: impl FnOnce(u32) -> u32) -> io::Result<()> {
-    let inode = File::from(open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?);
+    let inode = pin(path)?;
     let found = inode.metadata()?;
     let (old, new) = (found.mode() & 0o7777, change(found.mode() & 0o7777));
     if found.is_symlink() || old == new {

@@ -27,7 +27,7 @@ mod send;
 mod stream;
 mod tree;
 
-pub(crate) use attributes::{by_descriptor, have_same_attributes};
+pub(crate) use attributes::have_same_attributes;
 
 use crate::cli::Outcome;
 use crate::cli::locations::MOUNT_DEFAULT;

@@ -5,11 +5,12 @@
 //! transfer can resume. Such a checkpoint covers only changes that are already durable.
 
 use super::apply::ReceiveTarget;
-use super::attributes::{by_descriptor, grant_owner_access};
+use super::attributes::grant_owner_access;
 use super::destination::{self, RecoveryPoints, TransferState, mark, set_mark};
 use super::stream::{FrameReader, StreamHeader, StreamOp, StreamPosition};
 use super::{Receive, age, bucket};
 use crate::cli::{Exit, Failure, Outcome, print_line};
+use crate::files::beneath::by_descriptor;
 use crate::files::snapshot_paths::VersionedPath;
 use std::ffi::OsStr;
 use std::fs::{self, File};

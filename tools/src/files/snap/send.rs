@@ -7,7 +7,6 @@ use super::stream::{FrameWriter, Hash, Snapshot, StreamHeader, StreamOp, StreamP
 use super::tree::SnapshotTree;
 use super::{Send, age, attributes, bucket, bytes};
 use crate::cli::{Exit, Failure, Outcome, shell_quote};
-use crate::files::deep_path::DeepPath;
 use crate::files::snapshot_paths::{SNAPSHOTS, no_such_snapshot};
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -188,11 +187,11 @@ impl SnapshotSender<'_> {
     /// Sends a file's new or changed contents, and then its attributes. `nth` is the file's index in the new
     /// tree. `was` is its index in the old tree, or `None` if the file is new.
     fn send_inode(&mut self, nth: usize, was: Option<usize>) -> io::Result<()> {
-        let (short, relative) = (DeepPath::open(&self.new.path(nth))?, self.new.relative_path(nth));
+        let (short, relative) = (self.new.resolve(nth)?, self.new.relative_path(nth));
         let path = short.to_path_buf();
         let found = fs::symlink_metadata(&path)?;
         if found.is_file() {
-            let old = was.map(|was| File::open(&*DeepPath::open(&self.old.path(was))?)).transpose()?;
+            let old = was.map(|was| File::open(&*self.old.resolve(was)?)).transpose()?;
             self.send_op(&StreamOp::File {
                 path: relative.clone(),
                 size: found.len(),

@@ -2,7 +2,7 @@
 
 use super::stream::{RelativePath, Time};
 use crate::cli::{Failure, Outcome};
-use crate::files::deep_path::DeepPath;
+use crate::files::beneath::{self, Resolved};
 use kos_types::Ino;
 use std::ffi::OsStr;
 use std::fs::{self, Metadata};
@@ -48,15 +48,15 @@ impl SnapshotTree {
         let mut left = vec![0];
         while let Some(dir) = left.pop() {
             let (path, first) = (tree.path(dir), tree.entries.len());
-            tree.list(dir, &path).map_err(|error| Failure::io("read", &path, &error))?;
+            tree.list(dir).map_err(|error| Failure::io("read", &path, &error))?;
             tree.entries[first..].sort_unstable_by(|one, other| one.name.cmp(&other.name));
             left.extend((first..tree.entries.len()).rev().filter(|&nth| tree.entries[nth].is_dir));
         }
         Ok(tree)
     }
 
-    fn list(&mut self, dir: usize, path: &Path) -> io::Result<()> {
-        for found in fs::read_dir(&*DeepPath::open(path)?)? {
+    fn list(&mut self, dir: usize) -> io::Result<()> {
+        for found in fs::read_dir(&*self.resolve(dir)?)? {
             if self.entries.len() >= NAMES_MAX {
                 return Err(io::Error::other(format!(
                     "cannot send a snapshot with more than {NAMES_MAX} files and directories"
@@ -76,6 +76,11 @@ impl SnapshotTree {
         }
         names.reverse();
         names.join(&b'/')
+    }
+
+    /// Returns a path of an entry that is short enough for a system call.
+    pub(super) fn resolve(&self, nth: usize) -> io::Result<Resolved> {
+        beneath::entry(&beneath::anchor(&self.root)?, Path::new(OsStr::from_bytes(&self.relative_path(nth))))
     }
 
     pub(super) fn path(&self, nth: usize) -> PathBuf {
