@@ -2,8 +2,8 @@
 //! never followed, so a stream cannot modify anything outside that directory.
 
 use super::attributes::{self, grant_owner_access};
-use super::bytes;
 use super::stream::StreamOp;
+use super::{bytes, missing};
 use crate::files::beneath::{self, Resolved, by_descriptor};
 use kos_types::ignore_not_found;
 use rustix::fs::{CWD, FallocateFlags, FileType, Mode, OFlags, fallocate, mknodat, open};
@@ -11,7 +11,7 @@ use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, symlink};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 /// The maximum number of written files that are kept open, so that they can be synced in one batch. The
@@ -143,12 +143,43 @@ impl ReceiveTarget {
                 "the file was modified at the destination; restore its previous contents and receive the stream again",
             )),
             StreamOp::Attributes(path, wanted) => {
-                self.current = None;
-                attributes::apply(&self.resolve(path)?, wanted)
+                let (has_written, name) =
+                    (self.current.take().is_some_and(|file| file.writer.is_some()), self.resolve(path)?);
+                // The directory's policy may have sealed the file at its close. Unsealing fails while it is open.
+                if has_written
+                    && !wanted.is_sealed
+                    && attributes::is_sealed(&name, &name.symlink_metadata()?)?
+                {
+                    self.sync()?;
+                }
+                attributes::apply(&name, wanted)
             }
             StreamOp::Cleanup => ignore_not_found(fs::remove_dir_all(&self.holding_dir)),
-            StreamOp::Barrier | StreamOp::End => Ok(()),
+            StreamOp::Barrier | StreamOp::End | StreamOp::Skip(..) => Ok(()),
         }
+    }
+
+    /// Deletes the file whose contents are being received, because they will stay incomplete.
+    pub(super) fn abandon_file(&mut self) -> io::Result<()> {
+        self.current.take().map_or(Ok(()), |file| ignore_not_found(fs::remove_file(&*file.name)))
+    }
+
+    /// Returns the shortest start of `relative` that is not a directory, or else `relative`.
+    pub(super) fn first_missing<'p>(&self, relative: &'p [u8]) -> &'p [u8] {
+        let ends = relative.iter().enumerate().filter(|(_, byte)| **byte == b'/');
+        let is_dir = |path: &[u8]| beneath::directory(&self.top, Path::new(OsStr::from_bytes(path))).is_ok();
+        ends.map(|(end, _)| &relative[..end]).find(|dir| !is_dir(dir)).unwrap_or(relative)
+    }
+
+    /// Moves an entry that no stream has brought out of the way. Returns its new name, or `None` if there is no entry.
+    pub(super) fn set_aside(&self, relative: &[u8]) -> io::Result<Option<String>> {
+        let Some(entry) = self.resolve(relative).ok().filter(|_| !relative.is_empty()) else {
+            return Ok(None);
+        };
+        let Ok(found) = entry.symlink_metadata() else { return Ok(None) };
+        let name = format!("stray-{}", found.ino());
+        fs::rename(&*entry, missing::create_own_dir(&by_descriptor(&self.top))?.join(&name))?;
+        Ok(Some(format!("{}/{name}", missing::OWN_DIR)))
     }
 
     fn hold(&self, path: &[u8], number: u64) -> io::Result<()> {
@@ -179,6 +210,7 @@ impl ReceiveTarget {
     }
 
     fn begin_file(&mut self, path: &[u8], size: u64, is_empty: bool) -> io::Result<()> {
+        self.current = None;
         let name = if is_empty { self.resolve_for_change(path)? } else { self.resolve(path)? };
         if is_empty {
             create_or_replace(&name, |path| {

@@ -26,6 +26,7 @@ fn is_cluster_specific(name: &[u8]) -> bool {
     matches!(name, PIN | TYPE | NEAR | TIER | xattr::CACHE)
         || xattr::is_quota(name)
         || name == MARK.as_bytes()
+        || name.starts_with(kos_types::mirror::STATUS_XATTR_PREFIX.as_bytes())
 }
 
 fn names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
@@ -46,7 +47,7 @@ pub(super) fn value(path: &Path, name: &[u8]) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-fn is_sealed(path: &Path, found: &Metadata) -> io::Result<bool> {
+pub(super) fn is_sealed(path: &Path, found: &Metadata) -> io::Result<bool> {
     Ok(found.is_file() && value(path, SEAL.as_bytes())?.as_deref() == Some(SEALED))
 }
 
@@ -68,12 +69,31 @@ pub(super) fn read(path: &Path, found: &Metadata) -> io::Result<Attributes> {
     extended.sort_unstable_by(|one, other| other.cmp(one));
     Ok(Attributes {
         mode: found.mode() & 0o7777,
+        extended,
+        is_sealed: is_sealed(path, found)?,
+        ..closed(found)
+    })
+}
+
+/// Returns an inode's owner and times, with a mode that admits only the owner.
+pub(super) fn closed(found: &Metadata) -> Attributes {
+    Attributes {
+        mode: found.mode() & 0o700,
         owner: (found.uid(), found.gid()),
         atime: (found.atime(), found.atime_nsec()),
         mtime: (found.mtime(), found.mtime_nsec()),
-        extended,
-        is_sealed: is_sealed(path, found)?,
-    })
+        extended: Vec::new(),
+        is_sealed: false,
+    }
+}
+
+/// Whether the same users have access to two inodes.
+pub(super) fn have_same_access(one: &Path, other: &Path) -> io::Result<bool> {
+    let access = |path: &Path| {
+        let found = fs::symlink_metadata(path)?;
+        io::Result::Ok((found.mode(), found.uid(), found.gid(), value(path, xattr::ACL)?))
+    };
+    Ok(access(one)? == access(other)?)
 }
 
 /// Whether two inodes have the same attributes, apart from their access times.
@@ -128,7 +148,8 @@ pub(super) fn apply(path: &Path, wanted: &Attributes) -> io::Result<()> {
     }
     for (name, value) in &wanted.extended {
         lsetxattr(path, name.as_slice(), value, XattrFlags::empty()).map_err(|errno| {
-            io::Error::other(format!("attribute {}: {errno}", String::from_utf8_lossy(name)))
+            let kind = io::Error::from(errno).kind();
+            io::Error::new(kind, format!("attribute {}: {errno}", String::from_utf8_lossy(name)))
         })?;
     }
     change_mode(path, |_| mode)?;

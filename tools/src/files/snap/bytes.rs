@@ -11,6 +11,11 @@ use std::os::unix::fs::FileExt as _;
 /// The block size for comparing and hashing.
 const BLOCK: usize = 4096;
 
+/// Whether a read has failed because the file's data is lost or out of reach.
+pub(super) fn is_lost(error: &io::Error) -> bool {
+    Errno::from_io_error(error) == Some(Errno::IO)
+}
+
 /// Returns the first range of data within `at..end`, skipping holes.
 pub(super) fn next_data_range(file: &File, at: u64, end: u64) -> io::Result<Option<Range<u64>>> {
     if at >= end {

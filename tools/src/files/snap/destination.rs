@@ -87,11 +87,16 @@ impl RecoveryPoints {
         Ok(Self { dir: VersionedPath::resolve(&found.path)?, mount: found.mount, ino })
     }
 
+    /// Returns the start of the names of the snapshots that [`Self::preserve`] takes.
+    pub(super) fn prefix(&self) -> String {
+        format!("received-{}-", self.ino)
+    }
+
     /// If the directory is complete, takes a snapshot and then deletes those of earlier transfers.
     pub(super) fn preserve(&self) -> Outcome<()> {
         let failed = |error: io::Error| Failure::io("access", &self.dir.path, &error);
         let Some(TransferState::Has(received)) = mark(&self.dir.path).map_err(failed)? else { return Ok(()) };
-        let (all, prefix) = (self.mount.join(SNAPSHOTS), format!("received-{}-", self.ino));
+        let (all, prefix) = (self.mount.join(SNAPSHOTS), self.prefix());
         let name = OsString::from(format!("{prefix}{}{:09}", received.taken.0, received.taken.1));
         if self.complete_in(&name)?.is_none() {
             // A snapshot of this name exists if the directory has been renamed since the transfer.
@@ -109,7 +114,7 @@ impl RecoveryPoints {
     /// Returns the sender's snapshot that the directory matches in the local snapshot `name`, if any.
     pub(super) fn complete_in(&self, name: &OsString) -> Outcome<Option<Snapshot>> {
         let path = self.dir.in_snapshot(name);
-        let state = fs::symlink_metadata(&path)
+        let state = (self.dir.find_in(name))
             .and_then(|found| if Ino(found.ino()).in_view(0).0 == self.ino { mark(&path) } else { Ok(None) });
         match state {
             Ok(Some(TransferState::Has(received))) => Ok(Some(received)),

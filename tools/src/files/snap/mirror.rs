@@ -1,15 +1,18 @@
 //! `kos snap mirror`: repeatedly sends a new snapshot to another site.
 //!
-//! The command stores no state. Each round asks the other site what it has, and a snapshot is deleted only after
-//! that site has confirmed a newer one.
+//! Each round asks the other site what it has, and a snapshot is deleted only if that site does not depend on it. No
+//! decision depends on the clock.
 
 use super::destination::{PROMOTED, TransferState, create_snapshot, delete_snapshot};
 use super::manage::directory;
+use super::missing::{self, MissingPaths};
 use super::send::{Transfer, find};
 use super::stream::{Snapshot, StreamPosition};
 use crate::cli::{Exit, Failure, Outcome, print_error, shell_quote};
 use crate::files::snapshot_paths::snapshots;
+use kos_types::mirror::{MirrorStatus, STATUS_XATTR_PREFIX, snapshot_prefix};
 use kos_types::units;
+use rustix::fs::{XattrFlags, setxattr};
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Read as _, Write as _};
 use std::ops::ControlFlow;
@@ -22,6 +25,8 @@ use std::{fs, thread};
 
 const NAME_BYTES_MAX: usize = 32;
 const STATE_BYTES_MAX: u64 = 64 << 10;
+/// The exit status of a `kos` that does not know a command.
+const USAGE_ERROR: i32 = 2;
 const METRICS_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
@@ -84,7 +89,10 @@ impl Mirror {
         loop {
             let start = Instant::now();
             match self.round(mount) {
-                Ok(ControlFlow::Break(())) => return Err(Failure::new(format!("{} {PROMOTED}", self.dir))),
+                Ok(ControlFlow::Break(())) => {
+                    self.publish(mount, MirrorStatus::default());
+                    return Err(Failure::new(format!("{} {PROMOTED}", self.dir)));
+                }
                 result if self.once => return result.map(drop),
                 Ok(ControlFlow::Continue(())) => {}
                 Err(failure) => print_error(format_args!("{}; the next round tries again", failure.message)),
@@ -95,51 +103,125 @@ impl Mirror {
 
     /// Finishes the work of earlier rounds and sends a new snapshot. Returns `Break` if the copy was promoted.
     fn round(&self, mount: &Path) -> Outcome<ControlFlow<()>> {
-        let (own, start) = (self.own_snapshots(mount)?, StreamPosition::default());
         let mut base = match self.remote_state()? {
             None => None,
             Some(TransferState::Has(received)) => Some(received),
-            Some(TransferState::Gets(begun)) => {
+            Some(TransferState::Gets(begun))
+                if begun.since.is_none() || !is_deleted(mount, &begun.snapshot)? =>
+            {
                 self.send(mount, &begun.snapshot, begun.since.as_ref(), begun.from)?;
                 Some(begun.snapshot)
             }
+            Some(TransferState::Gets(_)) => Some(self.revert()?),
             Some(TransferState::Promoting | TransferState::Promoted(_)) => return Ok(ControlFlow::Break(())),
         };
         if let Some(base) = &base {
             find_same(mount, base)?;
             self.prune(mount, base)?;
+        } else if let Some(unsent) = self.own_snapshots(mount)?.pop() {
+            // The lag counts from the first attempt.
+            self.send(mount, &unsent, None, StreamPosition::default())?;
+            base = Some(unsent);
         }
-        // Send a failed round's snapshot before taking another, so that snapshots do not pile up.
-        if let Some(unsent) =
-            own.first().filter(|own| base.as_ref().is_none_or(|base| base.taken < own.taken))
-        {
-            self.send(mount, unsent, base.as_ref(), start)?;
-            base = Some(unsent.clone());
+        // A second transfer at once brings the files that the receiver has asked for.
+        let mut send_new = || {
+            let snapshot = self.take_snapshot(mount)?;
+            let sent = self.send(mount, &snapshot, base.as_ref(), StreamPosition::default());
+            base = Some(snapshot);
+            sent
+        };
+        let (missing, skipped) = send_new()?;
+        let missing = if missing.paths.len() > skipped { send_new()?.0 } else { missing };
+        match missing.describe(Path::new(&self.dir)) {
+            None => Ok(ControlFlow::Continue(())),
+            Some(lacks) => Err(Failure::new(format!("the copy is incomplete: {lacks}"))),
         }
-        let name = format!("{}{}", self.prefix(), UNIX_EPOCH.elapsed().unwrap_or_default().as_millis());
-        create_snapshot(&directory(mount)?.join(&name))?;
-        self.send(mount, &find(mount, OsStr::new(&name))?.0, base.as_ref(), start).map(ControlFlow::Continue)
     }
 
+    /// Takes a snapshot whose name has a higher number than those of the mirror's other snapshots.
+    fn take_snapshot(&self, mount: &Path) -> Outcome<Snapshot> {
+        let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+        let next = self.own_snapshots(mount)?.first().map_or(0, |last| self.number(last).saturating_add(1));
+        let name = format!("{}{}", snapshot_prefix(&self.name), now_ms.max(next));
+        create_snapshot(&directory(mount)?.join(&name))?;
+        Ok(find(mount, OsStr::new(&name))?.0)
+    }
+
+    /// Sends a snapshot. Returns what the copy lacks afterwards, and how many entries this site has skipped.
     fn send(
         &self,
         mount: &Path,
         snapshot: &Snapshot,
         since: Option<&Snapshot>,
         from: StreamPosition,
-    ) -> Outcome<()> {
+    ) -> Outcome<(MissingPaths, usize)> {
+        let missing = self.remote_missing()?;
+        self.publish(mount, self.status(since.unwrap_or(snapshot), missing.as_ref()));
         let since = since.map(|since| find_same(mount, since)).transpose()?;
-        let transfer = Transfer::plan(find_same(mount, snapshot)?, since, from)?;
+        let transfer = Transfer::plan(find_same(mount, snapshot)?, since, from, missing.as_ref())?;
         let (stdin, mut stream) = io::pipe().map_err(cannot_connect)?;
         let child = self.remote("receive --snapshot").stdin(stdin).spawn().map_err(cannot_connect)?;
         let written = transfer.write(mount, &mut stream);
         drop(stream);
         let exited = await_success(child);
-        written.and(exited)?;
+        let skipped = written.and_then(|skipped| exited.map(|()| skipped))?;
         if self.remote_state()? != Some(TransferState::Has(snapshot.clone())) {
             return Err(Failure::new(format!("the other site has not confirmed the snapshot {snapshot}")));
         }
-        self.prune(mount, snapshot)
+        self.prune(mount, snapshot)?;
+        let missing = if missing.is_some() { self.remote_missing()? } else { None };
+        self.publish(mount, self.status(snapshot, missing.as_ref()));
+        Ok((missing.unwrap_or_default(), skipped))
+    }
+
+    /// Makes the other site undo a transfer whose snapshot has been deleted here. Returns the snapshot that it then has.
+    fn revert(&self) -> Outcome<Snapshot> {
+        await_success(self.remote("revert").stdin(Stdio::null()).spawn().map_err(cannot_connect)?)?;
+        match self.remote_state()? {
+            Some(TransferState::Has(received)) => Ok(received),
+            _ => Err(Failure::new("the other site has not rolled back the transfer of a deleted snapshot")),
+        }
+    }
+
+    fn status(&self, copied: &Snapshot, missing: Option<&MissingPaths>) -> MirrorStatus {
+        let every = if self.once { 0 } else { self.every.as_secs() };
+        MirrorStatus {
+            taken: copied.taken.0,
+            every,
+            missing: missing.map_or(0, |list| list.paths.len() as u64),
+        }
+    }
+
+    /// Stores the status for the cluster's health and metrics. A failure must not stop the mirror.
+    fn publish(&self, mount: &Path, status: MirrorStatus) {
+        let name = format!("{STATUS_XATTR_PREFIX}{}", self.name);
+        if let Err(errno) =
+            setxattr(mount.join("mem"), name, status.to_string().as_bytes(), XattrFlags::empty())
+        {
+            print_error(format_args!("warning: the cluster's health cannot show this mirror: {errno}"));
+        }
+    }
+
+    /// Asks what the copy lacks. Returns `None` if the other site runs release 0.3.0, which cannot skip files.
+    fn remote_missing(&self) -> Outcome<Option<MissingPaths>> {
+        let ((answer, stdout), (errors, stderr)) =
+            (io::pipe().map_err(cannot_connect)?, io::pipe().map_err(cannot_connect)?);
+        let child = self.remote("missing").stdin(Stdio::null()).stdout(stdout).stderr(stderr).spawn();
+        let mut child = child.map_err(cannot_connect)?;
+        let read = |pipe: io::PipeReader| {
+            let mut bytes = Vec::new();
+            pipe.take(missing::BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map(|_| bytes)
+        };
+        let (answer, errors) = thread::scope(|scope| {
+            let errors = scope.spawn(|| read(errors));
+            (read(answer), errors.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        });
+        if child.wait().map_err(cannot_connect)?.code() == Some(USAGE_ERROR) {
+            return Ok(None);
+        }
+        errors.and_then(|errors| io::stderr().write_all(&errors)).map_err(cannot_connect)?;
+        await_success(child)?;
+        answer.and_then(|answer| MissingPaths::decode(&answer)).map(Some).map_err(cannot_connect)
     }
 
     fn remote(&self, verb: &str) -> Command {
@@ -165,21 +247,26 @@ impl Mirror {
         })
     }
 
-    fn prefix(&self) -> String {
-        format!("mirror-{}.", self.name)
+    /// Returns the sequence number in the name of one of this mirror's snapshots.
+    fn number(&self, snapshot: &Snapshot) -> u128 {
+        let digits = snapshot.name.strip_prefix(snapshot_prefix(&self.name).as_bytes());
+        digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok()).unwrap_or(0)
     }
 
     /// Returns this mirror's snapshots, newest first.
     fn own_snapshots(&self, mount: &Path) -> Outcome<Vec<Snapshot>> {
-        let (all, prefix) = (snapshots(&directory(mount)?)?, self.prefix());
+        let (all, prefix) = (snapshots(&directory(mount)?)?, snapshot_prefix(&self.name));
         let own = all.into_iter().filter(|listed| listed.name.as_bytes().starts_with(prefix.as_bytes()));
-        Ok(own.map(|listed| Snapshot { name: listed.name.into_vec(), taken: listed.taken }).collect())
+        let mut own: Vec<_> =
+            own.map(|listed| Snapshot { name: listed.name.into_vec(), taken: listed.taken }).collect();
+        own.sort_by_key(|snapshot| std::cmp::Reverse(self.number(snapshot)));
+        Ok(own)
     }
 
     fn prune(&self, mount: &Path, confirmed: &Snapshot) -> Outcome<()> {
         let (all, own) = (directory(mount)?, self.own_snapshots(mount)?);
         own.iter()
-            .filter(|old| old.taken < confirmed.taken)
+            .filter(|other| *other != confirmed)
             .try_for_each(|old| delete_snapshot(&all.join(OsStr::from_bytes(&old.name))))
     }
 
@@ -203,6 +290,11 @@ impl Mirror {
             .and_then(|()| fs::rename(&draft, path))
             .map_err(|error| Failure::io("write", path, &error))
     }
+}
+
+fn is_deleted(mount: &Path, wanted: &Snapshot) -> Outcome<bool> {
+    let all = snapshots(&directory(mount)?)?;
+    Ok(!all.iter().any(|listed| listed.name.as_bytes() == wanted.name && listed.taken == wanted.taken))
 }
 
 /// Finds a snapshot, and checks that its name has not been reused.

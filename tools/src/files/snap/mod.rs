@@ -6,10 +6,11 @@
 //! - `tree`: lists the files in a snapshot.
 //! - `plan`: computes the steps that turn the previously sent snapshot into the new one.
 //! - `stream`: defines the stream format.
-//! - `send`: writes the steps to the stream.
+//! - `send` and `sender`: prepare a transfer, and write its steps to the stream.
 //! - `receive`: reads the stream and tracks the progress.
 //! - `apply`: performs each received operation.
 //! - `mirror` and `promote`: keep a copy at a second site, and put it into service.
+//! - `standby` and `missing`: protect such a copy, and list what it lacks.
 //! - `bucket`: passes the stream to or from an S3 object.
 
 mod age;
@@ -20,10 +21,13 @@ mod bytes;
 mod destination;
 mod manage;
 mod mirror;
+mod missing;
 mod plan;
 mod promote;
 mod receive;
 mod send;
+mod sender;
+mod standby;
 mod stream;
 mod tree;
 
@@ -80,6 +84,12 @@ enum SnapCommand {
     /// Print which snapshot a directory has received (internal)
     #[command(hide = true)]
     State(Destination),
+    /// Print which paths a directory lacks of its snapshot (internal)
+    #[command(hide = true)]
+    Missing(Destination),
+    /// Roll back a transfer that can no longer be resumed (internal)
+    #[command(hide = true)]
+    Revert(Destination),
 }
 
 #[derive(Debug, clap::Args)]
@@ -117,7 +127,7 @@ struct Receive {
     #[arg(value_name = "DIR")]
     dir: PathBuf,
     /// Keep a snapshot of the last complete transfer. If a later transfer is interrupted, `kos snap promote` can roll
-    /// DIR back to this snapshot
+    /// DIR back to this snapshot. Until DIR is promoted, only root can change it, and all its files are kept on disk
     #[arg(long)]
     snapshot: bool,
     /// Decrypt the stream with the program `age` and the private key in this file
@@ -138,6 +148,8 @@ pub(crate) fn run(args: &Snap) -> Outcome {
         SnapCommand::Mirror(mirror) => mirror::run(&args.mount, mirror),
         SnapCommand::Promote(copy) => promote::run(&copy.dir),
         SnapCommand::State(copy) => destination::print_state(&copy.dir),
+        SnapCommand::Missing(copy) => standby::print_missing(&copy.dir),
+        SnapCommand::Revert(copy) => promote::revert(&copy.dir),
         SnapCommand::Send(send) => send::run(&args.mount, send),
         SnapCommand::Receive(receive) => receive::run(&args.mount, receive),
     }

@@ -34,6 +34,20 @@ pub(super) enum PlanStep {
     Attributes(usize),
 }
 
+impl PlanStep {
+    /// Returns the entry of the new tree that the step creates or changes.
+    pub(super) const fn new_entry(self) -> Option<usize> {
+        match self {
+            Self::Place(nth)
+            | Self::Link(nth, _)
+            | Self::Make(nth)
+            | Self::Change(nth, _)
+            | Self::Attributes(nth) => Some(nth),
+            Self::Hold(_) | Self::Remove(_) | Self::Turn | Self::Tidy => None,
+        }
+    }
+}
+
 /// Returns the identity of a directory entry: its parent's inode, its name and its own inode.
 fn edge(tree: &[SnapshotEntry], nth: usize) -> (u64, &[u8], u64) {
     (tree[tree[nth].parent].ino, &tree[nth].name, tree[nth].ino)
@@ -46,9 +60,12 @@ fn only_in(tree: &[SnapshotEntry], other: &[SnapshotEntry]) -> Vec<bool> {
     (0..tree.len()).map(|nth| nth > 0 && !known.contains(&edge(tree, nth))).collect()
 }
 
-pub(super) fn plan(old: &[SnapshotEntry], new: &[SnapshotEntry]) -> Vec<PlanStep> {
-    let (removed, added) = (only_in(old, new), only_in(new, old));
-    let before: HashMap<u64, usize> = old.iter().enumerate().map(|(nth, entry)| (entry.ino, nth)).collect();
+/// `absent` holds the inodes of the old tree that the destination lacks. They are created again.
+pub(super) fn plan(old: &[SnapshotEntry], new: &[SnapshotEntry], absent: &HashSet<u64>) -> Vec<PlanStep> {
+    let (removed, mut added) = (only_in(old, new), only_in(new, old));
+    added.iter_mut().zip(new).for_each(|(added, entry)| *added |= absent.contains(&entry.ino));
+    let present = old.iter().enumerate().filter(|(_, entry)| !absent.contains(&entry.ino));
+    let before: HashMap<u64, usize> = present.map(|(nth, entry)| (entry.ino, nth)).collect();
     let named: HashSet<u64> =
         new.iter().zip(&added).filter(|(_, added)| **added).map(|(new, _)| new.ino).collect();
     let mut steps = Vec::new();
@@ -96,6 +113,18 @@ mod tests {
             stamp: ((changed, 0), (0, 0), 0),
         };
         [(0, "/", 1, 0)].iter().chain(entries).map(entry).collect()
+    }
+
+    fn plan(old: &[SnapshotEntry], new: &[SnapshotEntry]) -> Vec<PlanStep> {
+        super::plan(old, new, &HashSet::new())
+    }
+
+    #[test]
+    fn absent_file_is_sent_again_under_all_its_names() {
+        let old = tree(&[(0, "a", 2, 0), (0, "b", 2, 0), (0, "c", 3, 0)]);
+        let new = tree(&[(0, "a", 2, 1), (0, "c", 3, 0), (0, "d", 2, 1)]);
+        let steps = [Remove(2), Turn, Make(1), Link(3, 1), Turn, Tidy, Attributes(0)];
+        assert_eq!(super::plan(&old, &new, &[2].into()), steps);
     }
 
     #[test]

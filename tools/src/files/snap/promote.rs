@@ -7,9 +7,11 @@ use super::apply::ReceiveTarget;
 use super::destination::{
     RecoveryPoints, TransferState, create_snapshot, delete_snapshot, lock, mark, set_mark,
 };
+use super::missing::MissingPaths;
 use super::send::{Transfer, find};
-use super::stream::{FrameReader, Snapshot, StreamOp, StreamPosition};
-use crate::cli::{Exit, Failure, Outcome, print_line};
+use super::standby;
+use super::stream::{FrameReader, Hash, Snapshot, StreamHeader, StreamOp, StreamPosition};
+use crate::cli::{Exit, Failure, Outcome, print_error, print_line};
 use crate::files::snapshot_paths::SNAPSHOTS;
 use std::ffi::OsString;
 use std::fs::File;
@@ -27,18 +29,42 @@ pub(super) fn run(dir: &Path) -> Outcome {
         Some(TransferState::Gets(_) | TransferState::Promoting) => {
             let points = RecoveryPoints::of(dir)?;
             let (name, received) = last_complete(&points)?;
-            roll_back(&points, &top, &name)?;
+            roll_back(&points, &top, &name, || set_mark(&top, &TransferState::Promoting))?;
             received
         }
     };
     set_mark(&top, &TransferState::Promoted(received.clone())).map_err(failed)?;
+    standby::release(&top).map_err(failed)?;
+    if let Some(lacks) = MissingPaths::load(dir, &received).map_err(failed)?.describe(dir) {
+        print_error(format_args!("warning: {lacks}"));
+    }
     let taken = kos_types::utc(received.taken.0);
     print_line(format_args!("{} was promoted at the snapshot {received}, taken {taken}Z", dir.display()));
     Ok(Exit::Done)
 }
 
+/// Undoes an incomplete transfer whose snapshot the sender no longer has, so that the mirror can continue.
+pub(super) fn revert(dir: &Path) -> Outcome {
+    let failed = |error: io::Error| Failure::io("roll back", dir, &error);
+    let top = lock(dir).map_err(failed)?;
+    if let Some(TransferState::Gets(begun)) = mark(dir).map_err(failed)? {
+        let points = RecoveryPoints::of(dir)?;
+        let (name, received) = last_complete(&points)?;
+        // No stream has this plan, so none can resume the half-undone transfer.
+        let unresumable = TransferState::Gets(StreamHeader { plan: Hash::default(), ..begun });
+        roll_back(&points, &top, &name, || set_mark(&top, &unresumable))?;
+        if mark(dir).map_err(failed)? == Some(unresumable) {
+            set_mark(&top, &TransferState::Has(received)).map_err(failed)?;
+        }
+    }
+    Ok(Exit::Done)
+}
+
 fn last_complete(points: &RecoveryPoints) -> Outcome<(OsString, Snapshot)> {
-    for local in points.dir.snapshots()? {
+    let (mut all, prefix) = (points.dir.snapshots()?, points.prefix());
+    // The receiver's own snapshot holds the last transfer, whatever the clock said at the time.
+    all.sort_by_key(|local| !local.name.as_encoded_bytes().starts_with(prefix.as_bytes()));
+    for local in all {
         if let Some(received) = points.complete_in(&local.name)? {
             return Ok((local.name, received));
         }
@@ -49,8 +75,14 @@ fn last_complete(points: &RecoveryPoints) -> Outcome<(OsString, Snapshot)> {
     )))
 }
 
-fn roll_back(points: &RecoveryPoints, top: &File, complete: &OsString) -> Outcome<()> {
-    let failed = |error: io::Error| Failure::io("promote", &points.dir.path, &error);
+/// `begin` records that the directory is about to change.
+fn roll_back(
+    points: &RecoveryPoints,
+    top: &File,
+    complete: &OsString,
+    begin: impl FnOnce() -> io::Result<()>,
+) -> Outcome<()> {
+    let failed = |error: io::Error| Failure::io("roll back", &points.dir.path, &error);
     let version = |name: &OsString| {
         find(&points.mount, name).map(|(snapshot, _)| (snapshot, points.dir.in_snapshot(name)))
     };
@@ -58,8 +90,9 @@ fn roll_back(points: &RecoveryPoints, top: &File, complete: &OsString) -> Outcom
     let partial_path = points.mount.join(SNAPSHOTS).join(&partial);
     delete_snapshot(&partial_path)?;
     create_snapshot(&partial_path)?;
-    set_mark(top, &TransferState::Promoting).map_err(failed)?;
-    let transfer = Transfer::plan(version(complete)?, Some(version(&partial)?), StreamPosition::default())?;
+    begin().map_err(failed)?;
+    let transfer =
+        Transfer::plan(version(complete)?, Some(version(&partial)?), StreamPosition::default(), None)?;
     let (reader, mut writer) = io::pipe().map_err(failed)?;
     let results = thread::scope(|scope| {
         let sender = scope.spawn(move || transfer.write(&points.mount, &mut writer));

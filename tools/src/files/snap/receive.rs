@@ -7,14 +7,15 @@
 use super::apply::ReceiveTarget;
 use super::attributes::grant_owner_access;
 use super::destination::{self, RecoveryPoints, TransferState, mark, set_mark};
-use super::stream::{FrameReader, StreamHeader, StreamOp, StreamPosition};
-use super::{Receive, age, bucket};
-use crate::cli::{Exit, Failure, Outcome, print_line};
+use super::missing::{self, MissingPaths};
+use super::stream::{FrameReader, Lack, Snapshot, StreamHeader, StreamOp, StreamPosition};
+use super::{Receive, age, bucket, bytes, standby};
+use crate::cli::{Exit, Failure, Outcome, print_error, print_line};
 use crate::files::beneath::by_descriptor;
 use crate::files::snapshot_paths::VersionedPath;
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::{self, IsTerminal as _, Read};
+use std::io::{self, ErrorKind, IsTerminal as _, Read};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::process::Stdio;
@@ -114,7 +115,11 @@ fn receive(args: &Receive, input: impl Read) -> Outcome {
     let top = open_and_lock(dir).map_err(failed)?;
     let preserve = || if args.snapshot { RecoveryPoints::of(dir)?.preserve() } else { Ok(()) };
     let is_empty = fs::read_dir(dir).map_err(failed)?.next().is_none();
-    let from = match decide(mark(&by_descriptor(&top)).map_err(failed)?.as_ref(), is_empty, &head) {
+    let decision = decide(mark(&by_descriptor(&top)).map_err(failed)?.as_ref(), is_empty, &head);
+    if args.snapshot && !matches!(decision, StreamDecision::Refuse(_)) {
+        standby::protect(dir, &top)?;
+    }
+    let from = match decision {
         StreamDecision::Accept(from) => from,
         StreamDecision::AlreadyReceived => {
             // Consume the rest of the stream, so that the sender does not fail with a broken pipe.
@@ -123,11 +128,18 @@ fn receive(args: &Receive, input: impl Read) -> Outcome {
             }
             drop(stream);
             preserve()?;
-            print_line(format_args!("{shown} already contains the snapshot {}", head.snapshot));
-            return Ok(Exit::Done);
+            return report(dir, &head.snapshot, "already contains");
         }
         StreamDecision::Refuse(why) => return Err(Failure::new(format!("{shown} {why}"))),
     };
+    if let Some(since) = head.since.as_ref().filter(|_| !stream.may_skip) {
+        let lacks = MissingPaths::load(dir, since).map_err(failed)?.describe(dir);
+        if let Some(lacks) = lacks {
+            return Err(Failure::new(format!(
+                "in {shown}, {lacks}; only `kos snap mirror` can send them again"
+            )));
+        }
+    }
     // The previous receiver may have stopped before it took its snapshot.
     preserve()?;
     let held = format!(".kos-receive-{}", &blake3::Hash::from(head.plan).to_hex()[..16]);
@@ -135,6 +147,9 @@ fn receive(args: &Receive, input: impl Read) -> Outcome {
     let mut receiver = SnapshotReceiver {
         top,
         target,
+        missing: MissingPaths::load(dir, &head.snapshot).map_err(failed)?,
+        unsaved_missing: 0,
+        skipped_step: None,
         head: StreamHeader { from, ..head },
         checkpointed: from,
         current_path: Vec::new(),
@@ -163,15 +178,43 @@ fn receive(args: &Receive, input: impl Read) -> Outcome {
     // Dropping the stream erases its progress bar.
     drop(stream);
     preserve()?;
-    print_line(format_args!("{shown} now matches the snapshot {}", receiver.head.snapshot));
+    report(dir, &receiver.head.snapshot, "now matches")
+}
+
+fn report(dir: &Path, snapshot: &Snapshot, verb: &str) -> Outcome {
+    let missing = MissingPaths::load(dir, snapshot).map_err(|error| Failure::io("read", dir, &error))?;
+    match missing.describe(dir) {
+        None => print_line(format_args!("{} {verb} the snapshot {snapshot}", dir.display())),
+        Some(lacks) => {
+            print_line(format_args!("{} has received the snapshot {snapshot}, but {lacks}", dir.display()))
+        }
+    }
     Ok(Exit::Done)
+}
+
+/// Decides what a mirror's copy lacks after an operation has failed. Returns `None` if the failure concerns more than
+/// one entry, as a full disk does.
+fn lack_after(op: &StreamOp, error: &io::Error) -> Option<Lack> {
+    match (op, error.kind()) {
+        (StreamOp::Barrier | StreamOp::Cleanup | StreamOp::End, _) => None,
+        (
+            _,
+            ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::IsADirectory | ErrorKind::InvalidData,
+        ) => Some(Lack::Contents),
+        (StreamOp::Checksum(_), _) if bytes::is_lost(error) => Some(Lack::Contents),
+        (
+            StreamOp::Attributes(..),
+            ErrorKind::InvalidInput | ErrorKind::Unsupported | ErrorKind::ArgumentListTooLong,
+        ) => Some(Lack::Attributes),
+        _ => None,
+    }
 }
 
 /// Opens the destination directory, creating it if necessary, and locks it against other receivers on this
 /// machine.
 fn open_and_lock(dir: &Path) -> io::Result<File> {
     match fs::create_dir(dir) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+        Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
         _ => {}
     }
     destination::lock(dir)
@@ -187,6 +230,12 @@ struct SnapshotReceiver {
     checkpointed: StreamPosition,
     /// The path that is being processed, relative to the destination, for error messages.
     current_path: Vec<u8>,
+    /// The paths that the directory lacks of the incoming snapshot.
+    missing: MissingPaths,
+    /// The number of additions to `missing` since it was stored.
+    unsaved_missing: usize,
+    /// The step whose remaining operations are left out, because its entry is missing.
+    skipped_step: Option<u64>,
 }
 
 impl SnapshotReceiver {
@@ -194,17 +243,17 @@ impl SnapshotReceiver {
         let mut last_checkpoint = Instant::now();
         loop {
             let (step, op): (u64, StreamOp) = stream.frame().inspect_err(|_| self.current_path.clear())?;
-            if step < self.head.from.step {
+            if step < self.head.from.step || self.skipped_step == Some(step) {
                 continue;
             }
             self.head.from = self.head.from.max(StreamPosition { step, byte: 0 });
-            self.apply(&op, &stream.data)?;
+            let applied = self.apply(&op, &stream.data);
+            if stream.may_skip { self.continue_after(&op, applied) } else { applied }?;
             match op {
                 StreamOp::End => {
-                    return self
-                        .target
-                        .sync()
-                        .and_then(|()| self.mark(&TransferState::Has(self.head.snapshot.clone())));
+                    self.sync()?;
+                    self.mark(&TransferState::Has(self.head.snapshot.clone()))?;
+                    return missing::remove_others(&by_descriptor(&self.top), Some(&self.head.snapshot));
                 }
                 StreamOp::Barrier => self.checkpoint()?,
                 _ if last_checkpoint.elapsed() >= CHECKPOINT_INTERVAL => {
@@ -217,18 +266,8 @@ impl SnapshotReceiver {
     }
 
     fn apply(&mut self, op: &StreamOp, data: &[u8]) -> io::Result<()> {
-        match op {
-            StreamOp::Hold(path, _)
-            | StreamOp::Remove(path)
-            | StreamOp::Place(path, _)
-            | StreamOp::Link(path, _)
-            | StreamOp::Directory(path)
-            | StreamOp::Symlink(path, _)
-            | StreamOp::Special(path, ..)
-            | StreamOp::File { path, .. }
-            | StreamOp::Attributes(path, _) => self.current_path.clone_from(path),
-            StreamOp::Barrier | StreamOp::Cleanup | StreamOp::End => self.current_path.clear(),
-            StreamOp::Write(_) | StreamOp::Hole(..) | StreamOp::Checksum(_) => {}
+        if !matches!(op, StreamOp::Write(_) | StreamOp::Hole(..) | StreamOp::Checksum(_)) {
+            self.current_path = op.path().cloned().unwrap_or_default();
         }
         let done = self.target.apply(op, data, self.head.from.byte);
         let byte = &mut self.head.from.byte;
@@ -243,9 +282,51 @@ impl SnapshotReceiver {
         done
     }
 
+    /// Keeps a mirror's stream going after the sender has skipped an entry, or after one entry could not be changed.
+    fn continue_after(&mut self, op: &StreamOp, applied: io::Result<()>) -> io::Result<()> {
+        let lack = match (op, applied.or_else(|error| self.retry_without_stray(op, error))) {
+            (StreamOp::Skip(_, lack), _) => *lack,
+            (_, Ok(())) => return Ok(()),
+            (_, Err(error)) => lack_after(op, &error).ok_or(error)?,
+        };
+        // These paths belong to the old snapshot. If the new one needs the entry, a later operation fails.
+        if matches!(op, StreamOp::Hold(..) | StreamOp::Remove(_)) {
+            return Ok(());
+        }
+        self.missing.add(self.target.first_missing(&self.current_path), lack)?;
+        self.unsaved_missing += 1;
+        if lack == Lack::Contents {
+            self.skipped_step = Some(self.head.from.step);
+            self.target.abandon_file()?;
+        }
+        Ok(())
+    }
+
+    fn retry_without_stray(&mut self, op: &StreamOp, error: io::Error) -> io::Result<()> {
+        use ErrorKind::{AlreadyExists, DirectoryNotEmpty, IsADirectory, NotADirectory};
+        let is_in_the_way =
+            matches!(error.kind(), AlreadyExists | DirectoryNotEmpty | IsADirectory | NotADirectory);
+        let Some(path) = op.path().filter(|_| is_in_the_way) else { return Err(error) };
+        let Some(moved) = self.target.set_aside(path)? else { return Err(error) };
+        let path = crate::cli::shell_quote(OsStr::from_bytes(path));
+        print_error(format_args!(
+            "{path} held files that were not received; it was moved to {moved} in the copy"
+        ));
+        self.target.apply(op, &[], self.head.from.byte)
+    }
+
+    /// Makes the changes durable, along with the list of what is missing.
+    fn sync(&mut self) -> io::Result<()> {
+        if self.unsaved_missing > 0 {
+            self.missing.save(&by_descriptor(&self.top), &self.head.snapshot)?;
+            self.unsaved_missing = 0;
+        }
+        self.target.sync()
+    }
+
     /// Syncs all changes, then records the current position in the directory's attribute.
     fn checkpoint(&mut self) -> io::Result<()> {
-        self.target.sync()?;
+        self.sync()?;
         self.mark(&TransferState::Gets(self.head.clone()))?;
         self.checkpointed = self.head.from;
         Ok(())

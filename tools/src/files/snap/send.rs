@@ -1,18 +1,19 @@
-//! `kos snap send`: writes a snapshot as a stream. The `plan` module computes the steps that the
-//! receiver must perform. This module encodes each step, along with the file data and attributes that it
-//! needs.
+//! `kos snap send`: prepares the transfer of a snapshot, and directs its stream to a pipe, a file or a bucket.
 
+use super::missing::MissingPaths;
 use super::plan::{PlanStep, plan};
-use super::stream::{FrameWriter, Hash, Snapshot, StreamHeader, StreamOp, StreamPosition};
+use super::sender::SnapshotSender;
+use super::stream::{FrameWriter, Hash, Snapshot, StreamHeader, StreamPosition};
 use super::tree::SnapshotTree;
-use super::{Send, age, attributes, bucket, bytes};
+use super::{Send, age, bucket};
 use crate::cli::{Exit, Failure, Outcome, shell_quote};
 use crate::files::snapshot_paths::{SNAPSHOTS, no_such_snapshot};
+use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, IsTerminal as _, Write};
 use std::os::fd::AsFd as _;
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
@@ -28,10 +29,11 @@ pub(super) fn run(mount: &Path, args: &Send) -> Outcome {
             format!("kos snap send {name} > FILE, or kos snap send {name} | ssh HOST kos snap receive DIR");
         return Err(Failure::new(format!("refusing to write a binary stream to a terminal; use: {how}")));
     }
-    let transfer = Transfer::plan((snapshot, top), since, args.resume.unwrap_or_default())?;
+    let transfer = Transfer::plan((snapshot, top), since, args.resume.unwrap_or_default(), None)?;
     let data_bytes = transfer.data_bytes();
-    let write =
-        |out: &mut dyn Write| age::encrypt(&args.encrypt_to, out, |plain| transfer.write(mount, plain));
+    let write = |out: &mut dyn Write| {
+        age::encrypt(&args.encrypt_to, out, |plain| transfer.write(mount, plain).map(|_| Exit::Done))
+    };
     match &args.address {
         Some(address) => bucket::upload(mount, address, &args.server, data_bytes, write),
         // Write to the descriptor directly, to avoid the line buffering of `Stdout`.
@@ -45,18 +47,24 @@ pub(super) struct Transfer {
     old: SnapshotTree,
     new: SnapshotTree,
     steps: Vec<PlanStep>,
+    /// For a mirror, the inodes of `old` that the copy lacks.
+    absent: Option<HashSet<u64>>,
 }
 
 impl Transfer {
-    /// Compares two directories, each of which is given with the snapshot that contains it.
+    /// Compares two directories, each of which is given with the snapshot that contains it. With `missing`, the
+    /// stream is a mirror's: it includes those paths, and skips what cannot be read.
     pub(super) fn plan(
         (snapshot, top): (Snapshot, PathBuf),
         since: Option<(Snapshot, PathBuf)>,
         from: StreamPosition,
+        missing: Option<&MissingPaths>,
     ) -> Outcome<Self> {
-        let old = since.as_ref().map(|(_, top)| SnapshotTree::read(top)).transpose()?.unwrap_or_default();
-        let new = SnapshotTree::read(&top)?;
-        let steps = plan(&old.entries, &new.entries);
+        let read = |top: &Path| SnapshotTree::read(top, missing.is_some());
+        let mut old = since.as_ref().map(|(_, top)| read(top)).transpose()?.unwrap_or_default();
+        let new = read(&top)?;
+        let absent = missing.map(|missing| old.apply_missing(missing));
+        let steps = plan(&old.entries, &new.entries, &absent.clone().unwrap_or_default());
         let since = since.map(|(since, _)| since);
         if from.step > steps.len() as u64 {
             return Err(Failure::new(
@@ -64,7 +72,7 @@ impl Transfer {
             ));
         }
         let head = StreamHeader { plan: hash(&snapshot, since.as_ref(), &steps), snapshot, since, from };
-        Ok(Self { head, old, new, steps })
+        Ok(Self { head, old, new, steps, absent })
     }
 
     /// Returns an upper bound on the file data in the stream.
@@ -76,46 +84,32 @@ impl Transfer {
         sent.map(|nth| self.new.entries[nth].stamp.2).fold(0, u64::saturating_add)
     }
 
-    pub(super) fn write(self, mount: &Path, out: &mut dyn Write) -> Outcome {
-        write_stream(mount, &self.head, (self.old, self.new), &self.steps, out)
+    /// Writes the stream. Returns the number of entries that were skipped.
+    pub(super) fn write(self, mount: &Path, out: &mut dyn Write) -> Outcome<usize> {
+        let Self { head, old, new, steps, absent } = self;
+        let out = FrameWriter::begin(BufWriter::with_capacity(BUFFER_BYTES, out), &head, absent.is_some());
+        let mut sender = SnapshotSender::new((&old, &new), absent, out.map_err(unwritten)?, head.from);
+        for &step in &steps[head.from.step as usize..] {
+            sender.step(step).map_err(|error| match step.new_entry() {
+                Some(nth) if !sender.write_failed => Failure::io("read", &new.path(nth), &error),
+                _ => unwritten(error),
+            })?;
+        }
+        // Check that no snapshot was deleted and recreated under the same name during the transfer. The stream
+        // could then contain a mix of data from the old and the new snapshot.
+        for sent in head.since.iter().chain([&head.snapshot]) {
+            if find(mount, OsStr::from_bytes(&sent.name))?.0 != *sent {
+                return Err(Failure::new(format!(
+                    "the snapshot {sent} was replaced during the transfer; send it again, into a new directory"
+                )));
+            }
+        }
+        sender.end().map_err(unwritten)
     }
 }
 
 fn unwritten(error: io::Error) -> Failure {
     Failure::new(format!("cannot write the stream: {error}"))
-}
-
-fn write_stream(
-    mount: &Path,
-    head: &StreamHeader,
-    (old, new): (SnapshotTree, SnapshotTree),
-    steps: &[PlanStep],
-    out: &mut dyn Write,
-) -> Outcome {
-    let out = FrameWriter::begin(BufWriter::with_capacity(BUFFER_BYTES, out), head).map_err(unwritten)?;
-    let mut sender = SnapshotSender { old, new, out, at: head.from, write_failed: false };
-    for &step in &steps[head.from.step as usize..] {
-        sender.step(step).map_err(|error| match step {
-            PlanStep::Make(nth) | PlanStep::Change(nth, _) | PlanStep::Attributes(nth)
-                if !sender.write_failed =>
-            {
-                Failure::io("read", &sender.new.path(nth), &error)
-            }
-            _ => unwritten(error),
-        })?;
-        sender.at = StreamPosition { step: sender.at.step + 1, byte: 0 };
-    }
-    // Check that no snapshot was deleted and recreated under the same name during the transfer. The stream
-    // could then contain a mix of data from the old and the new snapshot.
-    for sent in head.since.iter().chain([&head.snapshot]) {
-        if find(mount, OsStr::from_bytes(&sent.name))?.0 != *sent {
-            return Err(Failure::new(format!(
-                "the snapshot {sent} was replaced during the transfer; send it again, into a new directory"
-            )));
-        }
-    }
-    sender.send_op(&StreamOp::End).and_then(|()| sender.out.end()).map_err(unwritten)?;
-    Ok(Exit::Done)
 }
 
 /// Returns the identity and root directory of the snapshot `name`.
@@ -144,105 +138,4 @@ fn hash(snapshot: &Snapshot, since: Option<&Snapshot>, steps: &[PlanStep]) -> Ha
         hasher.update(format!("{step:?}").as_bytes());
     }
     hasher.finalize().into()
-}
-
-struct SnapshotSender<'a> {
-    old: SnapshotTree,
-    new: SnapshotTree,
-    out: FrameWriter<BufWriter<&'a mut dyn Write>>,
-    at: StreamPosition,
-    /// True if writing the stream failed, as opposed to reading a file.
-    write_failed: bool,
-}
-
-impl SnapshotSender<'_> {
-    fn send_op(&mut self, op: &StreamOp) -> io::Result<()> {
-        self.send_op_with_data(op, &[])
-    }
-
-    fn send_op_with_data(&mut self, op: &StreamOp, data: &[u8]) -> io::Result<()> {
-        self.out.frame(&(self.at.step, op), data).inspect_err(|_| self.write_failed = true)
-    }
-
-    fn step(&mut self, step: PlanStep) -> io::Result<()> {
-        let op = match step {
-            PlanStep::Hold(nth) => StreamOp::Hold(self.old.relative_path(nth), self.old.entries[nth].ino),
-            PlanStep::Remove(nth) => StreamOp::Remove(self.old.relative_path(nth)),
-            PlanStep::Turn => StreamOp::Barrier,
-            PlanStep::Place(nth) => StreamOp::Place(self.new.relative_path(nth), self.new.entries[nth].ino),
-            PlanStep::Link(nth, first) => {
-                StreamOp::Link(self.new.relative_path(nth), self.new.relative_path(first))
-            }
-            PlanStep::Make(nth) if self.new.entries[nth].is_dir => {
-                StreamOp::Directory(self.new.relative_path(nth))
-            }
-            PlanStep::Make(nth) => return self.send_inode(nth, None),
-            PlanStep::Change(nth, was) => return self.send_inode(nth, Some(was)),
-            PlanStep::Attributes(nth) => return self.send_inode(nth, Some(nth)),
-            PlanStep::Tidy => StreamOp::Cleanup,
-        };
-        self.send_op(&op)
-    }
-
-    /// Sends a file's new or changed contents, and then its attributes. `nth` is the file's index in the new
-    /// tree. `was` is its index in the old tree, or `None` if the file is new.
-    fn send_inode(&mut self, nth: usize, was: Option<usize>) -> io::Result<()> {
-        let (short, relative) = (self.new.resolve(nth)?, self.new.relative_path(nth));
-        let path = short.to_path_buf();
-        let found = fs::symlink_metadata(&path)?;
-        if found.is_file() {
-            let old = was.map(|was| File::open(&*self.old.resolve(was)?)).transpose()?;
-            self.send_op(&StreamOp::File {
-                path: relative.clone(),
-                size: found.len(),
-                is_new: old.is_none(),
-            })?;
-            self.send_contents(&File::open(&path)?, old.as_ref())?;
-        } else if was.is_none() && found.is_symlink() {
-            self.send_op(&StreamOp::Symlink(
-                relative.clone(),
-                fs::read_link(&path)?.into_os_string().into_vec(),
-            ))?;
-        } else if was.is_none() {
-            self.send_op(&StreamOp::Special(relative.clone(), found.mode(), found.rdev()))?;
-        }
-        self.send_op(&StreamOp::Attributes(relative, attributes::read(&path, &found)?))
-    }
-
-    /// Sends the ranges of `new` that differ from `old`, in order of offset.
-    fn send_contents(&mut self, new: &File, old: Option<&File>) -> io::Result<()> {
-        let (size, old_size) =
-            (new.metadata()?.len(), old.map_or(Ok(0), |old| old.metadata().map(|old| old.len()))?);
-        let mut at = self.at.byte;
-        let mut differs = at > 0 || size != old_size;
-        while at < size {
-            let data = bytes::next_data_range(new, at, size)?.unwrap_or(size..size);
-            if let Some(old) = old
-                && bytes::next_data_range(old, at, data.start)?.is_some()
-            {
-                self.send_op(&StreamOp::Hole(at, data.start - at))?;
-                differs = true;
-            }
-            at = data.end;
-            for piece in bytes::pieces(data) {
-                let contents = bytes::read(new, size, piece)?;
-                let ranges = match old {
-                    Some(old) => bytes::differences(&bytes::read(old, old_size, piece)?, &contents),
-                    None => std::iter::once(0..contents.len()).collect(),
-                };
-                for range in ranges {
-                    self.send_op_with_data(&StreamOp::Write(piece.0 + range.start as u64), &contents[range])?;
-                    differs = true;
-                }
-            }
-        }
-        // If only the changed ranges were sent, also send a checksum of the whole file. The receiver keeps
-        // the other ranges from its own copy, and the checksum reveals whether someone has modified that
-        // copy.
-        if old.is_some() && differs {
-            self.send_op(&StreamOp::Checksum(bytes::checksum(new)?))
-        } else {
-            Ok(())
-        }
-    }
 }

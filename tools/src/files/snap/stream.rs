@@ -13,6 +13,8 @@ use std::str::FromStr;
 /// The first line of a stream. Increase the format number whenever a message changes, because users store
 /// streams in files.
 const MAGIC: &[u8] = b"kosfs snapshot, format 1\n";
+/// The first line of a mirror's stream, which may skip files. Its receiver lists what it cannot apply and continues.
+const MIRROR_MAGIC: &[u8] = b"kosfs snapshot, format 2\n";
 /// The maximum amount of file data in one frame.
 pub(super) const DATA_BYTES_MAX: usize = 1 << 20;
 /// The maximum size of a message. One message must be able to hold all extended attributes of an inode: up to
@@ -129,6 +131,41 @@ pub(super) enum StreamOp {
     /// Removes the temporary directory that `Hold` uses.
     Cleanup,
     End,
+    /// Says that the sender could not read this part of an entry. It occurs only in a mirror's stream.
+    Skip(RelativePath, Lack),
+}
+
+impl StreamOp {
+    /// Returns the path that the operation creates, changes or removes, if it names one.
+    pub(super) const fn path(&self) -> Option<&RelativePath> {
+        match self {
+            Self::Hold(path, _)
+            | Self::Remove(path)
+            | Self::Place(path, _)
+            | Self::Link(path, _)
+            | Self::Directory(path)
+            | Self::Symlink(path, _)
+            | Self::Special(path, ..)
+            | Self::File { path, .. }
+            | Self::Attributes(path, _)
+            | Self::Skip(path, _) => Some(path),
+            Self::Barrier
+            | Self::Cleanup
+            | Self::End
+            | Self::Write(_)
+            | Self::Hole(..)
+            | Self::Checksum(_) => None,
+        }
+    }
+}
+
+/// What a copy lacks of an entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Lack {
+    /// The mode or the extended attributes.
+    Attributes,
+    /// The entry is absent, or holds an older version. For a directory, this includes everything below it.
+    Contents,
 }
 
 fn chain(before: &Hash, parts: [&[u8]; 3]) -> Hash {
@@ -142,8 +179,8 @@ fn chain(before: &Hash, parts: [&[u8]; 3]) -> Hash {
 pub(super) struct FrameWriter<W>(W, Hash);
 
 impl<W: Write> FrameWriter<W> {
-    pub(super) fn begin(mut to: W, head: &StreamHeader) -> io::Result<Self> {
-        to.write_all(MAGIC)?;
+    pub(super) fn begin(mut to: W, head: &StreamHeader, may_skip: bool) -> io::Result<Self> {
+        to.write_all(if may_skip { MIRROR_MAGIC } else { MAGIC })?;
         let mut writer = Self(to, Hash::default());
         writer.frame(head, &[]).map(|()| writer)
     }
@@ -166,6 +203,8 @@ pub(super) struct FrameReader<R> {
     hash: Hash,
     /// The file data of the most recently read frame.
     pub(super) data: Vec<u8>,
+    /// Whether this is a mirror's stream.
+    pub(super) may_skip: bool,
 }
 
 fn invalid(what: &str) -> io::Error {
@@ -174,12 +213,13 @@ fn invalid(what: &str) -> io::Error {
 
 impl<R: Read> FrameReader<R> {
     pub(super) fn begin(from: R) -> io::Result<(Self, StreamHeader)> {
-        let mut reader = Self { from, hash: Hash::default(), data: Vec::new() };
+        let mut reader = Self { from, hash: Hash::default(), data: Vec::new(), may_skip: false };
         let magic = reader.bytes(MAGIC.len())?;
         if magic.starts_with(b"age-encryption.org/") {
             return Err(invalid("it is encrypted; give the private key's file with --identity"));
         }
-        if magic != MAGIC {
+        reader.may_skip = magic == MIRROR_MAGIC;
+        if magic != MAGIC && !reader.may_skip {
             return Err(invalid("it is not a stream from `kos snap send`, or it comes from a newer version"));
         }
         reader.frame().map(|head| (reader, head))
@@ -226,7 +266,7 @@ mod tests {
         let head = StreamHeader { snapshot, since: None, plan: [3; 32], from: StreamPosition::default() };
         let frames = [((4, StreamOp::Write(5)), b"bytes".to_vec()), ((5_u64, StreamOp::End), Vec::new())];
         let mut bytes = Vec::new();
-        let mut writer = FrameWriter::begin(&mut bytes, &head).expect("writes");
+        let mut writer = FrameWriter::begin(&mut bytes, &head, false).expect("writes");
         frames.iter().for_each(|(message, data)| writer.frame(message, data).expect("writes"));
         let read = |bytes: &[u8]| {
             let (mut reader, head) = FrameReader::begin(bytes).ok()?;

@@ -1,9 +1,11 @@
 //! An in-memory listing of all directory entries in a snapshot.
 
-use super::stream::{RelativePath, Time};
+use super::missing::{MissingPaths, OWN_DIR};
+use super::stream::{Lack, RelativePath, Time};
 use crate::cli::{Failure, Outcome};
 use crate::files::beneath::{self, Resolved};
 use kos_types::Ino;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::fs::{self, Metadata};
 use std::io;
@@ -42,13 +44,17 @@ fn entry(parent: usize, name: Vec<u8>, found: &Metadata) -> SnapshotEntry {
 }
 
 impl SnapshotTree {
-    pub(super) fn read(top: &Path) -> Outcome<Self> {
+    /// Lists the tree at `top`. For a mirror, the receiver's own directory is left out.
+    pub(super) fn read(top: &Path, is_mirror: bool) -> Outcome<Self> {
         let found = fs::metadata(top).map_err(|error| Failure::io("access", top, &error))?;
         let mut tree = Self { root: top.to_owned(), entries: vec![entry(0, Vec::new(), &found)] };
         let mut left = vec![0];
         while let Some(dir) = left.pop() {
             let (path, first) = (tree.path(dir), tree.entries.len());
             tree.list(dir).map_err(|error| Failure::io("read", &path, &error))?;
+            if dir == 0 && is_mirror {
+                tree.entries.retain(|entry| entry.name != OWN_DIR.as_bytes());
+            }
             tree.entries[first..].sort_unstable_by(|one, other| one.name.cmp(&other.name));
             left.extend((first..tree.entries.len()).rev().filter(|&nth| tree.entries[nth].is_dir));
         }
@@ -66,6 +72,31 @@ impl SnapshotTree {
             self.entries.push(entry(dir, found.file_name().into_vec(), &found.metadata()?));
         }
         Ok(())
+    }
+
+    /// Accounts for what a copy of this tree lacks. Inodes that lack attributes then count as changed. Returns the
+    /// inodes that must be sent whole.
+    pub(super) fn apply_missing(&mut self, missing: &MissingPaths) -> HashSet<u64> {
+        let parents = missing.paths.keys().flat_map(|path| Path::new(OsStr::from_bytes(path)).ancestors());
+        let on_the_way: HashSet<&Path> = parents.collect();
+        let mut paths = HashMap::from([(0, PathBuf::new())]);
+        let (mut absent, mut changed) = (HashSet::new(), HashSet::new());
+        for (nth, entry) in self.entries.iter().enumerate().skip(1).take_while(|_| !missing.paths.is_empty())
+        {
+            let path = paths.get(&entry.parent).map(|dir| dir.join(OsStr::from_bytes(&entry.name)));
+            let path = path.filter(|path| on_the_way.contains(path.as_path()));
+            let lack = path.as_ref().and_then(|path| missing.paths.get(path.as_os_str().as_bytes()));
+            if lack == Some(&Lack::Contents) || absent.contains(&self.entries[entry.parent].ino) {
+                absent.insert(entry.ino);
+            } else if lack.is_some() {
+                changed.insert(entry.ino);
+            }
+            paths.extend(path.map(|path| (nth, path)));
+        }
+        for entry in self.entries.iter_mut().filter(|entry| changed.contains(&entry.ino)) {
+            entry.stamp.0 = (i64::MIN, 0);
+        }
+        absent
     }
 
     pub(super) fn relative_path(&self, mut nth: usize) -> RelativePath {
