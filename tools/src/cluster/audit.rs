@@ -6,6 +6,7 @@ use crate::cli::{DataDirArgs, Exit, Failure, Outcome, print_error, print_line};
 use crate::jobs::ps::uid_of;
 use crate::jobs::{MountSelector, table};
 use crate::node::data_dir::DataDir;
+use crate::node::memory_tier;
 use kos_types::accounts::show_user;
 use kos_types::admin::{AUDIT_FILE, RECORDS_MAX};
 use kos_types::{printable, units, utc};
@@ -94,19 +95,34 @@ fn text<'a>(record: &'a Value, key: &str) -> &'a str {
 /// A command that `kos` itself reports to the audit log.
 pub(crate) struct AuditedCommand {
     text: String,
-    place: DataDirArgs,
+    place: Cluster,
+}
+
+/// How to find the cluster whose log gets the record.
+enum Cluster {
+    OfNode(DataDirArgs),
+    AtMount(PathBuf),
 }
 
 impl AuditedCommand {
     pub(crate) fn of(command: &Command) -> Option<Self> {
         let place = match command {
             // The arguments are left out, because they include the join token.
-            Command::Join(args) => return Some(Self { text: "kos join".into(), place: args.place.clone() }),
+            Command::Join(args) => return Some(Self::named("kos join".into(), &args.place)),
             // A key command may contain a secret.
-            Command::Key(args) => return Some(Self { text: "kos key".into(), place: args.place.clone() }),
-            Command::Init(args) => args.up.place.clone(),
-            Command::Forget(args) => args.place.clone(),
-            Command::Disk(args) if args.change.is_some() => args.at.place().ok()?,
+            Command::Key(args) => return Some(Self::named("kos key".into(), &args.place)),
+            Command::Up(args) => {
+                let (bytes, node) = (args.tier_ram?, DataDir::primary(&args.place).ok()?);
+                let text = format!("kos up --tier-ram {bytes}");
+                return memory_tier::is_new_size(&node, bytes).then(|| Self::named(text, &args.place));
+            }
+            Command::Init(args) => Cluster::OfNode(args.up.place.clone()),
+            Command::Forget(args) => Cluster::OfNode(args.place.clone()),
+            // Only root can write to the log.
+            Command::Snap(args) if rustix::process::geteuid().is_root() => {
+                Cluster::AtMount(crate::files::locate(args.promoted_dir()?).ok()?.mount)
+            }
+            Command::Disk(args) if args.change.is_some() => Cluster::OfNode(args.at.place().ok()?),
             _ => return None,
         };
         let words: Vec<_> =
@@ -114,10 +130,17 @@ impl AuditedCommand {
         Some(Self { text: format!("kos {}", printable(&words.join(" "))), place })
     }
 
+    fn named(text: String, place: &DataDirArgs) -> Self {
+        Self { text, place: Cluster::OfNode(place.clone()) }
+    }
+
     /// Records the command through this machine's mount. A stopped machine and a guest have no log to write to.
     pub(crate) fn record(self, has_succeeded: bool) {
-        let mount = DataDir::primary(&self.place)
-            .and_then(|node| MountSelector { mount: PathBuf::new(), state: Some(node.path) }.dir());
+        let mount = match self.place {
+            Cluster::OfNode(place) => DataDir::primary(&place)
+                .and_then(|node| MountSelector { mount: PathBuf::new(), state: Some(node.path) }.dir()),
+            Cluster::AtMount(mount) => Ok(mount),
+        };
         let Ok(mount) = mount else { return };
         let line = format!("{}\t{}", self.text, if has_succeeded { "ok" } else { "failed" });
         let (sender, receiver) = mpsc::channel();

@@ -48,6 +48,11 @@ pub(crate) fn size(data_dir: &DataDir, others: &[DataDir], given: Option<u64>) -
     Ok(bytes / nodes)
 }
 
+/// Whether `bytes` differs from a size that an earlier start has stored.
+pub(crate) fn is_new_size(data_dir: &DataDir, bytes: u64) -> bool {
+    remembered(data_dir).is_ok_and(|stored| stored.is_some_and(|stored| stored != bytes))
+}
+
 fn remembered(data_dir: &DataDir) -> Outcome<Option<u64>> {
     let path = data_dir.path.join(REMEMBERED);
     let text = match std::fs::read_to_string(&path) {

@@ -140,6 +140,13 @@ struct Receive {
     server: ServerOptions,
 }
 
+impl Snap {
+    /// Returns the directory that the command promotes, if it does.
+    pub(crate) fn promoted_dir(&self) -> Option<&std::path::Path> {
+        if let SnapCommand::Promote(copy) = &self.way { Some(&copy.dir) } else { None }
+    }
+}
+
 pub(crate) fn run(args: &Snap) -> Outcome {
     match &args.way {
         SnapCommand::Create(create) => manage::create(&args.mount, create),
