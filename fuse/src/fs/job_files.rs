@@ -187,7 +187,7 @@ impl<F: Fabric> Fs<F> {
     }
 }
 
-fn parse_command(id: JobId, data: &[u8]) -> Option<JobOp> {
+pub(crate) fn parse_command(id: JobId, data: &[u8]) -> Option<JobOp> {
     const GRACE_SECS: u32 = 60;
     let mut words = str::from_utf8(data).ok()?.split_ascii_whitespace();
     let (command, numbers) =

@@ -56,6 +56,7 @@ pub(crate) use self::cached_names::LookupOutcome;
 pub(crate) use self::caller::Caller;
 pub(crate) use self::domain::InodeDomain;
 use self::handles::Handles;
+pub(crate) use self::job_files::parse_command as parse_job_command;
 pub(crate) use self::recall::{CacheThreads, MountCache, TrackedCaches};
 pub(crate) use self::reclaim::{ATTEMPTS_MAX, FENCE_RETRY_DELAY, should_retry};
 pub(crate) use self::sync::{SyncCall, SyncOutcome};

@@ -130,10 +130,12 @@ impl JobHandle {
             File::options().write(true).open(&path).and_then(|mut ctl| ctl.write_all(command.as_bytes()));
         let result = result.or_else(|e| {
             if e.kind() == ErrorKind::PermissionDenied
-                && let Some(task) = command.strip_prefix("kill")
+                && let Some((verb, arguments)) = [("kill", "cancel"), ("move", "move")]
+                    .into_iter()
+                    .find_map(|(own, verb)| Some((verb, command.strip_prefix(own)?)))
                 && let Some(mut commands) = self.dir.ancestors().nth(2).and_then(operator_commands)
             {
-                return commands.write_all(format!("cancel {}{task}", self.id).as_bytes());
+                return commands.write_all(format!("{verb} {}{arguments}", self.id).as_bytes());
             }
             Err(e)
         });

@@ -8,7 +8,7 @@ use super::audit::audited;
 use super::replies::map_errno;
 use super::{FuseResult, ReplyFn, RequestContext, RequestHandler};
 use crate::control::MOUNT_ROOT;
-use crate::fs::is_privileged;
+use crate::fs::{is_privileged, parse_job_command};
 
 const COMMAND_BYTES_MAX: usize = 8192;
 const QUOTA: &str = "trusted.kos.quota";
@@ -43,6 +43,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         let command = str::from_utf8(data).ok().filter(|text| text.len() <= COMMAND_BYTES_MAX);
         let done = match command.and_then(|text| text.split_once(' ')) {
             Some(("cancel", target)) => self.cancel_job(target),
+            Some(("move", words)) => self.move_job(words),
             Some(("quota", words)) => match self.quota_change(words, context.uid()) {
                 // The handlers of attributes have their own timeout, and record the action.
                 Ok(QuotaChange { dir, name, value }) => {
@@ -69,6 +70,12 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             None => JobOp::Cancel(JobId(number(target)?)),
         };
         self.fs.fabric.propose(Op::Job(op)).map(drop)
+    }
+
+    fn move_job(&self, words: &str) -> Result<()> {
+        let (job, arguments) = words.split_once(' ').ok_or_else(invalid)?;
+        let op = parse_job_command(JobId(number(job)?), format!("move {arguments}").trim_end().as_bytes());
+        self.fs.fabric.propose(Op::Job(op.ok_or_else(invalid)?)).map(drop)
     }
 
     /// Parses `LIMITS OWNER`. A limit that is not given keeps its value.
