@@ -57,6 +57,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Init(args) => cluster::init::run(&args),
         Command::Join(args) => cluster::join::run(&args),
         Command::Recover(args) => node::member::recover::run(&args),
+        Command::Token(args) => cluster::token::run(&args),
         Command::Forget(args) => cluster::forget::run(&args),
         Command::Down(args) => node::down::run(&args),
         Command::Status(args) => node::status::run(&args),

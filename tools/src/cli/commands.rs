@@ -50,9 +50,13 @@ pub(crate) enum Command {
     Recover(Recover),
     /// Permanently remove a machine from the cluster
     ///
-    /// The cluster closes its connections to the machine and no longer accepts the machine's certificate. Run `kos
+    /// The cluster closes its connections to the machine and no longer accepts the machine's certificate or token. Run `kos
     /// drain` first, because `kos forget` does not move the machine's data to other machines.
     Forget(Forget),
+    /// List or withdraw the tokens with which machines can join
+    ///
+    /// `kos init` creates the tokens. The list shows an ID for each token, and never the token itself.
+    Token(crate::cluster::token::Token),
     /// Flush all writes, unmount and stop kosfs on this machine
     ///
     /// The data stays on disk. Programs that still use the mount are disconnected, and running jobs are stopped and

@@ -3,7 +3,10 @@
 /// Headings and their commands, in the order of the help.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Start and stop", &["up", "down", "status", "doctor", "bench", "top", "sync"]),
-    ("Manage a cluster", &["init", "join", "drain", "undrain", "forget", "disk", "key", "upgrade", "audit"]),
+    (
+        "Manage a cluster",
+        &["init", "join", "token", "drain", "undrain", "forget", "disk", "key", "upgrade", "audit"],
+    ),
     ("Manage files", &["info", "set", "seal", "unseal", "warm", "near", "dedup", "du", "quota"]),
     ("Use buckets and model hubs", &["upstream", "fetch", "release", "export"]),
     ("Back up and recover", &["check", "snap", "history", "restore", "recover", "rescue"]),
@@ -56,6 +59,8 @@ pub(super) const EXAMPLES: &[(&str, &str, &str)] = &[
     ("join", "Join as a client that only mounts", "sudo kos join --only-mount 10.0.0.1:7660 TOKEN"),
     ("drain", "Empty a node before you remove its machine", "sudo kos drain node-3"),
     ("undrain", "Return a node to service", "sudo kos undrain node-3"),
+    ("token", "List the tokens that are still valid", "sudo kos token"),
+    ("token", "Withdraw a token that has become known to others", "sudo kos token --withdraw 3fa85c01"),
     ("forget", "Remove a machine that will not return", "sudo kos forget node-3"),
     ("disk", "List the disks", "sudo kos disk"),
     ("disk", "Add a disk", "sudo kos disk add /disk3/kosfs"),

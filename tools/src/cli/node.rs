@@ -89,17 +89,22 @@ pub(crate) struct Join {
     pub(crate) host: String,
     /// Token from `kos init`, valid for one day. Omit the token if this machine has already joined and you only want to
     /// give it the cluster's new address
+    #[arg(group = "secret")]
     pub(crate) token: Option<JoinToken>,
+    /// Read the token from this file, or from the standard input if FILE is `-`. Other users of the machine can see a
+    /// token in the command line
+    #[arg(long, value_name = "FILE", group = "secret")]
+    pub(crate) token_file: Option<PathBuf>,
     /// Join as a client: mount the filesystem, but store no data and run no jobs
-    #[arg(long, requires = "token")]
+    #[arg(long, requires = "secret")]
     pub(crate) only_mount: bool,
     /// Mount the filesystem and run jobs, but store no data. Use this option for a machine that may disappear at any
     /// time, such as a spot instance
-    #[arg(long, requires = "token", conflicts_with_all = ["only_mount", "listen"])]
+    #[arg(long, requires = "secret", conflicts_with_all = ["only_mount", "listen"])]
     pub(crate) only_jobs: bool,
     /// Address on which to listen for other machines [default: the local address used to connect to HOST, port 7660]
     #[arg(long, value_name = "ADDRESS[:PORT]", value_parser = parse_address, conflicts_with = "only_mount",
-        requires = "token")]
+        requires = "secret")]
     pub(crate) listen: Option<SocketAddr>,
     /// Mount point. A missing directory is created [default: /kos]
     #[arg(long, value_name = "DIR", env = "KOS_MOUNT")]

@@ -117,6 +117,7 @@ impl AuditedCommand {
                 return memory_tier::is_new_size(&node, bytes).then(|| Self::named(text, &args.place));
             }
             Command::Init(args) => Cluster::OfNode(args.up.place.clone()),
+            Command::Token(args) if args.withdraw.is_some() => Cluster::OfNode(args.place.clone()),
             Command::Forget(args) => Cluster::OfNode(args.place.clone()),
             // Only root can write to the log.
             Command::Snap(args) if rustix::process::geteuid().is_root() => {

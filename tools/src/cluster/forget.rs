@@ -8,7 +8,7 @@ use crate::node::member::membership::LocalMembership;
 use crate::node::standalone::replace::{SkipUnresponsive, replace};
 use crate::node::status;
 use crate::node::{nodes, status_file};
-use kos_rpc::{MemberEntry, MemberList, RevocationTarget, revoke_machine};
+use kos_rpc::{MemberEntry, MemberList, RevocationTarget, WORKER_PREFIX, list_tokens, revoke_machine};
 use kos_types::NodeId;
 use serde_json::Value;
 use std::io::IsTerminal as _;
@@ -74,9 +74,26 @@ fn forget_via_leader(args: &cli::Forget, state: &DataDir, joined: &LocalMembersh
 }
 
 fn send_request(args: &cli::Forget, host: &str, state: &DataDir, leaver: RevocationTarget) -> Outcome<()> {
+    let tokens = list_tokens(host, &state.path);
     revoke_machine(host, &state.path, leaver)
         .map_err(|error| Failure::new(format!("{}: {error}", args.machine)))?;
     print_line(format_args!("{} was removed from the cluster and can no longer connect", args.machine));
+    if tokens.as_ref().is_ok_and(Vec::is_empty) {
+        return Ok(());
+    }
+    match tokens.and_then(|before| Ok((before, list_tokens(host, &state.path)?))) {
+        Ok((before, after)) => {
+            let is_gone = |old: &&kos_rpc::ActiveToken| after.iter().all(|token| token.id != old.id);
+            for token in before.iter().filter(is_gone) {
+                let id = &token.id;
+                print_line(format_args!("the token {id} was withdrawn; run `kos init` to create a new one"));
+            }
+        }
+        Err(_) => cli::print_error(
+            "warning: the machine may be able to join again with its token; check `kos token` once the leader runs \
+             kosfs 0.4.0",
+        ),
+    }
     Ok(())
 }
 
@@ -107,6 +124,10 @@ fn loss_without(status: &Value, id: NodeId) -> Option<String> {
 /// The caller looks up host names in advance. The list `named` holds the IDs of the nodes whose host name
 /// matched.
 fn find(argument: &str, named: &[u16], cluster: &MemberList) -> Outcome<RevocationTarget> {
+    let digits = argument.strip_prefix(WORKER_PREFIX).filter(|digits| digits.len() == 8 && named.is_empty());
+    if let Some(number) = digits.and_then(|digits| u32::from_str_radix(digits, 16).ok()) {
+        return Ok(RevocationTarget::Worker(number));
+    }
     let number = argument.strip_prefix("node-").unwrap_or(argument).parse().ok();
     let is_local = |id: &u16| cluster.members.iter().all(|member| member.id != *id || member.state.is_some());
     let number = match named {
@@ -193,6 +214,7 @@ mod tests {
         assert_eq!(find("10.0.0.9"), Ok(RevocationTarget::Mounts([10, 0, 0, 9].into())));
         assert!(find("node-2").is_err_and(|line| line.contains("on this machine")));
         assert!(find("").is_err());
+        assert_eq!(find("worker-0000001f"), Ok(RevocationTarget::Worker(31)));
         assert_eq!(named("box", &[3]), Ok(RevocationTarget::Node(NodeId(3))));
         assert!(named("box", &[1, 2]).is_err_and(|line| line.contains("is this machine")));
         assert!(named("box", &[1, 3]).is_err_and(|line| line.contains("specify node-1 or node-3")));

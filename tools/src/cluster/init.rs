@@ -80,7 +80,7 @@ fn print_join_command(
         ),
         joins => print_line(format_args!(
             "to add up to {joins} machines, run this command on each within a day (`kos status` shows how \
-             many can still join):"
+             many can still join; where other users can log in, pass the token with --token-file):"
         )),
     }
     print_line(format_args!("  sudo kos join {only}{at} {token}"));

@@ -36,12 +36,13 @@ fn join_cluster(args: &cli::Join) -> Outcome {
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::new(format!("only root can join a cluster; run: {}", cli::sudo_command())));
     }
+    let token = args.token_file.as_deref().map(super::token::read_file).transpose()?.or(args.token);
     encryption::unlock_node(&args.place)?;
     let mut data_dir = DataDir::primary(&args.place)?;
     let dir = data_dir.path.display().to_string();
     let host = normalize_hosts(&args.host).map_err(Failure::new)?;
     if let Some(joined) = LocalMembership::load(&data_dir)? {
-        if args.token.is_some() {
+        if token.is_some() {
             return Err(Failure::new(format!(
                 "{dir} already belongs to a cluster; to mount that cluster, run `kos up`. If this machine was removed from \
                  it, run `kos down --wipe` first, which deletes the data directory"
@@ -54,7 +55,7 @@ fn join_cluster(args: &cli::Join) -> Outcome {
         return joined.set_cluster_address(&data_dir, host)?.up(&data_dir, args.tier_ram);
     }
     let has_node = data_dir.condition()? == DataDirCondition::Initialized && data_dir.has_node();
-    let Some(token) = &args.token else {
+    let Some(token) = &token else {
         if has_node && nodes::cluster(&data_dir)?.listen.is_some() {
             return after_lost_leadership(&data_dir, &host, args);
         }

@@ -1,4 +1,4 @@
-//! The commands that change a cluster's membership: `kos init`, `kos join`, `kos drain` and `kos forget`. The module
+//! The commands that change a cluster's membership: `kos init`, `kos token`, `kos join`, `kos drain` and `kos forget`. The module
 //! `take_over` turns a running node into a member without unmounting.
 
 pub(crate) mod audit;
@@ -7,3 +7,4 @@ pub(crate) mod forget;
 pub(crate) mod init;
 pub(crate) mod join;
 pub(crate) mod take_over;
+pub(crate) mod token;

@@ -27,7 +27,7 @@ use rustls::pki_types::{CertificateDer, TrustAnchor};
 use crate::auth::authority::CertificateAuthority;
 use crate::statedir::members::MemberList;
 
-use crate::auth::certificate::{ANY_NODE_ID, PeerRole, fingerprint, public_key_of};
+use crate::auth::certificate::{ANY_NODE_ID, PeerRole, fingerprint, public_key_of, worker_number};
 use crate::auth::identity::Identity;
 use crate::auth::join_client::fetch_allowlist;
 use crate::statedir::hint_files::saved_leader_addr;
@@ -165,22 +165,24 @@ impl Allowlist {
             // Skip a node without credentials, such as one that has never started.
             let Ok(identity) = Identity::load(&state) else { continue };
             let key = key_fingerprint(&identity.chain()[0]).unwrap_or_default();
-            let entry = AllowlistEntry { who: role_name(identity.chain()), at: None, forgotten: false };
-            lock(&self.inner).list.machine.insert(key.clone(), entry);
+            let entry = AllowlistEntry::new(role_name(identity.chain()), None);
+            let mut inner = lock(&self.inner);
+            let token = inner.list.machine.get(&key).and_then(|known| known.token.clone());
+            inner.list.machine.insert(key.clone(), AllowlistEntry { token, ..entry });
+            drop(inner);
             own.push(key);
         }
         Ok(own)
     }
 
     /// Adds a machine with a newly issued certificate, and persists the allowlist.
-    pub(crate) fn add(&self, chain: &[CertificateDer<'_>], at: Option<IpAddr>) -> Result<()> {
+    pub(crate) fn add(&self, chain: &[CertificateDer<'_>], at: Option<IpAddr>, token: String) -> Result<()> {
         let key = chain
             .first()
             .and_then(key_fingerprint)
             .ok_or_else(|| Error::new(Kind::Invalid, "join: the certificate has no public key"))?;
-        let entry =
-            AllowlistEntry { who: role_name(chain), at: at.map(|at| at.to_canonical()), forgotten: false };
-        lock(&self.inner).list.machine.insert(key, entry);
+        let entry = AllowlistEntry::new(role_name(chain), at.map(|at| at.to_canonical()));
+        lock(&self.inner).list.machine.insert(key, AllowlistEntry { token: Some(token), ..entry });
         self.persist()
     }
 
@@ -231,7 +233,13 @@ impl Allowlist {
         let is_refused = is_closed && !list.machine.contains_key(&key) && !list.is_signed_by_current_ca(peer);
         match list.machine.get_mut(&key) {
             Some(entry) if entry.forgotten => return false,
-            Some(entry) => entry.at = at.or(entry.at),
+            Some(entry) => {
+                entry.at = at.or(entry.at);
+                // Release 0.3.0 did not record the number.
+                if entry.who == list::WORKER && entry.worker.is_none() {
+                    entry.worker = peer.first().map(worker_number);
+                }
+            }
             None if is_refused => {
                 drop(inner);
                 // The peer may have joined recently, so refresh the allowlist.
@@ -239,8 +247,7 @@ impl Allowlist {
                 return false;
             }
             None if self.adds_unlisted => {
-                list.machine
-                    .insert(key.clone(), AllowlistEntry { who: role_name(peer), at, forgotten: false });
+                list.machine.insert(key.clone(), AllowlistEntry::new(role_name(peer), at));
                 if is_leader {
                     self.persist_in_background();
                 }
@@ -253,6 +260,13 @@ impl Allowlist {
         }
         open.push((key, Arc::downgrade(socket)));
         true
+    }
+
+    /// Returns the ID of the token of each current machine that `target` selects, or `None` where it is unknown.
+    pub(crate) fn tokens_of(&self, target: RevocationTarget) -> Vec<Option<String>> {
+        let list = &lock(&self.inner).list;
+        let selected = list.machine.values().filter(|entry| !entry.forgotten && entry.is_selected(target));
+        selected.map(|entry| entry.token.clone()).collect()
     }
 
     /// Revokes a machine's access and closes its connections.
@@ -421,14 +435,14 @@ mod tests {
         let allowlist = Allowlist::load(&old).expect("a list");
         allowlist.become_leader().expect("leads");
         let (gone, by_its_key) = (sign(PeerRole::Node(NodeId(2))), sign(PeerRole::Mount));
-        allowlist.add(&gone, None).expect("writes");
+        allowlist.add(&gone, None, "0a".into()).expect("writes");
         allowlist.revoke(RevocationTarget::Node(NodeId(2))).expect("forgets");
         let without_key = cluster_files::pack(&old).expect("packs");
         allowlist.rotate_ca_key(&MemberList::default()).expect("another key");
 
         let packed = cluster_files::pack(&old).expect("packs");
         let late = sign(PeerRole::Node(NodeId(7)));
-        allowlist.add(&late, None).expect("writes");
+        allowlist.add(&late, None, "0a".into()).expect("writes");
         let server = TcpListener::bind("127.0.0.1:0").expect("binds");
         let socket = TcpStream::connect(server.local_addr().expect("an address")).expect("connects");
         let socket = Arc::new(socket);

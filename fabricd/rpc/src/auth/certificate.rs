@@ -130,3 +130,8 @@ pub(crate) fn has_name(chain: Option<&[CertificateDer<'_>]>, name: &ServerName<'
     let certificate = chain.and_then(<[_]>::first).and_then(|first| ParsedCertificate::try_from(first).ok());
     certificate.is_some_and(|certificate| verify_server_name(&certificate, name).is_ok())
 }
+
+/// Returns the number in the name of the job-only machine with this certificate.
+pub(crate) fn worker_number(certificate: &CertificateDer<'_>) -> u32 {
+    (u128::from_be_bytes(fingerprint(certificate)) >> 96) as u32
+}

@@ -7,7 +7,7 @@ use kos_types::Kind;
 use serde::{Deserialize, Serialize};
 
 use crate::auth::allowlist::RevocationTarget;
-use crate::auth::token::TOKEN_PART_BYTES;
+use crate::auth::token::{ActiveToken, TOKEN_PART_BYTES};
 
 /// The ALPN name of the join protocol. Increment its version after an incompatible change.
 pub(crate) const PROTOCOL: &[u8] = b"kosfs-join/1";
@@ -29,6 +29,10 @@ pub(crate) enum JoinRequest {
     Token { joins: u32, guest: Option<String> },
     /// Declares that the caller only runs jobs, so that its access is revoked after a long absence.
     Worker,
+    /// Requests the list of the tokens with which machines can still join.
+    Tokens,
+    /// Withdraws the token with this ID.
+    WithdrawToken(String),
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +48,7 @@ pub(crate) enum JoinResponse {
     /// The allowlist, in the format of [`Allowlist::text`].
     Allowlist(String),
     Token(String),
+    Tokens(Vec<ActiveToken>),
 }
 
 pub(super) type JoinOutcome = Result<JoinResponse, (Kind, String)>;

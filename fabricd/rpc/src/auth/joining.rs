@@ -27,7 +27,7 @@ use crate::auth::pinning::{self, Pin};
 use crate::auth::renewal;
 use crate::auth::revocation;
 use crate::auth::rights::GuestRights;
-use crate::auth::token::{JoinToken, redeem, rejoin_secret, remove_expired};
+use crate::auth::token::{self, ActiveToken, JoinToken, redeem, rejoin_secret, remove_expired};
 use crate::discovery::leader_locator::LeaderLocator;
 use crate::discovery::leader_redirect;
 use crate::limits::{CONNECT_TIMEOUT, FRAME_DEADLINE, NODES_MAX};
@@ -56,7 +56,8 @@ pub(crate) fn serve(
     let mut message = Vec::new();
     let Some(_) = frame::receive(tls, &mut message)? else { return Ok(()) };
     let request = decode(&message);
-    let is_change = !matches!(request, Ok(JoinRequest::Allowlist | JoinRequest::Renew { .. }));
+    let is_change =
+        !matches!(request, Ok(JoinRequest::Allowlist | JoinRequest::Tokens | JoinRequest::Renew { .. }));
     let has_new_key = matches!(request, Ok(JoinRequest::Revoke(RevocationTarget::Node(_))));
     let answer = request.and_then(|request| handle_request(tls, state, request));
     let has_joined = answer == Ok(JoinResponse::NodeUpdated);
@@ -110,7 +111,7 @@ fn handle_request(tls: &TlsStream, state: &Path, request: JoinRequest) -> Result
                 rights.grant(state, &own).map_err(failed)?;
             }
             let from = tls.socket().peer_addr().map_err(failed)?;
-            Allowlist::load(state)?.add(&[own], Some(from.ip()))?;
+            Allowlist::load(state)?.add(&[own], Some(from.ip()), token::id_of(secret))?;
             let (root, node) = (authority.certificate().to_owned(), node.map(|node| node.0));
             Ok(JoinResponse::Certificate { root, certificate, node })
         }
@@ -139,13 +140,21 @@ fn handle_request(tls: &TlsStream, state: &Path, request: JoinRequest) -> Result
         JoinRequest::Allowlist => revocation::serve_allowlist(tls, state),
         JoinRequest::Revoke(target) => revocation::serve_revocation(tls, state, cluster, target),
         JoinRequest::Renew { key } => renewal::serve_renewal(tls, state, &PeerPublicKey::parse(key)?),
-        JoinRequest::Token { joins, guest } if is_node(tls.peer().as_deref()) => {
+        _ if !is_node(tls.peer().as_deref()) => Err(Error::new(
+            Kind::NotPermitted,
+            "only a machine that stores data can create join tokens, or list and withdraw them",
+        )),
+        JoinRequest::Token { joins, guest } => {
             let guest = guest.as_deref().map(GuestRights::parse).transpose()?;
             JoinToken::issue(state, joins, guest).map(|token| JoinResponse::Token(token.to_string()))
         }
-        JoinRequest::Token { .. } => {
-            Err(Error::new(Kind::NotPermitted, "only a machine that stores data can create join tokens"))
-        }
+        JoinRequest::Tokens => token::list_active(state).map(JoinResponse::Tokens).map_err(failed),
+        JoinRequest::WithdrawToken(id) => match token::withdraw(state, |token| token.id == id)
+            .map_err(failed)?
+        {
+            0 => Err(Error::new(Kind::NotFound, "no valid token has this ID; `kos token` lists the tokens")),
+            _ => Ok(JoinResponse::Acknowledged),
+        },
     }
 }
 
@@ -226,9 +235,30 @@ pub const WORKER_PREFIX: &str = "worker-";
 /// As [`join`].
 pub fn announce_worker(host: &str, state: &Path) -> Result<String> {
     call_leader(host, state, &JoinRequest::Worker)?;
-    let fingerprint =
-        u128::from_be_bytes(super::certificate::fingerprint(&Identity::load(state)?.chain()[0]));
-    Ok(format!("{WORKER_PREFIX}{:08x}", fingerprint >> 96))
+    Ok(format!(
+        "{WORKER_PREFIX}{:08x}",
+        super::certificate::worker_number(&Identity::load(state)?.chain()[0])
+    ))
+}
+
+/// Asks the leader for the tokens with which machines can still join. `state` must be the data directory of a storage
+/// node.
+///
+/// # Errors
+/// As [`join`], or `Invalid` if the leader runs release 0.3.0.
+pub fn list_tokens(host: &str, state: &Path) -> Result<Vec<ActiveToken>> {
+    match call_leader(host, state, &JoinRequest::Tokens)? {
+        JoinResponse::Tokens(tokens) => Ok(tokens),
+        _ => Err(Error::new(Kind::Io, "join: unexpected response from the cluster")),
+    }
+}
+
+/// Asks the leader to withdraw a token. The machines that have joined with it stay in the cluster.
+///
+/// # Errors
+/// As [`list_tokens`], or `NotFound`.
+pub fn withdraw_token(host: &str, state: &Path, id: &str) -> Result<()> {
+    call_leader(host, state, &JoinRequest::WithdrawToken(id.to_owned())).map(drop)
 }
 
 /// Asks the leader to create a join token with [`JoinToken::issue`]. `state` must be the data directory of a

@@ -16,6 +16,7 @@ use crate::auth::certificate::{PeerRole, has_role, is_node};
 use crate::auth::identity::Identity;
 use crate::auth::join_messages::{JoinRequest, JoinResponse};
 use crate::auth::joining::call_leader;
+use crate::auth::token::{self, ActiveToken};
 use crate::peer::client::ShardClient;
 use crate::statedir::cluster_files::DRAINED;
 use crate::statedir::members::MemberList;
@@ -80,6 +81,12 @@ pub(crate) fn serve_revocation(
     if matches!(target, RevocationTarget::Node(node) if is_local(node)) {
         return Err(Error::new(Kind::InUse, "that node is the leader; run `kos down` on it first"));
     }
+    // The machine could join again with its token. If that is unknown, it can be any token that has been used.
+    let known = allowlist.tokens_of(target);
+    let is_known = |token: &ActiveToken| {
+        known.iter().any(|id| id.as_ref().map_or(token.left < token.joins, |id| *id == token.id))
+    };
+    token::withdraw(state, is_known).map_err(failed)?;
     allowlist.revoke(target)?;
     if let RevocationTarget::Node(node) = target {
         let name = node.name();

@@ -23,6 +23,8 @@ const TOKEN_LIFETIME: Duration = Duration::from_hours(24);
 /// instead of a join token. A former leader, for example, has the CA key and can rejoin in this way.
 const REJOIN_CONTEXT: &str = "kosfs 2026-12-20 joining again";
 pub(crate) const TOKEN_PART_BYTES: usize = 16;
+/// The number of hexadecimal digits in a token's ID.
+const ID_DIGITS: usize = 8;
 /// The prefix of the first line in a token file. The line reads `left = N of M`, where N is the number of
 /// remaining uses. A file without this line allows one use.
 const LEFT: &str = "left = ";
@@ -35,6 +37,21 @@ pub struct JoinToken {
     /// reached the right cluster.
     pub(crate) root: [u8; TOKEN_PART_BYTES],
     pub(crate) secret: [u8; TOKEN_PART_BYTES],
+}
+
+/// A token with which machines can still join. It does not contain the secret.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct ActiveToken {
+    /// The start of the hash of the token's secret.
+    pub id: String,
+    /// The number of machines that may still join.
+    pub left: u32,
+    /// The number of machines for which the token was created.
+    pub joins: u32,
+    /// The seconds until the token expires.
+    pub secs_left: u64,
+    /// The only directory that the machines may mount, if they join as guests.
+    pub share: Option<String>,
 }
 
 /// The contents of a token's file on the leader.
@@ -127,30 +144,59 @@ impl JoinToken {
     /// # Errors
     /// If the token directory cannot be read.
     pub fn describe_active(state: &Path) -> io::Result<Vec<String>> {
-        let describe = |(left, joins, time): (u32, u32, Duration)| {
-            let hours = time.as_secs().div_ceil(3600);
+        let describe = |ActiveToken { left, joins, secs_left, .. }| {
+            let hours = secs_left.div_ceil(3600);
             format!(
                 "a token from `kos init` is valid for {hours} h more: {left} \
                  of {joins} machines may still join"
             )
         };
-        Ok(Self::list_active(state)?.into_iter().map(describe).collect())
+        Ok(list_active(state)?.into_iter().filter(|token| token.joins > 1).map(describe).collect())
     }
+}
 
-    /// Returns (remaining uses, total uses, time until expiry) for each multi-use token that is still valid.
-    fn list_active(state: &Path) -> io::Result<Vec<(u32, u32, Duration)>> {
-        let entries = match fs::read_dir(state.join(DIR).join(TOKENS)) {
-            Err(e) if e.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries?.collect::<io::Result<Vec<_>>>()?,
-        };
-        // Skip tokens that have expired or were used up.
-        let known = entries.iter().filter_map(|entry| {
-            let token = TokenRecord::parse(&fs::read_to_string(entry.path()).ok()?).ok()?;
-            let time = time_left(&entry.path()).ok()??;
-            (token.joins > 1 && token.left > 0).then_some((token.left, token.joins, time))
-        });
-        Ok(known.collect())
+/// Returns the ID under which `kos token` lists the token with this secret.
+pub(crate) fn id_of(secret: [u8; TOKEN_PART_BYTES]) -> String {
+    format!("{:032x}", u128::from_be_bytes(fingerprint(&secret)))[..ID_DIGITS].to_owned()
+}
+
+/// Returns the file of each token with which machines can still join.
+fn active_files(state: &Path) -> io::Result<Vec<(PathBuf, ActiveToken)>> {
+    let entries = match fs::read_dir(state.join(DIR).join(TOKENS)) {
+        Err(e) if e.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?.collect::<io::Result<Vec<_>>>()?,
+    };
+    // Skip temporary files, and tokens that have expired or were used up.
+    let known = entries.iter().filter_map(|entry| {
+        let name = entry
+            .file_name()
+            .into_string()
+            .ok()
+            .filter(|name| name.bytes().all(|c| c.is_ascii_hexdigit()))?;
+        let TokenRecord { left, joins, guest } =
+            TokenRecord::parse(&fs::read_to_string(entry.path()).ok()?).ok()?;
+        let (id, secs_left) = (name.get(..ID_DIGITS)?.to_owned(), time_left(&entry.path()).ok()??.as_secs());
+        let token = ActiveToken { id, left, joins, secs_left, share: guest.map(|rights| rights.path) };
+        (left > 0).then_some((entry.path(), token))
+    });
+    Ok(known.collect())
+}
+
+pub(crate) fn list_active(state: &Path) -> io::Result<Vec<ActiveToken>> {
+    let mut tokens: Vec<_> = active_files(state)?.into_iter().map(|(_, token)| token).collect();
+    tokens.sort_by_key(|token| token.secs_left);
+    Ok(tokens)
+}
+
+/// Durably deletes the active tokens that `is_selected` accepts, and returns their number.
+pub(crate) fn withdraw(state: &Path, is_selected: impl Fn(&ActiveToken) -> bool) -> io::Result<usize> {
+    let mut selected = active_files(state)?;
+    selected.retain(|(_, token)| is_selected(token));
+    for (path, _) in &selected {
+        fs::remove_file(path)?;
+        fs::File::open(state.join(DIR).join(TOKENS))?.sync_all()?;
     }
+    Ok(selected.len())
 }
 
 /// Deletes the files of expired tokens.
@@ -206,7 +252,9 @@ pub(crate) fn redeem(
     let path = file_of(state, secret);
     let text = fs::read_to_string(&path).ok().filter(|_| time_left(&path).is_ok_and(|left| left.is_some()));
     let text = text.ok_or_else(|| {
-        refused(&format!("the token is older than a day or belongs to another cluster; {again}"))
+        refused(&format!(
+            "the token is older than a day or belongs to another cluster, or it was withdrawn; {again}"
+        ))
     })?;
     let mut waiting = TokenRecord::parse(&text)?;
     if is_node && waiting.guest.is_some() {
@@ -277,8 +325,8 @@ mod tests {
             let token = JoinToken::issue(dir.path(), joins, None).expect("a token");
             for left in (0..joins).rev() {
                 assert_eq!(join(token, true), Ok(None));
-                let waiting = JoinToken::list_active(dir.path()).expect("tokens");
-                let numbers: Vec<_> = waiting.into_iter().map(|(left, joins, _)| (left, joins)).collect();
+                let waiting = list_active(dir.path()).expect("tokens");
+                let numbers: Vec<_> = waiting.into_iter().map(|token| (token.left, token.joins)).collect();
                 assert_eq!(numbers, if left > 0 { vec![(left, joins)] } else { vec![] });
             }
             let why = join(token, true).expect_err("one more").to_string();

@@ -16,6 +16,9 @@ use serde::{Deserialize, Serialize};
 use crate::auth::certificate::{CertificateClock, PeerRole, has_role};
 use crate::auth::verifier::anchor_of;
 
+/// The role of a machine that only runs jobs.
+pub(super) const WORKER: &str = "worker";
+
 /// The allowlist entry of a current or revoked machine.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub(super) struct AllowlistEntry {
@@ -26,6 +29,25 @@ pub(super) struct AllowlistEntry {
     /// True if the machine's access was revoked.
     #[serde(default)]
     pub(super) forgotten: bool,
+    /// The ID of the token with which the machine joined. Release 0.3.0 did not record it.
+    pub(super) token: Option<String>,
+    /// The number in the name of a machine that only runs jobs.
+    pub(super) worker: Option<u32>,
+}
+
+impl AllowlistEntry {
+    pub(super) const fn new(who: String, at: Option<IpAddr>) -> Self {
+        Self { who, at, forgotten: false, token: None, worker: None }
+    }
+
+    /// Whether `target` selects this machine.
+    pub(super) fn is_selected(&self, target: RevocationTarget) -> bool {
+        match target {
+            RevocationTarget::Node(node) => self.who == node.name(),
+            RevocationTarget::Mounts(at) => self.at == Some(at) && !self.who.starts_with("node"),
+            RevocationTarget::Worker(number) => self.worker == Some(number),
+        }
+    }
 }
 
 /// The stored allowlist. Machines are keyed by the fingerprint of their public key.
@@ -50,6 +72,8 @@ pub enum RevocationTarget {
     Node(NodeId),
     /// All mount-only machines and guests that last connected from this address.
     Mounts(IpAddr),
+    /// The machine that only runs jobs and has this number in its name.
+    Worker(u32),
 }
 
 impl AllowlistData {
@@ -67,10 +91,16 @@ impl AllowlistData {
         if let Some(signer) = &self.signer {
             let _ = writeln!(text, "signer = {signer:?}");
         }
-        for (key, AllowlistEntry { who, at, forgotten }) in &self.machine {
+        for (key, AllowlistEntry { who, at, forgotten, token, worker }) in &self.machine {
             let _ = write!(text, "\n[machine.{key}]\nwho = {who:?}\n");
             if let Some(at) = at {
                 let _ = writeln!(text, "at = \"{at}\"");
+            }
+            if let Some(token) = token {
+                let _ = writeln!(text, "token = {token:?}");
+            }
+            if let Some(worker) = worker {
+                let _ = writeln!(text, "worker = {worker}");
             }
             if *forgotten {
                 text.push_str("forgotten = true\n");
@@ -107,12 +137,9 @@ impl AllowlistData {
     pub(super) fn revoke(&mut self, target: RevocationTarget, own: &[String]) -> Result<()> {
         let mut count = 0;
         for (key, entry) in self.machine.iter_mut().filter(|(_, entry)| !entry.forgotten) {
-            entry.forgotten = match target {
-                // Never revoke the leader's own keys. A standalone leader can have the same node name as an
-                // earlier leader that was removed.
-                RevocationTarget::Node(node) => !own.contains(key) && entry.who == node.name(),
-                RevocationTarget::Mounts(at) => entry.at == Some(at) && !entry.who.starts_with("node"),
-            };
+            // Never revoke the leader's own keys. A standalone leader can have the same node name as an
+            // earlier leader that was removed.
+            entry.forgotten = entry.is_selected(target) && !own.contains(key);
             count += usize::from(entry.forgotten);
         }
         match target {
@@ -130,7 +157,13 @@ impl AllowlistData {
                 );
                 return Err(Error::new(Kind::NotFound, what));
             }
-            RevocationTarget::Mounts(_) => {}
+            RevocationTarget::Worker(_) if count == 0 => {
+                return Err(Error::new(
+                    Kind::NotFound,
+                    "no machine of this name is known; give its address instead",
+                ));
+            }
+            RevocationTarget::Mounts(_) | RevocationTarget::Worker(_) => {}
         }
         Ok(())
     }
@@ -141,7 +174,8 @@ mod tests {
     use super::*;
 
     fn known(who: &str, at: Option<&str>) -> AllowlistEntry {
-        AllowlistEntry { who: who.into(), at: at.map(|at| at.parse().expect("an address")), forgotten: false }
+        let entry = AllowlistEntry::new(who.into(), at.map(|at| at.parse().expect("an address")));
+        AllowlistEntry { token: Some("0a".into()), worker: (who == "mount").then_some(7), ..entry }
     }
 
     fn list() -> AllowlistData {

@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 use kos_types::{Error, Kind, Result, lock};
 use rustls::pki_types::CertificateDer;
 
+use super::list::WORKER;
 use super::{Allowlist, key_fingerprint};
+use crate::auth::certificate::worker_number;
 
-const WORKER: &str = "worker";
 /// Each leader counts an absence from its own start, so an outage of the cluster revokes nobody.
 const ABSENCE_MAX: Duration = Duration::from_hours(24);
 
@@ -17,12 +18,14 @@ impl Allowlist {
         let key = chain.first().and_then(key_fingerprint).unwrap_or_default();
         self.update(|list| {
             let entry = list.machine.get_mut(&key).filter(|entry| matches!(&*entry.who, "mount" | WORKER));
-            entry.map(|entry| entry.who = WORKER.into()).ok_or_else(|| {
-                Error::new(
-                    Kind::NotPermitted,
-                    "a guest cannot run jobs; use a token from `kos init` without --share",
-                )
-            })
+            entry
+                .map(|entry| (entry.who, entry.worker) = (WORKER.into(), chain.first().map(worker_number)))
+                .ok_or_else(|| {
+                    Error::new(
+                        Kind::NotPermitted,
+                        "a guest cannot run jobs; use a token from `kos init` without --share",
+                    )
+                })
         })
     }
 
