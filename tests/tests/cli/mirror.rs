@@ -3,6 +3,7 @@
 use std::fs;
 
 use crate::extremes::{sh, started};
+use crate::other_users::{shared_node, with_users};
 use crate::restore::{describe_tree, populate};
 use crate::test_env::{TestEnv, entries};
 
@@ -99,4 +100,97 @@ fn path_of_more_than_4095_bytes_is_received_and_promoted() {
     assert_eq!(deep(&west, "copy", show), "a m new\n");
     sh(&west, "kos snap promote copy", 0);
     assert_eq!(deep(&west, "copy", show), "a b c old\n");
+}
+
+#[test]
+fn copy_is_on_disk_and_read_only_until_it_is_promoted() {
+    let (east, west) = (started(), shared_node());
+    let make = "mkdir -m 777 dir; kos set dir durability=scratch; head -c 1M /dev/urandom > dir/file; chown -R 4321 dir";
+    sh(&east, make, 0);
+    mirror(&east, &west, WHOLE, 0);
+    let class = || sh(&west, "getfattr --only-values -n user.kos.durability copy/dir/file", 0);
+    assert_eq!(class(), "disk");
+    let changes = [
+        "touch new",
+        "mkdir new",
+        "rm file",
+        "mv file new",
+        ": >> file",
+        "chmod 600 file",
+        "ln file ../../link",
+    ];
+    for change in changes {
+        let said = with_users(&west, &format!("cd copy/dir; ann '{change}'"), 1);
+        assert!(said.contains("Read-only file system"), "{change}: {said}");
+    }
+    with_users(&west, "ann 'cp copy/dir/file outside; ! setfattr -x user.kos.standby copy'", 0);
+    with_users(&west, "kos snap promote copy; ann 'touch copy/dir/new'", 0);
+    assert_eq!(class(), "scratch");
+}
+
+#[test]
+fn mirror_repairs_what_root_has_changed_in_the_copy() {
+    let (east, west) = (started(), started());
+    sh(
+        &east,
+        "mkdir -p gone kept/deep; head -c 1M /dev/urandom > edited; echo 1 | tee gone/a kept/a kept/deep/b moved",
+        0,
+    );
+    mirror(&east, &west, WHOLE, 0);
+    sh(&west, "cd copy; touch gone/stray; mkdir new; echo x 1<> edited; rm -r kept moved", 0);
+    sh(&east, "rm -r gone; echo more >> edited; echo 2 | tee new kept/deep/c; mv moved there", 0);
+    assert!(mirror(&east, &west, WHOLE, 0).contains("held files that were not received"));
+    sh(&west, "test -e copy/.kos-mirror/stray-*/stray", 0);
+    sh(&east, &format!("diff -r -x .kos-mirror . {}", west.mem("copy").display()), 0);
+}
+
+#[test]
+fn mirror_names_what_it_cannot_read_and_sends_it_later() {
+    let (east, west) = (started(), started());
+    let attributes = "for n in $(seq 280); do setfattr $verb user.$(printf %0240d $n) odd; done";
+    sh(&east, &format!("echo 1 | tee odd other; verb=-n; {attributes}"), 0);
+    assert!(mirror(&east, &west, WHOLE, 1).contains("missing or out of date: odd (attributes)"));
+    assert_eq!(sh(&west, "cat copy/odd copy/other; stat -c %a copy/odd", 0), "1\n1\n600\n");
+    let health = || sh(&east, "cat ../sys/health; grep ^kos_mirror_missing ../sys/metrics", 0);
+    assert!(
+        health().contains("lacks 1 files") && health().ends_with("{mirror=\"west\"} 1\n"),
+        "{}",
+        health()
+    );
+    let by_hand =
+        "kos snap create next; kos snap send next --since $(ls ../snap | grep mirror) > $OUTSIDE/stream";
+    sh(&east, by_hand, 0);
+    let receive = format!("kos snap receive copy < {}/stream", east.root.path().display());
+    assert!(sh(&west, &receive, 1).contains("only `kos snap mirror`"));
+
+    sh(&east, &format!("verb=-x; {attributes}"), 0);
+    mirror(&east, &west, WHOLE, 0);
+    assert_eq!(describe_tree(&west.mem("copy")), describe_tree(&east.mem("")));
+    assert!(health().starts_with("ok\n"), "{}", health());
+}
+
+#[test]
+fn directory_is_closed_before_its_secret_contents_arrive() {
+    let (east, west) = (started(), started());
+    sh(&east, "mkdir -m 755 dir", 0);
+    mirror(&east, &west, WHOLE, 0);
+    sh(&east, "chmod 750 dir; echo secret > dir/a; head -c 6M /dev/urandom > dir/b", 0);
+    mirror(&east, &west, CUT, 1);
+    assert_eq!(sh(&west, "cat copy/dir/a; stat -c %a copy/dir", 0), "secret\n700\n");
+    mirror(&east, &west, WHOLE, 0);
+    assert_eq!(describe_tree(&west.mem("copy")), describe_tree(&east.mem("")));
+}
+
+#[test]
+fn mirror_continues_after_the_snapshot_in_transfer_was_deleted() {
+    let (east, west) = (started(), started());
+    // The name is that of a snapshot from a clock that was far ahead.
+    sh(&east, "echo 1 > a; kos snap create mirror-west.9000000000000", 0);
+    mirror(&east, &west, WHOLE, 0);
+    sh(&east, "mv a b; head -c 6M /dev/urandom > c", 0);
+    mirror(&east, &west, CUT, 1);
+    sh(&east, "kos snap rm mirror-west.9000000000002; rm c", 0);
+    mirror(&east, &west, WHOLE, 0);
+    assert_eq!(describe_tree(&west.mem("copy")), describe_tree(&east.mem("")));
+    assert_eq!(snapshots(&east), ["mirror-west.9000000000002"]);
 }

@@ -28,7 +28,7 @@ impl Cluster {
         MemberList::default().write(&cluster.dir(1)).expect("a member list");
         for node in 1..=4 {
             cluster.authority().issue_credentials(NodeId(node), &cluster.dir(node)).expect("credentials");
-            cluster.allowlist().add(cluster.identity(node).chain(), None).expect("listed");
+            cluster.allowlist().add(cluster.identity(node).chain(), None, "0a".into()).expect("listed");
         }
         cluster
     }
@@ -143,7 +143,7 @@ fn replaced_key_cannot_turn_a_listed_mount_into_a_node() {
     let ca_key = KeyPair::from_pem(&cluster.read(1, "ca.key")).expect("a key");
     let mount = replaced.sign(PeerRole::Mount, &key).expect("a certificate");
     save_credentials(&cluster.dir(5).join(DIR), replaced.certificate(), &key, &mount).expect("credentials");
-    cluster.allowlist().add(cluster.identity(5).chain(), None).expect("listed");
+    cluster.allowlist().add(cluster.identity(5).chain(), None, "0a".into()).expect("listed");
     // This certificate has the name that all nodes share, but no node ID.
     let mut ca = CertificateParams::default();
     ca.distinguished_name.push(rcgen::DnType::CommonName, "kosfs cluster");
