@@ -9,6 +9,7 @@ from typing import NamedTuple
 import admin_events as events
 import admin_faults as faults
 from admin_files import FileSteps
+from admin_mirror import Mirror
 from admin_model import Policy
 from admin_oracle import Oracle
 from admin_site import FIRST_DISK, REBUILD_DELAY_SECONDS, STATE, Failure, wait_until
@@ -454,3 +455,17 @@ def rescue_is_repeated_with_newer_disks(files: FileSteps) -> None:
         raise Failure(f"a repeated rescue returns {sorted(found)} instead of {sorted(files.files)}")
     with ThreadPoolExecutor() as pool:
         list(pool.map(site.start_node, site.all))
+
+
+@case(equal(3, traits=("mirror",)))
+def mirror_passes_lost_files_and_a_power_cut(files: FileSteps) -> None:
+    """One scratch file is lost before its first transfer, and another after it. Then the second site loses its RAM."""
+    for path in ("scratch/sent", "memory/model"):
+        files.write(path, 2 * SIZE).run()
+    Mirror(files).verify()
+    for path in ("scratch/sent", "scratch/new", "disk/new"):
+        files.write(path, 2 * SIZE).run()
+    with faults.power_cut(files.site, 3):
+        files.model.allow_losses(3, disk_is_lost=False)
+    Oracle(files).verify()
+    Mirror(files).lose_power(0)

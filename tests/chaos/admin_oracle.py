@@ -12,15 +12,13 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from admin_files import FileSteps
+from admin_mirror import Mirror
 from admin_model import CACHE, File, directory_of
 from admin_site import DEADLINE_SECONDS, LONE_MEMBER, SECOND_SITE, Failure, wait_until
-from machines import HERE
 
 # The health must report a dead disk within 15 seconds. The test allows more, because the host may be busy.
 DETECTION_DEADLINE_SECONDS = 4 * 15
 RESCUE_ATTEMPTS_MAX = 5
-# The directory at the second site that receives the mirror.
-COPY = "/kos/mem/copy"
 
 
 class Oracle:
@@ -34,7 +32,7 @@ class Oracle:
         self.rescue()
         self.read_files()
         if SECOND_SITE in self.site.disks:
-            self.verify_mirror()
+            Mirror(self.steps).verify()
         for file in self.model.by_path().values():
             file.may_be_lost = False
 
@@ -48,7 +46,7 @@ class Oracle:
 
     def is_healthy(self) -> bool:
         if self.site.health() != "ok":
-            if any(file.may_be_lost for file in self.model.by_path().values()):
+            if SECOND_SITE in self.site.disks or any(file.may_be_lost for file in self.model.by_path().values()):
                 self.delete_permitted_losses()
             return False
         if not self.site.have_joined():
@@ -89,6 +87,9 @@ class Oracle:
                     self.steps.delete_snapshot(Path(path).parts[3])
                 else:
                     self.steps.delete(self.model.live.names(file))
+        # The mirror's snapshot holds lost files until its next round, which also clears the mirror's warning.
+        if SECOND_SITE in self.site.disks and (lost or "mirror west" in self.site.health()):
+            Mirror(self.steps).run()
 
     def meet_losses(self, lost: set[str]) -> None:
         """Lets a repeated rescue, restores and a mirror meet lost files. None of them may pass off a wrong result."""
@@ -99,7 +100,7 @@ class Oracle:
                 if old and not any(file.may_be_lost for file in old.values()):
                     self.verify_restore(name, directory, old)
         if SECOND_SITE in self.site.disks:
-            self.mirror()
+            Mirror(self.steps).verify(may_be_incomplete=True)
 
     def verify_restore(self, snapshot: str, directory: str, old: dict[str, File]) -> None:
         """Restores a directory that has lost files from an intact snapshot, and then undoes the restore."""
@@ -161,23 +162,6 @@ class Oracle:
     def rescue_target(self) -> Iterator[Path]:
         with tempfile.TemporaryDirectory(dir=self.site.directory) as directory:
             yield Path(directory, "rescued")
-
-    def mirror(self) -> subprocess.CompletedProcess[str]:
-        shell = f"python3 -S {HERE}/remote_shell.py 10.77.0.{SECOND_SITE}"
-        return self.site.on(self.steps.machine, f"kos snap mirror west {COPY} --once -- {shell}", DEADLINE_SECONDS)
-
-    def verify_mirror(self) -> None:
-        """Requires a transfer to succeed, and the second site to have every file then."""
-        errors = []
-
-        def succeeds() -> bool:
-            done = self.mirror()
-            errors.append(done.stderr)
-            return not done.returncode
-
-        wait_until(succeeds, lambda: f"every transfer to the second site fails: {errors[-1]}", 60)
-        live = self.model.live
-        self.compare(SECOND_SITE, {f"{COPY}/{path}": live.files[path] for path in live.stored()})
 
 
 def run_rescue(directories: list[str], target: Path, snapshot: str = "") -> subprocess.CompletedProcess[str]:

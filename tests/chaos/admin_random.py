@@ -14,6 +14,7 @@ import admin_events as events
 import admin_faults as faults
 import lab
 from admin_files import SIZES, FileSteps, Step
+from admin_mirror import Mirror
 from admin_model import UPSTREAM, File, Policy
 from admin_oracle import Oracle
 from admin_site import REBUILD_DELAY_SECONDS, SECOND_SITE, Failure, wait_until
@@ -89,9 +90,9 @@ class RandomRun:
         else:
             self.run_with_fault(is_change=kind != "fault")
         if SECOND_SITE in self.site.disks and self.rng.random() < 0.3:
-            self.log("the second site loses power")
-            self.site.power_off(SECOND_SITE)
-            self.site.power_on(SECOND_SITE)
+            delay = self.rng.choice((0, 0.5, 1, 3))
+            self.log(f"the second site loses power {delay} s after a transfer has begun")
+            Mirror(self.files).lose_power(delay)
         Oracle(self.files).verify()
 
     def possible_events(self) -> list[tuple[str, str, Callable[[], None]]]:

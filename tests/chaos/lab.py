@@ -18,8 +18,8 @@ NEARLY_FULL_FREE_MIB = 400
 # The variables that shrink the counters and limits of an aged cluster.
 AGED = {"KOS_TEST_SNAPSHOT_NUMBERS": "8"}
 AGING_SNAPSHOTS = 20
-# The probability of each trait in a drawn shape. Mirrors have known faults, and are used only on request.
-TRAITS = {"nearly-full": 0.3, "aged": 0.5, "racks": 0.25, "mirror": 0}
+# The probability of each trait in a drawn shape.
+TRAITS = {"nearly-full": 0.3, "aged": 0.5, "racks": 0.25, "mirror": 0.25}
 
 
 @dataclass(frozen=True)
