@@ -33,15 +33,14 @@ S3_CHECKS = """
 import io, os, unittest
 from botocore.exceptions import ClientError
 bucket, data = Path("/kos/mem/buckets/results"), os.urandom(20 << 20)
-s3.upload_fileobj(io.BytesIO(data), "results", "multipart")
-assert (bucket / "multipart").read_bytes() == data
-assert s3.get_object(Bucket="results", Key="multipart", Range="bytes=5-9")["Body"].read() == data[5:10]
-s3.delete_object(Bucket="results", Key="multipart")
-(bucket / "direct").write_text("old")
+(bucket / "direct").write_bytes(data)
+assert s3.get_object(Bucket="results", Key="direct", Range="bytes=5-9")["Body"].read() == data[5:10]
 assert sorted(item["Key"] for item in s3.list_objects_v2(Bucket="results")["Contents"]) == ["direct", "run-1/score"]
-s3.meta.events.register("before-sign.s3", lambda request, **_: request.headers.add_header("If-None-Match", "*"))
-s3.put_object(Bucket="results", Key="direct", Body=b"new")
-assert (bucket / "direct").read_text() == "new"
+refused = unittest.TestCase().assertRaises
+refused(Exception, s3.put_object, Bucket="results", Key="direct", Body=b"new")
+refused(Exception, s3.upload_fileobj, io.BytesIO(bytes(len(data))), "results", "direct")
+refused(ClientError, s3.delete_object, Bucket="results", Key="direct")
+assert (bucket / "direct").read_bytes() == data
 wrong = boto3.client("s3", endpoint_url=s3.meta.endpoint_url, aws_access_key_id="team", aws_secret_access_key="wrong")
 unittest.TestCase().assertRaisesRegex(ClientError, "SignatureDoesNotMatch", wrong.list_buckets)
 """
