@@ -31,8 +31,8 @@ def boot(s: Scenario, machine: int) -> None:
 def invite(s: Scenario) -> str:
     """Creates a token as the guide does, and returns the command that joins with it."""
     init, command, _ = guide(PAGE, "Add a machine")
-    address_and_token = s.run(init, ROOT).split("sudo kos join ")[-1].splitlines()[0]
-    return command.replace("10.0.0.1:7660 TOKEN", f"{address_and_token} --cpus 1 --web off")
+    address, token = s.run(init, ROOT).split("sudo kos join ")[-1].splitlines()[0].split()
+    return f"echo {token} > /root/token; {command.replace('10.0.0.1:7660', address)} --cpus 1 --web off"
 
 
 def join(s: Scenario, machine: int, command: str) -> str:
