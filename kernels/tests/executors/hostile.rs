@@ -89,7 +89,7 @@ pub(crate) fn listed_paths_must_be_accessible_and_on_mount(fixture: &ExecutorFix
         let mut task = fixture.script("true");
         (task.sandbox, task.uid, task.writes) = (sandbox, 0, vec!["/".into()]);
         let ended = fixture.run(&task);
-        assert!(ended.reason.contains("must be under"), "{ended:?}");
+        assert!(ended.reason.contains("must exist on kosfs"), "{ended:?}");
     }
 }
 

@@ -109,7 +109,7 @@ pub(crate) fn image_is_opened_with_submitter_permissions(fixture: &ExecutorFixtu
     };
     refused(at, "ermission denied");
     refused(fixture.mount_path("none"), "No such file");
-    refused("/usr".into(), "must be under");
+    refused("/usr".into(), "must exist on kosfs");
     fs::write(fixture.mount_path("text"), "x".repeat(2000)).expect("write");
     refused(fixture.mount_path("text"), "not a valid image archive");
     let left = fs::read_dir(fixture.mount_path("home/.cache/kosfs-images")).expect("lists").count();
