@@ -24,7 +24,7 @@ mod program;
 mod sandbox;
 mod settings;
 mod signed;
-mod site;
+mod task_context;
 mod usage;
 
 use std::path::{Path, PathBuf};
@@ -39,7 +39,7 @@ pub use live_usage::{GpuSample, LiveUsage, RunningAttempts};
 pub use native::NativeExecutor;
 pub use settings::HardwareSettings;
 pub use signed::SignedCode;
-pub use site::{Alias, DiskTmp, Site, StartDir};
+pub use task_context::{Alias, DiskTmp, Site, StartDir};
 
 /// If a job has this environment variable, its value is replaced with the isolation mechanisms that the machine lacks.
 /// `kos doctor` uses it.

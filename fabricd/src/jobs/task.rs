@@ -12,8 +12,8 @@ use kos_rpc::limits::MESSAGE_BYTES_MAX;
 use kos_types::{Error, Job, Kind, Result, Sandbox, Time};
 
 use super::ranks::Ranks;
-use super::site;
 use super::slurm::{SlurmAttempt, output_wrapper};
+use super::task_context;
 use super::user::JobUser;
 use crate::jobs::agent_protocol::{AgentInfo, SIGNATURES};
 
@@ -71,9 +71,9 @@ pub(super) fn build_task(
         Err(_) if spec.upstream.is_some() => JobUser::unknown(job.submitter.uid),
         user => user.map_err(|e| Error::io("look up the job's user", &e))?,
     };
-    let site = site::site(job, &spec, &user, isolation, mount);
+    let site = task_context::site(job, &spec, &user, isolation, mount);
     let (user_home, is_made) = home(&user, &spec, mount).unwrap_or_else(|| (work.clone(), false));
-    let start_dir = site::start_dir(job, &spec, mount, &work);
+    let start_dir = task_context::start_dir(job, &spec, mount, &work);
     let slurm = spec.slurm.as_ref();
     let slurm =
         slurm.map(|options| SlurmAttempt { options, job, attempt, user: &user.name, worker, start_dir, now });
@@ -85,7 +85,7 @@ pub(super) fn build_task(
     let env = environment(&mut spec, submitter_env, system)?;
     let local_ranks = ranks.map(|ranks| local_ranks(&spec, ranks, attempt.task)).unwrap_or_default();
     let wrapper = output_wrapper(&spec, attempt, job, (&dir, &worker.name, &user.name));
-    let cwd = start_dir.join(site::requested_dir(&spec));
+    let cwd = start_dir.join(task_context::requested_dir(&spec));
     let empty_dirs = spec.kubernetes.iter().flat_map(|options| &options.empty_dirs);
     let is_program = spec.kernel.is_none() && !spec.is_wasm;
     let image = image(&spec, user.home(mount).0, wrapper.len());

@@ -9,7 +9,7 @@ use kos_types::mounts::Filesystem;
 
 use super::users::as_submitter;
 use super::{SandboxConfig, mounts, with_context};
-use crate::site::Alias;
+use crate::task_context::Alias;
 use crate::{Sandbox, Task};
 
 pub(super) fn localize(task: &Task, config: &SandboxConfig, filesystem: &Filesystem) -> io::Result<Task> {
