@@ -125,6 +125,17 @@ pub(super) fn mount(tree: &JobsDir) -> PathBuf {
     fs::canonicalize(dir).unwrap_or_else(|_unknown| dir.to_owned())
 }
 
+/// Whether the script's header overrides the default of `sbatch`, which gives a job the network.
+fn turns_network_off(script: &str) -> bool {
+    let header =
+        script.lines().take_while(|line| line.trim().is_empty() || line.trim_start().starts_with('#'));
+    // The last line for a key counts.
+    let lines: Vec<_> =
+        header.filter(|line| line.starts_with("#KOS") && line.contains("--network")).collect();
+    spec::parse(format!("#!/bin/sh\n{MARK}\n{}\ntrue\n", lines.join("\n")).as_bytes())
+        .is_ok_and(|spec| !spec.network)
+}
+
 /// Adds the command-line options to the script's header, along with Slurm's defaults for the job name and the
 /// output file. Returns the new script, and what it asks for.
 fn with_options(
@@ -145,13 +156,15 @@ fn with_options(
         }
         lines.push(format!("#KOS \"--args={word}\""));
     }
-    // The last line for a key counts, so this text shows whether the script overrides the default.
-    let with_default = append_to_header(script, &lines[1..]).replacen('\n', &format!("\n{MARK}\n"), 1);
-    if !spec::parse(with_default.as_bytes()).is_ok_and(|spec| spec.network) {
+    let is_offline = turns_network_off(script);
+    if is_offline {
         OFFLINE_MARK.clone_into(&mut lines[0]);
     }
     let requested =
         spec::parse(append_to_header(script, &lines).as_bytes()).map_err(|e| format!("error: {e}"))?;
+    if is_offline && requested.ranks.is_some() {
+        return Err("error: a job on several nodes needs the network; remove --network=no".into());
+    }
     warn_about_ignored("sbatch", &requested, parsed.has("verbose") || parsed.has("test-only"));
     if requested.name.is_none() {
         lines.push(directive("job-name=", name)?);
