@@ -127,7 +127,13 @@ fn pages_fit_all_screens_and_report_failures() {
     node.kos("root", &["up"]);
     // Fill the disk completely. The nodes then release their ballast, so files must take the rest of the space.
     run(Command::new("sh").args(["-c", "cat /dev/zero > state/filler"]).current_dir(node.dir.path()));
-    node.sh("root", "for _ in 1 2 3 4 5; do sleep 1; ! cat /dev/urandom >> mem/filler; done");
+    // On a busy host, the nodes release their space one after another, so the pool must stay full for a while.
+    let fill = "full=0; for _ in $(seq 60); do
+            sleep 1; grep -q 'are full' sys/health && full=$((full + 1)) || full=0
+            [ $full -lt 5 ] || exit 0
+            ! cat /dev/urandom >> mem/filler
+        done; cat sys/health; exit 1";
+    node.sh("root", fill);
     browser.open(&format!("{ADDRESS}/storage"));
     browser
         .wait_until("document.querySelector('.say.bad, .say.worse') && document.querySelector('.bar .look')");
