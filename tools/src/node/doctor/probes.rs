@@ -90,6 +90,11 @@ impl Submitted {
         let (status, unreadable) = (status?, |error| Failure::io("read the files in", &job.dir, &error));
         if status.display("state") != "done" {
             let failure = Failure::new(explain(&status, &why.map_err(unreadable)?));
+            if status.display("reason").contains("allows only signed code") {
+                return Err(Failure::new(
+                    "sched/policy allows only signed code, and the probe is a shell script",
+                ));
+            }
             // If this job cannot run, no job can.
             return Err(if status.display("state") == "failed" {
                 Failure { exit: Exit::Degraded, ..failure }
