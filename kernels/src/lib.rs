@@ -52,6 +52,8 @@ pub const KERNEL: &str = "kos-kernel";
 /// The name of the executable that transfers data between directories and remote buckets or model hubs. It is
 /// found in the same way as [`KERNEL`].
 pub const FETCHER: &str = "kos-upstream";
+/// The variable from which [`FETCHER`] takes its directory or address, if the argument is `-`.
+pub const FETCHER_TARGET: &str = "KOS_UPSTREAM_TARGET";
 
 /// Identifies one execution of one task of a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]

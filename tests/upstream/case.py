@@ -107,7 +107,13 @@ class Case:
 
     def fetchers(self, machine: int) -> list[str]:
         """Returns the process IDs of this directory's fetchers on a machine."""
-        return self.run(f"pgrep -f '^[^ ]*kos-upstream serve .*/{self.name}/d$' || [ $? = 1 ]", machine).split()
+        return self.helpers("serve", f"/{self.name}/d$", machine)
+
+    def helpers(self, verb: str, target: str, machine: int = 0) -> list[str]:
+        """Returns the IDs of the processes of kos-upstream whose directory or address matches a pattern."""
+        script = f"""for pid in $(pgrep -f '^[^ ]*kos-upstream {verb} ' || :); do
+            ! grep -qsz '^KOS_UPSTREAM_TARGET=.*{target}' /proc/$pid/environ || echo $pid; done"""
+        return self.run(script, machine, ROOT).split()
 
     def stop_fetcher(self) -> None:
         """Cancels the idle fetcher, so that the next miss must start one."""

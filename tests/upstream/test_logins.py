@@ -46,7 +46,7 @@ def in_an_hour() -> str:
 
 
 def renewers(case: Case) -> list[str]:
-    return case.run(f"pgrep -f '^[^ ]*kos-upstream renew .*endpoint={case.proxy.url} ' || [ $? = 1 ]").split()
+    return case.helpers("renew", rf"endpoint={case.proxy.url}\b")
 
 
 def token_service(case: Case, name: str, respond: Responder) -> str:

@@ -30,24 +30,52 @@ struct Args {
 #[derive(Debug, clap::Subcommand)]
 enum Command {
     /// Serve an upstream or export directory until there has been no work for a minute
-    Serve { dir: PathBuf },
+    Serve {
+        #[arg(value_parser = target::<PathBuf>)]
+        dir: PathBuf,
+    },
     /// Store the framed stream that `kos snap send` passes on standard input as a new object
     Put {
+        #[arg(value_parser = target::<Remote>)]
         remote: Remote,
         /// The most file data that the stream can contain
         #[arg(default_value_t = 0)]
         bytes: u64,
     },
     /// Write an object to standard output
-    Get { remote: Remote },
+    Get {
+        #[arg(value_parser = target::<Remote>)]
+        remote: Remote,
+    },
     /// Print the options that the user's AWS configuration sets
     Options,
     /// Print the user's credentials as a keys file
-    Login { remote: Remote },
+    Login {
+        #[arg(value_parser = target::<Remote>)]
+        remote: Remote,
+    },
     /// Renew the credentials in a keys file for as long as it has this renewer ID
-    Renew { remote: Remote, name: String, id: String },
+    Renew {
+        #[arg(value_parser = target::<Remote>)]
+        remote: Remote,
+        name: String,
+        id: String,
+    },
     /// Test what a server supports
-    Check { remote: Remote },
+    Check {
+        #[arg(value_parser = target::<Remote>)]
+        remote: Remote,
+    },
+}
+
+/// Parses a directory or an address. For `-`, it comes from the environment, which other users cannot read.
+fn target<T: std::str::FromStr<Err: ToString>>(argument: &str) -> Result<T, String> {
+    const VARIABLE: &str = "KOS_UPSTREAM_TARGET";
+    let text = match argument {
+        "-" => std::env::var(VARIABLE).map_err(|error| format!("{VARIABLE}: {error}"))?,
+        _ => argument.to_owned(),
+    };
+    text.parse().map_err(|error: T::Err| error.to_string())
 }
 
 fn main() {

@@ -37,9 +37,11 @@ pub const REGISTRIES: &str = "registries";
 pub const SIGNATURES: &str = "signatures";
 /// The capability to apply `Task::site` and the `host` sandbox.
 pub const SITE: &str = "site";
+/// The capability of the fetcher to take its directory from the environment.
+pub const PRIVATE_FETCHERS: &str = "private-fetchers";
 /// The optional capabilities that an agent of this version announces when it registers.
-pub const FEATURES: [&str; 7] =
-    [SITE, SLURM_STEPS, REGISTRIES, EMPTY_DIRS, PUBLIC_ADDRESSES, FETCHERS, SIGNATURES];
+pub const FEATURES: [&str; 8] =
+    [SITE, SLURM_STEPS, REGISTRIES, EMPTY_DIRS, PUBLIC_ADDRESSES, FETCHERS, SIGNATURES, PRIVATE_FETCHERS];
 
 /// The interval at which an agent renews its lease.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use kos_core::job::Variables;
 use kos_core::job::isolation::Isolation;
 use kos_core::job::spec::{self, Array, Spec, expand};
-use kos_kernels::{Attempt, FETCHER, Image, KERNEL, ServiceEndpoint, SignedCode, Task};
+use kos_kernels::{Attempt, FETCHER, FETCHER_TARGET, Image, KERNEL, ServiceEndpoint, SignedCode, Task};
 use kos_rpc::limits::MESSAGE_BYTES_MAX;
 use kos_types::{Error, Job, Kind, Result, Sandbox, Time};
 
@@ -15,7 +15,7 @@ use super::ranks::Ranks;
 use super::slurm::{SlurmAttempt, output_wrapper};
 use super::task_context;
 use super::user::JobUser;
-use crate::jobs::agent_protocol::{AgentInfo, SIGNATURES};
+use crate::jobs::agent_protocol::{AgentInfo, PRIVATE_FETCHERS, SIGNATURES};
 
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The bash wrapper that starts an actor, a long-running job that answers messages. The wrapper runs in
@@ -82,7 +82,7 @@ pub(super) fn build_task(
     let hosts = ranks.map(|ranks| ranks.hosts(job, &spec)).unwrap_or_default();
     submitter_env.extend(spec.kubernetes.iter().flat_map(|_| pod_variables(job, attempt, worker, &hosts)));
     let system = system_variables(&spec, (job, attempt, slurm), (&dir, mount), &submitter_env, ranks);
-    let env = environment(&mut spec, submitter_env, system)?;
+    let mut env = environment(&mut spec, submitter_env, system)?;
     let local_ranks = ranks.map(|ranks| local_ranks(&spec, ranks, attempt.task)).unwrap_or_default();
     let wrapper = output_wrapper(&spec, attempt, job, (&dir, &worker.name, &user.name));
     let cwd = start_dir.join(task_context::requested_dir(&spec));
@@ -93,7 +93,12 @@ pub(super) fn build_task(
     let feeder = if spec.is_replaceable() { REPLACEABLE_ACTOR_WRAPPER } else { ACTOR_WRAPPER };
     let argv = spec::kernel_argv(KERNEL, &spec).unwrap_or_else(|| {
         if let Some(path) = &spec.upstream {
-            return vec![FETCHER.to_owned(), "serve".to_owned(), text(mount) + path];
+            let mut dir = text(mount) + path;
+            // Every user can read the command line.
+            if worker.features.iter().any(|feature| feature == PRIVATE_FETCHERS) {
+                env.push((FETCHER_TARGET.to_owned(), std::mem::replace(&mut dir, "-".to_owned())));
+            }
+            return vec![FETCHER.to_owned(), "serve".to_owned(), dir];
         }
         if begins_steps {
             return vec![text(&mount.join("bin/srun")), "--serve".to_owned()];

@@ -54,8 +54,8 @@ fn command(verb: &str, mount: &Path, address: &str, server: &ServerOptions) -> O
     if !has_key || address.ends_with('/') {
         return Err(Failure::new(format!("{address} does not name an object; use s3://BUCKET/KEY")));
     }
-    let mut command = crate::files::upstream::helper::command(verb).map_err(cannot_run)?;
-    command.arg("--mount").arg(mount).arg(value);
+    let mut command = crate::files::upstream::helper::command_for(verb, &value).map_err(cannot_run)?;
+    command.arg("--mount").arg(mount);
     Ok(command)
 }
 

@@ -78,8 +78,8 @@ pub(crate) struct Export {
 pub(crate) fn upstream(args: &Upstream) -> Outcome {
     if let Some(address) = &args.check {
         let (value, mount) = (args.server.remote(address, &[])?.0, args.place.dir()?);
-        let status = super::helper::command("check")
-            .and_then(|mut command| command.args([&value, "--mount"]).arg(mount).status());
+        let status = super::helper::command_for("check", &value)
+            .and_then(|mut command| command.arg("--mount").arg(mount).status());
         return Ok(if status.map_err(|error| Failure::new(error.to_string()))?.success() {
             Exit::Done
         } else {

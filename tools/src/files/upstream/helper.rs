@@ -8,7 +8,7 @@ use kos_link::keys::Keys;
 
 const PROGRAM: &str = "kos-upstream";
 
-pub(crate) fn command(verb: &str) -> io::Result<Command> {
+fn command(verb: &str) -> io::Result<Command> {
     let program = std::env::current_exe()?.with_file_name(PROGRAM);
     if !program.is_file() {
         return Err(io::Error::other(format!(
@@ -18,6 +18,13 @@ pub(crate) fn command(verb: &str) -> io::Result<Command> {
     }
     let mut command = Command::new(program);
     command.arg(verb).env(kos_link::NO_METADATA_SERVICE, "true");
+    Ok(command)
+}
+
+/// Returns a command for the address `value`, which stays out of the command line that all users can read.
+pub(crate) fn command_for(verb: &str, value: &str) -> io::Result<Command> {
+    let mut command = command(verb)?;
+    command.arg("-").env(kos_kernels::FETCHER_TARGET, value);
     Ok(command)
 }
 
@@ -38,7 +45,7 @@ pub(super) fn bucket_options() -> io::Result<String> {
 /// Returns the user's credentials for the address `value`. `profile` overrides `AWS_PROFILE`.
 pub(super) fn login(value: &str, profile: Option<&str>) -> io::Result<Keys> {
     let keys = Keys::parse(
-        output(command("login")?.arg(value).envs(profile.map(|name| ("AWS_PROFILE", name))))?.as_bytes(),
+        output(command_for("login", value)?.envs(profile.map(|name| ("AWS_PROFILE", name))))?.as_bytes(),
     )?;
     if keys.get("AWS_SESSION_TOKEN").is_some() && keys.renewer.is_none() {
         crate::cli::print_error(
@@ -51,9 +58,9 @@ pub(super) fn login(value: &str, profile: Option<&str>) -> io::Result<Keys> {
 /// Starts the background process that renews `keys` in the keys file `name`, if they expire.
 pub(super) fn start_renewer(mount: &Path, value: &str, name: &str, keys: &Keys) -> io::Result<()> {
     let Some(id) = &keys.renewer else { return Ok(()) };
-    let mut command = command("renew")?;
+    let mut command = command_for("renew", value)?;
     command
-        .args([value, name, id, "--mount"])
+        .args([name, id, "--mount"])
         .arg(mount)
         .envs(keys.profile.as_ref().map(|name| ("AWS_PROFILE", name)));
     // The process must not keep kosfs busy. Any other directory stays, for a relative `credential_process`.
