@@ -64,6 +64,15 @@ pub(super) fn decide_surplus(
             domain(surplus).zip(domain(placed)).is_some_and(|(to, from)| live.pool.is_emptier(to, from));
         return if is_emptier && fits(surplus) { SurplusDecision::Adopt } else { SurplusDecision::Free };
     }
+    // The stripe depends on the machine of the surplus with or without it, and survives the loss of the other machine.
+    // The recoder may need the space.
+    if is_complete
+        && !tolerates_a_loss(geometry, live.members)
+        && live.shards_in_domain(good, surplus.destination()) > geometry.m()
+        && live.shards_in_domain(good, placed.destination()) <= geometry.m()
+    {
+        return SurplusDecision::Free;
+    }
     if !fits(placed) && fits(surplus) { SurplusDecision::Adopt } else { SurplusDecision::Keep }
 }
 
