@@ -201,6 +201,14 @@ impl NodeState {
                 self.policy_guard().admit(&tables, &command.op, &applied.changes)?;
                 // A retried command that was already applied returns its stored reply and has no changes.
                 let changed = !applied.changes.is_empty();
+                if changed {
+                    self.reservations
+                        .admit_rename(&*self.db, &self.stripes.pool, &self.policies, &command.op)
+                        .or_else(
+                            // A directory that an earlier command of this batch has created is not stored yet.
+                            |e| if e.kind() == Kind::Stale { Ok(()) } else { Err(e) },
+                        )?;
+                }
                 if changed && only_adds(&command.op) {
                     self.check_growth()?;
                 }

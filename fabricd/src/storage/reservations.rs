@@ -168,6 +168,36 @@ impl Reservations {
         state.accounts.get(&account).copied().unwrap_or(0)
     }
 
+    /// Refuses a rename into a directory quota that buffered writes have exceeded or will exceed. The rename's own check
+    /// counts only committed data, so moving files that were just written could otherwise go on without end.
+    pub(crate) fn admit_rename<T: MetadataRead>(
+        &self,
+        tables: &T,
+        pool: &Pool,
+        policies: &PolicyCache,
+        op: &Op,
+    ) -> Result<()> {
+        let Op::Rename { parent, new_parent, mode, .. } = op else { return Ok(()) };
+        if parent == new_parent || *mode == kos_types::RenameMode::Exchange {
+            return Ok(());
+        }
+        let [left, entered] =
+            [parent, new_parent].map(|&dir| quota::accounts(tables, &read::inode(tables, dir)?));
+        let left = left?;
+        for account in
+            entered?.into_iter().filter(|one| matches!(one, Account::Tree(_)) && !left.contains(one))
+        {
+            let usage = quota::usage(tables, account)?.unwrap_or_default();
+            if usage.bytes.saturating_add(self.growth(tables, pool, policies, account)) > usage.bytes_max {
+                return Err(Error::new(
+                    Kind::QuotaExceeded,
+                    format!("rename: the quota of {account:?} is exceeded"),
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns how many bytes are reserved in each share. A share is a named part of the memory tier's
     /// capacity.
     pub(crate) fn for_memory(&self) -> BTreeMap<Share, u64> {

@@ -212,7 +212,6 @@ fn write<F: Fabric>(
         let own = is_inline(job).then(|| job.data.dirty.iter().map(|(off, bytes)| (off, bytes.to_vec())));
         let inline = own.into_iter().flatten().collect();
         let (ino, size_min, mtime) = (job.file.ino(), job.data.size.unwrap_or(0), job.data.mtime);
-        let promised = job.data.overcommitted;
         ops.push(Op::Commit {
             ino,
             stripes,
@@ -221,7 +220,8 @@ fn write<F: Fabric>(
             inline,
             size_min,
             mtime,
-            may_exceed_quota: promised,
+            // The writes were accepted, and a rename, a clone or a new owner may have used up their room since.
+            may_exceed_quota: true,
         });
         ops.extend(job.data.attrs.map(|attrs| Op::SetAttr { ino, set: attrs.to_change() }));
         Ok(())

@@ -34,9 +34,6 @@ pub(crate) struct FlushData {
     pub(crate) size: Option<u64>,
     pub(crate) mtime: Option<Time>,
     pub(crate) attrs: Option<BufferedAttrs>,
-    /// Whether some of the data was accepted although it exceeded a space or quota limit. If so, the commit
-    /// must not enforce the quota.
-    pub(crate) overcommitted: bool,
     /// If true, the flush stores blocks of zeros as data instead of turning them into holes.
     pub(crate) keeps_zeros: bool,
 }
@@ -351,13 +348,12 @@ impl OpenFile {
         }
         state.flushing = Arc::new(std::mem::take(&mut state.dirty));
         (state.dirty_since, state.is_new) = (None, false);
-        let (size, mtime, promised) = (state.size, state.mtime, state.overcommit_error.is_some());
+        let (size, mtime) = (state.size, state.mtime);
         Some(FlushData {
             dirty: Arc::clone(&state.flushing),
             size,
             mtime,
             attrs: state.attrs,
-            overcommitted: promised,
             keeps_zeros: state.users.keeps_zeros,
         })
     }

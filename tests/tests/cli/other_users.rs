@@ -122,3 +122,31 @@ fn usage_and_audit_records_are_complete() {
         assert!(log.contains(action), "{action} is missing from {log}");
     }
 }
+
+#[test]
+fn accepted_writes_are_stored_when_a_rename_or_a_clone_takes_their_room() {
+    let env = shared_node();
+    let script = "mkdir -m 777 team; kos quota team --bytes 4M; kos quota --user 4322 --bytes 4M
+        head -c 3M /dev/urandom > data; sync data
+        bob 'cat data | cat > written; cp data cloned || :'
+        ann 'for n in 1 2 3 4 5; do mkdir d$n; cat data | cat > d$n/file; mv d$n team/ || :; done'
+        sync ..; kos snap create one; test $(ls team | wc -l) -le 2";
+    with_users(&env, script, 0);
+    env.kos(&["down"], 0);
+    env.kos(&["up"], 0);
+    assert_eq!(
+        sh(&env, "find . -name file -o -name written | xargs -n 1 -t cmp data 2>&1 | wc -l", 0),
+        "6\n"
+    );
+}
+
+#[test]
+fn root_restores_no_private_file_into_another_users_directory() {
+    let env = shared_node();
+    let script =
+        "ann 'mkdir -m 700 dir; echo secret > dir/file'; kos snap create one; rm -r dir; bob 'mkdir dir'";
+    with_users(&env, script, 0);
+    assert!(sh(&env, "kos restore .", 1).contains("now belongs to user 4322"));
+    assert!(sh(&env, "kos restore dir/file", 1).contains("now belongs to user 4322"));
+    sh(&env, "test ! -e dir/file; kos restore dir/file --to dir/file", 0);
+}
