@@ -41,6 +41,15 @@ pub(crate) fn run(args: &cli::Restore) -> Outcome {
     if past.relative.as_os_str().is_empty() && args.to.is_none() {
         return restore_missing(&from, &past.path);
     }
+    let parents =
+        from.ancestors().zip(past.path.ancestors()).take(past.relative.components().count()).skip(1);
+    for (old, new) in parents.filter(|_| args.to.is_none()) {
+        if let (Ok(before), Ok(now)) = (fs::symlink_metadata(old), fs::symlink_metadata(new))
+            && let Some(why) = reuse::refusal(new, &before, &now)
+        {
+            return Err(Failure::new(why));
+        }
+    }
     let to = args.to.as_ref().unwrap_or(&past.path);
     let to = resolve_parents(to).map_err(|error| Failure::io("restore to", to, &error))?;
     if let Some(before) = restore_path(&from, &to, &Survey::take(&from, &to)?)? {
@@ -59,6 +68,10 @@ fn restore_missing(from: &Path, to: &Path) -> Outcome {
         print_error(format_args!("skipped {}: permission denied", dir.display()));
     }
     let (mut restored, left, mut exit) = (0, survey.existing, Exit::Done);
+    for why in &survey.refusals {
+        print_error(why);
+        exit = Exit::Failed;
+    }
     for (from, to) in std::mem::take(&mut survey.missing) {
         match restore_path(&from, &to, &survey) {
             Ok(_) => {

@@ -33,6 +33,17 @@ pub(super) struct Survey {
     pub(super) existing: u64,
     /// The directories that could not be compared because the user lacks permission.
     pub(super) unreadable: Vec<PathBuf>,
+    /// Why nothing is restored into the directories that another user has taken over.
+    pub(super) refusals: Vec<String>,
+}
+
+/// Says why root must not restore the files of a closed directory into the directory that now has its path, if so.
+pub(super) fn refusal(path: &Path, old: &Metadata, new: &Metadata) -> Option<String> {
+    let is_taken_over = old.mode() & 0o005 != 0o005 && ![0, old.uid()].contains(&new.uid());
+    (is_taken_over && rustix::process::geteuid().is_root()).then(|| {
+        let (path, before, now) = (path.display(), old.uid(), new.uid());
+        format!("{path} was a closed directory of user {before}, and now belongs to user {now}; restore its files with --to")
+    })
 }
 
 impl Survey {
@@ -66,7 +77,10 @@ impl Survey {
             if old.is_file() && is_unchanged((&from, &old), (&to, &new)).unwrap_or(false) {
                 self.reusable.insert(old.ino(), (to, Ino(new.ino())));
             } else if old.is_dir() && new.is_dir() {
-                dirs.push((from, to));
+                match refusal(&to, &old, &new) {
+                    Some(why) => self.refusals.push(why),
+                    None => dirs.push((from, to)),
+                }
             }
         }
         Ok(())
