@@ -1,7 +1,8 @@
 //! The state of a directory that receives streams, and the local snapshots that preserve its complete versions.
 
 use super::attributes::{self, MARK};
-use super::stream::{Snapshot, StreamHeader};
+use super::missing::MissingPaths;
+use super::stream::{Lack, Snapshot, StreamHeader};
 use crate::cli::{Exit, Failure, Outcome, print_verbatim};
 use crate::files::locate;
 use crate::files::snapshot_paths::{SNAPSHOTS, VersionedPath, is_missing};
@@ -15,6 +16,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 pub(super) const PROMOTED: &str = "was promoted and accepts no more streams";
+/// The number of earlier snapshots that stay while the directory lacks files. The oldest ones are preferred.
+const EARLIER_POINTS_MAX: usize = 16;
 
 /// The transfer state that a destination directory stores, as JSON, in an extended attribute.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,7 +95,8 @@ impl RecoveryPoints {
         format!("received-{}-", self.ino)
     }
 
-    /// If the directory is complete, takes a snapshot and then deletes those of earlier transfers.
+    /// If the directory is complete, takes a snapshot and then deletes those of earlier transfers that are no
+    /// longer needed.
     pub(super) fn preserve(&self) -> Outcome<()> {
         let failed = |error: io::Error| Failure::io("access", &self.dir.path, &error);
         let Some(TransferState::Has(received)) = mark(&self.dir.path).map_err(failed)? else { return Ok(()) };
@@ -103,12 +107,29 @@ impl RecoveryPoints {
             delete_snapshot(&all.join(&name))?;
             create_snapshot(&all.join(&name))?;
         }
-        for old in self.dir.snapshots()? {
-            if old.name != name && old.name.as_encoded_bytes().starts_with(prefix.as_bytes()) {
+        let (lacks, mut kept) = (MissingPaths::load(&self.dir.path, &received).map_err(failed)?, 0);
+        for old in self.dir.snapshots()?.into_iter().rev() {
+            if old.name == name || !old.name.as_encoded_bytes().starts_with(prefix.as_bytes()) {
+                continue;
+            }
+            if kept < EARLIER_POINTS_MAX && self.may_hold_any(&old.name, &lacks)? {
+                kept += 1;
+            } else {
                 delete_snapshot(&all.join(&old.name))?;
             }
         }
         Ok(())
+    }
+
+    /// Whether the local snapshot `name` may hold the last good version of a file that the directory now lacks. The
+    /// file may have had another name there.
+    fn may_hold_any(&self, name: &OsString, lacks: &MissingPaths) -> Outcome<bool> {
+        let lost: Vec<_> = lacks.paths.iter().filter(|(_, lack)| **lack == Lack::Contents).collect();
+        let Some(received) = self.complete_in(name)?.filter(|_| !lost.is_empty()) else { return Ok(false) };
+        let dir = self.dir.in_snapshot(name);
+        let before =
+            MissingPaths::load(&dir, &received).map_err(|error| Failure::io("read", &dir, &error))?;
+        Ok(lost.iter().any(|(path, lack)| before.paths.get(*path) != Some(lack)))
     }
 
     /// Returns the sender's snapshot that the directory matches in the local snapshot `name`, if any.

@@ -28,7 +28,7 @@ pub(super) fn run(dir: &Path) -> Outcome {
         Some(TransferState::Has(received) | TransferState::Promoted(received)) => received,
         Some(TransferState::Gets(_) | TransferState::Promoting) => {
             let points = RecoveryPoints::of(dir)?;
-            let (name, received) = last_complete(&points)?;
+            let (name, received) = last_complete(&points, None)?;
             roll_back(&points, &top, &name, || set_mark(&top, &TransferState::Promoting))?;
             received
         }
@@ -36,7 +36,7 @@ pub(super) fn run(dir: &Path) -> Outcome {
     set_mark(&top, &TransferState::Promoted(received.clone())).map_err(failed)?;
     standby::release(&top).map_err(failed)?;
     if let Some(lacks) = MissingPaths::load(dir, &received).map_err(failed)?.describe(dir) {
-        print_error(format_args!("warning: {lacks}"));
+        print_error(format_args!("warning: {lacks}; `kos history` lists their earlier versions"));
     }
     let taken = kos_types::utc(received.taken.0);
     print_line(format_args!("{} was promoted at the snapshot {received}, taken {taken}Z", dir.display()));
@@ -49,7 +49,7 @@ pub(super) fn revert(dir: &Path) -> Outcome {
     let top = lock(dir).map_err(failed)?;
     if let Some(TransferState::Gets(begun)) = mark(dir).map_err(failed)? {
         let points = RecoveryPoints::of(dir)?;
-        let (name, received) = last_complete(&points)?;
+        let (name, received) = last_complete(&points, begun.since.as_ref())?;
         // No stream has this plan, so none can resume the half-undone transfer.
         let unresumable = TransferState::Gets(StreamHeader { plan: Hash::default(), ..begun });
         roll_back(&points, &top, &name, || set_mark(&top, &unresumable))?;
@@ -60,12 +60,15 @@ pub(super) fn revert(dir: &Path) -> Outcome {
     Ok(Exit::Done)
 }
 
-fn last_complete(points: &RecoveryPoints) -> Outcome<(OsString, Snapshot)> {
+/// Finds the local snapshot of the last complete transfer, which is that of `since` if it is known.
+fn last_complete(points: &RecoveryPoints, since: Option<&Snapshot>) -> Outcome<(OsString, Snapshot)> {
     let (mut all, prefix) = (points.dir.snapshots()?, points.prefix());
     // The receiver's own snapshot holds the last transfer, whatever the clock said at the time.
     all.sort_by_key(|local| !local.name.as_encoded_bytes().starts_with(prefix.as_bytes()));
     for local in all {
-        if let Some(received) = points.complete_in(&local.name)? {
+        if let Some(received) = points.complete_in(&local.name)?
+            && since.is_none_or(|since| *since == received)
+        {
             return Ok((local.name, received));
         }
     }
