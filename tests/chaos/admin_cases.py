@@ -12,7 +12,7 @@ from admin_files import FileSteps
 from admin_mirror import Mirror
 from admin_model import Policy
 from admin_oracle import Oracle
-from admin_site import FIRST_DISK, REBUILD_DELAY_SECONDS, STATE, Failure, wait_until
+from admin_site import FIRST_DISK, REBUILD_DELAY_SECONDS, SECOND_SITE, STATE, Failure, wait_until
 from lab import Shape, equal
 from scenarios import prepare_slow_fsync
 
@@ -459,13 +459,19 @@ def rescue_is_repeated_with_newer_disks(files: FileSteps) -> None:
 
 @case(equal(3, traits=("mirror",)))
 def mirror_passes_lost_files_and_a_power_cut(files: FileSteps) -> None:
-    """One scratch file is lost before its first transfer, and another after it. Then the second site loses its RAM."""
+    """Two scratch files are lost, one of which has replaced a mirrored file. Then the second site loses its RAM."""
     for path in ("scratch/sent", "memory/model"):
         files.write(path, 2 * SIZE).run()
     Mirror(files).verify()
+    good = files.files["scratch/sent"]
+    files.delete(["scratch/sent"])
     for path in ("scratch/sent", "scratch/new", "disk/new"):
         files.write(path, 2 * SIZE).run()
     with faults.power_cut(files.site, 3):
         files.model.allow_losses(3, disk_is_lost=False)
+    for _ in range(2):
+        Mirror(files).verify(may_be_incomplete=True)
+    (earlier,) = files.site.expect(SECOND_SITE, "ls /kos/snap/*/copy/scratch/sent").split()
+    Oracle(files).compare(SECOND_SITE, {earlier: good})
     Oracle(files).verify()
     Mirror(files).lose_power(0)

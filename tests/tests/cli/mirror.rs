@@ -194,3 +194,26 @@ fn mirror_continues_after_the_snapshot_in_transfer_was_deleted() {
     assert_eq!(describe_tree(&west.mem("copy")), describe_tree(&east.mem("")));
     assert_eq!(snapshots(&east), ["mirror-west.9000000000002"]);
 }
+
+#[test]
+fn a_user_of_the_second_site_cannot_stop_the_mirror() {
+    let (east, west) = (started(), shared_node());
+    sh(&east, "cp /bin/sleep program; head -c 100K /dev/urandom > grows; chown 4321 grows", 0);
+    mirror(&east, &west, WHOLE, 0);
+    let hold = "kos quota --user 4321 --bytes 1M
+        ann 'exec 3< copy; flock -s 3; copy/program 300 > /dev/null 2>&1 & echo $! > pid'
+        until [ $(cat /proc/$(cat pid)/comm) = program ]; do sleep 0.1; done";
+    with_users(&west, hold, 0);
+    sh(
+        &east,
+        "cp /bin/true program; head -c 3M /dev/urandom | tee new >> grows; chown 4321 new; echo 1 > other",
+        0,
+    );
+    // Whether a file can get its owner depends on how much of its data is still buffered.
+    mirror(&east, &west, "--once -- sh -c || test $? = 1", 0);
+    sh(&west, "kill $(cat pid)", 0);
+    sh(&east, &format!("diff -r -x .kos-mirror . {}", west.mem("copy").display()), 0);
+    sh(&west, "kos quota --user 4321 --remove", 0);
+    mirror(&east, &west, WHOLE, 0);
+    assert_eq!(describe_tree(&west.mem("copy")), describe_tree(&east.mem("")));
+}

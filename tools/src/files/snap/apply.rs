@@ -164,6 +164,11 @@ impl ReceiveTarget {
         self.current.take().map_or(Ok(()), |file| ignore_not_found(fs::remove_file(&*file.name)))
     }
 
+    /// Makes root the owner of the file whose contents are being received.
+    pub(super) fn take_over_file(&mut self) -> io::Result<()> {
+        std::os::unix::fs::fchown(self.writer()?, Some(0), None)
+    }
+
     /// Returns the shortest start of `relative` that is not a directory, or else `relative`.
     pub(super) fn first_missing<'p>(&self, relative: &'p [u8]) -> &'p [u8] {
         let ends = relative.iter().enumerate().filter(|(_, byte)| **byte == b'/');

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::fs::{self, File, TryLockError};
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 pub(super) const PROMOTED: &str = "was promoted and accepts no more streams";
@@ -33,12 +33,29 @@ pub(super) enum TransferState {
 /// Opens a destination directory, and locks it against other commands on this machine.
 pub(super) fn lock(dir: &Path) -> io::Result<File> {
     let top = File::open(dir.join("."))?;
-    match top.try_lock() {
+    // Any user who can read a directory can lock it, so a protected copy relies on a lock that only root can take.
+    let is_protected = attributes::value(&dir.join("."), kos_types::xattr::STANDBY)?.is_some();
+    let locked = match lock_for_root(&top.metadata()?) {
+        Some(file) => file.try_lock().and_then(|()| {
+            // The lock lasts until the process exits.
+            std::mem::forget(file);
+            top.try_lock().or_else(|error| if is_protected { Ok(()) } else { Err(error) })
+        }),
+        None => top.try_lock(),
+    };
+    match locked {
         Err(TryLockError::WouldBlock) => {
             Err(io::Error::other("another `kos snap receive` is using the directory; wait for it or stop it"))
         }
         locked => locked.map(|()| top).map_err(io::Error::from),
     }
+}
+
+/// Opens root's lock file for a directory. Returns `None` for other users, and if /run is read-only.
+fn lock_for_root(dir: &fs::Metadata) -> Option<File> {
+    let path = format!("/run/kosfs-receive-{}-{}.lock", dir.dev(), dir.ino());
+    let open = || File::options().append(true).create(true).mode(0o600).open(path).ok();
+    rustix::process::geteuid().is_root().then(open)?
 }
 
 pub(super) fn mark(dir: &Path) -> io::Result<Option<TransferState>> {

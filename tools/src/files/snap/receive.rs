@@ -201,10 +201,15 @@ fn lack_after(op: &StreamOp, error: &io::Error) -> Option<Lack> {
             _,
             ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::IsADirectory | ErrorKind::InvalidData,
         ) => Some(Lack::Contents),
+        // A user runs the file or keeps it open. The next transfer replaces it with a new file.
+        (_, ErrorKind::ExecutableFileBusy | ErrorKind::ResourceBusy) => Some(Lack::Contents),
         (StreamOp::Checksum(_), _) if bytes::is_lost(error) => Some(Lack::Contents),
         (
             StreamOp::Attributes(..),
-            ErrorKind::InvalidInput | ErrorKind::Unsupported | ErrorKind::ArgumentListTooLong,
+            ErrorKind::InvalidInput
+            | ErrorKind::Unsupported
+            | ErrorKind::ArgumentListTooLong
+            | ErrorKind::QuotaExceeded,
         ) => Some(Lack::Attributes),
         _ => None,
     }
@@ -247,7 +252,12 @@ impl SnapshotReceiver {
                 continue;
             }
             self.head.from = self.head.from.max(StreamPosition { step, byte: 0 });
-            let applied = self.apply(&op, &stream.data);
+            let mut applied = self.apply(&op, &stream.data);
+            let exceeds_quota = applied.as_ref().is_err_and(|error| error.kind() == ErrorKind::QuotaExceeded);
+            // The quota of one user must not stop a mirror. The file stays root's until its owner has room.
+            if stream.may_skip && exceeds_quota && matches!(op, StreamOp::Write(_)) {
+                applied = self.target.take_over_file().and_then(|()| self.apply(&op, &stream.data));
+            }
             if stream.may_skip { self.continue_after(&op, applied) } else { applied }?;
             match op {
                 StreamOp::End => {

@@ -88,6 +88,7 @@ impl SnapshotTree {
             let lack = path.as_ref().and_then(|path| missing.paths.get(path.as_os_str().as_bytes()));
             if lack == Some(&Lack::Contents) || absent.contains(&self.entries[entry.parent].ino) {
                 absent.insert(entry.ino);
+                changed.insert(self.entries[entry.parent].ino);
             } else if lack.is_some() {
                 changed.insert(entry.ino);
             }
