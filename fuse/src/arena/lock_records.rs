@@ -2,6 +2,7 @@
 //! mount process, so the restarted process can reacquire the locks.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use kos_types::{Fabric, FileLock, Ino, LockKind, LockOutcome, Result, lock};
@@ -22,6 +23,8 @@ pub(crate) type LockRecordKey = (Ino, u64, bool);
 pub(crate) struct LockRecords {
     slots: SlotTable<WORDS>,
     held: Mutex<HashMap<LockRecordKey, Vec<ArenaSlot>>>,
+    /// The number of records.
+    count: AtomicUsize,
 }
 
 fn encode(ino: Ino, handle: u64, lock: &FileLock) -> [u64; WORDS] {
@@ -44,7 +47,16 @@ impl LockRecords {
             let (ino, _, lock) = decode(words);
             held.entry((ino, lock.owner, lock.flock)).or_default().push(slot);
         }
-        Self { slots, held: Mutex::new(held) }
+        Self { slots, count: AtomicUsize::new(held.values().map(Vec::len).sum()), held: Mutex::new(held) }
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.count.load(Ordering::Relaxed)
+    }
+
+    fn remove(&self, slots: Option<Vec<ArenaSlot>>) {
+        self.count.fetch_sub(slots.as_ref().map_or(0, Vec::len), Ordering::Relaxed);
+        slots.into_iter().flatten().for_each(|slot| self.slots.remove(slot));
     }
 
     /// Returns all recorded locks with their inode and file handle. At startup these are the previous
@@ -83,14 +95,15 @@ impl LockRecords {
                 "kos-fuse: too many locks to track: if this process is killed, some will be lost"
             );
         }
+        self.count.fetch_add(slots.len(), Ordering::Relaxed);
         let before = if slots.is_empty() { held.remove(&holder) } else { held.insert(holder, slots) };
-        before.into_iter().flatten().for_each(|slot| self.slots.remove(slot));
+        self.remove(before);
     }
 
     /// Removes the records of locks that the mount has lost. Otherwise a restarted process would reacquire
     /// those locks, and nothing would ever release them.
     pub(crate) fn remove_lost(&self, holder: LockRecordKey) {
-        lock(&self.held).remove(&holder).into_iter().flatten().for_each(|slot| self.slots.remove(slot));
+        self.remove(lock(&self.held).remove(&holder));
     }
 }
 

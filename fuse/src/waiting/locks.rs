@@ -6,11 +6,15 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
+use kos_types::limits::SharedLimit;
 use kos_types::{Error, Fabric, FileLock, Ino, Kind, LockOutcome, Result, lock};
 
 use super::{Deliver, InterruptTracker, Requester, WaitList, WaitSource};
 use crate::arena::{Arena, LockRecords};
 use crate::arena::{BufferPool, Note};
+
+/// The number of locks that the leader grants to one mount.
+const LOCKS_MAX: usize = 65_536;
 
 /// A pending lock request.
 pub(crate) struct PendingLock {
@@ -44,6 +48,8 @@ pub(crate) struct MountLocks {
     interrupts: Arc<InterruptTracker>,
     records: LockRecords,
     owners: Mutex<HashSet<HandleLockOwner>>,
+    /// The user who has last asked for a lock through each handle.
+    users: Mutex<HashMap<u64, u32>>,
     /// The owners whose handles are being released. Lock this before `owners`.
     releasing: Mutex<Vec<HandleLockOwner>>,
     release_ended: Condvar,
@@ -63,6 +69,7 @@ impl MountLocks {
             interrupts: signals,
             records: LockRecords::new(arena),
             owners: Mutex::default(),
+            users: Mutex::default(),
             releasing: Mutex::default(),
             release_ended: Condvar::new(),
             lost: Mutex::default(),
@@ -153,6 +160,18 @@ impl MountLocks {
             return Err(Error::new(Kind::Io, "the process has a file open whose lock was lost"));
         }
         Ok(())
+    }
+
+    /// Whether the user `uid` may take another lock through `handle`, and still leaves some for other users.
+    pub(crate) fn has_share(&self, handle: u64, uid: u32) -> bool {
+        let (mut users, used) = (lock(&self.users), self.records.count());
+        users.insert(handle, uid);
+        if uid == 0 || used < SharedLimit::free_for_all(LOCKS_MAX) {
+            return true;
+        }
+        let held =
+            self.records.inherited().iter().filter(|(_, handle, _)| users.get(handle) == Some(&uid)).count();
+        SharedLimit { max: LOCKS_MAX, used }.admit(uid, held, "locks").is_ok()
     }
 
     /// Whether the lock owner (a process) possibly holds a POSIX lock on the file.
@@ -284,6 +303,7 @@ impl MountLocks {
         before_unlock: impl FnOnce(Option<Ino>),
     ) -> Result<()> {
         let locked = self.begin_release(handle);
+        lock(&self.users).remove(&handle);
         before_unlock(locked);
         if self.has_lost.load(Ordering::Relaxed) {
             lock(&self.lost).remove(&handle);

@@ -150,3 +150,19 @@ fn root_restores_no_private_file_into_another_users_directory() {
     assert!(sh(&env, "kos restore dir/file", 1).contains("now belongs to user 4322"));
     sh(&env, "test ! -e dir/file; kos restore dir/file --to dir/file", 0);
 }
+
+#[test]
+fn one_user_leaves_locks_for_the_others() {
+    let env = shared_node();
+    let hog = "import errno, fcntl, itertools, os, sys
+files = [os.open(f'lock{n}', os.O_RDWR | os.O_CREAT) for n in range(900)]
+try:
+    for count in itertools.count(): fcntl.lockf(files[count % 900], fcntl.LOCK_EX, 1, 2 * count)
+except OSError as error:
+    print(count, errno.errorcode[error.errno], flush=True)
+os.read(os.open(sys.argv[1], os.O_RDONLY), 1)";
+    env.write("hog.py", hog.as_bytes());
+    let script = "chmod 644 hog.py; mkfifo -m 666 $OUTSIDE/end
+        ann 'python3 hog.py $OUTSIDE/end' | { head -n 1; bob 'flock own echo locked' || :; echo > $OUTSIDE/end; }";
+    assert_eq!(with_users(&env, script, 0), "49152 ENOLCK\nlocked\n");
+}

@@ -63,6 +63,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             if let Err(e) = self.fs.locks.check(handle) {
                 return reply(Err(errno(&e)));
             }
+            if !self.fs.locks.has_share(handle, context.uid()) {
+                return reply(Err(libc::ENOLCK));
+            }
             // Commit the file's buffered writes first, because this request may downgrade a write lock to a
             // read lock. Other mounts can then lock and read the file.
             if wanted.kind == Some(LockKind::Read) && self.fs.locks.locked_through(handle).is_some() {
