@@ -217,3 +217,22 @@ fn a_user_of_the_second_site_cannot_stop_the_mirror() {
     mirror(&east, &west, WHOLE, 0);
     assert_eq!(describe_tree(&west.mem("copy")), describe_tree(&east.mem("")));
 }
+
+#[test]
+fn rename_below_a_quota_of_the_copy_is_mirrored() {
+    let (east, west) = (started(), started());
+    sh(&east, "mkdir team; echo 1 > team/old", 0);
+    mirror(&east, &west, WHOLE, 0);
+    sh(&west, "kos quota copy/team --bytes 1G", 0);
+    sh(&east, "mv team/old team/new", 0);
+    mirror(&east, &west, WHOLE, 0);
+    sh(&east, &format!("diff -r . {}", west.mem("copy").display()), 0);
+}
+
+#[test]
+fn mirror_that_has_never_connected_reports_its_lag() {
+    let east = started();
+    let script = "kos snap mirror west /none --every 1s -- false 2> /dev/null & trap 'kill $!' EXIT
+        until grep -q '^kos_mirror_lag_seconds{mirror=.west.} [1-9]' ../sys/metrics; do sleep 0.2; done";
+    sh(&east, script, 0);
+}

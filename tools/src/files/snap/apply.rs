@@ -169,11 +169,14 @@ impl ReceiveTarget {
         std::os::unix::fs::fchown(self.writer()?, Some(0), None)
     }
 
+    pub(super) fn is_dir(&self, relative: &[u8]) -> bool {
+        beneath::directory(&self.top, Path::new(OsStr::from_bytes(relative))).is_ok()
+    }
+
     /// Returns the shortest start of `relative` that is not a directory, or else `relative`.
     pub(super) fn first_missing<'p>(&self, relative: &'p [u8]) -> &'p [u8] {
         let ends = relative.iter().enumerate().filter(|(_, byte)| **byte == b'/');
-        let is_dir = |path: &[u8]| beneath::directory(&self.top, Path::new(OsStr::from_bytes(path))).is_ok();
-        ends.map(|(end, _)| &relative[..end]).find(|dir| !is_dir(dir)).unwrap_or(relative)
+        ends.map(|(end, _)| &relative[..end]).find(|dir| !self.is_dir(dir)).unwrap_or(relative)
     }
 
     /// Moves an entry that no stream has brought out of the way. Returns its new name, or `None` if there is no entry.

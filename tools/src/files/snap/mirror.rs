@@ -95,7 +95,12 @@ impl Mirror {
                 }
                 result if self.once => return result.map(drop),
                 Ok(ControlFlow::Continue(())) => {}
-                Err(failure) => print_error(format_args!("{}; the next round tries again", failure.message)),
+                Err(failure) => {
+                    print_error(format_args!("{}; the next round tries again", failure.message));
+                    if let Err(failure) = self.become_known(mount) {
+                        print_error(failure.message);
+                    }
+                }
             }
             thread::sleep(self.every.saturating_sub(start.elapsed()));
         }
@@ -136,6 +141,14 @@ impl Mirror {
             None => Ok(ControlFlow::Continue(())),
             Some(lacks) => Err(Failure::new(format!("the copy is incomplete: {lacks}"))),
         }
+    }
+
+    /// Makes the health notice a failing mirror that has no snapshot.
+    fn become_known(&self, mount: &Path) -> Outcome<()> {
+        if self.own_snapshots(mount)?.is_empty() {
+            self.publish(mount, self.status(&self.take_snapshot(mount)?, None));
+        }
+        Ok(())
     }
 
     /// Takes a snapshot whose name has a higher number than those of the mirror's other snapshots.

@@ -203,6 +203,7 @@ fn lack_after(op: &StreamOp, error: &io::Error) -> Option<Lack> {
         ) => Some(Lack::Contents),
         // A user runs the file or keeps it open. The next transfer replaces it with a new file.
         (_, ErrorKind::ExecutableFileBusy | ErrorKind::ResourceBusy) => Some(Lack::Contents),
+        (StreamOp::Place(..) | StreamOp::Link(..), ErrorKind::CrossesDevices) => Some(Lack::Contents),
         (StreamOp::Checksum(_), _) if bytes::is_lost(error) => Some(Lack::Contents),
         (
             StreamOp::Attributes(..),
@@ -297,6 +298,12 @@ impl SnapshotReceiver {
         let lack = match (op, applied.or_else(|error| self.retry_without_stray(op, error))) {
             (StreamOp::Skip(_, lack), _) => *lack,
             (_, Ok(())) => return Ok(()),
+            // A directory quota forbids the link, so the file is sent again under its new name.
+            (StreamOp::Hold(path, _), Err(error))
+                if error.kind() == ErrorKind::CrossesDevices && !self.target.is_dir(path) =>
+            {
+                return Ok(());
+            }
             (_, Err(error)) => lack_after(op, &error).ok_or(error)?,
         };
         // These paths belong to the old snapshot. If the new one needs the entry, a later operation fails.
