@@ -47,8 +47,12 @@ pub(crate) fn link(home: &Path, task: &Task) -> io::Result<()> {
 }
 
 fn is_own(name: &OsStr) -> bool {
+    OWN_DIRS.iter().any(|own| name == *own) || is_editor_server(name)
+}
+
+fn is_editor_server(name: &OsStr) -> bool {
     let bytes = name.as_encoded_bytes();
-    OWN_DIRS.iter().any(|own| name == *own) || bytes.starts_with(b".") && bytes.ends_with(b"-server")
+    bytes.starts_with(b".") && bytes.ends_with(b"-server")
 }
 
 /// Lists a real directory, which is empty to a user who cannot read it.
@@ -76,6 +80,13 @@ fn mirror(real: &Path, home: &Path) -> io::Result<()> {
         return Ok(());
     }
     add_links(others, home)?;
+    // An editor that has used this machine before expects its directory to exist.
+    for entry in list(real).filter(|entry| is_editor_server(&entry.file_name()) && is_mirrored(entry)) {
+        match fs::create_dir(home.join(entry.file_name())) {
+            Err(e) if e.kind() != ErrorKind::AlreadyExists => return Err(e),
+            _ => {}
+        }
+    }
     for dir in dirs {
         let (from, to) = (real.join(&dir), home.join(&dir));
         let entries: Vec<_> = list(&from).take(MIRRORED_ENTRIES_MAX + 1).collect();
@@ -138,8 +149,14 @@ mod tests {
         let mut names: Vec<_> =
             list(&home).map(|entry| (entry.file_name(), entry.path().is_symlink())).collect();
         names.sort();
-        let expected =
-            [(".bashrc", true), (".jupyter", false), (".local", false), ("data", true), ("work", false)];
+        let expected = [
+            (".bashrc", true),
+            (".jupyter", false),
+            (".local", false),
+            (".vscode-server", false),
+            ("data", true),
+            ("work", false),
+        ];
         assert_eq!(names, expected.map(|(name, is_link)| (name.into(), is_link)));
     }
 }

@@ -215,7 +215,7 @@ def session_can_write_to_its_home(s: Scenario) -> None:
         s.run("mkdir -p ~/.vscode-server/cli ~/.jupyter; echo kept > ~/.jupyter/config", on=machine)
     s.cleanup.callback(s.cluster.attempt, 1, "kos cancel ssh-editor", USER)
     s.run("kos ssh editor --config > config")
-    remote = "mkdir -p ~/.vscode-server/cli/new ~/.jupyter/lab; cat ~/.jupyter/config ~/copy"
+    remote = "mkdir ~/.vscode-server/cli ~/.jupyter/lab; cat ~/.jupyter/config ~/copy"
     s.run("echo copied > a; scp -qF config a editor:copy 2>/dev/null")
     equal(s.run(f"ssh -F config editor '{remote}'"), "kept\ncopied")
 
