@@ -64,7 +64,11 @@ pub(crate) fn data_dir_of_mount(dir: &Path) -> Option<PathBuf> {
     let data_dir = |pid| {
         parse_cmdline(&cmdline(pid)).filter(|(at, _)| *at == dir).map(|(_, data_dir)| data_dir.to_owned())
     };
-    pids().ok()?.find_map(data_dir)
+    // A container can have a mount at the same path, so a process in this mount namespace takes precedence.
+    let namespace = |process: &dyn std::fmt::Display| fs::read_link(format!("/proc/{process}/ns/mnt")).ok();
+    let found =
+        pids().ok()?.filter_map(|pid| data_dir(pid).map(|dir| (namespace(&pid) != namespace(&"self"), dir)));
+    found.min_by_key(|(is_foreign, _)| *is_foreign).map(|(_, data_dir)| data_dir)
 }
 
 impl MountServer {
