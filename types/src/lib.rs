@@ -53,6 +53,7 @@ pub mod release;
 pub mod resource_limits;
 pub mod sizing;
 pub mod state_files;
+pub mod survival;
 mod text;
 mod timeout_scale;
 pub mod units;

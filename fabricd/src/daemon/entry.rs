@@ -58,6 +58,7 @@ pub fn main() -> ExitCode {
         return kos_fuse::notifier::run();
     }
     if args.get(1).is_some_and(|mode| mode == "--agent") {
+        kos_types::survival::protect_daemon();
         return exit_with(agent::run(agent::Args::parse()));
     }
     if args.get(1).is_some_and(|mode| mode == "--store") {
@@ -122,6 +123,7 @@ fn detach() {
     {
         kos_types::log!("fabricd: cannot detach from the parent's session: {e}");
     }
+    kos_types::survival::protect_daemon();
     kos_types::start_log_thread();
 }
 

@@ -68,6 +68,9 @@ fn main() -> ExitCode {
         Ok(args) => args,
         Err(why) => return fail(USAGE, &why),
     };
+    if serving || supervising {
+        kos_types::survival::protect_daemon();
+    }
     if supervising {
         return supervise::run(&words[1..], &args).unwrap_or_else(|why| {
             report_startup_failure(&why);

@@ -1,0 +1,59 @@
+//! Decides how Linux treats the processes of kosfs when memory runs out, and when they crash. Child processes inherit
+//! both settings, so each job resets them.
+
+use std::{fs, io};
+
+const OOM_SCORE: &str = "/proc/self/oom_score_adj";
+/// Linux kills a process with this score only after almost all others.
+const DAEMON_SCORE: i32 = -900;
+const SCORE_MAX: i32 = 1000;
+const CORE_FILTER: &str = "/proc/self/coredump_filter";
+/// Linux's default selection of the memory in a core dump.
+const USUAL_CORE_FILTER: &str = "0x33";
+
+fn oom_score() -> io::Result<i32> {
+    fs::read_to_string(OOM_SCORE)?.trim().parse().map_err(io::Error::other)
+}
+
+/// Protects this process from the out-of-memory killer, and keeps its memory out of core dumps. A dump would allocate
+/// all shared buffers, and store file data and keys outside an encrypted data directory.
+pub fn protect_daemon() {
+    let lower =
+        |score| if score > DAEMON_SCORE { fs::write(OOM_SCORE, DAEMON_SCORE.to_string()) } else { Ok(()) };
+    for (file, written) in
+        [(OOM_SCORE, oom_score().and_then(lower)), (CORE_FILTER, fs::write(CORE_FILTER, "0"))]
+    {
+        match written {
+            // Only a privileged process can lower its score, and a kernel without core dumps has no filter.
+            Err(e) if !matches!(e.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::NotFound) => {
+                crate::log!("cannot set {file}: {e}");
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Returns the score of a job. If the daemon could not lower its own score, the job gets a higher one instead.
+fn job_score(daemon: i32) -> i32 {
+    (daemon - DAEMON_SCORE).clamp(0, SCORE_MAX)
+}
+
+/// Removes the protections that a job's first process has inherited.
+///
+/// # Errors
+/// If the process would stay protected from the out-of-memory killer.
+pub fn expose_job() -> io::Result<()> {
+    // If this fails, the job's core dumps are merely incomplete.
+    drop(fs::write(CORE_FILTER, USUAL_CORE_FILTER));
+    let inherited = oom_score()?;
+    fs::write(OOM_SCORE, job_score(inherited).to_string())
+        .or_else(|e| if inherited < 0 { Err(e) } else { Ok(()) })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn job_is_killed_before_the_daemon_and_never_protected() {
+        assert_eq!([-1000, -900, 0, 500].map(super::job_score), [0, 0, 900, 1000]);
+    }
+}
