@@ -1,5 +1,7 @@
 //! The daemon's log, which is its standard error. Each line starts with the time in UTC and a level.
 
+mod rotation;
+
 use std::fmt;
 use std::io::{self, Write as _};
 use std::sync::OnceLock;
@@ -94,8 +96,10 @@ fn send(text: String) {
 }
 
 fn write(line: &str) {
+    let problem = rotation::rotate_stderr_if_full().err();
+    let problem = problem.map(|e| stamped(now(), LogLevel::Warn, &format!("log: cannot rotate: {e}")));
     // A failure to write the log cannot be reported anywhere.
-    let _ = io::stderr().write_all(line.as_bytes());
+    let _ = io::stderr().write_all((problem.unwrap_or_default() + line).as_bytes());
 }
 
 fn report_dropped() {

@@ -29,7 +29,6 @@ pub(crate) const LOST_FOUND: &str = "lost+found";
 /// How long to wait for the data directory's lock. This exceeds the time for which `kos up` or `kos down`
 /// normally holds it.
 const LOCK_WAIT: Duration = Duration::from_secs(150);
-const LOG_BYTES_MAX: u64 = 16 << 20;
 const LOG_TAIL_BYTES: u64 = 16 << 10;
 const LOG_TAIL_LINES: usize = 15;
 
@@ -310,15 +309,10 @@ impl DataDir {
         self.path.join("log/fabricd.log")
     }
 
-    /// Opens the daemon's log for appending, after rotating it if it is too large. Also returns the log's
-    /// current length.
+    /// Opens the daemon's log for appending, and returns it with its current length.
     pub(crate) fn open_log(&self) -> io::Result<(File, u64)> {
         std::fs::create_dir_all(self.path.join(LOGS))?;
-        let path = self.log_file();
-        if std::fs::metadata(&path).is_ok_and(|log| log.len() > LOG_BYTES_MAX) {
-            std::fs::rename(&path, self.path.join("log/fabricd.log.1"))?;
-        }
-        let log = File::options().create(true).append(true).open(&path)?;
+        let log = File::options().create(true).append(true).open(self.log_file())?;
         let end = log.metadata()?.len();
         Ok((log, end))
     }
