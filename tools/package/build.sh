@@ -69,7 +69,8 @@ build_deb() {
     mv "$root"/usr/share/zsh/{site-functions,vendor-completions}
     mkdir "$root/DEBIAN"
     (cd "$root" && find usr -type f -exec md5sum {} +) >"$root/DEBIAN/md5sums"
-    echo /etc/kosfs.toml >"$root/DEBIAN/conffiles"
+    install -D -m 644 "$here/needrestart.conf" "$root/etc/needrestart/conf.d/kosfs.conf"
+    printf '%s\n' /etc/kosfs.toml /etc/needrestart/conf.d/kosfs.conf >"$root/DEBIAN/conffiles"
     cat >"$root/DEBIAN/control" <<END
 Package: kosfs
 Version: $version-1
@@ -112,7 +113,7 @@ build_tarball() {
     local name
     name=kosfs-$version-linux-$machine
     install -D -t "$work/$name" "$here/install.sh"
-    install -m 644 -t "$work/$name" "$here"/{hooks.sh,kosfs.toml}
+    install -m 644 -t "$work/$name" "$here"/{hooks.sh,kosfs.toml,needrestart.conf}
     cp -a "$tree/usr" "$work/$name/files"
     sed -i 's|/usr/bin/kos|/usr/local/bin/kos|' "$work/$name"/files/lib/systemd/*/*
     tar --create --gzip --owner=0 --group=0 --sort=name --file "$out/$name.tar.gz" --directory "$work" "$name"

@@ -34,6 +34,7 @@ install_files() {
         esac
     done
     [ -e /etc/kosfs.toml ] || install -m 644 kosfs.toml /etc
+    [ ! -d /etc/needrestart/conf.d ] || put needrestart.conf /etc/needrestart/conf.d/kosfs.conf
     after_install "$prefix/bin"
     for pair in fusermount3:fuse3 setfattr:attr setfacl:acl curl:curl; do
         command -v "${pair%:*}" >/dev/null || echo "install.sh: ${pair%:*} is missing; install the package ${pair#*:}" >&2
