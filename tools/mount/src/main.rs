@@ -111,13 +111,27 @@ fn main() -> ExitCode {
     if !may_mount(&args) {
         return fail(USAGE, "only root may mount; run: sudo mount -t kosfs …");
     }
-    if args.fake {
+    if args.fake || is_subtree_mounted(&args) {
         return ExitCode::SUCCESS;
     }
     match start(&words, &args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => fail(FAILED, &format!("{}: {why}", args.source.to_string_lossy())),
     }
+}
+
+/// Whether the requested subtree is already mounted at the requested directory, and responds. `mount -a` recognizes
+/// only the mounts of a whole filesystem, and would stack a new mount of a subtree at each run.
+fn is_subtree_mounted(args: &MountArgs) -> bool {
+    let is_mounted = || {
+        let (dir, table) = (args.dir.canonicalize().ok()?, kos_types::mounts::table().ok()?);
+        let mount = kos_types::mounts::topmost(&table, &dir)?;
+        let is_same = mount.is_kosfs()
+            && *mount.source == args.source
+            && mount.is_read_only == args.flags.contains(rustix::mount::MountFlags::RDONLY);
+        Some(is_same && rustix::fs::statfs(&dir).is_ok())
+    };
+    !args.subtree.as_os_str().is_empty() && is_mounted() == Some(true)
 }
 
 /// Returns whether the current user may create this mount. Root always may.
