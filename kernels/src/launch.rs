@@ -102,6 +102,7 @@ impl Lease {
 struct RunningAttempt {
     task: Box<Task>,
     process: SandboxProcess,
+    began: Instant,
     /// Whether the leader may have reassigned this task to another worker. This is set when the lease
     /// expires, and cleared when the agent confirms that the task still belongs to this worker.
     is_in_doubt: bool,
@@ -240,7 +241,12 @@ impl Launcher {
                     let gpus = task.gpus.iter().map(|gpu| gpu.minor).collect();
                     let began =
                         LauncherEvent::Began(task.attempt, process.pid.as_raw_pid().cast_unsigned(), gpus);
-                    self.running.push(RunningAttempt { task, process, is_in_doubt: false });
+                    self.running.push(RunningAttempt {
+                        task,
+                        process,
+                        began: Instant::now(),
+                        is_in_doubt: false,
+                    });
                     send_event(events, &began)?;
                 }
                 Err(e) => {
@@ -248,7 +254,13 @@ impl Launcher {
                     let usage = Usage::default();
                     send_event(
                         events,
-                        &LauncherEvent::Ended(Ended { attempt: task.attempt, exit, reason, usage }),
+                        &LauncherEvent::Ended(Ended {
+                            attempt: task.attempt,
+                            exit,
+                            reason,
+                            usage,
+                            lasted_ms: None,
+                        }),
                     )?;
                 }
             },
@@ -292,7 +304,8 @@ impl Launcher {
         if let Some(bytes) = task.mem_bytes.filter(|_| was_oom) {
             (exit, reason) = (KILLED, format!("used more than its {} of memory", usage::format_size(bytes)));
         }
-        Ok(Ended { attempt: task.attempt, exit, reason, usage })
+        let lasted_ms = u64::try_from(job.began.elapsed().as_millis()).ok();
+        Ok(Ended { attempt: task.attempt, exit, reason, usage, lasted_ms })
     }
 
     /// Terminates all attempts at shutdown. Each receives SIGTERM, and is killed if it has not exited after

@@ -231,6 +231,9 @@ pub struct Ended {
     pub reason: String,
     /// The combined resource usage of all processes. Values that Linux does not report are 0.
     pub usage: Usage,
+    /// The time from the attempt's start to its end, by a clock that cannot be set. `None` if it is unknown.
+    #[serde(default)]
+    pub lasted_ms: Option<u64>,
 }
 
 /// An event that an executor reports to its owner.

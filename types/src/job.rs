@@ -366,6 +366,8 @@ pub enum JobOp {
     Enter(JobId, u32),
     /// Adds measured GPU usage to a job and to its owner's account.
     ChargeGpus(JobId, crate::GpuUsage),
+    /// Moves the start of a running task to `lasted_ms` before now, because the clock was set while the task ran.
+    CorrectStart { id: JobId, task: u32, lasted_ms: u64 },
 }
 
 impl JobOp {

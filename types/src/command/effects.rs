@@ -101,6 +101,7 @@ impl OpEffects {
             | JobOp::Requeue(..) => (JobChange::Records, false),
             JobOp::Open { .. }
             | JobOp::SetTaskCount(..)
+            | JobOp::CorrectStart { .. }
             | JobOp::Start { .. }
             | JobOp::End { .. }
             | JobOp::Quarantine(_)

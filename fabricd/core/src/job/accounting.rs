@@ -4,7 +4,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use kos_types::GpuUsage;
-use kos_types::{Job, JobId, Result, Time, Usage, utc};
+use kos_types::{Job, JobId, JobState, JobTask, Result, Time, Usage, utc};
 
 use super::read;
 use super::sched::WHOLE_GPU;
@@ -89,6 +89,20 @@ pub(super) fn charge_attempt<T: MetadataRead>(
     let gpu_ms = gpu_milli.saturating_mul(ran_ms) / u64::from(WHOLE_GPU);
     let more = [1, cores.saturating_mul(ran_ms), gpu_ms, mib.saturating_mul(ran_ms)];
     add_to_account(txn, job, more, GpuUsage::default())
+}
+
+/// Makes the next charge for a running task cover `lasted_ms`, whatever the clock showed at its start.
+pub(super) fn correct_start<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    id: JobId,
+    index: u32,
+    lasted_ms: u64,
+) -> Result<Job> {
+    if let Some(task) = read::task(&txn.tables, id, index)?.filter(|task| task.state == JobState::Running) {
+        let started = Time { secs: txn.now.secs.saturating_sub_unsigned(lasted_ms / 1000), ..txn.now };
+        super::state::put_task(txn, id, &JobTask { started, ..task });
+    }
+    read::job(&txn.tables, id)
 }
 
 pub(super) fn charge_gpus<T: MetadataRead>(txn: &mut Txn<'_, T>, id: JobId, usage: GpuUsage) -> Result<Job> {

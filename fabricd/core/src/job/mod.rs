@@ -105,6 +105,9 @@ pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &JobOp) -> Result<R
         JobOp::Move { id, task, grace_secs } => requests::move_tasks(txn, *id, *task, *grace_secs)?,
         JobOp::Enter(id, task) => requests::enter(txn, *id, *task)?,
         JobOp::ChargeGpus(id, usage) => accounting::charge_gpus(txn, *id, *usage)?,
+        JobOp::CorrectStart { id, task, lasted_ms } => {
+            accounting::correct_start(txn, *id, *task, *lasted_ms)?
+        }
         JobOp::Quarantine(id) => lifecycle::quarantine(txn, *id)?,
         JobOp::Policy(text) => {
             // A leader of the previous release would drop the whole policy.

@@ -10,6 +10,9 @@ use super::{AttemptOutcome, RunnerState, RunningAttempt, id};
 use crate::jobs::active_jobs::millis;
 use crate::jobs::agent_protocol::{EXIT_LOST, GPU_LOST, OUTPUT_LOST};
 
+/// A smaller difference between the leader's and the worker's measurement can come from the delays of messages.
+const CLOCK_ERROR_MS_MAX: u64 = 60_000;
+
 impl RunnerState {
     /// Records the pending results of attempts in the metadata. After an error, the remaining results are
     /// retried in the next round.
@@ -47,7 +50,7 @@ impl RunnerState {
     }
 
     fn record_exit(&mut self, worker: u64, ended: Ended, flushed: &Result<()>) -> Result<()> {
-        let Ended { attempt, exit, reason, usage } = ended;
+        let Ended { attempt, exit, reason, usage, lasted_ms } = ended;
         let is_its =
             |assigned: &&RunningAttempt| assigned.worker == worker && assigned.run.attempt == attempt.number;
         if let Some(RunningAttempt { run, .. }) = self.runs.get(&id(attempt)).filter(is_its) {
@@ -91,10 +94,22 @@ impl RunnerState {
             if let (true, Some(entry)) = (is_clean, self.active.jobs.get(&id(attempt).0)) {
                 self.node.schedule().memory.learn(&entry.request.workload, run.ran_by(self.now_ms()));
             }
+            lasted_ms.map_or(Ok(()), |ms| self.correct_start(attempt, ms))?;
             self.commit_end(attempt, (exit, reason), cause, usage)?;
         }
         if let Some(worker) = self.workers().get(worker) {
             worker.executor.recorded(attempt);
+        }
+        Ok(())
+    }
+
+    /// Keeps a clock that was set while an attempt ran from changing what its owner is charged.
+    fn correct_start(&self, attempt: Attempt, lasted_ms: u64) -> Result<()> {
+        let (id, task) = id(attempt);
+        let Some(record) = kos_core::job::task(&*self.node.db, id, task)? else { return Ok(()) };
+        let ended_ms = millis(record.started).saturating_add(lasted_ms);
+        if ended_ms.abs_diff(millis(crate::committer::now())) > CLOCK_ERROR_MS_MAX {
+            self.propose(JobOp::CorrectStart { id, task, lasted_ms })?;
         }
         Ok(())
     }

@@ -309,7 +309,7 @@ impl RunnerState {
             Ok(task) => drop(worker.executor.start(&task)),
             Err(e) => {
                 let (reason, usage) = (e.to_string(), Usage::default());
-                let ended = Ended { attempt, exit: EXIT_CANNOT_RUN, reason, usage };
+                let ended = Ended { attempt, exit: EXIT_CANNOT_RUN, reason, usage, lasted_ms: None };
                 self.workers().report(worker.id, ExecutorEvent::Ended(ended));
             }
         }
