@@ -1,6 +1,6 @@
 //! Finds out how disks and swap areas are encrypted, for `kos status` and `kos doctor`.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
@@ -22,16 +22,38 @@ pub(crate) fn method(dir: &Path) -> io::Result<&'static str> {
 pub(super) fn is_on_dm_crypt(path: &Path) -> io::Result<bool> {
     let found = path.metadata()?;
     let device = if found.file_type().is_block_device() { found.rdev() } else { found.dev() };
-    Ok(is_dm_crypt(Path::new(&format!("/sys/dev/block/{}:{}", major(device), minor(device)))))
+    if major(device) != 0 {
+        return Ok(is_dm_crypt(Path::new(&format!("/sys/dev/block/{}:{}", major(device), minor(device)))));
+    }
+    // Btrfs gives its files a device number that belongs to no block device.
+    let (table, path) = (mounts::table()?, path.canonicalize()?);
+    let mount = kos_types::mounts::containing(&table, &path).filter(|mount| mount.fstype == "btrfs");
+    let source = mount.and_then(|mount| Path::new(&mount.source).canonicalize().ok());
+    Ok(source
+        .as_deref()
+        .and_then(Path::file_name)
+        .is_some_and(|name| is_btrfs_encrypted(Path::new("/sys/fs/btrfs"), name)))
+}
+
+/// Whether all devices of the Btrfs filesystem that includes the device `name` are encrypted.
+fn is_btrfs_encrypted(filesystems: &Path, name: &OsStr) -> bool {
+    let mut all =
+        fs::read_dir(filesystems).into_iter().flatten().flatten().map(|entry| entry.path().join("devices"));
+    all.find(|devices| devices.join(name).exists()).is_some_and(|devices| are_dm_crypt(&devices))
+}
+
+/// Whether a directory of sysfs lists devices, and all of them are encrypted.
+fn are_dm_crypt(list: &Path) -> bool {
+    let devices: Vec<_> = fs::read_dir(list).into_iter().flatten().collect();
+    !devices.is_empty()
+        && devices.into_iter().all(|entry| entry.is_ok_and(|entry| is_dm_crypt(&entry.path())))
 }
 
 /// Whether sysfs shows that a device is encrypted, or is built only from encrypted devices.
 fn is_dm_crypt(device: &Path) -> bool {
     let uuid = fs::read_to_string(device.join("dm/uuid")).unwrap_or_default();
-    let lower: Vec<_> = fs::read_dir(device.join("slaves")).into_iter().flatten().collect();
     ["CRYPT-LUKS", "CRYPT-PLAIN"].iter().any(|prefix| uuid.starts_with(prefix))
-        || !lower.is_empty()
-            && lower.into_iter().all(|entry| entry.is_ok_and(|entry| is_dm_crypt(&entry.path())))
+        || are_dm_crypt(&device.join("slaves"))
 }
 
 /// Returns the areas in the text of `/proc/swaps` that are not known to be encrypted or in RAM.
@@ -47,6 +69,23 @@ pub(crate) fn plain_swap(swaps: &str) -> Vec<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn btrfs_is_encrypted_only_if_all_its_devices_are() {
+        let sysfs = tempfile::tempdir().expect("creates");
+        for (device, uuid) in [
+            ("a/devices/dm-0", "CRYPT-LUKS2-x"),
+            ("b/devices/dm-1", "CRYPT-LUKS2-y"),
+            ("b/devices/dm-2", "LVM-z"),
+        ] {
+            let dir = sysfs.path().join(device).join("dm");
+            fs::create_dir_all(&dir).and_then(|()| fs::write(dir.join("uuid"), uuid)).expect("writes");
+        }
+        assert_eq!(
+            ["dm-0", "dm-1", "sda"].map(|name| is_btrfs_encrypted(sysfs.path(), name.as_ref())),
+            [true, false, false]
+        );
+    }
 
     #[test]
     fn volume_is_encrypted_only_if_all_its_devices_are() {

@@ -62,8 +62,8 @@ fn configured_command() -> Outcome<String> {
 
 fn unsupported(path: &Path) -> Failure {
     Failure::new(format!(
-        "cannot encrypt {}, as key-command requires: its filesystem does not support fscrypt. On ext4, run \
-         `tune2fs -O encrypt DEVICE`; for other filesystems, use LUKS",
+        "cannot encrypt {}, as key-command requires: its filesystem does not support fscrypt. On ext4, unmount the disk and run \
+         `tune2fs -O encrypt DEVICE`. For other filesystems, and on kernels without fscrypt such as RHEL 9's, use LUKS",
         path.display()
     ))
 }
