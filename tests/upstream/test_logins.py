@@ -148,6 +148,7 @@ def refusals_name_the_credentials(case: Case) -> None:
         ("", "none"),
         (KEYS, "the variable AWS_ACCESS_KEY_ID"),
         ("AWS_PROFILE=lab", "the AWS profile lab"),
+        ("AWS_DEFAULT_PROFILE=lab", "the AWS profile lab"),
         ("AWS_PROFILE=misspelt", "none, because the login has failed"),
     ):
         output = case.fails(f"{variables} {upstream(case)}")

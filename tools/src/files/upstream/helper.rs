@@ -25,7 +25,17 @@ fn command(verb: &str) -> io::Result<Command> {
 pub(crate) fn command_for(verb: &str, value: &str) -> io::Result<Command> {
     let mut command = command(verb)?;
     command.arg("-").env(kos_kernels::FETCHER_TARGET, value);
+    // The AWS library reads only the first of the two variables.
+    command.envs(selected_profile().map(|name| ("AWS_PROFILE", name)));
     Ok(command)
+}
+
+/// Returns the AWS profile that the environment selects.
+pub(super) fn selected_profile() -> Option<std::ffi::OsString> {
+    ["AWS_PROFILE", "AWS_DEFAULT_PROFILE"]
+        .into_iter()
+        .filter_map(std::env::var_os)
+        .find(|name| !name.is_empty())
 }
 
 /// Returns the standard output of a child. The child prints its own warnings and errors.

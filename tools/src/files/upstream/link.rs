@@ -122,10 +122,8 @@ impl LinkTarget {
         let name =
             name.ok_or_else(|| io::Error::other("it has no saved credentials; give its address again"))?;
         let old = Keys::parse(&self.keys_dir.read(&name)?.unwrap_or_default())?;
-        let keys = helper::login(
-            value,
-            old.profile.as_deref().filter(|_| std::env::var_os("AWS_PROFILE").is_none()),
-        )?;
+        let keys =
+            helper::login(value, old.profile.as_deref().filter(|_| helper::selected_profile().is_none()))?;
         if !keys.has_credentials() {
             return Err(io::Error::other("found no credentials; log in first"));
         }
