@@ -54,6 +54,11 @@ impl Caller {
         Submitter { uid: cred.uid, gid: cred.gid, groups, cwd, env: self.environment(&status, cred.uid) }
     }
 
+    /// Whether the caller runs the program `name`.
+    pub(crate) fn runs(self, name: &str) -> bool {
+        self.status().lines().any(|line| line.strip_prefix("Name:\t") == Some(name))
+    }
+
     pub(crate) fn viewer(self) -> Viewer {
         let status = self.status();
         let Cred { uid, gid } = if self.cred.uid == UNKNOWN { fs_credentials(&status) } else { self.cred };

@@ -173,6 +173,18 @@ impl<F: Fabric> Fs<F> {
         Ok(())
     }
 
+    /// Logs an event instead of removing a quota or a policy.
+    pub(crate) fn keep_xattr_from_rsync(&self, ino: Ino, name: &[u8]) -> Result<()> {
+        InodeDomain::of(ino).check_stored()?;
+        self.fabric.xattr(ino, name)?;
+        let name = String::from_utf8_lossy(name);
+        self.fabric.report(
+            "attribute",
+            &format!("{name} of inode {} is kept, although rsync asked to remove it", ino.0),
+        );
+        Ok(())
+    }
+
     /// Removes an extended attribute. `uid` is the caller's user ID.
     pub(crate) fn remove_xattr(&self, ino: Ino, name: &[u8], uid: u32) -> Result<()> {
         InodeDomain::of(ino).check_stored()?;

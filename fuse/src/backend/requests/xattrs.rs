@@ -137,6 +137,11 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         if let Err(e) = self.check_attr_change(node, context) {
             return reply(Err(errno(&e)));
         }
+        // `rsync -X` removes every attribute that its source lacks, and a source on another filesystem lacks all of
+        // these. An error would fail the whole copy.
+        if (xattr::is_quota(name) || xattr::is_policy(name)) && context.caller.runs("rsync") {
+            return reply(map_errno(self.fs.keep_xattr_from_rsync(node, name)));
+        }
         let reply = audited(self.xattr_action((node, name), None, context), reply);
         let (timeout, once, name) = (self.start_timeout(context), self.exactly_once(context), name.to_vec());
         retrying(
