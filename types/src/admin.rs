@@ -14,7 +14,7 @@ pub const COMMANDS_FILE: &str = "sys/admin";
 pub const COMMANDS_HELP: &str = "\
 cancel JOB [TASK]   cancel a job, or one of its tasks
 move JOB SECONDS [TASK]  restart a running job elsewhere, after it has had SECONDS to save its state
-quota LIMITS OWNER  LIMITS is none, bytes=N, inodes=N or bytes=N,inodes=N; OWNER is a user ID or a path such as /mem/team
+quota LIMITS OWNER  LIMITS is none, bytes=N, inodes=N or bytes=N,inodes=N; OWNER is a user ID, default, or a path such as /mem/team
 ";
 /// The value of a setting that is turned off.
 pub const NONE: &str = "none";

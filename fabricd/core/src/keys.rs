@@ -346,6 +346,9 @@ pub const OPERATORS: &[u8] = b"Yg";
 /// The key of the syslog socket's path.
 pub const SYSLOG: &[u8] = b"Yy";
 
+/// The default limits of users, as a usage record.
+pub const DEFAULT_USER_QUOTA: &[u8] = b"Y1";
+
 /// The text of `sys/repair`.
 pub const REPAIR: &[u8] = b"Yr";
 

@@ -20,7 +20,10 @@ pub(crate) use self::counting::{admit_link, count_backlog, settle_links};
 use crate::cache_dir;
 use crate::record::Inode;
 use crate::txn::Txn;
-pub use crate::usage::{Account, QuotaUsage, accounts, all_trees, tightest, usage, users};
+pub use crate::usage::{
+    Account, DEFAULT_USER_QUOTA, QuotaUsage, accounts, all_trees, default_limits, enforced, tightest, usage,
+    users, with_defaults,
+};
 use crate::usage::{Charge, NESTED_MAX, trees};
 use crate::{MetadataRead, keys, read};
 
@@ -91,6 +94,9 @@ pub(crate) fn set<T: MetadataRead>(
         put(txn, Account::User(uid), &record);
         return Ok(true);
     }
+    if name == DEFAULT_USER_QUOTA {
+        return set_default(txn, ino, value).map(|()| true);
+    }
     if name != QUOTA {
         return Ok(false);
     }
@@ -101,6 +107,26 @@ pub(crate) fn set<T: MetadataRead>(
         ));
     }
     limit_tree(txn, ino, limit(value)?).map(|()| true)
+}
+
+fn set_default<T: MetadataRead>(txn: &mut Txn<'_, T>, ino: Ino, value: Option<&[u8]>) -> Result<()> {
+    let Some((bytes_max, inodes_max)) = value.map(parse).transpose()? else {
+        txn.tables.delete(keys::DEFAULT_USER_QUOTA.to_vec());
+        return Ok(());
+    };
+    if ino != ROOT {
+        return Err(Error::new(Kind::Invalid, "quota: set the default quota on the root directory"));
+    }
+    // A leader of the previous release would not enforce it.
+    if !(txn.is_upgraded)() {
+        return Err(Error::new(
+            Kind::Unsupported,
+            "a default quota cannot be set until the upgrade is finished",
+        ));
+    }
+    let limits = QuotaUsage { bytes_max, inodes_max, ..QuotaUsage::default() };
+    txn.tables.put(keys::DEFAULT_USER_QUOTA.to_vec(), limits.encode());
+    Ok(())
 }
 
 /// Sets the limits of the directory `ino`, and starts counting the usage below it if that is not counted yet.
@@ -396,8 +422,9 @@ fn charge_one<T: MetadataRead>(txn: &mut Txn<'_, T>, account: Account, charge: C
         Account::Tree(dir) => cache_dir::find(&txn.tables, dir).map(|cache| cache.is_some()),
         Account::User(_) => Ok(false),
     };
-    let over = charge.bytes > 0 && record.bytes > record.bytes_max && !is_cache()?
-        || charge.inodes > 0 && record.inodes > record.inodes_max;
+    let limits = with_defaults(&txn.tables, account, record)?;
+    let over = charge.bytes > 0 && record.bytes > limits.bytes_max && !is_cache()?
+        || charge.inodes > 0 && record.inodes > limits.inodes_max;
     if over && !is_root && !txn.ignores_quotas {
         return Err(exceeded(account));
     }

@@ -38,6 +38,43 @@ pub fn usage<T: MetadataRead>(tables: &T, account: Account) -> Result<Option<Quo
     tables.get(&account.key())?.map(|bytes| QuotaUsage::decode(&bytes)).transpose()
 }
 
+/// The attribute of the root directory that holds the limits of the users who have none of their own.
+pub const DEFAULT_USER_QUOTA: &[u8] = b"trusted.kos.quota.default";
+
+/// Returns the default limits on a user's bytes and inodes. `u64::MAX` means no limit.
+///
+/// # Errors
+/// `Io` if the metadata cannot be read.
+pub fn default_limits<T: MetadataRead>(tables: &T) -> Result<(u64, u64)> {
+    let Some(record) = tables.get(keys::DEFAULT_USER_QUOTA)? else { return Ok((u64::MAX, u64::MAX)) };
+    QuotaUsage::decode(&record).map(|limits| (limits.bytes_max, limits.inodes_max))
+}
+
+/// Returns an account's usage with the limits that are enforced, which include the default limits of users.
+///
+/// # Errors
+/// `Io` if the metadata cannot be read.
+pub fn enforced<T: MetadataRead>(tables: &T, account: Account) -> Result<QuotaUsage> {
+    with_defaults(tables, account, usage(tables, account)?.unwrap_or_default())
+}
+
+/// Fills in each limit that a user other than root lacks.
+///
+/// # Errors
+/// `Io` if the metadata cannot be read.
+pub fn with_defaults<T: MetadataRead>(tables: &T, account: Account, own: QuotaUsage) -> Result<QuotaUsage> {
+    if !matches!(account, Account::User(1..)) {
+        return Ok(own);
+    }
+    let (bytes_max, inodes_max) = default_limits(tables)?;
+    let or = |own, default| if own == u64::MAX { default } else { own };
+    Ok(QuotaUsage {
+        bytes_max: or(own.bytes_max, bytes_max),
+        inodes_max: or(own.inodes_max, inodes_max),
+        ..own
+    })
+}
+
 /// Returns the accounts that an inode is charged to: its owner and all enclosing directory quotas.
 ///
 /// # Errors

@@ -15,6 +15,7 @@ mod help;
 mod jobs;
 mod memory;
 pub(crate) mod mirrors;
+pub(crate) mod quotas;
 mod running;
 mod sealed_cache;
 mod table;

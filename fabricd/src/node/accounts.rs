@@ -7,7 +7,7 @@ use kos_types::{Result, Viewer};
 use super::MetadataServer;
 
 /// `sys/usage` lists at most this many users, and at most this many directory trees.
-const ACCOUNTS_MAX: usize = 4000;
+pub(crate) const ACCOUNTS_MAX: usize = 4000;
 
 /// The storage usage of one user, or of one directory tree with a quota.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,6 +29,7 @@ impl MetadataServer {
         let db = &*self.state.db;
         let mut out = Vec::new();
         for (uid, usage) in quota::users(db, ACCOUNTS_MAX)? {
+            let usage = quota::with_defaults(db, quota::Account::User(uid), usage)?;
             out.push(AccountUsage { name: format!("user {uid}"), usage });
         }
         for (dir, usage) in quota::all_trees(db, ACCOUNTS_MAX)? {
@@ -42,6 +43,13 @@ impl MetadataServer {
             out.push(AccountUsage { name: format!("tree {}", kos_types::line_field(&path)), usage });
         }
         Ok(out)
+    }
+
+    /// Returns the lines of `sys/usage` with the default limits of users.
+    pub(crate) fn default_quota_lines(&self) -> Result<String> {
+        let (bytes, inodes) = quota::default_limits(&*self.state.db)?;
+        let limits = [("bytes", bytes), ("inodes", inodes)].into_iter().filter(|(_, max)| *max < u64::MAX);
+        Ok(limits.map(|(name, max)| format!("default_{name}_max {max}\n")).collect())
     }
 
     /// Returns the lines of `sys/usage` that say why its accounts are incomplete.

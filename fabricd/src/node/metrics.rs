@@ -41,6 +41,7 @@ impl MetadataServer {
     pub fn prometheus_metrics(&self) -> String {
         self.metrics.metrics(&self.state)
             + &or_error_comment(metrics::cache_dirs::prometheus(&self.state))
+            + &or_error_comment(metrics::quotas::prometheus(&*self.state.db))
             + &or_error_comment(metrics::upstreams::prometheus(&self.state))
             + &or_error_comment(metrics::mirrors::prometheus(&self.state, crate::committer::now().secs))
     }

@@ -102,7 +102,7 @@ impl MetadataServer {
     fn link_capacity(&self, link: &LinkRecord) -> Result<u64> {
         let db = &*self.state.db;
         let of_tree = quota::tightest(db, link.root, |_| 0)?.map_or(u64::MAX, |[(_, max), _]| max);
-        let of_user = quota::usage(db, quota::Account::User(link.owner.uid))?.unwrap_or_default().bytes_max;
+        let of_user = quota::enforced(db, quota::Account::User(link.owner.uid))?.bytes_max;
         Ok(self.state.stripes.space()?.0.min(of_tree).min(of_user))
     }
 

@@ -257,7 +257,7 @@ impl FileReservation {
     fn new<T: MetadataRead>(tables: &T, policies: &PolicyCache, ino: Ino) -> Result<Self> {
         let mut accounts = Vec::new();
         for account in quota::accounts(tables, &read::inode(tables, ino)?)? {
-            let limited = quota::usage(tables, account)?.is_some_and(|usage| usage.is_limited());
+            let limited = quota::enforced(tables, account)?.is_limited();
             if limited && account != Account::User(0) {
                 accounts.push(account);
             }
@@ -293,7 +293,7 @@ impl ReservationTable {
             ));
         }
         for account in &reservation.accounts {
-            let usage = quota::usage(tables, *account)?.unwrap_or_default();
+            let usage = quota::enforced(tables, *account)?;
             let reserved = self.accounts.get(account).copied().unwrap_or(0);
             if grows > 0 && usage.bytes.saturating_add(reserved).saturating_add(grows) > usage.bytes_max {
                 return Err(Error::new(

@@ -80,6 +80,7 @@ pub(super) const EXAMPLES: &[(&str, &str, &str)] = &[
     ("audit", "List the recent actions of a user", "sudo kos audit --user ann --since 12h"),
     ("quota", "List usage and limits", "kos quota"),
     ("quota", "Limit a directory", "sudo kos quota /kos/mem/team --bytes 500G --inodes 1000000"),
+    ("quota", "Limit every user", "sudo kos quota --default --bytes 1T"),
     ("quota", "Remove the quota of a user", "sudo kos quota --user ann --remove"),
     ("seal", "Seal all files of a model", "kos seal -r /kos/mem/models/llama"),
     ("unseal", "Allow changes to one file", "kos unseal /kos/mem/models/llama/config.json"),

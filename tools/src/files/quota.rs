@@ -17,7 +17,7 @@ use std::{fs, iter};
 const QUOTA: &str = "trusted.kos.quota";
 
 #[derive(Debug, clap::Args)]
-#[command(group(clap::ArgGroup::new("owner").args(["dir", "user"])))]
+#[command(group(clap::ArgGroup::new("owner").args(["dir", "user", "default"])))]
 pub(crate) struct Quota {
     /// Show or change the quota of this directory
     #[arg(value_name = "DIR")]
@@ -25,6 +25,9 @@ pub(crate) struct Quota {
     /// Show or change the quota of this user (name or user ID)
     #[arg(short, long, value_name = "USER")]
     user: Option<String>,
+    /// Show or change the default quota, which limits each user who has no limit of their own
+    #[arg(long)]
+    default: bool,
     /// Set the limit on the total size of the files, such as 500G (root and operators only)
     #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "owner")]
     bytes: Option<u64>,
@@ -45,6 +48,8 @@ pub(crate) struct Quota {
 pub(crate) enum Owner {
     User(u64),
     Directory(PathBuf),
+    /// The users who have no limit of their own.
+    Default,
 }
 
 /// The usage and limits of a user or of a directory that has a quota.
@@ -61,7 +66,7 @@ pub(crate) fn run(args: &Quota) -> Outcome {
     let (mount, owner) = match (&args.dir, &args.user) {
         (Some(dir), _) => locate(dir).map(|found| (found.mount, Some(Owner::Directory(found.path))))?,
         (None, Some(user)) => (args.place.dir()?, Some(Owner::User(uid_of(user)?))),
-        (None, None) => (args.place.dir()?, None),
+        (None, None) => (args.place.dir()?, args.default.then_some(Owner::Default)),
     };
     if let Some(owner) = owner.as_ref().filter(|_| args.remove || args.bytes.or(args.inodes).is_some()) {
         change(&mount, owner, args)?;
@@ -83,6 +88,10 @@ pub(crate) fn run(args: &Quota) -> Outcome {
         return Ok(Exit::Done);
     }
     let mut accounts = accounts(&mount)?;
+    // Scripts expect a user or a path in each object of the complete list.
+    if args.default || !args.json {
+        accounts.splice(..0, Account::default_limits(&read_usage(&mount)?));
+    }
     accounts.retain(|account| owner.as_ref().is_none_or(|owner| *owner == account.owner));
     if args.json {
         print_line(format_args!("{:#}", accounts.iter().map(Account::json).collect::<Value>()));
@@ -94,14 +103,16 @@ pub(crate) fn run(args: &Quota) -> Outcome {
                 format!("user {}", show_user(&uid.to_string()))
             }
             Owner::Directory(path) => path.display().to_string(),
+            Owner::Default => "(default for users)".to_owned(),
         };
+        let used = |amount: String| if account.owner == Owner::Default { "-".to_owned() } else { amount };
         let limit = |max: Option<String>| max.unwrap_or_else(|| "-".to_owned());
         let inodes_max = limit(account.inodes_max.map(|max| max.to_string()));
         [
             name,
-            size(account.bytes),
+            used(size(account.bytes)),
             limit(account.bytes_max.map(size)),
-            account.inodes.to_string(),
+            used(account.inodes.to_string()),
             inodes_max,
         ]
     };
@@ -118,6 +129,9 @@ fn change(mount: &Path, owner: &Owner, args: &Quota) -> Outcome<()> {
             (locate(&mount.join("mem"))?.path, format!("{QUOTA}.uid.{uid}"), format!("user {uid}"))
         }
         Owner::Directory(path) => (path.clone(), QUOTA.to_owned(), path.display().to_string()),
+        Owner::Default => {
+            (locate(&mount.join("mem"))?.path, format!("{QUOTA}.default"), "all users".to_owned())
+        }
     };
     let refused = |why: &str| Failure::new(format!("cannot change the quota of {shown}: {why}"));
     let changed = if let Some(commands) = crate::jobs::tree::operator_commands(mount) {
@@ -141,6 +155,7 @@ fn change(mount: &Path, owner: &Owner, args: &Quota) -> Outcome<()> {
     changed.map_err(|error| match error {
         Errno::PERM => refused(&format!("only root can change quotas; try: {}", sudo_command())),
         Errno::INVAL if *owner == Owner::User(0) => refused("root cannot have a quota"),
+        Errno::NOTSUP => refused("finish the upgrade of the cluster first; see `kos status`"),
         Errno::INVAL => refused("the daemon rejected it; sys/events under the mount has the reason"),
         _ => refused(&std::io::Error::from(error).to_string()),
     })
@@ -154,6 +169,7 @@ fn operator_command(mount: &Path, owner: &Owner, args: &Quota) -> Vec<u8> {
     let limits = if args.remove { kos_types::admin::NONE.to_owned() } else { limits.join(",") };
     let owner = match owner {
         Owner::User(uid) => PathBuf::from(uid.to_string()),
+        Owner::Default => PathBuf::from("default"),
         Owner::Directory(path) => Path::new("/").join(path.strip_prefix(mount).unwrap_or(path)),
     };
     [format!("quota {limits} ").as_bytes(), owner.as_os_str().as_encoded_bytes(), b"\n"].concat()
@@ -206,10 +222,24 @@ impl Account {
         Some(Self { owner, bytes: number("bytes")?, inodes: number("inodes")?, bytes_max, inodes_max })
     }
 
+    /// Finds the default limits in the text of `sys/usage`.
+    fn default_limits(usage: &str) -> Option<Self> {
+        let limit = |key| usage.lines().find_map(|line| line.strip_prefix(key)?.parse().ok());
+        let (bytes_max, inodes_max) = (limit("default_bytes_max "), limit("default_inodes_max "));
+        bytes_max.or(inodes_max).map(|_| Self {
+            owner: Owner::Default,
+            bytes: 0,
+            inodes: 0,
+            bytes_max,
+            inodes_max,
+        })
+    }
+
     fn json(&self) -> Value {
         let (uid, path) = match &self.owner {
             Owner::User(uid) => (Some(uid), None),
             Owner::Directory(path) => (None, Some(path.to_string_lossy())),
+            Owner::Default => (None, None),
         };
         json!({ "uid": uid, "path": path, "bytes": self.bytes, "inodes": self.inodes,
             "bytes_max": self.bytes_max, "inodes_max": self.inodes_max })

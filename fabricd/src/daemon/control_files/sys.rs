@@ -139,7 +139,7 @@ impl DaemonView {
              ram_bytes_total {ram_total}\nram_bytes_used {ram_used}\n",
             usage.bytes_total, usage.bytes_free, usage.inodes_used
         );
-        text += &self.node.account_caveats()?;
+        text += &(self.node.default_quota_lines()? + &self.node.account_caveats()?);
         for account in self.node.accounts(viewer)? {
             let (name, has) = (account.name, account.usage);
             let _ = write!(text, "{name} bytes {} inodes {}", has.bytes, has.inodes);

@@ -84,6 +84,7 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             words.split_once(' ').filter(|(limits, _)| !limits.is_empty()).ok_or_else(invalid)?;
         let (dir, name) = match owner.strip_prefix('/') {
             Some(path) => (self.reachable_dir(path, uid)?, QUOTA.to_owned()),
+            None if owner == "default" => (ROOT, format!("{QUOTA}.default")),
             None => (ROOT, format!("{QUOTA}.uid.{}", number::<u32>(owner)?)),
         };
         if limits == NONE {
