@@ -309,8 +309,11 @@ impl NodeState {
         if matches!(op, Op::DropSnapshot { .. } | Op::TakeDueSnapshot) {
             self.prune.store(true, Ordering::Relaxed);
         }
-        if matches!(op, Op::Admin(AdminOp::SetRepair(_))) {
-            self.update_repair_settings();
+        if matches!(
+            op,
+            Op::Admin(AdminOp::SetRepair(_) | AdminOp::BeginMaintenance { .. } | AdminOp::EndMaintenance(_))
+        ) {
+            self.update_settings();
         }
         if let Op::Reap { ino } = op {
             self.sealed_caches.forget(*ino);
@@ -339,7 +342,7 @@ impl NodeState {
         self.cache_dirs.request_reload();
         self.upstreams.request_reload();
         self.stripes.ranges.invalidate_all();
-        self.update_repair_settings();
+        self.update_settings();
         self.stripes.recoding.add_all();
         self.changed_files.mark_all();
         self.policies.invalidate_all();
@@ -355,10 +358,13 @@ impl NodeState {
         Some(RebuildProgress { elapsed: began.elapsed(), done, left: self.stripes.defects.backlog().1 })
     }
 
-    fn update_repair_settings(&self) {
-        if let Err(e) = self.stripes.load_repair_settings() {
-            kos_types::log!("fabricd: cannot read sys/repair: {e}; keeping the previous settings");
+    fn update_settings(&self) {
+        if let Err(e) = self.stripes.load_settings() {
+            kos_types::log!(
+                "fabricd: cannot read the settings of repairs and maintenance: {e}; keeping the previous ones"
+            );
         }
+        self.jobs_changed.increase();
     }
 
     /// Reads the memory tier's quotas from the metadata, and applies them to the tier. Each quota limits one

@@ -51,6 +51,7 @@ mod shard_store;
 mod status;
 mod storage;
 mod sync;
+mod windows;
 
 pub use counters::Counters;
 pub use daemon::entry::main;
@@ -69,6 +70,9 @@ pub use rescue::{RescueCounts, RescueOptions, rescue};
 pub use restore::{RestoreTarget, salvage_replica};
 pub use sessions::{EmbeddedMountHooks, MountDescription, SESSION_RETENTION, Session, Sessions};
 pub use shard_store::ShardNode;
-pub use status::{ClusterStatus, DiskStatus, MountStatus, NodeOutage, NodeStatus, PoolSpace, UpgradeStatus};
+pub use status::{
+    ClusterStatus, DiskStatus, MaintenanceStatus, MountStatus, NodeOutage, NodeStatus, PoolSpace,
+    UpgradeStatus,
+};
 pub use storage::memory_shares::ShareUsage;
 pub use storage::redundancy::Redundancy;

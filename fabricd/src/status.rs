@@ -37,6 +37,8 @@ pub struct ClusterStatus {
     pub disks: Vec<DiskStatus>,
     /// The workers that run jobs.
     pub workers: Vec<WorkerStatus>,
+    /// The machines that are in maintenance, in the order in which it began.
+    pub maintenance: Vec<MaintenanceStatus>,
     /// The leader's node ID.
     pub leader: u64,
     /// The process ID of the leader's daemon.
@@ -55,6 +57,17 @@ pub struct ClusterStatus {
     /// Messages for the administrator, about both problems and ongoing work such as a drain.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub remarks: Vec<String>,
+}
+
+/// A machine's maintenance. Times are seconds since 1970.
+#[derive(Debug, Serialize)]
+pub struct MaintenanceStatus {
+    /// The name of the node, or of the machine if it only runs jobs.
+    pub machine: String,
+    pub since: i64,
+    /// When the maintenance ends by itself, if it does.
+    pub until: Option<i64>,
+    pub reason: String,
 }
 
 /// The state of an upgrade that is not finalized yet.
@@ -143,6 +156,12 @@ pub struct NodeStatus {
     pub pid: u32,
     /// `up`, `suspect`, `down` or `draining`.
     pub state: &'static str,
+    /// The size of the node's disks. Absent on a standalone node, and until the node has answered this leader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes_total: Option<u64>,
+    /// The space on those disks that is still available for shards.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes_free: Option<u64>,
     /// True if this node could fail without causing data loss.
     pub spare: bool,
     /// The state of the node's metadata replica: `in sync` or `behind`. Absent if it has no replica.

@@ -4,7 +4,7 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use kos_types::admin::{COMMANDS_FILE, OPERATORS_FILE};
+use kos_types::admin::{COMMANDS_FILE, MAINTENANCE_FILE, OPERATORS_FILE};
 use kos_types::{Attr, lock};
 
 use crate::control::{ControlTree, SNAP};
@@ -48,6 +48,11 @@ impl OperatorGroup {
 fn is_delegated(path: &str) -> bool {
     matches!(
         path,
-        COMMANDS_FILE | kos_types::admin::REPAIR_FILE | "sys/snapshots" | "sys/upgrade" | "sched/quotas"
+        COMMANDS_FILE
+            | MAINTENANCE_FILE
+            | kos_types::admin::REPAIR_FILE
+            | "sys/snapshots"
+            | "sys/upgrade"
+            | "sched/quotas"
     ) || path.starts_with("nodes/") && path.ends_with("/ctl")
 }

@@ -83,6 +83,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Bench(args) => bench::run(&args),
         Command::BenchWorker(args) => bench::worker::run(&args),
         Command::Audit(args) => cluster::audit::run(&args),
+        Command::Maintenance(command) => cluster::maintenance::run(&command),
         Command::Drain(args) => cluster::drain::drain(&args),
         Command::Undrain(args) => cluster::drain::undrain(&args),
         Command::History(args) => files::history::run(&args),

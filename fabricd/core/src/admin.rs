@@ -7,7 +7,7 @@ use kos_types::{Error, Kind, Result};
 
 use crate::repair::RepairSettings;
 use crate::txn::Txn;
-use crate::{MetadataRead, keys, read};
+use crate::{MetadataRead, keys, maintenance, read};
 
 /// The number of recent records among which a resent record is recognised.
 const RECENT: usize = 64;
@@ -16,6 +16,10 @@ const ID_BYTES: usize = 8;
 pub(crate) fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &AdminOp) -> Result<()> {
     let (key, value) = match op {
         AdminOp::Append { id, line } => return append(txn, *id, line),
+        AdminOp::BeginMaintenance { machine, secs, reason } => {
+            return maintenance::begin(txn, machine, *secs, reason);
+        }
+        AdminOp::EndMaintenance(machine) => return maintenance::end(txn, machine),
         AdminOp::SetSyslog(path) => (keys::SYSLOG, path.clone()),
         AdminOp::SetOperators(gid) => (keys::OPERATORS, gid.map(|gid| gid.to_string())),
         AdminOp::SetRepair(text) => {

@@ -349,6 +349,9 @@ pub const SYSLOG: &[u8] = b"Yy";
 /// The default limits of users, as a usage record.
 pub const DEFAULT_USER_QUOTA: &[u8] = b"Y1";
 
+/// The list of the machines in maintenance.
+pub const MAINTENANCE: &[u8] = b"Y2";
+
 /// The text of `sys/repair`.
 pub const REPAIR: &[u8] = b"Yr";
 

@@ -39,6 +39,7 @@ mod invariants;
 pub mod job;
 pub mod keys;
 pub mod lease;
+pub mod maintenance;
 mod metadata_store;
 mod namespace;
 pub mod placement;

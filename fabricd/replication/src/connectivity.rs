@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use kos_core::cluster::LeaderEvent;
-use kos_types::{Error, NodeId, Result};
+use kos_types::{Error, NodeId, Result, lock};
 
 use crate::messages::{ReplicationMessage, ReplicationResponse};
 use crate::replica::{ReplicaInner, unexpected};
@@ -48,8 +48,12 @@ impl ReplicaInner {
         unreachable: &BTreeSet<NodeId>,
     ) -> Result<()> {
         let in_sync = self.cluster_state().map(|record| record.in_sync.clone()).unwrap_or_default();
-        let others: Vec<_> =
-            in_sync.into_iter().filter(|node| *node != self.node_id && !unreachable.contains(node)).collect();
+        // A machine in maintenance would return the leadership at once.
+        let candidates = &in_sync - &lock(&self.in_maintenance);
+        let others: Vec<_> = candidates
+            .into_iter()
+            .filter(|node| *node != self.node_id && !unreachable.contains(node))
+            .collect();
         if unreachable.is_empty() {
             self.found_no_better.store(false, Ordering::SeqCst);
         }

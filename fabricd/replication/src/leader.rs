@@ -101,6 +101,11 @@ impl LeaderHandle {
         }
     }
 
+    /// Names the machines that are in maintenance. If this one is among them, it transfers the leadership.
+    pub fn set_in_maintenance(&self, nodes: BTreeSet<NodeId>) {
+        *lock(&self.0.in_maintenance) = nodes;
+    }
+
     /// Returns whether this node has other nodes beside it, but none that may hold a replica.
     #[must_use]
     pub fn is_irreplaceable(&self) -> bool {
@@ -583,7 +588,8 @@ impl ReplicaInner {
                 self.queues.has_cluster_files(*node) && (current.len() == 1 || current.contains(node))
             };
             let ready = answering.iter().copied().filter(can_lead).collect();
-            if let Some(successor) = placement::successor(&cluster_state, &ready).filter(|_| is_settled) {
+            let successor = placement::successor(&cluster_state, &ready, &lock(&self.in_maintenance));
+            if let Some(successor) = successor.filter(|_| is_settled) {
                 self.step_leader(LeaderEvent::BetterConnected(successor));
             }
         }

@@ -127,6 +127,8 @@ pub(crate) struct ReplicaInner {
     /// True if the previous search for a better-connected leader found no candidate. The leader runs such
     /// searches while it cannot reach some machine.
     pub(crate) found_no_better: AtomicBool,
+    /// The machines that should not lead, as the current or last leadership on this machine has reported them.
+    pub(crate) in_maintenance: Mutex<BTreeSet<NodeId>>,
     pub(crate) versions: Mutex<crate::upgrade::PeerVersions>,
     roles: Mutex<Sender<ReplicaRole>>,
     /// The digest that the leader requested last, with its sequence number.
@@ -205,6 +207,7 @@ impl Replica {
             queues: PeerQueues::new(inner.clone()),
             is_searching: AtomicBool::new(false),
             found_no_better: AtomicBool::new(false),
+            in_maintenance: Mutex::default(),
             versions: Mutex::default(),
             digest: Mutex::default(),
             parts: Mutex::default(),

@@ -6,6 +6,7 @@
 
 mod admin;
 mod health;
+mod maintenance;
 mod nodes;
 mod safety;
 mod sched;
@@ -52,6 +53,7 @@ impl DaemonView {
         // New files go last, for the reason below.
         files.extend(self.safety_files());
         files.extend(self.admin_files());
+        files.push(self.maintenance_file());
         // List the files of release 0.1.0 first, so that their inode numbers do not change. A file's position
         // determines its inode number, and open descriptors keep using that number across an upgrade.
         files.sort_by_key(|file| !is_in_first_release(&file.path));

@@ -205,6 +205,14 @@ impl ActiveJobs {
 }
 
 impl ActiveJob {
+    /// Returns the signal that asks the job to save its state.
+    pub(super) fn checkpoint_signal(&self) -> Option<i32> {
+        self.spec
+            .checkpoint
+            .map(|checkpoint| checkpoint.signal)
+            .or_else(|| Some(self.spec.slurm.as_ref()?.signal?.signal))
+    }
+
     pub(super) fn checkpoint_ms(&self) -> Option<u64> {
         self.spec.checkpoint.map(|checkpoint| checkpoint.every_secs.saturating_mul(1000))
     }

@@ -3,6 +3,7 @@
 //!
 //! - `connections` tracks attempts as workers connect and disconnect.
 //! - `moves` moves tasks at a user's request, and `watch` measures GPUs and stops idle and stalled jobs.
+//! - `stops` ends the tasks of a machine that is about to stop.
 //! - `outcomes` records the results of attempts.
 //! - `rank_failures` finds the cause when a distributed job with GPUs fails.
 //! - `scheduling` calls the scheduler and carries out its decisions.
@@ -14,6 +15,7 @@ mod moves;
 mod outcomes;
 mod rank_failures;
 mod scheduling;
+mod stops;
 mod watch;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -99,6 +101,7 @@ pub(super) struct RunnerState {
     outcomes: VecDeque<AttemptOutcome>,
     rank_failures: BTreeMap<JobId, RankFailure>,
     moves: moves::Moves,
+    stops: stops::Stops,
     watch: watch::JobWatch,
     began: Instant,
     /// The wall-clock time that corresponds to the `began` field, in milliseconds since 1970. To get the
@@ -146,6 +149,7 @@ impl RunnerState {
             outcomes: over,
             rank_failures: BTreeMap::new(),
             moves: moves::Moves::default(),
+            stops: stops::Stops::default(),
             watch: watch::JobWatch::default(),
             began,
             began_ms,
@@ -203,6 +207,7 @@ impl RunnerState {
         self.update_services()?;
         self.cancel_expired()?;
         self.watch_jobs()?;
+        self.end_tasks_of_stopping_machines()?;
         self.forward_requests();
         self.control_attempts();
         self.split_jobs()?;
@@ -211,6 +216,7 @@ impl RunnerState {
         let due_ms = self.runs.values().filter_map(|assigned| assigned.run.due_ms());
         let due_ms = due_ms
             .chain(self.moves.due_ms(self.now_ms()))
+            .chain(self.stops.due_ms())
             .chain(self.watch.due_ms())
             .chain(again_ms)
             .chain(poll_ms)
@@ -365,6 +371,7 @@ fn run((id, task): TaskKey, since_ms: u64, entry: &ActiveJob) -> ActiveAttempt {
         paused: false,
         is_preempted: false,
         terminate_sent_ms: None,
+        spared_until_ms: 0,
         is_killed: false,
     }
 }

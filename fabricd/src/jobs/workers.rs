@@ -23,6 +23,7 @@ use crate::jobs::agent_lock;
 use crate::jobs::agent_protocol::{AgentInfo, DeviceStatus, GpuOutage, PublicAddresses, Routes, Serving};
 use crate::jobs::hardware::{self, GPU_SHARING, PER_NODE, normalize_label};
 use crate::sync::change_counter::ChangeCounter;
+use crate::windows::MaintenanceWindows;
 
 /// The scheduler label of workers that support container images.
 pub(super) const IMAGES: &str = "images";
@@ -39,6 +40,9 @@ const WORKERS_MAX: usize = AGENTS_MAX + NODES_MAX + JOB_MACHINES_MAX;
 const JOB_MACHINES_MAX: usize = 256;
 /// A binary counts as completely installed once it has not been modified for this long.
 const INSTALL_SETTLE_TIME: Duration = Duration::from_secs(2);
+
+/// A worker that is still connected this long after its tasks had to end gets tasks again. Its stop was abandoned.
+const STOP_ABANDONED_AFTER: Duration = Duration::from_mins(1);
 
 /// The commands that the leader can send to a worker. Extends `Executor` with a command that updates the
 /// worker's service routes.
@@ -87,9 +91,29 @@ pub(crate) struct Worker {
     /// The number of unfinished attempts assigned to the worker. Jobs that copy files from or to external
     /// storage (fetchers) do not count.
     busy: usize,
+    /// If the worker's machine is about to stop, the time by which its tasks must end.
+    stops_at: Option<Instant>,
 }
 
 impl Worker {
+    /// Returns the name of the worker's node, or of its machine if that only runs jobs.
+    pub(crate) fn machine(&self) -> String {
+        // The agents of a standalone daemon are named after the host, and can outlive the creation of a cluster.
+        let label = self.info.labels.get("node").unwrap_or(&self.info.name);
+        let is_named_after_host = self.info.labels.get("host").is_some_and(|host| label.starts_with(host))
+            && !label.starts_with(kos_rpc::WORKER_PREFIX);
+        let is_first = NodeId::from_name(label).is_none() && (!self.is_remote || is_named_after_host);
+        if is_first { NodeId::FIRST.name() } else { label.clone() }
+    }
+
+    /// Returns the time that the worker's tasks have left, if its machine is about to stop.
+    pub(crate) fn time_until_stop(&self) -> Option<Duration> {
+        let now = Instant::now();
+        self.stops_at
+            .filter(|at| now < *at + STOP_ABANDONED_AFTER)
+            .map(|at| at.saturating_duration_since(now))
+    }
+
     /// Returns the storage node on the worker's machine, or `None` for a remote worker without a valid `node`
     /// label.
     pub(crate) fn node(&self) -> Option<NodeId> {
@@ -119,6 +143,10 @@ impl Worker {
 pub struct WorkerStatus {
     /// The worker's name.
     pub name: String,
+    /// The name of the worker's node, or of its machine if that only runs jobs.
+    pub machine: String,
+    /// The machine's host name. Empty while the worker is down.
+    pub host: String,
     /// The agent's process ID, or 0 while it is down.
     pub pid: u32,
     /// `up`, `draining` or `down`.
@@ -141,6 +169,7 @@ struct WorkerTable {
     /// The names of the drained workers. A drained worker is assigned no new tasks. The set may include
     /// workers that are not connected.
     drained: BTreeSet<String>,
+    maintenance: Arc<MaintenanceWindows>,
     events: Vec<WorkerEvent>,
 }
 
@@ -168,10 +197,13 @@ impl fmt::Debug for Workers {
 }
 
 impl WorkerTable {
-    /// Whether the drain list contains the worker's name or the name of the worker's node.
+    /// Whether the worker gets no new tasks, because it or its machine is drained, in maintenance or about to stop.
     fn is_draining(&self, worker: &Worker) -> bool {
         let node = worker.info.labels.get("node");
-        self.drained.contains(&worker.info.name) || node.is_some_and(|node| self.drained.contains(node))
+        self.drained.contains(&worker.info.name)
+            || node.is_some_and(|node| self.drained.contains(node))
+            || worker.time_until_stop().is_some()
+            || self.maintenance.contains(&worker.machine())
     }
 }
 
@@ -182,6 +214,7 @@ impl Workers {
     /// `Io` if that list cannot be read.
     pub(crate) fn new(
         jobs_changed: Arc<ChangeCounter>,
+        maintenance: Arc<MaintenanceWindows>,
         state: PathBuf,
         expected: Vec<String>,
         resumes: bool,
@@ -191,7 +224,7 @@ impl Workers {
             Err(e) if e.kind() == io::ErrorKind::NotFound => BTreeSet::new(),
             Err(e) => return Err(Error::io("cannot access the list of drained workers", &e)),
         };
-        let table = Mutex::new(WorkerTable { drained, ..WorkerTable::default() });
+        let table = Mutex::new(WorkerTable { drained, maintenance, ..WorkerTable::default() });
         Ok(Self { jobs_changed, table, state, expected, resumes, has_kernels: AtomicBool::new(false) })
     }
 
@@ -249,6 +282,7 @@ impl Workers {
             devices,
             in_use: Arc::default(),
             busy: 0,
+            stops_at: None,
         };
         table.connected.insert(name, worker);
         table.events.push(WorkerEvent::Joined(id, running));
@@ -502,6 +536,23 @@ impl Workers {
         Ok(())
     }
 
+    /// Gives a machine's workers no new tasks, and has the running ones end within `grace`.
+    pub(crate) fn announce_stop(&self, machine: &str, grace: Duration) {
+        for worker in self.table().connected.values_mut().filter(|worker| worker.machine() == machine) {
+            worker.stops_at = Some(Instant::now() + grace);
+        }
+        self.jobs_changed.increase();
+    }
+
+    /// Returns each worker whose machine is about to stop, with the time that its tasks have left.
+    pub(crate) fn stopping(&self) -> BTreeMap<u64, Duration> {
+        self.table()
+            .connected
+            .values()
+            .filter_map(|worker| Some((worker.id, worker.time_until_stop()?)))
+            .collect()
+    }
+
     /// Returns the status of all connected workers. The list also includes this machine's own agents while
     /// they are down.
     #[must_use]
@@ -517,6 +568,8 @@ impl Workers {
             };
             WorkerStatus {
                 name: name.clone(),
+                machine: worker.map_or_else(|| NodeId::FIRST.name(), Worker::machine),
+                host: worker.map(|worker| worker.host().to_owned()).unwrap_or_default(),
                 pid: worker.map_or(0, |worker| worker.info.pid),
                 state,
                 slots: worker.map_or(0, Worker::slots),

@@ -1,10 +1,12 @@
-//! Draining nodes so that they can be removed. If the leader's own machine is drained, another machine must
-//! take over.
+//! Taking nodes out of service, by a drain or for maintenance. If that concerns the leader's own machine, another
+//! machine must take over.
 
-use kos_types::{NodeId, Result};
+use kos_types::admin::AdminOp;
+use kos_types::{Fabric as _, NodeId, Op, Result};
 
 use super::MetadataServer;
 use crate::storage::nodes::RemoteNodes;
+use crate::windows::MaintenanceWindows;
 
 impl MetadataServer {
     pub(super) fn nodes(&self) -> &RemoteNodes {
@@ -19,6 +21,29 @@ impl MetadataServer {
     pub fn drain(&self, node: NodeId, drains: bool) -> Result<()> {
         self.nodes().find(node)?.drain(drains);
         Ok(())
+    }
+
+    pub(crate) fn maintenance(&self) -> &MaintenanceWindows {
+        &self.state.stripes.maintenance
+    }
+
+    /// Begins or ends a maintenance durably, because the machine may be switched off next.
+    pub(crate) fn change_maintenance(&self, op: AdminOp) -> Result<()> {
+        self.state.propose(Op::Admin(op))?;
+        self.sync()
+    }
+
+    /// Keeps the leadership away from the nodes that are in maintenance.
+    pub(crate) fn avoid_leaders_in_maintenance(&self) {
+        if let Some(lead) = self.state.db.leadership() {
+            lead.set_in_maintenance(
+                self.maintenance()
+                    .open()
+                    .iter()
+                    .filter_map(|window| NodeId::from_name(&window.machine))
+                    .collect(),
+            );
+        }
     }
 
     /// Marks a node as lagging if its metadata replica has fallen behind. Such a node may have a hung disk,

@@ -27,7 +27,13 @@ impl MetadataServer {
     /// # Errors
     /// `Io` if the list of drained workers cannot be read.
     pub fn workers(&self, state: &Path, expected: Vec<String>, resumes: bool) -> Result<Workers> {
-        Workers::new(Arc::clone(&self.state.jobs_changed), state.to_owned(), expected, resumes)
+        Workers::new(
+            Arc::clone(&self.state.jobs_changed),
+            Arc::clone(&self.state.stripes.maintenance),
+            state.to_owned(),
+            expected,
+            resumes,
+        )
     }
 
     /// Starts the job runner.

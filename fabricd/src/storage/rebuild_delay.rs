@@ -54,8 +54,11 @@ impl RebuildDelays {
         settings: &RepairSettings,
         silence: Duration,
         has_announced_stop: bool,
+        maintenance_left: Option<Duration>,
     ) -> Option<(RebuildHold, Duration)> {
-        let (hold, delay) = if has_announced_stop {
+        let (hold, delay) = if let Some(left) = maintenance_left {
+            (RebuildHold::All, settings.delay_after_stop.max(silence + left))
+        } else if has_announced_stop {
             (RebuildHold::All, settings.delay_after_stop)
         } else {
             (RebuildHold::UnlessCritical, settings.delay_after_crash)
@@ -76,7 +79,7 @@ mod tests {
     fn stopped_node_is_awaited_for_longer_than_a_crashed_one() {
         let delays = RebuildDelays::parse(None).expect("no variable");
         let hold = |settings, secs, has_stopped| {
-            delays.judge(&settings, Duration::from_secs(secs), has_stopped).map(|(hold, _)| hold)
+            delays.judge(&settings, Duration::from_secs(secs), has_stopped, None).map(|(hold, _)| hold)
         };
         let (none, critical, all) =
             (Some(RebuildHold::None), Some(RebuildHold::UnlessCritical), Some(RebuildHold::All));
@@ -90,6 +93,16 @@ mod tests {
         );
         let hasty = RepairSettings { delay_after_crash: Duration::from_secs(20), ..delays.defaults };
         assert_eq!([19, 20].map(|secs| hold(hasty, secs, false)), [None, none]);
+    }
+
+    #[test]
+    fn node_in_maintenance_is_awaited_until_that_expires() {
+        let (delays, hour) = (RebuildDelays::parse(None).expect("no variable"), Duration::from_hours(1));
+        let judge = |left| delays.judge(&delays.defaults, 3 * hour, false, left);
+        assert_eq!(
+            [Some(hour), None].map(judge),
+            [Some((RebuildHold::All, hour)), Some((RebuildHold::None, Duration::ZERO))]
+        );
     }
 
     #[test]

@@ -24,11 +24,12 @@ impl Stripes {
         *lock(&self.settings)
     }
 
-    pub(crate) fn load_repair_settings(&self) -> Result<()> {
+    /// Reads `sys/repair` and the maintenance windows from the metadata.
+    pub(crate) fn load_settings(&self) -> Result<()> {
         let loaded =
             self.delays.defaults.with(&admin::setting(&*self.db, keys::REPAIR)?.unwrap_or_default())?;
         *lock(&self.settings) = loaded;
-        Ok(())
+        self.maintenance.load(&*self.db)
     }
 
     /// Applies the rebuild delays to a node that may be unreachable. Returns the new hold if its shards have just begun to
@@ -36,7 +37,8 @@ impl Stripes {
     pub(crate) fn age_outage(&self, node: &RemoteNode) -> Option<RebuildHold> {
         let silence = node.silence()?;
         let has_stopped = self.pool.nodes().has_announced_stop(node);
-        node.mark_out(self.delays.judge(&self.repair_settings(), silence, has_stopped)?)
+        let maintenance_left = self.maintenance.time_left(&node.client.node().name());
+        node.mark_out(self.delays.judge(&self.repair_settings(), silence, has_stopped, maintenance_left)?)
     }
 
     /// The shard bytes that are read and written between two syncs. A low rate limit gets small batches, so that the

@@ -31,6 +31,7 @@ use crate::local::mover::ShardMove;
 use crate::local::reader::ShardReader as _;
 use crate::local::shards::{self};
 use crate::metadata::db::MetadataStore;
+use crate::windows::MaintenanceWindows;
 
 /// The nominal number of entries in the cache of stripe records. The cache can grow to twice this number.
 /// Each entry takes 72 bytes.
@@ -66,6 +67,7 @@ pub(crate) struct Stripes {
     pub(super) delays: RebuildDelays,
     /// A copy of `sys/repair`, so that the failure detectors never wait for the metadata.
     pub(super) settings: Mutex<RepairSettings>,
+    pub(crate) maintenance: Arc<MaintenanceWindows>,
     /// The topology from which the last complete assessment of all stripes started.
     pub(super) assessed: Mutex<Option<Topology>>,
     pub(crate) recoding: RecodeQueue,
@@ -94,6 +96,7 @@ impl Stripes {
             ranges: RangeCache::default(),
             delays,
             settings: Mutex::new(delays.defaults),
+            maintenance: Arc::default(),
             pool,
             db,
             cache: Cache::new(CACHED),
@@ -110,7 +113,7 @@ impl Stripes {
             counters,
             events,
         };
-        stripes.load_repair_settings().map(|()| stripes)
+        stripes.load_settings().map(|()| stripes)
     }
 
     pub(crate) fn failure_domains(&self) -> FailureDomains {

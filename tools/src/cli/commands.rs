@@ -59,8 +59,8 @@ pub(crate) enum Command {
     Token(crate::cluster::token::Token),
     /// Flush all writes, unmount and stop kosfs on this machine
     ///
-    /// The data stays on disk. Programs that still use the mount are disconnected, and running jobs are stopped and
-    /// queued again.
+    /// The data stays on disk. Running jobs get their checkpoint signal and some time to exit, and are queued again.
+    /// Programs that still use the mount are disconnected.
     Down(Down),
     /// Show health, mounts, nodes and free space
     Status(Status),
@@ -235,6 +235,9 @@ pub(crate) enum Command {
     Drain(drain::Drain),
     /// Let a drained node receive data and jobs again
     Undrain(drain::Target),
+    /// Take a machine out of service for a while, for example to reboot it
+    #[command(subcommand)]
+    Maintenance(crate::cluster::maintenance::Maintenance),
     /// List the versions of a file in snapshots
     ///
     /// The command also works for a deleted file. If several snapshots contain the same version, that version is listed

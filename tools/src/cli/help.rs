@@ -107,7 +107,7 @@ mod tests {
         let line = line.replace("TOKEN", &"0".repeat(64));
         let call = |stage: &str| {
             let words = stage.split_whitespace().skip_while(|&word| word != "kos");
-            words.take_while(|word| !["<", ">"].contains(word)).map(str::to_owned).collect::<Vec<_>>()
+            words.take_while(|word| !["<", ">", "&&"].contains(word)).map(str::to_owned).collect::<Vec<_>>()
         };
         line.split(" | ").map(call).filter(|words| !words.is_empty()).collect()
     }

@@ -172,6 +172,18 @@ pub(crate) struct Down {
     /// first; in a script, it does not ask
     #[arg(long)]
     pub(crate) wipe: bool,
+    /// Time that running jobs get to save their state and exit, at most 5m
+    #[arg(long, value_name = "DURATION", env = "KOS_STOP_GRACE", default_value = "30s", value_parser = parse_grace)]
+    pub(crate) grace: u64,
+}
+
+fn parse_grace(text: &str) -> Result<u64, String> {
+    let secs = kos_types::units::seconds(text)?;
+    if secs <= kos_types::admin::STOP_GRACE_SECS_MAX {
+        Ok(secs)
+    } else {
+        Err("expected at most 5m".to_owned())
+    }
 }
 
 #[derive(Debug, clap::Args)]

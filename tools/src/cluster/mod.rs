@@ -6,5 +6,6 @@ pub(crate) mod drain;
 pub(crate) mod forget;
 pub(crate) mod init;
 pub(crate) mod join;
+pub(crate) mod maintenance;
 pub(crate) mod take_over;
 pub(crate) mod token;

@@ -55,6 +55,6 @@ pub(crate) fn evacuate(place: &MountSelector, workers: &[&str], within_secs: u64
     if failures.is_empty() {
         Ok(())
     } else {
-        Err(Failure::new(format!("the node is draining, but {}", failures.join("; "))))
+        Err(Failure::new(format!("the machine gets no new jobs, but {}", failures.join("; "))))
     }
 }

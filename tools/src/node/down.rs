@@ -1,9 +1,9 @@
 //! `kos down`: asks the daemon to flush, unmount and exit, waits for it, and cleans up what it left behind.
 //!
-//! The command never kills the daemon forcibly, and deletes data only with `--wipe`. On a cluster member, it
-//! first warns if stopping the machine endangers the cluster (see the `risks` module).
+//! The command never kills the daemon forcibly, and deletes data only with `--wipe`. It first announces the stop (see
+//! the `announce` module).
 
-mod risks;
+mod announce;
 mod without_disk;
 
 use crate::cli::{self, Exit, Failure, Outcome, print_line};
@@ -20,11 +20,11 @@ use crate::node::memory_tier::unmount_memory_tier;
 use crate::node::mount_point;
 use crate::node::nodes;
 use crate::node::standalone::stop::STOP_TIMEOUT;
-use crate::node::status;
 use crate::process::daemon::{self, DaemonProcess};
 use crate::process::mounts;
 use kos_fuse::probe::{self, ProbeOutcome};
 use kos_rpc::first_dir;
+use kos_types::NodeId;
 use rustix::io::Errno;
 use std::io;
 use std::path::Path;
@@ -64,22 +64,24 @@ fn stop(args: &cli::Down, place: &cli::DataDirArgs) -> Outcome {
         return not_a_data_dir(&node, args.wipe);
     }
     let daemon = DaemonProcess::find(&node)?;
+    let membership = LocalMembership::load(&node)?;
+    let stops_filesystem = membership.as_ref().map_or(Ok(true), |joined| joined.is_local_cluster(&node))?;
+    let running = match &membership {
+        Some(joined) => joined.worker_name().map(|machine| (joined.mount().to_owned(), machine)),
+        None => daemon
+            .as_ref()
+            .and_then(|daemon| Some((daemon.run.as_ref()?.mount.clone(), NodeId::FIRST.name()))),
+    };
+    if let Some((mount, machine)) = running.filter(|_| !(args.wipe && stops_filesystem)) {
+        announce::run(&mount, &machine, args.grace);
+    }
     // First stop the web console and the process that holds files in GPU memory. Both may be reading from the
     // mount.
     let had_gpu_memory = gpu_memory::stop(&node)?;
     console::stop(&node);
-    let membership = LocalMembership::load(&node)?;
-    let stops_filesystem = membership.as_ref().map_or(Ok(true), |joined| joined.is_local_cluster(&node))?;
     let mut is_flushed = true;
     match &membership {
-        Some(joined) if !stops_filesystem => {
-            // Warn if stopping this machine endangers the cluster. If the status cannot be read, the cluster has
-            // no leader and is already unavailable, so no warning is needed.
-            if let Some(cluster) = status::try_read_cluster(joined.mount()) {
-                risks::warnings(&cluster, &kos_rpc::local_hostname()).into_iter().for_each(cli::print_error);
-            }
-        }
-        _ if args.wipe => {}
+        _ if args.wipe || !stops_filesystem => {}
         Some(joined) => is_flushed = flush_local_cluster(&node, joined)?,
         None => flush_all_mounts(&node, daemon.and_then(|daemon| daemon.run).as_ref()),
     }

@@ -24,6 +24,7 @@ use crate::process::mounts;
 use kos_fuse::probe::{self, ProbeOutcome};
 use kos_kernels::gpu_memory::{self, socket};
 use kos_rpc::JoinToken;
+use kos_view::stop;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::io;
@@ -49,7 +50,8 @@ pub(crate) fn run(args: &cli::Status) -> Outcome {
         ),
         known => known?,
     };
-    let body = Value::Object(report.body);
+    let mut body = Value::Object(report.body);
+    add_stop_risks(&mut body, report.machine);
     if args.json {
         print_line(format_args!("{body:#}"));
     } else {
@@ -58,13 +60,38 @@ pub(crate) fn run(args: &cli::Status) -> Outcome {
     Ok(exit_of(&body))
 }
 
+/// Adds whether this machine may be stopped now, if it stores data or runs jobs.
+fn add_stop_risks(body: &mut Value, machine: Option<String>) {
+    let named = stop::machines_named(body, &machine.unwrap_or_else(kos_rpc::local_hostname));
+    if let [machine] = &named[..] {
+        let risks: Vec<_> = stop::risks(body, machine).iter().map(ToString::to_string).collect();
+        body["stop"] = json!({ "machine": machine, "may_stop": risks.is_empty(), "reasons": risks });
+    }
+}
+
+fn stop_line(body: &Value) -> Option<String> {
+    let reasons: Vec<_> = body["stop"]["reasons"].as_array()?.iter().map(display_value).collect();
+    Some(if reasons.is_empty() {
+        "reboot   this machine may be stopped now".to_owned()
+    } else {
+        format!("reboot   not now: {}", reasons.join("; "))
+    })
+}
+
+/// Describes how full a node's disks are.
+fn fullness(node: &Value) -> Option<String> {
+    let (total, free) = node["bytes_total"].as_u64().zip(node["bytes_free"].as_u64())?;
+    let percent = (u128::from(total.saturating_sub(free)) * 100).checked_div(total.into())?;
+    Some(format!("  {percent}% of {} used", cli::progress::size(total)))
+}
+
 fn report(args: &cli::Status) -> Outcome<StatusReport> {
     let node = DataDir::primary(&args.at.place()?)?;
     let failed = |error: io::Error| Failure::io("read the status in", &node.path, &error);
     if encryption::is_locked(&node.path)? {
         let (mut body, remarks) = (defaults("down"), vec![encryption::locked_failure(&node.path).message]);
         body.insert("remarks".to_owned(), remarks.clone().into());
-        return Ok(StatusReport { body, remarks });
+        return Ok(StatusReport { body, remarks, machine: None });
     }
     let daemon = match node.condition()? {
         DataDirCondition::Initialized => DaemonProcess::find(&node)?,
@@ -144,7 +171,7 @@ fn mount_report(mount: &Path) -> Option<StatusReport> {
     }
     let body = parse_with_defaults(&read_within(&dir.join(STATUS), READ_TIMEOUT).ok()??)?;
     let remarks = remarks_in(&body);
-    Some(StatusReport { body, remarks })
+    Some(StatusReport { body, remarks, machine: None })
 }
 
 /// Reads the leader's status through a mount. Fails if the mount does not respond.
@@ -168,6 +195,8 @@ pub(crate) fn try_read_cluster(mount: &Path) -> Option<Map<String, Value>> {
 struct StatusReport {
     body: Map<String, Value>,
     remarks: Vec<String>,
+    /// The name of this machine in its cluster, if the data directory records it.
+    machine: Option<String>,
 }
 
 fn exit_of(body: &Value) -> Exit {
@@ -219,7 +248,7 @@ fn running_report(node: &DataDir, daemon: &DaemonProcess) -> io::Result<StatusRe
     if !remarks.is_empty() {
         body.insert("remarks".to_owned(), remarks.clone().into());
     }
-    Ok(StatusReport { body, remarks })
+    Ok(StatusReport { body, remarks, machine: None })
 }
 
 fn mark_mount(body: &mut Map<String, Value>, dir: &str, state: &str) {
@@ -273,7 +302,7 @@ fn member_report(state: &DataDir, joined: &LocalMembership) -> Outcome<StatusRep
     let own = local_metadata::uses_raft(state).then(|| read_local(state)?.remove("disks")).flatten();
     body.extend(own.map(|disks| ("disks".to_owned(), disks)));
     body.insert("remarks".to_owned(), remarks.clone().into());
-    Ok(StatusReport { body, remarks })
+    Ok(StatusReport { body, remarks, machine: joined.worker_name() })
 }
 
 fn stopped_report(node: &DataDir) -> io::Result<StatusReport> {
@@ -293,7 +322,7 @@ fn stopped_report(node: &DataDir) -> io::Result<StatusReport> {
         }
     }
     body.insert("remarks".to_owned(), remarks.clone().into());
-    Ok(StatusReport { body, remarks })
+    Ok(StatusReport { body, remarks, machine: None })
 }
 
 /// Lists the versions that the nodes run, each with its nodes. Returns `None` if no version is known.
@@ -331,7 +360,10 @@ fn as_text(body: &Value, remarks: &[String]) -> String {
                 display_value(&node["away"]["why"])
             )
         });
-        lines.push(format!("node     {id}  {state}  ({at}pid {pid}){}", downtime.unwrap_or_default()));
+        lines.push(format!(
+            "node     {id}  {state}  ({at}pid {pid}){}",
+            downtime.or_else(|| fullness(node)).unwrap_or_default()
+        ));
     }
     lines.extend(version_line(body));
     lines.extend(transports::groups(body).iter().map(|group| format!("shards   {}", group.text)));
@@ -344,6 +376,7 @@ fn as_text(body: &Value, remarks: &[String]) -> String {
         };
         lines.push(format!("spare    {count} {which} can fail without data loss"));
     }
+    lines.extend(stop_line(body));
     let replica_nodes =
         body["nodes"].as_array().into_iter().flatten().filter(|node| node["copy"].is_string());
     let replica_nodes: Vec<_> =

@@ -1,11 +1,13 @@
-//! `scontrol`: the queries that workflow tools use, and commands that update, pause and requeue jobs.
+//! `scontrol`: the queries that workflow tools use, and commands that change jobs and drain machines.
 
 use super::entries::{SlurmFilter, find};
 use super::error::SlurmResult;
 use super::fields::{Field, FieldFormatter};
 use super::options::PARTITION;
 use super::{options, workers};
-use crate::cli::{Failure, print_line};
+use crate::cli::{Failure, Outcome, print_line};
+use crate::cluster::maintenance::{self, Expiry};
+use crate::files::cluster_status;
 use crate::jobs::tree::JobsDir;
 use kos_core::job::spec::expand_hostlist;
 use kos_core::job::spec::{
@@ -48,6 +50,11 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
             .unwrap_or(entity);
     }
     match words[..] {
+        ["update", ref fields @ ..]
+            if fields.iter().any(|field| is_node_name(field.split('=').next().unwrap_or_default())) =>
+        {
+            update_nodes(tree, fields)?
+        }
         ["update", ref fields @ ..] => update(tree, fields)?,
         ["ping"] => print_line("Slurmctld(primary) is UP"),
         ["show", "config"] => print_line(format_args!("{CONFIG}\nClusterName             = {PARTITION}")),
@@ -102,7 +109,47 @@ fn show_nodes(tree: &JobsDir, list: &str, separator: &str) -> SlurmResult {
         let fields = format!(
             "NodeName={name} NodeHostName={host} CPUAlloc={cores_used} CPUTot={cores} State={state} RealMemory={mem_mib}"
         );
-        print_line(fields.replace(' ', separator));
+        let reason =
+            worker.reason.as_ref().map(|(text, _)| format!("{separator}Reason={text}")).unwrap_or_default();
+        print_line(fields.replace(' ', separator) + &reason);
+    }
+    Ok(())
+}
+
+fn is_node_name(field: &str) -> bool {
+    ["nodename", "node"].iter().any(|known| field.eq_ignore_ascii_case(known))
+}
+
+/// Begins or ends the maintenance of machines. As in Slurm, a drain needs a reason and does not expire.
+fn update_nodes(tree: &JobsDir, words: &[&str]) -> SlurmResult {
+    let (mut names, mut state, mut reason) = (Vec::new(), String::new(), "");
+    for word in words {
+        match word.split_once('=') {
+            Some((field, list)) if is_node_name(field) => names.extend(expand_hostlist(list)?),
+            Some((field, value)) if field.eq_ignore_ascii_case("state") => state = value.to_ascii_lowercase(),
+            Some((field, text)) if field.eq_ignore_ascii_case("reason") => reason = text.trim_matches('"'),
+            _ => {
+                return Err(format!(
+                    "error: {word:?}: only the State and the Reason of a node can be changed"
+                )
+                .into());
+            }
+        }
+    }
+    let mount = tree.dir.join("..");
+    let status = cluster_status(&mount)?;
+    let machines =
+        names.iter().map(|name| maintenance::find_machine(&status, name)).collect::<Outcome<Vec<_>>>()?;
+    match &*state {
+        _ if machines.is_empty() => return Err("error: NodeName names no node".into()),
+        "drain" if reason.is_empty() => return Err("error: a drain needs a reason; add Reason=TEXT".into()),
+        "drain" => machines
+            .iter()
+            .try_for_each(|machine| maintenance::begin(&mount, machine, Expiry(None), reason))?,
+        "resume" | "undrain" | "idle" => {
+            machines.iter().try_for_each(|machine| maintenance::end(&mount, machine))?
+        }
+        _ => return Err("error: expected State=drain or State=resume".into()),
     }
     Ok(())
 }
@@ -128,9 +175,6 @@ fn update(tree: &JobsDir, words: &[&str]) -> SlurmResult {
         let (field, value) = pair.ok_or_else(|| format!("error: {word:?}: expected Field=value"))?;
         match &*field.to_ascii_lowercase() {
             "jobid" | "job" => id = value.parse().ok(),
-            "nodename" => {
-                return Err("error: use `kos drain` or `kos undrain` to change a node's state".into());
-            }
             "timelimit" | "timelimit+" if value.starts_with('+') || field.ends_with('+') => {
                 more_secs = time_limit_secs(value.trim_start_matches('+'))
                     .map_err(|why| format!("error: {field}={why}"))?;

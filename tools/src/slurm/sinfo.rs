@@ -15,7 +15,8 @@ const OPTIONS: &str = "all,a clusters=M dead,d exact,e Format=O format=o federat
 const FORMAT: &str = "%9P %5a %.10l %.6D %6t %N";
 const NODE_FORMAT: &str = "%N %.6D %9P %6t";
 const SUMMARY_FORMAT: &str = "%9P %5a %.10l %.16F %N";
-const UNSUPPORTED: &str = "help iterate list-reasons long reservation sort version";
+const REASON_FORMAT: &str = "%20E %9u %19H %N";
+const UNSUPPORTED: &str = "help iterate long reservation sort version";
 
 /// A column. Workers share a row if all columns that describe a single worker have the same values.
 #[derive(Clone, Copy)]
@@ -26,7 +27,7 @@ enum Field {
 }
 
 /// Each field with its `-o` letter, its `-O` name and its heading.
-const FIELDS: [(char, &str, &str, Field); 18] = [
+const FIELDS: [(char, &str, &str, Field); 21] = [
     // The asterisk marks the default partition.
     ('P', "Partition", "PARTITION", Field::OfRow(|_| format!("{PARTITION}*"))),
     ('R', "PartitionName", "PARTITION", Field::Fixed(PARTITION)),
@@ -50,8 +51,21 @@ const FIELDS: [(char, &str, &str, Field); 18] = [
     ('F', "NodeAIOT", "NODES(A/I/O/T)", Field::OfRow(|row| by_use(row, |one| (one.cores_used.min(1), 1)))),
     ('C', "CPUsState", "CPUS(A/I/O/T)", Field::OfRow(|row| by_use(row, |one| (one.cores_used, one.cores)))),
     ('A', "NodeAI", "NODES(A/I)", Field::OfRow(allocated_and_idle)),
+    (
+        'E',
+        "Reason",
+        "REASON",
+        Field::OfWorker(|worker| worker.reason.as_ref().map_or("none", |(text, _)| text).to_owned()),
+    ),
+    ('H', "Timestamp", "TIMESTAMP", Field::OfWorker(reason_time)),
+    // Only the audit log records who began a maintenance.
+    ('u', "User", "USER", Field::Fixed("Unknown")),
     ('V', "Cluster", "CLUSTER", Field::Fixed(PARTITION)),
 ];
+
+fn reason_time(worker: &Worker) -> String {
+    worker.reason.as_ref().and_then(|(_, since)| *since).map_or_else(|| "Unknown".to_owned(), kos_types::utc)
+}
 
 fn gpus(count: u64) -> String {
     if count == 0 { "(null)".to_owned() } else { format!("gpu:{count}") }
@@ -64,7 +78,7 @@ fn by_use(row: &[Worker], of: fn(&Worker) -> (u64, u64)) -> String {
         let (used, all) = of(worker);
         let used = used.min(all);
         (allocated, total) = (allocated + used, total + all);
-        idle += if matches!(worker.state, "down" | "drain") { 0 } else { all - used };
+        idle += if worker.reason.is_some() { 0 } else { all - used };
     }
     format!("{allocated}/{idle}/{}/{total}", total - allocated - idle)
 }
@@ -83,6 +97,7 @@ pub(super) fn run(tree: &JobsDir, words: &[String]) -> SlurmResult {
         found.map(|&(_, _, heading, field)| (field, heading.to_owned()))
     };
     let usual = match (parsed.has("summarize"), parsed.has("Node")) {
+        _ if parsed.has("list-reasons") => REASON_FORMAT,
         (true, _) => SUMMARY_FORMAT,
         (false, true) => NODE_FORMAT,
         (false, false) => FORMAT,
@@ -119,9 +134,13 @@ fn rows(
     let mut rows = BTreeMap::<_, Vec<_>>::new();
     for worker in workers.into_iter().filter(|worker| worker.is_among(&names)) {
         let matches = |wanted: &&str| {
-            [worker.state, worker.long_state(), "all"].iter().any(|own| own.eq_ignore_ascii_case(wanted))
+            // In a filter, `drain` also stands for the machines that still run jobs.
+            [worker.state, worker.long_state(), "all", if worker.state == "drng" { "drain" } else { "all" }]
+                .iter()
+                .any(|own| own.eq_ignore_ascii_case(wanted))
         };
-        let is_excluded = parsed.has(if worker.state == "down" { "responding" } else { "dead" });
+        let is_excluded = parsed.has(if worker.state == "down" { "responding" } else { "dead" })
+            || parsed.has("list-reasons") && worker.reason.is_none();
         if !is_excluded && (states.is_empty() || states.iter().any(matches)) {
             let values = columns.iter().filter_map(|column| match column.field {
                 Some((Field::OfWorker(value), ..)) => Some(value(&worker)),

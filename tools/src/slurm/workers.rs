@@ -10,6 +10,9 @@ use super::fields::hosts;
 use crate::cli::Failure;
 use crate::jobs::tree::JobsDir;
 
+/// Slurm's reason for a machine that is down.
+const SILENT: &str = "Not responding";
+
 #[derive(Default)]
 pub(super) struct Worker {
     pub(super) name: String,
@@ -21,6 +24,8 @@ pub(super) struct Worker {
     pub(super) mem_bytes: u64,
     pub(super) gpus: u64,
     pub(super) gpus_used: u64,
+    /// Why the worker takes no jobs, and since which Unix time if that is known.
+    pub(super) reason: Option<(String, Option<i64>)>,
 }
 
 impl Worker {
@@ -38,6 +43,7 @@ impl Worker {
             "mix" => "mixed",
             "alloc" => "allocated",
             "drain" => "drained",
+            "drng" => "draining",
             other => other,
         }
     }
@@ -50,12 +56,23 @@ pub(super) fn all(tree: &JobsDir) -> SlurmResult<Vec<Worker>> {
     let status: Value = serde_json::from_str(&text).map_err(|e| format!("error: {}: {e}", path.display()))?;
     let list = |key: &str| status[key].as_array().into_iter().flatten();
     let hosts = hosts(tree);
-    let mut workers: Vec<_> = list("workers").map(|worker| connected(worker, &hosts)).collect();
+    let in_maintenance = |machine: &Value| {
+        let window = list("maintenance").find(|window| window["machine"] == *machine)?;
+        let text = window["reason"].as_str().filter(|text| !text.is_empty()).unwrap_or("maintenance");
+        Some((text.to_owned(), window["since"].as_i64()))
+    };
+    let with_reason = |entry: &Value| {
+        let worker = connected(entry, &hosts);
+        Worker { reason: in_maintenance(&entry["machine"]).or(worker.reason), ..worker }
+    };
+    let mut workers: Vec<_> = list("workers").map(with_reason).collect();
     for node in list("nodes").filter(|node| node["state"] == "down") {
         let name = format!("node-{}", node["id"]);
         let host = node["host"].as_str().filter(|host| !host.is_empty()).unwrap_or(&name).to_owned();
         if !workers.iter().any(|worker| worker.name == name || worker.host == host) {
-            workers.push(Worker { name, host, state: "down", ..Worker::default() });
+            let reason = in_maintenance(&name.as_str().into())
+                .or_else(|| Some((SILENT.to_owned(), node["away"]["since"].as_i64())));
+            workers.push(Worker { name, host, state: "down", reason, ..Worker::default() });
         }
     }
     Ok(workers)
@@ -69,11 +86,17 @@ fn connected(worker: &Value, hosts: &HashMap<String, String>) -> Worker {
         Some("up") if cores_used == 0 => "idle",
         Some("up") if cores_used < cores => "mix",
         Some("up") => "alloc",
+        Some("draining") if cores_used > 0 => "drng",
         Some("draining") => "drain",
         _ => "down",
     };
     let name = worker["name"].as_str().unwrap_or_default().to_owned();
     let (host, [mem_bytes, gpus, gpus_used]) =
         (hosts.get(&name).unwrap_or(&name).clone(), ["memory_bytes", "gpus", "gpus_used"].map(number));
-    Worker { name, host, state, cores, cores_used, mem_bytes, gpus, gpus_used }
+    let reason = match state {
+        "drain" | "drng" => Some(("drained or stopping".to_owned(), None)),
+        "down" => Some((SILENT.to_owned(), None)),
+        _ => None,
+    };
+    Worker { name, host, state, cores, cores_used, mem_bytes, gpus, gpus_used, reason }
 }

@@ -111,13 +111,18 @@ pub fn voters(
     }
 }
 
-/// Chooses the next leader if the current leader's machine is being drained. The chosen machine must be in
-/// the set `ready`, have an in-sync replica, and not be drained itself. Returns `None` if the leader is not
-/// drained or no machine qualifies.
+/// Chooses the next leader if the current leader's machine is drained or in maintenance. The chosen machine must be in
+/// the set `ready`, have an in-sync replica, and be in normal service. Returns `None` if the leader can stay or no
+/// machine qualifies.
 #[must_use]
-pub fn successor(cluster: &ClusterState, ready: &BTreeSet<NodeId>) -> Option<NodeId> {
-    cluster.leader.filter(|(_, leader)| is_drained(cluster, *leader))?;
-    cluster.in_sync.intersection(ready).copied().find(|node| !is_drained(cluster, *node))
+pub fn successor(
+    cluster: &ClusterState,
+    ready: &BTreeSet<NodeId>,
+    in_maintenance: &BTreeSet<NodeId>,
+) -> Option<NodeId> {
+    let must_not_lead = |node: NodeId| is_drained(cluster, node) || in_maintenance.contains(&node);
+    cluster.leader.filter(|(_, leader)| must_not_lead(*leader))?;
+    cluster.in_sync.intersection(ready).copied().find(|node| !must_not_lead(*node))
 }
 
 /// Returns true if the machine is drained or being drained, and must therefore give up its metadata replica

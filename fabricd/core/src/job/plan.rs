@@ -33,6 +33,8 @@ pub struct ActiveAttempt {
     pub is_preempted: bool,
     /// The time at which the attempt was asked to terminate.
     pub terminate_sent_ms: Option<u64>,
+    /// The attempt is not killed before this time, even if its usual grace period is over.
+    pub spared_until_ms: u64,
     /// True if the attempt was killed and its exit has not been reported yet.
     pub is_killed: bool,
 }
@@ -87,7 +89,7 @@ impl ActiveAttempt {
             // The job was removed, so kill the task at once. A grace period would be pointless, because the
             // directory for the task's output no longer exists.
             (None, _) => Some(AttemptAction::Kill),
-            (_, Some(asked)) => (asked.saturating_add(GRACE_MS) <= now_ms).then_some(AttemptAction::Kill),
+            (_, Some(asked)) => (self.kill_ms(asked) <= now_ms).then_some(AttemptAction::Kill),
             (Some(job), None) if job.cancel || self.is_preempted || self.is_timed_out(now_ms) => {
                 Some(AttemptAction::Terminate)
             }
@@ -98,6 +100,10 @@ impl ActiveAttempt {
                 (self.until_checkpoint_ms(now_ms) == Some(0)).then_some(AttemptAction::Checkpoint)
             }
         }
+    }
+
+    fn kill_ms(&self, asked_ms: u64) -> u64 {
+        asked_ms.saturating_add(GRACE_MS).max(self.spared_until_ms)
     }
 
     /// Returns the run time left until the next checkpoint, or `None` if the attempt is frozen or has no
@@ -113,7 +119,7 @@ impl ActiveAttempt {
     pub fn due_ms(&self) -> Option<u64> {
         match self.terminate_sent_ms {
             _ if self.is_killed => None,
-            Some(asked) => Some(asked.saturating_add(GRACE_MS)),
+            Some(asked) => Some(self.kill_ms(asked)),
             None => {
                 let since_ms = self.since_ms?;
                 let next_ms =

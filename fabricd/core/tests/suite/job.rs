@@ -558,6 +558,7 @@ fn attempt_is_terminated_paused_or_checkpointed_when_due() {
         paused: false,
         is_preempted: false,
         terminate_sent_ms: None,
+        spared_until_ms: 0,
         is_killed: false,
     };
     let step = |run: ActiveAttempt, now_ms| run.next_action(now_ms, Some(&job));

@@ -38,15 +38,25 @@ impl DaemonView {
         read: fn(&MetadataServer) -> Result<String>,
         write: fn(&MetadataServer, &str) -> Result<()>,
     ) -> ControlFile {
-        let node = Arc::clone(&self.node);
+        self.command_file(path, read, move |view, text| write(&view.node, text))
+    }
+
+    /// Creates a file that executes each write as one command, and logs why a command was refused.
+    pub(super) fn command_file(
+        self: &Arc<Self>,
+        path: &'static str,
+        read: fn(&MetadataServer) -> Result<String>,
+        write: impl Fn(&Self, &str) -> Result<()> + Send + Sync + 'static,
+    ) -> ControlFile {
+        let view = Arc::clone(self);
         let execute = move |bytes: &[u8], _: &dyn Fn() -> Result<()>| {
             let done = match str::from_utf8(bytes.trim_ascii()) {
                 // The handler receives an empty write when a program opens the file with `O_TRUNC`.
                 Ok("") => Ok(()),
-                Ok(text) => write(&node, text),
+                Ok(text) => write(&view, text),
                 Err(_) => Err(Error::new(Kind::Invalid, "expected UTF-8")),
             };
-            done.inspect_err(|e| node.events().add("refused", &format!("{path}: {e}")))
+            done.inspect_err(|e| view.node.events().add("refused", &format!("{path}: {e}")))
         };
         ControlFile {
             write: Some(WriteControl::Commands(Box::new(execute))),

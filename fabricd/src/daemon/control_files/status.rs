@@ -98,6 +98,8 @@ impl DaemonView {
             version: other.version.clone(),
             pid: other.status.pid,
             state: other.state(),
+            bytes_total: (other.status.bytes_total > 0).then_some(other.status.bytes_total),
+            bytes_free: (other.status.bytes_total > 0).then_some(other.status.bytes_free),
             spare: is_spare(other),
             copy: cluster_state.as_ref().and_then(|cluster_state| replica_state(cluster_state, other.id)),
             away: other.outage.clone(),
@@ -112,6 +114,8 @@ impl DaemonView {
             version: Some(kos_rpc::version::text().to_owned()),
             pid,
             state: "up",
+            bytes_total: None,
+            bytes_free: None,
             spare: false,
             copy: None,
             away: None,
@@ -122,6 +126,7 @@ impl DaemonView {
         let own = Some(own).filter(|_| self.leader_id.is_none());
         let nodes_up = usize::from(own.is_some()) + others.iter().filter(|other| other.is_reachable).count();
         let nodes = own.into_iter().chain(others.iter().map(other)).collect();
+        let maintenance = self.maintenance_status();
         ClusterStatus {
             health: health(&problems),
             mounts: self.mounts(pid),
@@ -150,6 +155,7 @@ impl DaemonView {
                 self.draining_disk_remarks(),
                 self.workers.gpu_remarks(|out| out.fault.is_none()),
                 drain_remarks(&drained_nodes).collect(),
+                maintenance.iter().map(super::maintenance::remark).collect(),
                 self.cluster_remarks(),
             ]
             .into_iter()
@@ -158,6 +164,7 @@ impl DaemonView {
             .chain(self.nearly_full_remark().filter(|_| redundancy.is_full()))
             .chain(exposure_warning(redundancy).filter(|_| self.node.exposes_only_chosen_codes()))
             .collect(),
+            maintenance,
         }
     }
 

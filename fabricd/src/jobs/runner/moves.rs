@@ -66,11 +66,7 @@ impl RunnerState {
                 self.moves.0.remove(&attempt);
                 continue;
             };
-            let signal = entry
-                .spec
-                .checkpoint
-                .map(|checkpoint| checkpoint.signal)
-                .or_else(|| Some(entry.spec.slurm.as_ref()?.signal?.signal));
+            let signal = entry.checkpoint_signal();
             let clock = crate::committer::now();
             let left_ms = (deadline - clock.secs) * 1000 - i64::from(clock.nanos / 1_000_000);
             let deadline_ms = now_ms + signal.map_or(0, |_| left_ms.try_into().unwrap_or(0));

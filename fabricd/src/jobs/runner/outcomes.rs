@@ -6,6 +6,7 @@ use kos_core::job::plan::ActiveAttempt;
 use kos_kernels::{Attempt, Ended};
 use kos_types::{EndCause, JobOp, Result, Usage};
 
+use super::stops::MACHINE_STOPPED;
 use super::{AttemptOutcome, RunnerState, RunningAttempt, id};
 use crate::jobs::active_jobs::millis;
 use crate::jobs::agent_protocol::{EXIT_LOST, GPU_LOST, OUTPUT_LOST};
@@ -83,7 +84,7 @@ impl RunnerState {
                     (exit, EndCause::Preempted, "it was moved".to_owned())
                 }
                 Ok(()) if let Some((cause, why)) = self.watch.stopped.get(&attempt) => {
-                    (exit, *cause, why.clone())
+                    (if why == MACHINE_STOPPED { EXIT_LOST } else { exit }, *cause, why.clone())
                 }
                 Ok(()) => {
                     let entry = self.active.jobs.get(&id(attempt).0);

@@ -15,7 +15,7 @@ use crate::process::{daemon, launch};
 
 impl LocalMembership {
     /// Returns the name under which the machine runs jobs, or `None` if it only mounts.
-    pub(super) fn worker_name(&self) -> Option<String> {
+    pub(crate) fn worker_name(&self) -> Option<String> {
         self.node.map(|id| NodeId(id).name()).or_else(|| self.worker.clone())
     }
 

@@ -1,4 +1,4 @@
-//! Reads a file from a mount that may hang. The read runs in a child process, which can be abandoned on a
+//! Reads or writes a file on a mount that may hang. The access runs in a child process, which can be abandoned on a
 //! timeout. A thread would not work: this process could not exit while the thread waits for a FUSE reply.
 
 use std::io::{self, Read as _};
@@ -12,8 +12,19 @@ use std::time::Duration;
 /// `limit`.
 pub(crate) fn read_within(path: &Path, limit: Duration) -> io::Result<Option<Vec<u8>>> {
     let mut command = Command::new("cat");
-    command.arg("--").arg(path).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-    let mut child = command.spawn()?;
+    output_within(command.arg("--").arg(path), limit)
+}
+
+/// Writes one line to the control file at `path`. Returns false if that is refused, and `TimedOut` after `limit`.
+pub(crate) fn write_within(path: &Path, line: &str, limit: Duration) -> io::Result<bool> {
+    let mut command = Command::new("sh");
+    command.args(["-c", r#"[ -e "$1" ] && printf '%s\n' "$2" >>"$1""#, "sh"]).arg(path).arg(line);
+    output_within(&mut command, limit).map(|output| output.is_some())
+}
+
+/// Returns the output of a command, or `None` if the command fails.
+fn output_within(command: &mut Command, limit: Duration) -> io::Result<Option<Vec<u8>>> {
+    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
     let mut stdout = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
     let (done, read) = mpsc::channel();
     thread::Builder::new().spawn(move || {

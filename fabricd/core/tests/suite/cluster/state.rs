@@ -227,14 +227,16 @@ fn only_answering_machines_become_voters() {
 fn drained_leader_keeps_its_replica_until_it_has_a_successor() {
     let mut state = cluster(&[None; 4]);
     converge_placement(&mut state, &[]);
-    assert_eq!(placement::successor(&state, &state.copies), None);
+    assert_eq!(placement::successor(&state, &state.copies, &nodes(&[])), None);
+    assert_eq!(placement::successor(&state, &state.copies, &state.copies), None, "all are in maintenance");
     for node in [1, 2] {
         state
             .apply(ClusterEntry::State { node: NodeId(node), state: MachineRole::Drained, now: 5 })
             .expect("drains");
     }
-    assert_eq!(placement::successor(&state, &state.copies), Some(NodeId(3)));
-    assert_eq!(placement::successor(&state, &nodes(&[1, 2])), None);
+    assert_eq!(placement::successor(&state, &state.copies, &nodes(&[])), Some(NodeId(3)));
+    assert_eq!(placement::successor(&state, &nodes(&[1, 2]), &nodes(&[])), None);
+    assert_eq!(placement::successor(&state, &state.copies, &nodes(&[3])), None);
     assert_eq!(converge_placement(&mut state, &[]), nodes(&[1, 3, 4]));
     state.apply(ClusterEntry::Leads { term: 4, node: NodeId(3) }).expect("a later term");
     assert_eq!(converge_placement(&mut state, &[]), nodes(&[3, 4]));

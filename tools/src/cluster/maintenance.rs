@@ -1,0 +1,213 @@
+//! `kos maintenance`: takes a machine out of service for a while, and says whether it may be stopped.
+
+use std::fs::File;
+use std::io::{ErrorKind, Write as _};
+use std::path::Path;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use kos_types::admin::{MAINTENANCE_FILE, MAINTENANCE_SECS_MAX, NONE, REASON_BYTES_MAX};
+use kos_types::{units, utc};
+use kos_view::stop;
+use serde_json::{Value, json};
+
+use crate::cli::{Exit, Failure, Outcome, print_line};
+use crate::jobs::{MountSelector, moving, table};
+use crate::node::status::read_cluster;
+
+const POLL: Duration = Duration::from_millis(500);
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Maintenance {
+    /// Start no new jobs on a machine, move the leadership away from it, and wait for it if it stops
+    ///
+    /// The machine keeps its data, and its running jobs continue. Repeat the command to change the reason or the expiry.
+    Begin {
+        #[command(flatten)]
+        target: Target,
+        /// Text that all users see in `kos status` and `sinfo -R`
+        #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+        reason: String,
+        /// End the maintenance after this time, at most 7d. Until then, the machine's data is not rebuilt elsewhere.
+        /// With `none`, the maintenance does not expire, and rebuilds wait only as long as for any stopped machine
+        #[arg(long = "for", value_name = "DURATION", default_value = "4h", value_parser = parse_expiry)]
+        expiry: Expiry,
+        /// Restart the machine's running jobs on other machines within this time, as `kos move` does
+        #[arg(long, value_name = "DURATION", value_parser = units::seconds)]
+        within: Option<u64>,
+    },
+    /// Say whether a machine may be stopped now
+    ///
+    /// A machine may be stopped if it runs no tasks, and the other machines can serve all files without it.
+    #[command(
+        after_help = "Exit codes: 0 it may be stopped, 1 failure, 2 usage error, 3 not running, 4 not now."
+    )]
+    Check {
+        #[command(flatten)]
+        target: Target,
+        /// Wait until the machine may be stopped
+        #[arg(long)]
+        wait: bool,
+        /// Stop waiting after this time, such as 90 or 10m
+        #[arg(long, value_name = "DURATION", value_parser = units::duration, requires = "wait")]
+        timeout: Option<Duration>,
+    },
+    /// Return a machine to service
+    End(Target),
+    /// List the machines that are in maintenance
+    List {
+        /// Print a JSON array
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        place: MountSelector,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Target {
+    /// Node name such as node-3, or the host name of a machine [default: this machine]
+    #[arg(value_name = "NODE")]
+    node: Option<String>,
+    #[command(flatten)]
+    place: MountSelector,
+}
+
+/// The seconds after which a maintenance ends, if it does.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Expiry(pub(crate) Option<u64>);
+
+fn parse_expiry(text: &str) -> Result<Expiry, String> {
+    match (text != NONE).then(|| units::seconds(text)).transpose()? {
+        Some(secs) if !(1..=MAINTENANCE_SECS_MAX).contains(&secs) => {
+            Err("expected at most 7d, or none".to_owned())
+        }
+        secs => Ok(Expiry(secs)),
+    }
+}
+
+pub(crate) fn run(command: &Maintenance) -> Outcome {
+    match command {
+        Maintenance::Begin { target, reason, expiry, within } => {
+            let (mount, machine) = target.find()?;
+            begin(&mount, &machine, *expiry, reason)?;
+            print_line(format_args!(
+                "{machine} is in maintenance; `kos maintenance check --wait {machine}` waits until you may stop it"
+            ));
+            if let Some(secs) = within {
+                let status = status(&mount)?;
+                let workers: Vec<_> =
+                    stop::workers(&status, &machine).filter_map(|worker| worker["name"].as_str()).collect();
+                moving::evacuate(&target.place, &workers, *secs)?;
+            }
+        }
+        Maintenance::Check { target, wait, timeout } => return check(target, *wait, *timeout),
+        Maintenance::End(target) => {
+            let (mount, machine) = target.find()?;
+            end(&mount, &machine)?;
+            print_line(format_args!("{machine} is not in maintenance"));
+        }
+        Maintenance::List { json, place } => list(&status(&place.dir()?)?, *json),
+    }
+    Ok(Exit::Done)
+}
+
+fn status(mount: &Path) -> Outcome<Value> {
+    let is_mounted = crate::process::mounts::resolve(mount).and_then(|dir| crate::process::mounts::at(&dir));
+    if !is_mounted.is_ok_and(|found| found.is_some_and(|found| found.is_kosfs())) {
+        return Err(Failure::not_mounted(mount));
+    }
+    read_cluster(mount).map(Value::Object)
+}
+
+impl Target {
+    /// Returns the mount point, and the name of the machine.
+    fn find(&self) -> Outcome<(std::path::PathBuf, String)> {
+        let mount = self.place.dir()?;
+        let machine =
+            find_machine(&status(&mount)?, &self.node.clone().unwrap_or_else(kos_rpc::local_hostname))?;
+        Ok((mount, machine))
+    }
+}
+
+pub(crate) fn find_machine(status: &Value, name: &str) -> Outcome<String> {
+    match &stop::machines_named(status, name)[..] {
+        [machine] => Ok(machine.clone()),
+        [] => Err(Failure::new(format!(
+            "no machine named {name:?} stores data or runs jobs; `kos status` lists the machines"
+        ))),
+        several => {
+            Err(Failure::new(format!("{name} matches several machines; use one of: {}", several.join(", "))))
+        }
+    }
+}
+
+pub(crate) fn begin(mount: &Path, machine: &str, Expiry(secs): Expiry, reason: &str) -> Outcome<()> {
+    if reason.len() > REASON_BYTES_MAX || reason.contains(char::is_control) {
+        return Err(Failure::new(format!("the reason must be one line of at most {REASON_BYTES_MAX} bytes")));
+    }
+    send(
+        mount,
+        &format!(
+            "begin {machine} {} {reason}",
+            secs.map_or_else(|| NONE.to_owned(), |secs| secs.to_string())
+        ),
+    )
+}
+
+pub(crate) fn end(mount: &Path, machine: &str) -> Outcome<()> {
+    send(mount, &format!("end {machine}"))
+}
+
+fn send(mount: &Path, command: &str) -> Outcome<()> {
+    let path = mount.join(MAINTENANCE_FILE);
+    let sent =
+        File::options().write(true).open(&path).and_then(|mut file| file.write_all(command.as_bytes()));
+    sent.map_err(|error| match error.kind() {
+        ErrorKind::NotFound | ErrorKind::Unsupported => Failure::new(
+            "maintenance needs kosfs 0.4.0 on all machines; upgrade them, and run `kos upgrade --finish`",
+        ),
+        _ => Failure::io("write to", &path, &error),
+    })
+}
+
+fn check(target: &Target, waits: bool, timeout: Option<Duration>) -> Outcome {
+    let (start, (mount, machine), mut reported) = (Instant::now(), target.find()?, String::new());
+    loop {
+        let why = match status(&mount) {
+            Ok(status) => {
+                Vec::from_iter(stop::risks(&status, &machine).iter().map(ToString::to_string)).join("; ")
+            }
+            // The status is unavailable for a moment while the leadership moves.
+            Err(failure) if waits && failure.exit != Exit::NotRunning => failure.message,
+            Err(failure) => return Err(failure),
+        };
+        if why.is_empty() {
+            print_line(format_args!("{machine} may be stopped now"));
+            return Ok(Exit::Done);
+        }
+        if !waits || timeout.is_some_and(|timeout| start.elapsed() >= timeout) {
+            print_line(format_args!("{machine} should not be stopped now: {why}"));
+            return Ok(Exit::Degraded);
+        }
+        if why != reported {
+            print_line(format_args!("waiting to stop {machine}: {why}"));
+            reported = why;
+        }
+        sleep(POLL);
+    }
+}
+
+fn list(status: &Value, as_json: bool) {
+    let windows = status["maintenance"].as_array().map_or(&[][..], Vec::as_slice);
+    if as_json {
+        return print_line(format_args!("{:#}", json!(windows)));
+    }
+    let row = |window: &Value| {
+        let text = |key: &str| window[key].as_str().unwrap_or_default().to_owned();
+        let time = |key: &str| window[key].as_i64().map_or_else(|| "-".to_owned(), |secs| utc(secs) + "Z");
+        [text("machine"), time("since"), time("until"), text("reason")]
+    };
+    let head = ["MACHINE", "SINCE", "UNTIL", "REASON"].map(str::to_owned);
+    print_line(table::render(&Vec::from_iter([head].into_iter().chain(windows.iter().map(row))), None));
+}
