@@ -90,6 +90,9 @@ pub(crate) struct NodeState {
     pub(crate) partly_deleted: Mutex<Vec<Ino>>,
     /// The start time of the rebuild in progress, and the number of stripes that it has processed.
     pub(crate) rebuilding: Mutex<Option<(Instant, u64)>>,
+    /// While the machines are being balanced, the bytes that have moved and the remaining difference in fullness, in
+    /// thousandths.
+    pub(crate) balancing: Mutex<Option<(u64, u64)>>,
     /// Set to request a compaction pass.
     pub(crate) compact: AtomicBool,
     /// Set to request a scrub pass.

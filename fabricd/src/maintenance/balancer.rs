@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kos_core::placement::{BALANCE_START, BALANCE_STOP};
-use kos_types::{Result, StripeId};
+use kos_types::{Result, StripeId, lock};
 
 use super::pace::Pace;
 use crate::committer::NodeState;
@@ -26,7 +26,9 @@ pub(crate) fn start(node: Arc<NodeState>) -> Result<Worker> {
                 continue;
             }
             let began = Instant::now();
-            match pass(&node, stop, &mut next) {
+            let moved = pass(&node, stop, &mut next);
+            *lock(&node.balancing) = None;
+            match moved {
                 Ok(0) => (pause, threshold) = (PERIOD.max(began.elapsed() * IDLE_FACTOR), BALANCE_START),
                 Ok(bytes) => {
                     threshold = if imbalance(&node).is_some_and(|left| left < BALANCE_STOP) {
@@ -61,7 +63,8 @@ fn imbalance(node: &NodeState) -> Option<u64> {
 fn pass(node: &NodeState, stop: &Stop, next: &mut StripeId) -> Result<u64> {
     let (stripes, mut bytes) = (&node.stripes, 0);
     let mut pace = Pace::new(stripes, |settings| settings.rate_max);
-    while imbalance(node).is_some_and(|found| found >= BALANCE_STOP) {
+    while let Some(found) = imbalance(node).filter(|found| *found >= BALANCE_STOP) {
+        *lock(&node.balancing) = (bytes > 0).then_some((bytes / 2, found));
         let began = Instant::now();
         let step = stripes.balance_machines(*next, node)?;
         node.counters.rebuild_bytes.fetch_add(step.bytes, Ordering::Relaxed);

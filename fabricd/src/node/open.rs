@@ -12,7 +12,7 @@ use kos_core::{MetadataRead, keys, read};
 use kos_replication::Replica;
 use kos_rpc::{Disks, Identity};
 use kos_types::limits::GROUP_MAX;
-use kos_types::{Cred, Error, JobOp, Kind, NodeId, Op, Reply, Result, crash_guard};
+use kos_types::{Cred, Error, Ino, JobOp, Kind, NodeId, Op, Reply, Result, crash_guard};
 
 use super::MetadataServer;
 use crate::check::CheckService;
@@ -191,6 +191,7 @@ impl MetadataServer {
             prune_cursor: Mutex::default(),
             partly_deleted: Mutex::default(),
             rebuilding: Mutex::default(),
+            balancing: Mutex::default(),
             compact: AtomicBool::new(false),
             scrub: AtomicBool::new(false),
             // Older backups would look for shards on the additional nodes.
@@ -199,16 +200,7 @@ impl MetadataServer {
         };
         let batch = state.open_batch()?;
         let state = Arc::new(NodeState { ids: StripeIdAllocator::new(batch), term: batch, ..state });
-        let mut unnamed = Vec::new();
-        if !options.resumes {
-            state.forget_replies()?;
-            unnamed = read::orphans(&*state.db)?;
-            if read::sessions(&*state.db)?.is_empty() {
-                for ino in unnamed.drain(..) {
-                    state.propose(Op::Reap { ino })?;
-                }
-            }
-        }
+        let unnamed = if options.resumes { Vec::new() } else { Self::forget_previous_run(&state)? };
         Self::fail_crashing_jobs(&state)?;
         // Tell the job system whether any mounts have survived this restart or failover. A user on such a
         // mount may be in the middle of submitting a job. If `resumes` is true, the job system keeps those
@@ -237,6 +229,18 @@ impl MetadataServer {
             ],
         });
         Ok(Self { state, metrics, workers, checks: CheckService::default(), panics, unnamed, node_id })
+    }
+
+    /// Removes what only the mounts of the previous run needed. Returns the unlinked files that a session may still use.
+    fn forget_previous_run(state: &NodeState) -> Result<Vec<Ino>> {
+        state.forget_replies()?;
+        let mut unnamed = read::orphans(&*state.db)?;
+        if read::sessions(&*state.db)?.is_empty() {
+            for ino in unnamed.drain(..) {
+                state.propose(Op::Reap { ino })?;
+            }
+        }
+        Ok(unnamed)
     }
 
     /// Fails the jobs that have crashed a daemon, before anything parses their job files again.

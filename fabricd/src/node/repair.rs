@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use kos_core::placement::tolerates_a_loss;
+use kos_core::placement::{BALANCE_STOP, tolerates_a_loss};
 use kos_core::{admin, keys};
 use kos_types::admin::AdminOp;
-use kos_types::{Op, Result};
+use kos_types::{Op, Result, lock};
 
 use super::MetadataServer;
 use crate::storage::rebuild_delay::RebuildHold;
@@ -33,7 +33,7 @@ impl MetadataServer {
         self.nodes().lone_member_problem()
     }
 
-    /// Says how far the running repair has come, and when the shards of absent nodes will be rebuilt.
+    /// Says how far repair and balancing have come, and when the shards of absent nodes will be rebuilt.
     pub(crate) fn repair_remarks(&self) -> Vec<String> {
         let progress = self.state.rebuild_progress().filter(|progress| progress.left > 0).map(|progress| {
             let time = progress.time_left().map(|time| format!(", which takes about {}", rounded(time)));
@@ -45,6 +45,14 @@ impl MetadataServer {
             )
         });
         let mut remarks = Vec::from_iter(progress);
+        remarks.extend(lock(&self.state.balancing).map(|(bytes, difference)| {
+            format!(
+                "balancing: {} MiB have moved, and the fullest machine is {} points fuller than the emptiest; the goal is {}",
+                bytes.div_ceil(1 << 20),
+                difference.div_ceil(10),
+                BALANCE_STOP / 10
+            )
+        }));
         // With too few machines, a rebuild cannot restore the protection. The health says what to do then.
         let can_rebuild = tolerates_a_loss(self.state.stripes.pool.geometry(), self.nodes().usable());
         for node in self.nodes().all().iter().filter(|node| can_rebuild && !node.is_drained()) {
