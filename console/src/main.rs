@@ -24,6 +24,7 @@ mod job_action;
 mod job_history;
 mod jobs;
 mod keys;
+mod load;
 mod login;
 mod metrics;
 mod output;

@@ -1,13 +1,17 @@
-//! Latency histograms and byte counts for FUSE requests. Each request costs two clock reads and three atomic
-//! additions.
+//! Latency histograms and byte counts for FUSE requests. Each request costs two clock reads, three atomic
+//! additions and two lookups of its caller.
+
+mod callers;
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use kos_types::calls::{CallKind, CallMetrics, SLOW_THRESHOLD, SlowCall, keep_slowest};
+use kos_types::calls::{CallKind, CallMetrics, Load, SLOW_THRESHOLD, SlowCall, keep_slowest};
 use kos_types::histogram::BUCKETS;
 use kos_types::{Histogram, lock};
+
+use self::callers::Caller;
 
 /// The latency histogram and byte count of one kind of call.
 struct CallCounters {
@@ -32,6 +36,7 @@ static SLOWEST: Mutex<Vec<SlowCall>> = Mutex::new(Vec::new());
 pub(crate) struct CallTimer {
     call: CallKind,
     uid: u32,
+    caller: Option<Caller>,
     inode: u64,
     started: Instant,
     /// The number of bytes that the call read or wrote.
@@ -39,18 +44,31 @@ pub(crate) struct CallTimer {
 }
 
 impl CallTimer {
-    pub(crate) fn begin(call: CallKind, uid: u32, inode: u64, bytes: usize) -> Self {
-        Self { call, uid, inode, started: Instant::now(), bytes }
+    pub(crate) fn begin(call: CallKind, (uid, pid): (u32, u32), inode: u64, bytes: usize) -> Self {
+        let caller = Caller::find((uid, pid), inode);
+        // A program sets the size of a file that it has created before it maps the file.
+        if let Some(caller) = caller.filter(|_| matches!(call, CallKind::Open | CallKind::Setattr)) {
+            caller.opens(inode);
+        }
+        Self { call, uid, caller, inode, started: Instant::now(), bytes }
     }
 
     /// Records the call's latency and, if it succeeded, its byte count.
     pub(crate) fn end(self, succeeded: bool) {
-        let Self { call, uid, inode, started: began, bytes } = self;
+        let Self { call, uid, caller, inode, started: began, bytes } = self;
         let (took, counts) = (began.elapsed(), &COUNTS[call as usize]);
         counts.buckets[Histogram::bucket(took)].fetch_add(1, Ordering::Relaxed);
         counts.sum_ns.fetch_add(took.as_nanos() as u64, Ordering::Relaxed);
         if succeeded && bytes > 0 {
             counts.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        }
+        if let Some(caller) = caller {
+            let bytes_of = |kind| if succeeded && call == kind { bytes as u64 } else { 0 };
+            caller.count(Load {
+                calls: 1,
+                read_bytes: bytes_of(CallKind::Read),
+                written_bytes: bytes_of(CallKind::Write),
+            });
         }
         if took >= SLOW_THRESHOLD {
             let mut slowest = lock(&SLOWEST);
@@ -72,5 +90,6 @@ pub fn take_call_metrics() -> CallMetrics {
         read_bytes: take(&COUNTS[CallKind::Read as usize].bytes),
         written_bytes: take(&COUNTS[CallKind::Write as usize].bytes),
         slow: std::mem::take(&mut lock(&SLOWEST)),
+        callers: callers::take(),
     }
 }

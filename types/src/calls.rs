@@ -15,6 +15,10 @@ pub const HISTORY: &str = "sys/history";
 /// the metrics from the old leader's [`HISTORY`] file. After the failover, the mount writes them to this file
 /// on the new leader.
 pub const RESTORE_HISTORY: &str = "history";
+/// The control file that shows which users, jobs and machines make the calls.
+pub const LOAD: &str = "sys/load";
+/// The most callers that one report lists.
+pub const CALLERS_MAX: usize = 1024;
 /// Calls that take at least this long are reported individually.
 pub const SLOW_THRESHOLD: Duration = Duration::from_millis(10);
 /// The maximum number of individually reported calls. The slowest are kept.
@@ -61,6 +65,31 @@ pub struct SlowCall {
     pub inode: u64,
 }
 
+/// An amount of filesystem calls.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct Load {
+    pub calls: u64,
+    pub read_bytes: u64,
+    pub written_bytes: u64,
+}
+
+impl Load {
+    pub const fn add(&mut self, more: Self) {
+        self.calls = self.calls.saturating_add(more.calls);
+        self.read_bytes = self.read_bytes.saturating_add(more.read_bytes);
+        self.written_bytes = self.written_bytes.saturating_add(more.written_bytes);
+    }
+}
+
+/// A user, and the job in which the user's program runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct CallSource {
+    pub uid: u32,
+    pub job: Option<u64>,
+}
+
 /// Metrics of the filesystem calls in one time interval.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(default))]
@@ -73,6 +102,8 @@ pub struct CallMetrics {
     pub written_bytes: u64,
     /// The slowest calls, at most [`SLOW_MAX`].
     pub slow: Vec<SlowCall>,
+    /// The calls whose source is known, from at most [`CALLERS_MAX`] sources.
+    pub callers: Vec<(CallSource, Load)>,
 }
 
 impl CallMetrics {
@@ -82,7 +113,7 @@ impl CallMetrics {
         self.times.iter().fold(0, |sum, times| sum.saturating_add(times.count()))
     }
 
-    /// Adds the latency histograms and byte counts of `other`. Slow calls are not merged.
+    /// Adds the latency histograms and byte counts of `other`. Slow calls and callers are not merged.
     pub fn add(&mut self, other: &Self) {
         self.times.iter_mut().zip(&other.times).for_each(|(times, more)| times.add(more));
         self.read_bytes = self.read_bytes.saturating_add(other.read_bytes);

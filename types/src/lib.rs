@@ -32,6 +32,7 @@ pub mod histogram;
 mod ids;
 pub mod image;
 mod job;
+pub mod job_tag;
 pub mod lease;
 pub mod limits;
 mod linux;

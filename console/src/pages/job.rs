@@ -94,6 +94,8 @@ impl JobPage {
         samples.extend((!running.is_empty()).then(|| UsageSample::of(now(), &running)));
         let mut frame = PageFrame::new(source, &cluster, "/jobs", format!("{name} {id}"));
         add_notes(&mut frame, &job, id);
+        let filesystem =
+            crate::load::of_job(source, status).map(|text| UsageRow { name: "Filesystem", text, bar: None });
         let more = if results.is_truncated { "more than " } else { "" };
         Ok(Self {
             frame,
@@ -105,7 +107,11 @@ impl JobPage {
             may_not: may_not(status, source),
             places: places(&job),
             tasks: (tasks > 1 && job.address.is_none()).then(|| (bar(status), tasks_text(status))),
-            used: current_usage(&running, job.address.is_some()).into_iter().chain(used(&job)).collect(),
+            used: current_usage(&running, job.address.is_some())
+                .into_iter()
+                .chain(used(&job))
+                .chain(filesystem)
+                .collect(),
             results: results
                 .files
                 .iter()

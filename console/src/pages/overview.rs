@@ -7,6 +7,7 @@ use crate::cluster::{ClusterStatus, KeyValues, MachineResources};
 use crate::events;
 use crate::job::address_of;
 use crate::jobs::{JobCounts, running, since, waiting};
+use crate::load::{self, Ranking};
 use crate::metrics::{Chart, MetricSamples, integer};
 use crate::source::MountAccess;
 use askama::Template;
@@ -34,6 +35,7 @@ pub(crate) struct OverviewPage {
     pub(crate) rebuild: Option<(String, Bar)>,
     pub(crate) amounts: Vec<CapacityGauge>,
     pub(crate) charts: Vec<Chart>,
+    pub(crate) load: Vec<Ranking>,
     pub(crate) services: Vec<ServiceRow>,
     pub(crate) counts: Vec<JobGroupCount>,
     pub(crate) waiting: Vec<JobRow>,
@@ -111,6 +113,15 @@ impl OverviewPage {
         let mut frame = PageFrame::new(source, &cluster, "/", "Overview");
         frame.note_omitted("Queued jobs", jobs.queued(), queued.len(), "jobs/queued");
         frame.note_omitted("Nodes", cluster.nodes.len(), NODES_MAX, "nodes");
+        let load = load::rankings(source);
+        for Ranking { title, total, .. } in &load {
+            frame.note_omitted(
+                &format!("Load by {}", title.to_lowercase()),
+                *total,
+                load::ROWS_MAX,
+                kos_types::calls::LOAD,
+            );
+        }
         if services.len() == SERVICES_MAX || jobs.running() > SERVICE_CANDIDATES_MAX {
             frame.notes.push("More services may be running. The Jobs page lists them.".to_owned());
         }
@@ -123,6 +134,7 @@ impl OverviewPage {
                 machines.iter().map(|(_, machine)| machine),
             ),
             charts: Chart::all(source),
+            load,
             services,
             counts: counts(&jobs),
             waiting: queued.iter().map(JobRow::new).collect(),

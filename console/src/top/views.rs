@@ -155,6 +155,14 @@ fn overview(page: &OverviewPage, columns: usize) -> ViewContent {
         &format!("Last {} minutes", page.charts.first().map_or(0, Chart::minutes)),
         page.charts.iter().filter(|_| columns >= CHART_COLUMNS_MIN).map(|one| chart(one, columns)),
     );
+    for ranking in &page.load {
+        let rows = ranking.rows.iter().map(|one| {
+            let row = TextRow::default().cell(&one.name, 22, "").bar(Some(&one.bar), 14);
+            one.rates.iter().fold(row, |row, rate| row.cell(rate, 10, ""))
+        });
+        let title = format!("Load by {}", ranking.title.to_lowercase());
+        content.add_section(&format!("{title:<24}Share           Calls/s     Read/s      Written/s"), rows);
+    }
     let counts = page.counts.iter().fold(TextRow::of("Jobs", "head"), |row, one| {
         row.and(format!("   {} ", one.sign), one.class).and(format!("{} {}", one.number, one.word), "")
     });

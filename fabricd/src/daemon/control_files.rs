@@ -54,6 +54,7 @@ impl DaemonView {
         files.extend(self.safety_files());
         files.extend(self.admin_files());
         files.push(self.maintenance_file());
+        files.push(self.file(kos_types::calls::LOAD.into(), |view| view.node.load()));
         // List the files of release 0.1.0 first, so that their inode numbers do not change. A file's position
         // determines its inode number, and open descriptors keep using that number across an upgrade.
         files.sort_by_key(|file| !is_in_first_release(&file.path));

@@ -8,6 +8,7 @@ use std::time::Duration;
 use kos_types::calls::{CallKind, CallMetrics, SLOW_MAX, SlowCall, keep_slowest};
 use kos_types::{Error, Histogram, Kind, Result};
 
+use super::load::LoadTable;
 use super::metric_header;
 use super::table::{OptionalCell, TextCell, TsvTable, seconds};
 use crate::jobs::schedule::CoreUsage;
@@ -67,6 +68,7 @@ pub(super) struct CallHistory {
     /// baseline for measuring the current interval.
     cores: CoreUsage,
     steps: VecDeque<HistoryInterval>,
+    pub(super) load: LoadTable,
 }
 
 impl CallHistory {
@@ -74,6 +76,7 @@ impl CallHistory {
         self.total.add(calls);
         self.current.add(calls);
         let host = || calls.host.chars().take(HOST_MAX).collect();
+        self.load.add(host(), calls);
         self.slow.extend(calls.slow.iter().take(SLOW_MAX).map(|&call| (call, now, host())));
         keep_slowest(&mut self.slow, |(call, ..)| call.took);
     }
@@ -82,6 +85,7 @@ impl CallHistory {
     /// interval.
     pub(super) fn end_interval(&mut self, now: i64, span: Duration, cores: CoreUsage) {
         let (calls, before) = (std::mem::take(&mut self.current), std::mem::replace(&mut self.cores, cores));
+        self.load.end_interval(span);
         let span_ms = (span.as_millis() as u64).max(1);
         let rate = |count: u64| count.saturating_mul(1000).div_ceil(span_ms);
         self.steps.push_back(HistoryInterval {
@@ -173,7 +177,7 @@ impl CallHistory {
             let name = format!("kos_call_{what}_bytes_total");
             let _ = writeln!(text, "{}{name} {bytes}", metric_header(&name, "counter"));
         }
-        text
+        text + &self.load.metrics()
     }
 }
 

@@ -34,6 +34,12 @@ const DESCRIPTIONS: &[(&str, &str)] = &[
     ("kos_gpu_temperature_celsius", "GPU temperature, in degrees Celsius."),
     ("kos_gpu_tier_bytes_total", "Bytes of GPU memory reserved for files."),
     ("kos_gpu_tier_bytes_used", "Bytes of GPU memory that files occupy."),
+    ("kos_job_calls_total", "Filesystem calls of a job."),
+    ("kos_job_read_bytes_total", "Bytes read by the calls of a job."),
+    ("kos_job_written_bytes_total", "Bytes written by the calls of a job."),
+    ("kos_machine_calls_total", "Filesystem calls of a machine's mounts."),
+    ("kos_machine_read_bytes_total", "Bytes read by the calls of a machine's mounts."),
+    ("kos_machine_written_bytes_total", "Bytes written by the calls of a machine's mounts."),
     ("kos_mirror_lag_seconds", "Age of the last snapshot that a mirror's second site has confirmed."),
     ("kos_mirror_missing_files", "Paths that a mirror's copy lacks."),
     ("kos_mount_requests_total", "Requests that client mounts sent to the leader."),
@@ -73,7 +79,15 @@ const DESCRIPTIONS: &[(&str, &str)] = &[
     ("kos_upstream_fetched_bytes_total", "Bytes that were downloaded into an upstream directory."),
     ("kos_upstream_misses_total", "Files of an upstream directory for which a reader had to wait."),
     ("kos_upstream_opens_total", "Opens of files in an upstream directory."),
+    ("kos_user_calls_total", "Filesystem calls of a user."),
+    ("kos_user_read_bytes_total", "Bytes read by the calls of a user."),
+    ("kos_user_written_bytes_total", "Bytes written by the calls of a user."),
 ];
+
+/// Escapes `text` for use as the value of a label in the text format of Prometheus.
+pub(crate) fn label(text: &str) -> String {
+    text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
+}
 
 /// The `HELP` and `TYPE` lines that precede the samples of a metric family. `kind` is a Prometheus type, such as `counter`.
 #[must_use]

@@ -13,6 +13,7 @@ mod cached;
 mod call_history;
 mod help;
 mod jobs;
+mod load;
 mod memory;
 pub(crate) mod mirrors;
 pub(crate) mod quotas;
@@ -40,6 +41,7 @@ use crate::jobs::workers::Workers;
 use crate::storage::rebuild_progress::RebuildProgress;
 use crate::sync::thread::{Stop, Worker};
 
+pub(crate) use self::help::label;
 pub use self::help::metric_header;
 pub(crate) use self::sealed_cache::sealed_cache_table;
 
@@ -49,6 +51,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// The metrics that a metadata server has collected since it started.
 pub(crate) struct ServerMetrics {
     call_history: Mutex<CallHistory>,
+    /// When the current interval of the call history began.
+    sampled: Mutex<Instant>,
     /// Collects the filesystem call statistics of the mount that runs inside this process. Calling the
     /// function also resets that mount's counters.
     pub(crate) embedded_calls: OnceLock<fn() -> CallMetrics>,
@@ -63,6 +67,7 @@ impl ServerMetrics {
     pub(crate) fn start(node: Arc<NodeState>) -> Result<(Arc<Self>, Worker)> {
         let metrics = Arc::new(Self {
             call_history: Mutex::default(),
+            sampled: Mutex::new(Instant::now()),
             embedded_calls: OnceLock::new(),
             index: Mutex::default(),
             reasons: CachedStatistic::new(|node| Ok(node.schedule().reasons_of_jobs())),
@@ -75,12 +80,13 @@ impl ServerMetrics {
     }
 
     fn run(&self, node: &NodeState, stop: &Stop) {
-        let (began, mut sampled) = (Instant::now(), Instant::now());
+        let began = Instant::now();
         while stop.sleep(PERIOD) {
-            if sampled.elapsed() >= call_history::STEP {
+            if lock(&self.sampled).elapsed() >= call_history::STEP {
                 let cores = node.schedule().cores();
-                let span = std::mem::replace(&mut sampled, Instant::now()).elapsed();
-                self.call_history().end_interval(now().secs, span, cores);
+                let mut history = self.call_history();
+                let span = std::mem::replace(&mut *lock(&self.sampled), Instant::now()).elapsed();
+                history.end_interval(now().secs, span, cores);
             }
             self.reasons.refresh(node);
             self.running.refresh(node);
@@ -116,6 +122,11 @@ impl ServerMetrics {
 
     pub(crate) fn restore_history(&self, table: &str) -> Result<()> {
         lock(&self.call_history).restore(now().secs, table)
+    }
+
+    pub(crate) fn load(&self) -> String {
+        let history = self.call_history();
+        history.load.table(lock(&self.sampled).elapsed())
     }
 
     pub(crate) fn slow(&self) -> String {

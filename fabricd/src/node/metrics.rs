@@ -67,6 +67,12 @@ impl MetadataServer {
         self.metrics.restore_history(table)
     }
 
+    /// Renders the calls of each user, job and machine.
+    #[must_use]
+    pub fn load(&self) -> String {
+        self.metrics.load()
+    }
+
     /// The slowest calls of the last hour.
     #[must_use]
     pub fn slow_calls(&self) -> String {

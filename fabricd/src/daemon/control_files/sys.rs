@@ -12,6 +12,7 @@ use kos_types::{Fabric, Result, Viewer, mounts};
 use super::super::metrics_files::personal_file;
 use super::super::settings::Setting;
 use super::view::{DaemonView, json_line};
+use crate::metrics::label;
 use crate::{MetadataServer, gpus, metric_header};
 
 impl DaemonView {
@@ -152,9 +153,4 @@ impl DaemonView {
         }
         Ok(text)
     }
-}
-
-/// Escapes `text` for use as the value of a label in the text format of Prometheus.
-fn label(text: &str) -> String {
-    text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
 }

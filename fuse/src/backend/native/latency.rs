@@ -14,7 +14,7 @@ use crate::metrics::CallTimer;
 pub(super) fn begin(header: &InHeader, payload: &[u8]) -> Option<CallTimer> {
     let call = call_of(header.opcode).filter(|_| InodeDomain::of(Ino(header.node)).is_stored())?;
     let bytes = if call == CallKind::Write { payload.len() } else { 0 };
-    Some(CallTimer::begin(call, header.uid, header.node, bytes))
+    Some(CallTimer::begin(call, (header.uid, header.pid), header.node, bytes))
 }
 
 const fn call_of(op: u32) -> Option<CallKind> {
