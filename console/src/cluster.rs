@@ -31,6 +31,14 @@ pub(crate) struct ClusterStatus {
     pub(crate) under_spread_stripes: u64,
     #[serde(default)]
     pub(crate) remarks: Vec<String>,
+    #[serde(default)]
+    pub(crate) maintenance: Vec<Maintenance>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Maintenance {
+    pub(crate) machine: String,
+    pub(crate) reason: String,
 }
 
 #[derive(Debug, Deserialize)]
@@ -42,6 +50,8 @@ pub(crate) struct NodeSummary {
     pub(crate) rack: Option<String>,
     /// The state of the node's metadata replica, if it has one.
     pub(crate) copy: Option<String>,
+    pub(crate) bytes_total: Option<u64>,
+    pub(crate) bytes_free: Option<u64>,
 }
 
 #[derive(Debug, Deserialize)]

@@ -41,6 +41,9 @@ pub(crate) struct NodeRow {
     pub(crate) load: Option<(Bar, String)>,
     pub(crate) memory: Option<(Bar, String)>,
     pub(crate) tier: Option<(Bar, String)>,
+    pub(crate) disks: Option<(Bar, String)>,
+    /// If the node is in maintenance, the reason and whether the node may be stopped.
+    pub(crate) maintenance: Option<String>,
     /// The name and ID of jobs that are running on the node.
     pub(crate) runs: Vec<(String, u64)>,
     pub(crate) more: usize,
@@ -98,6 +101,11 @@ impl NodesPage {
                 }),
                 memory: of(machine.memory),
                 tier: of(machine.tier),
+                disks: of(node
+                    .bytes_total
+                    .zip(node.bytes_free)
+                    .map(|(total, free)| (total.saturating_sub(free), total))),
+                maintenance: maintenance(source, node, &cluster)?,
                 runs: jobs,
                 more,
                 busy: cluster
@@ -137,6 +145,29 @@ fn node_details(node: &crate::cluster::NodeSummary, cluster: &ClusterStatus) -> 
         Some(node.state.clone()).filter(|state| state != "up"),
     ];
     words.into_iter().flatten().collect::<Vec<_>>().join(", ")
+}
+
+fn maintenance(
+    source: &MountAccess,
+    node: &crate::cluster::NodeSummary,
+    cluster: &ClusterStatus,
+) -> io::Result<Option<String>> {
+    let machine = format!("node-{}", node.id);
+    let Some(window) = cluster.maintenance.iter().find(|window| window.machine == machine) else {
+        return Ok(None);
+    };
+    let reason = if window.reason.is_empty() {
+        String::new()
+    } else {
+        format!(" ({})", truncated(&window.reason, 80))
+    };
+    let verdict =
+        match kos_view::stop::risks(&serde_json::from_str(&source.read("sys/status")?)?, &machine).first() {
+            _ if !node.is_reachable() => String::new(),
+            Some(risk) => format!(" Do not stop it yet: {risk}."),
+            None => " It may be stopped now.".to_owned(),
+        };
+    Ok(Some(format!("{machine} is in maintenance{reason}.{verdict}")))
 }
 
 fn sentence(cluster: &ClusterStatus) -> String {

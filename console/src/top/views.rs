@@ -176,7 +176,7 @@ fn overview(page: &OverviewPage, columns: usize) -> ViewContent {
     content.add_section(
         "",
         page.events.iter().map(|one| {
-            TextRow::default().cell(&one.ago, 6, "soft").cell(&one.kind, 10, "soft").and(&one.text, "")
+            TextRow::default().cell(&one.ago, 6, "soft").cell(&one.kind, 11, "soft").and(&one.text, "")
         }),
     );
     content
@@ -255,6 +255,12 @@ fn nodes(page: &NodesPage) -> ViewContent {
         "  Node        Load / cores        System memory                 Tasks     Running jobs",
         nodes,
     );
+    let disks =
+        page.nodes.iter().filter(|node| node.disks.is_some() || node.maintenance.is_some()).map(|node| {
+            usage_cells(TextRow::of("  ", "").cell(&node.name, 10, "head"), node.disks.as_ref(), 20)
+                .and(node.maintenance.as_deref().unwrap_or_default(), "look")
+        });
+    content.add_section("  Node        Disks", disks);
     let gpus = page.gpus.iter().map(|gpu| {
         usage_cells(cells([&gpu.node, &gpu.number], 10).cell(&gpu.model, 20, ""), gpu.memory.as_ref(), 20)
             .cell(&gpu.busy, 5, "")
