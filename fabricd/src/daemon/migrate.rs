@@ -31,6 +31,9 @@ pub(crate) struct Args {
     /// Only repair the damaged metadata replica of a cluster that has no other replica.
     #[arg(long, conflicts_with_all = ["without_quorum", "accept_loss", "create"])]
     salvage: bool,
+    /// Only check that the standalone node has no files, jobs or snapshots. It may be running.
+    #[arg(long, conflicts_with_all = ["without_quorum", "accept_loss", "create", "salvage"])]
+    check_unused: bool,
     /// The primary data directory.
     state: PathBuf,
 }
@@ -48,6 +51,8 @@ pub(crate) fn run(args: Args) -> ExitCode {
     let prepared = super::args::resolve_data_dirs(&mut dirs).and_then(|()| {
         if args.create {
             create(dirs)
+        } else if args.check_unused {
+            crate::metadata::inspect::check_unused(&dirs)
         } else if args.salvage {
             crate::salvage_replica(&dirs[0], &report)
         } else {

@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use kos_core::{keys, record::StateRecord};
-use kos_types::{Error, Kind, Result};
-use rocksdb::DB;
+use kos_types::state_files::METADATA_DIR;
+use kos_types::{Error, HOMES, Ino, Kind, Result};
+use rocksdb::{DB, Direction, IteratorMode, ReadOptions};
 
 use super::choose::MirrorCandidate;
 use super::epochs::Epochs;
@@ -38,6 +39,34 @@ pub(crate) fn inspect(dir: PathBuf) -> Option<InspectedMirror> {
         Err(e) => (None, Err(e)),
     };
     Some(InspectedMirror { candidate: MirrorCandidate { dir, epochs, position, last_commit }, db })
+}
+
+/// Fails unless every mirror in the given data directories is readable, and holds only the fixed directories.
+pub(crate) fn check_unused(data_dirs: &[PathBuf]) -> Result<()> {
+    let in_use = |why: &str| Error::new(Kind::Exists, why);
+    for (nth, dir) in data_dirs.iter().enumerate() {
+        let db = match inspect(dir.join(METADATA_DIR)) {
+            Some(InspectedMirror { db: Some(db), .. }) => db,
+            None if nth > 0 && dir.exists() => continue,
+            _ => return Err(in_use("its metadata cannot be read")),
+        };
+        // The fixed directories have the lowest inode numbers.
+        for first in [keys::inode(Ino(HOMES.0 + 1)), keys::snapshot(0)] {
+            let mut across_prefixes = ReadOptions::default();
+            across_prefixes.set_total_order_seek(true);
+            let next = db
+                .iterator_opt(IteratorMode::From(&first, Direction::Forward), across_prefixes)
+                .next()
+                .transpose();
+            if next
+                .map_err(|e| Error::new(Kind::Io, e.to_string()))?
+                .is_some_and(|(key, _)| key[0] == first[0])
+            {
+                return Err(in_use("it holds files, jobs or snapshots"));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Opens the database read-only, and verifies that it contains all synced changes.

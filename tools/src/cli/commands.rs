@@ -39,6 +39,9 @@ pub(crate) enum Command {
     /// First run `kos init` on a machine of the cluster. It prints the complete `kos join` command, including the
     /// address and the token. Root on a joined machine has root access to all files, unless the token was created with
     /// `kos init --share`.
+    ///
+    /// The command reads /etc/kosfs.toml as `kos up` does. It replaces a standalone node that holds no files. You can
+    /// repeat it on a machine that has joined, which adds any newly listed data directories.
     Join(Join),
     /// Restart the cluster after a permanent loss of quorum
     ///

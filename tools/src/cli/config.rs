@@ -3,7 +3,7 @@
 
 use crate::cli::commands::{self, Args};
 use crate::cli::settings::{Settings, has_long_name, read};
-use crate::cli::{Failure, Outcome, hardware, help};
+use crate::cli::{Failure, Outcome, help};
 use crate::slurm;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
@@ -108,14 +108,7 @@ fn unset_options(name: &str, matches: &ArgMatches) -> Vec<String> {
     });
     let finds = |arg: &Arg| arg.get_long().is_some_and(|key| NODE_SELECTORS.contains(&key));
     let completes = |arg: &&Arg| match name {
-        "up" | "init" => arg.get_action().takes_values(),
-        "join" => {
-            finds(arg)
-                || ["web", "failure-timeout", "shard-transport"]
-                    .iter()
-                    .chain(&hardware::KEYS)
-                    .any(|key| has_long_name(arg, key))
-        }
+        "up" | "init" | "join" => arg.get_action().takes_values(),
         "units" => finds(arg),
         _ => finds(arg) && !arg.get_default_values().is_empty(),
     };

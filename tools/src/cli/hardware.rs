@@ -5,9 +5,6 @@ use std::path::{Component, Path, PathBuf};
 
 use kos_kernels::{GpuVendor, HardwareSettings};
 
-/// The names of the options, which are also keys of the configuration file.
-pub(super) const KEYS: [&str; 6] = ["cpus", "gpu-vendor", "rdma", "devices", "bandwidth", "cost"];
-
 /// An option's value. `None` stands for the keyword that restores the default, such as `all`.
 #[derive(Debug, Clone)]
 struct OrDefault<T>(Option<T>);

@@ -29,6 +29,7 @@ pub(crate) use node::{
     Units, Up, Upgrade,
 };
 pub(crate) use output::{
-    Exit, Failure, Outcome, confirms, print_error, print_line, print_verbatim, shell_quote, sudo_command,
+    Exit, Failure, Outcome, confirms, print_error, print_line, print_verbatim, reserve_stdout, shell_quote,
+    sudo_command,
 };
 pub(crate) use services::{Compare, Csi, Login, Logout, Sched, Serve};

@@ -78,6 +78,9 @@ pub(crate) struct Init {
     /// With `--share`, let the guest's root user act as root within the shared directory
     #[arg(long, requires = "share")]
     pub(crate) trust_root: bool,
+    /// Print a JSON object with the fields `address`, `token`, `token_id`, `joins` and `command`
+    #[arg(long)]
+    pub(crate) json: bool,
     #[command(flatten)]
     pub(crate) up: Up,
 }
@@ -129,6 +132,12 @@ pub(crate) struct Join {
     pub(crate) tier_gpu: u64,
     #[command(flatten)]
     pub(crate) hardware: HardwareArgs,
+    /// Number of agents, the processes that run jobs. With 0, one agent uses the whole machine
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=32))]
+    pub(crate) agents: u32,
+    /// FUSE transport: dev, uring or fuser [default: dev]
+    #[arg(long, value_name = "NAME", env = FuseBackendKind::VARIABLE)]
+    pub(crate) session: Option<FuseBackendKind>,
 }
 
 #[derive(Debug, Clone, clap::Args)]

@@ -6,6 +6,9 @@ use std::ffi::OsStr;
 use std::fmt::Display;
 use std::io::{IsTerminal, Write};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+static IS_STDOUT_RESERVED: AtomicBool = AtomicBool::new(false);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Exit {
@@ -75,7 +78,16 @@ pub(crate) fn print_line(line: impl Display) {
 
 /// Like [`print_line`], but escapes nothing. Use it for a format that the caller has chosen, with escaped values.
 pub(crate) fn print_verbatim(line: impl Display) {
-    let _ignored = writeln!(std::io::stdout(), "{line}");
+    let _ignored = if IS_STDOUT_RESERVED.load(Ordering::Relaxed) {
+        writeln!(std::io::stderr(), "{line}")
+    } else {
+        writeln!(std::io::stdout(), "{line}")
+    };
+}
+
+/// While `is_reserved` is true, messages go to stderr, because stdout is to hold only JSON.
+pub(crate) fn reserve_stdout(is_reserved: bool) {
+    IS_STDOUT_RESERVED.store(is_reserved, Ordering::Relaxed);
 }
 
 /// Prints an error or warning to stderr. Write errors are ignored, so that they neither stop the command nor

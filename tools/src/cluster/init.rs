@@ -10,6 +10,7 @@ use crate::node::standalone::replace::{SkipUnresponsive, replace};
 use crate::node::up;
 use kos_rpc::limits::PORT;
 use kos_rpc::{GuestRights, JoinToken, request_token};
+use serde_json::json;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -19,6 +20,7 @@ const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(20);
 
 pub(crate) fn run(args: &cli::Init) -> Outcome {
+    cli::reserve_stdout(args.json);
     encryption::unlock_node(&args.up.place)?;
     let node = DataDir::primary(&args.up.place)?;
     if let Some(joined) = LocalMembership::load(&node)?
@@ -74,6 +76,13 @@ fn print_join_command(
     let guest = args.share.as_deref().map(|dir| guest_rights(mount, dir, args.trust_root)).transpose()?;
     let only = if guest.is_some() { "--only-mount " } else { "" };
     let token = token(guest).map_err(|error| Failure::new(error.to_string()))?;
+    let command = format!("kos join {only}{at} {token}");
+    if args.json {
+        cli::reserve_stdout(false);
+        let body = json!({ "address": at.to_string(), "token": token.to_string(), "token_id": token.id(), "joins": args.joins, "command": command });
+        print_line(format_args!("{body:#}"));
+        return Ok(Exit::Done);
+    }
     match args.joins {
         1 => print_line(
             "to add a machine, run this command on it within a day (run `kos init` again for each further machine):",
@@ -83,7 +92,7 @@ fn print_join_command(
              many can still join; where other users can log in, pass the token with --token-file):"
         )),
     }
-    print_line(format_args!("  sudo kos join {only}{at} {token}"));
+    print_line(format_args!("  sudo {command}"));
     Ok(Exit::Done)
 }
 

@@ -18,7 +18,7 @@ use kos_types::limits::SHARD_DIRS_MAX;
 use rustix::fs::statvfs;
 use serde_json::{Value, json};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// The time allowed for the daemon to apply a new disk list. A slow disk may take 30 s to respond.
@@ -167,6 +167,32 @@ pub(crate) fn run(args: &cli::Disk) -> Outcome {
     if change == DiskChange::Add { add(&node, disks, dir, &mount) } else { drain(&node, disks, &dir.path) }
 }
 
+/// Returns the directories after the first in `listed` that the node has never used. Drained ones are not included.
+pub(crate) fn unused(node: &DataDir, listed: &[PathBuf]) -> Outcome<Vec<DataDir>> {
+    let (disks, former) = (node.disks()?.unwrap_or_default(), first_dir::former_dirs(&node.path));
+    let resolve = |dir: &PathBuf| DataDir::resolve(dir).map_err(|error| Failure::io("find", dir, &error));
+    let mut dirs = listed.iter().skip(1).map(resolve).collect::<Outcome<Vec<_>>>()?;
+    dirs.retain(|dir| {
+        dir.path != node.path && disks.find(&dir.path).is_none() && !former.contains(&dir.path)
+    });
+    Ok(dirs)
+}
+
+/// Says that a listed directory is unused, and how to use it.
+pub(crate) fn describe_unused(dir: &DataDir) -> String {
+    let word = shell_quote(dir.path.as_os_str());
+    format!(
+        "{} is listed as a data directory, but this machine does not use it; run: kos disk add {word}",
+        dir.path.display()
+    )
+}
+
+/// Adds a directory to a running cluster member. The caller must hold the node's lock.
+pub(crate) fn add_to_member(node: &DataDir, dir: DataDir, mount: &Path) -> Outcome {
+    let disks = node.disks()?.unwrap_or_else(|| Disks::initial(std::slice::from_ref(&node.path)));
+    add(node, disks.with_primary(&node.path), dir, mount)
+}
+
 fn add(node: &DataDir, mut disks: Disks, mut dir: DataDir, mount: &Path) -> Outcome {
     let known = disks.find(&dir.path).filter(|disk| !disk.is_removed());
     if known.is_some_and(Disk::is_active) {
@@ -224,7 +250,7 @@ fn add(node: &DataDir, mut disks: Disks, mut dir: DataDir, mount: &Path) -> Outc
 
 /// Returns whether a directory is marked as a kosfs data directory but holds no data. An interrupted `kos
 /// disk add` leaves such a directory.
-fn is_vacant(dir: &DataDir, node: &DataDir) -> Outcome<bool> {
+pub(crate) fn is_vacant(dir: &DataDir, node: &DataDir) -> Outcome<bool> {
     let is_its = dir.belongs_to()?.is_none_or(|first| first == node.path);
     Ok(is_its && !dir.has_node() && ["shards", "meta"].iter().all(|name| !dir.path.join(name).exists()))
 }

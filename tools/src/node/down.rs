@@ -45,6 +45,19 @@ pub(crate) fn run(args: &cli::Down) -> Outcome {
     })
 }
 
+/// Stops a standalone node, and deletes it if `check` then succeeds.
+pub(crate) fn stop_and_wipe_if(place: &cli::DataDirArgs, check: impl FnOnce() -> Outcome<()>) -> Outcome<()> {
+    let node = DataDir::primary(place)?;
+    let _lock = node.lock()?;
+    gpu_memory::stop(&node)?;
+    console::stop(&node);
+    flush_all_mounts(&node, DaemonProcess::find(&node)?.and_then(|daemon| daemon.run).as_ref());
+    Machine::new(&node, None).stop()?;
+    mount_point::restore(&node).map_err(|error| Failure::io("clean up in", &node.path, &error))?;
+    check()?;
+    wipe_all(&node, &[])
+}
+
 fn stop(args: &cli::Down, place: &cli::DataDirArgs) -> Outcome {
     if args.wipe {
         encryption::unlock_node(place)?;

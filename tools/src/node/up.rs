@@ -73,6 +73,10 @@ fn up(args: &cli::Up) -> Outcome {
         hardware::store(&data_dirs[0], &args.hardware)?;
         rack::store(&data_dirs[0], args.rack.as_deref())?;
         network::store(&data_dirs[0], &args.network)?;
+        // A disk is not added automatically, because its mount point may be empty by mistake.
+        for dir in disk::unused(&data_dirs[0], &args.place.states)?.iter().filter(|_| joined.stores_data()) {
+            cli::print_error(disk::describe_unused(dir));
+        }
         return LocalMembership::resume(&data_dirs[0], args)
             .map_err(|failure| backup::add_restore_advice(&data_dirs[0], failure));
     }

@@ -122,6 +122,18 @@ fn file_of(state: &Path, secret: [u8; TOKEN_PART_BYTES]) -> PathBuf {
 }
 
 impl JoinToken {
+    /// Returns the ID under which the token is listed.
+    #[must_use]
+    pub fn id(&self) -> String {
+        id_of(self.secret)
+    }
+
+    /// Whether the token comes from the certificate authority that the machine with this identity trusts.
+    #[must_use]
+    pub fn is_from_authority_of(&self, identity: &Identity) -> bool {
+        self.root == identity.root_fingerprint()
+    }
+
     /// Creates a join token and stores it in the leader's data directory. Also deletes expired tokens.
     ///
     /// `joins` is the number of machines that may use the token. If `guest` is set, they join as guests with

@@ -311,7 +311,8 @@ mod tests {
             "host b\nuser ann 1000\nuser alias 1000\ngroup staff 1000",
             "host c\nuser ann 1001\nuser bob 1000\ngroup staff 1000",
         ];
-        let conflicts = accounts(&probes.map(probe)).into_iter().filter(|finding| finding.level != Ok);
+        let conflicts =
+            accounts(&probes.map(probe).each_ref()).into_iter().filter(|finding| finding.level != Ok);
         let conflict = |level, message| Finding::new(level, "users", "c", message);
         assert_eq!(
             conflicts.collect::<Vec<_>>(),
