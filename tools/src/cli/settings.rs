@@ -25,6 +25,16 @@ pub(crate) fn key_command() -> Outcome<Option<String>> {
     Ok(read()?.into_iter().find(|(key, _)| key == KEY_COMMAND).and_then(|(_, mut values)| values.pop()))
 }
 
+/// Returns the data directories that the file lists.
+pub(crate) fn data_dirs() -> Outcome<Vec<std::path::PathBuf>> {
+    Ok(read()?
+        .into_iter()
+        .filter(|(key, _)| key == "state")
+        .flat_map(|(_, dirs)| dirs)
+        .map(Into::into)
+        .collect())
+}
+
 pub(super) fn read() -> Outcome<Settings> {
     let (named, path) = (named_config_file(), &config_file());
     match std::fs::read(path) {

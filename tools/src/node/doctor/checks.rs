@@ -156,7 +156,7 @@ pub(super) fn ports(probe: &Probe) -> Vec<Finding> {
 
 /// Checks that user and group IDs are consistent across machines. Each machine is compared with the machines
 /// that precede it in `probes`.
-pub(super) fn accounts(probes: &[Probe]) -> Vec<Finding> {
+pub(super) fn accounts(probes: &[&Probe]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (kind, tool) in [("user", "usermod -u"), ("group", "groupmod -g")] {
         let (mut known, mut by_name, mut by_id) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
@@ -190,6 +190,23 @@ pub(super) fn accounts(probes: &[Probe]) -> Vec<Finding> {
         }
     }
     findings
+}
+
+/// Finds the owners of files who have an account on some machines, but not on all.
+pub(super) fn missing_owners(probes: &[Probe]) -> Vec<Finding> {
+    let mut by_host = BTreeMap::<_, BTreeSet<_>>::new();
+    for probe in probes {
+        by_host.entry(probe.host()).or_default().extend(facts(&probe.0, "owner"));
+    }
+    let all: BTreeSet<_> = by_host.values().flatten().copied().collect();
+    let finding = |(host, known): (&&str, &BTreeSet<&str>)| {
+        let missing = Vec::from_iter(all.difference(known).copied()).join(", ");
+        let message = format!(
+            "these users own files, but have no account here: {missing}; check the machine's name service"
+        );
+        (!missing.is_empty()).then(|| Finding::new(Level::Warning, "users", host, message))
+    };
+    by_host.iter().filter_map(finding).collect()
 }
 
 pub(super) fn gpus(probe: &Probe) -> Finding {

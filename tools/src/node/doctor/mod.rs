@@ -7,6 +7,7 @@
 mod checks;
 mod finding;
 mod probes;
+mod setup;
 mod swap;
 
 use crate::cli::progress::{Progress, Unit};
@@ -61,7 +62,10 @@ pub(crate) fn run(args: &Doctor) -> Outcome {
             findings.extend(checks::transports(status));
             probes.extend(probe_workers(mount, status, &arguments, &host, &mut findings));
             findings.extend(nodes.iter().flat_map(|node| check_disks(mount, node)));
-            findings.extend(checks::accounts(&probes));
+            let directories = probe_accounts(mount, status, &mut findings);
+            findings.extend(checks::accounts(&Vec::from_iter(probes.iter().chain(&directories))));
+            findings.extend(checks::missing_owners(&directories));
+            findings.extend(setup::check(&host, mount));
         }
         Some((mount, Err(_))) if is_subtree(mount) => {
             let message =
@@ -83,6 +87,17 @@ pub(crate) fn run(args: &Doctor) -> Outcome {
     mount?;
     let has_problems = findings.iter().any(|finding| finding.level == Level::Problem);
     Ok(if has_problems { Exit::Degraded } else { Exit::Done })
+}
+
+/// Returns the IDs of the people who own files. Their accounts may come from a directory, which cannot be listed.
+fn file_owners(mount: &Path) -> Vec<u32> {
+    let usage = read_within(&mount.join("sys/usage"), READ_TIMEOUT).ok().flatten().unwrap_or_default();
+    let owner = |line: &str| line.strip_prefix("user ")?.split(' ').next()?.parse().ok();
+    String::from_utf8_lossy(&usage)
+        .lines()
+        .filter_map(owner)
+        .filter(|uid| *uid >= 1000 && *uid != 65_534)
+        .collect()
 }
 
 /// Finds the mount in the kernel's mount table. The mount itself is not accessed, because it may hang.
@@ -128,7 +143,8 @@ fn probe_workers(
     let submit = |worker: &Value| {
         let name = worker["name"].as_str().unwrap_or_default().to_owned();
         let job = match worker["state"].as_str().unwrap_or_default() {
-            "up" => label(mount, &name).and_then(|label| Submitted::new(&tree, &name, &label, arguments)),
+            "up" => label(mount, &name)
+                .and_then(|label| Submitted::new(&tree, &name, &label, (arguments, "full"))),
             "draining" => Err(Failure::new("the worker is drained and runs no jobs")),
             _ => Err(Failure::new("the worker is down; run `kos up` on its machine")),
         };
@@ -158,6 +174,42 @@ fn probe_workers(
                     if matches!(failure.exit, Exit::Degraded) { Level::Problem } else { Level::Warning };
                 findings.push(Finding::new(level, "jobs", host.unwrap_or(&name), message));
             }
+        }
+    }
+    probes
+}
+
+/// Looks up the owners of files on each worker that is up. The full sandbox would hide the name service.
+fn probe_accounts(mount: &Path, status: &Value, findings: &mut Vec<Finding>) -> Vec<Probe> {
+    let (owners, tree) = (file_owners(mount), JobsDir { dir: mount.join("jobs") });
+    // A worker that could not run the first probe has already been reported.
+    if owners.is_empty()
+        || findings.iter().any(|finding| finding.check == "jobs" && finding.level == Level::Problem)
+    {
+        return Vec::new();
+    }
+    let arguments = probes::account_arguments(&owners);
+    let up = list(status, "workers")
+        .iter()
+        .filter(|worker| worker["state"] == "up")
+        .filter_map(|worker| worker["name"].as_str());
+    let submit = |name| {
+        (
+            name,
+            label(mount, name).and_then(|label| Submitted::new(&tree, name, &label, (&arguments, "light"))),
+        )
+    };
+    let (jobs, deadline) = (Vec::from_iter(up.map(submit)), Instant::now() + probes::TIMEOUT);
+    let mut probes = Vec::new();
+    for (name, job) in jobs {
+        match job.and_then(|job| job.finish(deadline, || ())) {
+            Ok(job) => probes.push(job.probe),
+            Err(failure) => findings.push(Finding::new(
+                Level::Warning,
+                "users",
+                name,
+                format!("not checked: {}", failure.message),
+            )),
         }
     }
     probes

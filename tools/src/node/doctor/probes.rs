@@ -16,6 +16,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 const SHELL: &str = "/bin/sh";
 const SCRIPT: &str = include_str!("probe.sh");
+/// Prints the accounts that the machine's name service has for the user IDs in its arguments.
+const ACCOUNTS_SCRIPT: &str = r#"echo "host $(uname -n)"; timeout 10 getent passwd "$@" | awk -F: '{ print "user", $1, $3; print "owner", $1 }'"#;
 /// How long all probe jobs together may take.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(50);
@@ -30,6 +32,15 @@ pub(super) fn arguments(nodes: &[Value]) -> Vec<String> {
         Some(format!("{},{},{only_from}", address.ip(), address.port()))
     };
     ["-c", SCRIPT, "probe"].map(str::to_owned).into_iter().chain(nodes.iter().filter_map(target)).collect()
+}
+
+/// Returns the shell arguments that look up the accounts of `owners`.
+pub(super) fn account_arguments(owners: &[u32]) -> Vec<String> {
+    ["-c", ACCOUNTS_SCRIPT, "accounts"]
+        .map(str::to_owned)
+        .into_iter()
+        .chain(owners.iter().map(ToString::to_string))
+        .collect()
 }
 
 pub(super) fn run_locally(arguments: &[String]) -> Outcome<Probe> {
@@ -58,19 +69,24 @@ pub(super) struct Finished {
 impl Submitted {
     /// Submits `probe.sh` as a job. `label` is the scheduler label that restricts the job to the machine of
     /// `worker`.
-    pub(super) fn new(tree: &JobsDir, worker: &str, label: &str, arguments: &[String]) -> Outcome<Self> {
+    pub(super) fn new(
+        tree: &JobsDir,
+        worker: &str,
+        label: &str,
+        (arguments, sandbox): (&[String], &str),
+    ) -> Outcome<Self> {
         // The lowest priority keeps the probe from preempting other jobs.
         let spec = json!({
             "command": [SHELL],
             "args": arguments,
             "on": [label],
             "network": true,
-            "sandbox": "full",
+            "sandbox": sandbox,
             "env": { kos_kernels::MISSING_FEATURES: "" },
             "priority": 1,
             "time": TIMEOUT.as_secs(),
         });
-        let (name, before) = (format!("kos-doctor-{}-{worker}", process::id()), now());
+        let (name, before) = (format!("kos-doctor-{}-{worker}-{sandbox}", process::id()), now());
         let job = submit(tree, Path::new(&name), spec.to_string().as_bytes(), 0o600)?;
         Ok(Self { job, submission: before..=now() })
     }
