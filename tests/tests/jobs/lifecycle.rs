@@ -68,22 +68,25 @@ $client->getc;
 
 #[test]
 fn unrelated_flush_failure_does_not_fail_job() {
-    let mut daemon = Daemon::start();
-    let jobs = JobsDir::of(&daemon);
-    let small = daemon.mem().join("small");
-    fs::create_dir(&small).expect("mkdir");
-    setxattr(&small, "trusted.kos.quota", b"bytes=4K", XattrFlags::empty()).expect("quota");
-    let mut theirs = File::create_new(daemon.mem().join("large")).expect("create");
+    let mut daemon = Daemon::with_ram(8 << 20);
+    let (jobs, path) = (JobsDir::of(&daemon), daemon.mem().join("large"));
+    let theirs = File::options().read(true).write(true).create_new(true).open(&path).expect("create");
     fchown(&theirs, Some(4321), None).expect("chown");
-    theirs.write_all(&[7; 1 << 20]).expect("write");
-    // Move the file into a directory whose quota is too small, so that flushing its buffered data will fail.
-    // The rename itself succeeds, because its quota check does not count buffered data.
-    fs::rename(daemon.mem().join("large"), small.join("large")).expect("rename");
+    for (name, value) in [("pin", "ram"), ("durability", "memory"), ("compress", "none")] {
+        setxattr(&path, format!("user.kos.{name}"), value.as_bytes(), XattrFlags::empty()).expect("a policy");
+    }
+    // Writes to a mapping reserve no space, so this pinned file outgrows the memory tier and cannot be flushed.
+    theirs.set_len(48 << 20).expect("size");
+    #[expect(unsafe_code, reason = "only a mapping can write without a reservation")]
+    // SAFETY: nobody else changes the file.
+    unsafe { memmap2::MmapMut::map_mut(&theirs) }.expect("map").fill(7);
+    let cannot_flush = || theirs.sync_all().is_err_and(|e| e.kind() == ErrorKind::StorageFull);
+    assert!(cannot_flush());
     submit_script(&jobs, "job", "echo words > $KOS_RESULT/file");
     assert_eq!(jobs.wait("job"), "0\n", "{}", jobs.read("job", "status"));
     assert_eq!(jobs.status("job", "state"), "\"done\"");
-    assert!(theirs.sync_all().is_err_and(|e| e.kind() == ErrorKind::QuotaExceeded));
-    fs::remove_file(small.join("large")).expect("remove");
+    assert!(cannot_flush());
+    fs::remove_file(path).expect("remove");
     drop(theirs);
     daemon.stop();
 }
