@@ -91,17 +91,22 @@ fn report(args: &cli::Status) -> Outcome<StatusReport> {
     if encryption::is_locked(&node.path)? {
         let (mut body, remarks) = (defaults("down"), vec![encryption::locked_failure(&node.path).message]);
         body.insert("remarks".to_owned(), remarks.clone().into());
+        // The membership is stored in the locked directory.
+        body.insert("is_member".to_owned(), Value::Null);
         return Ok(StatusReport { body, remarks, machine: None });
     }
     let daemon = match node.condition()? {
         DataDirCondition::Initialized => DaemonProcess::find(&node)?,
         DataDirCondition::Missing | DataDirCondition::Empty => None,
     };
-    let mut report = match (LocalMembership::load(&node)?, &daemon) {
+    let membership = LocalMembership::load(&node)?;
+    let is_member = membership.is_some();
+    let mut report = match (membership, &daemon) {
         (Some(joined), _) => member_report(&node, &joined)?,
         (None, Some(daemon)) => running_report(&node, daemon).map_err(failed)?,
         (None, None) => stopped_report(&node).map_err(failed)?,
     };
+    report.body.insert("is_member".to_owned(), is_member.into());
     add_gpus(&mut report, &node);
     add_encryption(&mut report, &node);
     Ok(with_console(report, console::address_for_node(&node)))
