@@ -108,6 +108,23 @@ def disk_dies(files: FileSteps, machine: int, disk: str, is_busy: bool, outage_s
             site.replace_disk(machine, disk)
 
 
+def machine_is_maintained(files: FileSteps, machine: int, outage_seconds: float) -> None:
+    """A machine reboots as docs/admin/maintenance.md says. If the check lets it stop, files must stay readable."""
+    site = files.site
+    with busy(site, machine):
+        site.expect(machine, "kos maintenance begin --reason test")
+        # Files with a weak erasure code rightly keep a machine from stopping.
+        if site.on(machine, "kos maintenance check --wait --timeout 40").returncode == 0:
+            site.expect(machine, "kos down")
+            site.power_off(machine)
+            Oracle(files).read_protected_files(site.other_than(machine))
+            time.sleep(outage_seconds)
+            # Files that only the machine's RAM holds have no promise.
+            files.model.allow_losses(len(site.domains()), disk_is_lost=False)
+            site.power_on(machine)
+        site.expect(site.other_than(machine), f"kos maintenance end machine{machine}")
+
+
 def disk_is_drained(files: FileSteps, machine: int, disk: str) -> None:
     site = files.site
     # The drain of a first disk includes `kos down`, which refuses to stop a mount that is in use.

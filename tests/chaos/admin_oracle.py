@@ -113,6 +113,11 @@ class Oracle:
         for path in self.compare(self.steps.machine, self.model.by_path()):
             del self.model.live.files[path.removeprefix("/kos/mem/")]
 
+    def read_protected_files(self, machine: int) -> None:
+        """Reads the files whose policies promise that they outlast the absence of one machine."""
+        protected = self.model.live.rescuable(len(self.site.domains()))
+        self.compare(machine, {f"/kos/mem/{path}": file for path, file in protected if not file.may_be_lost})
+
     def compare(self, machine: int, files: dict[str, File]) -> list[str]:
         """Requires a machine to read these contents. Returns the files that a cache directory has evicted."""
         done = self.site.on(machine, f"md5sum /dev/null {' '.join(files)}", DEADLINE_SECONDS)

@@ -28,6 +28,7 @@ EVENTS = {
     "only_disk_dies": 3,
     "disk_is_drained": 2,
     "first_disk_is_drained": 1,
+    "machine_is_maintained": 2,
     "pool_fills": 2,
     "pool_fills_unevenly": 1,
     "large_file_is_truncated": 1,
@@ -112,6 +113,9 @@ class RandomRun:
         # Two machines have no failover.
         is_redundant = len(site.domains()) >= (3 if site.is_cluster else 2)
         for machine in site.all:
+            if is_redundant and site.is_cluster:
+                maintain = partial(events.machine_is_maintained, files, machine, outage)
+                possible.append(("machine_is_maintained", f"machine {machine}, {outage} s", maintain))
             for disk in site.disks[machine]:
                 has_several, subject = len(site.disks[machine]) > 1, f"machine {machine}, {disk}"
                 kind = "only_disk" if not has_several else "first_disk" if disk == site.first_disk(machine) else "disk"
