@@ -159,8 +159,9 @@ soak-daily:
 	@$(STEP) daily $(MACHINES) tests/daily/run.py --soak
 
 soak-boot: dist
-	@tools/deps.sh systemd-container mmdebstrap iproute2 e2fsprogs
+	@tools/deps.sh systemd-container mmdebstrap iproute2 e2fsprogs ansible-core openssh-client
 	@$(STEP) boot tests/boot/run.sh dist
+	@$(STEP) ansible $(MACHINES) tests/boot/ansible.sh dist/kosfs_*.deb
 
 # These suites take longest, so they have parts of their own.
 FSX_SUITES := fsx fsx-aligned
