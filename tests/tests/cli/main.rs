@@ -26,6 +26,7 @@ mod mirror;
 mod mixed_nodes;
 mod mount_point;
 mod netns;
+mod operations;
 mod other_users;
 mod redundancy;
 mod refusals;

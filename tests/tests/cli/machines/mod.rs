@@ -23,6 +23,7 @@ mod jobs;
 mod joining;
 mod leadership;
 mod locality;
+mod maintenance;
 mod membership;
 mod memory;
 mod older_versions;

@@ -1,0 +1,67 @@
+//! Tests of what scripts do to a cluster: installing machines, and stopping them in turn.
+
+use std::fs;
+
+use kos_tests::wait_for;
+
+use super::{Machine, cluster, lan};
+
+#[test]
+fn machines_stop_in_turn_and_never_together() {
+    let (machines, _switch) = cluster(3);
+    let [first, second, _] = &machines[..] else { unreachable!() };
+    let data = kos_tests::Rng::new(1).bytes(3 << 20);
+    first.write("data", &data);
+    first.kos(&["maintenance", "begin", "--reason", "new kernel"]);
+    first.kos(&["maintenance", "check", "--wait", "--timeout", "2m"]);
+    assert!(!first.is_leader());
+    let refusal = || second.try_kos(&["maintenance", "check"]);
+    assert!(matches!(refusal(), (Some(4), why) if why.contains("node-1 is in maintenance")), "{:?}", refusal());
+    first.shut_down();
+    wait_for("the outage", || refusal().1.contains("while node-1 is away"));
+    assert_eq!(second.status()["stop"]["may_stop"], false);
+    first.kos(&["up"]);
+    second.submit_job("held", "--on=node=node-1", "true");
+    wait_for("the reason", || second.expect(&["cat", "/kos/jobs/by-name/held/why"]).contains("draining"));
+    second.kos(&["maintenance", "end", &first.name()]);
+    second.kos(&["wait", "held"]);
+    second.kos(&["maintenance", "check", "--wait", "--timeout", "2m"]);
+    assert!(second.kos(&["status"]).contains("% of "));
+    assert!(first.read("data") == data);
+}
+
+#[test]
+fn join_reads_the_configuration_replaces_an_unused_node_and_can_be_repeated() {
+    let machines = [(); 2].map(|()| Machine::boot());
+    let ([first, second], _switch) = (&machines, lan(&machines));
+    let configure = |dirs: &str| {
+        let text = format!("state = [\"/var/lib/kosfs\", {dirs}]\nrack = \"R3\"\ntier-ram = \"64M\"\n");
+        fs::write(second.root().join("etc/kosfs.toml"), text).expect("writes");
+    };
+    let init = format!("{} init --json --tier-ram 64M 2>/dev/null", kos_tests::binary("kos").display());
+    let invitation: serde_json::Value = serde_json::from_str(&first.expect(&["sh", "-c", &init])).expect("only JSON");
+    let [address, token] = ["address", "token"].map(|key| invitation[key].as_str().expect("text"));
+    configure("\"/var/lib/b\"");
+    second.kos(&["up"]);
+    second.write("file", b"kept");
+    assert!(matches!(second.try_kos(&["join", address, token]), (Some(1), why) if why.contains("holds files")));
+    assert_eq!(second.read("file"), b"kept");
+    second.kos(&["down", "--wipe"]);
+    second.kos(&["up"]);
+    assert_eq!(second.try_kos(&["join", address, &"0".repeat(64)]).0, Some(1));
+    assert_eq!(second.status()["health"], "ok", "a bad token changes nothing");
+
+    second.kos(&["join", address, token]);
+    let disks_in_use = || second.try_kos(&["disk"]).1.lines().filter(|line| line.ends_with(" up")).count();
+    wait_for("both disks", || disks_in_use() == 2);
+    assert_eq!(second.status()["nodes"][1]["rack"], "R3");
+    configure("\"/var/lib/b\", \"/var/lib/c\"");
+    assert!(second.kos(&["up"]).contains("kos disk add /var/lib/c"));
+    assert!(second.try_kos(&["doctor"]).1.contains("kos disk add /var/lib/c"));
+    second.kos(&["join", address, token]);
+    assert_eq!(disks_in_use(), 3);
+    assert_eq!(second.try_kos(&["join", "--only-mount", address, token]).0, Some(1));
+
+    second.expect(&["sh", "-c", "mkdir /kos/mem/home; echo '10.77.0.1:/mem/home /mnt kosfs defaults 0 0' >/etc/fstab; mount -a; mount -a"]);
+    assert_eq!(second.expect(&["grep", "-c", " /mnt .*kosfs", "/proc/self/mountinfo"]), "1\n");
+}

@@ -1,0 +1,89 @@
+//! An administrator's ordinary week on one machine: maintenance, stops, quotas, and who causes the load.
+
+use kos_tests::wait_for;
+
+use crate::extremes::{sh, started};
+use crate::other_users::{shared_node, with_users};
+
+#[test]
+fn maintenance_holds_new_jobs_until_it_ends_or_expires() {
+    let env = started();
+    sh(&env, "scontrol update NodeName=$(hostname) State=drain", 1);
+    sh(&env, "kos maintenance begin nowhere", 1);
+    sh(&env, "scontrol update NodeName=$(hostname) State=drain Reason='new  fan'; kos submit --name=held -- true", 0);
+    assert!(sh(&env, "sinfo -R -h -o '%E|%T'", 0).starts_with("new  fan|drained"));
+    env.kos(&["down"], 0);
+    env.kos(&["up"], 0);
+    assert!(env.kos(&["status"], 0).contains("node-1 is in maintenance (new  fan)"));
+    assert!(sh(&env, "kos maintenance check", 4).contains("no other machine"));
+    wait_for("the reason", || sh(&env, "cat ../jobs/by-name/held/why", 0).contains("draining"));
+    sh(&env, "scontrol update NodeName=$(hostname) State=resume; kos wait held; [ -z \"$(sinfo -R -h)\" ]", 0);
+    assert_eq!(sh(&env, "kos maintenance begin --for 2 >&-; kos submit --wait -- true &>/dev/null; kos maintenance list --json", 0), "[]\n");
+}
+
+#[test]
+fn stop_lets_jobs_save_their_state_and_uses_up_no_attempt() {
+    let env = started();
+    let submit = r#"job() { printf '#!/bin/bash\n#KOS --cpus=1 %s\nat=%s\n[ ! -e $at.saved ] || exit 0\ntrap "sleep %s; : >$at.saved; exit 3" %s\n: >$at.runs; while :; do sleep 0.1; done\n' "$2" $PWD/$1 $3 $4 >../jobs/$1; }
+        job signalled '--checkpoint=USR1:1h' 2 USR1; job terminated '' 7 TERM
+        until [ -e signalled.runs -a -e terminated.runs ]; do sleep 0.1; done"#;
+    sh(&env, submit, 0);
+    env.kos(&["down"], 0);
+    env.kos(&["up"], 0);
+    sh(&env, "kos wait signalled terminated; ls signalled.saved terminated.saved", 0);
+    assert!(!sh(&env, "cat ../sys/events", 0).contains("attempts lost: 2"));
+
+    sh(&env, "kos submit --name=once --restart=false -- sh -c \"trap '' TERM; : >$PWD/once; sleep 600\"; until [ -e once ]; do sleep 0.1; done", 0);
+    env.kos(&["down", "--grace", "1"], 0);
+    env.kos(&["up"], 0);
+    let status = sh(&env, "cat ../jobs/by-name/once/status", 0);
+    assert!(status.contains("state = \"lost\"") && status.contains("its machine was stopped"), "{status}");
+}
+
+#[test]
+fn load_is_counted_by_user_job_and_machine() {
+    let env = shared_node();
+    let script = r#"install -d -m 1777 all; cd all
+        bob 'head -c 300000 /dev/urandom >shell'
+        ann 'kos submit --wait -- sh -c "setsid -w head -c 2000000 /dev/urandom >$PWD/job"' &>/dev/null
+        written() { awk -F '\t' -v kind=$1 -v uid=$2 '$1 == "\"" kind "\"" && (!uid || $2 == uid) { print int($10 / 100000) }' ../../sys/load; }
+        until [ "$(written job 4321)" = 20 ]; do sleep 0.1; done
+        echo $(written user 4321) $(written user 4322) $(written job 4322) $(written machine)
+        grep -c '^kos_job_written_bytes_total{job_id="1",uid="4321"} 20' ../../sys/metrics
+        kos top | grep -A 1 'Load by job' | grep -c '^1 (4321)'"#;
+    assert_eq!(with_users(&env, script, 0), "20 3 23\n1\n1\n");
+}
+
+#[test]
+fn default_quota_limits_users_without_their_own() {
+    let env = shared_node();
+    let script = r#"install -d -m 1777 all; cd all; kos quota --default --bytes 1M --inodes 3; kos quota --user 4322 --bytes 3M
+        head -c 2M /dev/urandom >root; bob 'head -c 2M /dev/urandom >bob'
+        ann 'head -c 2M /dev/urandom >ann' 2>&1 | grep -c 'quota exceeded' || :
+        bob 'touch 1 2 3' 2>&1 | grep -c 'quota exceeded' || :
+        grep 'bytes_max{' ../../sys/metrics; kos quota --default --remove; ann 'head -c 2M /dev/urandom >ann'"#;
+    let limits = "kos_quota_bytes_max{uid=\"4321\"} 1048576\nkos_quota_bytes_max{uid=\"4322\"} 3145728\n";
+    assert_eq!(with_users(&env, script, 0), format!("1\n1\n{limits}"));
+}
+
+#[test]
+fn rsync_keeps_quotas_and_policies_but_setfattr_removes_them() {
+    let env = started();
+    let script = "mkdir -p data $OUTSIDE/old/data; kos quota data --bytes 1G; kos quota --user 7 --bytes 1G
+        kos set data ec=4+4; setfattr -n user.note -v 1 data; rsync -aHAX $OUTSIDE/old/ ./
+        getfattr -m '^(user|trusted)' . data | grep -v '^#' | sort | xargs
+        setfattr -x trusted.kos.quota data; grep -c 'is kept, although rsync' ../sys/events";
+    assert_eq!(sh(&env, script, 0), "trusted.kos.quota trusted.kos.quota.uid.7 user.kos.ec\n3\n");
+}
+
+#[test]
+fn jobs_are_killed_and_dumped_before_the_daemon() {
+    let env = started();
+    let settings = |pid: &str| format!("cat /proc/{pid}/oom_score_adj /proc/{pid}/coredump_filter");
+    let parse = |text: String| text.split_once('\n').map(|(score, filter)| (score.parse::<i32>().expect("a score"), filter.to_owned()));
+    let daemon = parse(sh(&env, &settings(&env.pid().expect("a daemon").as_raw_nonzero().to_string()), 0)).expect("two lines");
+    let job = format!("kos logs $(kos submit --wait -- {} 2>/dev/null)", settings("self"));
+    let job = parse(sh(&env, &job, 0)).expect("two lines");
+    assert!(job.0 >= 0 && job.0 > daemon.0, "{job:?} {daemon:?}");
+    assert_eq!((&*daemon.1, &*job.1), ("00000000\n", "00000033\n"));
+}
