@@ -10,15 +10,30 @@ fn maintenance_holds_new_jobs_until_it_ends_or_expires() {
     let env = started();
     sh(&env, "scontrol update NodeName=$(hostname) State=drain", 1);
     sh(&env, "kos maintenance begin nowhere", 1);
-    sh(&env, "scontrol update NodeName=$(hostname) State=drain Reason='new  fan'; kos submit --name=held -- true", 0);
+    sh(
+        &env,
+        "scontrol update NodeName=$(hostname) State=drain Reason='new  fan'; kos submit --name=held -- true",
+        0,
+    );
     assert!(sh(&env, "sinfo -R -h -o '%E|%T'", 0).starts_with("new  fan|drained"));
     env.kos(&["down"], 0);
     env.kos(&["up"], 0);
     assert!(env.kos(&["status"], 0).contains("node-1 is in maintenance (new  fan)"));
     assert!(sh(&env, "kos maintenance check", 4).contains("no other machine"));
     wait_for("the reason", || sh(&env, "cat ../jobs/by-name/held/why", 0).contains("draining"));
-    sh(&env, "scontrol update NodeName=$(hostname) State=resume; kos wait held; [ -z \"$(sinfo -R -h)\" ]", 0);
-    assert_eq!(sh(&env, "kos maintenance begin --for 2 >&-; kos submit --wait -- true &>/dev/null; kos maintenance list --json", 0), "[]\n");
+    sh(
+        &env,
+        "scontrol update NodeName=$(hostname) State=resume; kos wait held; [ -z \"$(sinfo -R -h)\" ]",
+        0,
+    );
+    assert_eq!(
+        sh(
+            &env,
+            "kos maintenance begin --for 2 >&-; kos submit --wait -- true &>/dev/null; kos maintenance list --json",
+            0
+        ),
+        "[]\n"
+    );
 }
 
 #[test]
@@ -33,7 +48,11 @@ fn stop_lets_jobs_save_their_state_and_uses_up_no_attempt() {
     sh(&env, "kos wait signalled terminated; ls signalled.saved terminated.saved", 0);
     assert!(!sh(&env, "cat ../sys/events", 0).contains("attempts lost: 2"));
 
-    sh(&env, "kos submit --name=once --restart=false -- sh -c \"trap '' TERM; : >$PWD/once; sleep 600\"; until [ -e once ]; do sleep 0.1; done", 0);
+    sh(
+        &env,
+        "kos submit --name=once --restart=false -- sh -c \"trap '' TERM; : >$PWD/once; sleep 600\"; until [ -e once ]; do sleep 0.1; done",
+        0,
+    );
     env.kos(&["down", "--grace", "1"], 0);
     env.kos(&["up"], 0);
     let status = sh(&env, "cat ../jobs/by-name/once/status", 0);
@@ -80,8 +99,12 @@ fn rsync_keeps_quotas_and_policies_but_setfattr_removes_them() {
 fn jobs_are_killed_and_dumped_before_the_daemon() {
     let env = started();
     let settings = |pid: &str| format!("cat /proc/{pid}/oom_score_adj /proc/{pid}/coredump_filter");
-    let parse = |text: String| text.split_once('\n').map(|(score, filter)| (score.parse::<i32>().expect("a score"), filter.to_owned()));
-    let daemon = parse(sh(&env, &settings(&env.pid().expect("a daemon").as_raw_nonzero().to_string()), 0)).expect("two lines");
+    let parse = |text: String| {
+        text.split_once('\n')
+            .map(|(score, filter)| (score.parse::<i32>().expect("a score"), filter.to_owned()))
+    };
+    let daemon = parse(sh(&env, &settings(&env.pid().expect("a daemon").as_raw_nonzero().to_string()), 0))
+        .expect("two lines");
     let job = format!("kos logs $(kos submit --wait -- {} 2>/dev/null)", settings("self"));
     let job = parse(sh(&env, &job, 0)).expect("two lines");
     assert!(job.0 >= 0 && job.0 > daemon.0, "{job:?} {daemon:?}");

@@ -56,29 +56,32 @@ pub(crate) fn run(args: &cli::Up) -> Outcome {
     Ok(done)
 }
 
+fn start_member(node: &DataDir, joined: &LocalMembership, args: &cli::Up) -> Outcome {
+    if args.from_backup && !joined.is_local_cluster(node)? {
+        return Err(Failure::new(
+            "this machine is a member of a cluster; to restore a backup, run: kos recover --from-backup",
+        ));
+    }
+    if args.from_backup {
+        recover::run(&cli::Recover { from_backup: true, place: args.place.clone() })?;
+    }
+    hardware::store(node, &args.hardware)?;
+    rack::store(node, args.rack.as_deref())?;
+    network::store(node, &args.network)?;
+    // A disk is not added automatically, because its mount point may be empty by mistake.
+    for dir in disk::unused(node, &args.place.states)?.iter().filter(|_| joined.stores_data()) {
+        cli::print_error(disk::describe_unused(dir));
+    }
+    LocalMembership::resume(node, args).map_err(|failure| backup::add_restore_advice(node, failure))
+}
+
 fn up(args: &cli::Up) -> Outcome {
     check_fuse_access()?;
     encryption::unlock_node(&args.place)?;
     let mut data_dirs = relocation::settle(DataDir::all(&args.place)?)?;
     rejoin::resume(&data_dirs[0])?;
     if let Some(joined) = LocalMembership::load(&data_dirs[0])? {
-        if args.from_backup && !joined.is_local_cluster(&data_dirs[0])? {
-            return Err(Failure::new(
-                "this machine is a member of a cluster; to restore a backup, run: kos recover --from-backup",
-            ));
-        }
-        if args.from_backup {
-            recover::run(&cli::Recover { from_backup: true, place: args.place.clone() })?;
-        }
-        hardware::store(&data_dirs[0], &args.hardware)?;
-        rack::store(&data_dirs[0], args.rack.as_deref())?;
-        network::store(&data_dirs[0], &args.network)?;
-        // A disk is not added automatically, because its mount point may be empty by mistake.
-        for dir in disk::unused(&data_dirs[0], &args.place.states)?.iter().filter(|_| joined.stores_data()) {
-            cli::print_error(disk::describe_unused(dir));
-        }
-        return LocalMembership::resume(&data_dirs[0], args)
-            .map_err(|failure| backup::add_restore_advice(&data_dirs[0], failure));
+        return start_member(&data_dirs[0], &joined, args);
     }
     let wanted = args.mount.clone().unwrap_or_else(|| PathBuf::from(locations::MOUNT_DEFAULT));
     let mount =

@@ -16,7 +16,11 @@ fn machines_stop_in_turn_and_never_together() {
     first.kos(&["maintenance", "check", "--wait", "--timeout", "2m"]);
     assert!(!first.is_leader());
     let refusal = || second.try_kos(&["maintenance", "check"]);
-    assert!(matches!(refusal(), (Some(4), why) if why.contains("node-1 is in maintenance")), "{:?}", refusal());
+    assert!(
+        matches!(refusal(), (Some(4), why) if why.contains("node-1 is in maintenance")),
+        "{:?}",
+        refusal()
+    );
     first.shut_down();
     wait_for("the outage", || refusal().1.contains("while node-1 is away"));
     assert_eq!(second.status()["stop"]["may_stop"], false);
@@ -39,12 +43,15 @@ fn join_reads_the_configuration_replaces_an_unused_node_and_can_be_repeated() {
         fs::write(second.root().join("etc/kosfs.toml"), text).expect("writes");
     };
     let init = format!("{} init --json --tier-ram 64M 2>/dev/null", kos_tests::binary("kos").display());
-    let invitation: serde_json::Value = serde_json::from_str(&first.expect(&["sh", "-c", &init])).expect("only JSON");
+    let invitation: serde_json::Value =
+        serde_json::from_str(&first.expect(&["sh", "-c", &init])).expect("only JSON");
     let [address, token] = ["address", "token"].map(|key| invitation[key].as_str().expect("text"));
     configure("\"/var/lib/b\"");
     second.kos(&["up"]);
     second.write("file", b"kept");
-    assert!(matches!(second.try_kos(&["join", address, token]), (Some(1), why) if why.contains("holds files")));
+    assert!(
+        matches!(second.try_kos(&["join", address, token]), (Some(1), why) if why.contains("holds files"))
+    );
     assert_eq!(second.read("file"), b"kept");
     second.kos(&["down", "--wipe"]);
     second.kos(&["up"]);
