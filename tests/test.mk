@@ -94,7 +94,7 @@ CHAOS_STEPS := chaos-1 chaos-2 administration-cases administration
 step.suites = tests/suites/run.sh --skip stress
 step.upstream = $(MACHINES) tests/upstream/run.py
 step.daily = $(MACHINES) tests/daily/run.py
-step.tutorials = $(TUTORIALS) docs/tutorials/{one-machine,three-machines}.md docs/guides/{jobs,compute-kernels,slurm,services,small-file-datasets}.md
+step.tutorials = $(TUTORIALS) docs/tutorials/{one-machine,three-machines}.md docs/guides/{jobs,compute-kernels,slurm,move-from-nfs-and-slurm,services,small-file-datasets}.md
 step.python = $(MACHINES) tests/python/run.sh
 step.demo = $(MACHINES) examples/serve/machines.sh
 step.suites-fuser = env KOS_SESSION=fuser tests/suites/run.sh pjdfstest fsx
