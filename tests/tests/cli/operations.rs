@@ -50,13 +50,20 @@ fn stop_lets_jobs_save_their_state_and_uses_up_no_attempt() {
 
     sh(
         &env,
-        "kos submit --name=once --restart=false -- sh -c \"trap '' TERM; : >$PWD/once; sleep 600\"; until [ -e once ]; do sleep 0.1; done",
+        r#"kos submit --name=once --restart=false -- sh -c "trap '' TERM; : >$PWD/once; sleep 600"
+        kos submit --name=unfinished --restart=false --checkpoint=USR1:1h -- sh -c "trap 'exit 0' USR1; : >$PWD/unfinished; while :; do sleep 0.1; done"
+        until [ -e once -a -e unfinished ]; do sleep 0.1; done"#,
         0,
     );
     env.kos(&["down", "--grace", "1"], 0);
     env.kos(&["up"], 0);
-    let status = sh(&env, "cat ../jobs/by-name/once/status", 0);
-    assert!(status.contains("state = \"lost\"") && status.contains("its machine was stopped"), "{status}");
+    for job in ["once", "unfinished"] {
+        let status = sh(&env, &format!("cat ../jobs/by-name/{job}/status"), 0);
+        assert!(
+            status.contains("state = \"lost\"") && status.contains("its machine was stopped"),
+            "{status}"
+        );
+    }
 }
 
 #[test]

@@ -62,8 +62,8 @@ pub(crate) enum Command {
     Token(crate::cluster::token::Token),
     /// Flush all writes, unmount and stop kosfs on this machine
     ///
-    /// The data stays on disk. Running jobs get their checkpoint signal and some time to exit, and are queued again.
-    /// Programs that still use the mount are disconnected.
+    /// The data stays on disk. Running jobs get their checkpoint signal and some time to exit, and are queued again
+    /// unless they have `restart = false`. Programs that still use the mount are disconnected.
     Down(Down),
     /// Show health, mounts, nodes and free space
     Status(Status),

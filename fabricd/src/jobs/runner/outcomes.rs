@@ -59,6 +59,7 @@ impl RunnerState {
                 && reason.is_empty()
                 && !run.is_preempted
                 && !self.moves.contains(attempt)
+                && !self.stops.ends(attempt)
                 && !self.watch.stopped.contains_key(&attempt);
             let is_timed_out =
                 |run: &ActiveAttempt| run.terminate_sent_ms.is_some() && run.is_timed_out(self.now_ms());
@@ -83,8 +84,9 @@ impl RunnerState {
                 Ok(()) if self.moves.contains(attempt) => {
                     (exit, EndCause::Preempted, "it was moved".to_owned())
                 }
+                Ok(()) if self.stops.ends(attempt) => (EXIT_LOST, EndCause::Lost, MACHINE_STOPPED.to_owned()),
                 Ok(()) if let Some((cause, why)) = self.watch.stopped.get(&attempt) => {
-                    (if why == MACHINE_STOPPED { EXIT_LOST } else { exit }, *cause, why.clone())
+                    (exit, *cause, why.clone())
                 }
                 Ok(()) => {
                     let entry = self.active.jobs.get(&id(attempt).0);

@@ -11,13 +11,27 @@ use super::{RunnerState, attempt, id, stop};
 /// The reason for the end of a task that must not be restarted.
 pub(super) const MACHINE_STOPPED: &str = "its machine was stopped";
 
-/// The attempts that have been told of a stop. An attempt that cannot move has the time at which it is terminated.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Told {
+    Moves,
+    /// The attempt must not be restarted, and is terminated at this time.
+    EndsAt(u64),
+    Terminated,
+}
+
+/// The attempts that have been told of a stop.
 #[derive(Default)]
-pub(super) struct Stops(BTreeMap<Attempt, Option<u64>>);
+pub(super) struct Stops(BTreeMap<Attempt, Told>);
 
 impl Stops {
     pub(super) fn due_ms(&self) -> Option<u64> {
-        self.0.values().flatten().copied().min()
+        self.0.values().filter_map(|told| if let Told::EndsAt(at) = told { Some(*at) } else { None }).min()
+    }
+
+    /// Whether a stop ends the attempt for good. Such a task may save its state and exit with 0, although it is not
+    /// finished.
+    pub(super) fn ends(&self, attempt: Attempt) -> bool {
+        self.0.get(&attempt).is_some_and(|told| *told != Told::Moves)
     }
 }
 
@@ -27,12 +41,17 @@ impl RunnerState {
         self.stops.0.retain(|told, _| {
             self.runs.get(&id(*told)).is_some_and(|assigned| attempt(&assigned.run) == *told)
         });
+        // The ranks of a distributed job stop together, so those on other machines need the grace period too.
+        let gangs: BTreeMap<_, _> = self
+            .runs
+            .iter()
+            .filter_map(|((job, _), assigned)| Some((*job, stopping.get(&assigned.worker)?)))
+            .filter(|(job, _)| self.active.jobs.get(job).is_some_and(|entry| entry.spec.ranks.is_some()))
+            .collect();
         let mut moves = Vec::new();
         for (&(job, task), assigned) in self.runs.iter_mut().filter(|(_, assigned)| assigned.takes_slot) {
-            let (Some(left), Some(entry)) = (stopping.get(&assigned.worker), self.active.jobs.get(&job))
-            else {
-                continue;
-            };
+            let left = stopping.get(&assigned.worker).or_else(|| gangs.get(&job).copied());
+            let (Some(left), Some(entry)) = (left, self.active.jobs.get(&job)) else { continue };
             let attempt = attempt(&assigned.run);
             if self.stops.0.contains_key(&attempt) {
                 continue;
@@ -47,17 +66,18 @@ impl RunnerState {
             }
             let signal = entry.checkpoint_signal().zip(self.options.workers.get(assigned.worker));
             signal.iter().for_each(|(signal, worker)| stop(worker, attempt, AttemptCommand::Tell(*signal)));
-            self.stops
-                .0
-                .insert(attempt, Some(if signal.is_some() { assigned.run.spared_until_ms } else { now_ms }));
+            let ends_at = if signal.is_some() { assigned.run.spared_until_ms } else { now_ms };
+            self.stops.0.insert(attempt, Told::EndsAt(ends_at));
         }
-        for (attempt, due) in self.stops.0.iter_mut().filter(|(_, due)| due.is_some_and(|at| at <= now_ms)) {
-            self.watch.stopped.insert(*attempt, (EndCause::Lost, MACHINE_STOPPED.to_owned()));
-            *due = None;
+        for (attempt, told) in &mut self.stops.0 {
+            if matches!(*told, Told::EndsAt(at) if at <= now_ms) {
+                self.watch.stopped.insert(*attempt, (EndCause::Lost, MACHINE_STOPPED.to_owned()));
+                *told = Told::Terminated;
+            }
         }
         for (attempt, op) in moves {
             self.propose(op)?;
-            self.stops.0.insert(attempt, None);
+            self.stops.0.insert(attempt, Told::Moves);
         }
         Ok(())
     }

@@ -29,10 +29,11 @@ pub(super) fn run(mount: &Path, machine: &str, grace_secs: u64) {
     if stop::workers(&status, machine).next().is_none() {
         return;
     }
-    let command = format!("stop {machine} {grace_secs}");
-    if !write_within(&mount.join(MAINTENANCE_FILE), &command, REQUEST_TIMEOUT)
-        .is_ok_and(|is_written| is_written)
-    {
+    let announce = |secs: u64| {
+        write_within(&mount.join(MAINTENANCE_FILE), &format!("stop {machine} {secs}"), REQUEST_TIMEOUT)
+            .is_ok_and(|is_written| is_written)
+    };
+    if !announce(grace_secs) {
         if stop::tasks(&status, machine) > 0 {
             print_error(
                 "warning: the running jobs get no time to save their state, because the leader is too old or does not answer",
@@ -40,9 +41,19 @@ pub(super) fn run(mount: &Path, machine: &str, grace_secs: u64) {
         }
         return;
     }
-    let (deadline, mut has_reported) =
-        (Instant::now() + Duration::from_secs(grace_secs) + TERMINATION_TIME, false);
-    while Instant::now() < deadline && read().is_none_or(|status| stop::tasks(&status, machine) > 0) {
+    let grace_end = Instant::now() + Duration::from_secs(grace_secs);
+    let (mut informed_leader, mut has_reported) = (status["leader"].clone(), false);
+    while Instant::now() < grace_end + TERMINATION_TIME {
+        match read() {
+            Some(status) if stop::tasks(&status, machine) == 0 => return,
+            // Only the leader's memory holds the announcement.
+            Some(status) if status["leader"] != informed_leader => {
+                if announce(grace_end.saturating_duration_since(Instant::now()).as_secs()) {
+                    informed_leader = status["leader"].clone();
+                }
+            }
+            _ => {}
+        }
         if !std::mem::replace(&mut has_reported, true) {
             print_line(format_args!(
                 "waiting up to {grace_secs} s for the running jobs to save their state and exit"
