@@ -5,6 +5,7 @@ use std::fs;
 use kos_tests::wait_for;
 
 use super::{Machine, cluster, lan};
+use crate::test_env::{CONFIG, run};
 
 #[test]
 fn machines_stop_in_turn_and_never_together() {
@@ -42,32 +43,41 @@ fn join_reads_the_configuration_replaces_an_unused_node_and_can_be_repeated() {
         let text = format!("state = [\"/var/lib/kosfs\", {dirs}]\nrack = \"R3\"\ntier-ram = \"64M\"\n");
         fs::write(second.root().join("etc/kosfs.toml"), text).expect("writes");
     };
+    let try_kos = |words: &[&str]| {
+        let mut command =
+            second.command(&[&[kos_tests::binary("kos").to_str().expect("a path")], words].concat());
+        command.env(CONFIG, "/etc/kosfs.toml");
+        run(command)
+    };
+    let kos = |words: &[&str]| {
+        let (code, output) = try_kos(words);
+        assert_eq!(code, Some(0), "kos {words:?}: {output}");
+        output
+    };
     let init = format!("{} init --json --tier-ram 64M 2>/dev/null", kos_tests::binary("kos").display());
     let invitation: serde_json::Value =
         serde_json::from_str(&first.expect(&["sh", "-c", &init])).expect("only JSON");
     let [address, token] = ["address", "token"].map(|key| invitation[key].as_str().expect("text"));
     configure("\"/var/lib/b\"");
-    second.kos(&["up"]);
+    kos(&["up"]);
     second.write("file", b"kept");
-    assert!(
-        matches!(second.try_kos(&["join", address, token]), (Some(1), why) if why.contains("holds files"))
-    );
+    assert!(matches!(try_kos(&["join", address, token]), (Some(1), why) if why.contains("holds files")));
     assert_eq!(second.read("file"), b"kept");
-    second.kos(&["down", "--wipe"]);
-    second.kos(&["up"]);
-    assert_eq!(second.try_kos(&["join", address, &"0".repeat(64)]).0, Some(1));
+    kos(&["down", "--wipe"]);
+    kos(&["up"]);
+    assert_eq!(try_kos(&["join", address, &"0".repeat(64)]).0, Some(1));
     assert_eq!(second.status()["health"], "ok", "a bad token changes nothing");
 
-    second.kos(&["join", address, token]);
-    let disks_in_use = || second.try_kos(&["disk"]).1.lines().filter(|line| line.ends_with(" up")).count();
+    kos(&["join", address, token]);
+    let disks_in_use = || try_kos(&["disk"]).1.lines().filter(|line| line.ends_with(" up")).count();
     wait_for("both disks", || disks_in_use() == 2);
     assert_eq!(second.status()["nodes"][1]["rack"], "R3");
     configure("\"/var/lib/b\", \"/var/lib/c\"");
-    assert!(second.kos(&["up"]).contains("kos disk add /var/lib/c"));
-    assert!(second.try_kos(&["doctor"]).1.contains("kos disk add /var/lib/c"));
-    second.kos(&["join", address, token]);
+    assert!(kos(&["up"]).contains("kos disk add /var/lib/c"));
+    assert!(try_kos(&["doctor"]).1.contains("kos disk add /var/lib/c"));
+    kos(&["join", address, token]);
     assert_eq!(disks_in_use(), 3);
-    assert_eq!(second.try_kos(&["join", "--only-mount", address, token]).0, Some(1));
+    assert_eq!(try_kos(&["join", "--only-mount", address, token]).0, Some(1));
 
     second.expect(&["sh", "-c", "mkdir /kos/mem/home; echo '10.77.0.1:/mem/home /mnt kosfs defaults 0 0' >/etc/fstab; mount -a; mount -a"]);
     assert_eq!(second.expect(&["grep", "-c", " /mnt .*kosfs", "/proc/self/mountinfo"]), "1\n");
