@@ -19,6 +19,9 @@ use std::time::{Duration, Instant};
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A node that is about to execute itself anew, as it does shortly after joining, loses a signal. A node that is already
+/// stopping ignores further signals.
+const SIGNAL_INTERVAL: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(20);
 
 /// Reads the cluster's member list from a data directory. The list is empty for a standalone node.
@@ -231,12 +234,15 @@ pub(crate) fn stopped(nodes: &[(MemberEntry, DataDir)]) -> Outcome<Vec<u16>> {
 
 /// Signals the nodes and waits for them to exit.
 fn signal_and_wait(nodes: &[(u16, DataDir, DaemonProcess)], how: Signal) -> Outcome<()> {
-    for (_, data_dir, daemon) in nodes {
-        // A supervisor forwards the signal, and then does not restart the node.
-        daemon::signal(daemon.supervisor.unwrap_or(daemon.pid), data_dir, how)
-            .map_err(|error| Failure::io("stop the node of", &data_dir.path, &error))?;
-    }
-    let start_time = Instant::now();
+    let signal_all = || {
+        nodes.iter().try_for_each(|(_, data_dir, daemon)| {
+            // A supervisor forwards the signal, and then does not restart the node.
+            daemon::signal(daemon.supervisor.unwrap_or(daemon.pid), data_dir, how)
+                .map_err(|error| Failure::io("stop the node of", &data_dir.path, &error))
+        })
+    };
+    signal_all()?;
+    let (start_time, mut signalled) = (Instant::now(), Instant::now());
     let mut deadline = ProgressDeadline::new(STOP_TIMEOUT);
     for (id, data_dir, daemon) in nodes {
         while daemon.is_running(data_dir) {
@@ -247,6 +253,10 @@ fn signal_and_wait(nodes: &[(u16, DataDir, DaemonProcess)], how: Signal) -> Outc
                     daemon.pid,
                     log.display()
                 )));
+            }
+            if signalled.elapsed() >= SIGNAL_INTERVAL {
+                signal_all()?;
+                signalled = Instant::now();
             }
             deadline.report(format_args!("node {id} to stop"));
             std::thread::sleep(POLL);
