@@ -196,6 +196,8 @@ impl<F: Fabric + 'static> RequestHandler<F> {
             }
             _ => None,
         };
+        // A command has no position. An append would ask for a lease, which a control file cannot have.
+        let write = WriteArgs { flags: write.flags & !libc::O_APPEND, ..write };
         self.write_or_append(node, write, context, audited(action, reply));
     }
 }
