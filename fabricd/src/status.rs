@@ -39,6 +39,8 @@ pub struct ClusterStatus {
     pub workers: Vec<WorkerStatus>,
     /// The machines that are in maintenance, in the order in which it began.
     pub maintenance: Vec<MaintenanceStatus>,
+    /// Whether the leader has just started, so that `workers` may be incomplete.
+    pub workers_reconnecting: bool,
     /// The leader's node ID.
     pub leader: u64,
     /// The process ID of the leader's daemon.

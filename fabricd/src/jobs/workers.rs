@@ -41,6 +41,8 @@ const JOB_MACHINES_MAX: usize = 256;
 /// A binary counts as completely installed once it has not been modified for this long.
 const INSTALL_SETTLE_TIME: Duration = Duration::from_secs(2);
 
+/// Workers normally find a new leader within this time.
+const RECONNECTION_TIME: Duration = Duration::from_secs(5);
 /// A worker that is still connected this long after its tasks had to end gets tasks again. Its stop was abandoned.
 const STOP_ABANDONED_AFTER: Duration = Duration::from_mins(1);
 
@@ -178,6 +180,7 @@ pub struct Workers {
     /// Incremented to wake the job runner when a worker connects, disconnects or reports.
     jobs_changed: Arc<ChangeCounter>,
     table: Mutex<WorkerTable>,
+    created: Instant,
     /// The daemon's primary data directory.
     state: PathBuf,
     /// The names of the agents that the daemon starts on its own machine. The status lists them even while
@@ -225,7 +228,13 @@ impl Workers {
             Err(e) => return Err(Error::io("cannot access the list of drained workers", &e)),
         };
         let table = Mutex::new(WorkerTable { drained, maintenance, ..WorkerTable::default() });
-        Ok(Self { jobs_changed, table, state, expected, resumes, has_kernels: AtomicBool::new(false) })
+        let (created, has_kernels) = (Instant::now(), AtomicBool::new(false));
+        Ok(Self { jobs_changed, table, created, state, expected, resumes, has_kernels })
+    }
+
+    /// Whether the leader is so new that workers with running tasks may not have connected yet.
+    pub(crate) fn are_reconnecting(&self) -> bool {
+        self.created.elapsed() < RECONNECTION_TIME
     }
 
     fn table(&self) -> MutexGuard<'_, WorkerTable> {

@@ -11,11 +11,12 @@ use kos_types::{units, utc};
 use kos_view::stop;
 use serde_json::{Value, json};
 
-use crate::cli::{Exit, Failure, Outcome, print_line};
+use crate::cli::{Exit, Failure, Outcome, print_error, print_line, shell_quote};
 use crate::jobs::{MountSelector, moving, table};
 use crate::node::status::read_cluster;
 
 const POLL: Duration = Duration::from_millis(500);
+const RECONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Maintenance {
@@ -90,12 +91,16 @@ pub(crate) fn run(command: &Maintenance) -> Outcome {
     match command {
         Maintenance::Begin { target, reason, expiry, within } => {
             let (mount, machine) = target.find()?;
+            // The leadership may move at once, and a new leader does not know the workers for a moment.
+            let status = status_with_workers(&mount, &machine)?;
             begin(&mount, &machine, *expiry, reason)?;
+            if expiry.0.is_some() {
+                warn_of_replaced_drain(&status, &machine);
+            }
             print_line(format_args!(
                 "{machine} is in maintenance; `kos maintenance check --wait {machine}` waits until you may stop it"
             ));
             if let Some(secs) = within {
-                let status = status(&mount)?;
                 let workers: Vec<_> =
                     stop::workers(&status, &machine).filter_map(|worker| worker["name"].as_str()).collect();
                 moving::evacuate(&target.place, &workers, *secs)?;
@@ -118,6 +123,28 @@ fn status(mount: &Path) -> Outcome<Value> {
         return Err(Failure::not_mounted(mount));
     }
     read_cluster(mount).map(Value::Object)
+}
+
+fn status_with_workers(mount: &Path, machine: &str) -> Outcome<Value> {
+    let deadline = Instant::now() + RECONNECTION_TIMEOUT;
+    loop {
+        let status = status(mount)?;
+        if !stop::has_unknown_tasks(&status, machine) || Instant::now() >= deadline {
+            return Ok(status);
+        }
+        sleep(POLL);
+    }
+}
+
+fn warn_of_replaced_drain(before: &Value, machine: &str) {
+    let mut windows = before["maintenance"].as_array().into_iter().flatten();
+    if let Some(drain) = windows.find(|window| window["machine"] == machine && window["until"].is_null()) {
+        let reason = shell_quote(drain["reason"].as_str().unwrap_or_default().as_ref());
+        print_error(format_args!(
+            "warning: {machine} was in maintenance without an expiry; to keep jobs off it afterwards, do not end the \
+             maintenance, but run: kos maintenance begin {machine} --for none --reason={reason}"
+        ));
+    }
 }
 
 impl Target {

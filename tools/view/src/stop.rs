@@ -21,6 +21,8 @@ pub enum StopRisk {
     Behind(String),
     /// The number of tasks that run on the machine.
     Tasks(u64),
+    /// The leader is new, and has not heard from the machine's workers.
+    TasksUnknown,
 }
 
 impl fmt::Display for StopRisk {
@@ -34,6 +36,7 @@ impl fmt::Display for StopRisk {
             Self::Quorum => f.write_str("the cluster may lose its quorum: at most half of the metadata replicas stay up without this machine"),
             Self::Leads => f.write_str("it is still the leader"),
             Self::Behind(other) => write!(f, "{other} is in maintenance and may be stopped at any moment"),
+            Self::TasksUnknown => f.write_str("the new leader does not know yet whether it runs tasks"),
             Self::Tasks(1) => f.write_str("it runs a task"),
             Self::Tasks(count) => write!(f, "it runs {count} tasks"),
         }
@@ -88,6 +91,12 @@ pub fn tasks(status: &Value, machine: &str) -> u64 {
     workers(status, machine).filter_map(|worker| worker["busy"].as_u64()).sum()
 }
 
+/// Whether the machine may run tasks that the status does not show yet.
+#[must_use]
+pub fn has_unknown_tasks(status: &Value, machine: &str) -> bool {
+    status["workers_reconnecting"] == true && workers(status, machine).next().is_none()
+}
+
 /// Returns the entries of the machine's workers.
 pub fn workers<'a>(status: &'a Value, machine: &'a str) -> impl Iterator<Item = &'a Value> {
     list(status, "workers").filter(move |worker| machine_of(worker) == machine)
@@ -99,6 +108,7 @@ pub fn risks(status: &Value, machine: &str) -> Vec<StopRisk> {
     let node = list(status, "nodes").find(|node| node_name(node) == machine && node["away"].is_null());
     let mut risks = node.map(|node| storage_risks(status, node)).unwrap_or_default();
     risks.extend(Some(tasks(status, machine)).filter(|count| *count > 0).map(StopRisk::Tasks));
+    risks.extend((node.is_some() && has_unknown_tasks(status, machine)).then_some(StopRisk::TasksUnknown));
     risks
 }
 
@@ -165,6 +175,16 @@ mod tests {
             [vec![StopRisk::Leads], vec![]]
         );
         assert_eq!(risks(&cluster(1), "node-1"), [StopRisk::LastMachine]);
+    }
+
+    #[test]
+    fn machine_must_not_stop_before_a_new_leader_knows_its_tasks() {
+        let mut status = cluster(3);
+        status["workers_reconnecting"] = true.into();
+        assert_eq!(
+            ["node-2", "node-3"].map(|name| risks(&status, name)),
+            [vec![], vec![StopRisk::TasksUnknown]]
+        );
     }
 
     #[test]

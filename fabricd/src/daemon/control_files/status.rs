@@ -165,6 +165,7 @@ impl DaemonView {
             .chain(exposure_warning(redundancy).filter(|_| self.node.exposes_only_chosen_codes()))
             .collect(),
             maintenance,
+            workers_reconnecting: self.workers.are_reconnecting(),
         }
     }
 

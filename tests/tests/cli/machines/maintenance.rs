@@ -36,6 +36,26 @@ fn machines_stop_in_turn_and_never_together() {
 }
 
 #[test]
+fn jobs_save_their_state_when_the_leader_is_evacuated_and_when_a_machine_stops() {
+    let (machines, _switch) = cluster(3);
+    let [first, second, third] = &machines[..] else { unreachable!() };
+    let count = |name: &str| third.run(&["cat", &format!("/kos/mem/{name}")]).1.matches("once").count();
+    let script = "trap 'sleep 2; echo once >>/kos/mem/saved; exit 0' USR1; echo once >>/kos/mem/began; while :; do sleep 0.1; done";
+    for other in ["node-2", "node-3"] {
+        first.expect(&["sh", "-c", &format!("echo begin {other} none >>/kos/sys/maintenance")]);
+    }
+    first.submit_job("counter", "--checkpoint=USR1:1h", script);
+    wait_for("the job", || count("began") == 1);
+    second.kos(&["maintenance", "end"]);
+    first.kos(&["maintenance", "begin", "--within", "1m"]);
+    wait_for("the move", || count("began") == 2);
+    assert_eq!(count("saved"), 1);
+    second.kos(&["down"]);
+    assert_eq!(count("saved"), 2);
+    assert!(third.kos(&["maintenance", "begin"]).contains("--for none"));
+}
+
+#[test]
 fn join_reads_the_configuration_replaces_an_unused_node_and_can_be_repeated() {
     let machines = [(); 2].map(|()| Machine::boot());
     let ([first, second], _switch) = (&machines, lan(&machines));

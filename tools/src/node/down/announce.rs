@@ -20,7 +20,12 @@ const POLL: Duration = Duration::from_millis(100);
 /// Does nothing if the status cannot be read. The cluster then has no leader, and its jobs are already frozen.
 pub(super) fn run(mount: &Path, machine: &str, grace_secs: u64) {
     let read = || try_read_cluster(mount).map(Value::Object);
-    let Some(status) = read() else { return };
+    let Some(mut status) = read() else { return };
+    let started = Instant::now();
+    while stop::has_unknown_tasks(&status, machine) && started.elapsed() < REQUEST_TIMEOUT {
+        sleep(POLL);
+        status = read().unwrap_or(status);
+    }
     for risk in stop::risks(&status, machine) {
         if matches!(risk, StopRisk::Unreadable(_) | StopRisk::Quorum) {
             print_error(format_args!("warning: {risk}"));
@@ -42,15 +47,15 @@ pub(super) fn run(mount: &Path, machine: &str, grace_secs: u64) {
         return;
     }
     let grace_end = Instant::now() + Duration::from_secs(grace_secs);
+    let secs_left = || grace_end.saturating_duration_since(Instant::now()).as_secs();
     let (mut informed_leader, mut has_reported) = (status["leader"].clone(), false);
     while Instant::now() < grace_end + TERMINATION_TIME {
         match read() {
+            Some(status) if stop::has_unknown_tasks(&status, machine) => {}
             Some(status) if stop::tasks(&status, machine) == 0 => return,
             // Only the leader's memory holds the announcement.
-            Some(status) if status["leader"] != informed_leader => {
-                if announce(grace_end.saturating_duration_since(Instant::now()).as_secs()) {
-                    informed_leader = status["leader"].clone();
-                }
+            Some(status) if status["leader"] != informed_leader && announce(secs_left()) => {
+                informed_leader = status["leader"].clone();
             }
             _ => {}
         }

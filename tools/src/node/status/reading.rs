@@ -18,7 +18,7 @@ pub(crate) fn read_within(path: &Path, limit: Duration) -> io::Result<Option<Vec
 /// Writes one line to the control file at `path`. Returns false if that is refused, and `TimedOut` after `limit`.
 pub(crate) fn write_within(path: &Path, line: &str, limit: Duration) -> io::Result<bool> {
     let mut command = Command::new("sh");
-    command.args(["-c", r#"[ -e "$1" ] && printf '%s\n' "$2" >>"$1""#, "sh"]).arg(path).arg(line);
+    command.args(["-c", r#"[ -e "$1" ] && printf '%s\n' "$2" >"$1""#, "sh"]).arg(path).arg(line);
     output_within(&mut command, limit).map(|output| output.is_some())
 }
 
