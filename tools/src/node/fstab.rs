@@ -3,34 +3,20 @@
 use crate::cli::{self, Failure, Outcome};
 use crate::node::data_dir::DataDir;
 use crate::process::mounts;
-use std::ffi::OsString;
-use std::io;
-use std::os::unix::ffi::OsStringExt;
+use kos_types::mounts::fstab::{self, PATH as FSTAB};
 use std::path::{Path, PathBuf};
-
-const FSTAB: &str = "/etc/fstab";
 
 /// Checks whether a directory belongs on a filesystem that `/etc/fstab` lists but that is not mounted. If so,
 /// returns that filesystem's mount point.
 pub(crate) fn unmounted(dir: &Path) -> Outcome<Option<PathBuf>> {
-    let fstab = match std::fs::read(FSTAB) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        fstab => fstab.map_err(|error| Failure::io("read", Path::new(FSTAB), &error))?,
-    };
+    let entries = fstab::read().map_err(|error| Failure::io("read", Path::new(FSTAB), &error))?;
     let table = mounts::table().map_err(|error| Failure::io("read the mounts above", dir, &error))?;
-    Ok(mount_point_of(&fstab, dir).filter(|point| !table.iter().any(|mount| mount.point == *point)))
+    Ok(mount_point_of(entries, dir).filter(|point| !table.iter().any(|mount| mount.point == *point)))
 }
 
 /// Returns the innermost fstab mount point that contains `dir`. `/` is ignored, because it is always mounted.
-fn mount_point_of(fstab: &[u8], dir: &Path) -> Option<PathBuf> {
-    let point = |line: &[u8]| {
-        let mut words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
-        let source = words.next().filter(|word| !word.starts_with(b"#"));
-        let point = source.and_then(|_| words.next())?;
-        // Collecting the components removes a trailing slash.
-        Some(PathBuf::from(OsString::from_vec(mounts::unescape(point))).components().collect::<PathBuf>())
-    };
-    let points = fstab.split(|byte| *byte == b'\n').filter_map(point);
+fn mount_point_of(entries: Vec<fstab::Entry>, dir: &Path) -> Option<PathBuf> {
+    let points = entries.into_iter().map(|entry| entry.point);
     let above = points.filter(|point| point.parent().is_some() && dir.starts_with(point));
     above.max_by_key(|point| point.components().count())
 }
@@ -59,10 +45,11 @@ mod tests {
 
     #[test]
     fn innermost_fstab_mount_point_is_found() {
-        let fstab = b"# /dev/sdz /data/b ext4 defaults 0 0\nUUID=1 / ext4 errors=remount-ro 0 1\n\
+        let text = b"# /dev/sdz /data/b ext4 defaults 0 0\nUUID=1 / ext4 errors=remount-ro 0 1\n\
             \t/dev/sda\t/data/ ext4 nofail 0 2\n/dev/sdb /data/a\\040b xfs\n/dev/sdc none swap sw 0 0\n/dev/sdd\n\n";
-        let point =
-            |dir: &str| mount_point_of(fstab, Path::new(dir)).map(|point| point.display().to_string());
+        let point = |dir: &str| {
+            mount_point_of(fstab::parse(text), Path::new(dir)).map(|point| point.display().to_string())
+        };
         assert_eq!(point("/data"), Some("/data".into()));
         assert_eq!(point("/data/b/kosfs"), Some("/data".into()));
         assert_eq!(point("/data/a b/kosfs"), Some("/data/a b".into()));

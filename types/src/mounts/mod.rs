@@ -1,6 +1,7 @@
 //! The kernel's mount table, and the places of paths in a kosfs filesystem.
 
 mod filesystem;
+pub mod fstab;
 mod table;
 
 pub use filesystem::{Filesystem, SOURCES_FILE, server_of};
