@@ -94,7 +94,8 @@ fn stop(args: &cli::Down, place: &cli::DataDirArgs) -> Outcome {
     console::stop(&node);
     let mut is_flushed = true;
     match &membership {
-        _ if args.wipe || !stops_filesystem => {}
+        _ if args.wipe => {}
+        Some(joined) if !stops_filesystem => flush_additional_mounts(&node, joined)?,
         Some(joined) => is_flushed = flush_local_cluster(&node, joined)?,
         None => flush_all_mounts(&node, daemon.and_then(|daemon| daemon.run).as_ref()),
     }
@@ -150,6 +151,20 @@ fn flush_local_cluster(node: &DataDir, joined: &LocalMembership) -> Outcome<bool
     let flushed = flushed.map_err(|error| Failure::io("flush", joined.mount(), &error))?;
     // `ENOTCONN` means that the mount's process had died before this command.
     Ok(matches!(flushed, ProbeOutcome::Fuse | ProbeOutcome::Error(Errno::NOTCONN)))
+}
+
+/// Flushes mounts such as `/home`. They stay mounted and keep trying, so a failure is only a warning.
+fn flush_additional_mounts(node: &DataDir, joined: &LocalMembership) -> Outcome<()> {
+    for point in super::sync::additional_mounts(node, joined)? {
+        let flushed = probe::fsync(&point, FLUSH_TIMEOUT, |_waited| ());
+        if flushed.map_err(|error| Failure::io("flush", &point, &error))? != ProbeOutcome::Fuse {
+            cli::print_error(format_args!(
+                "warning: the buffered writes of {} could not be flushed",
+                point.display()
+            ));
+        }
+    }
+    Ok(())
 }
 
 fn unflushed(node: &DataDir) -> Failure {

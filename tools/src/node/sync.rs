@@ -4,27 +4,60 @@ use crate::cli::progress::{Progress, Unit};
 use crate::cli::{self, Exit, Failure, Outcome, print_line};
 use crate::node::data_dir::{DataDir, DataDirCondition};
 use crate::node::member::membership::LocalMembership;
+use crate::node::status::reading::read_within;
 use crate::process::daemon::DaemonProcess;
 use crate::process::mounts;
 use kos_fuse::probe::{self, ProbeOutcome};
+use kos_types::mounts::{Filesystem, SOURCES_FILE, topmost};
 use kos_types::{Losses, RecodingProgress};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The sync timeout. It is long because a machine with much RAM can have much data to write to a slow disk.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(300);
+const SOURCES_TIMEOUT: Duration = Duration::from_secs(5);
 const PROGRESS: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(50);
 /// A conversion can fail once because of a concurrent change.
 const RECODING_ATTEMPTS: u64 = 2;
 
 pub(crate) fn run(args: &cli::Sync) -> Outcome {
+    sync_additional_mounts(args)?;
     match mount_of(args) {
         // Any user may sync the mount, even without access to the data directory.
         Err(failure) if failure.denied => sync(&args.at.mount(), None).map_err(|_other| failure),
         found => found.and_then(|(node, dir)| sync(&dir, Some(&node))),
     }
+}
+
+/// A standalone daemon flushes its additional mounts itself, but a member's mounts are independent of each other.
+fn sync_additional_mounts(args: &cli::Sync) -> Outcome<()> {
+    let node = args.at.place().and_then(|place| DataDir::primary(&place));
+    // A user without access to the data directory syncs only the main mount. The caller reports other failures.
+    let Ok((Some(joined), node)) = node.and_then(|node| Ok((LocalMembership::load(&node)?, node))) else {
+        return Ok(());
+    };
+    additional_mounts(&node, &joined)?.iter().try_for_each(|point| sync(point, None).map(drop))
+}
+
+/// Returns a mount point for each of a member's other mount processes. Works without a leader too.
+pub(super) fn additional_mounts(node: &DataDir, joined: &LocalMembership) -> Outcome<Vec<PathBuf>> {
+    let main = joined.mount();
+    let sources = || {
+        // Without an answer, only the mounts of this node's socket are recognized.
+        let listed =
+            read_within(&main.join(SOURCES_FILE), SOURCES_TIMEOUT).ok().flatten().unwrap_or_default();
+        Ok(format!("{}\n{}", node.path.join("kos.sock").display(), String::from_utf8_lossy(&listed)))
+    };
+    let failed = |error| Failure::io("find the other mounts of", main, &error);
+    let table = mounts::table().map_err(failed)?;
+    // A bind mount has the device number of the mount that serves it.
+    let mut devices = BTreeSet::from_iter(topmost(&table, main).map(|own| own.device));
+    let filesystem = Filesystem::in_table(table, main, sources).map_err(failed)?;
+    let others = filesystem.aliases().filter(|(mount, _)| devices.insert(mount.device));
+    Ok(others.map(|(mount, _)| mount.point.clone()).collect())
 }
 
 fn mount_of(args: &cli::Sync) -> Outcome<(DataDir, PathBuf)> {
@@ -85,7 +118,10 @@ fn sync(mount: &Path, node: Option<&DataDir>) -> Outcome {
     });
     match answer.map_err(failed)? {
         ProbeOutcome::Fuse => {
-            await_recoding(&dir)?;
+            // A subtree has no control files, and a user's file could have the same name.
+            if !mounts::at(&dir).map_err(failed)?.is_some_and(|mount| mount.source.contains(":/")) {
+                await_recoding(&dir)?;
+            }
             print_line(format_args!("all data written to {shown} is flushed and synced"));
             Ok(Exit::Done)
         }

@@ -102,3 +102,23 @@ fn join_reads_the_configuration_replaces_an_unused_node_and_can_be_repeated() {
     second.expect(&["sh", "-c", "mkdir /kos/mem/home; echo '10.77.0.1:/mem/home /mnt kosfs defaults 0 0' >/etc/fstab; mount -a; mount -a"]);
     assert_eq!(second.expect(&["grep", "-c", " /mnt .*kosfs", "/proc/self/mountinfo"]), "1\n");
 }
+
+#[test]
+fn jobs_wait_for_the_mounts_of_fstab_and_sync_flushes_them() {
+    let (machines, _switch) = cluster(3);
+    let [first, second, _] = &machines[..] else { unreachable!() };
+    first.expect(&["mkdir", "/kos/mem/home"]);
+    fs::write(second.root().join("etc/fstab"), "10.77.0.1:/mem/home /mnt kosfs defaults 0 0\n")
+        .expect("writes");
+    second.kos(&["down"]);
+    second.kos(&["up"]);
+    first.submit_job("early", "--on=node=node-2", "ls /mnt/marker");
+    first.expect(&["sh", "-c", ": >/kos/mem/home/marker; sleep 3"]);
+    second.expect(&["mount", "-a"]);
+    first.kos(&["wait", "early"]);
+    let synced = second.kos(&["sync"]);
+    assert!(
+        synced.contains("written to /mnt is flushed") && synced.contains("written to /kos is flushed"),
+        "{synced}"
+    );
+}
