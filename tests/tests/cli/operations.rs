@@ -117,3 +117,10 @@ fn jobs_are_killed_and_dumped_before_the_daemon() {
     assert!(job.0 >= 0 && job.0 > daemon.0, "{job:?} {daemon:?}");
     assert_eq!((&*daemon.1, &*job.1), ("00000000\n", "00000033\n"));
 }
+
+#[test]
+fn doctor_names_file_owners_without_an_account() {
+    let env = started();
+    let report = sh(&env, "echo text >file; chown 54321 file; kos doctor || true", 0);
+    assert!(report.contains("no checked machine: 54321"), "{report}");
+}

@@ -209,6 +209,18 @@ pub(super) fn missing_owners(probes: &[Probe]) -> Vec<Finding> {
     by_host.iter().filter_map(finding).collect()
 }
 
+/// Finds the owners of files who have an account on no machine.
+pub(super) fn unknown_owners(owners: &[u32], probes: &[Probe]) -> Option<Finding> {
+    let accounts = probes.iter().flat_map(|probe| facts(&probe.0, "user"));
+    let known: BTreeSet<u32> =
+        accounts.filter_map(|account| account.rsplit(' ').next()?.parse().ok()).collect();
+    let unknown =
+        Vec::from_iter(owners.iter().filter(|uid| !known.contains(uid)).map(u32::to_string)).join(", ");
+    let message = format!("these user IDs own files, but have an account on no checked machine: {unknown}");
+    (!probes.is_empty() && !unknown.is_empty())
+        .then(|| Finding::new(Level::Warning, "users", CLUSTER, message))
+}
+
 pub(super) fn gpus(probe: &Probe) -> Finding {
     let count = facts(&probe.0, "gpu").count();
     let driverless = facts(&probe.0, "gpu").filter(|&driver| driver != "nvidia").count();

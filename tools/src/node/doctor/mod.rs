@@ -62,9 +62,11 @@ pub(crate) fn run(args: &Doctor) -> Outcome {
             findings.extend(checks::transports(status));
             probes.extend(probe_workers(mount, status, &arguments, &host, &mut findings));
             findings.extend(nodes.iter().flat_map(|node| check_disks(mount, node)));
-            let directories = probe_accounts(mount, status, &mut findings);
+            let owners = file_owners(mount);
+            let directories = probe_accounts(mount, status, &owners, &mut findings);
             findings.extend(checks::accounts(&Vec::from_iter(probes.iter().chain(&directories))));
             findings.extend(checks::missing_owners(&directories));
+            findings.extend(checks::unknown_owners(&owners, &directories));
             findings.extend(setup::check(&host, mount));
         }
         Some((mount, Err(_))) if is_subtree(mount) => {
@@ -180,15 +182,15 @@ fn probe_workers(
 }
 
 /// Looks up the owners of files on each worker that is up. The full sandbox would hide the name service.
-fn probe_accounts(mount: &Path, status: &Value, findings: &mut Vec<Finding>) -> Vec<Probe> {
-    let (owners, tree) = (file_owners(mount), JobsDir { dir: mount.join("jobs") });
+fn probe_accounts(mount: &Path, status: &Value, owners: &[u32], findings: &mut Vec<Finding>) -> Vec<Probe> {
+    let tree = JobsDir { dir: mount.join("jobs") };
     // A worker that could not run the first probe has already been reported.
     if owners.is_empty()
         || findings.iter().any(|finding| finding.check == "jobs" && finding.level == Level::Problem)
     {
         return Vec::new();
     }
-    let arguments = probes::account_arguments(&owners);
+    let arguments = probes::account_arguments(owners);
     let up = list(status, "workers")
         .iter()
         .filter(|worker| worker["state"] == "up")
