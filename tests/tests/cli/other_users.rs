@@ -105,6 +105,19 @@ fn cancelling_all_jobs_stops_a_job_that_submits_itself() {
 }
 
 #[test]
+fn cancelling_all_jobs_includes_a_job_that_is_submitted_after_sigterm() {
+    let env = shared_node();
+    let job = "#!/bin/sh
+        trap 'sleep 1; cp $KOS_MOUNT/mem/next $KOS_MOUNT/jobs; exit' TERM; echo ready; sleep 1000 & wait";
+    env.write("job", job.as_bytes());
+    env.write("next", b"#!/bin/sh\nsleep 1000\n");
+    let script = "id=$(kos submit job)
+        until grep -q ready ../jobs/$id/stdout; do sleep 0.1; done
+        kos cancel --all; ls ../jobs/failed | wc -l";
+    assert_eq!(sh(&env, script, 0), "2\n");
+}
+
+#[test]
 fn usage_and_audit_records_are_complete() {
     let env = started();
     let script = r#"kos submit --wait -- true; echo hourly 24 > ../sys/snapshots

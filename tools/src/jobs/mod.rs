@@ -39,6 +39,10 @@ use tree::{JobHandle, JobsDir};
 
 /// How long `kos cancel --all` keeps cancelling jobs that arrive while it runs.
 const CANCEL_ALL_TIMEOUT: Duration = Duration::from_mins(10);
+/// How long `kos cancel --all` waits for cancelled jobs to stop. A job gets SIGKILL after five seconds, unless its
+/// machine is unreachable.
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+const STOP_POLL: Duration = Duration::from_millis(100);
 
 /// The command that cancels a job when it is written to the job's `ctl` file. Append a task's index to cancel
 /// only that task.
@@ -109,12 +113,21 @@ fn send_command(place: &MountSelector, jobs: &[String], command: &str) -> Outcom
 fn cancel_all(place: &MountSelector) -> Outcome {
     let tree = JobsDir::open(place)?;
     let (mut cancelled, mut exit, start) = (BTreeSet::new(), Exit::Done, Instant::now());
-    // A job can submit further jobs until it has stopped.
+    let (mut last_cancel, mut had_none) = (start, true);
+    // A job can submit further jobs until it has stopped, which may be in the middle of a listing. Only a listing that
+    // follows an empty one is therefore complete.
     loop {
         let mut own = ps::owned_by(&tree, geteuid().as_raw(), false)?;
+        let is_complete = std::mem::replace(&mut had_none, own.is_empty()) && had_none;
         own.retain(|&id| cancelled.insert(id));
         if own.is_empty() {
-            return Ok(exit);
+            if is_complete || last_cancel.elapsed() > STOP_TIMEOUT {
+                return Ok(exit);
+            }
+            if !had_none {
+                std::thread::sleep(STOP_POLL);
+            }
+            continue;
         }
         let cancel = |job: &JobHandle| match job.write_ctl(CANCEL) {
             Err(_) if !job.dir.exists() => Ok(()),
@@ -126,6 +139,7 @@ fn cancel_all(place: &MountSelector) -> Outcome {
         if for_each_job(own.into_iter().map(|id| Ok(tree.job(id))), cancel) != Exit::Done {
             exit = Exit::Failed;
         }
+        last_cancel = Instant::now();
         if start.elapsed() > CANCEL_ALL_TIMEOUT {
             return Err(Failure::new(
                 "new jobs keep arriving; stop the program that submits them, and try again",
