@@ -55,10 +55,17 @@ fn a_drained_disk_keeps_an_unreadable_shard_until_it_is_freed() {
     file.write_all_at(&[0; 512], 5000).expect("damages it");
 
     let generation = || store.inner.generation.load(Ordering::Relaxed);
-    let (before, began) = (generation(), Instant::now());
+    let (mut before, began) = (generation(), Instant::now());
     disks.start_drain(dirs[1].path());
     disks.write().expect("writes");
-    while generation() == before {
+    // The drain adds a shard directory to the remaining disk, which also begins a generation.
+    loop {
+        let current = generation();
+        if store.inner.list_unreadable().is_empty() {
+            before = current;
+        } else if current != before {
+            break;
+        }
         assert!(began.elapsed() < Duration::from_mins(1), "the drain does not report the shard");
         std::thread::sleep(Duration::from_millis(10));
     }
