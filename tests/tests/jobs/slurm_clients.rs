@@ -267,7 +267,7 @@ fn options_and_variables_are_honoured_or_refused() {
         ("squeue -h -S -j,i -o %i; squeue -h -w elsewhere", "2_2\n2_5\n1\n"),
         ("squeue -hl -A lab | grep -c PENDING", "2\n"),
         (
-            "scancel --me '' || squeue --start || sacct -T || sinfo -R || squeue -M other || echo refused",
+            "scancel --me '' || squeue --start || sacct -T || sinfo -T || squeue -M other || echo refused",
             "refused\n",
         ),
         ("scancel -A lab; sacct -nP -o JobName -S 2999-01-01; sacct -n -E 2001-01-01", "a\n"),
