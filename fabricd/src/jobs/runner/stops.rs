@@ -12,34 +12,34 @@ use super::{RunnerState, attempt, id, stop};
 pub(super) const MACHINE_STOPPED: &str = "its machine was stopped";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Told {
+enum Phase {
     Moves,
     /// The attempt must not be restarted, and is terminated at this time.
     EndsAt(u64),
     Terminated,
 }
 
-/// The attempts that have been told of a stop.
+/// The attempts that have been notified of a stop.
 #[derive(Default)]
-pub(super) struct Stops(BTreeMap<Attempt, Told>);
+pub(super) struct Stops(BTreeMap<Attempt, Phase>);
 
 impl Stops {
     pub(super) fn due_ms(&self) -> Option<u64> {
-        self.0.values().filter_map(|told| if let Told::EndsAt(at) = told { Some(*at) } else { None }).min()
+        self.0.values().filter_map(|phase| if let Phase::EndsAt(at) = phase { Some(*at) } else { None }).min()
     }
 
     /// Whether a stop ends the attempt for good. Such a task may save its state and exit with 0, although it is not
     /// finished.
     pub(super) fn ends(&self, attempt: Attempt) -> bool {
-        self.0.get(&attempt).is_some_and(|told| *told != Told::Moves)
+        self.0.get(&attempt).is_some_and(|phase| *phase != Phase::Moves)
     }
 }
 
 impl RunnerState {
     pub(super) fn end_tasks_of_stopping_machines(&mut self) -> Result<()> {
         let (stopping, now_ms) = (self.workers().stopping(), self.now_ms());
-        self.stops.0.retain(|told, _| {
-            self.runs.get(&id(*told)).is_some_and(|assigned| attempt(&assigned.run) == *told)
+        self.stops.0.retain(|notified, _| {
+            self.runs.get(&id(*notified)).is_some_and(|assigned| attempt(&assigned.run) == *notified)
         });
         // The ranks of a distributed job stop together, so those on other machines need the grace period too.
         let gangs: BTreeMap<_, _> = self
@@ -67,17 +67,17 @@ impl RunnerState {
             let signal = entry.checkpoint_signal().zip(self.options.workers.get(assigned.worker));
             signal.iter().for_each(|(signal, worker)| stop(worker, attempt, AttemptCommand::Tell(*signal)));
             let ends_at = if signal.is_some() { assigned.run.spared_until_ms } else { now_ms };
-            self.stops.0.insert(attempt, Told::EndsAt(ends_at));
+            self.stops.0.insert(attempt, Phase::EndsAt(ends_at));
         }
-        for (attempt, told) in &mut self.stops.0 {
-            if matches!(*told, Told::EndsAt(at) if at <= now_ms) {
+        for (attempt, phase) in &mut self.stops.0 {
+            if matches!(*phase, Phase::EndsAt(at) if at <= now_ms) {
                 self.watch.stopped.insert(*attempt, (EndCause::Lost, MACHINE_STOPPED.to_owned()));
-                *told = Told::Terminated;
+                *phase = Phase::Terminated;
             }
         }
         for (attempt, op) in moves {
             self.propose(op)?;
-            self.stops.0.insert(attempt, Told::Moves);
+            self.stops.0.insert(attempt, Phase::Moves);
         }
         Ok(())
     }
