@@ -19,6 +19,7 @@ pub mod agent_protocol;
 pub(crate) mod changes;
 mod hardware;
 mod inputs;
+mod options;
 mod ranks;
 mod routes;
 mod runner;
@@ -34,7 +35,6 @@ pub(crate) mod workers;
 
 use std::fmt;
 use std::panic::{self, AssertUnwindSafe};
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
@@ -42,33 +42,11 @@ use std::time::{Duration, Instant};
 
 use kos_types::{Error, Result};
 
+pub(crate) use self::options::Flush;
+use self::options::PERIOD;
+pub use self::options::RunnerOptions;
 use self::runner::RunnerState;
-use self::workers::Workers;
 use crate::committer::NodeState;
-
-/// The maximum time between two scheduling rounds.
-const PERIOD: Duration = Duration::from_millis(500);
-
-/// A callback that flushes buffered writes before a task's result is recorded. Its argument is the job's UID.
-pub(crate) type Flush = Box<dyn Fn(u32) -> Result<()> + Send>;
-
-/// The settings and callbacks with which the job runner starts.
-pub struct RunnerOptions {
-    /// When this leader started. No earlier leader can have renewed an agent's lease after that time.
-    pub began: Instant,
-    /// The registry of the workers that run tasks.
-    pub workers: Arc<Workers>,
-    /// The kosfs mount point on this machine.
-    pub mount: PathBuf,
-    /// Flushes a finished task's buffered writes.
-    pub flush: Flush,
-}
-
-impl fmt::Debug for RunnerOptions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RunnerOptions").field("mount", &self.mount).finish_non_exhaustive()
-    }
-}
 
 /// The handle of the job runner thread. Dropping it stops the thread and the job agents on this machine.
 pub struct Runner {

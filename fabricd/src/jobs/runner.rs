@@ -31,9 +31,9 @@ use kos_types::{Job, JobId, JobOp, JobState, Kind, NodeId, Op, Reply, Result, li
 
 use super::active_jobs::{ActiveJob, ActiveJobs, millis, or_default};
 use super::inputs::InputLocator;
+use super::options::{PERIOD, RunnerOptions};
 use super::services::{Instance, ServiceManager};
 use super::upstream_inputs::UpstreamInputs;
-use super::{PERIOD, RunnerOptions};
 use crate::committer::NodeState;
 use crate::jobs::agent_protocol::takeover_wait;
 use crate::jobs::workers::{Worker, WorkerEvent, Workers};
