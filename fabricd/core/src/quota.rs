@@ -27,6 +27,9 @@ pub use crate::usage::{
 use crate::usage::{Charge, NESTED_MAX, trees};
 use crate::{MetadataRead, keys, read};
 
+/// `sys/usage` and `sys/metrics` list at most this many users, and at most this many directory trees.
+pub const ACCOUNTS_MAX: usize = 4000;
+
 /// The attribute that sets a directory's quota, with a value such as `bytes=10G inodes=1000`.
 pub const QUOTA: &[u8] = b"trusted.kos.quota";
 /// The name prefix of the attributes that set user quotas. The numeric user ID follows the prefix. These

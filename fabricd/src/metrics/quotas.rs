@@ -3,12 +3,11 @@
 
 use std::fmt::Write as _;
 
-use kos_core::quota::{self, Account, QuotaUsage};
+use kos_core::quota::{self, ACCOUNTS_MAX, Account, QuotaUsage};
 use kos_core::{MetadataRead, cache_dir};
 use kos_types::Result;
 
 use super::help::metric_header;
-use crate::node::ACCOUNTS_MAX;
 
 type Reading = fn(&QuotaUsage) -> u64;
 

@@ -1,13 +1,10 @@
 //! Reports the storage usage of users and of directory trees with a quota.
 
-use kos_core::quota::{self, QuotaUsage};
+use kos_core::quota::{self, ACCOUNTS_MAX, QuotaUsage};
 use kos_core::{read, visibility};
 use kos_types::{Result, Viewer};
 
 use super::MetadataServer;
-
-/// `sys/usage` lists at most this many users, and at most this many directory trees.
-pub(crate) const ACCOUNTS_MAX: usize = 4000;
 
 /// The storage usage of one user, or of one directory tree with a quota.
 #[derive(Debug, Clone, PartialEq, Eq)]

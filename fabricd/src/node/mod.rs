@@ -61,7 +61,6 @@ use crate::storage::nodes::RemoteNode;
 use crate::storage::pool::Backend;
 use crate::storage::redundancy::Redundancy;
 use crate::sync::thread::Worker;
-pub(crate) use accounts::ACCOUNTS_MAX;
 
 /// The status warns about a machine from this fullness on.
 const NEARLY_FULL_PERCENT: u64 = 85;
