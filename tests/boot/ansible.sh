@@ -131,7 +131,10 @@ sed -i 's/^Version: .*/&+1/' "$dir/newer/DEBIAN/control"
 dpkg-deb -Znone --build "$dir/newer" "$dir/newer.deb" >/dev/null
 play upgrade -e "kosfs_package=$dir/newer.deb"
 for number in "${machines[@]}"; do
-    on "$number" "systemctl is-active --quiet writer && ! ls -l /proc/[0-9]*/exe 2>/dev/null | grep 'mount.kosfs (deleted)'"
+    on "$number" systemctl is-active --quiet writer
+    # Only the mount's supervisor keeps the old program.
+    programs=$(on "$number" "grep -Lae '--supervis[e]' /proc/[0-9]*/cmdline | sed s/cmdline/exe/ | xargs readlink || true")
+    [ "$(grep mount.kosfs <<<"$programs" | sort -u)" = /usr/sbin/mount.kosfs ]
     [ ! -s "$dir/$number/root/errors" ]
 done
 on 1 'touch /kos/mem/stop && kos wait counter && sha256sum --quiet --check /root/sum && kos check'
