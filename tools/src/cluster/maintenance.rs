@@ -1,17 +1,16 @@
 //! `kos maintenance`: takes a machine out of service for a while, and says whether it may be stopped.
 
-use std::fs::File;
-use std::io::{ErrorKind, Write as _};
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use kos_types::admin::{MAINTENANCE_FILE, MAINTENANCE_SECS_MAX, NONE, REASON_BYTES_MAX};
+use kos_types::admin::{MAINTENANCE_SECS_MAX, NONE};
 use kos_types::{units, utc};
 use kos_view::stop;
 use serde_json::{Value, json};
 
 use crate::cli::{Exit, Failure, Outcome, print_error, print_line, shell_quote};
+use crate::files::maintenance::{Expiry, begin, end, find_machine};
 use crate::jobs::{MountSelector, moving, table};
 use crate::node::status::read_cluster;
 
@@ -73,10 +72,6 @@ pub(crate) struct Target {
     #[command(flatten)]
     place: MountSelector,
 }
-
-/// The seconds after which a maintenance ends, if it does.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Expiry(pub(crate) Option<u64>);
 
 fn parse_expiry(text: &str) -> Result<Expiry, String> {
     match (text != NONE).then(|| units::seconds(text)).transpose()? {
@@ -155,47 +150,6 @@ impl Target {
             find_machine(&status(&mount)?, &self.node.clone().unwrap_or_else(kos_rpc::local_hostname))?;
         Ok((mount, machine))
     }
-}
-
-pub(crate) fn find_machine(status: &Value, name: &str) -> Outcome<String> {
-    match &stop::machines_named(status, name)[..] {
-        [machine] => Ok(machine.clone()),
-        [] => Err(Failure::new(format!(
-            "no machine named {name:?} stores data or runs jobs; `kos status` lists the machines"
-        ))),
-        several => {
-            Err(Failure::new(format!("{name} matches several machines; use one of: {}", several.join(", "))))
-        }
-    }
-}
-
-pub(crate) fn begin(mount: &Path, machine: &str, Expiry(secs): Expiry, reason: &str) -> Outcome<()> {
-    if reason.len() > REASON_BYTES_MAX || reason.contains(char::is_control) {
-        return Err(Failure::new(format!("the reason must be one line of at most {REASON_BYTES_MAX} bytes")));
-    }
-    send(
-        mount,
-        &format!(
-            "begin {machine} {} {reason}",
-            secs.map_or_else(|| NONE.to_owned(), |secs| secs.to_string())
-        ),
-    )
-}
-
-pub(crate) fn end(mount: &Path, machine: &str) -> Outcome<()> {
-    send(mount, &format!("end {machine}"))
-}
-
-fn send(mount: &Path, command: &str) -> Outcome<()> {
-    let path = mount.join(MAINTENANCE_FILE);
-    let sent =
-        File::options().write(true).open(&path).and_then(|mut file| file.write_all(command.as_bytes()));
-    sent.map_err(|error| match error.kind() {
-        ErrorKind::NotFound | ErrorKind::Unsupported => Failure::new(
-            "maintenance needs kosfs 0.4.0 on all machines; upgrade them, and run `kos upgrade --finish`",
-        ),
-        _ => Failure::io("write to", &path, &error),
-    })
 }
 
 fn check(target: &Target, waits: bool, timeout: Option<Duration>) -> Outcome {

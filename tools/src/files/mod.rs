@@ -11,6 +11,7 @@ pub(crate) mod du;
 pub(crate) mod history;
 pub(crate) mod info;
 mod layout;
+pub(crate) mod maintenance;
 pub(crate) mod policy;
 pub(crate) mod quota;
 pub(crate) mod restore;

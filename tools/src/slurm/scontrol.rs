@@ -6,8 +6,8 @@ use super::fields::{Field, FieldFormatter};
 use super::options::PARTITION;
 use super::{options, workers};
 use crate::cli::{Failure, Outcome, print_line};
-use crate::cluster::maintenance::{self, Expiry};
 use crate::files::cluster_status;
+use crate::files::maintenance::{self, Expiry};
 use crate::jobs::tree::JobsDir;
 use kos_core::job::spec::expand_hostlist;
 use kos_core::job::spec::{
