@@ -84,12 +84,31 @@ impl Stripes {
     /// Completes a direct write after the mount has delivered all shards to the nodes. The stripe can then be
     /// committed to a file. `len` is the number of bytes of file data in the stripe.
     pub(crate) fn complete_assigned(&self, id: StripeId, len: u64) -> Result<()> {
+        if self.accept_assigned(id, len)? {
+            self.counters.stripes_written.fetch_add(1, Ordering::Relaxed);
+            self.counters.bytes_written.fetch_add(len, Ordering::Relaxed);
+            self.counters.bytes_by_mounts.fetch_add(len, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Completes the direct writes of those stripes of a commit that the mount has not confirmed separately.
+    pub(super) fn complete_committed(&self, stripes: &[(StripeId, Policy, u64)]) -> Result<()> {
+        let is_assigned = |&&(id, policy, len): &&(StripeId, Policy, u64)| {
+            len <= STRIPE_BYTES_MAX as u64
+                && lock(&self.uncommitted.assigned.0).get(&id).is_some_and(|entry| entry.policy == policy)
+        };
+        stripes.iter().filter(is_assigned).try_for_each(|&(id, _, len)| self.complete_assigned(id, len))
+    }
+
+    /// Records that all shards of an assigned stripe are stored. Returns false if that was already known.
+    pub(super) fn accept_assigned(&self, id: StripeId, len: u64) -> Result<bool> {
         let mut pending = self.uncommitted.pending();
         let Some(entry) = lock(&self.uncommitted.assigned.0).remove(&id) else {
             // Succeed if the write is already complete, because the mount may be retrying after a lost
             // response.
             return if pending.get(&id).is_some_and(|before| before.len == len) {
-                Ok(())
+                Ok(false)
             } else {
                 Err(stale_stripe())
             };
@@ -110,10 +129,7 @@ impl Stripes {
                 lacks_space: false,
             },
         );
-        self.counters.stripes_written.fetch_add(1, Ordering::Relaxed);
-        self.counters.bytes_written.fetch_add(len, Ordering::Relaxed);
-        self.counters.bytes_by_mounts.fetch_add(len, Ordering::Relaxed);
-        Ok(())
+        Ok(true)
     }
 
     /// Abandons a direct write and frees the shards that were already delivered.

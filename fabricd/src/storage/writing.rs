@@ -288,6 +288,7 @@ impl Stripes {
     /// Prepares written stripes for a commit. Takes them out of the pending set, and syncs them if their
     /// durability class requires it. If the commit is then rejected, the caller must call [`Self::discard`].
     pub(crate) fn make_durable(&self, stripes: &[(StripeId, Policy, u64)]) -> Result<DurableStripes> {
+        self.complete_committed(stripes)?;
         let mut durable = DurableStripes::default();
         let result = self.claim(stripes, &mut durable).and_then(|()| self.sync_claimed(&mut durable));
         if let Err(e) = result {

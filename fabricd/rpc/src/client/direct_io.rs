@@ -15,9 +15,9 @@ use super::{Client, answer, unexpected};
 use crate::discovery::leader_locator::LeaderLocator;
 use crate::protocol::message::{MountRequest, MountResponse, StripeLocations};
 
-/// The minimum stripe size for writing directly to the storage nodes. Smaller stripes are sent to the leader,
-/// which is faster than first asking it where to put the shards.
-const WRITE_MIN: usize = 256 << 10;
+/// A smaller stripe is confirmed by its commit, which saves a round trip. A larger one may wait long for its commit, so
+/// the leader must learn at once that it takes space.
+const CONFIRMED_BYTES_MIN: usize = 256 << 10;
 /// The leader's choice of nodes for a stripe counts as outdated if it takes longer than this to arrive.
 const ASSIGNMENT_AGE_MAX: Duration = Duration::from_millis(750);
 
@@ -35,31 +35,43 @@ impl Client {
     ///
     /// The leader holds back its responses while a metadata replica is stalled. A late response may name that replica's
     /// node, and the write would then wait for the same node a second time.
-    fn assign_stripe(&self, policy: Policy) -> Result<StripeLocations> {
-        let (request, began) = (MountRequest::AssignStripe(policy), Instant::now());
-        let assigned = self.request_locations(&request)?;
+    fn assign_stripe(&self, request: &MountRequest) -> Result<StripeLocations> {
+        let began = Instant::now();
+        let assigned = self.request_locations(request)?;
         if began.elapsed() <= detection_time(ASSIGNMENT_AGE_MAX) {
             return Ok(assigned);
         }
         // The unused stripe has no shards, and expires by itself. Dropping it would wait for each of its nodes.
-        self.request_locations(&request)
+        self.request_locations(request)
     }
 
     /// Erasure-codes a stripe and sends each shard directly to its node. After an error, the caller should
     /// write through the leader.
     pub(super) fn write_direct(&self, policy: Policy, data: &[u8]) -> Result<StripeId> {
         let locator = self.locator()?;
-        if data.len() < WRITE_MIN || !self.nodes.write_backoff.has_elapsed() {
+        if !self.nodes.write_backoff.has_elapsed() {
             return Err(Error::new(Kind::Unsupported, "this request must go through the leader"));
         }
         let hash_kind =
             if policy.class == kos_types::Class::Disk { HashKind::Blake3 } else { HashKind::Xxh3 };
-        let assigned =
-            self.assign_stripe(policy).inspect_err(|_| self.nodes.write_backoff.record_failure())?;
+        let is_small = data.len() < CONFIRMED_BYTES_MIN;
+        let request = if is_small { MountRequest::AssignSmallStripe } else { MountRequest::AssignStripe };
+        let assigned = self.assign_stripe(&request(policy)).inspect_err(|e| {
+            // A leader of release 0.3.0 rejects only small stripes.
+            if e.kind() != Kind::Invalid {
+                self.nodes.write_backoff.record_failure();
+            }
+        })?;
         let (stripe, len) = (assigned.stripe, data.len() as u64);
-        let sent = self.nodes.send(locator, &assigned, (policy, hash_kind), data);
-        match sent.and_then(|()| self.call_once(&MountRequest::ConfirmStripe { stripe, len })) {
-            Ok(_) => {
+        let confirm = |()| {
+            if is_small {
+                Ok(())
+            } else {
+                self.call_once(&MountRequest::ConfirmStripe { stripe, len }).map(drop)
+            }
+        };
+        match self.nodes.send(locator, &assigned, (policy, hash_kind), data).and_then(confirm) {
+            Ok(()) => {
                 self.nodes.write_backoff.reset();
                 Ok(stripe)
             }

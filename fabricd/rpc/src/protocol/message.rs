@@ -304,6 +304,9 @@ pub(crate) enum MountRequest {
     ClusterIds,
     /// See `Fabric::report_slow_files`. Release 0.2.0 rejects this request.
     SlowFiles(Vec<(Ino, Duration)>),
+    /// Like `AssignStripe`, but the commit that registers the stripe takes the place of `ConfirmStripe`. Release 0.3.0
+    /// rejects this request.
+    AssignSmallStripe(Policy),
 }
 
 impl MountRequest {

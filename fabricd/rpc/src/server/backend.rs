@@ -118,8 +118,8 @@ pub trait ClientSession: Fabric + 'static {
     /// Handles a message from the client's lease connection.
     fn lease_message(&self, epoch: Epoch, message: ToLeader);
 
-    /// Allocates a stripe that the client will erasure-code itself, and assigns each shard to a node. If the
-    /// client never calls [`Self::confirm_stripe`], the stripe is discarded like any uncommitted stripe.
+    /// Allocates a stripe that the client will erasure-code itself, and assigns each shard to a node. The
+    /// client must store all shards before it confirms or commits the stripe.
     ///
     /// # Errors
     /// `Unsupported` if no other node stores shards; `Busy`, `Io`.

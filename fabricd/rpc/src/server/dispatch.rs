@@ -49,7 +49,9 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
         MountRequest::Sharing(ino) => MountResponse::Sharing(session.sharing(ino)?),
         MountRequest::Extents { ino, off, len } => MountResponse::Extents(session.extents(ino, off, len)?),
         MountRequest::WriteStripe(policy) => MountResponse::Stripe(session.write_stripe(policy, data)?),
-        MountRequest::AssignStripe(policy) => MountResponse::StripeLocations(session.assign_stripe(policy)?),
+        MountRequest::AssignStripe(policy) | MountRequest::AssignSmallStripe(policy) => {
+            MountResponse::StripeLocations(session.assign_stripe(policy)?)
+        }
         MountRequest::ConfirmStripe { stripe, len } => session.confirm_stripe(stripe, len).map(done)?,
         MountRequest::DropStripe(stripe) => acknowledge(|| session.drop_stripe(stripe)),
         MountRequest::FindStripe(stripe) => MountResponse::StripeLocations(session.find_stripe(stripe)?),
