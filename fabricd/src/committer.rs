@@ -36,6 +36,7 @@ use crate::metadata::staged::StagedBytes;
 use crate::storage::cache_coordinator::CacheCoordinator;
 use crate::storage::cache_dirs::CacheDirState;
 use crate::storage::eviction::ManagedMemory;
+use crate::storage::packing::PackingQueue;
 use crate::storage::policy_changes::PolicyGuard;
 use crate::storage::ranges::RangeCache;
 use crate::storage::rebuild_progress::RebuildProgress;
@@ -68,6 +69,7 @@ pub(crate) struct NodeState {
     pub(crate) reservations: Reservations,
     pub(crate) policies: PolicyCache,
     pub(crate) staged: StagedBytes,
+    pub(crate) packing: PackingQueue,
     /// The files that the next compaction pass must examine.
     pub(crate) changed_files: ChangedFiles,
     pub(crate) snapshots: AutoSnapshotState,
@@ -302,6 +304,7 @@ impl NodeState {
         self.policy_guard().applied(op, reply);
         self.reservations.applied(op, reply);
         self.staged.applied(op, reply);
+        self.packing.applied(op);
         self.cache_dirs.applied(op, reply);
         self.upstreams.applied(op, reply);
         if let Op::Upstream { op: UpstreamOp::Release(files), .. } = op {
@@ -583,6 +586,7 @@ impl NodeState {
             }
             Op::Compact { stripe, .. }
             | Op::Destage { stripe, .. }
+            | Op::Pack { stripe, .. }
             | Op::Recode(Recode { new: stripe, is_written: true, .. }) => {
                 self.stripes.make_replacement_durable(*stripe)?
             }

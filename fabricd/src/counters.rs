@@ -39,6 +39,8 @@ pub struct Counters {
     pub scrub_passes: AtomicU64,
     /// Extents that compaction has merged or rewritten.
     pub compact_extents: AtomicU64,
+    /// Small files that were packed into shared stripes.
+    pub packed_files: AtomicU64,
     /// Bytes that compaction has read and written.
     pub compact_bytes: AtomicU64,
     /// Compaction attempts abandoned because the file changed concurrently.
@@ -65,7 +67,7 @@ pub struct Counters {
 impl Counters {
     /// Names and values, in the order of the metrics file.
     #[must_use]
-    pub fn list(&self) -> [(&'static str, u64); 26] {
+    pub fn list(&self) -> [(&'static str, u64); 27] {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
             ("kos_stripes_written_total", get(&self.stripes_written)),
@@ -87,6 +89,7 @@ impl Counters {
             ("kos_scrub_bad_total", get(&self.scrub_bad)),
             ("kos_scrub_passes_total", get(&self.scrub_passes)),
             ("kos_compact_extents_total", get(&self.compact_extents)),
+            ("kos_packed_files_total", get(&self.packed_files)),
             ("kos_compact_bytes_total", get(&self.compact_bytes)),
             ("kos_compact_lost_total", get(&self.compact_conflicts)),
             ("kos_compact_failed_total", get(&self.compact_failed)),

@@ -132,7 +132,7 @@ pub enum XattrMode {
 }
 
 /// Maps a byte range of a file to a range of a stripe.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ExtentPut {
     /// The offset of the range in the file.
@@ -332,6 +332,13 @@ pub enum Op {
     WorkOffBacklog,
     /// Changes the audit log or an administrative setting. Replies `Done`.
     Admin(crate::admin::AdminOp),
+    /// Points extents of several files at one new stripe, which holds their data in the order of the list. Skips an
+    /// extent that has changed or that shares its stripe. Replies `Done`; fails with `Busy` if it skips them all.
+    Pack {
+        /// The new stripe, as (ID, storage policy, length of user data).
+        stripe: (StripeId, Policy, u64),
+        extents: Vec<(Ino, ExtentPut)>,
+    },
 }
 
 /// The arguments of [`Op::Recode`].

@@ -69,8 +69,8 @@ pub fn apply_in_cluster<T: MetadataRead>(
     fences::record_change(&mut txn, &command.op);
     quota::charge_changes(&mut txn)?;
     session::store_reply(&mut txn, &command.origin, &reply)?;
-    // Recoding changes the records of snapshots on purpose, so that the old stripe can be freed.
-    if !matches!(command.op, Op::Recode(_)) {
+    // Recoding and packing change the records of snapshots on purpose, so that the old stripes can be freed.
+    if !matches!(command.op, Op::Recode(_) | Op::Pack { .. }) {
         history::preserve_old_records(&mut txn)?;
     }
     if cfg!(debug_assertions) {
@@ -126,6 +126,7 @@ fn run<T: MetadataRead>(txn: &mut Txn<'_, T>, op: &Op) -> Result<Reply> {
         Op::Compact { ino, stripe, extents } => {
             extents::compact(txn, *ino, *stripe, extents).map(|()| Reply::Done)
         }
+        Op::Pack { stripe, extents } => extents::pack(txn, *stripe, extents).map(|()| Reply::Done),
         Op::Destage { stripe, extents } => extents::destage(txn, *stripe, extents).map(|()| Reply::Done),
         Op::Recode(recode) => extents::recode(txn, recode).map(|()| Reply::Done),
         Op::Punch { ino, off, len } => extents::punch(txn, *ino, *off, *len).map(Reply::Attr),

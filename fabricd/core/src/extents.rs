@@ -312,6 +312,37 @@ pub(crate) fn destage<T: MetadataRead>(
     Ok(())
 }
 
+/// Moves extents that each have a stripe to themselves into one shared stripe. Each record keeps its birth, so it stays
+/// in the same snapshots, and no snapshot keeps the old stripe.
+pub(crate) fn pack<T: MetadataRead>(
+    txn: &mut Txn<'_, T>,
+    new: (StripeId, Policy, u64),
+    extents: &[(Ino, ExtentPut)],
+) -> Result<()> {
+    if extents.iter().try_fold(0, |sum: u64, (_, put)| sum.checked_add(put.len)) != Some(new.2) {
+        return Err(Error::new(Kind::Invalid, "pack: the extents and the stripe differ in length"));
+    }
+    register_stripe(txn, new)?;
+    let (mut next, mut outcome) = (0, Err(Error::new(Kind::Busy, "pack: all extents have changed")));
+    for (ino, put) in extents {
+        let (key, at) = (keys::extent(*ino, put.off), next);
+        next += put.len;
+        let Some(before) = txn.tables.get(&key)?.map(|bytes| ExtentRecord::decode(&bytes)).transpose()?
+        else {
+            continue;
+        };
+        let is_same = before.len == put.len && before.location == ExtentLocation::Stripe(put.stripe, put.at);
+        if is_same && stripe(txn, put.stripe)?.refs == 1 {
+            let after = ExtentRecord { location: ExtentLocation::Stripe(new.0, at), ..before };
+            add_ref(txn, &after)?;
+            drop_ref(txn, &before)?;
+            txn.tables.put(key, after.encode());
+            outcome = Ok(());
+        }
+    }
+    outcome
+}
+
 /// Points the live and preserved extents in a range at another stripe with the same data. Each record keeps its
 /// birth, so it stays in the same snapshots.
 pub(crate) fn recode<T: MetadataRead>(txn: &mut Txn<'_, T>, recode: &Recode) -> Result<()> {

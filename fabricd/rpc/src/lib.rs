@@ -39,9 +39,9 @@ pub use discovery::leader_hints::save_leader_addr;
 pub use peer::client::{CacheChunkStream, PendingShardResponse, ShardClient};
 pub use peer::fence::ClusterTerm;
 pub use peer::message::{
-    LegacyReplicaRequest, LegacyReplicaState, MachinePart, PeerAnnouncement, RemovalEpoch, RepairReport,
-    RepairTask, SealedCacheAssignment, SealedCacheStatus, ShardName, ShardSource, ShardStatus, TierBytes,
-    TierMove, TierTraffic,
+    LegacyReplicaRequest, LegacyReplicaState, MachinePart, PackedPart, PeerAnnouncement, RemovalEpoch,
+    RepairReport, RepairTask, SealedCacheAssignment, SealedCacheStatus, ShardName, ShardSource, ShardStatus,
+    TierBytes, TierMove, TierTraffic,
 };
 pub use peer::server::{ShardIo, ShardServer, ShardStore, serve_shards};
 pub use peer::stripe_range::{ShardDigest, StripeRange};

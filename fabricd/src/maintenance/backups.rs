@@ -75,7 +75,7 @@ pub(crate) fn start(node: &Arc<NodeState>, state: &Path) -> Result<Worker> {
         node: Arc::clone(node),
         state: state.to_owned(),
         last_sent: BTreeMap::new(),
-        recoded_bytes: 0,
+        rewrites_before: 0,
     };
     Worker::start("backups", move |stop| {
         let mut next_check = Instant::now() + FIRST_CHECK_DELAY;
@@ -84,8 +84,7 @@ pub(crate) fn start(node: &Arc<NodeState>, state: &Path) -> Result<Worker> {
             let is_requested = work.node.backup.swap(false, Ordering::Relaxed);
             let started = Instant::now();
             let is_scheduled = started >= next_check;
-            let has_recoded =
-                started >= pause_end && work.node.stripes.recoding.progress().bytes != work.recoded_bytes;
+            let has_recoded = started >= pause_end && work.rewrites() != work.rewrites_before;
             if !(is_requested || is_scheduled || has_recoded) {
                 continue;
             }
@@ -109,12 +108,18 @@ struct BackupWorker {
     /// For each node, the newest backup that the node has stored or rejected. That backup is not sent to the
     /// node again.
     last_sent: BTreeMap<NodeId, Backup>,
-    /// The number of bytes that had been recoded before the last round. Recoding frees stripes that the newest backup
-    /// refers to, although their files have not changed, so it calls for a new backup.
-    recoded_bytes: u64,
+    /// The value of [`Self::rewrites`] before the last round.
+    rewrites_before: u64,
 }
 
 impl BackupWorker {
+    /// Returns a number that grows when recoding or packing frees stripes that the newest backup refers to, although their
+    /// files have not changed. That calls for a new backup.
+    fn rewrites(&self) -> u64 {
+        self.node.stripes.recoding.progress().bytes
+            + self.node.packing.outdated_backups.load(Ordering::Relaxed)
+    }
+
     /// Creates a backup if one is due, was requested or must follow recoding, then sends the newest backup to the nodes that lack
     /// it.
     fn round(&mut self, is_requested: bool, is_scheduled: bool, stop: &Stop) -> Result<()> {
@@ -126,11 +131,11 @@ impl BackupWorker {
             backups::list(backup_root(&state)).map_err(|e| Error::io("cannot list the metadata backups", &e))
         };
         let all = run_detached(stop, list)?;
-        let recoded_bytes = self.node.stripes.recoding.progress().bytes;
-        let is_outdated = recoded_bytes != self.recoded_bytes && !all.is_empty();
+        let rewrites = self.rewrites();
+        let is_outdated = rewrites != self.rewrites_before && !all.is_empty();
         let is_new = is_requested || is_outdated || (is_scheduled && backups::is_due(&all, self.next()?));
         let newest = if is_new { Some(self.create(stop)?) } else { all.first().copied() };
-        self.recoded_bytes = recoded_bytes;
+        self.rewrites_before = rewrites;
         let Some(backup) = newest else { return Ok(()) };
         let mut count = 0;
         for other in &*self.node.stripes.pool.nodes().all() {
@@ -177,7 +182,9 @@ impl BackupWorker {
                 "fabricd: the backup omits the buffered writes of a mount that could not flush: {e}"
             );
         }
+        let mut backed_up = self.node.packing.backed_up();
         let (db, state, backup) = (Arc::clone(&self.node.db), self.state.clone(), self.next()?);
+        *backed_up = kos_types::Seq(backup.seq);
         match run_detached(stop, move |token| write(&db, &state, backup, token)) {
             Err(e) if e.kind() != Kind::Exists => Err(e),
             // `Exists` is not a failure: the same backup may have been requested twice.

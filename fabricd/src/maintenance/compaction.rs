@@ -23,7 +23,9 @@ use kos_types::{Error, ExtentPut, Ino, Kind, Op, Origin, Pin, Policy, Result, Se
 use crate::committer::{NodeState, now};
 use crate::maintenance::compaction_scope::{RewriteConditions, SinceFullPass, StripeUsage};
 use crate::maintenance::destage::destage;
+use crate::maintenance::packing::{self, BackedUp};
 use crate::metadata::changed_files::{FileSet, with_descendants};
+use crate::storage::packing::{SMALL_BYTES, is_worth_packing};
 use crate::storage::reservations::coded;
 use crate::storage::safety::{has_too_few_disks, is_recoding_urgent};
 use crate::sync::thread::{Stop, Worker};
@@ -38,8 +40,6 @@ const PASS_INTERVAL_MIN: Duration = Duration::from_secs(30);
 const BYTES_PER_SEC: u64 = 64 << 20;
 /// Limit on the bytes read and written per second in a manually requested pass.
 const BYTES_PER_SEC_MANUAL: u64 = 512 << 20;
-/// Extents smaller than this are merged with adjacent extents.
-const SMALL_BYTES: u64 = 256 << 10;
 /// Number of extents that the scan reads between two pauses.
 const EXTENTS_MAX: usize = 1024;
 /// Pause after each batch of scanned extents.
@@ -101,7 +101,7 @@ fn next_pass(
     if pass.files.is_none() && node.db.get(FULL_PASS_KEY)?.is_some() {
         node.db.write([(FULL_PASS_KEY.to_vec(), None)])?;
     }
-    let is_complete = pass.run()?;
+    let is_complete = pass.run()? && (!is_requested || pass.pack_small_files()?);
     if pass.files.is_none() {
         *since_full = Some(SinceFullPass::new(Instant::now(), pass.examined.get(), conditions));
         let record = [now().secs.cast_unsigned(), pass.examined.get()].map(u64::to_be_bytes).concat();
@@ -241,6 +241,24 @@ impl<'a> CompactionPass<'a> {
                 Ok(should_continue && self.rewrite_run(file, ended)?)
             })?;
         Ok(done && self.rewrite_run(file, run.end())?)
+    }
+
+    /// Packs the small files that the packer has missed. Returns false if shutdown interrupted that.
+    pub(crate) fn pack_small_files(&self) -> Result<bool> {
+        let (last_shared, mut files) = (self.node.stripes.last_shared_batch()?, Vec::new());
+        let is_complete = self.for_each_extent(|ino, _, put, stripe| {
+            // `kos rescue` may need the stripes from before a rollback.
+            if is_worth_packing(stripe.policy, stripe.len) && Some(put.stripe.batch()) > last_shared {
+                files.push(ino);
+            }
+            if files.len() == packing::ROUND_FILES {
+                files = packing::pack(self.node, self.stop, &files, BackedUp::Replace)?;
+                files.truncate(packing::ROUND_FILES / 2);
+            }
+            Ok(!self.stop.is_set())
+        })?;
+        packing::pack(self.node, self.stop, &files, BackedUp::Replace)?;
+        Ok(is_complete)
     }
 
     /// Whether a stripe must be rewritten to match its file's storage policy. `stored` is the policy with

@@ -5,7 +5,7 @@
 //! mechanisms. Bulk I/O is rate-limited. A failed round is reported and retried. A shard is freed only after
 //! the metadata change that made it unnecessary is durable.
 //!
-//! - Space: `garbage`, `compaction`, `destage`, `spill`, `balancer` and `cache_dirs`.
+//! - Space: `garbage`, `compaction`, `destage`, `packing`, `spill`, `balancer` and `cache_dirs`.
 //! - Redundancy: `assessor`, `rebuild`, `scrub`, `local_shards`, `members`, `failure_detector` and `node_monitor`.
 //! - Recovery: `snapshots`, `backups` and `set_aside`.
 //! - Caching of sealed files: `sealed_cache` assigns them, and `sealed_copier` fills a standalone node's cache.
@@ -25,6 +25,7 @@ pub(crate) mod local_shards;
 pub(crate) mod members;
 mod node_monitor;
 mod pace;
+pub(crate) mod packing;
 pub(crate) mod panics;
 pub(crate) mod rebuild;
 pub(crate) mod recode;

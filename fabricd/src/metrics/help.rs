@@ -44,6 +44,7 @@ const DESCRIPTIONS: &[(&str, &str)] = &[
     ("kos_mirror_missing_files", "Paths that a mirror's copy lacks."),
     ("kos_mount_requests_total", "Requests that client mounts sent to the leader."),
     ("kos_nodes_bytes_read_total", "Bytes of shards read from other nodes."),
+    ("kos_packed_files_total", "Small files that were packed into shared stripes."),
     ("kos_place_silences_total", "Times that the disk of a shard directory stopped responding."),
     ("kos_places_failed", "Shard directories that no longer accept writes."),
     ("kos_places_silent", "Shard directories whose disk is not responding."),

@@ -40,6 +40,7 @@ use crate::storage::assessment;
 use crate::storage::cache_coordinator::CacheCoordinator;
 use crate::storage::cache_dirs::CacheDirState;
 use crate::storage::nodes::RemoteNodes;
+use crate::storage::packing::PackingQueue;
 use crate::storage::pool::{Backend, Pool};
 use crate::storage::remote_shards::RemoteShards;
 use crate::storage::reservations::Reservations;
@@ -177,6 +178,7 @@ impl MetadataServer {
             reservations: Reservations::default(),
             policies: PolicyCache::new(geometry),
             staged: StagedBytes::default(),
+            packing: PackingQueue::default(),
             changed_files: ChangedFiles::default(),
             snapshots: AutoSnapshotState::default(),
             cache_dirs: CacheDirState::default(),
@@ -289,6 +291,7 @@ impl MetadataServer {
             crate::maintenance::fetchers::start,
             compaction::start,
             destage::start,
+            crate::maintenance::packing::start,
             sealed_cache::start_planner,
             assessor::start,
             rebuild::start,

@@ -161,6 +161,7 @@ impl GuestScope {
             | Op::Move { .. }
             | Op::Compact { .. }
             | Op::Destage { .. }
+            | Op::Pack { .. }
             | Op::Recode(_)
             | Op::Prune { .. }
             | Op::Evict { .. }

@@ -1,5 +1,5 @@
-//! Verifies and rebuilds this node's shards when the leader asks. A rebuild reads directly from other nodes.
-//! The leader chooses the sources, and afterwards syncs the new shard and records it in the metadata.
+//! Verifies and rebuilds shards and packs small stripes when the leader asks. The data comes directly from other
+//! nodes. The leader chooses the sources, and afterwards syncs the new shards and records them in the metadata.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -7,10 +7,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use kos_code::compress::Layout;
 use kos_code::shard::{self, HEADER_BYTES, ShardHeader};
 use kos_code::stripe;
-use kos_rpc::{Identity, RepairReport, RepairTask, ShardClient, ShardIo, ShardName, ShardSource};
-use kos_types::{Error, Kind, NodeId, Result, StripeId, lock};
+use kos_rpc::{Identity, PackedPart, RepairReport, RepairTask, ShardClient, ShardIo, ShardName, ShardSource};
+use kos_types::limits::STRIPE_BYTES_MAX;
+use kos_types::{Error, Geometry, Kind, NodeId, Policy, Result, StripeId, lock};
 
 use crate::local::reader::ShardReader as _;
 use crate::local::shards::Shards;
@@ -62,8 +64,48 @@ impl NodeRepairs {
                 store.put(shard, (class, pin), &bytes)?;
                 bytes.len() as u64
             }
+            RepairTask::Pack { stripe, policy, parts, targets } => self
+                .join(&parts)
+                .and_then(|data| self.send(stripe, policy, &data, &targets))
+                .inspect_err(|_| lock(&self.clients).clear())?,
         };
         Ok(RepairReport { shard_bytes, serves_mounts: self.serves_mounts() })
+    }
+
+    /// Returns the verified data of the parts, one after another.
+    fn join(&self, parts: &[PackedPart]) -> Result<Vec<u8>> {
+        let mut data = Vec::new();
+        for part in parts {
+            let start = data.len();
+            if part.len > (STRIPE_BYTES_MAX - start) as u64 {
+                return Err(Error::new(Kind::Invalid, "pack: the parts do not fit into a stripe"));
+            }
+            let (geometry, layout, mut payloads) = by_index(self.fetch(part.stripe, &part.sources)?)?;
+            if payloads.iter().take(geometry.k()).any(Option::is_none) {
+                stripe::reconstruct(geometry, &mut payloads)?;
+            }
+            data.resize(start + part.len as usize, 0);
+            stripe::read(geometry, &layout, &payloads, part.at as usize, &mut data[start..])?;
+        }
+        Ok(data)
+    }
+
+    /// Encodes a stripe and stores its shards on the targets. Returns the stored size of one shard.
+    fn send(&self, id: StripeId, policy: Policy, data: &[u8], targets: &[ShardSource]) -> Result<u64> {
+        let ((coded, layout), mut scratch) = (stripe::pack(policy, data), Vec::new());
+        let shards = stripe::encode_framed(id, policy.geometry, &layout, &coded, &mut scratch)?;
+        if !targets.iter().map(|target| usize::from(target.index)).eq(0..shards.len()) {
+            return Err(Error::new(Kind::Invalid, "pack: the targets do not match the shards"));
+        }
+        let put = |(target, shard): (&ShardSource, &stripe::FramedShard<'_>)| {
+            let parts = [&shard.header, shard.payload, &shard.table];
+            self.client(target)?.put((id, target.index), (policy.class, policy.pin), &parts, READ_TIMEOUT)
+        };
+        // Wait for every response, so that no shard arrives after the leader has discarded a failed stripe.
+        let requests: Vec<_> = targets.iter().zip(&shards).map(put).collect();
+        let responses: Vec<_> = requests.into_iter().map(|request| request?.done()).collect();
+        responses.into_iter().collect::<Result<()>>()?;
+        Ok(shard::stored_len(stripe::shard_len(policy.geometry, coded.len())) as u64)
     }
 
     /// Reads shards from their nodes, and returns their headers and verified payloads.
@@ -115,9 +157,15 @@ impl NodeRepairs {
     }
 }
 
-/// Computes a shard from verified shards of its stripe, and returns it in its stored form.
-fn recreate((id, index): ShardName, sources: Vec<(ShardHeader, Vec<u8>)>) -> Result<Vec<u8>> {
-    let mismatch = || Error::new(Kind::Invalid, "rebuild: the sources do not match the shard");
+fn mismatch() -> Error {
+    Error::new(Kind::Invalid, "rebuild: the sources do not match the shard")
+}
+
+/// The payloads of a stripe's shards, by index.
+type Payloads = Vec<Option<Vec<u8>>>;
+
+/// Checks that shards agree about their stripe, and arranges their payloads.
+fn by_index(sources: Vec<(ShardHeader, Vec<u8>)>) -> Result<(Geometry, Layout, Payloads)> {
     let (first, _) = sources.first().ok_or_else(mismatch)?;
     let (geometry, layout) = (first.geometry, first.layout.clone());
     let mut payloads = vec![None; geometry.n()];
@@ -127,6 +175,12 @@ fn recreate((id, index): ShardName, sources: Vec<(ShardHeader, Vec<u8>)>) -> Res
         }
         *payloads.get_mut(usize::from(header.index)).ok_or_else(mismatch)? = Some(payload);
     }
+    Ok((geometry, layout, payloads))
+}
+
+/// Computes a shard from verified shards of its stripe, and returns it in its stored form.
+fn recreate((id, index): ShardName, sources: Vec<(ShardHeader, Vec<u8>)>) -> Result<Vec<u8>> {
+    let (geometry, layout, mut payloads) = by_index(sources)?;
     if payloads.get(usize::from(index)).ok_or_else(mismatch)?.is_none() {
         stripe::reconstruct(geometry, &mut payloads)?;
     }

@@ -40,16 +40,7 @@ pub(super) struct DecodedStripe {
 impl DecodedStripe {
     /// Fills `out` with the stripe's user data, starting at offset `at`.
     pub(super) fn read(&self, geometry: Geometry, at: usize, out: &mut [u8]) -> Result<()> {
-        self.layout.read(at, out, |from, mut rest| {
-            for piece in stripe::locate(geometry, self.layout.coded_len(), from, rest.len()) {
-                let (part, after) = rest.split_at_mut(piece.len);
-                let payload = self.payloads.get(piece.shard).and_then(Option::as_ref);
-                let bytes = payload.and_then(|payload| payload.get(piece.at..piece.at + piece.len));
-                part.copy_from_slice(bytes.ok_or_else(|| Error::new(Kind::Io, "decode: shards differ"))?);
-                rest = after;
-            }
-            Ok(())
-        })
+        stripe::read(geometry, &self.layout, &self.payloads, at, out)
     }
 }
 

@@ -105,6 +105,7 @@ impl Stripes {
             Op::Commit { stripes, .. } => stripes.as_mut_slice(),
             Op::Compact { stripe, .. }
             | Op::Destage { stripe, .. }
+            | Op::Pack { stripe, .. }
             | Op::Recode(Recode { new: stripe, .. }) => std::slice::from_mut(stripe),
             _ => return,
         };

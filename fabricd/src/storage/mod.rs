@@ -42,6 +42,7 @@ mod machines;
 pub(crate) mod memory_shares;
 mod moves;
 pub(crate) mod nodes;
+pub(crate) mod packing;
 pub(crate) mod pinned_memory;
 pub(crate) mod placement_view;
 pub(crate) mod policy_changes;

@@ -27,7 +27,7 @@ impl PolicyGuard<'_> {
         let refusal = match op {
             // The kernel then copies the data.
             Op::Clone { .. } => Kind::CrossDevice,
-            Op::Compact { .. } | Op::Destage { .. } | Op::Recode(_) => Kind::Busy,
+            Op::Compact { .. } | Op::Destage { .. } | Op::Pack { .. } | Op::Recode(_) => Kind::Busy,
             _ => return Ok(()),
         };
         let domains = self.stripes.failure_domains();

@@ -6,6 +6,7 @@ mod backups;
 mod batches;
 mod clocks;
 mod direct_writes;
+mod packing;
 mod redundancy;
 mod remote_client;
 mod remote_repair;

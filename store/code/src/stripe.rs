@@ -44,6 +44,29 @@ pub fn shard_len(geometry: Geometry, user_len: usize) -> usize {
     user_len.div_ceil(geometry.k()).next_multiple_of(BLOCK_BYTES)
 }
 
+/// Fills `out` with a stripe's user data from offset `at`, given the payloads of its shards by index.
+///
+/// # Errors
+/// `Invalid` if the range is outside the stripe; `Io` if a needed payload is absent or cannot be decompressed.
+pub fn read(
+    geometry: Geometry,
+    layout: &Layout,
+    payloads: &[Option<Vec<u8>>],
+    at: usize,
+    out: &mut [u8],
+) -> Result<()> {
+    layout.read(at, out, |from, mut rest| {
+        for piece in locate(geometry, layout.coded_len(), from, rest.len()) {
+            let (part, after) = rest.split_at_mut(piece.len);
+            let payload = payloads.get(piece.shard).and_then(Option::as_ref);
+            let bytes = payload.and_then(|payload| payload.get(piece.at..piece.at + piece.len));
+            part.copy_from_slice(bytes.ok_or_else(|| Error::new(Kind::Io, "decode: shards differ"))?);
+            rest = after;
+        }
+        Ok(())
+    })
+}
+
 /// Maps the stripe's range `at..at+len` to ranges of its data shards, in order. Bytes beyond `user_len` are
 /// ignored.
 pub fn locate(

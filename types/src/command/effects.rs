@@ -169,6 +169,7 @@ impl Op {
             | Self::Fence { .. }
             | Self::Prune { .. }
             | Self::Destage { .. }
+            | Self::Pack { .. }
             | Self::Recode(_)
             | Self::Evict { .. }
             | Self::SetAccessTimes { .. }

@@ -79,7 +79,7 @@ fn invalid_compaction_is_rejected() {
     let (ino, extents) = fragments(&mut fs);
     let dir = fs.create(ROOT, "d", FileKind::Dir);
     let before = fs.tables.clone();
-    let gap = [extents[0].clone(), extents[2].clone()];
+    let gap = [extents[0], extents[2]];
     for (ino, id, len, extents, kind) in [
         (ino, 9, 39, &extents[..], Kind::Invalid),
         (ino, 9, 20, &gap, Kind::Invalid),

@@ -33,6 +33,7 @@ mod listing;
 mod model;
 mod ops;
 mod overlay;
+mod pack;
 mod placement;
 mod policy;
 mod pool;

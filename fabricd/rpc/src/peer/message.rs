@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use kos_types::{Class, Kind, NodeId, Pin, Seal, StripeId};
+use kos_types::{Class, Kind, NodeId, Pin, Policy, Seal, StripeId};
 use serde::{Deserialize, Serialize};
 
 use super::stripe_range::{ShardDigest, StripeRange};
@@ -94,7 +94,7 @@ pub(crate) enum ShardRequest {
     HasStopped(NodeId),
 }
 
-/// Work on one shard that a node does for the leader, so that the data does not pass through the leader.
+/// Work on shards that a node does for the leader, so that the data does not pass through the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RepairTask {
     /// Reads the node's own copy of the shard, and verifies its checksums and its hash.
@@ -102,6 +102,19 @@ pub enum RepairTask {
     /// Recreates the shard and stores it, without syncing it. `sources` lists either another copy of the same
     /// shard, or enough other shards of the stripe to compute it.
     Rebuild { shard: ShardName, class: Class, pin: Pin, sources: Vec<ShardSource> },
+    /// Joins parts of other stripes into a new stripe, and sends its shards to `targets`, without syncing them.
+    /// Release 0.3.0 rejects this task.
+    Pack { stripe: StripeId, policy: Policy, parts: Vec<PackedPart>, targets: Vec<ShardSource> },
+}
+
+/// A range of a stripe's data that becomes part of a new stripe.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PackedPart {
+    pub stripe: StripeId,
+    pub at: u64,
+    pub len: u64,
+    /// Enough shards of the stripe to decode it.
+    pub sources: Vec<ShardSource>,
 }
 
 /// Where one shard of a stripe can be read.

@@ -14,11 +14,11 @@ use crate::local::location::ShardLocation;
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl RemoteNodes {
-    /// Lets `node` verify or rebuild a shard, and returns the shard's stored size.
+    /// Lets `node` carry out a task, and returns the stored size of a shard.
     pub(crate) fn repair(&self, node: NodeId, task: RepairTask) -> Result<u64> {
         let node = self.find_reachable(node)?;
         let is_rebuild = matches!(task, RepairTask::Rebuild { .. });
-        let timeout = if is_rebuild { REBUILD_TIMEOUT } else { SHORT_TIMEOUT };
+        let timeout = if matches!(task, RepairTask::Verify(_)) { SHORT_TIMEOUT } else { REBUILD_TIMEOUT };
         let request = node.client.repair(task, timeout)?;
         node.await_response(&request, || if node.is_disk_stalled() { node.read_timeout() } else { timeout })?;
         let report = request.repaired()?;

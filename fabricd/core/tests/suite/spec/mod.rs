@@ -147,6 +147,7 @@ impl ReferenceFs {
             | Op::WorkOffBacklog
             | Op::CreateDeferred(_)
             | Op::Compact { .. }
+            | Op::Pack { .. }
             | Op::Destage { .. } => {
                 panic!("they have tests of their own")
             }
