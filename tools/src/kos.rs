@@ -69,6 +69,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Seal(args) => files::seal::run(&args, true),
         Command::Unseal(args) => files::seal::run(&args, false),
         Command::Dedup(args) => files::dedup::run(&args),
+        Command::Rmtree(args) => files::rmtree::run(&args),
         Command::Near(args) => files::sealed_cache::run(&args),
         Command::Warm(args) => files::warm::run(&args),
         Command::Upstream(args) => files::upstream::commands::upstream(&args),

@@ -8,6 +8,7 @@ const SEPARATOR: &str = "?viewer=";
 
 /// A user and the user's groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Viewer {
     /// The user ID.
     pub uid: u32,

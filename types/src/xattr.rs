@@ -25,6 +25,9 @@ pub const NAMES_BUFFERED: &[u8] = b"buffered";
 /// Setting this attribute on a directory seals the entries that the value lists, separated by slashes. The
 /// attribute is not stored.
 pub const SEAL_ENTRIES: &[u8] = b"user.kos.seal-entries";
+/// Setting this attribute on a directory starts one step of removing its contents, and reading it returns the outcome.
+/// Both values are a [`TreeRemoval`](crate::fabric::TreeRemoval). The attribute is not stored.
+pub const REMOVE_CONTENTS: &[u8] = b"user.kos.remove-contents";
 
 /// Requests that sealed files are also cached in GPU memory.
 pub const TIER: &[u8] = b"user.kos.tier";

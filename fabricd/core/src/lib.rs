@@ -57,6 +57,7 @@ mod session;
 pub mod settings;
 mod snapshot_usage;
 mod snapshot_view;
+pub mod tree_removal;
 pub mod truncation;
 mod txn;
 

@@ -14,9 +14,16 @@ const SEARCH: u16 = 1;
 
 fn permits<T: MetadataRead>(tables: &T, viewer: &Viewer, attr: &Attr, bits: u16) -> Result<bool> {
     // An owner can change the mode.
-    if viewer.uid == attr.uid {
-        return Ok(true);
-    }
+    Ok(viewer.uid == attr.uid || permits_other(tables, viewer, attr, bits)?)
+}
+
+/// Whether an inode grants all permission `bits` to a user who is not its owner.
+pub(crate) fn permits_other<T: MetadataRead>(
+    tables: &T,
+    viewer: &Viewer,
+    attr: &Attr,
+    bits: u16,
+) -> Result<bool> {
     if let Some(list) = read::own_xattr(tables, attr.ino, acl::ACCESS)? {
         return Ok(Acl::decode(&list)?.permits(viewer, attr.gid, bits));
     }

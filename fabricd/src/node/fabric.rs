@@ -36,6 +36,11 @@ impl MetadataServer {
 }
 
 impl MetadataServer {
+    /// Returns the metadata, for the decisions in `kos_core`.
+    pub(crate) fn tables(&self) -> &impl kos_core::MetadataRead {
+        &*self.state.db
+    }
+
     /// Applies changes in order, with one write of the metadata log for every `GROUP_MAX` changes.
     pub(crate) fn propose_each(&self, mut ops: Vec<(Origin, Op)>) -> Vec<Result<Reply>> {
         let mut replies = Vec::with_capacity(ops.len());

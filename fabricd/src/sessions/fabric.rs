@@ -17,7 +17,7 @@ use kos_types::xattr::COPIES;
 use kos_types::{
     Access, Attr, Dirent, ExtentMap, Fabric, FileLock, IdempotencyKey, Ino, Job, JobId, JobTask, LockOutcome,
     NodeId, Op, Origin, Policy, Reply, Result, Seal, SessionId, Sharing, Snapshot, SpaceUsage, StripeId,
-    lock,
+    Viewer, lock,
 };
 use kos_types::{Error, Kind};
 
@@ -78,6 +78,16 @@ impl Fabric for Session {
     fn flush_mounts(&self) -> Result<()> {
         self.refuse_guest()?;
         self.sessions.flush_all()
+    }
+
+    fn empty_dir(
+        &self,
+        dir: Ino,
+        user: &Viewer,
+        progress: fabric::TreeRemoval,
+    ) -> Result<fabric::TreeRemoval> {
+        self.refuse_guest()?;
+        self.remove_contents(dir, user, progress)
     }
 
     fn upstream(&self, request: UpstreamRequest) -> Result<UpstreamResponse> {

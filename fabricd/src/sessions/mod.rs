@@ -36,6 +36,7 @@ mod restarts;
 mod retention;
 mod sealed_dirs;
 mod seals;
+mod tree_removal;
 mod unnamed_files;
 mod unreachable_mounts;
 mod upstreams;

@@ -40,6 +40,7 @@ mod seal_batch;
 mod snapshots;
 mod standby;
 mod sync;
+mod tree_removal;
 mod upstream;
 mod xattrs;
 
@@ -126,6 +127,7 @@ pub(crate) struct Fs<F> {
     pub(crate) interrupts: Arc<InterruptTracker>,
     pub(crate) confined: ConfinedJobs,
     standby: standby::StandbyAnswers,
+    removals: tree_removal::RemovalSteps,
     pub(crate) request_pause: Arc<Pause>,
     /// Ensures that every unlinked inode is passed on when a new process takes over the mount.
     ///
@@ -197,6 +199,7 @@ impl<F: Fabric> Fs<F> {
             interrupts: signals,
             confined: ConfinedJobs::default(),
             standby: standby::StandbyAnswers::default(),
+            removals: tree_removal::RemovalSteps::default(),
             request_pause: Arc::default(),
             forgetting: RwLock::default(),
             direct_writes: AtomicBool::new(false),

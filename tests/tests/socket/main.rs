@@ -34,6 +34,7 @@ mod ranges;
 mod recall;
 mod refusals;
 mod relaxed;
+mod rmtree;
 mod round_trips;
 mod seal;
 mod signals;

@@ -10,7 +10,7 @@ use super::{
     Restore, Sched, Seal, Serve, Status, Sync, Units, Up, Upgrade,
 };
 use crate::cluster::drain;
-use crate::files::{check, dedup, du, info, policy, quota, snap, upstream, warm};
+use crate::files::{check, dedup, du, info, policy, quota, rmtree, snap, upstream, warm};
 use crate::node::doctor;
 use crate::node::encryption;
 use crate::{bench, jobs, slurm};
@@ -133,6 +133,11 @@ pub(crate) enum Command {
     /// number. It compares only files of at least 64 KiB that have the same storage policies. `df` and quotas still
     /// count each clone in full.
     Dedup(dedup::Dedup),
+    /// Remove directory trees, like rm -rf but faster
+    ///
+    /// In a cluster, the leader removes the files in batches, with your permissions. The command reports each entry that
+    /// must stay, and continues. It follows no symbolic link inside a tree. Interrupting the command stops the removal.
+    Rmtree(rmtree::Rmtree),
     /// Cache sealed files on this machine and show which nodes cache them
     Near(NearArgs),
     /// Load sealed files into the RAM cache of this machine or of all machines

@@ -19,7 +19,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
             "audit",
         ],
     ),
-    ("Manage files", &["info", "set", "seal", "unseal", "warm", "near", "dedup", "du", "quota"]),
+    ("Manage files", &["info", "set", "seal", "unseal", "warm", "near", "dedup", "rmtree", "du", "quota"]),
     ("Use buckets and model hubs", &["upstream", "fetch", "release", "export"]),
     ("Back up and recover", &["check", "snap", "history", "restore", "recover", "rescue"]),
     (
@@ -98,6 +98,7 @@ pub(super) const EXAMPLES: &[(&str, &str, &str)] = &[
     ("quota", "Limit a directory", "sudo kos quota /kos/mem/team --bytes 500G --inodes 1000000"),
     ("quota", "Limit every user", "sudo kos quota --default --bytes 1T"),
     ("quota", "Remove the quota of a user", "sudo kos quota --user ann --remove"),
+    ("rmtree", "Remove a dataset of many files", "kos rmtree /kos/mem/datasets/imagenet"),
     ("seal", "Seal all files of a model", "kos seal -r /kos/mem/models/llama"),
     ("unseal", "Allow changes to one file", "kos unseal /kos/mem/models/llama/config.json"),
     ("near", "Cache a file on this machine", "kos near /kos/mem/models/llama/model.safetensors"),

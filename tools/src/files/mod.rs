@@ -15,6 +15,7 @@ pub(crate) mod maintenance;
 pub(crate) mod policy;
 pub(crate) mod quota;
 pub(crate) mod restore;
+pub(crate) mod rmtree;
 pub(crate) mod seal;
 pub(crate) mod sealed_cache;
 pub(crate) mod snap;

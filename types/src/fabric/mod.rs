@@ -12,15 +12,17 @@ mod jobs;
 mod locks;
 mod sealed_cache;
 mod stripes;
+mod tree_removal;
 
 pub use files::{Files, Prefetch};
 pub use jobs::Jobs;
 pub use locks::{Locks, OnLocksLost};
 pub use sealed_cache::SealedCacheAccess;
 pub use stripes::Stripes;
+pub use tree_removal::{REMOVAL_DEPTH_MAX, REMOVAL_RUNNING, TreeRemoval};
 
 use crate::upstream::{UpstreamRequest, UpstreamResponse};
-use crate::{Attr, IdempotencyKey, Ino, Op, Reply, Result, SessionId, SpaceUsage, StripeId};
+use crate::{Attr, IdempotencyKey, Ino, Op, Reply, Result, SessionId, SpaceUsage, StripeId, Viewer};
 
 /// Where the data of an extent is stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -228,6 +230,14 @@ pub trait Fabric: Files + Stripes + Locks + Jobs + SealedCacheAccess {
     /// cause this error.
     fn flush_mounts(&self) -> Result<()> {
         Ok(())
+    }
+
+    /// Removes entries below `dir` for a fraction of a second, as far as `user` may remove them.
+    ///
+    /// # Errors
+    /// `Unsupported`, or `Invalid` from a leader of release 0.3.0; the caller then removes the entries one by one.
+    fn empty_dir(&self, _dir: Ino, _user: &Viewer, _progress: TreeRemoval) -> Result<TreeRemoval> {
+        Err(crate::Error::new(crate::Kind::Unsupported, "these entries must be removed one by one"))
     }
 
     /// Records an event for administrators. `kind` is a one-word category. The default implementation logs to

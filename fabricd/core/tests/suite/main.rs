@@ -49,5 +49,6 @@ mod shares;
 mod slurm;
 mod snapshots;
 mod spec;
+mod tree_removal;
 mod unnamed;
 mod upstreams;

@@ -3,12 +3,13 @@
 use std::fs::File;
 use std::time::Duration;
 
-use kos_types::fabric::{self, DirOpContext, DirOpReply, Prefetch};
+use kos_types::fabric::{self, DirOpContext, DirOpReply, Prefetch, TreeRemoval};
 use kos_types::lease::OnReadLeaseEnd;
 use kos_types::upstream::{UpstreamRequest, UpstreamResponse};
 use kos_types::{
     Access, Attr, Dirent, Error, ExtentMap, Fabric, FileLock, IdempotencyKey, Ino, Job, JobId, JobTask, Kind,
-    LockOutcome, Op, Policy, Reply, Result, Seal, SessionId, Sharing, Snapshot, SpaceUsage, StripeId, lock,
+    LockOutcome, Op, Policy, Reply, Result, Seal, SessionId, Sharing, Snapshot, SpaceUsage, StripeId, Viewer,
+    lock,
 };
 
 use super::{Attachments, Client, OpenFileCount, answer, unexpected};
@@ -55,6 +56,10 @@ impl Fabric for Client {
 
     fn flush_mounts(&self) -> Result<()> {
         self.call(&MountRequest::FlushMounts).map(drop)
+    }
+
+    fn empty_dir(&self, dir: Ino, user: &Viewer, progress: TreeRemoval) -> Result<TreeRemoval> {
+        answer!(TreeRemoval, self.call(&MountRequest::EmptyDir(dir, user.clone(), progress)))
     }
 
     fn report_loss(&self, ino: Ino, reason: &str) -> Option<String> {

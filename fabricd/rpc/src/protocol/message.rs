@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use kos_types::crash_guard::Suspect;
-use kos_types::fabric::DirOpReply;
+use kos_types::fabric::{DirOpReply, TreeRemoval};
 use kos_types::lease::{Epoch, LeaseOffer, ToClient, ToLeader};
 use kos_types::upstream::{UpstreamRequest, UpstreamResponse};
 use kos_types::{
     Access, Attr, DeferredCreate, Dirent, Error, ExtentMap, FileLock, Geometry, Ino, Job, JobId, JobTask,
     Kind, LockOutcome, NodeId, Op, Policy, Reply, Result, Seal, SessionId, Sharing, Snapshot, SpaceUsage,
-    StripeId, Time,
+    StripeId, Time, Viewer,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -307,6 +307,8 @@ pub(crate) enum MountRequest {
     /// Like `AssignStripe`, but the commit that registers the stripe takes the place of `ConfirmStripe`. Release 0.3.0
     /// rejects this request.
     AssignSmallStripe(Policy),
+    /// See `Fabric::empty_dir`. Release 0.3.0 rejects this request.
+    EmptyDir(Ino, Viewer, TreeRemoval),
 }
 
 impl MountRequest {
@@ -396,6 +398,7 @@ impl MountRequest {
             Self::Readlink(ino) | Self::Xattrs(ino) | Self::Extents { ino, .. } => {
                 Suspect::request(&(kind, ino))
             }
+            Self::EmptyDir(dir, ..) => Suspect::request(&(kind, dir)),
             Self::ReadStripe { stripe, .. } => Suspect::request(&(kind, stripe)),
             Self::TestLock(ino, lock) | Self::SetLock(ino, lock, _) => {
                 Suspect::request(&(kind, ino, lock.owner, lock.start, lock.end))
@@ -464,6 +467,7 @@ pub(crate) enum MountResponse {
         opened: Vec<(Ino, Access)>,
     },
     SealedPage(SealedPage),
+    TreeRemoval(TreeRemoval),
 }
 
 /// The wire form of a request's result.

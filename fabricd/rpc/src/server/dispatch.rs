@@ -61,6 +61,9 @@ pub(crate) fn dispatch_request<H: RpcBackend>(
         MountRequest::Leases => return Err(Error::new(Kind::Invalid, "leases need their own connection")),
         MountRequest::BeginRestart(crashed) => session.begin_restart(crashed).map(done)?,
         MountRequest::EndRestart(crashed) => session.end_restart(crashed).map(done)?,
+        MountRequest::EmptyDir(dir, user, progress) => {
+            MountResponse::TreeRemoval(session.empty_dir(dir, &user, progress)?)
+        }
         MountRequest::FlushMounts => session.flush_mounts().map(done)?,
         MountRequest::Sync => session.sync().map(done)?,
         MountRequest::SyncInode(ino) => session.sync_inode(ino).map(done)?,

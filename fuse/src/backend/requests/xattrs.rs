@@ -39,6 +39,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
         if name == CALL_XATTR.as_bytes() {
             return upstream::run_command(&self.fs, (node, value), context.requester(), reply);
         }
+        if name == xattr::REMOVE_CONTENTS {
+            return reply(map_errno(self.fs.start_removal_step(node, value, context.caller)));
+        }
         if name == xattr::SEAL_ENTRIES {
             let timeout = self.start_timeout(context);
             return self.fs.seal_entries(node, value, context.caller, move |sealed| {
@@ -114,6 +117,9 @@ impl<F: Fabric + 'static> RequestHandler<F> {
     ) -> FuseResult<XattrReply> {
         if node == control::MOUNT_ROOT && name == xattr::LOSSES {
             return value(size, Ok(self.fs.losses_for(context.uid()).to_string().into_bytes()));
+        }
+        if name == xattr::REMOVE_CONTENTS {
+            return value(size, self.fs.removal_outcome(node, context.caller));
         }
         // The leader computes some attributes, so a deferred file may have to be sent first.
         let found = self.fs.retry_while_fenced(|| self.fs.xattr(node, name));
