@@ -28,6 +28,9 @@ pub const INLINE_RESPONSE_MAX: usize = 128 << 10;
 /// The minimum size at which a sealed (immutable) file gets a cached copy in the memory tier. For smaller
 /// files, such a copy gains nothing over the page cache.
 pub const SEALED_CACHE_FILE_BYTES_MIN: u64 = 64 << 10;
+/// A directory's lease can cover sealed files below this size. A mount has a read lease for every 2 MiB of its memory,
+/// so it can lease all the larger files that fit there one by one.
+pub const COVERED_FILE_BYTES_MAX: u64 = 2 << 20;
 /// The maximum number of shard directories per node. The value is higher than the number of disks in a
 /// machine, and low enough that a set of directories fits in a u32 bitmask.
 pub const SHARD_DIRS_MAX: usize = 32;

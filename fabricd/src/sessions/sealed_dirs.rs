@@ -8,7 +8,7 @@ use kos_lease::ChangeGuard;
 use kos_rpc::limits::PREFETCH_BYTES_MAX;
 use kos_rpc::{SealedEntry, SealedFile, SealedPage};
 use kos_types::fabric::{Files as _, SealedCacheAccess as _};
-use kos_types::limits::{LIST_ENTRIES_MAX, SEALED_CACHE_FILE_BYTES_MIN};
+use kos_types::limits::{COVERED_FILE_BYTES_MAX, LIST_ENTRIES_MAX};
 use kos_types::{Attr, Error, Extent, FileKind, Ino, Kind, Op, Result, Source, lock, xattr};
 
 use super::grants::EXTENT_BYTES;
@@ -17,7 +17,7 @@ use super::{Sessions, recall_timeout};
 
 /// Whether a directory's lease can cover this inode, provided that the inode is sealed.
 fn is_coverable(attr: &Attr) -> bool {
-    attr.kind == FileKind::File && attr.nlink == 1 && attr.size < SEALED_CACHE_FILE_BYTES_MIN
+    attr.kind == FileKind::File && attr.nlink == 1 && attr.size < COVERED_FILE_BYTES_MAX
 }
 
 const fn inline_bytes(extent: &Extent) -> u64 {

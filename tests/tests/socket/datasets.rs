@@ -80,6 +80,30 @@ fn files_cached_under_their_directory_stay_coherent() {
 }
 
 #[test]
+fn sealed_photos_are_opened_again_without_requests() {
+    let (mut daemon, second) = mounted(true);
+    let (dir, photo) = (second.mem().join("set"), kos_tests::Rng::new(1).bytes(66_000));
+    let paths: Vec<_> = (0..FILES).map(|number| dir.join(number.to_string())).collect();
+    fs::create_dir(&dir).expect("mkdir");
+    paths.iter().for_each(|path| {
+        fs::write(daemon.mem().join("set").join(path.file_name().expect("a name")), &photo).expect("write")
+    });
+    assert_eq!(seal_tree(&daemon.mem()).0, Some(0));
+    paths.iter().for_each(|path| assert!(fs::read(path).expect("read") == photo));
+    let opens = requests(&daemon, || paths.iter().for_each(|path| drop(File::open(path).expect("open"))));
+    assert!(opens < FILES / 10, "{opens}");
+
+    let open = File::open(&paths[1]).expect("open");
+    assert_eq!(unseal(&daemon.mem().join("set/1")), Err(Errno::BUSY));
+    wait_for("the unseal", || unseal(&daemon.mem().join("set/2")).is_ok());
+    fs::write(daemon.mem().join("set/2"), "newer").expect("write");
+    assert_eq!(fs::read(&paths[2]).expect("read"), b"newer");
+    drop(open);
+    second.umount(false);
+    daemon.stop();
+}
+
+#[test]
 fn sealing_a_tree_names_the_file_that_is_being_written() {
     let (mut daemon, second) = mounted(true);
     fill(&second.mem(), 5);

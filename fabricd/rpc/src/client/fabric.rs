@@ -421,6 +421,10 @@ impl fabric::SealedCacheAccess for Client {
     }
 
     fn borrow_cached(&self, ino: Ino) -> Option<File> {
+        // The files of a large dataset use the page cache. A node has copies of only a few thousand files.
+        if fabric::Files::is_cached_as_sealed(self, ino) {
+            return None;
+        }
         let term = lock(&self.session).map(|session| session.term)?;
         lock(&self.open_files).entry((ino, Access::Read)).and_modify(|open| open.cache_requested = true);
         // Record the cached copy as in use before requesting it. If a failover happens during the request,
@@ -453,7 +457,7 @@ impl fabric::SealedCacheAccess for Client {
         // file's inode, so it differs from `ino`.
         let known = known.filter(|(seal, _)| seal.ino == ino && self.sealed_cache.is_enabled());
         let Some((seal, asked)) = known else { return false };
-        if !asked {
+        if !asked && !fabric::Files::is_cached_as_sealed(self, ino) {
             // Tell the leader that this machine reads the file. To do so, request a cached copy and ignore
             // the response. Only mounts without FUSE passthrough need this step, because the others have
             // already sent the request.

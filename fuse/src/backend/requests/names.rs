@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use kos_types::fabric::Prefetch;
 use kos_types::lease::{LeaseSpec, Mode};
-use kos_types::limits::SEALED_CACHE_FILE_BYTES_MIN;
+use kos_types::limits::COVERED_FILE_BYTES_MAX;
 use kos_types::unnamed_file::RESERVED_NAME;
 use kos_types::{Access, Attr, Error, Fabric, FileKind, Ino, Kind, RenameMode};
 
@@ -407,7 +407,7 @@ fn reply_under_lease<F: Fabric + 'static>(
     }
     fs.acquire(vec![want], move |fs, leased| {
         let found = leased.and_then(|()| fs.leased_attr(want));
-        let is_small_sealed = |attr: &Attr| attr.sealed && attr.size < SEALED_CACHE_FILE_BYTES_MIN;
+        let is_small_sealed = |attr: &Attr| attr.sealed && attr.size < COVERED_FILE_BYTES_MAX;
         if lookup.is_some() && found.as_ref().is_ok_and(is_small_sealed) {
             fs.fabric.prefetch_sealed_dir(dir);
         }

@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 
+use kos_types::limits::COVERED_FILE_BYTES_MAX;
 use kos_types::{Access, Attr, Dirent, Error, ExtentMap, Ino, Kind, Result};
 use kos_types::{Source, StripeId};
 
@@ -63,7 +64,10 @@ pub(crate) struct SealedDirs {
 
 impl SealedDirs {
     pub(super) fn count_fetch(&mut self, fetched: &InodeMetadata) {
-        self.fetches = self.fetches.saturating_add(u32::from(fetched.attr.sealed && fetched.open.is_some()));
+        // A file that gets no spare open is fetched only for its attributes.
+        let InodeMetadata { attr, open, .. } = fetched;
+        let is_read = open.is_some() || !SpareOpen::is_allowed(attr) && attr.size < COVERED_FILE_BYTES_MAX;
+        self.fetches = self.fetches.saturating_add(u32::from(attr.sealed && is_read));
     }
 
     pub(crate) const fn back_off(&mut self) {
