@@ -35,11 +35,15 @@ enum CachedPages {
     /// The opens of this handle and of all later ones drop the pages. A request on such a handle shows that the
     /// kernel has done so.
     Dropping(PageBasis, u64),
+    /// The pages were valid on this basis until a shared lease ended. They are valid again if the contents are the same.
+    Lapsed(PageBasis),
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct KernelFile {
     pages: CachedPages,
+    /// A hash of where the file's data was stored before any of the valid pages was read, if that is known.
+    contents: Option<u64>,
     /// The bytes that have entered the page cache since it was last emptied.
     filled: u64,
     /// The lowest offset from which a cached page may be padded with zeros, because the file ended there.
@@ -63,11 +67,43 @@ impl KernelFile {
     /// Records an open that can read, and returns whether it may keep the cached pages. No handle from
     /// `first_handle` on may have been allowed to keep them.
     pub(crate) fn open(&mut self, basis: PageBasis, first_handle: u64) -> bool {
-        self.pages = match self.pages {
-            CachedPages::Valid(old) | CachedPages::Dropping(old, _) if old == basis => self.pages,
-            _ => CachedPages::Dropping(basis, first_handle),
-        };
+        if !self.has_basis(basis) {
+            (self.pages, self.contents) = (CachedPages::Dropping(basis, first_handle), None);
+        }
         self.pages == CachedPages::Valid(basis)
+    }
+
+    fn has_basis(&self, basis: PageBasis) -> bool {
+        matches!(self.pages, CachedPages::Valid(old) | CachedPages::Dropping(old, _) if old == basis)
+    }
+
+    /// Whether an open should find out the file's contents for [`Self::open_with`].
+    pub(crate) fn needs_contents(&self, basis: PageBasis) -> bool {
+        !self.has_basis(basis) || self.contents.is_none()
+    }
+
+    /// Like [`Self::open`], for a file whose committed `contents` the mount has seen under a lease on the whole file.
+    pub(crate) fn open_with(&mut self, basis: PageBasis, first_handle: u64, contents: u64) -> bool {
+        if self.pages == CachedPages::Lapsed(basis) && self.contents == Some(contents) {
+            self.pages = CachedPages::Valid(basis);
+        }
+        let keeps = self.open(basis, first_handle);
+        self.contents = Some(contents);
+        keeps
+    }
+
+    /// Records that a program may change the pages, which then no longer stand for committed contents.
+    pub(crate) const fn opened_for_writing(&mut self) {
+        self.contents = None;
+    }
+
+    /// Records that the mount gives up a shared lease on the file's data.
+    pub(crate) const fn shared_lease_ended(&mut self) {
+        match self.pages {
+            CachedPages::Valid(basis @ PageBasis::Leases(_)) => self.pages = CachedPages::Lapsed(basis),
+            CachedPages::Lapsed(_) => {}
+            _ => self.mark_stale(),
+        }
     }
 
     /// Records that `len` bytes enter the page cache through a handle.
@@ -157,6 +193,37 @@ impl KernelFile {
 mod tests {
     use super::KernelFile;
     use super::PageBasis::{Leases, ReadLease, Sealed};
+
+    /// Returns a file whose pages were read while it had the contents 7.
+    fn read_once() -> KernelFile {
+        let mut file = KernelFile::default();
+        assert!(file.needs_contents(Leases(1)) && !file.open_with(Leases(1), 1, 7));
+        file.fill(1, 9);
+        assert!(!file.needs_contents(Leases(1)));
+        file
+    }
+
+    #[test]
+    fn pages_outlast_a_shared_lease_only_with_proof_of_the_same_contents() {
+        let keeps = |meanwhile: fn(&mut KernelFile), basis, contents| {
+            let mut file = read_once();
+            meanwhile(&mut file);
+            file.shared_lease_ended();
+            file.shared_lease_ended();
+            assert!(file.needs_contents(basis));
+            file.open_with(basis, 3, contents)
+        };
+        assert!(keeps(|_| (), Leases(1), 7));
+        assert!(!keeps(|_| (), Leases(1), 8) && !keeps(|_| (), Leases(2), 7));
+        assert!(!keeps(KernelFile::mark_stale, Leases(1), 7));
+        assert!(!keeps(KernelFile::opened_for_writing, Leases(1), 7));
+        let reread_without_proof = |file: &mut KernelFile| {
+            file.shared_lease_ended();
+            assert!(!file.open(Leases(1), 2));
+            file.fill(2, 9);
+        };
+        assert!(!keeps(reread_without_proof, Leases(1), 7));
+    }
 
     #[test]
     fn size_is_accepted_until_invalidation() {

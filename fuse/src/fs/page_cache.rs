@@ -1,23 +1,26 @@
 //! Keeps the kernel's page cache coherent at opens, reads and writes. docs/design/page-cache.md gives the reasons.
 
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash as _, Hasher as _};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use kos_types::lease::Span;
-use kos_types::{Attr, Error, Fabric, Ino, Kind, Result, Seal, lock, overload_factor};
+use kos_types::lease::{Mode, Span};
+use kos_types::limits::INLINE_BYTES_MAX;
+use kos_types::{Attr, Error, Extent, Fabric, Ino, Kind, Result, Seal, Source, lock, overload_factor};
 
 use super::Fs;
 use super::handles::StoredHandle;
 use crate::arena::{KernelFile, PageBasis};
 use crate::file::{self, IoMode, ReadData};
 use crate::leases::{
-    AfterNotify, DropPlan, KernelNotification, OffsetLen, QUICK_BYTES, WHOLE, to_range, to_span,
+    AfterNotify, DropPlan, KernelNotification, OffsetLen, QUICK_BYTES, WHOLE, to_range, to_span, whole_file,
 };
 
 /// A file whose mtime is this close to the present is probably still being written.
 const QUIET_SECONDS: u64 = 5;
+/// The pages of a larger file do not outlast its leases, because each open would have to fetch many extents.
+const HASHED_BYTES_MAX: u64 = 64 << 20;
 /// The longest time for which a write that may have locked a page waits for its invalidations. An overload
 /// extends it.
 const REPAIR_WAIT: Duration = Duration::from_secs(1);
@@ -45,6 +48,9 @@ impl<F: Fabric> Fs<F> {
         seal: Option<Seal>,
     ) -> bool {
         let ino = attr.ino;
+        if opened.writes {
+            self.kernel_inodes.with_file(ino, KernelFile::opened_for_writing);
+        }
         if !can_fill_pages(opened) || self.is_open_upstream(ino) {
             return true;
         }
@@ -56,12 +62,22 @@ impl<F: Fabric> Fs<F> {
                 BuildHasherDefault::<DefaultHasher>::new().hash_one((attr.size, attr.mtime, attr.ctime)),
             ),
         };
+        let is_reader =
+            opened.io_mode == IoMode::Cached && !opened.writes && matches!(basis, PageBasis::Leases(_));
+        let contents = (is_reader && self.kernel_inodes.with_file(ino, |file| file.needs_contents(basis)))
+            .then(|| self.contents_hash(attr))
+            .flatten();
         let (mut keeps, bytes) = self.kernel_inodes.with_file(ino, |file| {
             if self.is_client_mount && !self.arena.is_session_valid() {
                 file.mark_stale();
             }
             let last = self.handles.last();
-            (file.open(basis, last + u64::from(last != handle)), file.cached_bytes())
+            let first_handle = last + u64::from(last != handle);
+            let keeps = match contents {
+                Some(contents) => file.open_with(basis, first_handle, contents),
+                None => file.open(basis, first_handle),
+            };
+            (keeps, file.cached_bytes())
         });
         let mut is_leased = basis != PageBasis::ReadLease;
         if !is_leased {
@@ -75,6 +91,30 @@ impl<F: Fabric> Fs<F> {
             self.report_slow_files();
         }
         keeps
+    }
+
+    /// Returns a hash that identifies a file's current contents. Stripes never change and their IDs are never reused, so
+    /// the extents serve for that. Returns `None` if the contents may be changing or the extents do not identify them.
+    fn contents_hash(&self, attr: &Attr) -> Option<u64> {
+        let has_buffered = || self.files.find(attr.ino).is_some_and(|file| file.state().bytes() > 0);
+        // With the lease, no other mount has buffered writes. A later recall finds the file open, and drops its pages.
+        let is_settled = (INLINE_BYTES_MAX as u64 + 1..=HASHED_BYTES_MAX).contains(&attr.size)
+            && !self.leases.is_writable(attr.ino)
+            && !has_buffered()
+            && self.holds_lease(&whole_file(attr.ino, Mode::Shared));
+        // After an error, the pages are dropped, and the read that needs the extents reports the error.
+        let map = is_settled.then(|| self.fabric.extents(attr.ino, 0, attr.size))?.ok()?;
+        let mut hasher = DefaultHasher::new();
+        for Extent { off, len, source } in &map.extents {
+            match source {
+                Source::Stripe(stripe, at) => (off, len, stripe.0, at).hash(&mut hasher),
+                Source::Hole => {}
+                _ => return None,
+            }
+        }
+        let is_whole =
+            map.size == attr.size && map.extents.last()?.off + map.extents.last()?.len == attr.size;
+        is_whole.then(|| hasher.finish())
     }
 
     /// Records that the kernel learns of a new file, which is open through `handle`.

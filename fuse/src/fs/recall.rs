@@ -256,7 +256,9 @@ impl<F: Fabric + 'static> LeasedCache for MountCache<F> {
         for ino in self.files(ino) {
             self.fs.files.forget_size(ino);
             self.fs.leases.notifications.await_extensions(ino, || !self.fs.locked_pages(ino).is_empty());
-            self.fs.kernel_inodes.with_file(ino, KernelFile::mark_stale);
+            let lease_ended =
+                if mode == Mode::Shared { KernelFile::shared_lease_ended } else { KernelFile::mark_stale };
+            self.fs.kernel_inodes.with_file(ino, lease_ended);
             let parts = self.fs.leases.recalled_pages(ino, span, mode);
             if parts.is_empty() || self.fs.pages_survive_recall(ino) {
                 if let Err(e) = self.kernel.invalidate_attributes(ino) {

@@ -85,6 +85,27 @@ fn pages_stay_until_the_file_changes(mounts: &Mounts) {
     }
 }
 
+fn pages_outlast_a_lease_unless_the_contents_change(mounts: &Mounts) {
+    let [here, there] = mounts.quiet_file("file", &vec![1; LEN]);
+    let (_inode, open_writer) =
+        (pin_inode(&here), || File::options().read(true).write(true).open(&there).expect("open"));
+    // The host may reclaim the pages, and pinning them would keep the file open.
+    wait_for("pages that have outlasted a recall", || {
+        fs::read(&here).expect("read");
+        drop(open_writer());
+        fs::metadata(&here).expect("stat");
+        cached_after_open(&here) == LEN
+    });
+    // A store into a mapping need not change the timestamps.
+    let program = Program::start(&mounts.there.mem().join("dir"));
+    assert_eq!(program.run("import mmap; page = mmap.mmap(os.open('../file', os.O_RDWR), 0)"), 0);
+    for byte in 2..6 {
+        assert_eq!(program.run(&format!("page[:] = bytes([{byte}]) * len(page); page.flush()")), 0);
+        assert!(fs::read(&here).expect("read") == vec![byte; LEN], "{byte}");
+    }
+    program.finish();
+}
+
 fn write_under_another_consistency_mode_is_seen(mounts: &Mounts) {
     let [here, there] = mounts.quiet_file("file", b"old");
     let _pinned = (pin_inode(&here), pin_pages(&here));
@@ -393,6 +414,7 @@ macro_rules! on_both_kernels {
 
 on_both_kernels!(
     pages_stay_until_the_file_changes,
+    pages_outlast_a_lease_unless_the_contents_change,
     write_under_another_consistency_mode_is_seen,
     cached_reader_sees_direct_writes_and_appends,
     direct_write_and_mapped_store_share_a_page,
