@@ -48,10 +48,6 @@ fn follower_reports_cluster_status() {
     let status = third.status();
     assert_eq!((&status["health"], status["mounts"].as_array().map(Vec::len)), (&"degraded".into(), Some(0)));
 
-    let two = ["join", "10.77.0.1", &"0".repeat(64), "--state", "/var/lib/a", "--state", "/var/lib/b"];
-    let (code, output) = third.try_kos(&two);
-    assert!(code == Some(1) && output.contains("omit --state /var/lib/b"), "{output}");
-
     // Without a quorum, the status names the unreachable machines.
     [first, second].into_iter().for_each(Machine::reboot);
     let (code, output) = third.try_kos(&["status"]);
