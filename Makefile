@@ -153,6 +153,7 @@ bench: test-full-deps build
 		$(STEP) "$$name" $(MACHINES) benches/cluster/run.py "$$name" --scale "1/$(or $(KOS_BENCH_SCALE),1)"; \
 	done
 	@[[ encryption != *"$(KOS_BENCH_ONLY)"* ]] || $(STEP) encryption $(SUDO) benches/encryption.py "$(BIN)/kos"
+	@[[ scale-model != *"$(KOS_BENCH_ONLY)"* ]] || $(STEP) scale-model $(MACHINES) benches/cluster/scale.py
 	@[[ rebuild != *"$(KOS_BENCH_ONLY)"* ]] || $(STEP) rebuild $(MACHINES) benches/cluster/rebuild.py
 	@[[ growth != *"$(KOS_BENCH_ONLY)"* ]] || $(STEP) growth $(SUDO) benches/growth.py --kos "$(BIN)/kos"
 	@if [[ upstream = *"$(KOS_BENCH_ONLY)"* ]]; then \

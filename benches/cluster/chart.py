@@ -23,17 +23,17 @@ class Panel(NamedTuple):
     bars: dict[str, float]
 
 
-def draw_panel(panel: Panel) -> Iterator[str]:
+def draw_panel(panel: Panel, decimals: int) -> Iterator[str]:
     yield f'<text font-weight="bold">{escape(panel.title)}</text>'
     for line, (label, value) in enumerate(panel.bars.items(), start=1):
         y, width = line * LINE, BAR_WIDTH * value / max(panel.bars.values())
         color = COLORS.get(label, PEER_COLOR)
         yield f'<text y="{y}">{escape(label)}</text>'
         yield f'<rect x="{LABEL_WIDTH}" y="{y - 12}" width="{width:.1f}" height="15" fill="{color}"/>'
-        yield f'<text x="{LABEL_WIDTH + width + 6:.1f}" y="{y}">{value:,.0f}</text>'
+        yield f'<text x="{LABEL_WIDTH + width + 6:.1f}" y="{y}">{value:,.{decimals}f}</text>'
 
 
-def draw(caption: str, panels: list[Panel]) -> str:
+def draw(caption: str, panels: list[Panel], decimals: int = 0) -> str:
     panel_height = (max(len(panel.bars) for panel in panels) + 2) * LINE
     width = COLUMNS * PANEL_WIDTH + 2 * MARGIN
     height = math.ceil(len(panels) / COLUMNS) * panel_height + LINE + 2 * MARGIN
@@ -47,6 +47,6 @@ def draw(caption: str, panels: list[Panel]) -> str:
     for number, panel in enumerate(panels):
         row, column = divmod(number, COLUMNS)
         x, y = MARGIN + column * PANEL_WIDTH, 2 * MARGIN + row * panel_height
-        lines += [f'<g transform="translate({x} {y})">', *draw_panel(panel), "</g>"]
+        lines += [f'<g transform="translate({x} {y})">', *draw_panel(panel, decimals), "</g>"]
     lines += [f'<text x="{MARGIN}" y="{height - MARGIN}">{escape(caption)}</text>', "</svg>"]
     return "\n".join(lines) + "\n"

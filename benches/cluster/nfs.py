@@ -3,14 +3,12 @@
 Both systems store their files on the host's disk, and make each file durable before the writer continues.
 """
 
-import os
 import shutil
 from collections import defaultdict
-from pathlib import Path
 from statistics import median
 
 from small_files import PYTHON
-from testbed import HERE, LEADER, LEADER_ADDRESS, READER, WRITER, Options, Testbed
+from testbed import HERE, LEADER, LEADER_ADDRESS, READER, WRITER, Options, Testbed, busy_seconds
 
 SCRIPT = "/tmp/nfs_load.py"
 TARGETS = {"kosfs": "/kos/mem", "NFS": f"nfs://{LEADER_ADDRESS}/srv"}
@@ -33,11 +31,6 @@ TITLES = {
     "read-small": "First read of files of 10 kB (files/s)",
     "remove-small": "Delete files (files/s)",
 }
-
-
-def busy_seconds() -> float:
-    user, nice, system, _, _, irq, softirq = map(int, Path("/proc/stat").read_text().split()[1:8])
-    return (user + nice + system + irq + softirq) / os.sysconf("SC_CLK_TCK")
 
 
 def run(testbed: Testbed, options: Options) -> None:

@@ -15,15 +15,17 @@ THREADS, BLOCKS_PER_THREAD, BLOCK_BYTES = 4, 128, 1 << 20
 
 
 class Mounted:
-    def __init__(self, directory: str) -> None:
+    def __init__(self, directory: str, *, syncs: bool = True) -> None:
         os.chdir(directory)
+        self.syncs = syncs
 
     def write(self, name: str, block: bytes, count: int) -> None:
         with open(name, "wb") as file:
             for _ in range(count):
                 file.write(block)
             file.flush()
-            os.fsync(file)
+            if self.syncs:
+                os.fsync(file)
 
     def read(self, name: str, buffer: bytearray, count: int) -> int:
         with open(name, "rb", buffering=0) as file:

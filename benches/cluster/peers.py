@@ -42,15 +42,15 @@ def describe(names: list[str]) -> str:
     return f"{layouts}. Only kosfs encrypts its traffic."
 
 
-def start(testbed: Testbed, names: list[str], capacity_mib: int, *, in_memory: bool) -> None:
+def start(testbed: Testbed, names: list[str], capacity_mib: int, *, in_memory: bool, count: int = 3) -> None:
     """Starts the peers' servers. A peer that needs a fixed size gets `capacity_mib` on each machine."""
-    for machine in MACHINES:
+    for machine in range(1, count + 1):
         shutil.copy(HERE / "peers.sh", testbed.host_path(machine, SCRIPT))
         testbed.on(machine, "mkdir", STORAGE)
         if in_memory:
             testbed.on(machine, "mount", "-t", "tmpfs", "-o", "huge=within_size", "memory", STORAGE)
     for name in names:
-        for machine in MACHINES:
+        for machine in range(1, count + 1):
             testbed.on(machine, "bash", SCRIPT, name, "start", machine, capacity_mib)
         testbed.on(MACHINES[0], "bash", SCRIPT, name, "format")
 

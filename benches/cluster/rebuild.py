@@ -15,11 +15,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from testbed import BenchmarkError, Testbed, machines
+from testbed import BenchmarkError, Testbed, link_rate, machines
 
 COUNT, SOURCES = 8, 4
-# The share of a link's rate that is left for the data of TCP.
-PAYLOAD = 1448 / 1514
 DEADLINE_SECONDS = 900
 # Reads files past the caches until /tmp/stop exists, and prints the bytes per second.
 READER = """
@@ -41,14 +39,6 @@ class Model:
 
     def shell(self, script: str) -> str:
         return self.testbed.on(1, "sh", "-c", script)
-
-    def slow_links(self) -> None:
-        shape = ["root", "tbf", "rate", f"{self.mbit}mbit", "burst", "256kb", "latency", "20ms"]
-        switch = (self.testbed.directory / "switch/pid").read_text().strip()
-        for machine in self.running:
-            self.testbed.on(machine, "tc", "qdisc", "add", "dev", "eth0", *shape)
-            command = ["nsenter", "-t", switch, "-n", "tc", "qdisc", "add", "dev", f"port{machine}", *shape]
-            subprocess.run(command, check=True)
 
     def await_metric(self, name: str, is_zero: bool) -> None:
         test = "" if is_zero else "!"
@@ -86,7 +76,7 @@ class Model:
             return sum(float(reader.result()) for reader in readers), seconds
 
     def share(self, held: int, seconds: float) -> float:
-        return held / seconds / (len(self.running) * self.mbit * 1e6 / 8 * PAYLOAD / SOURCES)
+        return held / seconds / (len(self.running) * link_rate(self.mbit) / SOURCES)
 
 
 def main() -> None:
@@ -104,7 +94,7 @@ def main() -> None:
                 "mkdir /kos/mem/data; head -c 4M /dev/urandom >/tmp/noise;"
                 f"for n in $(seq {args.files}); do cat /tmp/noise >/kos/mem/data/$n; done; kos sync"
             )
-            model.slow_links()
+            testbed.slow_links(COUNT, args.mbit)
             print("| cluster | rebuilt MB | seconds | share of what the links allow | programs' share of their speed |")
             print("|---|--:|--:|--:|--:|")
             held, seconds = model.lose_machine(), model.rebuild()

@@ -16,6 +16,17 @@ LEADER_ADDRESS = "10.77.0.1"
 COMMAND_SECONDS = 600
 
 
+def link_rate(mbit: int) -> float:
+    """Returns the bytes of TCP data that a link carries per second."""
+    return mbit * 1e6 / 8 * 1448 / 1514
+
+
+def busy_seconds() -> float:
+    """Returns the CPU time that the host has used."""
+    user, nice, system, _, _, irq, softirq = map(int, Path("/proc/stat").read_text().split()[1:8])
+    return (user + nice + system + irq + softirq) / os.sysconf("SC_CLK_TCK")
+
+
 class BenchmarkError(Exception):
     """The benchmark cannot produce a valid result."""
 
@@ -58,6 +69,15 @@ class Testbed:
     def host_path(self, machine: int, path: str) -> Path:
         """Returns where the host stores one of a machine's local files."""
         return self.directory / str(machine) / "tree" / path.lstrip("/")
+
+    def slow_links(self, count: int, mbit: int) -> None:
+        """Limits both directions of each machine's link."""
+        shape = ["root", "tbf", "rate", f"{mbit}mbit", "burst", "256kb", "latency", "20ms"]
+        switch = (self.directory / "switch/pid").read_text().strip()
+        for machine in range(1, count + 1):
+            self.on(machine, "tc", "qdisc", "add", "dev", "eth0", *shape)
+            command = ["nsenter", "-t", switch, "-n", "tc", "qdisc", "add", "dev", f"port{machine}", *shape]
+            subprocess.run(command, check=True)
 
     def start_cluster(self, memory_tier_mib: int) -> None:
         """Joins the machines, and waits until each has an in-sync metadata replica."""
