@@ -12,6 +12,7 @@ from admin_site import Failure, Site
 
 # An inline file, part of a stripe, and more than one stripe.
 SIZES = (100, 5_000, 70_000, 300_000, 300_000, 1_000_000, 4_300_000)
+PHOTOS, PHOTO_BYTES = 4, 140_000
 FILES_MAX, SNAPSHOTS_MAX = 24, 2
 # The directories whose policy changes.
 VARIABLE = ("variable-1", "variable-2")
@@ -122,6 +123,26 @@ class FileSteps:
 
         return Step(f"deduplicate {' '.join(paths)}", run, recover)
 
+    def pack(self, prefix: str) -> Step:
+        """Writes enough small files to fill a shared stripe, and requests the compaction that packs them."""
+        photos = {f"{prefix}p{number}": File(self.rng.randbytes(PHOTO_BYTES)) for number in range(PHOTOS)}
+
+        def run() -> None:
+            (self.site.tree(self.machine) / "tmp/in").write_bytes(b"".join(file.data for file in photos.values()))
+            self.shell(f"split -d -a 1 -b {PHOTO_BYTES} /tmp/in {prefix}p; sync {' '.join(photos)} buffered log")
+            self.files.update(photos)
+            self.control("compact").run()
+
+        return Step(f"write and pack {prefix}p*", run, lambda: self.delete(list(photos)))
+
+    def remove_tree(self, name: str) -> Step:
+        """Removes a tree with `kos rmtree`. Its symbolic links lead to the model's files, which must stay."""
+        tree = f"log/{name}"
+        links = f"ln -s {' '.join(f'/kos/mem/{directory}' for directory in self.live.directories)} {tree}/a"
+        fill = f"mkdir -p {tree}/a/b; seq 300 | split -l 1 - {tree}/a/b/; {links}"
+        script = f"{fill}; kos rmtree {tree}; test ! -e {tree}"
+        return Step(f"kos rmtree {tree}", lambda: self.shell(script), lambda: self.shell(f"rm -rf {tree}"))
+
     def transaction(self, directory: str, name: str, size: int) -> Step:
         """Adds two files to a directory in one transaction, which replaces all its other files with clones."""
         data, names = self.rng.randbytes(size), [f"{name}a", f"{name}b"]
@@ -201,9 +222,11 @@ class FileSteps:
                 lambda: self.copy(rng.choice(list(self.files)), any_target),
             ] * 2
             steps.append(lambda: self.link(path, target))
-            # Release 0.2.0 has neither feature.
+            steps.append(lambda: self.pack(target))
+            # Release 0.2.0 has none of these features.
             if not self.site.before:
                 twins = [target, f"{target}a", f"{directory_of(path)}/{name}b"]
+                steps.append(lambda: self.remove_tree(name))
                 steps.append(lambda: self.deduplicate(twins, size))
                 steps.append(lambda: self.transaction(rng.choice([*POLICIES, *VARIABLE, "buffered"]), name, size))
         if len(snapshots) < SNAPSHOTS_MAX:
